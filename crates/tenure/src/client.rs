@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use crate::background::Background;
 use crate::core::Core;
-use crate::engine::memory::Memory;
-use crate::engine::{Engine, Mode};
+use crate::engine::{Engine, Mode, registry};
 use crate::error::{Error, ErrorKind, Result};
 use crate::lazy::Lazy;
 use crate::lock::Lock;
@@ -128,7 +127,7 @@ async fn connect_on(
     let (ttl, mut tries) = (ttl_of(url)?, retry.map(Retry::begin).transpose()?);
     let background = background()?;
     let engine = loop {
-        match open(url, &background).await {
+        match registry::open(url, &background).await {
             Ok(engine) => break engine,
             Err(error) if error.kind() != ErrorKind::Unavailable => return Err(error),
             Err(error) => {
@@ -150,84 +149,6 @@ fn ttl_of(url: &str) -> Result<Option<Duration>> {
     let query = url.split('#').next().and_then(|url| url.split_once('?')).map_or("", |(_, query)| query);
     let ttl = query.split('&').filter_map(|part| part.strip_prefix("ttl=")).next_back();
     ttl.map(|text| read_span("ttl", text)).transpose()
-}
-
-pub(crate) async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
-    match url.split_once(':').map_or("", |(scheme, _)| scheme) {
-        "memory" => {
-            only_ttl(url)?;
-            Ok(Arc::new(Memory::new(background)))
-        }
-        #[cfg(feature = "redis-plain")]
-        "redis" | "rediss" | "redis+unix" | "redis+sentinel" | "rediss+sentinel" => {
-            crate::engine::redis::open(url, background).await
-        }
-        #[cfg(feature = "redis-plain")]
-        "redis+cluster" | "rediss+cluster" => crate::engine::redis::cluster::open(url, background).await,
-        #[cfg(feature = "redis-plain")]
-        "redlock" | "redlocks" => crate::engine::redis::redlock::open(url, background).await,
-        #[cfg(feature = "sqlite")]
-        "sqlite" => crate::engine::sqlite::open(url, background).await,
-        #[cfg(feature = "postgres")]
-        "postgres" | "postgresql" => crate::engine::postgres::open(url, background).await,
-        #[cfg(feature = "mysql")]
-        "mysql" => crate::engine::mysql::open(url, background).await,
-        #[cfg(feature = "etcd")]
-        "etcd" | "etcds" => crate::engine::etcd::open(url, background).await,
-        #[cfg(feature = "zookeeper")]
-        "zk" | "zks" => crate::engine::zookeeper::open(url, background).await,
-        _ => Err(no_engine(url)),
-    }
-}
-
-/// Whether this build has an engine for URLs of a scheme.
-pub(crate) fn has_engine(scheme: &str) -> bool {
-    let urls = crate::engine::known().into_iter().flat_map(|known| known.urls);
-    urls.into_iter().any(|url| url.split(':').next() == Some(scheme))
-}
-
-/// That this build has no engine for a URL. Never shows all of it: it may hold a password.
-pub(crate) fn no_engine(url: &str) -> Error {
-    let scheme = url.split_once(':').map_or("", |(scheme, _)| scheme);
-    if let Some(feature) = feature_of(scheme) {
-        return Error::new(ErrorKind::Invalid, format!("this build has no engine for {scheme}:"))
-            .advice(format!("switch on the feature {feature} of the crate tenure"));
-    }
-    let is_scheme = scheme.bytes().all(|b| b.is_ascii_alphanumeric() || b"+-.".contains(&b));
-    let what = match is_scheme && !scheme.is_empty() {
-        true => format!("no engine is known for \"{scheme}:\""),
-        false => "that is no URL".to_owned(),
-    };
-    let urls = crate::engine::known().into_iter().flat_map(|known| known.urls.first());
-    let mut starts: Vec<&str> = urls.map(|url| &url[..=url.find(':').unwrap_or(0)]).collect();
-    starts.dedup();
-    Error::new(ErrorKind::Invalid, what).advice(format!("a URL begins with one of {}", starts.join(" ")))
-}
-
-/// The feature with the engine for a scheme, which a build may lack.
-fn feature_of(scheme: &str) -> Option<&'static str> {
-    Some(match scheme {
-        "redis" | "rediss" | "redis+unix" | "redis+sentinel" | "rediss+sentinel" | "redis+cluster"
-        | "rediss+cluster" | "redlock" | "redlocks" => "redis",
-        "sqlite" => "sqlite",
-        "postgres" | "postgresql" => "postgres",
-        "mysql" => "mysql",
-        "etcd" | "etcds" => "etcd",
-        "zk" | "zks" => "zookeeper",
-        _ => return None,
-    })
-}
-
-/// The memory engine has nothing to be told: neither a place, nor parameters of its own.
-fn only_ttl(url: &str) -> Result<()> {
-    let rest = url.strip_prefix("memory:").unwrap_or(url);
-    let known = |parameters: &str| parameters.split('&').all(|one| one.is_empty() || one.starts_with("ttl="));
-    if rest.is_empty() || rest.strip_prefix('?').is_some_and(known) {
-        return Ok(());
-    }
-    Err(Error::new(ErrorKind::Invalid, "the URL says more than memory: and ttl")
-        .engine("memory")
-        .advice("write memory: or memory:?ttl=10s; each client has a store of its own"))
 }
 
 /// A client of one store. Cheap to clone; all clones share its connections, renewer and queues.

@@ -18,25 +18,30 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 use crate::promises::Promises;
 
-#[cfg(any(feature = "etcd", feature = "zookeeper"))]
-mod admission;
+pub(crate) mod admission;
+#[cfg(any(feature = "etcd", feature = "mysql", feature = "postgres"))]
+mod batch;
 #[cfg(feature = "_servers")]
 mod credentials;
 #[cfg(feature = "_servers")]
 mod dial;
+mod driver;
 #[cfg(feature = "etcd")]
 pub mod etcd;
+#[cfg(any(feature = "etcd", feature = "mysql", feature = "postgres", feature = "redis-plain"))]
+mod mailboxes;
 pub mod memory;
 #[cfg(feature = "mysql")]
 pub mod mysql;
+#[cfg(any(feature = "etcd", feature = "zookeeper"))]
+mod ordered;
 #[cfg(feature = "postgres")]
 pub mod postgres;
-#[cfg(any(feature = "etcd", feature = "mysql", feature = "postgres", feature = "redis-plain"))]
-mod pushes;
 #[cfg(feature = "redis-plain")]
 pub mod redis;
-#[cfg(any(feature = "etcd", feature = "mysql", feature = "postgres"))]
-pub(crate) mod rows;
+pub(crate) mod registry;
+#[cfg(any(feature = "mysql", feature = "postgres"))]
+mod sql;
 #[cfg(feature = "sqlite")]
 pub mod sqlite;
 #[cfg(feature = "_tls")]
@@ -55,40 +60,7 @@ pub use tls::{refused as tls_refused, tls_settings};
 #[cfg(feature = "_servers")]
 pub use credentials::Credentials;
 
-/// An engine that this build knows.
-#[derive(Clone, Debug)]
-pub struct Known {
-    /// How its URLs are written.
-    pub urls: &'static [&'static str],
-    /// What it promises unless its URL or its server says less.
-    pub promises: Promises,
-}
-
-/// The engines of this build, without a connection to any.
-#[must_use]
-pub fn known() -> Vec<Known> {
-    vec![
-        Known { urls: memory::URLS, promises: memory::promises() },
-        #[cfg(feature = "redis-plain")]
-        Known { urls: redis::URLS, promises: redis::promises() },
-        #[cfg(feature = "redis-plain")]
-        Known { urls: redis::cluster::URLS, promises: redis::cluster::promises() },
-        #[cfg(feature = "redis-plain")]
-        Known { urls: redis::redlock::URLS, promises: redis::redlock::promises() },
-        #[cfg(feature = "sqlite")]
-        Known { urls: sqlite::URLS, promises: sqlite::promises() },
-        #[cfg(feature = "postgres")]
-        Known { urls: postgres::URLS, promises: postgres::promises() },
-        #[cfg(feature = "postgres")]
-        Known { urls: postgres::session::URLS, promises: postgres::session::promises() },
-        #[cfg(feature = "mysql")]
-        Known { urls: mysql::URLS, promises: mysql::promises() },
-        #[cfg(feature = "etcd")]
-        Known { urls: etcd::URLS, promises: etcd::promises() },
-        #[cfg(feature = "zookeeper")]
-        Known { urls: zookeeper::URLS, promises: zookeeper::promises() },
-    ]
-}
+pub use registry::{Known, known};
 
 /// The most stakes in one renewal: few enough that a busy store answers within its time limit. Were they more, a client
 /// with a thousand leases could lose them all at once, and again with each try.

@@ -149,7 +149,6 @@ impl Error {
     }
 
     /// Names the engine, in place of the one that it is built on.
-    #[cfg(feature = "redis-plain")]
     pub(crate) fn within(self, engine: &'static str) -> Error {
         self.with(|inner| inner.context.engine = Some(engine))
     }

@@ -1,5 +1,6 @@
 //! Making a database ready for locks: once, by whoever may create tables in it.
 
+use crate::engine::registry::{find, scheme};
 use crate::error::Result;
 use crate::login::check_login;
 
@@ -30,11 +31,10 @@ pub async fn init(url: impl AsRef<str>) -> Result<Ready> {
     check_login(url).map_err(|error| error.operation("init"))?;
     let made = match scheme(url) {
         #[cfg(feature = "postgres")]
-        "postgres" | "postgresql" => crate::engine::postgres::init(url).await.map(|()| Ready::Schema),
+        "postgres" => crate::engine::postgres::init(url).await.map(|()| Ready::Schema),
         #[cfg(feature = "mysql")]
         "mysql" => crate::engine::mysql::init(url).await.map(|()| Ready::Schema),
-        scheme if crate::client::has_engine(scheme) => Ok(Ready::NothingNeeded),
-        _ => Err(crate::client::no_engine(url)),
+        _ => find(url).map(|_| Ready::NothingNeeded),
     };
     made.map_err(|error| error.operation("init"))
 }
@@ -49,17 +49,12 @@ pub fn init_script(url: impl AsRef<str>) -> Result<Option<String>> {
     check_login(url).map_err(|error| error.operation("init"))?;
     let script = match scheme(url) {
         #[cfg(feature = "postgres")]
-        "postgres" | "postgresql" => crate::engine::postgres::script(url).map(Some),
+        "postgres" => crate::engine::postgres::script(url).map(Some),
         #[cfg(feature = "mysql")]
         "mysql" => crate::engine::mysql::script(url).map(Some),
-        scheme if crate::client::has_engine(scheme) => Ok(None),
-        _ => Err(crate::client::no_engine(url)),
+        _ => find(url).map(|_| None),
     };
     script.map_err(|error| error.operation("init"))
-}
-
-fn scheme(url: &str) -> &str {
-    url.split_once(':').map_or("", |(scheme, _)| scheme)
 }
 
 #[cfg(test)]

@@ -7,9 +7,8 @@ use async_trait::async_trait;
 use tokio::sync::{oneshot, watch};
 
 use crate::background::Background;
-use crate::client;
 use crate::engine::{
-    Answer, Claim, Cursor, Doubt, Engine, Page, Record, Released, Renewed, Stake, View, known,
+    Answer, Claim, Cursor, Doubt, Engine, Page, Record, Released, Renewed, Stake, View, registry,
 };
 use crate::error::{Error, Result};
 use crate::key::Key;
@@ -30,7 +29,7 @@ pub(crate) struct Lazy {
 impl Lazy {
     /// Goes on connecting in the background, after a try that met `error`.
     pub(crate) fn open(url: &str, background: &Background, error: Error) -> Result<Arc<dyn Engine>> {
-        let promises = promises(url).ok_or_else(|| client::no_engine(url))?;
+        let promises = (registry::find(url)?.promises)();
         let (opens, opened) = watch::channel(Err(error));
         let (doubts, doubt) = oneshot::channel::<Doubt>();
         let (url, here) = (url.to_owned(), background.clone());
@@ -39,7 +38,7 @@ impl Lazy {
             let Ok(doubt) = doubt.await else { return };
             while !opens.is_closed() {
                 here.sleep_until(here.now() + here.jitter(PAUSE / 2..PAUSE)).await;
-                let engine = client::open(&url, &here).await;
+                let engine = registry::open(&url, &here).await;
                 let is_open = engine.as_ref().inspect(|engine| engine.on_doubt(doubt.clone())).is_ok();
                 let _ = opens.send_replace(engine);
                 if is_open {
@@ -54,14 +53,6 @@ impl Lazy {
         let opened = self.opened.borrow().clone();
         opened.map_err(|error| error.surely().prefixed("not connected yet: "))
     }
-}
-
-/// What the engine of a URL promises before its server is known.
-fn promises(url: &str) -> Option<Promises> {
-    let scheme = |url: &str| url.split(':').next().map(|scheme| scheme.replace("postgresql", "postgres"));
-    let kind = |url: &str| (scheme(url), url.contains("hold=session"));
-    let mut known = known().into_iter();
-    known.find(|known| known.urls.iter().any(|known| kind(known) == kind(url))).map(|known| known.promises)
 }
 
 #[async_trait]

@@ -20,6 +20,7 @@ pub(crate) fn complaints(root: &Path) -> Result<Vec<String>, String> {
     let read =
         |name: &str| std::fs::read_to_string(root.join(name)).map_err(|error| format!("{name}: {error}"));
     let client = read("crates/tenure/src/client.rs")?;
+    let registry = read("crates/tenure/src/engine/registry.rs")?;
     let manifest = read("crates/tenure/Cargo.toml")?;
     let suite = read("crates/tenure-testkit/tests/contenders/mod.rs").unwrap_or_default();
     let readme = read("README.md").unwrap_or_default();
@@ -35,8 +36,10 @@ pub(crate) fn complaints(root: &Path) -> Result<Vec<String>, String> {
                 complaints.push(format!("engine {name}: {what}"));
             }
         };
-        for scheme in &engine.schemes {
-            needs(client.contains(&format!("\"{scheme}\"")), format!("connect does not know {scheme}:"));
+        needs(registry.contains(&format!("row!({name})")), "no row in engine/registry.rs".to_owned());
+        for scheme in engine.schemes.iter().filter(|_| engine.feature.is_some()) {
+            let what = format!("engine/registry.rs names no feature for {scheme}:");
+            needs(registry.contains(&format!("\"{scheme}\"")), what);
         }
         let code = format!("crates/tenure/src/engine/{name}");
         let has_code =

@@ -9,6 +9,18 @@ use super::tools::*;
 
 cases! { claims:
 
+/// The engine itself refuses a term that it does not promise, whoever calls it.
+async fn r5_a_term_out_of_bounds_is_refused(h) {
+    let (engine, key) = (h.engine().await, key("bounds"));
+    let promises = engine.promises();
+    for term in [promises.shortest_term / 2, promises.longest_term * 2] {
+        let error = engine.claim(&claim(&key, term)).await.expect_err("it is out of bounds");
+        assert_eq!((error.kind(), error.may_have_taken_effect()), (tenure::ErrorKind::Invalid, false), "{error}");
+        assert!(error.to_string().contains(key.as_str()), "{error}");
+    }
+    is_free(h, &key).await;
+}
+
 /// A free key is granted in one answer, for the whole term.
 async fn a_free_key_is_granted(h) {
     let (engine, key) = (h.engine().await, key("free"));

@@ -1,126 +1,90 @@
-//! Where an entry stands in the line of its key, and who keeps it out: for stores that order entries.
+//! Which waiters of a queue may enter: a pure function, so that it can be tested to the bottom.
 //!
-//! An entry enters when it fits beside all that are older, whether those hold or wait. So everybody comes to the same
-//! answer by looking, nobody has to be told who holds, and the place in line is the fencing token.
+//! One rule makes a mutex, a writer-fair read-write lock and a strict semaphore: somebody is admitted
+//! when the weights of all who hold, of all who wait ahead, and its own, fit together.
 
-use super::Mode;
-use super::memory::line;
-use crate::error::Result;
+use std::time::Duration;
 
-/// What a store keeps of one who holds a key or waits for it.
-pub(super) trait Entry {
-    fn mode(&self) -> Mode;
-}
+use crate::engine::Mode;
+use crate::error::{Error, ErrorKind, Result};
+use crate::key::Owner;
+use crate::time::refresh_interval;
 
-/// Those who hold a key and those who wait for it, in the order in which they came.
-#[derive(Clone, Debug)]
-pub(super) struct Line<E> {
-    pub(super) entries: Vec<E>,
-    /// How many hold, from the first on.
-    held: usize,
-}
+/// All of a key whose total has no number: what an exclusive holder takes.
+const WHOLE: u64 = u64::MAX / 2;
 
-/// Where in line an entry is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
-    /// It holds the key.
-    In,
-    /// So many wait before it.
-    Waits(usize),
-    /// It is not there.
-    Gone,
-}
+/// Timers count whole milliseconds and round down: whoever asks when a hold ends asks a little later.
+const AFTER_EXPIRY: Duration = Duration::from_millis(2);
 
-impl<E: Entry> Line<E> {
-    pub(super) fn new(entries: Vec<E>) -> Line<E> {
-        let held = line::admitted([], entries.iter().map(E::mode));
-        Line { entries, held }
-    }
-
-    pub(super) fn holders(&self) -> &[E] {
-        &self.entries[..self.held]
-    }
-
-    pub(super) fn waiters(&self) -> &[E] {
-        &self.entries[self.held..]
-    }
-
-    /// Where the entry at an index is.
-    pub(super) fn place(&self, at: Option<usize>) -> Place {
-        match at {
-            None => Place::Gone,
-            Some(at) if at < self.held => Place::In,
-            Some(at) => Place::Waits(at - self.held),
-        }
-    }
-
-    /// Those who are before an entry, or all if it is not there.
-    pub(super) fn before(&self, at: Option<usize>) -> &[E] {
-        &self.entries[..at.unwrap_or(self.entries.len())]
-    }
-
-    /// Refuses a mode that does not go with that of those who are before an entry.
-    pub(super) fn check(&self, mode: Mode, at: Option<usize>) -> Result<()> {
-        line::check(mode, self.before(at).first().map(E::mode))
-    }
-
-    /// Whether a newcomer would hold the key at once.
-    ///
-    /// # Errors
-    /// `Invalid` if the key is used in another way.
-    pub(super) fn admits(&self, mode: Mode) -> Result<bool> {
-        self.check(mode, None)?;
-        Ok(line::fits(self.entries.iter().map(E::mode), mode))
-    }
-
-    /// Of those who keep out the entry at an index the nearest ones, who leave no room for it together. As long as they
-    /// are all there it cannot enter, so it need not hear of the others.
-    #[cfg(any(test, feature = "zookeeper"))]
-    pub(super) fn in_the_way(&self, of: usize) -> Vec<&E> {
-        if of < self.held {
-            return Vec::new();
-        }
-        let (amount, total) = line::weight(self.entries[of].mode());
-        let room = total.saturating_sub(amount);
-        let (mut taken, mut found) = (0_u64, Vec::new());
-        for entry in self.entries[..of].iter().rev() {
-            found.push(entry);
-            taken = taken.saturating_add(line::weight(entry.mode()).0);
-            if taken > room {
-                break;
-            }
-        }
-        // Readers before a writer do not matter: the writer alone keeps everybody out.
-        found.retain(|entry| {
-            let without = taken - line::weight(entry.mode()).0;
-            let is_needed = without <= room;
-            if !is_needed {
-                taken = without;
-            }
-            is_needed
-        });
-        found
-    }
-}
-
-/// How a mode is written in the name of an entry.
-pub(super) fn word(mode: Mode) -> String {
+/// How much a mode takes, of how much.
+pub(in crate::engine) const fn weight(mode: Mode) -> (u64, u64) {
     match mode {
-        Mode::Exclusive => "x".to_owned(),
-        Mode::Shared => "s".to_owned(),
-        Mode::Permits { take, of } => format!("{take}of{of}"),
+        Mode::Exclusive => (WHOLE, WHOLE),
+        Mode::Shared => (1, WHOLE),
+        Mode::Permits { take, of } => (take as u64, of as u64),
     }
 }
 
-/// The mode that is written so.
-pub(super) fn read_word(word: &str) -> Option<Mode> {
-    match word {
-        "x" => Some(Mode::Exclusive),
-        "s" => Some(Mode::Shared),
-        permits => {
-            let (take, of) = permits.split_once('o')?;
-            Some(Mode::Permits { take: take.parse().ok()?, of: of.strip_prefix('f')?.parse().ok()? })
+/// Whether `mine` fits beside all of `ahead`.
+pub(in crate::engine) fn fits(ahead: impl IntoIterator<Item = Mode>, mine: Mode) -> bool {
+    let (amount, total) = weight(mine);
+    let taken = ahead.into_iter().fold(0u64, |sum, mode| sum.saturating_add(weight(mode).0));
+    taken.saturating_add(amount) <= total
+}
+
+/// How many from the head of `waiting` are admitted beside the `held` ones.
+///
+/// Weights only add up along the line, so who does not fit keeps everybody behind it out too: the
+/// admitted are always a first part of the line.
+pub(in crate::engine) fn admitted(
+    held: impl IntoIterator<Item = Mode>,
+    waiting: impl IntoIterator<Item = Mode>,
+) -> usize {
+    let mut taken = held.into_iter().fold(0u64, |sum, mode| sum.saturating_add(weight(mode).0));
+    let enters = |mode: &Mode| {
+        let (amount, total) = weight(*mode);
+        taken = taken.saturating_add(amount);
+        taken <= total
+    };
+    waiting.into_iter().take_while(enters).count()
+}
+
+/// Refuses a mode that makes no sense, or that cannot be compared with the one a key is used in.
+pub(crate) fn check(mode: Mode, in_use: Option<Mode>) -> Result<()> {
+    let refuse = |what: String| Err(Error::new(ErrorKind::Invalid, what));
+    match (mode, in_use) {
+        (Mode::Permits { take, of }, _) if take == 0 || take > of => {
+            refuse(format!("{take} permits of {of} cannot be taken: take from 1 to all of them"))
         }
+        (Mode::Permits { of, .. }, Some(Mode::Permits { of: stored, .. })) if of != stored => refuse(
+            format!("the key has a total of {stored} permits, not {of}; all who use a key say one total"),
+        ),
+        (Mode::Permits { .. }, Some(Mode::Exclusive | Mode::Shared)) => {
+            refuse("the key is used as a lock, not by permits".to_owned())
+        }
+        (Mode::Exclusive | Mode::Shared, Some(Mode::Permits { of, .. })) => {
+            refuse(format!("the key is used by permits of {of}, not as a lock"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The mode a key is used in by others than `owner`, who may change its own.
+pub(in crate::engine) fn in_use(all: impl IntoIterator<Item = (Owner, Mode)>, owner: Owner) -> Option<Mode> {
+    let mut used = all.into_iter();
+    used.find(|(who, mode)| *who != owner || matches!(mode, Mode::Permits { .. })).map(|(_, mode)| mode)
+}
+
+/// When to ask again: the first who waits when a hold may end, the others when their places need it.
+pub(in crate::engine) fn ask_within(
+    ahead: Option<usize>,
+    holds_end: impl IntoIterator<Item = Duration>,
+    term: Duration,
+) -> Duration {
+    let recheck = refresh_interval(term);
+    match (ahead, holds_end.into_iter().min()) {
+        (Some(0), Some(soonest)) => (soonest + AFTER_EXPIRY).min(recheck),
+        _ => recheck,
     }
 }
 
@@ -129,95 +93,87 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::error::ErrorKind;
 
-    const X: Mode = Mode::Exclusive;
-    const S: Mode = Mode::Shared;
-    const P: Mode = Mode::Permits { take: 1, of: 3 };
-
-    impl Entry for (usize, Mode) {
-        fn mode(&self) -> Mode {
-            self.1
-        }
-    }
-
-    fn line(modes: &[Mode]) -> Line<(usize, Mode)> {
-        Line::new(modes.iter().copied().enumerate().collect())
-    }
-
-    #[test]
-    fn each_has_its_place_and_is_kept_out_by_the_nearest_who_leave_no_room() {
-        use Place::{In, Waits};
-        // Modes in the order in which they came; where the last one is, and who keeps it out.
-        for (modes, place, in_the_way) in [
-            (&[X][..], In, &[][..]),
-            (&[X, X], Waits(0), &[0]),
-            (&[X, X, X], Waits(1), &[1]),
-            (&[S, S, S], In, &[]),
-            (&[X, S, S, S], Waits(2), &[0]),
-            (&[S, S, X], Waits(0), &[1]),
-            (&[S, S, X, S], Waits(1), &[2]),
-            (&[S, X, S, X], Waits(2), &[2]),
-            (&[P, P, P], In, &[]),
-            (&[P, P, P, P, P, P], Waits(2), &[4, 3, 2]),
-        ] {
-            let (line, last) = (line(modes), modes.len() - 1);
-            let found: Vec<_> = line.in_the_way(last).iter().map(|entry| entry.0).collect();
-            assert_eq!((line.place(Some(last)), &found[..]), (place, in_the_way), "{modes:?}");
-            assert_eq!((line.before(Some(last)).len(), line.before(None).len()), (last, modes.len()));
-            assert_eq!(line.holders().len() + line.waiters().len(), modes.len());
-        }
-        assert_eq!(line(&[X]).place(None), Place::Gone);
-    }
-
-    #[test]
-    fn a_newcomer_enters_only_beside_all_who_are_there() {
-        for (modes, mine, admits) in [
-            (&[][..], P, true),
-            (&[X], S, false),
-            (&[S], X, false),
-            (&[S, S], S, true),
-            (&[S, X], S, false),
-            (&[P, P], P, true),
-            (&[P, P, P], P, false),
-        ] {
-            assert_eq!(line(modes).admits(mine).unwrap(), admits, "{modes:?}");
-        }
-    }
-
-    #[test]
-    fn those_who_came_first_say_how_a_key_is_used() {
-        let mixed = line(&[X, P]);
-        assert!(mixed.check(X, Some(0)).is_ok() && mixed.place(Some(0)) == Place::In);
-        assert_eq!(mixed.check(P, Some(1)).unwrap_err().kind(), ErrorKind::Invalid);
-        assert_eq!(mixed.check(P, None).unwrap_err().kind(), ErrorKind::Invalid);
-        assert_eq!(mixed.admits(P).unwrap_err().kind(), ErrorKind::Invalid);
+    fn lock_mode() -> impl Strategy<Value = Mode> {
+        prop_oneof![1 => Just(Mode::Exclusive), 3 => Just(Mode::Shared)]
     }
 
     fn modes() -> impl Strategy<Value = Vec<Mode>> {
-        let locks = proptest::collection::vec(prop_oneof![Just(X), Just(S)], 1..12);
-        let permits = (1u32..6).prop_flat_map(|of| {
-            proptest::collection::vec((1..=of).prop_map(move |take| Mode::Permits { take, of }), 1..12)
+        let locks = proptest::collection::vec(lock_mode(), 0..12);
+        let permits = (1u32..8).prop_flat_map(|of| {
+            proptest::collection::vec((1..=of).prop_map(move |take| Mode::Permits { take, of }), 0..12)
         });
         prop_oneof![locks, permits]
+    }
+
+    /// A state a line can be in: everybody came one after another and nobody left since.
+    fn arrived(all: &[Mode]) -> (Vec<Mode>, Vec<Mode>) {
+        let inside = admitted([], all.iter().copied());
+        (all[..inside].to_vec(), all[inside..].to_vec())
+    }
+
+    fn together(held: &[Mode]) -> bool {
+        let sum: u64 = held.iter().map(|mode| weight(*mode).0).sum();
+        held.first().is_none_or(|mode| sum <= weight(*mode).1)
     }
 
     proptest! {
         #![proptest_config(ProptestConfig { cases: 2_000, failure_persistence: None, ..ProptestConfig::default() })]
 
-        /// Whoever of the others leaves: as long as those who are watched stay, one cannot enter. So no wake
-        /// is missed.
         #[test]
-        fn nobody_enters_past_those_it_watches(modes in modes(), leaves in proptest::collection::vec(any::<bool>(), 12)) {
-            let (line, last) = (line(&modes), modes.len() - 1);
-            let (holds, in_the_way) = (line.place(Some(last)) == Place::In, line.in_the_way(last));
-            prop_assert_eq!(holds, in_the_way.is_empty());
-            let stay = line.entries[..last].iter().zip(&leaves)
-                .filter(|(entry, leaves)| !**leaves || in_the_way.contains(entry))
-                .map(|(entry, _)| entry.1);
-            if !holds {
-                prop_assert!(!line::fits(stay, modes[last]));
+        fn nobody_admissible_sleeps_and_none_is_admitted_who_does_not_fit(
+            all in modes(),
+            leaving in proptest::collection::vec(any::<prop::sample::Index>(), 0..6),
+        ) {
+            let (mut held, mut waiting) = arrived(&all);
+            for leaver in leaving {
+                if held.is_empty() { break; }
+                held.remove(leaver.index(held.len()));
+                let inside = admitted(held.iter().copied(), waiting.iter().copied());
+                held.extend(waiting.drain(..inside));
+                prop_assert!(together(&held));
+                if let Some(head) = waiting.first() {
+                    prop_assert!(!fits(held.iter().copied(), *head), "the head could enter, and sleeps");
+                }
+            }
+            prop_assert!(!held.is_empty() || waiting.is_empty(), "a free key has nobody waiting");
+        }
+
+        #[test]
+        fn a_release_wakes_at_most_those_it_admits(all in modes()) {
+            let (held, waiting) = arrived(&all);
+            for leaver in 0..held.len() {
+                let mut rest = held.clone();
+                let freed = weight(rest.remove(leaver)).0;
+                let woken = admitted(rest, waiting.iter().copied());
+                let taken: u64 = waiting[..woken].iter().map(|mode| weight(*mode).0).sum();
+                let spare = held.first().map_or(0, |mode| {
+                    weight(*mode).1 - held.iter().map(|mode| weight(*mode).0).sum::<u64>()
+                });
+                prop_assert!(taken <= freed + spare);
             }
         }
+
+        #[test]
+        fn nobody_passes(all in modes(), newcomer in lock_mode()) {
+            let (held, waiting) = arrived(&all);
+            let lock = all.iter().all(|mode| matches!(mode, Mode::Exclusive | Mode::Shared));
+            if lock && !waiting.is_empty() {
+                prop_assert!(!fits(held.iter().chain(&waiting).copied(), newcomer));
+            }
+        }
+    }
+
+    #[test]
+    fn one_key_has_one_total_and_the_message_names_it() {
+        let stored = Some(Mode::Permits { take: 1, of: 5 });
+        let error = check(Mode::Permits { take: 1, of: 4 }, stored).unwrap_err();
+        assert!(error.to_string().contains("total of 5 permits, not 4"), "{error}");
+        assert!(check(Mode::Permits { take: 0, of: 4 }, None).is_err());
+        assert!(check(Mode::Permits { take: 5, of: 4 }, None).is_err());
+        assert!(check(Mode::Permits { take: 5, of: 5 }, stored).is_ok());
+        assert!(check(Mode::Exclusive, stored).is_err());
+        assert!(check(Mode::Permits { take: 1, of: 1 }, Some(Mode::Shared)).is_err());
+        assert!(check(Mode::Shared, Some(Mode::Exclusive)).is_ok());
     }
 }

@@ -21,8 +21,8 @@ use rustls::pki_types::ServerName;
 use self::client::Connection;
 use self::store::Store;
 pub use super::Credentials;
+use super::batch::Batched;
 use super::credentials::Ask;
-use super::rows::Rows;
 use super::tls::tls_settings;
 use super::url::{self, Url, invalid};
 use super::{Answer, Claim, Cursor, Doubt, Engine, Page, Record, Released, Renewed, Stake, View};
@@ -90,7 +90,7 @@ pub(super) fn promises() -> Promises {
 /// The engine for a cluster of etcd.
 pub struct Etcd {
     store: Arc<Store>,
-    rows: Rows,
+    batched: Batched,
 }
 
 impl fmt::Debug for Etcd {
@@ -116,31 +116,31 @@ fn named(operation: &'static str) -> impl Fn(Error) -> Error {
 #[async_trait]
 impl Engine for Etcd {
     fn promises(&self) -> Promises {
-        self.rows.promises()
+        self.batched.promises()
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        self.rows.claim(claim).await
+        self.batched.claim(claim).await
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        self.rows.renew(stakes).await
+        self.batched.renew(stakes).await
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {
-        self.rows.release(stake).await
+        self.batched.release(stake).await
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        self.rows.note(stake, record).await
+        self.batched.note(stake, record).await
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        self.rows.look(key).await
+        self.batched.look(key).await
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        self.rows.list(starts_with, after).await
+        self.batched.list(starts_with, after).await
     }
 
     fn on_doubt(&self, doubt: Doubt) {
@@ -286,10 +286,10 @@ impl Options {
         }
         let promises = Promises { shortest_term, longest_term, ..promises() };
         let store = Store::new(background, &prefix, promises, (requests, renewals));
-        let rows = Rows::new(store.clone(), &prefix, background);
+        let batched = Batched::new(store.clone(), &prefix, background);
         // It is new, so nothing is there yet.
-        let _ = store.pushes.set(rows.pushes());
-        Ok(Etcd { store, rows })
+        let _ = store.mailboxes.set(batched.mailboxes());
+        Ok(Etcd { store, batched })
     }
 
     /// For the connection of renewals: half of the time limit. A renewal can be repeated at any time, so

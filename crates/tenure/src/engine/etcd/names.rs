@@ -20,8 +20,8 @@ use std::time::SystemTime;
 
 use super::messages::{KeyValue, RangeResponse};
 use crate::engine::Mode;
-use crate::engine::admission::{self, Line, Place, read_word, word};
-use crate::engine::rows::database::Way;
+use crate::engine::batch::database::Way;
+use crate::engine::ordered::{self, Line, Place, read_word, word};
 use crate::key::{Key, Owner};
 
 /// Below which names the entries of a key are.
@@ -199,7 +199,7 @@ fn said(content: Vec<u8>) -> (Option<Owner>, Option<u64>, Vec<u8>) {
     (owner, since, value)
 }
 
-impl admission::Entry for Entry {
+impl ordered::Entry for Entry {
     fn mode(&self) -> Mode {
         self.mode
     }

@@ -1,4 +1,4 @@
-//! Keys on etcd, as the engine of rows asks for them: entering and leaving, many at once in one transaction (R16) or one
+//! Keys on etcd, as `batch/` asks for them: entering and leaving, many at once in one transaction (R16) or one
 //! alone where that did not do; renewing, with one keep-alive for each lease; looking and listing.
 
 use std::collections::{BTreeMap, HashMap};
@@ -15,9 +15,9 @@ use super::names::{self, Entry, Queue, end_of};
 use super::watches::{Ears, Watches};
 use super::{ENGINE, LANES, LONGEST_QUEUE, LOOK, MOST, MOST_BYTES, PAGE};
 use crate::background::Background;
-use crate::engine::admission::Place;
-use crate::engine::pushes::Pushes;
-use crate::engine::rows::database::{Ask, Database, Kept, Said, Seen};
+use crate::engine::batch::database::{Ask, Capacity, Database, Kept, Said, Seen};
+use crate::engine::mailboxes::Mailboxes;
+use crate::engine::ordered::Place;
 use crate::engine::{Claim, Cursor, Doubt, Holder, Mode, Page, Record, Stake};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
@@ -46,7 +46,7 @@ pub(super) struct Store {
     pub(super) owned: Owned,
     pub(super) watches: Arc<Watches>,
     pub(super) ears: Ears,
-    pub(super) pushes: OnceLock<Arc<Pushes>>,
+    pub(super) mailboxes: OnceLock<Arc<Mailboxes>>,
     pub(super) on_doubt: Mutex<Option<Doubt>>,
     pub(super) me: Weak<Store>,
 }
@@ -76,7 +76,7 @@ impl Store {
             owned: Owned::default(),
             watches,
             ears: Ears::default(),
-            pushes: OnceLock::new(),
+            mailboxes: OnceLock::new(),
             on_doubt: Mutex::default(),
             me: me.clone(),
         });
@@ -807,25 +807,10 @@ impl Database for Store {
         self.promises.clone()
     }
 
-    fn limit(&self) -> Duration {
-        self.requests.limit()
-    }
-
-    fn lanes(&self) -> usize {
-        LANES
-    }
-
-    fn most(&self) -> usize {
-        MOST
-    }
-
-    fn most_of_a_key(&self) -> usize {
-        MOST
-    }
-
-    /// Two claims of one key in one transaction would both succeed (R16): what they make has one revision.
-    fn ends_with_a_claim(&self) -> bool {
-        true
+    fn capacity(&self) -> Capacity {
+        let limit = self.requests.limit();
+        // Two claims of one key in one transaction would both succeed (R16): what they make has one revision.
+        Capacity { limit, flights: LANES, requests: MOST, of_a_key: MOST, ends_with_a_claim: true }
     }
 
     async fn fly(&self, asks: &[Ask], alone: bool) -> Result<Vec<Said>> {

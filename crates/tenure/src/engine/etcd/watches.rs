@@ -39,8 +39,8 @@ use super::messages::{
 use super::names::{self, Entry, Queue, end_of};
 use super::store::Store;
 use crate::engine::Mode;
-use crate::engine::admission::Place;
-use crate::engine::memory::line;
+use crate::engine::admission;
+use crate::engine::ordered::Place;
 use crate::error::Error;
 use crate::key::Owner;
 use crate::time::pushed_term;
@@ -340,9 +340,9 @@ impl Store {
             Some((own.clone(), own.proved().since(own.asked).min(term)))
         });
         let Some((Own { key, created, .. }, term)) = held.flatten() else { return };
-        if let Some(pushes) = self.pushes.get() {
+        if let Some(mailboxes) = self.mailboxes.get() {
             let message = format!("g1:{owner}:{created}:{}:{}{key}", term.as_millis(), self.prefix);
-            pushes.deliver(message.as_bytes(), 0);
+            mailboxes.deliver(message.as_bytes(), 0);
         }
     }
 
@@ -514,7 +514,7 @@ async fn pause(store: &Weak<Store>) {
 
 /// Waits until an entry fits beside those who are before it. Nobody ever joins those.
 async fn room(mut watch: Watch, before: &mut Vec<Entry>, own: &Own) -> Watched {
-    while !line::fits(before.iter().map(|entry| entry.mode), own.mode) {
+    while !admission::fits(before.iter().map(|entry| entry.mode), own.mode) {
         // The line was longer than was known.
         if before.len() > near(own.mode).saturating_mul(2) {
             return Watched::Again;

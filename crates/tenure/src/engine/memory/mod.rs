@@ -4,7 +4,6 @@
 //! request is one step, expiry is judged by the store's clock when a request comes and never by a
 //! task, and a release hands the key to whom it admits by a push that can be lost. It knows all modes.
 
-pub(crate) mod line;
 #[cfg(test)]
 mod tests;
 
@@ -17,18 +16,19 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use tokio::sync::oneshot;
 
+use super::admission;
 use super::{
-    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Holder, Mode, Page, Record, Released, Renewed, Stake,
-    View, Wake, Woken,
+    Answer, Busy, Claim, Cursor, Engine, Grant, Holder, Mode, Page, Record, Released, Renewed, Stake, View,
+    Wake, Woken,
 };
 use crate::background::Background;
+use crate::engine::driver;
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 use crate::promises::{Ends, Promises, Wakes};
-use crate::time::{Moment, check_term, pushed_term, refresh_interval};
+use crate::time::{Moment, pushed_term, refresh_interval};
 
 const NAME: &str = "memory";
 const SHORTEST_TERM: Duration = Duration::from_millis(100);
@@ -122,6 +122,24 @@ impl fmt::Debug for Memory {
 /// How its URLs are written.
 pub(super) const URLS: &[&str] = &["memory:"];
 
+/// A new store, for one client.
+pub(super) async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
+    only_ttl(url)?;
+    Ok(Arc::new(Memory::new(background)))
+}
+
+/// The memory engine has nothing to be told: neither a place, nor parameters of its own.
+fn only_ttl(url: &str) -> Result<()> {
+    let rest = url.strip_prefix("memory:").unwrap_or(url);
+    let known = |parameters: &str| parameters.split('&').all(|one| one.is_empty() || one.starts_with("ttl="));
+    if rest.is_empty() || rest.strip_prefix('?').is_some_and(known) {
+        return Ok(());
+    }
+    Err(Error::new(ErrorKind::Invalid, "the URL says more than memory: and ttl")
+        .engine("memory")
+        .advice("write memory: or memory:?ttl=10s; each client has a store of its own"))
+}
+
 /// What every store of this engine promises.
 pub(super) fn promises() -> Promises {
     Promises {
@@ -141,20 +159,17 @@ pub(super) fn promises() -> Promises {
     }
 }
 
-#[async_trait]
-impl Engine for Memory {
+impl driver::Driver for Memory {
     fn promises(&self) -> Promises {
         promises()
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        let named = |error: Error| error.operation("claim").key(&claim.key).engine(NAME);
-        check_term(claim.term, &self.promises()).map_err(named)?;
-        self.store.claim(claim, self.host.clone()).map_err(named)
+        self.store.claim(claim, self.host.clone())
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        stakes.iter().map(|stake| self.store.renew(stake)).collect()
+    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
+        Ok(stakes.iter().map(|stake| self.store.renew(stake)).collect())
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {
@@ -164,10 +179,7 @@ impl Engine for Memory {
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
         self.store.at(&stake.key, |entry, _, now| {
             if !entry.holders.iter().any(|held| held.owner == stake.owner) {
-                return Err(Error::new(ErrorKind::Lost, "the key is not held by this owner any more")
-                    .operation("note")
-                    .key(&stake.key)
-                    .engine(NAME));
+                return Err(driver::not_held());
             }
             entry.note = Some((record.clone(), now));
             entry.changed();
@@ -205,9 +217,6 @@ impl Engine for Memory {
     async fn time(&self, _key: &Key) -> Result<Duration> {
         Ok(self.store.clock.since_1970())
     }
-
-    /// It learns of what is gone by renewals.
-    fn on_doubt(&self, _doubt: Doubt) {}
 }
 
 fn holders(entry: &Entry, now: Moment) -> Vec<Holder> {
@@ -336,7 +345,7 @@ impl Store {
 
     fn claim(self: &Arc<Store>, claim: &Claim, host: String) -> Result<Answer> {
         self.at(&claim.key, |entry, counter, now| {
-            line::check(claim.mode, entry.in_use(claim.owner))?;
+            admission::check(claim.mode, entry.in_use(claim.owner))?;
             if let Some(held) = entry.holders.iter().position(|held| held.owner == claim.owner) {
                 return Ok(entry.claim_again(held, claim, counter, now));
             }
@@ -348,7 +357,7 @@ impl Store {
                 let wake = self.mailbox(claim, waiting);
                 return Ok(Answer::Busy(entry.busy(Some(place), claim.term, wake, now)));
             }
-            if line::fits(entry.modes_in_line(), claim.mode) {
+            if admission::fits(entry.modes_in_line(), claim.mode) {
                 let raw = mint(counter);
                 entry.hold(Held {
                     owner: claim.owner,
@@ -453,7 +462,7 @@ impl Entry {
         let mut changed = self.nothing_over_before <= now && self.drop_what_is_over(now);
         loop {
             let held = self.holders.iter().map(|held| held.mode);
-            let enter = line::admitted(held, self.queue.iter().map(|place| place.mode));
+            let enter = admission::admitted(held, self.queue.iter().map(|place| place.mode));
             if enter == 0 {
                 break;
             }
@@ -509,7 +518,7 @@ impl Entry {
     /// conversion, without a gap or not at all.
     fn claim_again(&mut self, held: usize, claim: &Claim, counter: &mut u64, now: Moment) -> Answer {
         let others = self.holders.iter().enumerate().filter(|(at, _)| *at != held);
-        if !line::fits(others.map(|(_, other)| other.mode), claim.mode) {
+        if !admission::fits(others.map(|(_, other)| other.mode), claim.mode) {
             let wake = self.watch();
             return Answer::Busy(self.busy(None, claim.term, wake, now));
         }
@@ -524,14 +533,14 @@ impl Entry {
 
     fn busy(&self, ahead: Option<usize>, term: Duration, wake: Wake, now: Moment) -> Busy {
         let ends = self.holders.iter().map(|held| held.until.since(now));
-        let ask_within = line::ask_within(ahead, ends, term);
+        let ask_within = admission::ask_within(ahead, ends, term);
         let holder = self.holders.first().map(|held| held.host.clone());
         Busy { ahead, wake, ask_within, holder }
     }
 
     fn in_use(&self, owner: Owner) -> Option<Mode> {
         let holders = self.holders.iter().map(|held| (held.owner, held.mode));
-        line::in_use(holders.chain(self.queue.iter().map(|place| (place.owner, place.mode))), owner)
+        admission::in_use(holders.chain(self.queue.iter().map(|place| (place.owner, place.mode))), owner)
     }
 
     fn modes_in_line(&self) -> impl Iterator<Item = Mode> {

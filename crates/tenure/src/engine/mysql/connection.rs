@@ -9,8 +9,8 @@ use sqlx::{AssertSqlSafe, Connection as _, Executor as _, Row as _};
 use super::options::Options;
 use super::schema;
 use super::tables::{FLY, RENEW};
-use crate::engine::rows::codec::{line_failed, plain, speaks_no_tls};
-use crate::engine::rows::pool::{Driver, Refusal};
+use crate::engine::sql::codec::{line_failed, plain, speaks_no_tls};
+use crate::engine::sql::pool::{Driver, Refusal};
 use crate::engine::tls;
 use crate::error::{Error, ErrorKind, Result};
 

@@ -15,8 +15,9 @@ pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
 use self::tables::{FLY, RENEW, Tables};
 pub use super::Credentials;
 use super::Engine;
-use super::rows::pool::{self, Pool};
-use super::rows::{Rows, options as common};
+use super::batch::Batched;
+use super::sql::options as common;
+use super::sql::pool::{self, Pool};
 use crate::background::Background;
 use crate::error::{Error, ErrorKind, Result};
 use crate::promises::{Promises, Wakes};
@@ -84,7 +85,7 @@ impl Options {
     ///
     /// # Errors
     /// As [`open`], without those about URLs.
-    pub async fn connect(self, background: &Background) -> Result<Rows> {
+    pub async fn connect(self, background: &Background) -> Result<Batched> {
         let speaker = |statement| Speaker { options: self.clone(), statement };
         let (requests, renewals) = match self.is_alone {
             true => Pool::shared(speaker(FLY), self.limit, background),
@@ -105,7 +106,7 @@ impl Options {
             // Before it is needed: to a distant server it takes longer than a short term.
             tables.renewals.open().await.map_err(named("connect"))?;
         }
-        Ok(Rows::new(Arc::new(tables), &self.prefix, background))
+        Ok(Batched::new(Arc::new(tables), &self.prefix, background))
     }
 }
 

@@ -7,9 +7,9 @@ use sqlx::Row as _;
 use sqlx::mysql::MySqlRow;
 
 use super::connection::{Call, Speaker, Value};
-use crate::engine::rows::codec::{self, Columns, PAGE, Question, micros, nonsense, owner_bytes};
-use crate::engine::rows::database::{Ask, Database, Kept, Said, Seen};
-use crate::engine::rows::pool::Pool;
+use crate::engine::batch::database::{Ask, Capacity, Database, Kept, Said, Seen};
+use crate::engine::sql::codec::{self, Columns, PAGE, Question, micros, nonsense, owner_bytes};
+use crate::engine::sql::pool::Pool;
 use crate::engine::{Cursor, Mode, Page, Record, Stake};
 use crate::error::Result;
 use crate::key::Key;
@@ -85,20 +85,9 @@ impl Database for Tables {
         Promises { longest_term: self.longest_term, ..super::promises() }
     }
 
-    fn limit(&self) -> Duration {
-        self.requests.limit()
-    }
-
-    fn lanes(&self) -> usize {
-        LANES
-    }
-
-    fn most(&self) -> usize {
-        MOST
-    }
-
-    fn most_of_a_key(&self) -> usize {
-        MOST_OF_A_KEY
+    fn capacity(&self) -> Capacity {
+        let limit = self.requests.limit();
+        Capacity { limit, flights: LANES, requests: MOST, of_a_key: MOST_OF_A_KEY, ends_with_a_claim: false }
     }
 
     async fn fly(&self, asks: &[Ask], alone: bool) -> Result<Vec<Said>> {

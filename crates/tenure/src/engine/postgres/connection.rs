@@ -16,7 +16,7 @@ use tokio_postgres::{AsyncMessage, Client, Config, NoTls, Row, Socket};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::options::{Hold, Options};
-use crate::engine::rows::codec::{Columns, line_failed, nonsense, plain, speaks_no_tls};
+use crate::engine::sql::codec::{Columns, line_failed, nonsense, plain, speaks_no_tls};
 use crate::engine::tls;
 use crate::error::{Error, ErrorKind, Result};
 

@@ -17,8 +17,9 @@ pub use self::options::{DEFAULT_REQUEST_LIMIT, Hold, Options};
 use self::tables::{Ears, Speaker, Tables, Words};
 pub use super::Credentials;
 use super::Engine;
-use super::rows::pool::{self, Pool};
-use super::rows::{Rows, options as common};
+use super::batch::Batched;
+use super::sql::options as common;
+use super::sql::pool::{self, Pool};
 use crate::background::Background;
 use crate::error::{Error, ErrorKind, Result};
 use crate::promises::{Promises, Wakes};
@@ -98,7 +99,7 @@ impl Options {
         opened.map_err(named("connect"))
     }
 
-    async fn rows(self, background: &Background) -> Result<Rows> {
+    async fn rows(self, background: &Background) -> Result<Batched> {
         let channel = format!("tenure_{}", background.owner());
         let (first, is_told) = pool::on(background.renewals(), first(self.clone(), channel.clone())).await?;
         let words = Words::new(&self, if is_told { channel.clone() } else { String::new() });
@@ -122,8 +123,8 @@ impl Options {
         // Before it is needed: to a distant server it takes longer than a short term.
         tables.renewals.open().await?;
         tables.check_version().await?;
-        let rows = Rows::new(tables, &self.prefix, background);
-        ears.iter().for_each(|ears| ears.tell(rows.pushes()));
+        let rows = Batched::new(tables, &self.prefix, background);
+        ears.iter().for_each(|ears| ears.tell(rows.mailboxes()));
         Ok(rows)
     }
 }

@@ -8,8 +8,8 @@ use tokio_postgres::Config;
 use tokio_postgres::config::{ChannelBinding, Host, SslMode};
 
 use crate::engine::credentials::{Ask, Credentials};
-pub use crate::engine::rows::options::DEFAULT_REQUEST_LIMIT;
-use crate::engine::rows::options::{self, LONGEST_TERM, SHORTEST_TERM};
+pub use crate::engine::sql::options::DEFAULT_REQUEST_LIMIT;
+use crate::engine::sql::options::{self, LONGEST_TERM, SHORTEST_TERM};
 use crate::engine::tls::Certificates;
 use crate::engine::url::{self, Url, invalid};
 use crate::error::Result;

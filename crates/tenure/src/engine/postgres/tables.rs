@@ -15,10 +15,10 @@ use tokio_postgres::{AsyncMessage, Client, Row, Statement};
 use super::connection::{Connection, dial, driven, failure, is_not_acquired};
 use super::options::Options;
 use super::schema::quoted;
-use crate::engine::pushes::Pushes;
-use crate::engine::rows::codec::{self, PAGE, Question, micros, nonsense, owner_bytes};
-use crate::engine::rows::database::{Ask, Database, Kept, Said, Seen};
-use crate::engine::rows::pool::{Driver, Pool, Refusal};
+use crate::engine::batch::database::{Ask, Capacity, Database, Kept, Said, Seen};
+use crate::engine::mailboxes::Mailboxes;
+use crate::engine::sql::codec::{self, PAGE, Question, micros, nonsense, owner_bytes};
+use crate::engine::sql::pool::{Driver, Pool, Refusal};
 use crate::engine::{Cursor, Mode, Page, Record, Stake};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Key;
@@ -64,20 +64,9 @@ impl Database for Tables {
         Promises { longest_term: self.longest_term, wakes, ..super::promises() }
     }
 
-    fn limit(&self) -> Duration {
-        self.requests.limit()
-    }
-
-    fn lanes(&self) -> usize {
-        LANES
-    }
-
-    fn most(&self) -> usize {
-        MOST
-    }
-
-    fn most_of_a_key(&self) -> usize {
-        1
+    fn capacity(&self) -> Capacity {
+        let limit = self.requests.limit();
+        Capacity { limit, flights: LANES, requests: MOST, of_a_key: 1, ends_with_a_claim: false }
     }
 
     async fn fly(&self, asks: &[Ask], alone: bool) -> Result<Vec<Said>> {
@@ -257,17 +246,17 @@ pub(super) struct Ears {
     channel: String,
     /// Whether one listens.
     is_taken: AtomicBool,
-    pushes: OnceLock<Arc<Pushes>>,
+    mailboxes: OnceLock<Arc<Mailboxes>>,
 }
 
 impl Ears {
     pub(super) fn new(channel: String) -> Ears {
-        Ears { channel, is_taken: AtomicBool::new(false), pushes: OnceLock::new() }
+        Ears { channel, is_taken: AtomicBool::new(false), mailboxes: OnceLock::new() }
     }
 
     /// Whom to tell.
-    pub(super) fn tell(&self, pushes: Arc<Pushes>) {
-        let _ = self.pushes.set(pushes);
+    pub(super) fn tell(&self, mailboxes: Arc<Mailboxes>) {
+        let _ = self.mailboxes.set(mailboxes);
     }
 }
 
@@ -291,13 +280,13 @@ impl Ear {
     fn leaves(&self) {
         if self.listens.swap(false, Ordering::SeqCst) {
             self.ears.is_taken.store(false, Ordering::SeqCst);
-            self.ears.pushes.get().into_iter().for_each(|pushes| pushes.ask_all());
+            self.ears.mailboxes.get().into_iter().for_each(|mailboxes| mailboxes.ask_all());
         }
     }
 
     fn hears(&self, message: &AsyncMessage) {
-        if let (AsyncMessage::Notification(message), Some(pushes)) = (message, self.ears.pushes.get()) {
-            pushes.deliver(message.payload().as_bytes(), 0);
+        if let (AsyncMessage::Notification(message), Some(mailboxes)) = (message, self.ears.mailboxes.get()) {
+            mailboxes.deliver(message.payload().as_bytes(), 0);
         }
     }
 }

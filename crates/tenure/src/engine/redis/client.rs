@@ -27,7 +27,7 @@ use super::resp::{
     Elsewhere, Established, Reader, Server, Value, Writer, command, establish, is_demoted, is_no_script,
     refusal,
 };
-use crate::engine::pushes::Pushes;
+use crate::engine::mailboxes::Mailboxes;
 use crate::error::{Error, ErrorKind, Result};
 use crate::observe::{Counter, Histogram};
 
@@ -691,7 +691,7 @@ impl Lane {
 pub(super) struct Subscriber {
     /// What is listened to from the beginning; nothing on a cluster.
     pub(super) channel: Option<Vec<u8>>,
-    pub(super) pushes: Arc<Pushes>,
+    pub(super) mailboxes: Arc<Mailboxes>,
 }
 
 /// The task behind a connection.
@@ -807,7 +807,7 @@ impl Actor {
     }
 
     fn mailboxes(&self) -> usize {
-        self.subscriber.as_ref().map_or(0, |subscriber| subscriber.pushes.count())
+        self.subscriber.as_ref().map_or(0, |subscriber| subscriber.mailboxes.count())
     }
 
     fn read(&mut self, reader: &mut Reader) -> Result<()> {
@@ -849,17 +849,17 @@ impl Actor {
         let floor = if self.options.min_replicas > 0 { u64::MAX } else { self.shared.floor() };
         match kind.text() {
             Some(b"message") if channel.text() == subscriber.channel.as_deref() => {
-                subscriber.pushes.deliver(payload, floor);
+                subscriber.mailboxes.deliver(payload, floor);
             }
             Some(b"smessage") => {
                 if let Some(message) = self.of_this_reign(payload) {
-                    subscriber.pushes.deliver(message, floor);
+                    subscriber.mailboxes.deliver(message, floor);
                 }
             }
             // The slot has left this node, and with it those who wait there.
             Some(b"sunsubscribe") => {
                 self.shared.lock().heard.remove(channel.text().unwrap_or_default());
-                subscriber.pushes.ask_all();
+                subscriber.mailboxes.ask_all();
             }
             _ => {}
         }
@@ -931,7 +931,7 @@ impl Actor {
                         lane.lines == 0
                     };
                     if let Some(subscriber) = self.subscriber.as_ref().filter(|_| !is_first) {
-                        subscriber.pushes.ask_all();
+                        subscriber.mailboxes.ask_all();
                     }
                     return Some(established);
                 }

@@ -22,7 +22,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use tokio::sync::mpsc;
 
 use self::client::{Connection, Lines, Request, Subscriber, connect};
@@ -31,13 +30,13 @@ pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
 use self::replicas::Asker;
 use self::resp::{Encoder, Established, Value, command, is_no_script, refusal, run_id_in, unexpected};
 pub use super::Credentials;
-use super::memory::line;
-use super::pushes::{self, Pushes};
+use super::admission;
+use super::mailboxes::{self, Mailboxes};
 use super::{
-    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, Record, Released, Renewed, Stake, View,
-    Wake,
+    Answer, Busy, Claim, Cursor, Engine, Grant, Mode, Page, Record, Released, Renewed, Stake, View, Wake,
 };
 use crate::background::Background;
+use crate::engine::driver;
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 use crate::promises::{Ends, Promises, Wakes};
@@ -73,7 +72,7 @@ pub struct Redis {
     commands: Connection,
     renewals: Connection,
     lines: Arc<Lines>,
-    pushes: Arc<Pushes>,
+    mailboxes: Arc<Mailboxes>,
     /// Where grants count only when replicas have them.
     acks: Option<mpsc::Sender<Asker>>,
     background: Background,
@@ -103,7 +102,8 @@ impl Options {
         let commands = Connection::new(&options, background.is_on_the_callers_thread());
         let counter = lock::counter(&options.prefix);
         let channel = lock::channel(&options.prefix, background.owner());
-        let pushes = Arc::new(Pushes::new(&options.prefix, hand_back(&commands, &options.prefix, &counter)));
+        let mailboxes =
+            Arc::new(Mailboxes::new(&options.prefix, hand_back(&commands, &options.prefix, &counter)));
         let first = connect(background.requests(), &options, Some(channel.clone())).await?;
         let second = connect(background.renewals(), &options, None).await?;
         let third = match options.min_replicas {
@@ -112,7 +112,7 @@ impl Options {
         };
         let scope = Scope::Server { counter, channel };
         let first = [Some(first), Some(second), third];
-        let redis = Redis::start(&options, scope, commands, pushes, background, first);
+        let redis = Redis::start(&options, scope, commands, mailboxes, background, first);
         if let Some(sentinels) = &options.sentinels {
             let following = sentinels.clone().follow(options.clone(), Arc::downgrade(&redis.lines));
             background.renewals().spawn(following);
@@ -122,7 +122,7 @@ impl Options {
 }
 
 /// How a hold that nobody waits for is given back: down the command connection, which it came from.
-fn hand_back(commands: &Connection, prefix: &str, counter: &[u8]) -> pushes::HandBack {
+fn hand_back(commands: &Connection, prefix: &str, counter: &[u8]) -> mailboxes::HandBack {
     let (commands, prefix, counter) = (Arc::clone(commands), prefix.to_owned(), counter.to_vec());
     Box::new(move |(key, owner)| {
         let Ok(names) = Names::new(&prefix, &key) else { return };
@@ -148,7 +148,7 @@ impl Redis {
         options: &Arc<Options>,
         scope: Scope,
         commands: Connection,
-        pushes: Arc<Pushes>,
+        mailboxes: Arc<Mailboxes>,
         background: &Background,
         first: [Option<Established>; 3],
     ) -> Redis {
@@ -159,7 +159,7 @@ impl Redis {
             Scope::Server { channel, .. } => Some(channel.clone()),
             Scope::Slots { .. } => None,
         };
-        let (lines, subscriber) = (Arc::default(), Subscriber { channel, pushes: pushes.clone() });
+        let (lines, subscriber) = (Arc::default(), Subscriber { channel, mailboxes: mailboxes.clone() });
         let acks = replicas::start(options, &lines, background, third);
         commands.start(background.requests(), &lines, options.clone(), Some(subscriber), first);
         renewals.start(background.renewals(), &lines, renewal_options, None, second);
@@ -171,7 +171,7 @@ impl Redis {
             commands,
             renewals,
             lines,
-            pushes,
+            mailboxes,
             acks,
             background: background.clone(),
         }
@@ -207,28 +207,7 @@ impl Redis {
         Ok(Cow::Owned(channel))
     }
 
-    /// Claims. A number is worth nothing if it came from another server than the one whose counter was raised, and where
-    /// replicas have to acknowledge it, a grant counts only then.
-    async fn claim_for_sure(&self, claim: &Claim) -> Result<Answer> {
-        let changes = self.lines.changes();
-        let answer = self.claim_here(claim).await?;
-        let Answer::Granted(Grant { made, .. }) = answer else { return Ok(answer) };
-        if matches!(self.scope, Scope::Server { .. }) && self.commands.lock().is_reign_due() {
-            let info = self.commands.info("server").await.map_err(Error::maybe)?;
-            if !self.lines.is_led_to(&run_id_in(&info)) {
-                let what = "another server answers behind the open connection";
-                return Err(Error::new(ErrorKind::Unavailable, what).maybe());
-            }
-        }
-        if self.acks.is_some() {
-            // Boxed, so that a claim without it stays small.
-            Box::pin(self.confirm(claim, made, changes)).await?;
-        }
-        Ok(answer)
-    }
-
     async fn claim_here(&self, claim: &Claim) -> Result<Answer> {
-        line::check(claim.mode, None)?;
         let names = Names::new(&self.prefix, &claim.key)?;
         let value = lock::encode(claim.owner, &self.identity, lock::unix_ms(), &claim.value);
         if claim.mode != Mode::Exclusive {
@@ -246,7 +225,7 @@ impl Redis {
                 }
                 // A message about an earlier hold of this owner is out of date: unread, it must not
                 // hand this one back.
-                self.pushes.granted(claim.owner);
+                self.mailboxes.granted(claim.owner);
                 return Ok(Answer::Granted(Grant { raw, term: claim.term, made: true }));
             }
             Entered::Yes { .. } => true,
@@ -260,7 +239,7 @@ impl Redis {
 
     /// Asks by script: to share a key, and where the free case did not do.
     async fn settle(&self, claim: &Claim, names: Names<'_>, value: &[u8], fresh: bool) -> Result<Answer> {
-        let mailbox = claim.join.then(|| self.pushes.register(&claim.key, claim.owner));
+        let mailbox = claim.join.then(|| self.mailboxes.register(&claim.key, claim.owner));
         let channel = match claim.join {
             true => self.listen(names.slot()).await?,
             false => Cow::default(),
@@ -274,14 +253,14 @@ impl Redis {
                 // The counter was lost between two requests: ask for a number again, while holding.
                 Said::Granted(grant) if grant.raw <= self.commands.floor() => {}
                 Said::Granted(grant) => {
-                    self.pushes.granted(claim.owner);
+                    self.mailboxes.granted(claim.owner);
                     return Ok(Answer::Granted(grant));
                 }
                 Said::Busy(way) => {
-                    let wake = mailbox.map_or_else(Wake::never, pushes::Registration::into_wake);
+                    let wake = mailbox.map_or_else(Wake::never, mailboxes::Registration::into_wake);
                     return Ok(Answer::Busy(self.busy(way, claim.term, wake)));
                 }
-                Said::Used(mode) => line::check(claim.mode, Some(mode))?,
+                Said::Used(mode) => admission::check(claim.mode, Some(mode))?,
                 Said::Kept(_) | Said::Lost => return Err(unexpected(&[])),
             }
         }
@@ -316,19 +295,19 @@ impl Redis {
         match answer {
             Ok(Said::Kept(term)) => Renewed::Kept(term),
             Ok(Said::Busy(way)) => {
-                let wake = self.pushes.listen_again(stake.owner);
+                let wake = self.mailboxes.listen_again(stake.owner);
                 Renewed::Waiting(self.busy(way, stake.term, wake))
             }
             Ok(Said::Lost) => {
-                self.pushes.forget(stake.owner);
+                self.mailboxes.forget(stake.owner);
                 Renewed::Lost
             }
             Ok(Said::Granted(_) | Said::Used(_)) => self.renewed(stake, Err(unexpected(&[]))),
-            Err(error) => Renewed::Unknown(about("renew", &stake.key)(error)),
+            Err(error) => Renewed::Unknown(error),
         }
     }
 
-    async fn renew_inner(&self, stakes: &[Stake]) -> Vec<Renewed> {
+    async fn renew_here(&self, stakes: &[Stake]) -> Vec<Renewed> {
         let is_sound = |stake: &&Stake| Names::new(&self.prefix, &stake.key).is_ok();
         let sound: Vec<&Stake> = stakes.iter().filter(is_sound).collect();
         let mut renewed = Vec::with_capacity(sound.len());
@@ -359,31 +338,6 @@ impl Redis {
         };
         stakes.iter().map(answer).collect()
     }
-
-    /// Names, of which those of locks are told.
-    async fn list_inner(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        let after = after.as_ref().map(|cursor| &*cursor.0);
-        let reply = self.commands.ask_one(lock::scan(after, &self.prefix, starts_with)?).await?;
-        let (names, next) = lock::scanned(&reply)?;
-        let mut keys = Vec::new();
-        if !names.is_empty() {
-            let beginnings = self.commands.ask(lock::beginnings(&names)).await?;
-            // A name that this user may not see is left out; a command that it may not use is told.
-            let refused = |it: &&Value| matches!(it, Value::Error(text) if text.starts_with("NOPERM") && text.contains("command"));
-            if let Some(Value::Error(text)) = beginnings.iter().find(refused) {
-                return Err(refusal(text));
-            }
-            let locks = names.iter().zip(&beginnings).filter(|(_, begins)| begins.text() == Some(b"t1:"));
-            keys.extend(locks.filter_map(|(name, _)| lock::key_of(name, &self.prefix)));
-        }
-        keys.sort();
-        keys.dedup();
-        Ok(Page { keys, next })
-    }
-}
-
-fn about<'a>(operation: &'static str, key: &'a Key) -> impl FnOnce(Error) -> Error + use<'a> {
-    move |error| error.operation(operation).key(key).engine(ENGINE)
 }
 
 fn number(reply: &Value) -> Result<u64> {
@@ -428,91 +382,104 @@ pub(super) fn promises() -> Promises {
     }
 }
 
-#[async_trait]
-impl Engine for Redis {
+impl driver::Driver for Redis {
     fn promises(&self) -> Promises {
         Promises { longest_term: self.longest_term, ..promises() }
     }
 
+    /// Claims. A number is worth nothing if it came from another server than the one whose counter was raised, and where
+    /// replicas have to acknowledge it, a grant counts only then.
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        self.claim_for_sure(claim).await.map_err(about("claim", &claim.key))
+        let changes = self.lines.changes();
+        let answer = self.claim_here(claim).await?;
+        let Answer::Granted(Grant { made, .. }) = answer else { return Ok(answer) };
+        if matches!(self.scope, Scope::Server { .. }) && self.commands.lock().is_reign_due() {
+            let info = self.commands.info("server").await.map_err(Error::maybe)?;
+            if !self.lines.is_led_to(&run_id_in(&info)) {
+                let what = "another server answers behind the open connection";
+                return Err(Error::new(ErrorKind::Unavailable, what).maybe());
+            }
+        }
+        if self.acks.is_some() {
+            // Boxed, so that a claim without it stays small.
+            Box::pin(self.confirm(claim, made, changes)).await?;
+        }
+        Ok(answer)
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
+    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
         let changes = self.lines.changes();
-        let mut renewed = self.renew_inner(stakes).await;
+        let mut renewed = self.renew_here(stakes).await;
         let is_kept = |renewed: &Renewed| matches!(renewed, Renewed::Kept(_));
         // What replicas do not have in time is not known to be renewed: the holder's clock runs on.
         let kept = renewed.iter().position(is_kept);
         if let Some(at) = kept
             && let Err(error) = self.acknowledged(changes, &stakes[at].key).await
         {
-            let kept = stakes.iter().zip(&mut renewed).filter(|(_, renewed)| is_kept(renewed));
-            kept.for_each(|(stake, renewed)| {
-                *renewed = Renewed::Unknown(about("renew", &stake.key)(error.clone()));
-            });
+            for kept in renewed.iter_mut().filter(|renewed| is_kept(renewed)) {
+                *kept = Renewed::Unknown(error.clone());
+            }
         }
-        renewed
+        Ok(renewed)
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {
-        let release = async {
-            let names = Names::new(&self.prefix, &stake.key)?;
-            let request = lock::release(names, stake.owner, &self.counter(&names, &self.commands));
-            let answered = self.commands.ask(request);
-            // Only now: a grant that is pushed to nobody is handed back, and that must not come first, for
-            // then it would seem that there was nothing left to release.
-            self.pushes.forget(stake.owner);
-            match number(&answered.await?.pop().unwrap_or(Value::Nil))? {
-                0 => Ok(Released::WasLost),
-                _ => Ok(Released::Released),
-            }
-        };
-        release.await.map_err(about("release", &stake.key))
+        let names = Names::new(&self.prefix, &stake.key)?;
+        let request = lock::release(names, stake.owner, &self.counter(&names, &self.commands));
+        let answered = self.commands.ask(request);
+        // Only now: a grant that is pushed to nobody is handed back, and that must not come first, for
+        // then it would seem that there was nothing left to release.
+        self.mailboxes.forget(stake.owner);
+        match number(&answered.await?.pop().unwrap_or(Value::Nil))? {
+            0 => Ok(Released::WasLost),
+            _ => Ok(Released::Released),
+        }
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        let note = async {
-            let (names, changes) = (Names::new(&self.prefix, &stake.key)?, self.lines.changes());
-            match number(&self.commands.ask_one(lock::note(names, stake.owner, &record.0)).await?)? {
-                0 => Err(Error::new(ErrorKind::Lost, "the stake does not hold the key")),
-                _ => self.acknowledged(changes, &stake.key).await.map_err(Error::maybe),
-            }
-        };
-        note.await.map_err(about("note", &stake.key))
+        let (names, changes) = (Names::new(&self.prefix, &stake.key)?, self.lines.changes());
+        match number(&self.commands.ask_one(lock::note(names, stake.owner, &record.0)).await?)? {
+            0 => Err(driver::not_held()),
+            _ => self.acknowledged(changes, &stake.key).await.map_err(Error::maybe),
+        }
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        let look = async {
-            let names = Names::new(&self.prefix, key)?;
-            Ok((seen(&self.commands.ask_one(lock::look(names)).await?)?, names.all()))
-        };
-        let ((holders, waiters, note), physical) = look.await.map_err(about("look", key))?;
-        let wake = super::look_again(&self.background);
-        Ok(View { holders, waiters, note, physical, wake })
+        let names = Names::new(&self.prefix, key)?;
+        let (holders, waiters, note) = seen(&self.commands.ask_one(lock::look(names)).await?)?;
+        Ok(View { holders, waiters, note, physical: names.all(), wake: super::look_again(&self.background) })
     }
 
+    /// Names, of which those of locks are told.
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        let page = self.list_inner(starts_with, after).await;
-        page.map_err(|error| error.operation("list").engine(ENGINE))
-    }
-
-    async fn time(&self, key: &Key) -> Result<Duration> {
-        let time = async {
-            match self.commands.ask_one(Request::plain(command(&[b"TIME"]), 1)).await? {
-                Value::Error(text) => Err(refusal(&text)),
-                Value::List(parts) => {
-                    let numbers: Vec<u64> =
-                        parts.iter().filter_map(|part| part.lossy().parse().ok()).collect();
-                    let [seconds, micros] = numbers[..] else { return Err(unexpected(&parts)) };
-                    Ok(Duration::from_secs(seconds) + Duration::from_micros(micros))
-                }
-                other => Err(unexpected(&[other])),
+        let after = after.as_ref().map(|cursor| &*cursor.0);
+        let reply = self.commands.ask_one(lock::scan(after, &self.prefix, starts_with)?).await?;
+        let (names, next) = lock::scanned(&reply)?;
+        let mut keys = Vec::new();
+        if !names.is_empty() {
+            let beginnings = self.commands.ask(lock::beginnings(&names)).await?;
+            // A name that this user may not see is left out; a command that it may not use is told.
+            let refused = |it: &&Value| matches!(it, Value::Error(text) if text.starts_with("NOPERM") && text.contains("command"));
+            if let Some(Value::Error(text)) = beginnings.iter().find(refused) {
+                return Err(refusal(text));
             }
-        };
-        time.await.map_err(about("time", key))
+            let locks = names.iter().zip(&beginnings).filter(|(_, begins)| begins.text() == Some(b"t1:"));
+            keys.extend(locks.filter_map(|(name, _)| lock::key_of(name, &self.prefix)));
+        }
+        keys.sort();
+        keys.dedup();
+        Ok(Page { keys, next })
     }
 
-    /// It learns of what is gone by renewals.
-    fn on_doubt(&self, _doubt: Doubt) {}
+    async fn time(&self, _key: &Key) -> Result<Duration> {
+        match self.commands.ask_one(Request::plain(command(&[b"TIME"]), 1)).await? {
+            Value::Error(text) => Err(refusal(&text)),
+            Value::List(parts) => {
+                let numbers: Vec<u64> = parts.iter().filter_map(|part| part.lossy().parse().ok()).collect();
+                let [seconds, micros] = numbers[..] else { return Err(unexpected(&parts)) };
+                Ok(Duration::from_secs(seconds) + Duration::from_micros(micros))
+            }
+            other => Err(unexpected(&[other])),
+        }
+    }
 }

@@ -19,7 +19,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -30,12 +29,13 @@ use self::options::Options;
 pub use self::options::url_of;
 use self::transaction::{Me, Swept, Transaction};
 use self::worker::{Queue, Worker};
-use super::{Answer, Busy, Claim, Cursor, Doubt, Engine, Page, Record, Released, Renewed, Stake, View, Wake};
+use super::{Answer, Busy, Claim, Cursor, Engine, Page, Record, Released, Renewed, Stake, View, Wake};
 use crate::background::Background;
+use crate::engine::driver;
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Key;
 use crate::promises::{Ends, Promises, Wakes as Told};
-use crate::time::{check_term, since_1970};
+use crate::time::since_1970;
 
 const ENGINE: &str = "sqlite";
 const SHORTEST_TERM: Duration = Duration::from_millis(100);
@@ -174,34 +174,6 @@ impl Sqlite {
             }
         }
     }
-
-    async fn claim_inner(&self, claim: &Claim) -> Result<Answer> {
-        check_term(claim.term, &self.promises())?;
-        let mailbox =
-            match claim.join {
-                false => None,
-                true => Some(self.wakes.register(&claim.key, claim.owner).map_err(|error| {
-                    explain_io(error, "no pipe for wakes can be made beside", &self.path)
-                })?),
-            };
-        let (asks, owner, queue) = (claim.clone(), claim.owner, self.queue.clone());
-        let work = move |transaction: &mut Transaction<'_>| {
-            queue.refuse_if_leaving()?;
-            transaction.claim(&asks)
-        };
-        match self.ask(false, work).await? {
-            (Answer::Busy(busy), before) => {
-                self.wakes.watch(owner, before);
-                let mailbox = mailbox.filter(|_| busy.ahead.is_some());
-                Ok(Answer::Busy(Busy { wake: mailbox.map_or_else(Wake::never, Wake::new), ..busy }))
-            }
-            (granted, _) => {
-                // Whatever was told of an earlier hold is out of date.
-                self.wakes.forget(owner);
-                Ok(granted)
-            }
-        }
-    }
 }
 
 /// Opens everything, on the thread that will work with it.
@@ -248,10 +220,6 @@ fn named(operation: &'static str) -> impl Fn(Error) -> Error {
     move |error| error.operation(operation).engine(ENGINE)
 }
 
-fn about<'a>(operation: &'static str, key: &'a Key) -> impl FnOnce(Error) -> Error + use<'a> {
-    move |error| error.operation(operation).key(key).engine(ENGINE)
-}
-
 /// How its URLs are written.
 pub(super) const URLS: &[&str] = &["sqlite:PATH"];
 
@@ -277,41 +245,53 @@ pub(super) fn promises() -> Promises {
     }
 }
 
-#[async_trait]
-impl Engine for Sqlite {
+impl driver::Driver for Sqlite {
     fn promises(&self) -> Promises {
         Promises { longest_term: self.longest_term, ..promises() }
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        self.claim_inner(claim).await.map_err(about("claim", &claim.key))
+        let mailbox =
+            match claim.join {
+                false => None,
+                true => Some(self.wakes.register(&claim.key, claim.owner).map_err(|error| {
+                    explain_io(error, "no pipe for wakes can be made beside", &self.path)
+                })?),
+            };
+        let (asks, owner, queue) = (claim.clone(), claim.owner, self.queue.clone());
+        let work = move |transaction: &mut Transaction<'_>| {
+            queue.refuse_if_leaving()?;
+            transaction.claim(&asks)
+        };
+        match self.ask(false, work).await? {
+            (Answer::Busy(busy), before) => {
+                self.wakes.watch(owner, before);
+                let mailbox = mailbox.filter(|_| busy.ahead.is_some());
+                Ok(Answer::Busy(Busy { wake: mailbox.map_or_else(Wake::never, Wake::new), ..busy }))
+            }
+            (granted, _) => {
+                // Whatever was told of an earlier hold is out of date.
+                self.wakes.forget(owner);
+                Ok(granted)
+            }
+        }
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        if stakes.is_empty() {
-            return Vec::new();
-        }
+    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
         let asks = stakes.to_vec();
         let renew = move |transaction: &mut Transaction<'_>| {
             asks.iter().map(|stake| transaction.renew(stake)).collect::<Step<Vec<_>>>()
         };
-        match self.ask(true, renew).await {
-            Ok(answers) => {
-                let heard = |(stake, (renewed, before)): (&Stake, _)| {
-                    match &renewed {
-                        Renewed::Waiting(_) => self.wakes.watch(stake.owner, before),
-                        Renewed::Lost => self.wakes.forget(stake.owner),
-                        Renewed::Kept(_) | Renewed::Unknown(_) => {}
-                    }
-                    renewed
-                };
-                stakes.iter().zip(answers).map(heard).collect()
+        let answers = self.ask(true, renew).await?;
+        let heard = |(stake, (renewed, before)): (&Stake, _)| {
+            match &renewed {
+                Renewed::Waiting(_) => self.wakes.watch(stake.owner, before),
+                Renewed::Lost => self.wakes.forget(stake.owner),
+                Renewed::Kept(_) | Renewed::Unknown(_) => {}
             }
-            Err(error) => {
-                let unknown = |stake: &Stake| Renewed::Unknown(about("renew", &stake.key)(error.clone()));
-                stakes.iter().map(unknown).collect()
-            }
-        }
+            renewed
+        };
+        Ok(stakes.iter().zip(answers).map(heard).collect())
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {
@@ -321,33 +301,26 @@ impl Engine for Sqlite {
             wakes.forget(asks.owner);
             transaction.release(&asks)
         };
-        self.ask(false, release).await.map_err(about("release", &stake.key))
+        self.ask(false, release).await
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
         let (asks, record) = (stake.clone(), record.clone());
-        self.ask(false, move |transaction| transaction.note(&asks, &record))
-            .await
-            .map_err(about("note", &stake.key))
+        self.ask(false, move |transaction| transaction.note(&asks, &record)).await
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
         let asks = key.clone();
-        let view =
-            self.ask(false, move |transaction| transaction.look(&asks)).await.map_err(about("look", key))?;
+        let view = self.ask(false, move |transaction| transaction.look(&asks)).await?;
         Ok(View { wake: super::look_again(&self.background), ..view })
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
         let starts_with = starts_with.to_owned();
-        let list = self.ask(false, move |transaction| transaction.list(&starts_with, after.as_ref())).await;
-        list.map_err(named("list"))
+        self.ask(false, move |transaction| transaction.list(&starts_with, after.as_ref())).await
     }
 
     async fn time(&self, _key: &Key) -> Result<Duration> {
         Ok(since_1970())
     }
-
-    /// It learns of what is gone by renewals.
-    fn on_doubt(&self, _doubt: Doubt) {}
 }

@@ -14,7 +14,7 @@ use rusqlite::{Connection, OptionalExtension, Params, Row};
 use super::clients::{ClientId, Folder, Reach};
 use super::database::{Boot, Step, wall_micros};
 use super::{LONGEST_QUEUE, LONGEST_TERM};
-use crate::engine::memory::line;
+use crate::engine::admission;
 use crate::engine::{
     Answer, Busy, Claim, Cursor, Grant, Holder, Mode, Page, Record, Released, Renewed, Stake, View, Wake,
 };
@@ -72,7 +72,7 @@ struct Line {
 
 /// One transaction.
 pub(super) struct Transaction<'a> {
-    rows: Rows<'a>,
+    rows: Batched<'a>,
     me: &'a Me,
     boot: &'a Boot,
     now: i64,
@@ -88,17 +88,17 @@ pub(super) struct Transaction<'a> {
 
 impl Line {
     fn fits_beside_others(&self, owner: Owner, mode: Mode) -> bool {
-        line::fits(self.holds.iter().filter(|held| held.owner != owner).map(|held| held.mode), mode)
+        admission::fits(self.holds.iter().filter(|held| held.owner != owner).map(|held| held.mode), mode)
     }
 
     fn in_use(&self, owner: Owner) -> Option<Mode> {
         let holders = self.holds.iter().map(|held| (held.owner, held.mode));
-        line::in_use(holders.chain(self.head.iter().map(|place| (place.owner, place.mode))), owner)
+        admission::in_use(holders.chain(self.head.iter().map(|place| (place.owner, place.mode))), owner)
     }
 }
 
 impl<'a> Transaction<'a> {
-    pub(super) fn new(rows: Rows<'a>, me: &'a Me, boot: &'a Boot, now: i64) -> Transaction<'a> {
+    pub(super) fn new(rows: Batched<'a>, me: &'a Me, boot: &'a Boot, now: i64) -> Transaction<'a> {
         let (dead, pipes, told, buried) = (HashMap::new(), HashMap::new(), Vec::new(), Vec::new());
         Transaction { rows, me, boot, now, counter: None, dead, pipes, told, buried }
     }
@@ -150,7 +150,7 @@ impl<'a> Transaction<'a> {
         }
         while let Some(place) = self.rows.head(key)? {
             let counts = place.deadline > self.now;
-            if counts && !line::fits(holds.iter().map(|held| held.mode), place.mode) {
+            if counts && !admission::fits(holds.iter().map(|held| held.mode), place.mode) {
                 return Ok(Line { holds, head: Some(place) });
             }
             self.rows.remove_place(key, place.owner)?;
@@ -236,10 +236,10 @@ impl<'a> Transaction<'a> {
             let holds = line.holds.iter().any(|held| held.owner == owner);
             line.fits_beside_others(owner, claim.mode) && (holds || line.head.is_none())
         };
-        if !admits(&line) || line::check(claim.mode, line.in_use(owner)).is_err() {
+        if !admits(&line) || admission::check(claim.mode, line.in_use(owner)).is_err() {
             line = self.settle_among_the_living(key)?;
         }
-        line::check(claim.mode, line.in_use(owner))?;
+        admission::check(claim.mode, line.in_use(owner))?;
         let held = line.holds.iter().find(|held| held.owner == owner);
         if admits(&line) {
             let grant = match held {
@@ -325,7 +325,7 @@ impl<'a> Transaction<'a> {
 
     fn busy(&self, line: &Line, ahead: Option<usize>, term: Duration) -> (Busy, Before) {
         let ends = line.holds.iter().map(|held| span(held.until - self.now));
-        let ask_within = line::ask_within(ahead, ends, term);
+        let ask_within = admission::ask_within(ahead, ends, term);
         let mut before: Vec<ClientId> = line
             .holds
             .iter()
@@ -387,7 +387,7 @@ impl<'a> Transaction<'a> {
     pub(super) fn note(&mut self, stake: &Stake, record: &Record) -> Step<()> {
         let until = self.rows.holds_until(&stake.key, stake.owner)?;
         if until.is_none_or(|until| until <= self.now) {
-            return Err(Error::new(ErrorKind::Lost, "the key is not held by this owner any more").into());
+            return Err(crate::engine::driver::not_held().into());
         }
         Ok(self.rows.set_note(&stake.key, &record.0, wall_micros()).map(drop)?)
     }
@@ -514,7 +514,7 @@ struct Place {
 
 /// The tables: one function for each statement. Times are nanoseconds of the store's clock.
 #[derive(Clone, Copy)]
-pub(super) struct Rows<'a>(pub(super) &'a Connection);
+pub(super) struct Batched<'a>(pub(super) &'a Connection);
 
 type Sql<T> = rusqlite::Result<T>;
 
@@ -571,7 +571,7 @@ fn held(row: &Row<'_>) -> Sql<Held> {
     })
 }
 
-impl Rows<'_> {
+impl Batched<'_> {
     /// Carries out a statement. Answers how many rows it changed.
     fn run(self, sql: &str, with: impl Params) -> Sql<usize> {
         self.0.prepare_cached(sql)?.execute(with)

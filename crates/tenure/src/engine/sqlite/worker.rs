@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use super::clients::{Turn, Wakes, tell};
 use super::database::{Database, Step, StoreClock, Trouble, explain, is_busy};
-use super::transaction::{Me, Rows, Swept, To, Told, Transaction};
+use super::transaction::{Batched, Me, Swept, To, Told, Transaction};
 use crate::error::{Error, ErrorKind, Result};
 
 /// Every so many transactions something that ran out is removed.
@@ -115,7 +115,7 @@ impl Worker {
         self.transactions += 1;
         let me = self.me.clone();
         let mut transaction =
-            Transaction::new(Rows(&self.database.connection), &me, &self.database.boot, now);
+            Transaction::new(Batched(&self.database.connection), &me, &self.database.boot, now);
         let mut work = || -> Step<()> {
             for task in &mut *tasks {
                 task.run(&mut transaction)?;
@@ -176,7 +176,7 @@ impl Worker {
     /// Gives up what this client has, unless a copy of its liveness lives on in another process.
     fn leave(&mut self) {
         let id = self.me.id;
-        let knows = |database: &Database| Rows(&database.connection).has_client(id).unwrap_or(true);
+        let knows = |database: &Database| Batched(&database.connection).has_client(id).unwrap_or(true);
         if knows(&self.database) {
             let turnstile = self.turnstile.try_clone();
             let _turn = turnstile.as_ref().ok().map(Turn::wait);

@@ -15,22 +15,19 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
-
 use self::names::Names;
 use self::store::Store;
 pub use super::Credentials;
 use super::credentials::Ask;
-use super::memory::line;
 use super::tls::tls_settings;
 use super::url::{self, Url, invalid};
 use super::{Answer, Claim, Cursor, Doubt, Engine, Page, Record, Released, Renewed, Stake, View};
 use crate::background::Background;
-use crate::engine::MAX_OFFICE_VALUE_BYTES;
-use crate::error::{Error, ErrorKind, Result};
+use crate::engine::driver;
+use crate::error::{Error, Result};
 use crate::key::Key;
 use crate::promises::{Ends, Promises, Wakes};
-use crate::time::{DEFAULT_TERM, check_term, read_span};
+use crate::time::{DEFAULT_TERM, read_span};
 
 const ENGINE: &str = "zookeeper";
 /// Clients that may wait for one key: each that comes or goes reads the names of all.
@@ -99,12 +96,7 @@ fn named(operation: &'static str) -> impl Fn(Error) -> Error {
     move |error| error.operation(operation).engine(ENGINE)
 }
 
-fn about(operation: &'static str, key: &Key) -> impl Fn(Error) -> Error {
-    move |error| error.operation(operation).key(key).engine(ENGINE)
-}
-
-#[async_trait]
-impl Engine for Zookeeper {
+impl driver::Driver for Zookeeper {
     fn promises(&self) -> Promises {
         let sessions = &self.0.sessions;
         Promises {
@@ -115,16 +107,7 @@ impl Engine for Zookeeper {
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        let about = about("claim", &claim.key);
-        check_term(claim.term, &self.promises()).map_err(&about)?;
-        line::check(claim.mode, None).map_err(&about)?;
-        if claim.value.len() > MAX_OFFICE_VALUE_BYTES {
-            let what = format!(
-                "a value has at most {MAX_OFFICE_VALUE_BYTES} bytes, this one has {}",
-                claim.value.len()
-            );
-            return Err(about(Error::new(ErrorKind::Invalid, what)));
-        }
+        driver::check_value(claim)?;
         // Known, and taken, before anything is sent: a release that comes behind waits for it.
         let (node, turn) = match self.0.nodes.get(claim.owner) {
             Some(node) => (node, None),
@@ -134,37 +117,32 @@ impl Engine for Zookeeper {
                 (node, turn)
             }
         };
-        self.0.carry(self.0.clone().claim(claim.clone(), node, turn)).await.map_err(about)
+        self.0.carry(self.0.clone().claim(claim.clone(), node, turn)).await
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        let answers = self.0.renew(stakes).await;
-        let named = |(stake, answer): (&Stake, Renewed)| match answer {
-            Renewed::Unknown(error) => Renewed::Unknown(about("renew", &stake.key)(error)),
-            answer => answer,
-        };
-        stakes.iter().zip(answers).map(named).collect()
+    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
+        Ok(self.0.renew(stakes).await)
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {
-        self.0.carry(self.0.clone().release(stake.clone())).await.map_err(about("release", &stake.key))
+        self.0.carry(self.0.clone().release(stake.clone())).await
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
         let noting = self.0.clone().note(stake.clone(), record.clone());
-        self.0.carry(noting).await.map_err(about("note", &stake.key))
+        self.0.carry(noting).await
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        self.0.carry(self.0.clone().look(key.clone())).await.map_err(about("look", key))
+        self.0.carry(self.0.clone().look(key.clone())).await
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        self.0.carry(self.0.clone().list(starts_with.to_owned(), after)).await.map_err(named("list"))
+        self.0.carry(self.0.clone().list(starts_with.to_owned(), after)).await
     }
 
-    async fn time(&self, key: &Key) -> Result<Duration> {
-        self.0.carry(self.0.clone().time()).await.map_err(about("time", key))
+    async fn time(&self, _key: &Key) -> Result<Duration> {
+        self.0.carry(self.0.clone().time()).await
     }
 
     fn on_doubt(&self, doubt: Doubt) {
@@ -306,6 +284,7 @@ impl Options {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::ErrorKind;
 
     #[test]
     fn urls_are_read() {

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use super::Layout;
 use crate::engine::Mode;
-use crate::engine::admission::{self, Line, read_word, word};
+use crate::engine::ordered::{self, Line, read_word, word};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 
@@ -299,7 +299,7 @@ fn numbers_end() -> Error {
         .advice("delete the directory while nobody holds the lock or waits for it")
 }
 
-impl admission::Entry for Entry {
+impl ordered::Entry for Entry {
     fn mode(&self) -> Mode {
         self.mode
     }

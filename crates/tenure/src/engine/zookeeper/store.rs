@@ -21,7 +21,7 @@ use super::sessions::{Changed, Landed, Outcome, Room, Session, Sessions, Step, W
 use super::{LONGEST_QUEUE, Layout, Options};
 use crate::Token;
 use crate::background::Background;
-use crate::engine::admission::{Line, Place};
+use crate::engine::ordered::{Line, Place};
 use crate::engine::{
     Answer, Busy, Claim, Cursor, Doubt, Grant, Holder, Page, Record, Released, Renewed, Stake, View, Wake,
     Woken,
@@ -993,7 +993,7 @@ impl Store {
 
     /// Writes a record in one transaction with the proof that the entry is there.
     pub(super) async fn note(self: Arc<Self>, stake: Stake, record: Record) -> Result<()> {
-        let lost = || Error::new(ErrorKind::Lost, "the key is not held by this owner any more");
+        let lost = crate::engine::driver::not_held;
         let node = self.nodes.get(stake.owner).ok_or_else(lost)?;
         let state = node.state();
         let session = state.session.filter(|_| state.holds).ok_or_else(lost)?;

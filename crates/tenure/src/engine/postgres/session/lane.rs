@@ -18,8 +18,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::line::{How, Line, Session, Told};
 use super::{Shared, gone, unlock_refused};
+use crate::engine::batch::database::Way;
 use crate::engine::postgres::connection::failure;
-use crate::engine::rows::database::Way;
 use crate::engine::{Answer, Busy, Claim, Grant, Record, Released, Renewed, Wake, Woken};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Owner;

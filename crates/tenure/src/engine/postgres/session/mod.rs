@@ -20,7 +20,6 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_postgres::Client;
 use tokio_postgres::types::{ToSql, Type};
@@ -31,15 +30,15 @@ use self::names::Names;
 use self::side::{Side, Word};
 use super::connection::dial;
 use crate::background::Background;
-use crate::engine::rows::codec::{self, LONGEST_QUEUE, PAGE, owner_bytes};
-use crate::engine::rows::pool::on;
+use crate::engine::driver;
+use crate::engine::sql::codec::{self, LONGEST_QUEUE, PAGE, owner_bytes};
+use crate::engine::sql::pool::on;
 use crate::engine::{
     Answer, Claim, Cursor, Doubt, Engine, Mode, Page, Record, Released, Renewed, Stake, View, Wake,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 use crate::promises::{Ends, Promises, Wakes};
-use crate::time::check_term;
 
 pub(super) const NAME: &str = "postgres-session";
 const SHORTEST_TERM: Duration = Duration::from_millis(100);
@@ -207,36 +206,6 @@ impl Sessions {
         // A lane ends with the background only; then the answer does not come, which is told below.
         let _ = self.lanes[lane_of(lock, self.lanes.len())].send(Command::For(lock, owner, request));
     }
-
-    fn check(&self, claim: &Claim) -> Result<()> {
-        check_term(claim.term, &self.promises)?;
-        match claim.mode {
-            Mode::Exclusive => Ok(()),
-            Mode::Shared => Err(not_promised("shared holds")),
-            Mode::Permits { .. } => Err(not_promised("permits")),
-        }
-    }
-
-    async fn looked(&self, key: &Key) -> Result<View> {
-        let names = &self.shared.names;
-        let (lock, row) = (names.lock(key), names.row(key));
-        let text = format!(
-            "select kind, owner, 1, 0, 0, left_us, raw, host, since_ms, value from {}.session_look($1, $2)",
-            names.quoted
-        );
-        let rows = side::ask(&self.shared, &text, &[(&lock, Type::INT8), (&row, Type::TEXT)]).await?;
-        Ok(codec::seen(&rows, names.physical(key))?.view(Wake::never()))
-    }
-
-    async fn listed(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        let names = &self.shared.names;
-        let starts = format!("{}{starts_with}", names.prefix);
-        let after = after.map(|cursor| format!("{}{}", names.prefix, cursor.0)).unwrap_or_default();
-        let text = format!("select session_list from {}.session_list($1, $2, $3)", names.quoted);
-        let values: [Value<'_>; 3] =
-            [(&starts, Type::TEXT), (&after, Type::TEXT), (&(i32::from(PAGE) + 1), Type::INT4)];
-        codec::page(&side::ask(&self.shared, &text, &values).await?, &names.prefix)
-    }
 }
 
 /// Takes what is not this client's from an owner: a place at once, a hold by asking its client.
@@ -278,21 +247,23 @@ fn unanswered<T>(_: T) -> Error {
     gone("the client's connection ended before the answer came").maybe()
 }
 
-#[async_trait]
-impl Engine for Sessions {
+impl driver::Driver for Sessions {
     fn promises(&self) -> Promises {
         self.promises.clone()
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        let named = |error: Error| error.operation("claim").key(&claim.key).engine(NAME);
-        self.check(claim).map_err(named)?;
+        match claim.mode {
+            Mode::Exclusive => {}
+            Mode::Shared => return Err(not_promised("shared holds")),
+            Mode::Permits { .. } => return Err(not_promised("permits")),
+        }
         let (done, answer) = oneshot::channel();
         self.send(&claim.key, claim.owner, Request::Claim(claim.clone(), done));
-        answer.await.unwrap_or_else(|gone| Err(unanswered(gone))).map_err(named)
+        answer.await.map_err(unanswered)?
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
+    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
         let background = &self.shared.background;
         let until = background.now() + self.shared.options.limit / 2;
         let mut answers = Vec::with_capacity(stakes.len());
@@ -302,66 +273,60 @@ impl Engine for Sessions {
             answers.push(answer);
         }
         let mut renewed = Vec::with_capacity(stakes.len());
-        for (stake, answer) in stakes.iter().zip(answers) {
-            let named = |error: Error| error.operation("renew").key(&stake.key).engine(NAME);
+        for answer in answers {
             renewed.push(tokio::select! {
                 biased;
-                answer = answer => match answer {
-                    Ok(Renewed::Unknown(error)) => Renewed::Unknown(named(error)),
-                    Ok(answer) => answer,
-                    // Its lane has ended, and the session with it.
-                    Err(_) => Renewed::Lost,
-                },
-                () = background.sleep_until(until) => {
-                    Renewed::Unknown(named(gone("the session did not answer in time")))
-                }
+                // Without an answer its lane has ended, and the session with it.
+                answer = answer => answer.unwrap_or(Renewed::Lost),
+                () = background.sleep_until(until) => Renewed::Unknown(gone("the session did not answer in time")),
             });
         }
-        renewed
+        Ok(renewed)
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {
-        let named = |error: Error| error.operation("release").key(&stake.key).engine(NAME);
         let (done, answer) = oneshot::channel();
         self.send(&stake.key, stake.owner, Request::Release(Some(done)));
-        let answer = answer.await.unwrap_or_else(|gone| Err(unanswered(gone))).map_err(named)?;
+        let answer = answer.await.map_err(unanswered)??;
         if let Some(released) = answer {
             return Ok(released);
         }
         // It goes on, whatever becomes of the caller.
         let asked = self.shared.background.requests().spawn(revoke(self.shared.clone(), stake.clone()));
-        asked.await.unwrap_or_else(|error| Err(unanswered(error))).map_err(named)
+        asked.await.map_err(unanswered)?
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        let named = |error: Error| error.operation("note").key(&stake.key).engine(NAME);
         let (done, answer) = oneshot::channel();
         let row = self.shared.names.row(&stake.key);
         self.send(&stake.key, stake.owner, Request::Note(row, record.clone(), done));
-        match answer.await.unwrap_or_else(|gone| Err(unanswered(gone))).map_err(named)? {
-            true => Ok(()),
-            false => {
-                let what = "the key is not held by this owner any more";
-                Err(named(Error::new(ErrorKind::Lost, what)))
-            }
-        }
+        answer.await.map_err(unanswered)??.then_some(()).ok_or_else(driver::not_held)
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        let named = |error: Error| error.operation("look").key(key).engine(NAME);
-        self.looked(key).await.map_err(named)
+        let names = &self.shared.names;
+        let (lock, row) = (names.lock(key), names.row(key));
+        let text = format!(
+            "select kind, owner, 1, 0, 0, left_us, raw, host, since_ms, value from {}.session_look($1, $2)",
+            names.quoted
+        );
+        let rows = side::ask(&self.shared, &text, &[(&lock, Type::INT8), (&row, Type::TEXT)]).await?;
+        Ok(codec::seen(&rows, names.physical(key))?.view(Wake::never()))
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        let named = |error: Error| error.operation("list").engine(NAME);
-        self.listed(starts_with, after).await.map_err(named)
+        let names = &self.shared.names;
+        let starts = format!("{}{starts_with}", names.prefix);
+        let after = after.map(|cursor| format!("{}{}", names.prefix, cursor.0)).unwrap_or_default();
+        let text = format!("select session_list from {}.session_list($1, $2, $3)", names.quoted);
+        let values: [Value<'_>; 3] =
+            [(&starts, Type::TEXT), (&after, Type::TEXT), (&(i32::from(PAGE) + 1), Type::INT4)];
+        codec::page(&side::ask(&self.shared, &text, &values).await?, &names.prefix)
     }
 
-    async fn time(&self, key: &Key) -> Result<Duration> {
+    async fn time(&self, _key: &Key) -> Result<Duration> {
         let text = format!("select {}.session_now()", self.shared.names.quoted);
-        let rows = side::ask(&self.shared, &text, &[]).await;
-        let time = rows.and_then(|rows| codec::only(&rows));
-        time.map(codec::span).map_err(|error| error.operation("time").key(key).engine(NAME))
+        codec::only(&side::ask(&self.shared, &text, &[]).await?).map(codec::span)
     }
 
     fn on_doubt(&self, doubt: Doubt) {

@@ -9,7 +9,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use futures_util::future::join_all;
 use tokio::net::TcpStream;
 
@@ -17,9 +16,8 @@ use self::nodes::{Node, Nodes, Place};
 use super::options::{Opening, Options as ServerOptions, invalid};
 use super::resp::Elsewhere;
 use crate::background::Background;
-use crate::engine::{
-    Answer, Claim, Credentials, Cursor, Doubt, Engine, Page, Record, Released, Renewed, Stake, View,
-};
+use crate::engine::driver;
+use crate::engine::{Answer, Claim, Credentials, Cursor, Page, Record, Released, Renewed, Stake, View};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Key;
 use crate::promises::Promises;
@@ -38,7 +36,7 @@ pub(in crate::engine) const URLS: &[&str] =
 /// # Errors
 /// `Invalid` for a bad URL, or for a server that is no node of a cluster; `Denied` for a wrong password or a missing right, which
 /// is named; `Unsupported` for servers older than 7.0; `Unavailable` if no node can be reached.
-pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
+pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn crate::engine::Engine>> {
     Ok(Arc::new(Cluster::options(url)?.connect(background).await?))
 }
 
@@ -147,17 +145,11 @@ impl Cluster {
     }
 
     /// Asks about a key at the node that has it.
-    async fn ask<'a, T, F>(
-        &'a self,
-        operation: &'static str,
-        key: &Key,
-        ask: impl Fn(Arc<Node>) -> F,
-    ) -> Result<T>
+    async fn ask<'a, T, F>(&'a self, key: &Key, ask: impl Fn(Arc<Node>) -> F) -> Result<T>
     where
         F: Future<Output = Result<T>> + 'a,
     {
-        let asking = async { self.nodes.ask(self.nodes.slot(key)?, ask).await };
-        asking.await.map_err(|error| error.operation(operation).key(key).within(ENGINE))
+        self.nodes.ask(self.nodes.slot(key)?, ask).await
     }
 
     /// Renews at each node what it has. A node that is silent must not cost the leases of the others: it is waited for
@@ -212,8 +204,56 @@ impl Cluster {
         }
         moved
     }
+}
 
-    async fn list_inner(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+fn no_cursor() -> Error {
+    Error::new(ErrorKind::Invalid, "this cursor is not one of this engine")
+}
+
+fn silent(place: &Place) -> Error {
+    Error::new(ErrorKind::Unavailable, format!("{place} does not answer")).maybe()
+}
+
+impl driver::Driver for Cluster {
+    fn promises(&self) -> Promises {
+        Promises { longest_term: self.nodes.options.longest_term, ..promises() }
+    }
+
+    async fn claim(&self, claim: &Claim) -> Result<Answer> {
+        self.ask(&claim.key, |node| async move {
+            node.ready().await?;
+            node.redis.claim(claim).await
+        })
+        .await
+    }
+
+    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
+        let mut answers: Vec<Option<Renewed>> = stakes.iter().map(|_| None).collect();
+        let mut which: Vec<usize> = (0..stakes.len()).collect();
+        for _ in 0..RENEWAL_ROUNDS {
+            if which.is_empty() {
+                break;
+            }
+            self.renew_round(stakes, &which, &mut answers).await;
+            which = self.moved(stakes, &which, &answers);
+        }
+        let missing = || Renewed::Unknown(Error::new(ErrorKind::Internal, "no answer was kept"));
+        Ok(answers.into_iter().map(|answer| answer.unwrap_or_else(missing)).collect())
+    }
+
+    async fn release(&self, stake: &Stake) -> Result<Released> {
+        self.nodes.release(stake).await
+    }
+
+    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
+        self.ask(&stake.key, |node| async move { node.redis.note(stake, record).await }).await
+    }
+
+    async fn look(&self, key: &Key) -> Result<View> {
+        self.ask(key, |node| async move { node.redis.look(key).await }).await
+    }
+
+    async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
         let places = self.nodes.places();
         // `<place>/<cursor there>`: all nodes in one order.
         let (at, cursor) = match &after {
@@ -237,75 +277,10 @@ impl Cluster {
         };
         Ok(Page { keys: page.keys, next })
     }
-}
-
-fn no_cursor() -> Error {
-    Error::new(ErrorKind::Invalid, "this cursor is not one of this engine")
-}
-
-fn silent(place: &Place) -> Error {
-    Error::new(ErrorKind::Unavailable, format!("{place} does not answer")).maybe()
-}
-
-#[async_trait]
-impl Engine for Cluster {
-    fn promises(&self) -> Promises {
-        Promises { longest_term: self.nodes.options.longest_term, ..promises() }
-    }
-
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        self.ask("claim", &claim.key, |node| async move {
-            node.ready().await?;
-            node.redis.claim_for_sure(claim).await
-        })
-        .await
-    }
-
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        let mut answers: Vec<Option<Renewed>> = stakes.iter().map(|_| None).collect();
-        let mut which: Vec<usize> = (0..stakes.len()).collect();
-        for _ in 0..RENEWAL_ROUNDS {
-            if which.is_empty() {
-                break;
-            }
-            self.renew_round(stakes, &which, &mut answers).await;
-            which = self.moved(stakes, &which, &answers);
-        }
-        let missing = || Renewed::Unknown(Error::new(ErrorKind::Internal, "no answer was kept"));
-        let named =
-            answers.into_iter().zip(stakes).map(|(answer, stake)| match answer.unwrap_or_else(missing) {
-                Renewed::Unknown(error) => {
-                    Renewed::Unknown(error.operation("renew").key(&stake.key).within(ENGINE))
-                }
-                answer => answer,
-            });
-        named.collect()
-    }
-
-    async fn release(&self, stake: &Stake) -> Result<Released> {
-        let released = self.nodes.release(stake).await;
-        released.map_err(|error| error.operation("release").key(&stake.key).within(ENGINE))
-    }
-
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        self.ask("note", &stake.key, |node| async move { node.redis.note(stake, record).await }).await
-    }
-
-    async fn look(&self, key: &Key) -> Result<View> {
-        self.ask("look", key, |node| async move { node.redis.look(key).await }).await
-    }
-
-    async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        let page = self.list_inner(starts_with, after).await;
-        page.map_err(|error| error.operation("list").within(ENGINE))
-    }
 
     async fn time(&self, key: &Key) -> Result<Duration> {
-        self.ask("time", key, |node| async move { node.redis.time(key).await }).await
+        self.ask(key, |node| async move { node.redis.time(key).await }).await
     }
-
-    /// It learns of what is gone by renewals.
-    fn on_doubt(&self, _: Doubt) {}
 }
 
 #[cfg(test)]

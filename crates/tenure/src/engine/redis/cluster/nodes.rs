@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use crate::background::Background;
-use crate::engine::pushes::{self, Pushes};
+use crate::engine::mailboxes::{self, Mailboxes};
 use crate::engine::redis::client::{Connection, Request};
 use crate::engine::redis::lock::{self, Names, SLOTS};
 use crate::engine::redis::options::Options;
@@ -43,7 +43,7 @@ pub(super) struct Nodes {
     seeds: Vec<Place>,
     /// Whose channels they are on which this client is told of its keys.
     client: Owner,
-    pub(super) pushes: Arc<Pushes>,
+    pub(super) mailboxes: Arc<Mailboxes>,
     known: Mutex<Known>,
     /// When the map was last asked for; locked while it is.
     asked: tokio::sync::Mutex<Moment>,
@@ -61,7 +61,7 @@ struct Known {
 impl Nodes {
     pub(super) fn new(seeds: Vec<Place>, options: Options, background: &Background) -> Arc<Nodes> {
         Arc::new_cyclic(|nodes| Nodes {
-            pushes: Arc::new(Pushes::new(&options.prefix, hand_back(nodes.clone(), background))),
+            mailboxes: Arc::new(Mailboxes::new(&options.prefix, hand_back(nodes.clone(), background))),
             options,
             background: background.clone(),
             seeds,
@@ -92,7 +92,7 @@ impl Nodes {
         // Nodes name each other by addresses, and may show a certificate for their own name, or for that of the cluster.
         let aliases = known.map.names.get(place).into_iter().chain(self.seeds.iter().map(|seed| &seed.host));
         let options = Options { aliases: aliases.cloned().collect(), ..self.options.clone() };
-        let node = Arc::new(Node::new(place, &options, self.client, &self.pushes, &self.background));
+        let node = Arc::new(Node::new(place, &options, self.client, &self.mailboxes, &self.background));
         known.nodes.insert(place.clone(), node.clone());
         node
     }
@@ -254,7 +254,7 @@ impl Nodes {
         };
         if left.iter().filter(|node| node.leave()).count() > 0 {
             // Those who wait there find their places at another node.
-            self.pushes.ask_all();
+            self.mailboxes.ask_all();
         }
     }
 }
@@ -268,7 +268,7 @@ fn given_up(slot: u16, error: &Error, limit: Duration) -> Error {
 }
 
 /// How a hold that nobody waits for is given back: at the node that has it by now.
-fn hand_back(nodes: Weak<Nodes>, background: &Background) -> pushes::HandBack {
+fn hand_back(nodes: Weak<Nodes>, background: &Background) -> mailboxes::HandBack {
     let runtime = background.requests().clone();
     Box::new(move |(key, owner)| {
         let Some(nodes) = nodes.upgrade() else { return };
@@ -294,13 +294,13 @@ impl Node {
         place: &Place,
         options: &Options,
         client: Owner,
-        pushes: &Arc<Pushes>,
+        mailboxes: &Arc<Mailboxes>,
         background: &Background,
     ) -> Node {
         let options = Arc::new(Options { host: place.host.clone(), port: place.port, ..options.clone() });
         let commands = Connection::new(&options, background.is_on_the_callers_thread());
         let (scope, first) = (Scope::Slots { client }, [None, None, None]);
-        let redis = Redis::start(&options, scope, commands, pushes.clone(), background, first);
+        let redis = Redis::start(&options, scope, commands, mailboxes.clone(), background, first);
         Node { place: place.clone(), redis, options }
     }
 

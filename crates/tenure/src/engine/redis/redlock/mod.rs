@@ -14,7 +14,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use tokio::net::TcpStream;
 
 use self::protocol::{Bid, Held, Return, Voter};
@@ -23,22 +22,21 @@ use self::voters::{Tally, Voters, no_majority};
 use super::lock;
 use super::options::{Options as ServerOptions, invalid};
 use crate::background::Background;
+use crate::engine::driver;
 use crate::engine::{
-    Answer, Busy, Claim, Credentials, Cursor, Doubt, Engine, Grant, Holder, Mode, Page, REQUEST_LIMIT,
-    Record, Released, Renewed, Stake, View, Wake,
+    Answer, Busy, Claim, Credentials, Cursor, Engine, Grant, Holder, Mode, Page, REQUEST_LIMIT, Record,
+    Released, Renewed, Stake, View, Wake,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 use crate::promises::{Ends, Promises, Wakes};
-use crate::time::{Moment, check_term};
+use crate::time::Moment;
 
 const ENGINE: &str = "redlock";
 /// The shortest term: a vote among several servers takes longer than a request to one.
 const SHORTEST_TERM: Duration = Duration::from_millis(200);
 /// The longest term unless said: a server that lost its data is silent for as long.
 const LONGEST_TERM: Duration = Duration::from_secs(60);
-/// The most bytes of a holder's value.
-const LONGEST_VALUE: usize = 65_536;
 /// How often a waiter tries again. By chance, so that two of them do not outvote each other for long.
 const TRY_AGAIN: std::ops::Range<Duration> = Duration::from_millis(30)..Duration::from_millis(120);
 /// How often it is asked whether servers that are silent vote again: others may have shortened that.
@@ -284,45 +282,6 @@ impl Redlock {
         Held { key: stake.key.clone(), owner: stake.owner, ballot, term: stake.term }
     }
 
-    async fn claim_inner(&self, claim: &Claim) -> Result<Answer> {
-        check_term(claim.term, &self.promises())?;
-        if claim.mode != Mode::Exclusive {
-            let what =
-                "counts and readers cannot be agreed on by a majority: this engine has exclusive locks only";
-            return Err(Error::new(ErrorKind::Unsupported, what));
-        }
-        if claim.value.len() > LONGEST_VALUE {
-            let length = claim.value.len();
-            let what = format!("a value has at most {LONGEST_VALUE} bytes, this one has {length}");
-            return Err(Error::new(ErrorKind::Invalid, what));
-        }
-        let again = self.held_by(claim.owner).is_some();
-        let mut outcome = self.bid(claim, again).await?;
-        if matches!(outcome, Outcome::Silent { .. }) && self.voters.shorten_silence().await {
-            outcome = self.bid(claim, again).await?;
-        }
-        match outcome {
-            Outcome::Elected { ballot, asked } => {
-                // Asking again changes the ballot, and no term.
-                if !again {
-                    self.keep(claim.owner, Sent { ballot, until: asked + claim.term, held: true });
-                } else if let Some(sent) = self.lock().get_mut(&claim.owner) {
-                    sent.ballot = ballot;
-                }
-                Ok(Answer::Granted(Grant { raw: ballot, term: claim.term, made: !again }))
-            }
-            Outcome::Taken { remaining, holder } => {
-                self.forget(claim.owner);
-                let ask_within = self.background.jitter(TRY_AGAIN).min(remaining + Duration::from_millis(2));
-                Ok(Answer::Busy(Busy { ahead: None, wake: Wake::never(), ask_within, holder }))
-            }
-            Outcome::Silent { remaining } => {
-                self.forget(claim.owner);
-                self.wait_for_votes(claim, remaining)
-            }
-        }
-    }
-
     /// Somebody may have the key whom the servers have forgotten.
     fn wait_for_votes(&self, claim: &Claim, remaining: Duration) -> Result<Answer> {
         let error = silent(remaining);
@@ -430,56 +389,13 @@ impl Redlock {
             }
         }
         yes.iter_mut().for_each(|left| left.sort_unstable_by(|one, other| other.cmp(one)));
-        let judge = |(hold, held): (usize, &Held)| match (yes[hold].len(), no[hold]) {
+        let judge = |hold: usize| match (yes[hold].len(), no[hold]) {
             // As long as a majority lasts.
             (yes_of_all, _) if yes_of_all >= majority => Renewed::Kept(yes[hold][majority - 1]),
             (_, no) if no > minority => Renewed::Lost,
-            (yes, no) => Renewed::Unknown(about("renew", &held.key)(no_majority(yes + no, trouble.clone()))),
+            (yes, no) => Renewed::Unknown(no_majority(yes + no, trouble.clone())),
         };
-        holds.iter().enumerate().map(judge).collect()
-    }
-
-    /// Names are listed by one voter after another. A majority has what is held, so so many voters need be asked that
-    /// one of each majority is among them.
-    async fn list_inner(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        let after = after.map(|cursor| cursor.0);
-        let (mut number, mut cursor) = match after.as_deref().map(|after| after.split_once(':')) {
-            None => (0, None),
-            Some(Some((number, cursor))) if number.parse::<usize>().is_ok() => (
-                number.parse().unwrap_or_default(),
-                Some(cursor.to_owned()).filter(|cursor| !cursor.is_empty()),
-            ),
-            Some(_) => return Err(Error::new(ErrorKind::Invalid, "this cursor is not one of this engine")),
-        };
-        let last = self.voters.minority();
-        let page = loop {
-            let Some(voter) = self.voters.all.get(number) else { return Err(no_majority(0, None)) };
-            match voter.list(starts_with, cursor.as_deref()).await {
-                Ok(page) => break page,
-                // Another one has what a majority holds.
-                Err(error) if number + 1 == self.voters.all.len() => return Err(error),
-                Err(_) => (number, cursor) = (number + 1, None),
-            }
-        };
-        let mut keys = Vec::new();
-        for key in page.keys {
-            if !self.seen(&key).await?.is_empty() {
-                keys.push(key);
-            }
-        }
-        let next = match page.next {
-            Some(next) => Some(Cursor(format!("{number}:{}", next.0))),
-            None if number < last => Some(Cursor(format!("{}:", number + 1))),
-            None => None,
-        };
-        Ok(Page { keys, next })
-    }
-
-    async fn look_inner(&self, key: &Key) -> Result<View> {
-        let holders = self.seen(key).await?;
-        let wake = crate::engine::look_again(&self.background);
-        let physical = self.voters.all.iter().map(|voter| format!("{voter:?} {key}")).collect();
-        Ok(View { holders, waiters: Vec::new(), note: None, physical, wake })
+        (0..holds.len()).map(judge).collect()
     }
 
     /// Whoever a majority of those who answer names.
@@ -514,24 +430,46 @@ fn silent(remaining: Duration) -> Error {
         .advice("wait, or, if nothing was ever locked on them, run tenure init URL")
 }
 
-fn about<'a>(operation: &'static str, key: &'a Key) -> impl FnOnce(Error) -> Error + use<'a> {
-    move |error| error.operation(operation).key(key).engine(ENGINE)
-}
-
-#[async_trait]
-impl Engine for Redlock {
+impl driver::Driver for Redlock {
     fn promises(&self) -> Promises {
         Promises { longest_term: self.longest_term, ..promises() }
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        self.claim_inner(claim).await.map_err(about("claim", &claim.key))
+        if claim.mode != Mode::Exclusive {
+            let what =
+                "counts and readers cannot be agreed on by a majority: this engine has exclusive locks only";
+            return Err(Error::new(ErrorKind::Unsupported, what));
+        }
+        driver::check_value(claim)?;
+        let again = self.held_by(claim.owner).is_some();
+        let mut outcome = self.bid(claim, again).await?;
+        if matches!(outcome, Outcome::Silent { .. }) && self.voters.shorten_silence().await {
+            outcome = self.bid(claim, again).await?;
+        }
+        match outcome {
+            Outcome::Elected { ballot, asked } => {
+                // Asking again changes the ballot, and no term.
+                if !again {
+                    self.keep(claim.owner, Sent { ballot, until: asked + claim.term, held: true });
+                } else if let Some(sent) = self.lock().get_mut(&claim.owner) {
+                    sent.ballot = ballot;
+                }
+                Ok(Answer::Granted(Grant { raw: ballot, term: claim.term, made: !again }))
+            }
+            Outcome::Taken { remaining, holder } => {
+                self.forget(claim.owner);
+                let ask_within = self.background.jitter(TRY_AGAIN).min(remaining + Duration::from_millis(2));
+                Ok(Answer::Busy(Busy { ahead: None, wake: Wake::never(), ask_within, holder }))
+            }
+            Outcome::Silent { remaining } => {
+                self.forget(claim.owner);
+                self.wait_for_votes(claim, remaining)
+            }
+        }
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        if stakes.is_empty() {
-            return Vec::new();
-        }
+    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
         let holds: Vec<Held> = stakes.iter().map(|stake| self.held(stake)).collect();
         let asked = self.background.now();
         let renewed = self.renew_round(holds.into()).await;
@@ -546,7 +484,7 @@ impl Engine for Redlock {
                 Renewed::Waiting(_) | Renewed::Unknown(_) => {}
             }
         }
-        renewed
+        Ok(renewed)
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {
@@ -556,27 +494,63 @@ impl Engine for Redlock {
         // With any ballot: it may have got another one since.
         let held = Held { key: stake.key.clone(), owner: stake.owner, ballot: None, term: stake.term };
         let last = self.sent(stake.owner).or(stake.raw).unwrap_or(0);
-        let released = self.voters.give_back(held, last).await.map_err(about("release", &stake.key))?;
+        let released = self.voters.give_back(held, last).await?;
         // After an error it is asked again.
         self.forget(stake.owner);
         Ok(released)
     }
 
-    async fn note(&self, stake: &Stake, _: &Record) -> Result<()> {
+    async fn note(&self, _: &Stake, _: &Record) -> Result<()> {
         let what = "a majority of servers keeps no record beside a key";
-        Err(about("note", &stake.key)(Error::new(ErrorKind::Unsupported, what)))
+        Err(Error::new(ErrorKind::Unsupported, what))
+    }
+
+    async fn time(&self, _: &Key) -> Result<Duration> {
+        Err(Error::new(ErrorKind::Unsupported, "a majority of servers has no one time of day"))
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        self.look_inner(key).await.map_err(about("look", key))
+        let holders = self.seen(key).await?;
+        let wake = crate::engine::look_again(&self.background);
+        let physical = self.voters.all.iter().map(|voter| format!("{voter:?} {key}")).collect();
+        Ok(View { holders, waiters: Vec::new(), note: None, physical, wake })
     }
 
+    /// Names are listed by one voter after another. A majority has what is held, so so many voters need be asked that
+    /// one of each majority is among them.
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        self.list_inner(starts_with, after).await.map_err(|error| error.operation("list").engine(ENGINE))
+        let after = after.map(|cursor| cursor.0);
+        let (mut number, mut cursor) = match after.as_deref().map(|after| after.split_once(':')) {
+            None => (0, None),
+            Some(Some((number, cursor))) if number.parse::<usize>().is_ok() => (
+                number.parse().unwrap_or_default(),
+                Some(cursor.to_owned()).filter(|cursor| !cursor.is_empty()),
+            ),
+            Some(_) => return Err(Error::new(ErrorKind::Invalid, "this cursor is not one of this engine")),
+        };
+        let last = self.voters.minority();
+        let page = loop {
+            let Some(voter) = self.voters.all.get(number) else { return Err(no_majority(0, None)) };
+            match voter.list(starts_with, cursor.as_deref()).await {
+                Ok(page) => break page,
+                // Another one has what a majority holds.
+                Err(error) if number + 1 == self.voters.all.len() => return Err(error),
+                Err(_) => (number, cursor) = (number + 1, None),
+            }
+        };
+        let mut keys = Vec::new();
+        for key in page.keys {
+            if !self.seen(&key).await?.is_empty() {
+                keys.push(key);
+            }
+        }
+        let next = match page.next {
+            Some(next) => Some(Cursor(format!("{number}:{}", next.0))),
+            None if number < last => Some(Cursor(format!("{}:", number + 1))),
+            None => None,
+        };
+        Ok(Page { keys, next })
     }
-
-    /// It learns of what is gone by renewals.
-    fn on_doubt(&self, _: Doubt) {}
 }
 
 #[cfg(test)]

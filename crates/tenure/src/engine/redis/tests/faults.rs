@@ -102,12 +102,12 @@ async fn a_lost_place_leaves_no_mailbox() {
     let (server, redis, key) = start().await;
     granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
     let mut place = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
-    redis.pushes.ask_all();
+    redis.mailboxes.ask_all();
     assert_eq!((&mut place.wake).await, Woken::Ask);
     server.raw().text(&["FLUSHALL"]);
     assert!(matches!(redis.renew(&[claim(&key, 2, true).stake()]).await[..], [Renewed::Lost]));
     drop(place);
-    assert_eq!(redis.pushes.count(), 0);
+    assert_eq!(redis.mailboxes.count(), 0);
 }
 
 #[tokio::test]
@@ -198,7 +198,7 @@ async fn a_lost_push_shows_when_the_place_is_refreshed() {
     let (_server, redis, key) = start().await;
     granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
     let place = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
-    redis.pushes.ask_all();
+    redis.mailboxes.ask_all();
     let mut wake = place.wake;
     assert_eq!((&mut wake).await, Woken::Ask); // nobody listens now: as good as lost
     let _ = redis.release(&claim(&key, 1, true).stake()).await.unwrap();
@@ -207,7 +207,7 @@ async fn a_lost_push_shows_when_the_place_is_refreshed() {
     let grant = granted(redis.claim(&claim(&key, 2, true)).await.unwrap());
     assert!(!grant.made);
     let _ = redis.release(&stake).await.unwrap();
-    assert_eq!(redis.pushes.count(), 0);
+    assert_eq!(redis.mailboxes.count(), 0);
 }
 
 #[tokio::test]

@@ -32,7 +32,7 @@ impl Model {
 
     fn settle(&mut self) {
         loop {
-            let enter = line::admitted(self.modes(), self.waiting.iter().map(|one| one.1));
+            let enter = admission::admitted(self.modes(), self.waiting.iter().map(|one| one.1));
             if enter == 0 {
                 return;
             }
@@ -49,7 +49,7 @@ impl Model {
     fn claim(&mut self, claim: &Claim) -> bool {
         let others = self.inside.iter().filter(|one| one.0 != claim.owner).map(|one| one.1);
         if let Some(at) = self.inside.iter().position(|one| one.0 == claim.owner) {
-            if !line::fits(others, claim.mode) {
+            if !admission::fits(others, claim.mode) {
                 return false;
             }
             self.inside[at].1 = claim.mode;
@@ -57,7 +57,7 @@ impl Model {
             return true;
         }
         let ahead = others.chain(self.waiting.iter().map(|one| one.1));
-        let enters = line::fits(ahead, claim.mode);
+        let enters = admission::fits(ahead, claim.mode);
         if enters {
             self.inside.push((claim.owner, claim.mode));
         } else if claim.join {

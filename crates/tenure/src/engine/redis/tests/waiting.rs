@@ -41,7 +41,7 @@ async fn a_try_waits_for_nothing_and_leaves_nothing() {
     granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
     busy(redis.claim(&claim(&key, 2, false)).await.unwrap());
     assert!(redis.look(&key).await.unwrap().waiters.is_empty());
-    assert_eq!(redis.pushes.count(), 0);
+    assert_eq!(redis.mailboxes.count(), 0);
 }
 
 #[tokio::test]

@@ -3,9 +3,9 @@
 use std::io;
 use std::time::Duration;
 
-use super::database::{Ask, Kept, Said, Seen, Way};
 use super::pool::Refusal;
-use crate::engine::memory::line;
+use crate::engine::admission;
+use crate::engine::batch::database::{Ask, Kept, Said, Seen, Way};
 use crate::engine::{Cursor, Holder, Mode, Page, Record};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner, Token};
@@ -143,7 +143,7 @@ fn in_order<R: Columns, T>(
 /// The key is used in another mode than the one that was asked for.
 fn other_mode(used: Mode, ask: &Ask) -> Error {
     let Ask::Claim(claim) = ask else { return nonsense("a refusal of something else than a claim") };
-    match line::check(claim.mode, Some(used)) {
+    match admission::check(claim.mode, Some(used)) {
         Err(error) => error,
         Ok(()) => nonsense("a refusal of a mode that fits"),
     }

@@ -1,7 +1,7 @@
 //! Which requests travel together (R16).
 //!
 //! What is ready at the same time is one call and one commit, so the cost of a request falls as load grows. One flight
-//! is on its way at a time until it is full; then as many as the database has lanes for. Requests of one key are never on
+//! is on its way at a time until it is full; then as many as the database has connections for. Requests of one key are never on
 //! their way in two calls, so a release never overtakes the claim it belongs to (R3); they share a flight if the
 //! database carries them out in order.
 
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, oneshot};
 
-use super::database::{Ask, Database, Said, Way};
+use super::database::{Ask, Capacity, Database, Said, Way};
 use crate::background::Background;
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Key;
@@ -27,6 +27,7 @@ const MOST_LOOKS: usize = 10_000;
 
 pub(super) struct Flights {
     database: Arc<dyn Database>,
+    capacity: Capacity,
     background: Background,
     state: Mutex<State>,
     /// Bounds those that fly alone, and may wait for a row.
@@ -64,8 +65,9 @@ impl Request {
 
 impl Flights {
     pub(super) fn new(database: Arc<dyn Database>, background: &Background) -> Flights {
-        let alone = Semaphore::new(database.lanes());
-        Flights { database, background: background.clone(), state: Mutex::default(), alone }
+        let capacity = database.capacity();
+        let alone = Semaphore::new(capacity.flights);
+        Flights { database, capacity, background: background.clone(), state: Mutex::default(), alone }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -90,7 +92,7 @@ impl Flights {
 
     /// Sends a flight soon, if one may be sent: after whoever is ready at this moment has asked, too.
     fn board(self: &Arc<Self>, state: &mut State) {
-        if state.boarding || !state.may_fly(&*self.database) {
+        if state.boarding || !state.may_fly(self.capacity) {
             return;
         }
         state.boarding = true;
@@ -130,12 +132,11 @@ impl Flights {
     /// The next flight, sorted by key; `None` if there is none to be sent now.
     fn next(&self) -> Option<Vec<Request>> {
         let mut state = self.lock();
-        if !state.may_fly(&*self.database) {
+        if !state.may_fly(self.capacity) {
             state.boarding = false;
             return None;
         }
-        let (most, most_of_a_key) = (self.database.most(), self.database.most_of_a_key());
-        let ends_with_a_claim = self.database.ends_with_a_claim();
+        let Capacity { requests: most, of_a_key, ends_with_a_claim, .. } = self.capacity;
         // How many more may board of each key.
         let (mut flight, mut left, mut room) = (Vec::new(), VecDeque::new(), HashMap::<Key, usize>::new());
         while let Some(request) = state.waiting.pop_front() {
@@ -144,7 +145,7 @@ impl Flights {
             }
             let room = room
                 .entry(request.key().clone())
-                .or_insert_with_key(|key| if state.away.contains_key(key) { 0 } else { most_of_a_key });
+                .or_insert_with_key(|key| if state.away.contains_key(key) { 0 } else { of_a_key });
             if *room > 0 {
                 let is_last = ends_with_a_claim && matches!(request.ask, Ask::Claim(_));
                 *room = if is_last { 0 } else { *room - 1 };
@@ -172,9 +173,9 @@ impl Flights {
     async fn fly(self: Arc<Self>, flight: Vec<Request>) {
         let (company, now) = (flight.len(), self.background.now());
         let (late, flight): (Vec<_>, Vec<_>) =
-            flight.into_iter().partition(|request| now.since(request.asked) > self.database.limit());
+            flight.into_iter().partition(|request| now.since(request.asked) > self.capacity.limit);
         for request in late {
-            self.answer(request, Err(too_late(self.database.limit())));
+            self.answer(request, Err(too_late(self.capacity.limit)));
         }
         if !flight.is_empty() {
             let asks: Vec<Ask> = flight.iter().map(|request| request.ask.clone()).collect();
@@ -204,7 +205,7 @@ impl Flights {
         }
         let mut state = self.lock();
         state.flying -= 1;
-        let expected = (company + state.waiting.len()).min(self.database.most());
+        let expected = (company + state.waiting.len()).min(self.capacity.requests);
         let landed = self.background.now();
         state.expected = Some((expected, landed + landed.since(now) / 2));
         self.board(&mut state);
@@ -226,8 +227,8 @@ impl Flights {
 
     async fn alone(&self, request: &Request) -> Result<Said> {
         let permit = self.alone.acquire().await;
-        if self.background.now().since(request.asked) > self.database.limit() {
-            return Err(too_late(self.database.limit()));
+        if self.background.now().since(request.asked) > self.capacity.limit {
+            return Err(too_late(self.capacity.limit));
         }
         let said = self.database.fly(std::slice::from_ref(&request.ask), true).await;
         drop(permit);
@@ -258,11 +259,11 @@ impl Flights {
 
 impl State {
     /// One at a time, until there is a whole flight more.
-    fn may_fly(&self, database: &dyn Database) -> bool {
+    fn may_fly(&self, capacity: Capacity) -> bool {
         match self.flying {
             _ if self.waiting.is_empty() => false,
             0 => true,
-            flying => flying < database.lanes() && self.waiting.len() >= database.most(),
+            flying => flying < capacity.flights && self.waiting.len() >= capacity.requests,
         }
     }
 }

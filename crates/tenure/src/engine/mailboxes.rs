@@ -19,7 +19,7 @@ pub(in crate::engine) type Unwanted = (Key, Owner);
 /// Gives a hold back.
 pub(in crate::engine) type HandBack = Box<dyn Fn(Unwanted) + Send + Sync>;
 
-pub(in crate::engine) struct Pushes {
+pub(in crate::engine) struct Mailboxes {
     prefix: String,
     boxes: Mutex<HashMap<Owner, Mailbox>>,
     /// How many there are, to be read without the lock.
@@ -50,7 +50,7 @@ enum Listener {
 
 /// A registered mailbox; dropped, it is closed.
 pub(in crate::engine) struct Registration {
-    pushes: Arc<Pushes>,
+    mailboxes: Arc<Mailboxes>,
     owner: Owner,
     id: u64,
     /// Whether to close the mailbox with it: not for a second wake of a place.
@@ -58,9 +58,9 @@ pub(in crate::engine) struct Registration {
     ended: bool,
 }
 
-impl Pushes {
-    pub(in crate::engine) fn new(prefix: &str, hand_back: HandBack) -> Pushes {
-        Pushes {
+impl Mailboxes {
+    pub(in crate::engine) fn new(prefix: &str, hand_back: HandBack) -> Mailboxes {
+        Mailboxes {
             prefix: prefix.to_owned(),
             boxes: Mutex::default(),
             count: AtomicUsize::new(0),
@@ -91,7 +91,7 @@ impl Pushes {
         let mut boxes = self.lock();
         boxes.insert(owner, mailbox);
         self.counted(&boxes);
-        Registration { pushes: self.clone(), owner, id, closes: true, ended: false }
+        Registration { mailboxes: self.clone(), owner, id, closes: true, ended: false }
     }
 
     /// Another wake for a place that is waited for, if its first one ended with `Ask`.
@@ -102,7 +102,7 @@ impl Pushes {
                 mailbox.listener = Listener::Listens(None);
                 let id = mailbox.id;
                 drop(boxes);
-                Wake::new(Registration { pushes: self.clone(), owner, id, closes: false, ended: false })
+                Wake::new(Registration { mailboxes: self.clone(), owner, id, closes: false, ended: false })
             }
             _ => Wake::never(),
         }
@@ -214,7 +214,7 @@ impl Future for Registration {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Woken> {
         let this = &mut *self;
-        let mut boxes = this.pushes.lock();
+        let mut boxes = this.mailboxes.lock();
         let Some(mailbox) = boxes.get_mut(&this.owner).filter(|mailbox| mailbox.id == this.id) else {
             return Poll::Pending; // settled otherwise
         };
@@ -230,7 +230,7 @@ impl Future for Registration {
             }
             Some(granted) => {
                 boxes.remove(&this.owner);
-                this.pushes.counted(&boxes);
+                this.mailboxes.counted(&boxes);
                 this.ended = true;
                 Poll::Ready(granted)
             }
@@ -244,7 +244,7 @@ impl Drop for Registration {
             return;
         }
         let unwanted = {
-            let mut boxes = self.pushes.lock();
+            let mut boxes = self.mailboxes.lock();
             let Some(mailbox) = boxes.get_mut(&self.owner).filter(|mailbox| mailbox.id == self.id) else {
                 return;
             };
@@ -254,11 +254,11 @@ impl Drop for Registration {
                 return;
             }
             let mailbox = boxes.remove(&self.owner);
-            self.pushes.counted(&boxes);
+            self.mailboxes.counted(&boxes);
             mailbox.filter(|mailbox| matches!(mailbox.news, Some(Woken::Granted(_))))
         };
         if let Some(mailbox) = unwanted {
-            (self.pushes.hand_back)((mailbox.key, self.owner));
+            (self.mailboxes.hand_back)((mailbox.key, self.owner));
         }
     }
 }
@@ -288,11 +288,11 @@ mod tests {
 
     type Returned = Arc<Mutex<Vec<Unwanted>>>;
 
-    fn pushes() -> (Arc<Pushes>, Returned) {
+    fn mailboxes() -> (Arc<Mailboxes>, Returned) {
         let returned = Returned::default();
         let sink = returned.clone();
-        let pushes = Pushes::new("p:", Box::new(move |unwanted| sink.lock().unwrap().push(unwanted)));
-        (Arc::new(pushes), returned)
+        let mailboxes = Mailboxes::new("p:", Box::new(move |unwanted| sink.lock().unwrap().push(unwanted)));
+        (Arc::new(mailboxes), returned)
     }
 
     fn poll(wake: &mut (impl Future<Output = Woken> + Unpin)) -> Option<Woken> {
@@ -310,60 +310,60 @@ mod tests {
 
     #[test]
     fn a_message_reaches_its_mailbox_and_is_consumed_once() {
-        let (pushes, returned) = pushes();
+        let (mailboxes, returned) = mailboxes();
         let (key, owner) = (Key::new("a:b").unwrap(), Owner::from_id(7));
-        let mut wake = pushes.register(&key, owner).into_wake();
+        let mut wake = mailboxes.register(&key, owner).into_wake();
         assert_eq!(poll(&mut wake), None);
-        pushes.deliver(&message(owner), 999);
+        mailboxes.deliver(&message(owner), 999);
         assert_eq!(poll(&mut wake), Some(Woken::Granted(GRANT)));
-        assert_eq!(pushes.count(), 0);
+        assert_eq!(mailboxes.count(), 0);
         drop(wake);
         assert!(returned.lock().unwrap().is_empty());
     }
 
     #[test]
     fn a_grant_that_nobody_wants_is_handed_back() {
-        let (pushes, returned) = pushes();
+        let (mailboxes, returned) = mailboxes();
         let (key, owner) = (Key::new("a:b").unwrap(), Owner::from_id(7));
-        pushes.deliver(&message(owner), 0);
+        mailboxes.deliver(&message(owner), 0);
         assert_eq!(returned.lock().unwrap().drain(..).collect::<Vec<_>>(), [(key.clone(), owner)]);
         // A wake that is dropped with its grant undelivered.
-        let wake = pushes.register(&key, owner).into_wake();
-        pushes.deliver(&message(owner), 0);
+        let wake = mailboxes.register(&key, owner).into_wake();
+        mailboxes.deliver(&message(owner), 0);
         drop(wake);
         assert_eq!(returned.lock().unwrap().drain(..).collect::<Vec<_>>(), [(key.clone(), owner)]);
         // Released meanwhile: the release gives it back.
-        let wake = pushes.register(&key, owner).into_wake();
-        pushes.deliver(&message(owner), 0);
-        pushes.forget(owner);
+        let wake = mailboxes.register(&key, owner).into_wake();
+        mailboxes.deliver(&message(owner), 0);
+        mailboxes.forget(owner);
         drop(wake);
         assert!(returned.lock().unwrap().is_empty());
     }
 
     #[test]
     fn a_message_that_comes_after_the_answer_hands_nothing_back() {
-        let (pushes, returned) = pushes();
+        let (mailboxes, returned) = mailboxes();
         let (key, owner) = (Key::new("a:b").unwrap(), Owner::from_id(7));
-        let wake = pushes.register(&key, owner).into_wake();
-        pushes.granted(owner);
+        let wake = mailboxes.register(&key, owner).into_wake();
+        mailboxes.granted(owner);
         drop(wake);
-        pushes.deliver(&message(owner), 0);
+        mailboxes.deliver(&message(owner), 0);
         assert!(returned.lock().unwrap().is_empty());
         // One that it is told of after it has left is nobody's.
-        let wake = pushes.register(&key, owner).into_wake();
-        pushes.granted(owner);
-        pushes.forget(owner);
+        let wake = mailboxes.register(&key, owner).into_wake();
+        mailboxes.granted(owner);
+        mailboxes.forget(owner);
         drop(wake);
-        pushes.deliver(&message(owner), 0);
+        mailboxes.deliver(&message(owner), 0);
         assert_eq!(returned.lock().unwrap().len(), 1);
     }
 
     #[test]
     fn a_number_not_above_the_floor_is_no_grant() {
-        let (pushes, returned) = pushes();
+        let (mailboxes, returned) = mailboxes();
         let (key, owner) = (Key::new("a:b").unwrap(), Owner::from_id(7));
-        let mut wake = pushes.register(&key, owner).into_wake();
-        pushes.deliver(&message(owner), 1000);
+        let mut wake = mailboxes.register(&key, owner).into_wake();
+        mailboxes.deliver(&message(owner), 1000);
         assert_eq!(poll(&mut wake), Some(Woken::Ask));
         // Its owner may be asking for a larger one already: a release would come after that.
         assert!(returned.lock().unwrap().is_empty());
@@ -371,40 +371,40 @@ mod tests {
 
     #[test]
     fn a_second_wake_that_is_ignored_hands_nothing_back() {
-        let (pushes, returned) = pushes();
+        let (mailboxes, returned) = mailboxes();
         let (key, owner) = (Key::new("a:b").unwrap(), Owner::from_id(7));
-        let mut first = pushes.register(&key, owner).into_wake();
-        pushes.ask_all();
+        let mut first = mailboxes.register(&key, owner).into_wake();
+        mailboxes.ask_all();
         assert_eq!(poll(&mut first), Some(Woken::Ask));
         // The message comes; then the late answer of an earlier refresh, whose wake nobody uses, while
         // a later refresh has said that the key is held.
-        pushes.deliver(&message(owner), 0);
-        drop(pushes.listen_again(owner));
+        mailboxes.deliver(&message(owner), 0);
+        drop(mailboxes.listen_again(owner));
         assert!(returned.lock().unwrap().is_empty());
-        assert_eq!(poll(&mut pushes.listen_again(owner)), Some(Woken::Granted(GRANT)));
+        assert_eq!(poll(&mut mailboxes.listen_again(owner)), Some(Woken::Granted(GRANT)));
     }
 
     #[test]
     fn after_a_reconnect_all_ask_and_a_second_wake_goes_on() {
-        let (pushes, returned) = pushes();
+        let (mailboxes, returned) = mailboxes();
         let (key, owner) = (Key::new("a:b").unwrap(), Owner::from_id(7));
-        let mut first = pushes.register(&key, owner).into_wake();
-        assert_eq!(poll(&mut pushes.listen_again(owner)), None);
-        pushes.ask_all();
+        let mut first = mailboxes.register(&key, owner).into_wake();
+        assert_eq!(poll(&mut mailboxes.listen_again(owner)), None);
+        mailboxes.ask_all();
         assert_eq!(poll(&mut first), Some(Woken::Ask));
         drop(first);
-        drop(pushes.listen_again(owner)); // an ignored second wake closes nothing
-        let mut second = pushes.listen_again(owner);
-        pushes.deliver(&message(owner), 0);
+        drop(mailboxes.listen_again(owner)); // an ignored second wake closes nothing
+        let mut second = mailboxes.listen_again(owner);
+        mailboxes.deliver(&message(owner), 0);
         assert_eq!(poll(&mut second), Some(Woken::Granted(GRANT)));
         assert!(returned.lock().unwrap().is_empty());
     }
 
     #[test]
     fn foreign_messages_are_ignored() {
-        let (pushes, returned) = pushes();
+        let (mailboxes, returned) = mailboxes();
         for text in ["", "g1:", "p1", "g1:zz:1:1:p:a", "g2:0000"] {
-            pushes.deliver(text.as_bytes(), 0);
+            mailboxes.deliver(text.as_bytes(), 0);
         }
         assert!(returned.lock().unwrap().is_empty());
     }

@@ -1,4 +1,4 @@
-//! What a database has to do for lease rows.
+//! What a store does for the driver that batches its requests.
 
 use std::fmt;
 use std::time::Duration;
@@ -84,6 +84,21 @@ impl Seen {
     }
 }
 
+/// How much a database takes at a time.
+#[derive(Clone, Copy)]
+pub(in crate::engine) struct Capacity {
+    /// How long a call may take. A request may wait as long for its turn before that.
+    pub(in crate::engine) limit: Duration,
+    /// How many flights may be on their way at the same time: the connections there are for them.
+    pub(in crate::engine) flights: usize,
+    /// The most requests in one flight.
+    pub(in crate::engine) requests: usize,
+    /// The most of them about one key; more than one only where they are carried out in order.
+    pub(in crate::engine) of_a_key: usize,
+    /// Whether a claim must be the last request about its key in a flight.
+    pub(in crate::engine) ends_with_a_claim: bool,
+}
+
 /// Carries calls to a database. Each call has a time limit of the database's own and ends with an error that
 /// says whether it may have taken effect. A call that is dropped goes on in the database.
 #[async_trait]
@@ -91,22 +106,7 @@ pub(in crate::engine) trait Database: fmt::Debug + Send + Sync + 'static {
     /// What the engine promises on this database.
     fn promises(&self) -> Promises;
 
-    /// How long a call may take. A request may wait as long for its turn before that.
-    fn limit(&self) -> Duration;
-
-    /// How many flights may be on their way at the same time: the connections there are for them.
-    fn lanes(&self) -> usize;
-
-    /// The most questions in one flight.
-    fn most(&self) -> usize;
-
-    /// The most questions about one key in one flight; more than one only where they are carried out in order.
-    fn most_of_a_key(&self) -> usize;
-
-    /// Whether a claim must be the last question about its key in a flight.
-    fn ends_with_a_claim(&self) -> bool {
-        false
-    }
+    fn capacity(&self) -> Capacity;
 
     /// One call, one commit: questions sorted by key, one answer for each, in order.
     ///

@@ -1,0 +1,223 @@
+//! Where an entry stands in the line of its key, and who keeps it out: for stores that order entries.
+//!
+//! An entry enters when it fits beside all that are older, whether those hold or wait. So everybody comes to the same
+//! answer by looking, nobody has to be told who holds, and the place in line is the fencing token.
+
+use super::Mode;
+use super::admission;
+use crate::error::Result;
+
+/// What a store keeps of one who holds a key or waits for it.
+pub(super) trait Entry {
+    fn mode(&self) -> Mode;
+}
+
+/// Those who hold a key and those who wait for it, in the order in which they came.
+#[derive(Clone, Debug)]
+pub(super) struct Line<E> {
+    pub(super) entries: Vec<E>,
+    /// How many hold, from the first on.
+    held: usize,
+}
+
+/// Where in line an entry is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Place {
+    /// It holds the key.
+    In,
+    /// So many wait before it.
+    Waits(usize),
+    /// It is not there.
+    Gone,
+}
+
+impl<E: Entry> Line<E> {
+    pub(super) fn new(entries: Vec<E>) -> Line<E> {
+        let held = admission::admitted([], entries.iter().map(E::mode));
+        Line { entries, held }
+    }
+
+    pub(super) fn holders(&self) -> &[E] {
+        &self.entries[..self.held]
+    }
+
+    pub(super) fn waiters(&self) -> &[E] {
+        &self.entries[self.held..]
+    }
+
+    /// Where the entry at an index is.
+    pub(super) fn place(&self, at: Option<usize>) -> Place {
+        match at {
+            None => Place::Gone,
+            Some(at) if at < self.held => Place::In,
+            Some(at) => Place::Waits(at - self.held),
+        }
+    }
+
+    /// Those who are before an entry, or all if it is not there.
+    pub(super) fn before(&self, at: Option<usize>) -> &[E] {
+        &self.entries[..at.unwrap_or(self.entries.len())]
+    }
+
+    /// Refuses a mode that does not go with that of those who are before an entry.
+    pub(super) fn check(&self, mode: Mode, at: Option<usize>) -> Result<()> {
+        admission::check(mode, self.before(at).first().map(E::mode))
+    }
+
+    /// Whether a newcomer would hold the key at once.
+    ///
+    /// # Errors
+    /// `Invalid` if the key is used in another way.
+    pub(super) fn admits(&self, mode: Mode) -> Result<bool> {
+        self.check(mode, None)?;
+        Ok(admission::fits(self.entries.iter().map(E::mode), mode))
+    }
+
+    /// Of those who keep out the entry at an index the nearest ones, who leave no room for it together. As long as they
+    /// are all there it cannot enter, so it need not hear of the others.
+    #[cfg(any(test, feature = "zookeeper"))]
+    pub(super) fn in_the_way(&self, of: usize) -> Vec<&E> {
+        if of < self.held {
+            return Vec::new();
+        }
+        let (amount, total) = admission::weight(self.entries[of].mode());
+        let room = total.saturating_sub(amount);
+        let (mut taken, mut found) = (0_u64, Vec::new());
+        for entry in self.entries[..of].iter().rev() {
+            found.push(entry);
+            taken = taken.saturating_add(admission::weight(entry.mode()).0);
+            if taken > room {
+                break;
+            }
+        }
+        // Readers before a writer do not matter: the writer alone keeps everybody out.
+        found.retain(|entry| {
+            let without = taken - admission::weight(entry.mode()).0;
+            let is_needed = without <= room;
+            if !is_needed {
+                taken = without;
+            }
+            is_needed
+        });
+        found
+    }
+}
+
+/// How a mode is written in the name of an entry.
+pub(super) fn word(mode: Mode) -> String {
+    match mode {
+        Mode::Exclusive => "x".to_owned(),
+        Mode::Shared => "s".to_owned(),
+        Mode::Permits { take, of } => format!("{take}of{of}"),
+    }
+}
+
+/// The mode that is written so.
+pub(super) fn read_word(word: &str) -> Option<Mode> {
+    match word {
+        "x" => Some(Mode::Exclusive),
+        "s" => Some(Mode::Shared),
+        permits => {
+            let (take, of) = permits.split_once('o')?;
+            Some(Mode::Permits { take: take.parse().ok()?, of: of.strip_prefix('f')?.parse().ok()? })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::error::ErrorKind;
+
+    const X: Mode = Mode::Exclusive;
+    const S: Mode = Mode::Shared;
+    const P: Mode = Mode::Permits { take: 1, of: 3 };
+
+    impl Entry for (usize, Mode) {
+        fn mode(&self) -> Mode {
+            self.1
+        }
+    }
+
+    fn line(modes: &[Mode]) -> Line<(usize, Mode)> {
+        Line::new(modes.iter().copied().enumerate().collect())
+    }
+
+    #[test]
+    fn each_has_its_place_and_is_kept_out_by_the_nearest_who_leave_no_room() {
+        use Place::{In, Waits};
+        // Modes in the order in which they came; where the last one is, and who keeps it out.
+        for (modes, place, in_the_way) in [
+            (&[X][..], In, &[][..]),
+            (&[X, X], Waits(0), &[0]),
+            (&[X, X, X], Waits(1), &[1]),
+            (&[S, S, S], In, &[]),
+            (&[X, S, S, S], Waits(2), &[0]),
+            (&[S, S, X], Waits(0), &[1]),
+            (&[S, S, X, S], Waits(1), &[2]),
+            (&[S, X, S, X], Waits(2), &[2]),
+            (&[P, P, P], In, &[]),
+            (&[P, P, P, P, P, P], Waits(2), &[4, 3, 2]),
+        ] {
+            let (line, last) = (line(modes), modes.len() - 1);
+            let found: Vec<_> = line.in_the_way(last).iter().map(|entry| entry.0).collect();
+            assert_eq!((line.place(Some(last)), &found[..]), (place, in_the_way), "{modes:?}");
+            assert_eq!((line.before(Some(last)).len(), line.before(None).len()), (last, modes.len()));
+            assert_eq!(line.holders().len() + line.waiters().len(), modes.len());
+        }
+        assert_eq!(line(&[X]).place(None), Place::Gone);
+    }
+
+    #[test]
+    fn a_newcomer_enters_only_beside_all_who_are_there() {
+        for (modes, mine, admits) in [
+            (&[][..], P, true),
+            (&[X], S, false),
+            (&[S], X, false),
+            (&[S, S], S, true),
+            (&[S, X], S, false),
+            (&[P, P], P, true),
+            (&[P, P, P], P, false),
+        ] {
+            assert_eq!(line(modes).admits(mine).unwrap(), admits, "{modes:?}");
+        }
+    }
+
+    #[test]
+    fn those_who_came_first_say_how_a_key_is_used() {
+        let mixed = line(&[X, P]);
+        assert!(mixed.check(X, Some(0)).is_ok() && mixed.place(Some(0)) == Place::In);
+        assert_eq!(mixed.check(P, Some(1)).unwrap_err().kind(), ErrorKind::Invalid);
+        assert_eq!(mixed.check(P, None).unwrap_err().kind(), ErrorKind::Invalid);
+        assert_eq!(mixed.admits(P).unwrap_err().kind(), ErrorKind::Invalid);
+    }
+
+    fn modes() -> impl Strategy<Value = Vec<Mode>> {
+        let locks = proptest::collection::vec(prop_oneof![Just(X), Just(S)], 1..12);
+        let permits = (1u32..6).prop_flat_map(|of| {
+            proptest::collection::vec((1..=of).prop_map(move |take| Mode::Permits { take, of }), 1..12)
+        });
+        prop_oneof![locks, permits]
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 2_000, failure_persistence: None, ..ProptestConfig::default() })]
+
+        /// Whoever of the others leaves: as long as those who are watched stay, one cannot enter. So no wake
+        /// is missed.
+        #[test]
+        fn nobody_enters_past_those_it_watches(modes in modes(), leaves in proptest::collection::vec(any::<bool>(), 12)) {
+            let (line, last) = (line(&modes), modes.len() - 1);
+            let (holds, in_the_way) = (line.place(Some(last)) == Place::In, line.in_the_way(last));
+            prop_assert_eq!(holds, in_the_way.is_empty());
+            let stay = line.entries[..last].iter().zip(&leaves)
+                .filter(|(entry, leaves)| !**leaves || in_the_way.contains(entry))
+                .map(|(entry, _)| entry.1);
+            if !holds {
+                prop_assert!(!admission::fits(stay, modes[last]));
+            }
+        }
+    }
+}

@@ -119,7 +119,7 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// Asks to enter. One round trip when nobody is in the way.
     ///
     /// Asking as an owner that holds the key already changes the value, never the term, and mints a
-    /// new number ([`Grant::made`] is false); where the number is that of the place in line, it is the same one. With `join`, a busy answer means that the owner now
+    /// new number ([`Grant::made`] is false); where the number is that of the place in the queue, it is the same one. With `join`, a busy answer means that the owner now
     /// waits in the key's queue, if the engine keeps one; without, nothing that blocks others was
     /// written. An error that may have taken effect must be undone with [`release`](Engine::release).
     async fn claim(&self, claim: &Claim) -> Result<Answer>;

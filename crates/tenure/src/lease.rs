@@ -85,7 +85,7 @@ impl Lease {
         self.tenure.core().promises.engine
     }
 
-    /// The id of the stay this lease belongs to, as the store shows it.
+    /// The id of the acquisition this lease belongs to, as the store shows it.
     #[must_use]
     pub fn owner(&self) -> Owner {
         self.turn().hold.stake().owner

@@ -34,8 +34,8 @@ pub(in crate::engine) fn fits(ahead: impl IntoIterator<Item = Mode>, mine: Mode)
 
 /// How many from the head of `waiting` are admitted beside the `held` ones.
 ///
-/// Weights only add up along the line, so who does not fit keeps everybody behind it out too: the
-/// admitted are always a first part of the line.
+/// Weights only add up along the queue, so who does not fit keeps everybody behind it out too: the
+/// admitted are always a first part of the queue.
 pub(in crate::engine) fn admitted(
     held: impl IntoIterator<Item = Mode>,
     waiting: impl IntoIterator<Item = Mode>,
@@ -106,7 +106,7 @@ mod tests {
         prop_oneof![locks, permits]
     }
 
-    /// A state a line can be in: everybody came one after another and nobody left since.
+    /// A state a queue can be in: everybody came one after another and nobody left since.
     fn arrived(all: &[Mode]) -> (Vec<Mode>, Vec<Mode>) {
         let inside = admitted([], all.iter().copied());
         (all[..inside].to_vec(), all[inside..].to_vec())

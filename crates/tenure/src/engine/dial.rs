@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 /// How long an address may be silent before the next one is tried beside it (RFC 8305).
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// How long a line may be silent until the system asks whether it is there. Some networks forget one after four minutes, and tell nobody.
+/// How long a connection may be silent until the system asks whether it is there. Some networks forget one after four minutes, and tell nobody.
 const SILENT: Duration = Duration::from_secs(60);
 
 /// Connects to whichever address of a name answers first.
@@ -32,10 +32,10 @@ pub(in crate::engine) async fn speaks_tls(host: &str, port: u16) -> bool {
     use super::tls::Certificates;
     let anybody = Certificates { unchecked: true, ..Certificates::default() };
     let name = rustls::pki_types::ServerName::try_from(host.to_owned());
-    let (Ok(config), Ok(name), Ok(line)) = (anybody.config(), name, dial(host, port).await) else {
+    let (Ok(config), Ok(name), Ok(stream)) = (anybody.config(), name, dial(host, port).await) else {
         return false;
     };
-    let greeted = tokio_rustls::TlsConnector::from(std::sync::Arc::new(config)).connect(name, line).await;
+    let greeted = tokio_rustls::TlsConnector::from(std::sync::Arc::new(config)).connect(name, stream).await;
     greeted.map_or_else(|error| error.to_string().contains("received fatal alert"), |_| true)
 }
 
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_silent_line_is_kept_alive() {
+    async fn a_silent_stream_is_kept_alive() {
         let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = dial("127.0.0.1", server.local_addr().unwrap().port()).await.unwrap();
         assert!(sockopt::socket_keepalive(&stream).unwrap());

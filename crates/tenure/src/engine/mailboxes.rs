@@ -25,7 +25,7 @@ pub(in crate::engine) struct Mailboxes {
     /// How many there are, to be read without the lock.
     count: AtomicUsize,
     /// Who waited, and learned of its hold by an answer: a message that says the same may still be on its way, and where it
-    /// has a line of its own it may come late. Locked after the mailboxes.
+    /// has a connection of its own it may come late. Locked after the mailboxes.
     told: Mutex<HashSet<Owner>>,
     /// How many those are.
     told_count: AtomicUsize,
@@ -130,7 +130,7 @@ impl Mailboxes {
         changed
     }
 
-    /// Closes the mailbox of an owner whose stay is over.
+    /// Closes the mailbox of an owner whose acquisition is over.
     pub(in crate::engine) fn forget(&self, owner: Owner) {
         if self.told_count.load(Ordering::Acquire) > 0 {
             self.change_told(|told| told.remove(&owner));

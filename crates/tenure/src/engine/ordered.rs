@@ -1,7 +1,7 @@
-//! Where an entry stands in the line of its key, and who keeps it out: for stores that order entries.
+//! Where an entry stands in the queue of its key, and who keeps it out: for stores that order entries.
 //!
 //! An entry enters when it fits beside all that are older, whether those hold or wait. So everybody comes to the same
-//! answer by looking, nobody has to be told who holds, and the place in line is the fencing token.
+//! answer by looking, nobody has to be told who holds, and the place in the queue is the fencing token.
 
 use super::Mode;
 use super::admission;
@@ -14,13 +14,13 @@ pub(super) trait Entry {
 
 /// Those who hold a key and those who wait for it, in the order in which they came.
 #[derive(Clone, Debug)]
-pub(super) struct Line<E> {
+pub(super) struct Ordered<E> {
     pub(super) entries: Vec<E>,
     /// How many hold, from the first on.
     held: usize,
 }
 
-/// Where in line an entry is.
+/// Where in the queue an entry is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
     /// It holds the key.
@@ -31,10 +31,10 @@ pub(super) enum Place {
     Gone,
 }
 
-impl<E: Entry> Line<E> {
-    pub(super) fn new(entries: Vec<E>) -> Line<E> {
+impl<E: Entry> Ordered<E> {
+    pub(super) fn new(entries: Vec<E>) -> Ordered<E> {
         let held = admission::admitted([], entries.iter().map(E::mode));
-        Line { entries, held }
+        Ordered { entries, held }
     }
 
     pub(super) fn holders(&self) -> &[E] {
@@ -141,8 +141,8 @@ mod tests {
         }
     }
 
-    fn line(modes: &[Mode]) -> Line<(usize, Mode)> {
-        Line::new(modes.iter().copied().enumerate().collect())
+    fn queue(modes: &[Mode]) -> Ordered<(usize, Mode)> {
+        Ordered::new(modes.iter().copied().enumerate().collect())
     }
 
     #[test]
@@ -161,13 +161,13 @@ mod tests {
             (&[P, P, P], In, &[]),
             (&[P, P, P, P, P, P], Waits(2), &[4, 3, 2]),
         ] {
-            let (line, last) = (line(modes), modes.len() - 1);
-            let found: Vec<_> = line.in_the_way(last).iter().map(|entry| entry.0).collect();
-            assert_eq!((line.place(Some(last)), &found[..]), (place, in_the_way), "{modes:?}");
-            assert_eq!((line.before(Some(last)).len(), line.before(None).len()), (last, modes.len()));
-            assert_eq!(line.holders().len() + line.waiters().len(), modes.len());
+            let (queue, last) = (queue(modes), modes.len() - 1);
+            let found: Vec<_> = queue.in_the_way(last).iter().map(|entry| entry.0).collect();
+            assert_eq!((queue.place(Some(last)), &found[..]), (place, in_the_way), "{modes:?}");
+            assert_eq!((queue.before(Some(last)).len(), queue.before(None).len()), (last, modes.len()));
+            assert_eq!(queue.holders().len() + queue.waiters().len(), modes.len());
         }
-        assert_eq!(line(&[X]).place(None), Place::Gone);
+        assert_eq!(queue(&[X]).place(None), Place::Gone);
     }
 
     #[test]
@@ -181,13 +181,13 @@ mod tests {
             (&[P, P], P, true),
             (&[P, P, P], P, false),
         ] {
-            assert_eq!(line(modes).admits(mine).unwrap(), admits, "{modes:?}");
+            assert_eq!(queue(modes).admits(mine).unwrap(), admits, "{modes:?}");
         }
     }
 
     #[test]
     fn those_who_came_first_say_how_a_key_is_used() {
-        let mixed = line(&[X, P]);
+        let mixed = queue(&[X, P]);
         assert!(mixed.check(X, Some(0)).is_ok() && mixed.place(Some(0)) == Place::In);
         assert_eq!(mixed.check(P, Some(1)).unwrap_err().kind(), ErrorKind::Invalid);
         assert_eq!(mixed.check(P, None).unwrap_err().kind(), ErrorKind::Invalid);
@@ -209,10 +209,10 @@ mod tests {
         /// is missed.
         #[test]
         fn nobody_enters_past_those_it_watches(modes in modes(), leaves in proptest::collection::vec(any::<bool>(), 12)) {
-            let (line, last) = (line(&modes), modes.len() - 1);
-            let (holds, in_the_way) = (line.place(Some(last)) == Place::In, line.in_the_way(last));
+            let (queue, last) = (queue(&modes), modes.len() - 1);
+            let (holds, in_the_way) = (queue.place(Some(last)) == Place::In, queue.in_the_way(last));
             prop_assert_eq!(holds, in_the_way.is_empty());
-            let stay = line.entries[..last].iter().zip(&leaves)
+            let stay = queue.entries[..last].iter().zip(&leaves)
                 .filter(|(entry, leaves)| !**leaves || in_the_way.contains(entry))
                 .map(|(entry, _)| entry.1);
             if !holds {

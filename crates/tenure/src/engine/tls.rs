@@ -200,8 +200,8 @@ pub(in crate::engine) fn is_of_another_name(failure: &std::io::Error) -> bool {
     failure.to_string().contains(ANOTHER_NAME)
 }
 
-/// What is said of a server that a plain line does not reach.
-pub(in crate::engine) const ONLY_TLS: &str = "the URL says a plain line, and the server speaks TLS";
+/// What is said of a server that a plain connection does not reach.
+pub(in crate::engine) const ONLY_TLS: &str = "the URL says a plain connection, and the server speaks TLS";
 
 /// What rustls says, what it means, and the way out.
 const FAILURES: [(&[&str], &str, &str); 8] = [

@@ -74,7 +74,8 @@ impl Connection {
     pub(super) async fn ask<Q: Question>(self: &Arc<Self>, question: &Q) -> Result<Q::Answer, Failure> {
         let (this, question) = (self.clone(), framed(question));
         let asked = self.runtime.spawn(async move { this.ask_here(Q::METHOD, question).await });
-        let answer = asked.await.unwrap_or_else(|_| Err(Failure::line("the client was closed", true)))?;
+        let answer =
+            asked.await.unwrap_or_else(|_| Err(Failure::transport("the client was closed", true)))?;
         read(answer)
     }
 
@@ -83,17 +84,17 @@ impl Connection {
         match timeout(limit, self.ask_twice(method, question, &progress)).await {
             Ok(answer) => answer,
             Err(_) => {
-                // A line that is silent, or a member that cannot answer: the next question goes elsewhere.
+                // A connection that is silent, or a member that cannot answer: the next question goes elsewhere.
                 self.give_up(progress.link.load(Ordering::Acquire)).await;
                 // A cluster that was made anew is silent, too, where it is shown a login of the one before.
                 self.forget_login();
                 let what = format!("the server did not answer within {limit:?}");
-                Err(Failure::line(what, progress.left.load(Ordering::Acquire)))
+                Err(Failure::transport(what, progress.left.load(Ordering::Acquire)))
             }
         }
     }
 
-    /// Asks once more if the first try certainly did nothing, and a new line or a new login may do better.
+    /// Asks once more if the first try certainly did nothing, and a new connection or a new login may do better.
     async fn ask_twice(&self, method: &str, question: Bytes, progress: &Progress) -> Result<Bytes, Failure> {
         let mut again = true;
         loop {
@@ -134,7 +135,8 @@ impl Connection {
         let token = self.token(&link).await?;
         let (question, left) = (framed(first), AtomicBool::new(false));
         let opened = timeout(self.options.limit, link.open(Q::METHOD, question, false, &token, &left)).await;
-        let opened = opened.unwrap_or_else(|_| Err(Failure::line("the server did not answer in time", true)));
+        let opened =
+            opened.unwrap_or_else(|_| Err(Failure::transport("the server did not answer in time", true)));
         if let Err(failure) = &opened {
             self.learn(failure, number, &token).await;
         }
@@ -153,10 +155,10 @@ impl Connection {
         let connecting = self.runtime.spawn(async move {
             let limit = this.options.connect_limit;
             let connected = async { this.token(&this.link().await?.0).await.map(drop) };
-            let late = |_| Err(Failure::line(format!("no connection was made within {limit:?}"), false));
+            let late = |_| Err(Failure::transport(format!("no connection was made within {limit:?}"), false));
             timeout(limit, connected).await.unwrap_or_else(late)
         });
-        connecting.await.unwrap_or_else(|_| Err(Failure::line("the client was closed", false)))
+        connecting.await.unwrap_or_else(|_| Err(Failure::transport("the client was closed", false)))
     }
 
     /// Whether the server takes the login, or wants one. What it allows can be seen only where a key is used.
@@ -192,17 +194,17 @@ impl Connection {
                 Err(_) => last = Some(format!("{member} did not answer within {each:?}")),
             }
         }
-        Err(Failure::line(last.unwrap_or_default(), false))
+        Err(Failure::transport(last.unwrap_or_default(), false))
     }
 
     async fn reach(&self, member: &Member) -> Result<Link, String> {
-        let line = dial(&member.host, member.port).await;
-        let line = line.map_err(|error| error.to_string())?;
+        let socket = dial(&member.host, member.port).await;
+        let socket = socket.map_err(|error| error.to_string())?;
         // Without it small requests wait for one another.
-        line.set_nodelay(true).map_err(|error| error.to_string())?;
+        socket.set_nodelay(true).map_err(|error| error.to_string())?;
         let now = self.background.now();
         let Some(config) = &self.options.tls else {
-            let begun = Link::begin(line, format!("http://{member}"), now).await;
+            let begun = Link::begin(socket, format!("http://{member}"), now).await;
             return match begun {
                 Err(_) if speaks_tls(&member.host, member.port).await => Err(tls::ONLY_TLS.to_owned()),
                 begun => begun,
@@ -210,12 +212,12 @@ impl Connection {
         };
         let name = member.server_name().map_err(|error| error.to_string())?;
         let connector = tokio_rustls::TlsConnector::from(config.clone());
-        let line = connector.connect(name.clone(), line).await.map_err(|error| match error.kind() {
+        let socket = connector.connect(name.clone(), socket).await.map_err(|error| match error.kind() {
             // Which of the two depends on how much of the greeting the server had read.
             std::io::ErrorKind::UnexpectedEof | std::io::ErrorKind::ConnectionReset => HUNG_UP.to_owned(),
             _ => error.to_string(),
         })?;
-        let failure = match Link::begin(line, format!("https://{member}"), now).await {
+        let failure = match Link::begin(socket, format!("https://{member}"), now).await {
             Err(failure) if tls::refused(&failure).is_none() => failure,
             begun => return begun,
         };
@@ -261,8 +263,9 @@ impl Connection {
 }
 
 fn read<A: Message + Default>(answer: Bytes) -> Result<A, Failure> {
-    A::decode(answer)
-        .map_err(|error| Failure::line(format!("the server answered what cannot be read: {error}"), true))
+    A::decode(answer).map_err(|error| {
+        Failure::transport(format!("the server answered what cannot be read: {error}"), true)
+    })
 }
 
 /// How much the server may send before it has to wait for us.
@@ -301,7 +304,7 @@ pub(super) struct Answers {
     buffer: BytesMut,
 }
 
-/// A message as it goes over the line.
+/// A message as it goes over the wire.
 pub(super) fn framed(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut bytes = BytesMut::with_capacity(HEAD + length);
@@ -317,18 +320,18 @@ impl Link {
     /// Begins to speak HTTP/2, and waits for the first sign that the server does, too: nothing else must have been said to
     /// one that does not. The connection is carried by a task of the runtime it is called on.
     pub(super) async fn begin(
-        line: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        socket: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         place: String,
         now: Moment,
     ) -> Result<Link, String> {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW).initial_connection_window_size(WINDOW).enable_push(false);
         let text = |error: h2::Error| error.to_string();
-        let (send, mut connection) = builder.handshake(line).await.map_err(text)?;
+        let (send, mut connection) = builder.handshake(socket).await.map_err(text)?;
         let mut echo = connection.ping_pong().ok_or("the connection has no echo")?;
         tokio::select! {
             biased;
-            ended = &mut connection => return Err(ended.map_or_else(text, |()| "the server ended the line".to_owned())),
+            ended = &mut connection => return Err(ended.map_or_else(text, |()| "the server ended the connection".to_owned())),
             heard = echo.ping(Ping::opaque()) => {
                 heard.map_err(text)?;
             }
@@ -343,7 +346,7 @@ impl Link {
     }
 
     /// Whether it is there, as far as can be told within a limit. Asked only after a silence: a request that is lost on
-    /// a dead line is unclear, and must be undone.
+    /// a dead connection is unclear, and must be undone.
     async fn lives(&self, limit: Duration, now: Moment) -> bool {
         if now.since(Moment::from_nanos(self.state.heard.load(Ordering::Relaxed))) < DOUBTFUL {
             return true;
@@ -382,7 +385,7 @@ impl Link {
                 while stream.answers.next().await?.is_some() {}
                 Ok(answer)
             }
-            None => Err(Failure::line("the server ended the call without an answer", true)),
+            None => Err(Failure::transport("the server ended the call without an answer", true)),
         }
     }
 
@@ -395,7 +398,7 @@ impl Link {
         token: &str,
         left: &AtomicBool,
     ) -> Result<Stream, Failure> {
-        let lost = |error: h2::Error| Failure::line(format!("the connection failed: {error}"), false);
+        let lost = |error: h2::Error| Failure::transport(format!("the connection failed: {error}"), false);
         let mut send = self.send.clone().ready().await.map_err(lost)?;
         let mut request = Request::post(format!("{}{method}", self.place))
             .header("content-type", "application/grpc")
@@ -405,7 +408,7 @@ impl Link {
         if !token.is_empty() {
             request = request.header("token", token);
         }
-        let request = request.body(()).map_err(|error| Failure::line(error.to_string(), false))?;
+        let request = request.body(()).map_err(|error| Failure::transport(error.to_string(), false))?;
         let (response, mut questions) = send.send_request(request, false).map_err(lost)?;
         left.store(true, Ordering::Release);
         questions.send_data(question, last).map_err(broken)?;
@@ -413,7 +416,10 @@ impl Link {
         let (head, stream) = response.into_parts();
         judge(&head.headers, false)?;
         if head.status != http::StatusCode::OK {
-            return Err(Failure::line(format!("the server is no etcd: it answered {}", head.status), true));
+            return Err(Failure::transport(
+                format!("the server is no etcd: it answered {}", head.status),
+                true,
+            ));
         }
         Ok(Stream { questions, answers: Answers { stream, buffer: BytesMut::new() } })
     }
@@ -441,7 +447,7 @@ impl Answers {
         let Some(mut head) = self.buffer.get(..HEAD) else { return Ok(None) };
         let (compressed, length) = (head.get_u8() != 0, head.get_u32() as usize);
         if compressed || length > LONGEST_ANSWER {
-            return Err(Failure::line("the server answered what cannot be read", true));
+            return Err(Failure::transport("the server answered what cannot be read", true));
         }
         if self.buffer.len() < HEAD + length {
             self.buffer.reserve(HEAD + length - self.buffer.len());
@@ -456,7 +462,7 @@ impl Answers {
 fn broken(error: h2::Error) -> Failure {
     // What the server says it has not looked at was not carried out.
     let refused = error.reason() == Some(h2::Reason::REFUSED_STREAM);
-    Failure::line(format!("the connection was cut before the answer came: {error}"), !refused)
+    Failure::transport(format!("the connection was cut before the answer came: {error}"), !refused)
 }
 
 /// Reads how a call ended. `last`: it has ended, so it must say how.
@@ -465,7 +471,7 @@ fn judge(headers: &HeaderMap, last: bool) -> Result<(), Failure> {
     match text("grpc-status").map(|status| status.parse().unwrap_or(2)) {
         Some(0) => Ok(()),
         None if !last => Ok(()),
-        None => Err(Failure::line("the connection was cut before the answer was whole", true)),
+        None => Err(Failure::transport("the connection was cut before the answer was whole", true)),
         Some(code) => Err(Failure::refusal(code, text("grpc-message").map(unescape).unwrap_or_default())),
     }
 }
@@ -497,7 +503,7 @@ const LEARNER: &str = "not supported for learner";
 /// A call that was not answered, or answered by a refusal.
 #[derive(Clone, Debug)]
 pub(super) struct Failure {
-    /// gRPC's code; `UNAVAILABLE` where the line failed.
+    /// gRPC's code; `UNAVAILABLE` where the connection failed.
     code: u16,
     message: String,
     /// Whether the request may have been carried out.
@@ -505,8 +511,8 @@ pub(super) struct Failure {
 }
 
 impl Failure {
-    /// The line failed, or gave no answer in time.
-    pub(super) fn line(message: impl Into<String>, maybe: bool) -> Failure {
+    /// The connection failed, or gave no answer in time.
+    pub(super) fn transport(message: impl Into<String>, maybe: bool) -> Failure {
         Failure { code: UNAVAILABLE, message: message.into(), maybe }
     }
 

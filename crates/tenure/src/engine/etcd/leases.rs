@@ -74,7 +74,7 @@ impl Lease {
 
     /// Keeps it alive, unless that was just done. Whether it is.
     ///
-    /// Nobody waits for another one who asks: that one's line may be silent.
+    /// Nobody waits for another one who asks: that one's connection may be silent.
     pub(super) async fn renew(&self, by: &Arc<Connection>, background: &Background) -> Result<bool, Failure> {
         let sent = background.now();
         if self.is_gone() || self.is_fresh(sent) {
@@ -297,7 +297,7 @@ impl Owned {
     }
 
     /// Takes the first name that nobody has. A name that was given up is free when its entry is certainly gone: until
-    /// then a new one would take its place in line.
+    /// then a new one would take its place in the queue.
     pub(super) fn name(&self, owner: Owner, named: impl Fn(u32) -> Vec<u8>) -> Vec<u8> {
         let mut state = self.lock();
         let mut number = 0;

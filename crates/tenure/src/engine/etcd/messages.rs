@@ -316,14 +316,14 @@ pub(super) struct Event {
     pub(super) kv: Option<KeyValue>,
 }
 
-/// All that is below a line. With values: where they are left out, so is the lease, from 3.7 on.
-pub(super) fn line(line: &[u8]) -> RangeRequest {
-    RangeRequest { key: line.to_vec(), range_end: end_of(line), ..RangeRequest::default() }
+/// All that is below a directory. With values: where they are left out, so is the lease, from 3.7 on.
+pub(super) fn directory(directory: &[u8]) -> RangeRequest {
+    RangeRequest { key: directory.to_vec(), range_end: end_of(directory), ..RangeRequest::default() }
 }
 
-/// The oldest in a line.
+/// The oldest in a queue.
 pub(super) fn oldest(limit: i64, of: &[u8]) -> RangeRequest {
-    RangeRequest { limit, order: ASCENDING, by: BY_CREATION, ..line(of) }
+    RangeRequest { limit, order: ASCENDING, by: BY_CREATION, ..directory(of) }
 }
 
 pub(super) fn name(name: &[u8]) -> RangeRequest {
@@ -366,9 +366,9 @@ pub(super) fn delete(name: &[u8]) -> Do {
     Do { operation: Some(Operation::Delete(DeleteRequest { key: name.to_vec() })) }
 }
 
-/// That there is nothing in a line that was created after a revision; with 0, nothing at all.
-pub(super) fn nothing_since(line: &[u8], revision: i64) -> Compare {
-    by_creation(LESS, line, end_of(line), revision + 1)
+/// That there is nothing in a queue that was created after a revision; with 0, nothing at all.
+pub(super) fn nothing_since(directory: &[u8], revision: i64) -> Compare {
+    by_creation(LESS, directory, end_of(directory), revision + 1)
 }
 
 /// That an entry is still the one that was created at a revision.

@@ -1,7 +1,7 @@
 //! etcd.
 //!
-//! Whoever holds or wants a key has an entry below it, on a lease; the oldest is first in line. That is the layout of
-//! Go's package `concurrency`, so programs in Go and Tenure exclude each other and wait in one line. What is asked at
+//! Whoever holds or wants a key has an entry below it, on a lease; the oldest is first in the queue. That is the layout of
+//! Go's package `concurrency`, so programs in Go and Tenure exclude each other and wait in one queue. What is asked at
 //! the same time is one transaction. See `docs/engines/etcd.md`.
 
 mod client;
@@ -41,9 +41,9 @@ pub const DEFAULT_REQUEST_LIMIT: Duration = Duration::from_secs(2);
 const PORT: u16 = 2379;
 /// The most members that may be named.
 const MOST_MEMBERS: usize = 32;
-/// Clients that may wait for one key: each that joins reads the whole line.
+/// Clients that may wait for one key: each that joins reads the whole queue.
 const LONGEST_QUEUE: usize = 512;
-/// How many of a line one who joins reads: enough to know who is in.
+/// How many of a queue one who joins reads: enough to know who is in.
 const LOOK: i64 = 12;
 /// Flights on their way at the same time.
 const LANES: usize = 4;
@@ -78,7 +78,7 @@ pub(super) fn promises() -> Promises {
         wakes: Wakes::Watch,
         notes: false,
         ends: Ends::Term,
-        token: "the revision of the cluster when the place in line was taken. Tokens grow as long as the cluster keeps its \
+        token: "the revision of the cluster when the place in the queue was taken. Tokens grow as long as the cluster keeps its \
                 data; one that is restored from a backup, or made anew, must begin at a higher revision",
         exclusion: "whoever deletes entries by hand, or writes into them; a backup that is restored",
         shortest_term: SHORTEST_TERM,
@@ -293,7 +293,7 @@ impl Options {
     }
 
     /// For the connection of renewals: half of the time limit. A renewal can be repeated at any time, so
-    /// a silent line is given up early, before it costs the leases; but not before a slow server has answered.
+    /// a silent connection is given up early, before it costs the leases; but not before a slow server has answered.
     fn for_renewals(&self) -> Options {
         Options { limit: self.limit / 2, ..self.clone() }
     }

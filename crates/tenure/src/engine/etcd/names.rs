@@ -1,6 +1,6 @@
 //! Which names stand for a key on etcd (R9, R10). A wire format: other versions read them, and so do programs in Go.
 //!
-//! Whoever holds or wants a key has an entry below `<prefix><key>/`. The oldest is first in line, by the revision it
+//! Whoever holds or wants a key has an entry below `<prefix><key>/`. The oldest is first in the queue, by the revision it
 //! was created at. That is the layout of Go's package `concurrency`, whose entries are named by their lease, `<lease>`.
 //!
 //! | ours | its value |
@@ -11,21 +11,21 @@
 //! The lease in the name is the first that the entry had. Lease, owner and since are hexadecimal.
 //!
 //! Whoever is called has more in its value, `<owner>.<since>;<next>;<next>…`: those who come after it, each as
-//! `<name>,<created>,<owner>.<since>`. The name is without the line's.
+//! `<name>,<created>,<owner>.<since>`. The name is without the directory's.
 //!
 //! The first form is used again and again. The server remembers each name that it ever had until somebody compacts its
-//! history, and each question about a line costs time for all of them: a busy lock would become slower by the minute.
+//! history, and each question about a queue costs time for all of them: a busy lock would become slower by the minute.
 
 use std::time::SystemTime;
 
 use super::messages::{KeyValue, RangeResponse};
 use crate::engine::Mode;
 use crate::engine::batch::database::Way;
-use crate::engine::ordered::{self, Line, Place, read_word, word};
+use crate::engine::ordered::{self, Ordered, Place, read_word, word};
 use crate::key::{Key, Owner};
 
 /// Below which names the entries of a key are.
-pub(super) fn line(prefix: &str, key: &Key) -> Vec<u8> {
+pub(super) fn directory(prefix: &str, key: &Key) -> Vec<u8> {
     format!("{prefix}{key}/").into_bytes()
 }
 
@@ -44,9 +44,9 @@ pub(super) fn unix_ms() -> u64 {
 }
 
 /// The name of an entry that others have had before, and will have again: the one with this number.
-pub(super) fn numbered(line: &[u8], lease: i64, number: u32, mode: Mode, identity: &str) -> Vec<u8> {
+pub(super) fn numbered(directory: &[u8], lease: i64, number: u32, mode: Mode, identity: &str) -> Vec<u8> {
     let mode = word(mode);
-    [line, format!("{lease:x}.{number}.{mode}..{identity}").as_bytes()].concat()
+    [directory, format!("{lease:x}.{number}.{mode}..{identity}").as_bytes()].concat()
 }
 
 /// What is in such an entry. `since`: milliseconds since 1970, for people only.
@@ -56,7 +56,7 @@ pub(super) fn content(owner: Owner, since: u64) -> Vec<u8> {
 
 /// The name of an entry whose value is the holder's own.
 pub(super) fn owned(
-    line: &[u8],
+    directory: &[u8],
     lease: i64,
     owner: Owner,
     mode: Mode,
@@ -64,7 +64,7 @@ pub(super) fn owned(
     identity: &str,
 ) -> Vec<u8> {
     let mode = word(mode);
-    [line, format!("{lease:x}.{owner}.{mode}.{since:x}.{identity}").as_bytes()].concat()
+    [directory, format!("{lease:x}.{owner}.{mode}.{since:x}.{identity}").as_bytes()].concat()
 }
 
 /// The end of the range of all names that begin with `start`.
@@ -80,7 +80,7 @@ pub(super) fn end_of(start: &[u8]) -> Vec<u8> {
     vec![0]
 }
 
-/// Where a name goes on below its line.
+/// Where a name goes on below its directory.
 fn below(name: &[u8]) -> usize {
     name.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1)
 }
@@ -144,26 +144,26 @@ impl Entry {
 
     /// `pid@host` of its process, if it is one of ours.
     pub(super) fn host(&self) -> Option<&str> {
-        let line = self.name.iter().rposition(|byte| *byte == b'/')? + 1;
-        std::str::from_utf8(&self.name[line..]).ok()?.splitn(5, '.').nth(4)
+        let directory = self.name.iter().rposition(|byte| *byte == b'/')? + 1;
+        std::str::from_utf8(&self.name[directory..]).ok()?.splitn(5, '.').nth(4)
     }
 }
 
-/// The line that a name is in, and whose entry it is. `None` for what is no entry: it is ignored.
+/// The directory that a name is in, and whose entry it is. `None` for what is no entry: it is ignored.
 pub(super) fn read(found: KeyValue) -> Option<(usize, Entry)> {
     let KeyValue { key: name, create_revision: created, mod_revision: changed, lease, value } = found;
     // An entry that would stay for ever is none.
     if lease == 0 {
         return None;
     }
-    let line = name.iter().rposition(|byte| *byte == b'/')? + 1;
-    let mut parts = std::str::from_utf8(&name[line..]).ok()?.splitn(5, '.');
+    let directory = name.iter().rposition(|byte| *byte == b'/')? + 1;
+    let mut parts = std::str::from_utf8(&name[directory..]).ok()?.splitn(5, '.');
     let first = parts.next()?;
     let Some(whose) = parts.next() else {
         let is_of_go = first == format!("{lease:x}");
         let (owner, since, mode) = (None, None, Mode::Exclusive);
         let entry = Entry { name, is_ours: false, owner, since, mode, created, changed, lease, value };
-        return is_of_go.then_some((line, entry));
+        return is_of_go.then_some((directory, entry));
     };
     let mode = read_word(parts.next()?)?;
     let (since, _host) = parts.next().zip(parts.next())?;
@@ -174,7 +174,7 @@ pub(super) fn read(found: KeyValue) -> Option<(usize, Entry)> {
         }
         since => (Some(whose.parse().ok()?), u64::from_str_radix(since, 16).ok(), value),
     };
-    Some((line, Entry { name, is_ours: true, owner, since, mode, created, changed, lease, value }))
+    Some((directory, Entry { name, is_ours: true, owner, since, mode, created, changed, lease, value }))
 }
 
 /// Whether a name is like that of an entry. Its lease decides whether it is one.
@@ -205,10 +205,10 @@ impl ordered::Entry for Entry {
     }
 }
 
-/// The line of a key, as it was read.
+/// The queue of a key, as it was read.
 #[derive(Debug)]
 pub(super) struct Queue {
-    pub(super) line: Line<Entry>,
+    pub(super) order: Ordered<Entry>,
     /// How many come after those that were read; `None` if that cannot be told.
     beyond: Option<usize>,
     /// The store's revision when it was read.
@@ -216,28 +216,28 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    /// Reads what was found below the line of a key. What belongs to a longer key is ignored.
-    pub(super) fn read(line: &[u8], found: RangeResponse) -> Queue {
+    /// Reads what was found below the directory of a key. What belongs to a longer key is ignored.
+    pub(super) fn read(directory: &[u8], found: RangeResponse) -> Queue {
         let (read, count) = (found.kvs.len(), usize::try_from(found.count).unwrap_or(0));
-        let own = |(at, entry): (usize, Entry)| (at == line.len()).then_some(entry);
+        let own = |(at, entry): (usize, Entry)| (at == directory.len()).then_some(entry);
         let mut entries: Vec<Entry> = found.kvs.into_iter().filter_map(self::read).filter_map(own).collect();
         entries.sort_by_key(|entry| entry.created);
         let revision = found.header.map_or(0, |header| header.revision);
         let beyond = if found.more { (read == entries.len()).then(|| count - read) } else { Some(0) };
-        Queue { line: Line::new(entries), beyond, revision }
+        Queue { order: Ordered::new(entries), beyond, revision }
     }
 
     pub(super) fn find(&self, name: &[u8]) -> Option<usize> {
-        self.line.entries.iter().position(|entry| entry.name == name)
+        self.order.entries.iter().position(|entry| entry.name == name)
     }
 
     pub(super) fn place(&self, name: &[u8]) -> Place {
-        self.line.place(self.find(name))
+        self.order.place(self.find(name))
     }
 
-    /// Where an entry is that was made as the line was read: if it is not among the oldest, it is the last.
+    /// Where an entry is that was made as the queue was read: if it is not among the oldest, it is the last.
     pub(super) fn place_of_newest(&self, name: &[u8]) -> Place {
-        let waiting = self.line.waiters().len();
+        let waiting = self.order.waiters().len();
         match (self.place(name), self.beyond) {
             (Place::Gone, Some(beyond @ 1..)) if waiting > 0 => Place::Waits(waiting + beyond - 1),
             (place, _) => place,
@@ -246,22 +246,22 @@ impl Queue {
 
     /// Those who are before an entry, or all if it is not there.
     pub(super) fn before(&self, name: &[u8]) -> &[Entry] {
-        self.line.before(self.find(name))
+        self.order.before(self.find(name))
     }
 
     /// When the entry with a name was created.
     pub(super) fn created(&self, name: &[u8]) -> Option<i64> {
-        Some(self.line.entries[self.find(name)?].created)
+        Some(self.order.entries[self.find(name)?].created)
     }
 
     /// The entry of an owner, where values were read, too.
     pub(super) fn of(&self, owner: Owner) -> Option<&Entry> {
-        self.line.entries.iter().find(|entry| entry.owner == Some(owner))
+        self.order.entries.iter().find(|entry| entry.owner == Some(owner))
     }
 
     /// What is in the way of somebody.
     pub(super) fn way(&self, ahead: Option<usize>) -> Way {
-        let holder = self.line.entries.first().and_then(Entry::host).map(str::to_owned);
+        let holder = self.order.entries.first().and_then(Entry::host).map(str::to_owned);
         Way { ahead, ends_in: None, holder }
     }
 }
@@ -281,17 +281,17 @@ mod tests {
     #[test]
     fn golden_names() {
         let (key, owner) = (Key::new("orders/42").unwrap(), Owner::from_id(0xab));
-        let line = line("app:", &key);
-        assert_eq!(line, b"app:orders/42/");
-        assert_eq!(end_of(&line), b"app:orders/420");
+        let directory = directory("app:", &key);
+        assert_eq!(directory, b"app:orders/42/");
+        assert_eq!(end_of(&directory), b"app:orders/420");
         let zeros = "0".repeat(30);
         for (mode, word) in MODES {
-            let name = owned(&line, 0x694d, owner, mode, 0x19af, "12@host.example");
+            let name = owned(&directory, 0x694d, owner, mode, 0x19af, "12@host.example");
             let golden = format!("app:orders/42/694d.{zeros}ab.{word}.19af.12@host.example");
             assert_eq!(String::from_utf8(name).unwrap(), golden);
             // It may have another lease by now.
             let (at, entry) = found(&golden, 5, b"mine.own").unwrap();
-            assert_eq!((at, entry.is_ours, entry.mode, entry.created), (line.len(), true, mode, 7));
+            assert_eq!((at, entry.is_ours, entry.mode, entry.created), (directory.len(), true, mode, 7));
             assert_eq!(
                 (entry.owner, entry.since, entry.host()),
                 (Some(owner), Some(0x19af), Some("12@host.example"))
@@ -302,11 +302,11 @@ mod tests {
 
     #[test]
     fn golden_names_that_are_used_again() {
-        let (line, owner) = (b"app:orders/42/", Owner::from_id(0xab));
+        let (directory, owner) = (b"app:orders/42/", Owner::from_id(0xab));
         let said = content(owner, 0x19af);
         assert_eq!(String::from_utf8(said.clone()).unwrap(), format!("{}ab.19af", "0".repeat(30)));
         for (mode, word) in MODES {
-            let name = numbered(line, 0x694d, 3, mode, "12@host.example");
+            let name = numbered(directory, 0x694d, 3, mode, "12@host.example");
             let golden = format!("app:orders/42/694d.3.{word}..12@host.example");
             assert_eq!(String::from_utf8(name).unwrap(), golden);
             for (content, owner, value) in [
@@ -316,7 +316,7 @@ mod tests {
                 (Vec::new(), None, b""),
             ] {
                 let (at, entry) = found(&golden, 5, &content).unwrap();
-                assert_eq!((at, entry.is_ours, entry.mode), (line.len(), true, mode));
+                assert_eq!((at, entry.is_ours, entry.mode), (directory.len(), true, mode));
                 assert_eq!((entry.owner, entry.since), (owner, owner.map(|_| 0x19af)));
                 assert_eq!((entry.host(), &entry.value[..]), (Some("12@host.example"), value));
             }
@@ -325,11 +325,11 @@ mod tests {
 
     #[test]
     fn golden_calls() {
-        let (line, created) = (b"app:orders/42/", 7);
+        let (directory, created) = (b"app:orders/42/", 7);
         let content_of = |owner| content(Owner::from_id(owner), 0x19af);
         let entry = |owner, content: Option<&[u8]>| {
             let said = content.map_or_else(|| content_of(owner), <[u8]>::to_vec);
-            let key = numbered(line, 0x694d, 3, Mode::Exclusive, "12@host.example");
+            let key = numbered(directory, 0x694d, 3, Mode::Exclusive, "12@host.example");
             read(KeyValue { key, create_revision: created, mod_revision: created, value: said, lease: 5 })
                 .unwrap()
                 .1
@@ -423,7 +423,7 @@ mod tests {
         let (queue, names) = queue(&[Mode::Exclusive, Mode::Exclusive, Mode::Shared]);
         let places: Vec<_> = names.iter().map(|name| queue.place(name)).collect();
         assert_eq!(places, [Place::In, Place::Waits(0), Place::Waits(1)]);
-        assert_eq!((queue.line.holders().len(), queue.line.waiters().len()), (1, 2));
+        assert_eq!((queue.order.holders().len(), queue.order.waiters().len()), (1, 2));
         assert_eq!(queue.before(&names[1]).len(), 1);
         assert_eq!(queue.place(b"k/5.x"), Place::Gone);
     }
@@ -433,7 +433,7 @@ mod tests {
         let (queue, names) = queue(&[Mode::Shared, Mode::Shared, Mode::Exclusive, Mode::Shared]);
         let places: Vec<_> = names.iter().map(|name| queue.place(name)).collect();
         assert_eq!(places, [Place::In, Place::In, Place::Waits(0), Place::Waits(1)]);
-        assert!(!queue.line.admits(Mode::Shared).unwrap());
-        assert!(queue.line.check(Mode::Permits { take: 1, of: 2 }, None).is_err());
+        assert!(!queue.order.admits(Mode::Shared).unwrap());
+        assert!(queue.order.check(Mode::Permits { take: 1, of: 2 }, None).is_err());
     }
 }

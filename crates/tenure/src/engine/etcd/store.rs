@@ -24,9 +24,9 @@ use crate::key::{Key, Owner};
 use crate::promises::Promises;
 use crate::time::{Moment, pushed_term};
 
-/// How often a claim is asked for alone, where others change the line all the time.
+/// How often a claim is asked for alone, where others change the queue all the time.
 const TRIES: usize = 16;
-/// So many of a line tell who is in, and who comes next.
+/// So many of a queue tell who is in, and who comes next.
 const HEAD: i64 = 3;
 /// How often it is looked at least for what has ended.
 const LOOKS_AGAIN: Duration = Duration::from_secs(1);
@@ -84,37 +84,37 @@ impl Store {
         store
     }
 
-    pub(super) fn line(&self, key: &Key) -> Vec<u8> {
-        names::line(&self.prefix, key)
+    pub(super) fn directory(&self, key: &Key) -> Vec<u8> {
+        names::directory(&self.prefix, key)
     }
 
-    fn key_of(&self, (line, entry): (usize, Entry)) -> Option<Key> {
-        let name = std::str::from_utf8(&entry.name[..line - 1]).ok()?;
+    fn key_of(&self, (directory, entry): (usize, Entry)) -> Option<Key> {
+        let name = std::str::from_utf8(&entry.name[..directory - 1]).ok()?;
         Key::new(name.strip_prefix(self.prefix.as_str())?).ok()
     }
 
     /// The name of an entry that is made now, which is nobody else's from now on, and what stands before its value.
     fn name(&self, claim: &Claim, lease: &Lease) -> (Vec<u8>, Vec<u8>) {
-        let (line, since, identity) = (self.line(&claim.key), names::unix_ms(), &self.identity);
+        let (directory, since, identity) = (self.directory(&claim.key), names::unix_ms(), &self.identity);
         if claim.value.is_empty() {
-            let named = |number| names::numbered(&line, lease.id, number, claim.mode, identity);
+            let named = |number| names::numbered(&directory, lease.id, number, claim.mode, identity);
             return (self.owned.name(claim.owner, named), names::content(claim.owner, since));
         }
         let named = |number| {
             let since = since + u64::from(number);
-            names::owned(&line, lease.id, claim.owner, claim.mode, since, identity)
+            names::owned(&directory, lease.id, claim.owner, claim.mode, since, identity)
         };
         (self.owned.name(claim.owner, named), Vec::new())
     }
 
-    /// Those who hold a key or wait for it, as far as a question about its line finds them.
+    /// Those who hold a key or wait for it, as far as a question about its queue finds them.
     pub(super) async fn queue(&self, key: &Key, range: RangeRequest) -> Result<Queue, Failure> {
-        Ok(Queue::read(&self.line(key), self.requests.ask(&range).await?))
+        Ok(Queue::read(&self.directory(key), self.requests.ask(&range).await?))
     }
 
     /// The same, of a question among the operations of a transaction.
     fn queue_of(&self, key: &Key, done: Option<Done>) -> Queue {
-        Queue::read(&self.line(key), messages::found(done).unwrap_or_default())
+        Queue::read(&self.directory(key), messages::found(done).unwrap_or_default())
     }
 
     /// Keeps leases alive. What is on one that has gone is in doubt.
@@ -173,7 +173,7 @@ impl<'a> Leaving<'a> {
     /// called and deleted, in one.
     fn of(own: &'a Own, alone: bool) -> Leaving<'a> {
         let after = if alone { &own.after[..] } else { &[] };
-        // Those who came after the first of a line watch it.
+        // Those who came after the first of a queue watch it.
         let calls = own.mode == Mode::Exclusive && !own.came_first;
         Leaving { key: &own.key, name: &own.name, created: own.created, calls, after }
     }
@@ -207,9 +207,9 @@ impl Store {
                         Asked::Release(stake, own)
                     }
                     None => {
-                        // One look at a line serves all who ask for it.
+                        // One look at a queue serves all who ask for it.
                         if !matches!(asked.last(), Some(Asked::Look(last)) if last.key == stake.key) {
-                            operations.push(messages::read(messages::line(&self.line(&stake.key))));
+                            operations.push(messages::read(messages::directory(&self.directory(&stake.key))));
                         }
                         Asked::Look(stake)
                     }
@@ -308,22 +308,24 @@ impl Store {
         own
     }
 
-    /// Enters where there is no other. Otherwise it takes a place in line and looks at it; a try only looks.
+    /// Enters where there is no other. Otherwise it takes a place in the queue and looks at it; a try only looks.
     fn enter(&self, claim: &Claim, own: &Own) -> Do {
-        let line = self.line(&claim.key);
+        let directory = self.directory(&claim.key);
         let put = messages::put(&own.name, own.content(&claim.value), own.lease.id);
         let look = messages::read(match claim.mode {
-            Mode::Shared => messages::line(&line),
-            Mode::Exclusive => messages::oldest(LOOK, &line),
-            Mode::Permits { of, .. } => messages::oldest(LOOK + i64::from(of), &line),
+            Mode::Shared => messages::directory(&directory),
+            Mode::Exclusive => messages::oldest(LOOK, &directory),
+            Mode::Permits { of, .. } => messages::oldest(LOOK + i64::from(of), &directory),
         });
         messages::nested(match claim.join {
             // Where it waited lately somebody is there: to ask whether costs as much as to look who.
             true if own.hears => messages::given(Vec::new(), vec![put, look], Vec::new()),
-            true => {
-                messages::given(vec![messages::nothing_since(&line, 0)], vec![put.clone()], vec![put, look])
-            }
-            false => messages::given(vec![messages::nothing_since(&line, 0)], vec![put], vec![look]),
+            true => messages::given(
+                vec![messages::nothing_since(&directory, 0)],
+                vec![put.clone()],
+                vec![put, look],
+            ),
+            false => messages::given(vec![messages::nothing_since(&directory, 0)], vec![put], vec![look]),
         })
     }
 
@@ -369,7 +371,7 @@ impl Store {
                     return placed.unwrap_or(Said::Alone);
                 }
                 self.owned.remove(claim.owner);
-                match queue.line.admits(claim.mode) {
+                match queue.order.admits(claim.mode) {
                     Err(error) => Said::Refused(error),
                     // Somebody who shares, or nobody but the holders of longer keys.
                     Ok(true) => Said::Alone,
@@ -389,7 +391,7 @@ impl Store {
         asked: Moment,
     ) -> Option<Said> {
         self.owned.change(claim.owner, |own| own.created = created)?;
-        queue.line.check(claim.mode, queue.find(name)).ok()?;
+        queue.order.check(claim.mode, queue.find(name)).ok()?;
         match place {
             Place::In => {
                 let made = self.owned.change(claim.owner, |own| {
@@ -414,7 +416,7 @@ impl Store {
                     self.listen(name);
                 }
                 let before = queue.before(name);
-                // With one ahead the line may be a quiet one: then a watch is as quick as a call.
+                // With one ahead the queue may be a quiet one: then a watch is as quick as a call.
                 let hears = self.owned.get(claim.owner).is_some_and(|own| own.hears);
                 let is_called = hears && before.len() > 1 && before.iter().all(Entry::calls);
                 self.follow((claim.owner, claim.mode), before, is_called);
@@ -440,18 +442,18 @@ impl Store {
         Err(Error::new(ErrorKind::Unavailable, what).advice("try again, or wait for it"))
     }
 
-    /// Enters only if the line lets it in at once, and nobody came since that was seen.
+    /// Enters only if the queue lets it in at once, and nobody came since that was seen.
     async fn try_alone(&self, claim: &Claim) -> Result<Option<Said>> {
-        let (now, line) = (self.background.now(), self.line(&claim.key));
-        let queue = self.queue(&claim.key, messages::line(&line)).await?;
-        if !queue.line.admits(claim.mode)? {
+        let (now, directory) = (self.background.now(), self.directory(&claim.key));
+        let queue = self.queue(&claim.key, messages::directory(&directory)).await?;
+        if !queue.order.admits(claim.mode)? {
             return Ok(Some(Said::Busy(queue.way(None))));
         }
         let lease = self.leases.of(claim.term, &self.requests, &self.background).await?;
         let own = self.entry(claim, lease.clone(), now);
         let put = messages::put(&own.name, own.content(&claim.value), lease.id);
         let after = messages::read(messages::name(&own.name));
-        let unchanged = messages::nothing_since(&line, queue.revision);
+        let unchanged = messages::nothing_since(&directory, queue.revision);
         let txn = messages::given(vec![unchanged], vec![put, after], Vec::new());
         match self.requests.ask(&txn).await {
             Ok(txn) if txn.succeeded => {
@@ -477,7 +479,7 @@ impl Store {
         }
         let now = self.background.now();
         let say = messages::say(&own.name, own.content(&claim.value));
-        let look = messages::read(messages::line(&self.line(&claim.key)));
+        let look = messages::read(messages::directory(&self.directory(&claim.key)));
         let is_still = messages::is_still(&own.name, own.created);
         let txn = self.requests.ask(&messages::given(vec![is_still], vec![say, look], Vec::new())).await?;
         if !txn.succeeded {
@@ -491,7 +493,7 @@ impl Store {
         }
         // It must not stay there.
         self.release_alone(&claim.stake()).await?;
-        queue.line.check(claim.mode, queue.find(&own.name))?;
+        queue.order.check(claim.mode, queue.find(&own.name))?;
         let what = format!("{LONGEST_QUEUE} clients wait for this key already");
         Ok(Some(Said::Refused(Error::new(ErrorKind::Full, what).advice("try again later"))))
     }
@@ -507,8 +509,8 @@ impl Store {
 
     /// Releases what another client has.
     async fn release_other(&self, stake: &Stake) -> Result<Said> {
-        let line = messages::line(&self.line(&stake.key));
-        let queue = self.queue(&stake.key, line).await?;
+        let directory = messages::directory(&self.directory(&stake.key));
+        let queue = self.queue(&stake.key, directory).await?;
         let Some(entry) = queue.of(stake.owner) else { return Ok(Said::Released(false)) };
         let (name, created, calls) = (&entry.name, entry.created, entry.calls());
         let leaving = Leaving { key: &stake.key, name, created, calls, after: &[] };
@@ -542,11 +544,11 @@ impl Store {
 
     /// Deletes an entry, and calls the next one; or looks who that is, if somebody came.
     fn leave(&self, entry: Leaving<'_>) -> TxnRequest {
-        let (delete, line) = (messages::delete(entry.name), self.line(entry.key));
+        let (delete, directory) = (messages::delete(entry.name), self.directory(entry.key));
         if !entry.calls {
             return messages::all(vec![delete]);
         }
-        let look = vec![delete.clone(), messages::read(messages::oldest(HEAD, &line))];
+        let look = vec![delete.clone(), messages::read(messages::oldest(HEAD, &directory))];
         match entry.after.split_first() {
             Some((next, after)) => {
                 let (is_there, call) = match next.call(after).filter(|_| !after.is_empty()) {
@@ -557,7 +559,9 @@ impl Store {
                 };
                 messages::given(vec![is_there], vec![delete, call], look)
             }
-            None => messages::given(vec![messages::nothing_since(&line, entry.created)], vec![delete], look),
+            None => {
+                messages::given(vec![messages::nothing_since(&directory, entry.created)], vec![delete], look)
+            }
         }
     }
 
@@ -568,7 +572,7 @@ impl Store {
         let queue = self.queue_of(entry.key, done.next());
         // Who is older than the one that left knows of its turn already. Whoever is behind the holder now has lost the one
         // who would have called it.
-        let behind = [queue.line.holders().first(), queue.line.waiters().first()].into_iter().flatten();
+        let behind = [queue.order.holders().first(), queue.order.waiters().first()].into_iter().flatten();
         let next = behind.into_iter().find(|next| next.calls() && next.created > entry.created);
         if let Some(Entry { name, created, .. }) = next {
             let is_still = messages::is_still(name, *created);
@@ -588,8 +592,8 @@ struct Renewal {
     own: Own,
     /// Among those about names: of one that holds, is moved, or may have been.
     name: Option<usize>,
-    /// Among those about lines: of one that waits.
-    line: Option<usize>,
+    /// Among those about queues: of one that waits.
+    directory: Option<usize>,
 }
 
 /// The operations of a renewal.
@@ -597,18 +601,18 @@ struct Renewal {
 struct Questions {
     /// Looks at single names, or moves of entries, which look first.
     names: Vec<Do>,
-    /// Looks at whole lines, one for each.
-    lines: Vec<Do>,
-    line_of: HashMap<Vec<u8>, usize>,
+    /// Looks at whole queues, one for each.
+    directories: Vec<Do>,
+    directory_of: HashMap<Vec<u8>, usize>,
     /// What is to be kept alive.
     leases: Vec<Arc<Lease>>,
 }
 
 impl Questions {
-    fn line(&mut self, line: Vec<u8>) -> usize {
-        let next = self.lines.len();
-        *self.line_of.entry(line).or_insert_with_key(|line| {
-            self.lines.push(messages::read(messages::line(line)));
+    fn directory(&mut self, directory: Vec<u8>) -> usize {
+        let next = self.directories.len();
+        *self.directory_of.entry(directory).or_insert_with_key(|directory| {
+            self.directories.push(messages::read(messages::directory(directory)));
             next
         })
     }
@@ -629,22 +633,24 @@ impl Store {
             asked.push(self.to_renew(stake, now, stay, &mut questions).await?);
         }
         let by = &self.renewals;
-        let (names, lines) = (self.in_flights(questions.names, by), self.in_flights(questions.lines, by));
-        let ((), names, lines) = tokio::try_join!(self.keep(&questions.leases, by), names, lines)?;
-        let (mut names, lines) = (names.into_iter().map(Some).collect::<Vec<_>>(), lines);
-        let mut queues: Vec<Option<Queue>> = lines.iter().map(|_| None).collect();
+        let (names, directories) =
+            (self.in_flights(questions.names, by), self.in_flights(questions.directories, by));
+        let ((), names, directories) =
+            tokio::try_join!(self.keep(&questions.leases, by), names, directories)?;
+        let (mut names, directories) = (names.into_iter().map(Some).collect::<Vec<_>>(), directories);
+        let mut queues: Vec<Option<Queue>> = directories.iter().map(|_| None).collect();
         let answers = stakes.iter().zip(asked).map(|(stake, asked)| {
-            let Some(Renewal { own, name, line }) = asked else { return Kept::Lost };
+            let Some(Renewal { own, name, directory }) = asked else { return Kept::Lost };
             let seen = name.and_then(|at| messages::seen(names[at].take()));
             let seen = seen.filter(|seen| own.created == 0 || seen.create_revision == own.created);
             if let Some(seen) = &seen {
                 self.owned.change(stake.owner, |own| own.seen(seen));
             }
-            let kept = match line {
+            let kept = match directory {
                 None => self.kept(stake, seen.is_some(), now),
                 Some(at) => {
-                    let line = || self.queue_of(&stake.key, Some(lines[at].clone()));
-                    let queue = queues[at].get_or_insert_with(line);
+                    let directory = || self.queue_of(&stake.key, Some(directories[at].clone()));
+                    let queue = queues[at].get_or_insert_with(directory);
                     self.still_waits(stake, &own, queue, now)
                 }
             };
@@ -692,8 +698,8 @@ impl Store {
             });
             questions.names.len() - 1
         });
-        let line = (!own.holds).then(|| questions.line(self.line(&own.key)));
-        Ok(Some(Renewal { own, name, line }))
+        let directory = (!own.holds).then(|| questions.directory(self.directory(&own.key)));
+        Ok(Some(Renewal { own, name, directory }))
     }
 
     /// One with the term of the stake, but not shorter than what it has; for one who waits a short one, so that a dead
@@ -838,10 +844,10 @@ impl Database for Store {
     }
 
     async fn look(&self, key: &Key) -> Result<Seen> {
-        let line = self.line(key);
-        let queue = self.queue(key, messages::line(&line)).await?;
+        let directory = self.directory(key);
+        let queue = self.queue(key, messages::directory(&directory)).await?;
         let mut left: BTreeMap<i64, Duration> =
-            queue.line.holders().iter().map(|entry| (entry.lease, Duration::ZERO)).collect();
+            queue.order.holders().iter().map(|entry| (entry.lease, Duration::ZERO)).collect();
         let leases: Vec<i64> = left.keys().copied().collect();
         let asked = leases.into_iter().map(|id| async move {
             let answer = self.requests.ask(&TimeToLiveRequest { id }).await?;
@@ -855,12 +861,12 @@ impl Database for Store {
             };
         }
         let holders =
-            queue.line.holders().iter().filter_map(|entry| Some(holder(entry, *left.get(&entry.lease)?)));
+            queue.order.holders().iter().filter_map(|entry| Some(holder(entry, *left.get(&entry.lease)?)));
         Ok(Seen {
             holders: holders.collect(),
-            waiters: queue.line.waiters().iter().filter_map(|entry| entry.owner).collect(),
+            waiters: queue.order.waiters().iter().filter_map(|entry| entry.owner).collect(),
             note: None,
-            physical: vec![String::from_utf8_lossy(&line).into_owned()],
+            physical: vec![String::from_utf8_lossy(&directory).into_owned()],
         })
     }
 
@@ -876,7 +882,7 @@ impl Database for Store {
             .requests
             .ask(&RangeRequest { key, range_end, limit: PAGE, keys_only: true, ..RangeRequest::default() })
             .await?;
-        // The name after the last one: a line is longer than any name in it that was seen.
+        // The name after the last one: a directory is longer than any name in it that was seen.
         let next = found.kvs.last().filter(|_| found.more).map(|last| {
             let mut next = String::from_utf8_lossy(&last.key).into_owned();
             next.push('\0');

@@ -8,7 +8,7 @@
 //! with those of others behind a proxy.
 //!
 //! Whoever waits near the head hears of all who leave, and so knows its turn without asking. That would be too much to
-//! hear for all in a long line: who is farther back waits first until one goes who is some places ahead.
+//! hear for all in a long queue: who is farther back waits first until one goes who is some places ahead.
 //!
 //! Whoever leaves writes to the entry that comes next, in the transaction in which it deletes its own. Its client hears
 //! of that by one watch for all its entries of a key, which is kept as long as it is used.
@@ -45,11 +45,11 @@ use crate::error::Error;
 use crate::key::Owner;
 use crate::time::pushed_term;
 
-/// How long to wait after the line to the server broke.
+/// How long to wait after the connection to the server broke.
 const PAUSE: std::ops::Range<Duration> = Duration::from_millis(20)..Duration::from_millis(200);
 /// For how long one who should be called relies on that, for each who is before it: one of them may be dead.
 const UNCALLED: Duration = Duration::from_millis(250);
-/// For how long one who is far back in line does nothing, for each who is before it.
+/// For how long one who is far back in the queue does nothing, for each who is before it.
 const FAR: Duration = Duration::from_millis(2);
 /// How many who wait are before one who is near the head.
 const NEAR: usize = 8;
@@ -96,7 +96,7 @@ enum Order {
     },
     /// By our own number.
     End(i64),
-    /// Nothing is heard on the call: another line may do better.
+    /// Nothing is heard on the call: another connection may do better.
     GiveUp,
 }
 
@@ -122,7 +122,7 @@ impl Watches {
         Watches { wishes, last: AtomicI64::new(0) }
     }
 
-    /// Watches a name, or a range of them, from now on. `None`: the line broke; look, and watch again.
+    /// Watches a name, or a range of them, from now on. `None`: the connection broke; look, and watch again.
     async fn watch(&self, news: News, key: Vec<u8>, range_end: Vec<u8>) -> Option<Watch> {
         let id = self.last.fetch_add(1, Ordering::Relaxed) + 1;
         let (confirmed, is_confirmed) = oneshot::channel();
@@ -144,7 +144,7 @@ impl Watches {
 }
 
 impl Watch {
-    /// What it happened to next; `None`: the line broke.
+    /// What it happened to next; `None`: the connection broke.
     pub(super) async fn next(&mut self) -> Option<Vec<Told>> {
         self.told.recv().await
     }
@@ -304,9 +304,9 @@ impl Ears {
 
 /// What all names of a client's entries of a key begin with, as long as they are made on one lease.
 fn start_of(name: &[u8]) -> &[u8] {
-    let line = name.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
-    let lease = name[line..].iter().position(|byte| *byte == b'.').map_or(0, |at| at + 1);
-    &name[..line + lease]
+    let directory = name.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
+    let lease = name[directory..].iter().position(|byte| *byte == b'.').map_or(0, |at| at + 1);
+    &name[..directory + lease]
 }
 
 impl Store {
@@ -322,9 +322,9 @@ impl Store {
 
     /// Those who are before an entry of ours; `None` if it is not there any more.
     async fn before(&self, own: &Own) -> Result<Option<Vec<Entry>>, Failure> {
-        let range = RangeRequest { newest: own.created, ..messages::line(&self.line(&own.key)) };
+        let range = RangeRequest { newest: own.created, ..messages::directory(&self.directory(&own.key)) };
         let queue = self.queue(&own.key, range).await?;
-        Ok(queue.find(&own.name).map(|at| queue.line.before(Some(at)).to_vec()))
+        Ok(queue.find(&own.name).map(|at| queue.order.before(Some(at)).to_vec()))
     }
 
     /// Tells an owner that it holds the key, for a short time: it may be dead, and prolongs it if it is not.
@@ -392,7 +392,7 @@ impl Store {
         let Some(store) = self.me.upgrade() else { return };
         self.background.requests().spawn(async move {
             let Some(own) = store.owned.get(owner).filter(|own| !own.holds) else { return };
-            let head = messages::oldest(LOOK, &store.line(&own.key));
+            let head = messages::oldest(LOOK, &store.directory(&own.key));
             // Whoever is older than it never comes back, so old news can only say too late that it is in; unless they are of
             // an earlier entry with this name. To hear the latest takes as long as the disk that the next change is being
             // written to: that is asked for only if it must be.
@@ -417,7 +417,7 @@ impl Store {
     fn enters(&self, owner: Owner, queue: &Queue) {
         let known = self.owned.change(owner, |own| {
             own.created = queue.created(&own.name).unwrap_or(own.created);
-            own.after = queue.line.waiters().iter().take_while(|next| next.calls()).cloned().collect();
+            own.after = queue.order.waiters().iter().take_while(|next| next.calls()).cloned().collect();
         });
         if known.is_some() {
             self.hand_over(owner);
@@ -431,7 +431,7 @@ enum Watched {
     In,
     /// Its own entry went.
     Gone,
-    /// The line to the server broke, or it is far from the head: watch again.
+    /// The connection to the server broke, or it is far from the head: watch again.
     Again,
 }
 
@@ -462,8 +462,9 @@ async fn wait(
                 None => pause(&store).await,
             }
         }
-        let line = own.name.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
-        let watch = watches.watch(News::Gone, own.name[..line].to_vec(), end_of(&own.name[..line])).await;
+        let directory = own.name.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
+        let watch =
+            watches.watch(News::Gone, own.name[..directory].to_vec(), end_of(&own.name[..directory])).await;
         let Some(now) = store.upgrade() else { return };
         let looked = now.before(&own).await;
         drop(now);
@@ -505,7 +506,7 @@ async fn is_there(store: &Weak<Store>, entry: &Entry) -> bool {
     found.is_ok_and(|found| found.kvs.first().is_some_and(|found| found.create_revision == entry.created))
 }
 
-/// After the line to the server broke, so that not all come back at once.
+/// After the connection to the server broke, so that not all come back at once.
 async fn pause(store: &Weak<Store>) {
     if let Some(pause) = store.upgrade().map(|store| store.background.jitter(PAUSE)) {
         tokio::time::sleep(pause).await;
@@ -515,7 +516,7 @@ async fn pause(store: &Weak<Store>) {
 /// Waits until an entry fits beside those who are before it. Nobody ever joins those.
 async fn room(mut watch: Watch, before: &mut Vec<Entry>, own: &Own) -> Watched {
     while !admission::fits(before.iter().map(|entry| entry.mode), own.mode) {
-        // The line was longer than was known.
+        // The queue was longer than was known.
         if before.len() > near(own.mode).saturating_mul(2) {
             return Watched::Again;
         }

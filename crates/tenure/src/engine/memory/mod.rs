@@ -357,7 +357,7 @@ impl Store {
                 let wake = self.mailbox(claim, waiting);
                 return Ok(Answer::Busy(entry.busy(Some(place), claim.term, wake, now)));
             }
-            if admission::fits(entry.modes_in_line(), claim.mode) {
+            if admission::fits(entry.modes(), claim.mode) {
                 let raw = mint(counter);
                 entry.hold(Held {
                     owner: claim.owner,
@@ -543,7 +543,7 @@ impl Entry {
         admission::in_use(holders.chain(self.queue.iter().map(|place| (place.owner, place.mode))), owner)
     }
 
-    fn modes_in_line(&self) -> impl Iterator<Item = Mode> {
+    fn modes(&self) -> impl Iterator<Item = Mode> {
         let holders = self.holders.iter().map(|held| held.mode);
         holders.chain(self.queue.iter().map(|place| place.mode))
     }

@@ -9,7 +9,7 @@ use sqlx::{AssertSqlSafe, Connection as _, Executor as _, Row as _};
 use super::options::Options;
 use super::schema;
 use super::tables::{FLY, RENEW};
-use crate::engine::sql::codec::{line_failed, plain, speaks_no_tls};
+use crate::engine::sql::codec::{connection_failed, plain, speaks_no_tls};
 use crate::engine::sql::pool::{Driver, Refusal};
 use crate::engine::tls;
 use crate::error::{Error, ErrorKind, Result};
@@ -206,7 +206,7 @@ pub(super) fn failure(error: &sqlx::Error) -> Error {
                 .advice("connect to the primary")
                 .maybe()
         }
-        sqlx::Error::Io(error) => tls_failed(&error.to_string()).unwrap_or_else(|| line_failed(error)),
+        sqlx::Error::Io(error) => tls_failed(&error.to_string()).unwrap_or_else(|| connection_failed(error)),
         sqlx::Error::Tls(error) => {
             let said = error.to_string();
             tls_failed(&said).unwrap_or_else(|| unavailable(format!("TLS failed: {}", plain(&said))))

@@ -16,7 +16,7 @@ use tokio_postgres::{AsyncMessage, Client, Config, NoTls, Row, Socket};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::options::{Hold, Options};
-use crate::engine::sql::codec::{Columns, line_failed, nonsense, plain, speaks_no_tls};
+use crate::engine::sql::codec::{Columns, connection_failed, nonsense, plain, speaks_no_tls};
 use crate::engine::tls;
 use crate::error::{Error, ErrorKind, Result};
 
@@ -211,10 +211,10 @@ pub(super) fn failure(error: &tokio_postgres::Error) -> Error {
     if let Some(refused) = error.source().and_then(|source| tls::refused(&source.to_string())) {
         return refused;
     }
-    let line = error.source().and_then(|source| source.downcast_ref::<io::Error>());
+    let broken = error.source().and_then(|source| source.downcast_ref::<io::Error>());
     let said = error.source().map_or_else(|| error.to_string(), |source| format!("{error}: {source}"));
-    match line {
-        Some(io) => line_failed(io),
+    match broken {
+        Some(io) => connection_failed(io),
         None if error.is_closed() => unavailable("the server closed the connection").maybe(),
         None if said.contains("does not support TLS") => speaks_no_tls(),
         None if said.contains("password missing") => {

@@ -226,7 +226,7 @@ pub(super) struct Speaker {
 }
 
 /// A connection that moves by itself.
-pub(super) struct Line {
+pub(super) struct Pooled {
     client: Arc<Client>,
     /// What the server has parsed and planned already.
     known: Option<(String, Statement)>,
@@ -234,7 +234,7 @@ pub(super) struct Line {
     moves: AbortHandle,
 }
 
-impl Drop for Line {
+impl Drop for Pooled {
     fn drop(&mut self) {
         self.moves.abort();
     }
@@ -302,18 +302,18 @@ impl Drop for Hearing {
 
 #[async_trait]
 impl Driver for Speaker {
-    type Connection = Line;
+    type Connection = Pooled;
     type Call = Call;
     type Row = Row;
 
-    /// Its end is known at once, unless the line is cut.
+    /// Its end is known at once, unless the connection is cut.
     const DOUBTFUL: Duration = Duration::from_secs(1);
 
     fn place(&self) -> String {
         self.options.place()
     }
 
-    async fn connect(&self) -> Result<Line> {
+    async fn connect(&self) -> Result<Pooled> {
         let made = self.first.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Connection { client, mut messages } = match made {
             Some(made) => made,
@@ -352,36 +352,36 @@ impl Driver for Speaker {
                 hearing.0.iter().for_each(|ear| ear.hears(&message));
             }
         });
-        Ok(Line { client, known, ear, moves: moves.abort_handle() })
+        Ok(Pooled { client, known, ear, moves: moves.abort_handle() })
     }
 
-    async fn lives(&self, line: &mut Line, asks: bool) -> bool {
-        !line.client.is_closed() && (!asks || line.client.check_connection().await.is_ok())
+    async fn lives(&self, pooled: &mut Pooled, asks: bool) -> bool {
+        !pooled.client.is_closed() && (!asks || pooled.client.check_connection().await.is_ok())
     }
 
-    async fn ask(&self, mut line: Line, call: &Call) -> (Option<Line>, Result<Vec<Row>, Refusal>) {
+    async fn ask(&self, mut pooled: Pooled, call: &Call) -> (Option<Pooled>, Result<Vec<Row>, Refusal>) {
         // The one that listened is gone, perhaps.
-        if let Some((ear, listen)) = line.ear.as_ref().and_then(|ear| Some((ear, ear.takes()?)))
-            && line.client.batch_execute(&listen).await.is_err()
+        if let Some((ear, listen)) = pooled.ear.as_ref().and_then(|ear| Some((ear, ear.takes()?)))
+            && pooled.client.batch_execute(&listen).await.is_err()
         {
             ear.leaves();
         }
         let values = || call.values.iter().map(|(value, _)| &**value as &(dyn ToSql + Sync));
-        let answer = match line.known.as_ref().filter(|(sql, _)| *sql == call.sql) {
+        let answer = match pooled.known.as_ref().filter(|(sql, _)| *sql == call.sql) {
             Some((_, statement)) => {
                 let plain: Vec<_> = values().collect();
-                match line.client.query(statement, &plain).await {
+                match pooled.client.query(statement, &plain).await {
                     Err(error) if is_forgotten(&error) => {
                         // The long way works.
-                        line.known = None;
-                        return (Some(line), Err(Refusal::Again(failure(&error))));
+                        pooled.known = None;
+                        return (Some(pooled), Err(Refusal::Again(failure(&error))));
                     }
                     answer => answer,
                 }
             }
             None => {
                 let typed: Vec<_> = values().zip(call.types()).collect();
-                line.client.query_typed(&call.sql, &typed).await
+                pooled.client.query_typed(&call.sql, &typed).await
             }
         };
         // Another server takes writes now.
@@ -391,7 +391,7 @@ impl Driver for Speaker {
             true => Refusal::NotAcquired(failure(&error)),
             false => Refusal::Failed(failure(&error)),
         });
-        ((!is_over && !line.client.is_closed()).then_some(line), answer)
+        ((!is_over && !pooled.client.is_closed()).then_some(pooled), answer)
     }
 }
 

@@ -1,4 +1,4 @@
-//! A connection to a Redis server, for many requests at a time: answers in order, a new line when one breaks.
+//! A connection to a Redis server, for many requests at a time: answers in order, a new socket when one breaks.
 //!
 //! If nothing is in flight, the caller writes to the socket itself: a lone request waits for nobody. So does who completes
 //! a flight: the server works on that while the next one is made. The connection's task writes whatever is left, reads, and
@@ -33,7 +33,7 @@ use crate::observe::{Counter, Histogram};
 
 /// Requests that one connection keeps at most, written or not (R14).
 pub(super) const MOST_OUTSTANDING: usize = if cfg!(test) { 4096 } else { 65_536 };
-/// Bytes that may wait for a line that takes no more. What is beyond stays unsent, and is told so.
+/// Bytes that may wait for a socket that takes no more. What is beyond stays unsent, and is told so.
 const MOST_UNSENT: usize = 1 << 20;
 /// The most requests in one write: the server works on these while the next are written. Measured;
 /// without a bound, client and server take turns.
@@ -42,12 +42,12 @@ const FLIGHT: usize = 32;
 /// the callers complete flights themselves, and small ones.
 const FLIGHT_ON_ONE_THREAD: usize = 16;
 /// How long it is believed that a node has the reign that it named. One that was demoted and promoted again behind
-/// an open line has another one, and may lack numbers that were given elsewhere meanwhile.
+/// an open socket has another one, and may lack numbers that were given elsewhere meanwhile.
 const REIGN_HOLDS: Duration = Duration::from_secs(10);
 /// The pauses between attempts to connect.
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// How long a line may be silent while somebody waits for a message on it.
+/// How long a socket may be silent while somebody waits for a message on it.
 const SILENCE: Duration = Duration::from_secs(1);
 
 /// Commands that travel together and are answered together.
@@ -92,10 +92,10 @@ impl Deref for Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        let mut lane = self.lock();
-        lane.closed = true;
-        let task = lane.task.take();
-        drop(lane);
+        let mut pipeline = self.lock();
+        pipeline.closed = true;
+        let task = pipeline.task.take();
+        drop(pipeline);
         task.into_iter().for_each(Waker::wake);
     }
 }
@@ -103,25 +103,25 @@ impl Drop for Connection {
 impl Connection {
     /// Takes requests in, which are sent once it has [started](Connection::start).
     pub(super) fn new(options: &Options, one_thread: bool) -> Connection {
-        // What comes a little too late shows that the line is there, and is of use to whoever asked later.
+        // What comes a little too late shows that the socket is there, and is of use to whoever asked later.
         Connection::with(options.limit, options.limit / 2, one_thread)
     }
 
-    /// One whose line is given up with its first late answer.
+    /// One whose socket is given up with its first late answer.
     pub(super) fn for_renewals(options: &Options) -> Connection {
         Connection::with(options.limit, Duration::ZERO, false)
     }
 
     fn with(limit: Duration, grace: Duration, one_thread: bool) -> Connection {
-        let lane = Lane { limit, grace, one_thread, ..Lane::default() };
-        Connection(Arc::new(Shared { lane: Mutex::new(lane), floor: AtomicU64::new(0) }))
+        let pipeline = Pipeline { limit, grace, one_thread, ..Pipeline::default() };
+        Connection(Arc::new(Shared { pipeline: Mutex::new(pipeline), floor: AtomicU64::new(0) }))
     }
 
-    /// Runs its task. `first`: a line that was made already.
+    /// Runs its task. `first`: a socket that was made already.
     pub(super) fn start(
         &self,
         runtime: &Handle,
-        lines: &Arc<Lines>,
+        sockets: &Arc<Sockets>,
         options: Arc<Options>,
         subscriber: Option<Subscriber>,
         first: Option<Established>,
@@ -135,7 +135,7 @@ impl Connection {
             let _runtime = runtime.enter();
             Actor {
                 shared: self.0.clone(),
-                lines: lines.clone(),
+                sockets: sockets.clone(),
                 options,
                 subscriber,
                 write_all: false,
@@ -151,7 +151,7 @@ impl Connection {
     }
 }
 
-/// Makes the first line of a connection on a runtime of the client; tries again while the server still loads its data.
+/// Makes the first socket of a connection on a runtime of the client; tries again while the server still loads its data.
 pub(super) async fn connect(
     runtime: &Handle,
     options: &Arc<Options>,
@@ -174,15 +174,15 @@ pub(super) async fn connect(
 
 /// What the callers of a connection share with its task.
 pub(super) struct Shared {
-    lane: Mutex<Lane>,
-    /// The counter of tokens when the line was made: a grant's number must be above it.
+    pipeline: Mutex<Pipeline>,
+    /// The counter of tokens when the socket was made: a grant's number must be above it.
     floor: AtomicU64,
 }
 
 impl Shared {
     /// Held for short, and never while something of ours is called that may ask again.
-    pub(super) fn lock(&self) -> MutexGuard<'_, Lane> {
-        self.lane.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn lock(&self) -> MutexGuard<'_, Pipeline> {
+        self.pipeline.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn floor(&self) -> u64 {
@@ -222,45 +222,45 @@ impl Shared {
 
     /// Takes a request in, and writes it if it need not wait.
     pub(super) fn send(&self, request: Request) -> Result<()> {
-        let mut lane = self.lock();
-        lane.take_in(request)?;
-        while let Some(mut line) = lane.line_to_write_now() {
-            lane.fill(&mut line);
-            drop(lane);
-            let written = line.write_now();
-            lane = self.lock();
-            lane.give_back(line, written);
+        let mut pipeline = self.lock();
+        pipeline.take_in(request)?;
+        while let Some(mut socket) = pipeline.socket_to_write_now() {
+            pipeline.fill(&mut socket);
+            drop(pipeline);
+            let written = socket.write_now();
+            pipeline = self.lock();
+            pipeline.give_back(socket, written);
         }
-        let task = lane.task_if_needed();
-        drop(lane);
+        let task = pipeline.task_if_needed();
+        drop(pipeline);
         task.into_iter().for_each(Waker::wake);
         Ok(())
     }
 
-    /// For the task: writes what the line takes; with `all`, also what waits, flight by flight. Where
+    /// For the task: writes what the socket takes; with `all`, also what waits, flight by flight. Where
     /// a caller writes at this moment, that one goes on or wakes the task.
     pub(super) fn poll_write(&self, all: bool, cx: &mut Context<'_>) -> io::Result<()> {
-        let mut lane = self.lock();
+        let mut pipeline = self.lock();
         loop {
-            if let Some(error) = &mut lane.broken {
+            if let Some(error) = &mut pipeline.broken {
                 // It stays broken, so that nobody writes on it before the task has taken it away.
                 return Err(std::mem::replace(error, io::ErrorKind::NotConnected.into()));
             }
-            let Some(mut line) = lane.line.take() else { return Ok(()) };
-            if all && line.unsent() == 0 {
-                lane.fill(&mut line);
+            let Some(mut socket) = pipeline.socket.take() else { return Ok(()) };
+            if all && socket.unsent() == 0 {
+                pipeline.fill(&mut socket);
             }
-            if line.is_done() {
-                lane.line = Some(line);
+            if socket.is_done() {
+                pipeline.socket = Some(socket);
                 return Ok(());
             }
-            drop(lane);
-            let written = line.poll_write(cx);
-            lane = self.lock();
-            // A line that took it all, but still has to be flushed (TLS), has told the task to wait.
-            let more = all && line.is_done();
-            lane.give_back(line, written);
-            if !more && lane.broken.is_none() {
+            drop(pipeline);
+            let written = socket.poll_write(cx);
+            pipeline = self.lock();
+            // A socket that took it all, but still has to be flushed (TLS), has told the task to wait.
+            let more = all && socket.is_done();
+            pipeline.give_back(socket, written);
+            if !more && pipeline.broken.is_none() {
                 return Ok(());
             }
         }
@@ -269,12 +269,12 @@ impl Shared {
     /// Another server has taken the place of this one: all who wait are told to look for it.
     pub(super) fn leave(&self) {
         let error = soon();
-        let mut lane = self.lock();
-        let mut told = lane.line_broke(&error);
-        told.extend(lane.refuse_waiting(&error));
-        (lane.closed, lane.left) = (true, true);
-        let task = lane.task.take();
-        drop(lane);
+        let mut pipeline = self.lock();
+        let mut told = pipeline.socket_broke(&error);
+        told.extend(pipeline.refuse_waiting(&error));
+        (pipeline.closed, pipeline.left) = (true, true);
+        let task = pipeline.task.take();
+        drop(pipeline);
         tell(told);
         task.into_iter().for_each(Waker::wake);
     }
@@ -297,11 +297,11 @@ impl Default for Meters {
     }
 }
 
-/// The side of a line that is written, and what is on its way to it. Whoever writes takes it out of the lane meanwhile, so
+/// The side of a socket that is written, and what is on its way to it. Whoever writes takes it out of the pipeline meanwhile, so
 /// that nobody waits for a system call.
-struct Line {
+struct Socket {
     writer: Writer,
-    /// Which of the connection's lines it is.
+    /// Which of the connection's sockets it is.
     number: u64,
     bytes: Vec<u8>,
     sent: usize,
@@ -311,9 +311,9 @@ struct Line {
     unflushed: bool,
 }
 
-impl Line {
-    fn new(writer: Writer, number: u64) -> Line {
-        Line { writer, number, bytes: Vec::new(), sent: 0, taken: 0, given: 0, unflushed: false }
+impl Socket {
+    fn new(writer: Writer, number: u64) -> Socket {
+        Socket { writer, number, bytes: Vec::new(), sent: 0, taken: 0, given: 0, unflushed: false }
     }
 
     fn unsent(&self) -> usize {
@@ -378,12 +378,12 @@ impl Line {
 
 struct Flying {
     request: Request,
-    /// Where it starts in all that was given to this line.
+    /// Where it starts in all that was given to this socket.
     start: u64,
     got: Vec<Value>,
 }
 
-/// Somebody to be told, once the lane is not locked any more.
+/// Somebody to be told, once the pipeline is not locked any more.
 type Told = (oneshot::Sender<Result<Vec<Value>>>, Result<Vec<Value>>);
 
 /// Whoever does not wait any more has no use for an answer.
@@ -395,7 +395,7 @@ fn tell(told: impl IntoIterator<Item = Told>) {
 
 /// A node of a cluster cannot be asked at the moment.
 pub(super) fn soon() -> Error {
-    let what = "the line to a node was lost, or another one has taken its place";
+    let what = "the connection to a node was lost, or another one has taken its place";
     Error::new(ErrorKind::Unavailable, what).source_error(Elsewhere::Soon)
 }
 
@@ -403,19 +403,19 @@ pub(super) fn closed() -> Error {
     Error::new(ErrorKind::Closed, "the client was closed")
 }
 
-/// The requests on their way to the line.
+/// The requests on their way to the socket.
 #[derive(Default)]
-pub(super) struct Lane {
-    /// Taken in, not yet given to the line.
+pub(super) struct Pipeline {
+    /// Taken in, not yet given to the socket.
     waiting: VecDeque<Request>,
-    /// Given to the line, unanswered, in order.
+    /// Given to the socket, unanswered, in order.
     flying: VecDeque<Flying>,
     /// How many of these, from the front, were told that it took too long.
     told: usize,
     /// While there is one, and nobody writes on it.
-    line: Option<Line>,
-    /// How many lines began and ended.
-    pub(super) lines: u64,
+    socket: Option<Socket>,
+    /// How many sockets began and ended.
+    pub(super) sockets: u64,
     /// When the last one began.
     begun: Option<Instant>,
     /// Why a write failed, or why it was given up.
@@ -429,20 +429,20 @@ pub(super) struct Lane {
     closed: bool,
     /// Whether it was closed because another server has taken the place of this one.
     left: bool,
-    /// In the name of which reign numbers may be asked for on this line: see [`Counter`](super::lock::Counter).
+    /// In the name of which reign numbers may be asked for on this socket: see [`Counter`](super::lock::Counter).
     pub(super) reign: Option<u64>,
     /// When it was last asked for.
     reign_asked: Option<Instant>,
-    /// The channels in slots of a cluster that this line listens to.
+    /// The channels in slots of a cluster that this socket listens to.
     pub(super) heard: HashSet<Vec<u8>>,
     one_thread: bool,
     limit: Duration,
-    /// How long after a request's limit its answer is still waited for, before the line is given up.
+    /// How long after a request's limit its answer is still waited for, before the socket is given up.
     grace: Duration,
     meters: Meters,
 }
 
-impl Lane {
+impl Pipeline {
     pub(super) fn take_in(&mut self, mut request: Request) -> Result<()> {
         if self.waiting.len() + self.flying.len() >= MOST_OUTSTANDING {
             let what = format!("{MOST_OUTSTANDING} requests are outstanding on the connection");
@@ -470,44 +470,45 @@ impl Lane {
         is_due
     }
 
-    /// Notes the reign that the server named, unless the line is another one than when it was asked.
-    pub(super) fn begin_reign(&mut self, reign: u64, lines: u64) {
-        if self.lines == lines {
+    /// Notes the reign that the server named, unless the socket is another one than when it was asked.
+    pub(super) fn begin_reign(&mut self, reign: u64, sockets: u64) {
+        if self.sockets == sockets {
             self.reign = Some(reign);
         }
     }
 
-    /// The line, if nothing is under way or a flight is complete: then the caller writes.
-    fn line_to_write_now(&mut self) -> Option<Line> {
+    /// The socket, if nothing is under way or a flight is complete: then the caller writes.
+    fn socket_to_write_now(&mut self) -> Option<Socket> {
         let complete = (self.one_thread && self.waiting.len() >= self.flight())
             || (self.flying.is_empty() && !self.waiting.is_empty());
         let sound = complete && self.broken.is_none();
-        self.line.take_if(|line| sound && line.writer.takes_at_once() && line.unsent() == 0)
+        self.socket.take_if(|socket| sound && socket.writer.takes_at_once() && socket.unsent() == 0)
     }
 
     fn flight(&self) -> usize {
         if self.one_thread { FLIGHT_ON_ONE_THREAD } else { FLIGHT }
     }
 
-    fn give_back(&mut self, line: Line, written: io::Result<()>) {
+    fn give_back(&mut self, socket: Socket, written: io::Result<()>) {
         // It may have been found broken meanwhile.
-        if line.number == self.lines {
-            self.line = Some(line);
+        if socket.number == self.sockets {
+            self.socket = Some(socket);
             // It may have been given up meanwhile.
             self.broken = self.broken.take().or(written.err());
         }
     }
 
-    /// Nothing more is written on this line: the task is to make a new one when it is needed.
+    /// Nothing more is written on this socket: the task is to make a new one when it is needed.
     fn give_up(&mut self, why: io::Error) -> Option<Waker> {
         self.broken = Some(why);
         self.task_if_needed()
     }
 
-    /// The task, if it has to write the rest, to keep the time, or to see that the line is broken.
+    /// The task, if it has to write the rest, to keep the time, or to see that the socket is broken.
     fn task_if_needed(&mut self) -> Option<Waker> {
         // While somebody writes, that one asks this when it has written.
-        let unsent = self.line.as_ref().is_some_and(|line| line.unsent() > 0 || !self.waiting.is_empty());
+        let unsent =
+            self.socket.as_ref().is_some_and(|socket| socket.unsent() > 0 || !self.waiting.is_empty());
         let needed = !self.ticks || unsent || self.broken.is_some();
         if !needed {
             return None;
@@ -536,26 +537,26 @@ impl Lane {
         !self.flying.is_empty()
     }
 
-    /// A new line, to a server of this reign.
+    /// A new socket, to a server of this reign.
     pub(super) fn begin(&mut self, writer: Writer, reign: Option<u64>) {
         self.broken = None;
         self.begun = Some(Instant::now());
         (self.reign, self.reign_asked) = (reign, self.begun);
-        self.lines += 1;
-        self.line = Some(Line::new(writer, self.lines));
+        self.sockets += 1;
+        self.socket = Some(Socket::new(writer, self.sockets));
     }
 
-    /// Gives what waits to the line: one flight.
-    fn fill(&mut self, line: &mut Line) {
+    /// Gives what waits to the socket: one flight.
+    fn fill(&mut self, socket: &mut Socket) {
         let mut size: u16 = 0;
-        while line.unsent() < MOST_UNSENT && usize::from(size) < self.flight() {
+        while socket.unsent() < MOST_UNSENT && usize::from(size) < self.flight() {
             let Some(request) = self.waiting.pop_front() else { break };
             if !request.must && request.answer.as_ref().is_some_and(|answer| answer.is_closed()) {
                 // Its caller went away before it was sent: nobody would undo it.
                 continue;
             }
-            let start = line.given;
-            line.give(&request.bytes);
+            let start = socket.given;
+            socket.give(&request.bytes);
             self.flying.push_back(Flying { request, start, got: Vec::new() });
             size += 1;
         }
@@ -594,7 +595,7 @@ impl Lane {
         Ok(request.answer.map(|answer| (answer, Ok(got))))
     }
 
-    /// Those whose time is up; an error if the line is to be given up.
+    /// Those whose time is up; an error if the socket is to be given up.
     pub(super) fn check_limits(&mut self, now: Instant) -> (Vec<Told>, Result<()>) {
         let mut late = self.expire_waiting(now, None);
         while let Some(flying) = self.flying.get_mut(self.told) {
@@ -608,17 +609,17 @@ impl Lane {
             }
         }
         let oldest = self.flying.front().and_then(|flying| flying.request.deadline);
-        // What was asked before there was this line says nothing against it: it has had no time to answer yet.
+        // What was asked before there was this socket says nothing against it: it has had no time to answer yet.
         let is_new = self.begun.is_some_and(|begun| begun + self.limit > now);
         let dead = !is_new && oldest.is_some_and(|deadline| deadline + self.grace <= now);
-        let line = match dead {
+        let socket = match dead {
             true => Err(Error::new(ErrorKind::Unavailable, "the server does not answer any more")),
             false => Ok(()),
         };
-        (late, line)
+        (late, socket)
     }
 
-    /// Those who waited too long for a line, told of the trouble with it.
+    /// Those who waited too long for a socket, told of the trouble with it.
     fn expire_waiting(&mut self, now: Instant, trouble: Option<&Error>) -> Vec<Told> {
         let mut late = Vec::new();
         while self.waiting.front().is_some_and(|front| front.deadline.is_none_or(|deadline| deadline <= now))
@@ -637,19 +638,19 @@ impl Lane {
         late
     }
 
-    /// Those who wait, when no line can be had.
+    /// Those who wait, when no socket can be had.
     fn refuse_waiting(&mut self, error: &Error) -> Vec<Told> {
         let waiting = std::mem::take(&mut self.waiting);
         waiting.into_iter().filter_map(|request| Some((request.answer?, Err(error.clone())))).collect()
     }
 
-    /// The line is no more. What was under way may have been carried out, and its callers are to be
-    /// told; what was not sent goes with the next line.
-    fn line_broke(&mut self, error: &Error) -> Vec<Told> {
+    /// The socket is no more. What was under way may have been carried out, and its callers are to be
+    /// told; what was not sent goes with the next socket.
+    fn socket_broke(&mut self, error: &Error) -> Vec<Told> {
         // If somebody writes on it at this moment, everything may get through.
-        let taken = self.line.take().map_or(u64::MAX, |line| line.taken);
+        let taken = self.socket.take().map_or(u64::MAX, |socket| socket.taken);
         self.broken = None;
-        self.lines += 1;
+        self.sockets += 1;
         let mut cut = Vec::new();
         let told = std::mem::take(&mut self.told);
         let flying = std::mem::take(&mut self.flying);
@@ -675,12 +676,12 @@ impl Lane {
     }
 
     /// The task has ended: nothing will be written or answered any more. What is returned is to be
-    /// dropped once the lane is not locked any more: that tells those who wait.
+    /// dropped once the pipeline is not locked any more: that tells those who wait.
     #[must_use]
     fn end(&mut self) -> impl Drop + use<> {
         self.closed = true;
-        self.line = None;
-        self.lines += 1;
+        self.socket = None;
+        self.sockets += 1;
         let waiting = std::mem::take(&mut self.waiting);
         let flying = std::mem::take(&mut self.flying);
         waiting.into_iter().chain(flying.into_iter().map(|flying| flying.request)).collect::<Vec<_>>()
@@ -697,7 +698,7 @@ pub(super) struct Subscriber {
 /// The task behind a connection.
 struct Actor {
     shared: Arc<Shared>,
-    lines: Arc<Lines>,
+    sockets: Arc<Sockets>,
     options: Arc<Options>,
     subscriber: Option<Subscriber>,
     /// Whether all that waits may be written now: whoever was ready has asked.
@@ -729,7 +730,7 @@ impl Actor {
         while let Some(established) = next {
             let Err(error) = self.serve(established).await else { return };
             tracing::debug!(%error, "a connection to redis broke");
-            let cut = self.shared.lock().line_broke(&error);
+            let cut = self.shared.lock().socket_broke(&error);
             tell(cut);
             self.trouble = Some(error);
             next = self.reconnect().await;
@@ -739,14 +740,14 @@ impl Actor {
         }
     }
 
-    /// Uses a line until nothing is left to do, or until it breaks.
+    /// Uses a socket until nothing is left to do, or until it breaks.
     async fn serve(&mut self, established: Established) -> Result<()> {
         let Established { mut reader, writer, floor, server, early } = established;
         self.shared.set_floor(floor);
         self.trouble = None;
         self.heard = Instant::now();
         early.into_iter().for_each(|push| self.deliver(push));
-        self.lines.begin(&self.shared, writer, server);
+        self.sockets.begin(&self.shared, writer, server);
         self.write_all = true;
         loop {
             match poll_fn(|cx| self.poll_event(&mut reader, cx)).await? {
@@ -770,24 +771,24 @@ impl Actor {
     }
 
     fn poll_event(&mut self, reader: &mut Reader, cx: &mut Context<'_>) -> Poll<Result<Event>> {
-        let mut lane = loop {
+        let mut pipeline = loop {
             self.shared.poll_write(self.write_all, cx).map_err(cut)?;
-            let mut lane = self.shared.lock();
+            let mut pipeline = self.shared.lock();
             // A caller may have left something to us just before this: nobody was asleep to be woken.
-            if !std::mem::take(&mut lane.wanted) {
-                break lane;
+            if !std::mem::take(&mut pipeline.wanted) {
+                break pipeline;
             }
         };
-        self.write_all &= lane.waits();
-        if lane.closed && lane.is_empty() {
+        self.write_all &= pipeline.waits();
+        if pipeline.closed && pipeline.is_empty() {
             return Poll::Ready(Ok(Event::Closed));
         }
-        let asked = lane.waits() && !self.write_all;
+        let asked = pipeline.waits() && !self.write_all;
         // Once it ticks, it does until a tick finds nothing to do: else each lone request had to wake this task.
-        lane.ticks |= !lane.is_empty() || self.mailboxes() > 0;
-        let ticks = lane.ticks;
-        lane.sleep(cx);
-        drop(lane);
+        pipeline.ticks |= !pipeline.is_empty() || self.mailboxes() > 0;
+        let ticks = pipeline.ticks;
+        pipeline.sleep(cx);
+        drop(pipeline);
         if reader.poll_read(cx).map_err(cut)?.is_ready() {
             return Poll::Ready(Ok(Event::Heard));
         }
@@ -822,7 +823,7 @@ impl Actor {
                 }
                 Ok(Some(reply)) => self.replies.push(reply),
                 Err(nonsense) => {
-                    // What came before it is sound, and must not be taken for answers on the next line.
+                    // What came before it is sound, and must not be taken for answers on the next socket.
                     self.complete()?;
                     return Err(Error::new(ErrorKind::Internal, nonsense));
                 }
@@ -866,7 +867,7 @@ impl Actor {
     }
 
     /// What a node of a cluster says itself. One that has become a replica passes on what its primary says to those who
-    /// listen there: they may be here by two lines, or may have been passed over.
+    /// listen there: they may be here by two sockets, or may have been passed over.
     fn of_this_reign<'a>(&self, payload: &'a [u8]) -> Option<&'a [u8]> {
         let (reign, message) = payload.split_at_checked(17)?;
         let reign = u64::from_str_radix(std::str::from_utf8(&reign[..16]).ok()?, 16).ok()?;
@@ -876,43 +877,43 @@ impl Actor {
     /// Gives the replies that were read to those who asked.
     fn complete(&mut self) -> Result<()> {
         let mut sound = Ok(());
-        let mut lane = self.shared.lock();
+        let mut pipeline = self.shared.lock();
         for reply in self.replies.drain(..) {
             if is_demoted(&reply) {
-                // A new line may lead to the one that took its place. From now on nothing is written on this one.
-                let _ = lane.give_up(io::Error::other("the server is a replica now"));
+                // A new socket may lead to the one that took its place. From now on nothing is written on this one.
+                let _ = pipeline.give_up(io::Error::other("the server is a replica now"));
             }
-            match lane.complete(reply, self.heard) {
+            match pipeline.complete(reply, self.heard) {
                 Ok(told) => self.told.extend(told),
                 Err(error) => sound = Err(error),
             }
         }
-        self.was_alone = lane.is_empty() && self.told.len() < 2;
-        drop(lane);
+        self.was_alone = pipeline.is_empty() && self.told.len() < 2;
+        drop(pipeline);
         tell(self.told.drain(..));
         sound
     }
 
-    /// Tells those whose time is up; an error if the line is to be given up.
+    /// Tells those whose time is up; an error if the socket is to be given up.
     fn check_limits(&mut self) -> Result<()> {
         let now = Instant::now();
-        let mut lane = self.shared.lock();
-        let (late, line) = lane.check_limits(now);
-        lane.ticks = !lane.is_empty();
-        let silent = !lane.flies() && self.mailboxes() > 0 && now.duration_since(self.heard) >= SILENCE;
-        if line.is_ok() && silent {
+        let mut pipeline = self.shared.lock();
+        let (late, socket) = pipeline.check_limits(now);
+        pipeline.ticks = !pipeline.is_empty();
+        let silent = !pipeline.flies() && self.mailboxes() > 0 && now.duration_since(self.heard) >= SILENCE;
+        if socket.is_ok() && silent {
             let mut ping = Request::plain(command(&[b"PING"]), 1);
-            // A check of the line, and no question: a silent one is not waited for as long.
+            // A check of the socket, and no question: a silent one is not waited for as long.
             ping.deadline = Some(now + self.options.limit / 4);
-            // A line that is full of requests is not silent for long.
-            let _ = lane.take_in(ping);
+            // A socket that is full of requests is not silent for long.
+            let _ = pipeline.take_in(ping);
         }
-        drop(lane);
+        drop(pipeline);
         tell(late);
-        line
+        socket
     }
 
-    /// Makes a new line once one is needed; `None` when none will be any more.
+    /// Makes a new socket once one is needed; `None` when none will be any more.
     async fn reconnect(&mut self) -> Option<Established> {
         let mut pause = FIRST_PAUSE;
         // A dead path is given up early, and another tried; a distant server gets the time it takes.
@@ -923,12 +924,12 @@ impl Actor {
             }
             match self.attempt(within).await {
                 Ok(established) => {
-                    // With a line before this one messages may have been lost, and nothing is listened to any more: whoever
+                    // With a socket before this one messages may have been lost, and nothing is listened to any more: whoever
                     // asks from here on has to say so first.
                     let is_first = {
-                        let mut lane = self.shared.lock();
-                        lane.heard.clear();
-                        lane.lines == 0
+                        let mut pipeline = self.shared.lock();
+                        pipeline.heard.clear();
+                        pipeline.sockets == 0
                     };
                     if let Some(subscriber) = self.subscriber.as_ref().filter(|_| !is_first) {
                         subscriber.mailboxes.ask_all();
@@ -956,19 +957,19 @@ impl Actor {
         }
     }
 
-    /// Waits until somebody needs a line: whether that took time. `None`: nobody will.
+    /// Waits until somebody needs a socket: whether that took time. `None`: nobody will.
     async fn until_needed(&self) -> Option<bool> {
         let mut slept = false;
         poll_fn(|cx| {
-            let mut lane = self.shared.lock();
-            // With a line gone, what flies is none.
-            match lane.waits() || (!lane.closed && self.mailboxes() > 0) {
+            let mut pipeline = self.shared.lock();
+            // With a socket gone, what flies is none.
+            match pipeline.waits() || (!pipeline.closed && self.mailboxes() > 0) {
                 true => Poll::Ready(Some(slept)),
-                false if lane.closed => Poll::Ready(None),
+                false if pipeline.closed => Poll::Ready(None),
                 false => {
                     slept = true;
-                    lane.ticks = false;
-                    lane.sleep(cx);
+                    pipeline.ticks = false;
+                    pipeline.sleep(cx);
                     Poll::Pending
                 }
             }
@@ -989,7 +990,7 @@ impl Actor {
         }
     }
 
-    /// Tells those whose time is up, while there is no line.
+    /// Tells those whose time is up, while there is no socket.
     async fn meanwhile(&mut self) {
         self.tick.as_mut().await;
         self.restart_tick();
@@ -1015,10 +1016,10 @@ fn cut(error: io::Error) -> Error {
 
 /// What the connections of one client have in common: all lead to one server.
 ///
-/// Where the server is asked for by a name, or by its sentinels, a new line may lead to another one than those that are
+/// Where the server is asked for by a name, or by its sentinels, a new socket may lead to another one than those that are
 /// open. Claims would go there then and renewals elsewhere.
 #[derive(Default)]
-pub(super) struct Lines {
+pub(super) struct Sockets {
     known: Mutex<Known>,
     changes: AtomicU64,
 }
@@ -1029,7 +1030,7 @@ struct Known {
     connections: Vec<Arc<Shared>>,
 }
 
-impl Lines {
+impl Sockets {
     fn lock(&self) -> MutexGuard<'_, Known> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -1039,7 +1040,7 @@ impl Lines {
         self.changes.load(Ordering::SeqCst)
     }
 
-    /// Begins a line. Those that lead elsewhere are given up before.
+    /// Begins a socket. Those that lead elsewhere are given up before.
     fn begin(&self, shared: &Arc<Shared>, writer: Writer, server: Server) {
         let (mut known, reign) = (self.lock(), server.reign);
         if !known.connections.iter().any(|other| Arc::ptr_eq(other, shared)) {
@@ -1050,21 +1051,21 @@ impl Lines {
             if known.server.replace(server).is_some() {
                 self.changes.fetch_add(1, Ordering::SeqCst);
             }
-            wakers = known.give_up("another line found another server");
+            wakers = known.give_up("another connection found another server");
         }
         shared.lock().begin(writer, reign);
         drop(known);
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// A server answered on an open line. Where it is another one than at the beginning, a proxy has failed over behind the
-    /// line: all lines are given up, and new ones raise the counter of tokens.
+    /// A server answered on an open socket. Where it is another one than at the beginning, a proxy has failed over behind the
+    /// socket: all sockets are given up, and new ones raise the counter of tokens.
     pub(super) fn is_led_to(&self, run_id: &str) -> bool {
-        let why = "another server answers behind the open line";
+        let why = "another server answers behind the open connection";
         !self.give_up_if(|server| server.run_id != run_id, why)
     }
 
-    /// A sentinel says which configuration counts. Lines that were made by an older one are given up, also those to a
+    /// A sentinel says which configuration counts. Sockets that were made by an older one are given up, also those to a
     /// server that still answers.
     pub(super) fn epoch_is(&self, epoch: u64) {
         self.give_up_if(|server| server.epoch < Some(epoch), "the sentinels name another primary");

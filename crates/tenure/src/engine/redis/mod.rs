@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use self::client::{Connection, Lines, Request, Subscriber, connect};
+use self::client::{Connection, Request, Sockets, Subscriber, connect};
 use self::lock::{Counter, Entered, FOREIGN_POLL, InTheWay, Names, Said, entered, said, seen};
 pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
 use self::replicas::Asker;
@@ -71,7 +71,7 @@ pub struct Redis {
     /// For claims and releases; messages come down it too, so their order is the server's.
     commands: Connection,
     renewals: Connection,
-    lines: Arc<Lines>,
+    sockets: Arc<Sockets>,
     mailboxes: Arc<Mailboxes>,
     /// Where grants count only when replicas have them.
     acks: Option<mpsc::Sender<Asker>>,
@@ -80,7 +80,7 @@ pub struct Redis {
 
 /// Where tokens are counted, and where a client is told that a key was handed to it.
 enum Scope {
-    /// One counter, and one channel that is listened to from the beginning of each line.
+    /// One counter, and one channel that is listened to from the beginning of each socket.
     Server { counter: Vec<u8>, channel: Vec<u8> },
     /// On a cluster one of each in every slot. A channel is listened to from its first use on.
     Slots { client: Owner },
@@ -114,7 +114,7 @@ impl Options {
         let first = [Some(first), Some(second), third];
         let redis = Redis::start(&options, scope, commands, mailboxes, background, first);
         if let Some(sentinels) = &options.sentinels {
-            let following = sentinels.clone().follow(options.clone(), Arc::downgrade(&redis.lines));
+            let following = sentinels.clone().follow(options.clone(), Arc::downgrade(&redis.sockets));
             background.renewals().spawn(following);
         }
         Ok(redis)
@@ -142,7 +142,7 @@ impl Redis {
         Options::from_url(url).map_err(|error| error.operation("connect").engine(ENGINE))
     }
 
-    /// Starts its connections. `first`: lines that were made already, for commands, for renewals and to ask replicas; others
+    /// Starts its connections. `first`: sockets that were made already, for commands, for renewals and to ask replicas; others
     /// are made when they are needed.
     fn start(
         options: &Arc<Options>,
@@ -159,10 +159,10 @@ impl Redis {
             Scope::Server { channel, .. } => Some(channel.clone()),
             Scope::Slots { .. } => None,
         };
-        let (lines, subscriber) = (Arc::default(), Subscriber { channel, mailboxes: mailboxes.clone() });
-        let acks = replicas::start(options, &lines, background, third);
-        commands.start(background.requests(), &lines, options.clone(), Some(subscriber), first);
-        renewals.start(background.renewals(), &lines, renewal_options, None, second);
+        let (sockets, subscriber) = (Arc::default(), Subscriber { channel, mailboxes: mailboxes.clone() });
+        let acks = replicas::start(options, &sockets, background, third);
+        commands.start(background.requests(), &sockets, options.clone(), Some(subscriber), first);
+        renewals.start(background.renewals(), &sockets, renewal_options, None, second);
         Redis {
             prefix: options.prefix.clone(),
             scope,
@@ -170,7 +170,7 @@ impl Redis {
             longest_term: options.longest_term,
             commands,
             renewals,
-            lines,
+            sockets,
             mailboxes,
             acks,
             background: background.clone(),
@@ -390,12 +390,12 @@ impl driver::Driver for Redis {
     /// Claims. A number is worth nothing if it came from another server than the one whose counter was raised, and where
     /// replicas have to acknowledge it, a grant counts only then.
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        let changes = self.lines.changes();
+        let changes = self.sockets.changes();
         let answer = self.claim_here(claim).await?;
         let Answer::Granted(Grant { made, .. }) = answer else { return Ok(answer) };
         if matches!(self.scope, Scope::Server { .. }) && self.commands.lock().is_reign_due() {
             let info = self.commands.info("server").await.map_err(Error::maybe)?;
-            if !self.lines.is_led_to(&run_id_in(&info)) {
+            if !self.sockets.is_led_to(&run_id_in(&info)) {
                 let what = "another server answers behind the open connection";
                 return Err(Error::new(ErrorKind::Unavailable, what).maybe());
             }
@@ -408,7 +408,7 @@ impl driver::Driver for Redis {
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
-        let changes = self.lines.changes();
+        let changes = self.sockets.changes();
         let mut renewed = self.renew_here(stakes).await;
         let is_kept = |renewed: &Renewed| matches!(renewed, Renewed::Kept(_));
         // What replicas do not have in time is not known to be renewed: the holder's clock runs on.
@@ -437,7 +437,7 @@ impl driver::Driver for Redis {
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        let (names, changes) = (Names::new(&self.prefix, &stake.key)?, self.lines.changes());
+        let (names, changes) = (Names::new(&self.prefix, &stake.key)?, self.sockets.changes());
         match number(&self.commands.ask_one(lock::note(names, stake.owner, &record.0)).await?)? {
             0 => Err(driver::not_held()),
             _ => self.acknowledged(changes, &stake.key).await.map_err(Error::maybe),

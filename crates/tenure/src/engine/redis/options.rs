@@ -103,13 +103,13 @@ impl fmt::Debug for Options {
 }
 
 impl Options {
-    /// For the line of renewals: half of the time limit. A renewal can be repeated at any time, so
-    /// a silent line is given up early, before it costs the leases; but not before a slow server has answered.
+    /// For the socket of renewals: half of the time limit. A renewal can be repeated at any time, so
+    /// a silent socket is given up early, before it costs the leases; but not before a slow server has answered.
     pub(super) fn for_renewals(&self) -> Options {
         Options { limit: self.limit / 2, ..self.clone() }
     }
 
-    /// For the line on which replicas are asked: an answer takes as long as they may take.
+    /// For the socket on which replicas are asked: an answer takes as long as they may take.
     pub(super) fn for_acks(&self) -> Options {
         let ack_timeout = self.ack_timeout.min(self.limit);
         Options { limit: ack_timeout + self.limit / 4, ack_timeout, ..self.clone() }
@@ -204,10 +204,10 @@ impl Options {
         self
     }
 
-    /// Opens each line as `dial` does, given the host and port of a server: through a tunnel or a proxy, or to where the
+    /// Opens each socket as `dial` does, given the host and port of a server: through a tunnel or a proxy, or to where the
     /// address that a sentinel or a cluster names can be reached from here. Its time counts as that of a connect, and its error
     /// as that of a server that is away. It is called on the client's threads, and must not block. TLS asks for the
-    /// certificate of that host, whatever is behind the line. A path of a socket is opened without it.
+    /// certificate of that host, whatever is behind the socket. A Unix socket is opened without it.
     pub fn dialer<F>(mut self, dial: impl Fn(String, u16) -> F + Send + Sync + 'static) -> Options
     where
         F: Future<Output = io::Result<TcpStream>> + Send + 'static,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
 use super::Redis;
-use super::client::{Connection, Lines, MOST_OUTSTANDING, Request, closed, soon};
+use super::client::{Connection, MOST_OUTSTANDING, Request, Sockets, closed, soon};
 use super::lock::{self, Names};
 use super::options::Options;
 use super::resp::{Elsewhere, Encoder, Established, Value, refusal, unexpected};
@@ -36,7 +36,7 @@ struct Rounds {
 /// Takes in who wants to know that replicas have what it wrote; `None` if no replica has to acknowledge.
 pub(super) fn start(
     options: &Options,
-    lines: &Arc<Lines>,
+    sockets: &Arc<Sockets>,
     background: &Background,
     first: Option<Established>,
 ) -> Option<mpsc::Sender<Asker>> {
@@ -47,7 +47,7 @@ pub(super) fn start(
     let connection = Connection::new(&options, false);
     let (replicas, within) = (options.min_replicas, options.ack_timeout);
     // Beside the renewals, which need it, too: where requests run somebody else may block.
-    connection.start(background.renewals(), lines, options, None, first);
+    connection.start(background.renewals(), sockets, options, None, first);
     let (askers, asked) = mpsc::channel(MOST_OUTSTANDING);
     background.renewals().spawn(Rounds { connection, replicas, within }.run(asked));
     Some(askers)
@@ -89,7 +89,7 @@ impl Rounds {
 }
 
 impl Redis {
-    /// Waits until replicas have what was written about a key, if that was asked for. `changes`: how often the lines had
+    /// Waits until replicas have what was written about a key, if that was asked for. `changes`: how often the sockets had
     /// changed before it was asked.
     pub(super) async fn acknowledged(&self, changes: u64, key: &Key) -> Result<()> {
         let Some(askers) = &self.acks else { return Ok(()) };
@@ -98,7 +98,7 @@ impl Redis {
         askers.send(Asker { write, answer }).await.map_err(|_| closed())?;
         answered.await.unwrap_or_else(|_| Err(closed()))?;
         // The replicas of another server say nothing about this one.
-        if self.lines.changes() != changes {
+        if self.sockets.changes() != changes {
             let what = "another server became the primary before replicas had acknowledged it";
             return Err(Error::new(ErrorKind::Unavailable, what));
         }
@@ -109,7 +109,7 @@ impl Redis {
     pub(super) async fn confirm(&self, claim: &Claim, made: bool, changes: u64) -> Result<()> {
         let Err(error) = self.acknowledged(changes, &claim.key).await else { return Ok(()) };
         // What was held before is not ours to give back. And a server that is the primary no more may have it still.
-        let undone = made && self.release(&claim.stake()).await.is_ok() && self.lines.changes() == changes;
+        let undone = made && self.release(&claim.stake()).await.is_ok() && self.sockets.changes() == changes;
         if undone {
             return Err(error.prefixed("the grant was undone: ").surely());
         }

@@ -1,4 +1,4 @@
-//! How one speaks with a Redis server: the protocol RESP3, the socket it travels over, and the checks with which a line begins.
+//! How one speaks with a Redis server: the protocol RESP3, the socket it travels over, and the checks after connecting.
 //!
 //! Own code, because the stock client's pipelines cost half of the reachable speed; RESP3 (`HELLO 3`),
 //! so that pushes and replies share a connection and their order is the server's.
@@ -471,7 +471,7 @@ fn known(code: &str) -> Option<(ErrorKind, &'static str)> {
     })
 }
 
-/// Whether a server that took writes when the line was made takes none any more: it was made a replica.
+/// Whether a server that took writes when the socket was made takes none any more: it was made a replica.
 pub(super) fn is_demoted(reply: &Value) -> bool {
     matches!(reply, Value::Error(text) if text.contains("READONLY"))
 }
@@ -481,15 +481,15 @@ pub(super) fn is_no_script(reply: &Value) -> bool {
     matches!(reply, Value::Error(text) if text.starts_with("NOSCRIPT"))
 }
 
-/// Opens a line to a host and port, in the way of whoever uses this library.
+/// Opens a socket to a host and port, in the way of whoever uses this library.
 pub(super) type Dial = Arc<dyn Fn(String, u16) -> Dialing + Send + Sync>;
 pub(super) type Dialing = Pin<Box<dyn Future<Output = io::Result<TcpStream>> + Send>>;
 
-/// The side of a line that is read, with what arrived on it and was not taken yet.
+/// The side of a socket that is read, with what arrived on it and was not taken yet.
 pub(super) struct Reader {
     stream: Box<dyn AsyncRead + Unpin + Send>,
     pub(super) incoming: Incoming,
-    /// The socket, where somebody else may be writing when the line is given up.
+    /// To shut it down: a caller may be writing when the socket is given up.
     socket: Option<OwnedFd>,
 }
 
@@ -508,7 +508,7 @@ impl Reader {
         Reader { stream: Box::new(stream), incoming: Incoming::new(), socket }
     }
 
-    /// Reads what there is; an error at the end of the line.
+    /// Reads what there is; an error at the end of the socket.
     pub(super) fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut space = ReadBuf::new(self.incoming.space());
         ready!(Pin::new(&mut *self.stream).poll_read(cx, &mut space))?;
@@ -518,7 +518,7 @@ impl Reader {
     }
 }
 
-/// The side of a line that is written.
+/// The side of a socket that is written.
 pub(super) enum Writer {
     Plain(tcp::OwnedWriteHalf),
     Local(unix::OwnedWriteHalf),
@@ -566,7 +566,7 @@ fn broken(options: &Options) -> impl FnOnce(io::Error) -> Error {
     }
 }
 
-/// A line to the server. Nothing was said on it yet.
+/// A socket to the server. Nothing was said on it yet.
 pub(super) async fn open(options: &Options) -> Result<(Reader, Writer)> {
     if let Some(path) = &options.socket {
         return open_local(options, path).await;
@@ -614,7 +614,7 @@ async fn dialled(options: &Options) -> Result<TcpStream> {
     Ok(stream)
 }
 
-/// A line to a server of this machine.
+/// A socket to a server of this machine.
 async fn open_local(options: &Options, path: &Path) -> Result<(Reader, Writer)> {
     if options.tls.is_some() {
         return Err(Error::new(ErrorKind::Invalid, "a socket on this machine has no TLS"));
@@ -651,7 +651,7 @@ fn is_socket(path: &Path) -> bool {
     std::fs::metadata(path).is_ok_and(|about| about.file_type().is_socket())
 }
 
-/// A line that passed its checks.
+/// A socket that passed its checks.
 pub(super) struct Established {
     pub(super) reader: Reader,
     pub(super) writer: Writer,
@@ -663,7 +663,7 @@ pub(super) struct Established {
     pub(super) early: Vec<Value>,
 }
 
-/// Which server a line leads to.
+/// Which server a socket leads to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Server {
     /// Another one after each start.
@@ -709,7 +709,7 @@ pub(super) async fn establish(
     result.await.unwrap_or_else(|_| Err(late())).map_err(|error| error.engine(ENGINE).operation("connect"))
 }
 
-/// A line that is logged in, where one question is asked at a time.
+/// A socket that is logged in, where one question is asked at a time.
 pub(super) struct Dialog<'a> {
     pub(super) options: &'a Options,
     reader: Reader,
@@ -844,7 +844,7 @@ impl Dialog<'_> {
         }
     }
 
-    /// What the server at the other end of this very line says of itself, if it is no old one.
+    /// What the server at the other end of this very socket says of itself, if it is no old one.
     async fn info(&mut self) -> Result<String> {
         let text = self.must("INFO", &command(&[b"INFO"])).await?.lossy();
         let version = field(&text, "redis_version").unwrap_or_default();
@@ -910,7 +910,7 @@ impl Dialog<'_> {
         VOTE_OPEN.call(&mut call, 1, 3).word(&voter).word(run_id.as_bytes());
         call.number(micros(silence)).number(micros(ahead));
         let clock = self.number(&VOTE_OPEN, &call.into_bytes()).await?;
-        // So that it knows these scripts: what a server finds in its line after it stood still must not lack the releases,
+        // So that it knows these scripts: what a server finds in its socket after it stood still must not lack the releases,
         // and there may be no time for the first renewal to go twice.
         let mut calls = Encoder::default();
         VOTE_RELEASE.call_in_full(&mut calls, 1, 2).word(&voter).number(micros(ahead)).number(1);

@@ -11,14 +11,14 @@ use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::timeout;
 
-use super::client::Lines;
+use super::client::Sockets;
 use super::options::Options;
 use super::resp::{Dialog, Value, command, needs};
 use crate::engine::credentials::{Ask, Credentials};
 use crate::engine::url::Url;
 use crate::error::{Error, ErrorKind, Result};
 
-/// How often a sentinel is asked that says nothing by itself: its message may be lost with the line.
+/// How often a sentinel is asked that says nothing by itself: its message may be lost with the socket.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// Host and port.
@@ -167,21 +167,21 @@ impl Sentinels {
         Err(Error::new(ErrorKind::Invalid, what))
     }
 
-    /// Listens to each sentinel, until there are no lines any more that could lead to a server.
-    pub(super) async fn follow(self: Arc<Self>, options: Arc<Options>, lines: Weak<Lines>) {
-        join_all(self.each(&options).iter().map(|at| self.listen(at, &lines))).await;
+    /// Listens to each sentinel, until there are no sockets any more that could lead to a server.
+    pub(super) async fn follow(self: Arc<Self>, options: Arc<Options>, sockets: Weak<Sockets>) {
+        join_all(self.each(&options).iter().map(|at| self.listen(at, &sockets))).await;
     }
 
-    async fn listen(&self, at: &Options, lines: &Weak<Lines>) {
-        while lines.strong_count() > 0 {
-            if let Err(error) = self.attend(at, lines).await {
+    async fn listen(&self, at: &Options, sockets: &Weak<Sockets>) {
+        while sockets.strong_count() > 0 {
+            if let Err(error) = self.attend(at, sockets).await {
                 tracing::debug!(%error, "a sentinel is not heard");
             }
             tokio::time::sleep(LOOK_AGAIN).await;
         }
     }
 
-    async fn attend(&self, at: &Options, lines: &Weak<Lines>) -> Result<()> {
+    async fn attend(&self, at: &Options, sockets: &Weak<Sockets>) -> Result<()> {
         let silent = |_| Error::new(ErrorKind::Unavailable, format!("{} is silent", at.place()));
         let opening = async {
             let mut dialog = Dialog::open(at).await?;
@@ -191,9 +191,9 @@ impl Sentinels {
         let mut dialog = timeout(at.connect_limit, opening).await.map_err(silent)??;
         loop {
             let primary = timeout(at.connect_limit, self.ask(&mut dialog)).await.map_err(silent)??;
-            let Some(lines) = lines.upgrade() else { return Ok(()) };
-            lines.epoch_is(primary.epoch);
-            drop(lines);
+            let Some(sockets) = sockets.upgrade() else { return Ok(()) };
+            sockets.epoch_is(primary.epoch);
+            drop(sockets);
             // A message may be about another primary: whatever it says, it is asked.
             if dialog.early.drain(..).next().is_none()
                 && let Ok(heard) = timeout(LOOK_AGAIN, dialog.receive()).await

@@ -224,8 +224,8 @@ pub(in crate::engine) fn plain(words: &str) -> String {
     words.chars().map(|one| if one.is_control() { ' ' } else { one }).collect()
 }
 
-/// What becomes of a request whose line failed, or could not be made.
-pub(in crate::engine) fn line_failed(error: &io::Error) -> Error {
+/// What becomes of a request whose connection failed, or could not be made.
+pub(in crate::engine) fn connection_failed(error: &io::Error) -> Error {
     let said = error.to_string();
     let failed = |what: &str| Error::new(ErrorKind::Unavailable, what);
     if said.contains("lookup address") {
@@ -235,7 +235,7 @@ pub(in crate::engine) fn line_failed(error: &io::Error) -> Error {
         io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => {
             failed("nobody listens there").advice("check host and port, and that the server runs")
         }
-        _ => failed(&format!("the line to the server failed: {}", plain(&said))).maybe(),
+        _ => failed(&format!("the connection to the server failed: {}", plain(&said))).maybe(),
     }
 }
 

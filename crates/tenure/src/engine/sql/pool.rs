@@ -13,7 +13,7 @@ use crate::background::Background;
 use crate::error::{Error, ErrorKind, Result};
 use crate::time::Moment;
 
-/// After this a connection that is being made has probably met a dead line, and another one may be tried beside it.
+/// After this a connection that is being made has probably met a dead route, and another one may be tried beside it.
 const ALONE: Duration = Duration::from_millis(400);
 /// How long an answer is waited for that nobody wants any more, in limits of a request. A connection costs a server much more than
 /// a request: if all who are answered late made new ones, a server with much to do would do nothing else.
@@ -207,19 +207,19 @@ impl<D: Driver> Kept<D> {
     }
 
     /// Whoever has the connection may wait for a row, or for a dead server: that costs the next one no more than `wait`, unless
-    /// the server has no other connection. Then it keeps its place in the line.
+    /// the server has no other connection. Then it keeps its place in the queue.
     async fn in_turn(
         &self,
         checks: bool,
         wait: Duration,
     ) -> (Option<OwnedSemaphorePermit>, Result<D::Connection>) {
-        let mut line = Box::pin(self.turns.clone().acquire_owned());
-        let turn = tokio::time::timeout(wait, &mut line).await.ok().and_then(|turn| turn.ok());
+        let mut queued = Box::pin(self.turns.clone().acquire_owned());
+        let turn = tokio::time::timeout(wait, &mut queued).await.ok().and_then(|turn| turn.ok());
         let made = self.in_time(self.connection(checks)).await;
         if turn.is_some() || !made.as_ref().is_err_and(Error::is_crowded) {
             return (turn, made);
         }
-        let turn = tokio::time::timeout(self.limit, line).await.ok().and_then(|turn| turn.ok());
+        let turn = tokio::time::timeout(self.limit, queued).await.ok().and_then(|turn| turn.ok());
         (turn, self.in_time(self.connection(checks)).await)
     }
 
@@ -245,7 +245,7 @@ impl<D: Driver> Kept<D> {
         drop(too_many);
     }
 
-    /// Lets go of what was not used since then: if the line is cut, no other connection of that time is any better.
+    /// Lets go of what was not used since then: if the route is cut, no other connection of that time is any better.
     fn distrust(&self, then: Moment) {
         let mut idle = self.idle();
         let (fresh, old) = std::mem::take(&mut *idle).into_iter().partition(|(_, used)| *used > then);
@@ -315,10 +315,10 @@ mod tests {
 
     use super::*;
 
-    /// A server behind a line that is cut without a word: connections of before are silent.
+    /// A server behind a route that is cut without a word: connections of before are silent.
     struct Cut(AtomicUsize);
 
-    /// So many were made before the line was cut.
+    /// So many were made before the route was cut.
     const BEFORE: usize = 6;
 
     #[async_trait]
@@ -363,7 +363,7 @@ mod tests {
                 pool.open().await.unwrap();
             }
             let first = pool.call((), false).await;
-            assert_eq!(first.is_ok(), asks_first, "a renewal has no time to ask whether the line is there");
+            assert_eq!(first.is_ok(), asks_first, "a renewal has no time to ask whether the route is there");
             assert!(pool.call((), false).await.is_ok_and(|rows| rows[0] >= BEFORE));
         }
     }

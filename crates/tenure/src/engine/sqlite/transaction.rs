@@ -65,7 +65,7 @@ pub(super) struct Swept {
 }
 
 /// Who holds a key, and who is the next, once all who can enter have.
-struct Line {
+struct Settled {
     holds: Vec<Held>,
     head: Option<Place>,
 }
@@ -86,7 +86,7 @@ pub(super) struct Transaction<'a> {
     pub(super) buried: Vec<ClientId>,
 }
 
-impl Line {
+impl Settled {
     fn fits_beside_others(&self, owner: Owner, mode: Mode) -> bool {
         admission::fits(self.holds.iter().filter(|held| held.owner != owner).map(|held| held.mode), mode)
     }
@@ -143,7 +143,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Removes what has run out and hands the key to whom it admits.
-    fn settle(&mut self, key: &Key) -> Step<Line> {
+    fn settle(&mut self, key: &Key) -> Step<Settled> {
         let mut holds = self.rows.holds(key)?;
         for held in holds.extract_if(.., |held| held.until <= self.now) {
             self.rows.remove_hold(key, held.owner)?;
@@ -151,24 +151,24 @@ impl<'a> Transaction<'a> {
         while let Some(place) = self.rows.head(key)? {
             let counts = place.deadline > self.now;
             if counts && !admission::fits(holds.iter().map(|held| held.mode), place.mode) {
-                return Ok(Line { holds, head: Some(place) });
+                return Ok(Settled { holds, head: Some(place) });
             }
             self.rows.remove_place(key, place.owner)?;
             if counts {
                 holds.extend(self.hand_over(key, place)?);
             }
         }
-        Ok(Line { holds, head: None })
+        Ok(Settled { holds, head: None })
     }
 
     /// As [`settle`](Transaction::settle), where somebody is in the way: unless that one is dead.
-    fn settle_among_the_living(&mut self, key: &Key) -> Step<Line> {
+    fn settle_among_the_living(&mut self, key: &Key) -> Step<Settled> {
         loop {
-            let line = self.settle(key)?;
+            let settled = self.settle(key)?;
             let dead: Vec<ClientId> =
-                line.holds.iter().map(|held| held.client).filter(|client| self.is_dead(*client)).collect();
+                settled.holds.iter().map(|held| held.client).filter(|client| self.is_dead(*client)).collect();
             if dead.is_empty() {
-                return Ok(line);
+                return Ok(settled);
             }
             for client in dead {
                 self.bury(client)?;
@@ -231,17 +231,17 @@ impl<'a> Transaction<'a> {
 
     pub(super) fn claim(&mut self, claim: &Claim) -> Step<(Answer, Before)> {
         let (key, owner) = (&claim.key, claim.owner);
-        let mut line = self.settle(key)?;
-        let admits = |line: &Line| {
-            let holds = line.holds.iter().any(|held| held.owner == owner);
-            line.fits_beside_others(owner, claim.mode) && (holds || line.head.is_none())
+        let mut settled = self.settle(key)?;
+        let admits = |settled: &Settled| {
+            let holds = settled.holds.iter().any(|held| held.owner == owner);
+            settled.fits_beside_others(owner, claim.mode) && (holds || settled.head.is_none())
         };
-        if !admits(&line) || admission::check(claim.mode, line.in_use(owner)).is_err() {
-            line = self.settle_among_the_living(key)?;
+        if !admits(&settled) || admission::check(claim.mode, settled.in_use(owner)).is_err() {
+            settled = self.settle_among_the_living(key)?;
         }
-        admission::check(claim.mode, line.in_use(owner))?;
-        let held = line.holds.iter().find(|held| held.owner == owner);
-        if admits(&line) {
+        admission::check(claim.mode, settled.in_use(owner))?;
+        let held = settled.holds.iter().find(|held| held.owner == owner);
+        if admits(&settled) {
             let grant = match held {
                 Some(held) => self.claim_again(claim, span(held.until - self.now))?,
                 None => self.grant(claim)?,
@@ -250,9 +250,9 @@ impl<'a> Transaction<'a> {
         }
         let ahead = match held {
             Some(_) => None,
-            None => self.wait(claim, line.head.is_some())?,
+            None => self.wait(claim, settled.head.is_some())?,
         };
-        let (busy, before) = self.busy(&line, ahead, claim.term);
+        let (busy, before) = self.busy(&settled, ahead, claim.term);
         Ok((Answer::Busy(busy), before))
     }
 
@@ -323,10 +323,10 @@ impl<'a> Transaction<'a> {
         self.now.saturating_add(nanos(refresh_interval(term) * 3))
     }
 
-    fn busy(&self, line: &Line, ahead: Option<usize>, term: Duration) -> (Busy, Before) {
-        let ends = line.holds.iter().map(|held| span(held.until - self.now));
+    fn busy(&self, settled: &Settled, ahead: Option<usize>, term: Duration) -> (Busy, Before) {
+        let ends = settled.holds.iter().map(|held| span(held.until - self.now));
         let ask_within = admission::ask_within(ahead, ends, term);
-        let mut before: Vec<ClientId> = line
+        let mut before: Vec<ClientId> = settled
             .holds
             .iter()
             .map(|held| held.client)
@@ -335,7 +335,7 @@ impl<'a> Transaction<'a> {
             .collect();
         before.sort_unstable();
         before.dedup();
-        let holder = line.holds.first().map(|held| held.host.clone());
+        let holder = settled.holds.first().map(|held| held.host.clone());
         (Busy { ahead, wake: Wake::never(), ask_within, holder }, before)
     }
 
@@ -350,12 +350,12 @@ impl<'a> Transaction<'a> {
         let Some(seq) = self.rows.refresh_place(key, owner, now, self.deadline(stake.term))? else {
             return Ok((Renewed::Lost, Vec::new()));
         };
-        let line = self.settle_among_the_living(key)?;
+        let settled = self.settle_among_the_living(key)?;
         if let Some(until) = self.rows.prolong(key, owner, now, until)? {
             return kept(until);
         }
         let ahead = self.rows.ahead(key, seq, now)?;
-        let (busy, before) = self.busy(&line, Some(ahead), stake.term);
+        let (busy, before) = self.busy(&settled, Some(ahead), stake.term);
         Ok((Renewed::Waiting(busy), before))
     }
 

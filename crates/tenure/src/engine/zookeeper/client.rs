@@ -18,7 +18,7 @@ use crate::engine::dial::{dial, speaks_tls};
 use crate::engine::tls;
 use crate::error::{Error, ErrorKind, Result};
 
-/// A line may be silent for so long at least before it is given up.
+/// A connection may be silent for so long at least before it is given up.
 const PATIENCE: Duration = Duration::from_millis(500);
 /// No message of the server is longer; a length beyond it is none.
 pub(super) const LONGEST_MESSAGE: usize = 64 << 20;
@@ -66,7 +66,7 @@ impl Site {
         outcome
     }
 
-    /// How long a server may be silent: less where the session would end before another line could be made.
+    /// How long a server may be silent: less where the session would end before another connection could be made.
     pub(super) fn silence(&self, life: &Life) -> Duration {
         let limit = self.options.limit;
         (life.timeout() / 3).clamp(PATIENCE.min(limit), limit)
@@ -200,7 +200,7 @@ pub(super) const TRY_AGAIN: &str = "try again shortly";
 pub(super) enum Trouble {
     /// The server refused the operation at this index: nothing was changed.
     Refused { at: usize, code: i32 },
-    /// The line broke or stayed silent.
+    /// The connection broke or stayed silent.
     Broken(Error),
     /// The session is over, and all that lived with it.
     Over,
@@ -273,7 +273,7 @@ pub(super) fn garbled<T>(_: T) -> Error {
 }
 
 pub(super) fn cut(what: &str) -> Error {
-    let what = format!("the line to the server broke before the answer came: {what}");
+    let what = format!("the connection to the server broke before the answer came: {what}");
     Error::new(ErrorKind::Unavailable, what).maybe().advice(TRY_AGAIN)
 }
 
@@ -360,7 +360,7 @@ pub(super) enum Write {
 }
 
 impl Write {
-    /// About how many bytes it has on the line.
+    /// About how many bytes it has on the wire.
     pub(super) fn size(&self) -> usize {
         match self {
             Write::Create { path, data, .. } | Write::SetData { path, data } => path.len() + data.len() + 64,

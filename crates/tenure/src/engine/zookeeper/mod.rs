@@ -1,4 +1,4 @@
-//! ZooKeeper: whoever wants a key has an entry in the line of its directory, and the first one holds it.
+//! ZooKeeper: whoever wants a key has an entry in the queue of its directory, and the first one holds it.
 //!
 //! Entries are ephemeral nodes, numbered by the server, under names that the recipes of Curator, kazoo and Go's
 //! clients understand. The engine speaks the protocol itself: what a lease rests on must be known to the request,

@@ -1,8 +1,8 @@
-//! Which paths a key has on ZooKeeper (R9), what the entries in its line are called, and what they hold. A wire format:
+//! Which paths a key has on ZooKeeper (R9), what the entries in its queue are called, and what they hold. A wire format:
 //! other versions read it, and so do programs that use the recipes of Curator, Go and kazoo.
 //!
 //! The directory of a lock is `<chroot>/<prefix><key>`, as other programs would name it. Nothing else lies in
-//! it but the entries of its line, since Go's client stumbles over anything else.
+//! it but the entries of its queue, since Go's client stumbles over anything else.
 //!
 //! Entries are ephemeral nodes whose names say whose they are, how they hold, and when they came. Ours are
 //! `_c_<owner as uuid>-<mode>-lock-<number>`: Curator's form with the owner as its GUID, and the mode
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use super::Layout;
 use crate::engine::Mode;
-use crate::engine::ordered::{self, Line, read_word, word};
+use crate::engine::ordered::{self, Ordered, read_word, word};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 
@@ -134,7 +134,7 @@ fn escape(element: &str, whole: bool, path: &mut String) {
     if element.is_empty() {
         path.push('%');
     }
-    // A name of dots, or one that looks like an entry of a line, is one no more when its last character is escaped.
+    // A name of dots, or one that looks like an entry of a queue, is one no more when its last character is escaped.
     let last = element
         .chars()
         .next_back()
@@ -195,7 +195,7 @@ enum Kind {
     Blind,
 }
 
-/// One of a line.
+/// One of a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) name: String,
@@ -272,7 +272,7 @@ fn marked(stem: &str) -> Option<(&'static str, Kind)> {
     MARKS.iter().find(|(mark, _)| stem.ends_with(mark)).copied()
 }
 
-/// The id and the mode of `_c_<uuid>-<mode>-`. Lines can be long and are read often, so the id is not looked into.
+/// The id and the mode of `_c_<uuid>-<mode>-`. Queues can be long and are read often, so the id is not looked into.
 fn ours(head: &str) -> Option<(&str, Mode)> {
     let (id, mode) = head.strip_prefix("_c_")?.strip_suffix('-')?.split_at_checked(UUID)?;
     Some((id, read_word(mode.strip_prefix('-')?)?))
@@ -305,18 +305,18 @@ impl ordered::Entry for Entry {
     }
 }
 
-/// Reads the children of a directory: the line of its key. What is no entry is nobody's business here.
-pub(super) fn read_line(children: Vec<String>, layout: Layout) -> Result<Line<Entry>> {
+/// Reads the children of a directory: the queue of its key. What is no entry is nobody's business here.
+pub(super) fn read_queue(children: Vec<String>, layout: Layout) -> Result<Ordered<Entry>> {
     let read = children.into_iter().filter_map(|name| Entry::read(name, layout).transpose());
     let mut entries = read.collect::<Result<Vec<Entry>>>()?;
     entries.sort_unstable_by_key(|entry| entry.number);
-    Ok(Line::new(entries))
+    Ok(Ordered::new(entries))
 }
 
-/// At which index of a line an owner's entry is.
-pub(super) fn find(line: &Line<Entry>, owner: Owner) -> Option<usize> {
+/// At which index of a queue an owner's entry is.
+pub(super) fn find(queue: &Ordered<Entry>, owner: Owner) -> Option<usize> {
     let head = head(owner);
-    line.entries.iter().position(|entry| entry.name.starts_with(&head))
+    queue.entries.iter().position(|entry| entry.name.starts_with(&head))
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -508,12 +508,12 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_in_the_order_of_its_numbers() {
+    fn a_queue_is_in_the_order_of_its_numbers() {
         let name = |at: u128| format!("{}{at:010}", stem(Owner::from_id(at), Mode::Exclusive, Layout::Lock));
         // As the server lists them: in no order, and with what is no entry.
         let children = [2, 0, 1].map(name).into_iter().chain(["other".to_owned()]).collect();
-        let line = read_line(children, Layout::Lock).unwrap();
-        let found = [0, 1, 2, 3].map(|owner| find(&line, Owner::from_id(owner)));
+        let queue = read_queue(children, Layout::Lock).unwrap();
+        let found = [0, 1, 2, 3].map(|owner| find(&queue, Owner::from_id(owner)));
         assert_eq!(found, [Some(0), Some(1), Some(2), None]);
     }
 }

@@ -301,11 +301,11 @@ impl Step {
         Step { way, writes, reads: Vec::new() }
     }
 
-    /// The directory in whose line it makes an entry.
+    /// The directory in whose queue it makes an entry.
     fn enters(&self) -> Option<&str> {
         self.writes.iter().find_map(|write| match write {
             Write::Create { path, kind: Kind::OursNumbered, .. } => {
-                path.rsplit_once('/').map(|(line, _)| line)
+                path.rsplit_once('/').map(|(directory, _)| directory)
             }
             _ => None,
         })
@@ -446,7 +446,7 @@ const FLIGHTS: usize = 4;
 /// The most steps in a flight, and about how many bytes: the server takes a megabyte.
 const MOST_STEPS: usize = 128;
 const MOST_BYTES: usize = 256 << 10;
-/// Nothing more is put on the line before the server has taken this much.
+/// Nothing more is put on the wire before the server has taken this much.
 const FULL: usize = 1 << 20;
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 const LONGEST_PAUSE: Duration = Duration::from_millis(200);
@@ -458,7 +458,7 @@ struct Member {
     done: Done<Landed>,
 }
 
-/// What is on the line, in the order in which it will be answered.
+/// What is on the wire, in the order in which it will be answered.
 enum Sent {
     /// A sign of life.
     Nothing,
@@ -647,7 +647,7 @@ impl Actor {
         }
     }
 
-    /// Puts on the line what may be there by now, in order.
+    /// Puts on the wire what may be there by now, in order.
     fn fill(&mut self) {
         while self.out.0.len() < FULL {
             let is_full = self.flights >= FLIGHTS;
@@ -669,16 +669,16 @@ impl Actor {
 
     /// Takes from the queue what travels in the next transaction, and whether it counts as a flight.
     ///
-    /// The number of a transaction becomes the token of an entry that it makes. So a second entry of a line goes in
+    /// The number of a transaction becomes the token of an entry that it makes. So a second entry of a queue goes in
     /// the next transaction, which follows at once: the server writes both with one commit to its disk.
     fn next_flight(&mut self) -> (Vec<Member>, bool) {
-        let (mut members, mut bytes, mut lines) = (Vec::new(), 0, HashSet::new());
+        let (mut members, mut bytes, mut directories) = (Vec::new(), 0, HashSet::new());
         while members.len() < MOST_STEPS && bytes < MOST_BYTES {
             let Some((_, Ask::Step(step, _))) = self.queue.front() else { break };
             if step.way != Way::Together {
                 break;
             }
-            if step.enters().is_some_and(|line| !lines.insert(line.to_owned())) {
+            if step.enters().is_some_and(|directory| !directories.insert(directory.to_owned())) {
                 return (members, false);
             }
             bytes += step.writes.iter().map(Write::size).sum::<usize>();
@@ -831,7 +831,7 @@ impl Actor {
         Ok(())
     }
 
-    /// The line broke: what was on it may have been carried out. Whatever is watched may have changed.
+    /// The connection broke: what was on it may have been carried out. Whatever is watched may have changed.
     fn give_up_sent(&mut self, error: &Error) {
         self.flights = 0;
         self.watches.clear();

@@ -1,4 +1,4 @@
-//! Keys on ZooKeeper: entering a line, waiting, renewing and leaving; looking at keys, and records beside them.
+//! Keys on ZooKeeper: entering a queue, waiting, renewing and leaving; looking at keys, and records beside them.
 //!
 //! Whoever cannot enter watches those who keep it out, and nobody else.
 
@@ -15,13 +15,13 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use super::attempt::Attempts;
 use super::client::{Found, Kind, Read, Site, Stat, Trouble, Write, Written, code, garbled, refused};
-use super::names::{self, Entry, LONGEST_ENTRY, Told, ancestors, find, is_entry, read_line, stem};
+use super::names::{self, Entry, LONGEST_ENTRY, Told, ancestors, find, is_entry, read_queue, stem};
 use super::nodes::{Node, Nodes, State};
 use super::sessions::{Changed, Landed, Outcome, Room, Session, Sessions, Step, Way};
 use super::{LONGEST_QUEUE, Layout, Options};
 use crate::Token;
 use crate::background::Background;
-use crate::engine::ordered::{Line, Place};
+use crate::engine::ordered::{Ordered, Place};
 use crate::engine::{
     Answer, Busy, Claim, Cursor, Doubt, Grant, Holder, Page, Record, Released, Renewed, Stake, View, Wake,
     Woken,
@@ -123,16 +123,16 @@ impl Store {
         })
     }
 
-    /// The line of a directory. One that does not exist has none.
-    async fn line(&self, session: &Session, directory: &str) -> Result<Line<Entry>> {
+    /// The queue of a directory. One that does not exist has none.
+    async fn queue(&self, session: &Session, directory: &str) -> Result<Ordered<Entry>> {
         let found = session.read(vec![Read::Children(directory.to_owned())]).await?;
-        self.read_line(found)
+        self.read_queue(found)
     }
 
-    fn read_line(&self, found: Vec<Found>) -> Result<Line<Entry>> {
+    fn read_queue(&self, found: Vec<Found>) -> Result<Ordered<Entry>> {
         match found.into_iter().next() {
-            Some(Found::Children(names)) => read_line(names, self.options().layout),
-            Some(Found::Failed(code::NO_NODE)) => Ok(Line::new(Vec::new())),
+            Some(Found::Children(names)) => read_queue(names, self.options().layout),
+            Some(Found::Failed(code::NO_NODE)) => Ok(Ordered::new(Vec::new())),
             Some(Found::Failed(code)) => Err(refused(code)),
             _ => Err(garbled(())),
         }
@@ -216,7 +216,7 @@ impl Store {
 type Turn = OwnedMutexGuard<()>;
 
 impl Store {
-    /// Enters the line of a key, and answers whether that is holding it.
+    /// Enters the queue of a key, and answers whether that is holding it.
     pub(super) async fn claim(
         self: Arc<Self>,
         claim: Claim,
@@ -253,19 +253,19 @@ impl Store {
         let session = room.map_err(Error::surely)?;
         if !claim.join {
             // A try writes nothing where somebody is.
-            let line = self.line(&session, &directory).await.map_err(Error::surely)?;
-            if !line.admits(claim.mode)? {
+            let queue = self.queue(&session, &directory).await.map_err(Error::surely)?;
+            if !queue.admits(claim.mode)? {
                 return Ok(busy_outside(claim));
             }
         }
         let sent = self.now();
         node.change(|state| state.asked = Some(session.clone()));
-        let mut line = match self.write_entry(&session, &directory, claim, node).await {
-            Ok(line) => line,
+        let mut queue = match self.write_entry(&session, &directory, claim, node).await {
+            Ok(queue) => queue,
             Err(error) => return Err(self.take_back(node, error).await),
         };
         loop {
-            let at = match place_in_line(&line, claim) {
+            let at = match place_in_queue(&queue, claim) {
                 Ok(Some(at)) => at,
                 Ok(None) => return Ok(Answer::Granted(self.granted(node, &session, sent))),
                 Err(error) => return Err(self.take_back(node, error).await),
@@ -276,22 +276,22 @@ impl Store {
                 return Ok(busy_outside(claim));
             }
             self.nodes.prolong(claim.owner, self.now() + pushed_term(claim.term));
-            match self.watch(&session, &directory, node, (&line, at)).await.map_err(Error::maybe)? {
+            match self.watch(&session, &directory, node, (&queue, at)).await.map_err(Error::maybe)? {
                 Some(changed) => return Ok(Answer::Busy(self.busy(node, self.wake(node, changed, true)))),
                 // Somebody left in between.
-                None => line = self.line(&session, &directory).await.map_err(Error::maybe)?,
+                None => queue = self.queue(&session, &directory).await.map_err(Error::maybe)?,
             }
         }
     }
 
-    /// Writes the entry and reads the line it is in now, in one round trip.
+    /// Writes the entry and reads the queue it is in now, in one round trip.
     async fn write_entry(
         &self,
         session: &Arc<Room>,
         directory: &str,
         claim: &Claim,
         node: &Node,
-    ) -> Result<Line<Entry>> {
+    ) -> Result<Ordered<Entry>> {
         let options = self.options();
         let path = format!("{directory}/{}", stem(claim.owner, claim.mode, options.layout));
         let data = self.content(claim, claim.term, None);
@@ -309,7 +309,7 @@ impl Store {
             let what = "the server's transactions have come to numbers that no token can carry";
             return Err(Error::new(ErrorKind::Full, what));
         }
-        self.read_line(landed.found)
+        self.read_queue(landed.found)
     }
 
     /// What the entry of a claim holds.
@@ -382,7 +382,7 @@ impl Store {
         }
     }
 
-    /// Leaves a line, whoever made the entry.
+    /// Leaves a queue, whoever made the entry.
     pub(super) async fn release(self: Arc<Self>, stake: Stake) -> Result<Released> {
         self.end_due().await;
         let mut known = self.nodes.get(stake.owner);
@@ -484,13 +484,13 @@ async fn keep_terms(store: Weak<Store>, background: Background) {
 }
 
 /// At which index a new entry waits; `None` if it holds the key.
-fn place_in_line(line: &Line<Entry>, claim: &Claim) -> Result<Option<usize>> {
-    let Some(at) = find(line, claim.owner) else {
+fn place_in_queue(queue: &Ordered<Entry>, claim: &Claim) -> Result<Option<usize>> {
+    let Some(at) = find(queue, claim.owner) else {
         let what = "the entry was deleted as soon as it was made";
         return Err(Error::new(ErrorKind::Unavailable, what));
     };
-    line.check(claim.mode, Some(at))?;
-    match line.place(Some(at)) {
+    queue.check(claim.mode, Some(at))?;
+    match queue.place(Some(at)) {
         Place::Waits(LONGEST_QUEUE..) => {
             let what = format!("{LONGEST_QUEUE} clients wait for this key already");
             Err(Error::new(ErrorKind::Full, what))
@@ -523,10 +523,10 @@ impl Store {
         session: &Session,
         directory: &str,
         node: &Node,
-        (line, at): (&Line<Entry>, usize),
+        (queue, at): (&Ordered<Entry>, usize),
     ) -> Result<Option<Vec<Changed>>> {
-        let ahead = at - line.holders().len();
-        let in_the_way = line.in_the_way(at);
+        let ahead = at - queue.holders().len();
+        let in_the_way = queue.in_the_way(at);
         let paths: Vec<_> = in_the_way.iter().map(|entry| format!("{directory}/{}", entry.name)).collect();
         let watches = join_all(paths.iter().map(|path| session.watch(Read::Data(path.clone())))).await;
         let (mut changed, mut holder) = (Vec::with_capacity(paths.len()), None);
@@ -551,23 +551,23 @@ impl Store {
         Ok(Some(changed))
     }
 
-    /// Reads the line anew. One who has come to hold does so for a short term, until that is prolonged.
+    /// Reads the queue anew. One who has come to hold does so for a short term, until that is prolonged.
     async fn look_again(&self, node: &Node) -> Result<Standing> {
         let state = node.state();
         let Some(session) = state.session else { return Ok(Standing::Gone) };
         let directory = self.options().names.directory(&node.key);
         loop {
-            let line = self.line(&session, &directory).await?;
-            let Some(at) = find(&line, node.owner) else { return Ok(Standing::Gone) };
-            line.check(node.mode, Some(at))?;
-            if line.place(Some(at)) == Place::In {
+            let queue = self.queue(&session, &directory).await?;
+            let Some(at) = find(&queue, node.owner) else { return Ok(Standing::Gone) };
+            queue.check(node.mode, Some(at))?;
+            if queue.place(Some(at)) == Place::In {
                 let entered = node.change(|state| !std::mem::replace(&mut state.holds, true));
                 if entered {
                     self.nodes.prolong(node.owner, self.now() + pushed_term(state.term));
                 }
                 return Ok(Standing::Holds);
             }
-            if let Some(changed) = self.watch(&session, &directory, node, (&line, at)).await? {
+            if let Some(changed) = self.watch(&session, &directory, node, (&queue, at)).await? {
                 return Ok(Standing::Waits(changed));
             }
         }
@@ -905,10 +905,10 @@ impl Store {
         let reads = vec![Read::Children(directory.clone()), Read::Data(note.clone())];
         let mut found = session.read(reads).await?;
         let record = found.pop();
-        let line = self.read_line(found)?;
+        let queue = self.read_queue(found)?;
         let counts_from = self.sessions.counts_from(&session).await?;
-        let mut holders = Vec::with_capacity(line.holders().len());
-        for some in line.holders().chunks(MOST_READ) {
+        let mut holders = Vec::with_capacity(queue.holders().len());
+        for some in queue.holders().chunks(MOST_READ) {
             let reads = some.iter().map(|entry| Read::Data(format!("{directory}/{}", entry.name))).collect();
             for (entry, found) in some.iter().zip(session.read(reads).await?) {
                 // One that has gone since is none.
@@ -924,11 +924,11 @@ impl Store {
             _ => None,
         };
         let physical = vec![directory.clone(), names.note(&key)];
-        let waiters = line.waiters().iter().filter_map(Entry::owner).collect();
+        let waiters = queue.waiters().iter().filter_map(Entry::owner).collect();
         Ok(View { holders, waiters, note, physical, wake: self.next_change(session, directory) })
     }
 
-    /// Resolves when somebody has entered a line or left it.
+    /// Resolves when somebody has entered a queue or left it.
     fn next_change(&self, session: Arc<Session>, directory: String) -> Wake {
         let runtime = self.background().requests().clone();
         Wake::new(async move {

@@ -16,7 +16,7 @@ use futures_util::task::noop_waker_ref;
 use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, oneshot};
 
-use super::line::{How, Line, Session, Told};
+use super::link::{How, Link, Session, Told};
 use super::{Shared, gone, unlock_refused};
 use crate::engine::batch::database::Way;
 use crate::engine::postgres::connection::failure;
@@ -99,7 +99,7 @@ pub(super) struct Lane {
     locks: HashMap<i64, Lock>,
     /// When to look at which lock again.
     agenda: BTreeSet<(Moment, i64)>,
-    line: Option<Line>,
+    link: Option<Link>,
     flying: FuturesUnordered<Flight>,
     /// When those that are not answered were sent: the server answers in order.
     sent: VecDeque<Moment>,
@@ -116,7 +116,7 @@ pub(super) struct Lane {
 /// A lane that is dropped, because its runtime ends, takes its session with it.
 impl Drop for Lane {
     fn drop(&mut self) {
-        self.line = None;
+        self.link = None;
         for held in self.locks.values_mut().filter_map(|entry| entry.held.take()) {
             self.shared.doubt(held.owner);
         }
@@ -125,14 +125,14 @@ impl Drop for Lane {
 
 /// One session after another.
 impl Lane {
-    pub(super) fn new(shared: Arc<Shared>, commands: mpsc::UnboundedReceiver<Command>, line: Line) -> Lane {
+    pub(super) fn new(shared: Arc<Shared>, commands: mpsc::UnboundedReceiver<Command>, link: Link) -> Lane {
         Lane {
             last_sent: shared.background.now(),
             shared,
             commands,
             locks: HashMap::new(),
             agenda: BTreeSet::new(),
-            line: Some(line),
+            link: Some(link),
             flying: FuturesUnordered::new(),
             sent: VecDeque::new(),
             patience: PATIENCE,
@@ -146,7 +146,7 @@ impl Lane {
     /// Serves until the client is gone: over one session after another.
     pub(super) async fn run(mut self) {
         loop {
-            if self.line.is_some() {
+            if self.link.is_some() {
                 match self.serve().await {
                     End::Closed => return self.close().await,
                     End::Broken(error) => self.broken(&error).await,
@@ -160,11 +160,11 @@ impl Lane {
                 },
             };
             if let Some(command) = self.without_a_session(command) {
-                match Line::open(&self.shared, self.patience).await {
-                    Ok(line) => {
+                match Link::open(&self.shared, self.patience).await {
+                    Ok(link) => {
                         self.last_sent = self.now();
                         self.asleep = false;
-                        self.line = Some(line);
+                        self.link = Some(link);
                         self.carry_out(command);
                         for command in std::mem::take(&mut self.later) {
                             self.carry_out(command);
@@ -196,10 +196,10 @@ impl Lane {
                 sleeps_until = look_at;
                 sleep.set(sleep_until(sleeps_until));
             }
-            let Some(line) = self.line.as_mut() else { return End::Broken(gone("the session is gone")) };
+            let Some(link) = self.link.as_mut() else { return End::Broken(gone("the session is gone")) };
             tokio::select! {
                 biased;
-                message = line.messages.next() => match message {
+                message = link.messages.next() => match message {
                     Some(Ok(_)) => {}
                     Some(Err(error)) => return End::Broken(failure(&error)),
                     None => return End::Broken(gone("the server closed the session")),
@@ -301,7 +301,7 @@ impl Lane {
 
     /// The session is gone, and all that it held: whoever held something is told at once.
     async fn broken(&mut self, error: &Error) {
-        let backend = self.line.take().map(|line| line.session.backend);
+        let backend = self.link.take().map(|link| link.session.backend);
         while let Some(take_in) = self.flying.next().await {
             let _ = take_in(self);
         }
@@ -339,9 +339,9 @@ impl Lane {
 
     /// Ends the session in an orderly way; what it holds is free then.
     async fn close(&mut self) {
-        let Some(mut line) = self.line.take() else { return };
-        drop(line.session);
-        let until_closed = async { while let Some(Ok(_)) = line.messages.next().await {} };
+        let Some(mut link) = self.link.take() else { return };
+        drop(link.session);
+        let until_closed = async { while let Some(Ok(_)) = link.messages.next().await {} };
         let _ = tokio::time::timeout(Duration::from_millis(100), until_closed).await;
     }
 }
@@ -350,7 +350,7 @@ impl Lane {
 impl Lane {
     fn carry_out(&mut self, command: Command) {
         match command {
-            command if self.line.is_none() => self.later.push_back(command),
+            command if self.link.is_none() => self.later.push_back(command),
             Command::Rewake => self.wake_all(),
             Command::For(lock, owner, request) => self.handle(lock, owner, request),
         }
@@ -424,8 +424,8 @@ impl Lane {
         ask: impl FnOnce(Arc<Session>) -> A,
         take_in: impl FnOnce(&mut Lane, A::Output) -> Result<()> + Send + 'static,
     ) {
-        let Some(line) = &self.line else { return };
-        let asked = ask(line.session.clone());
+        let Some(link) = &self.link else { return };
+        let asked = ask(link.session.clone());
         let mut flight: Flight = Box::pin(async move {
             let answer = asked.await;
             Box::new(move |lane: &mut Lane| take_in(lane, answer)) as TakeIn
@@ -478,7 +478,7 @@ impl Lane {
 
     fn ask(&mut self, lock: i64, mut ask: Ask) {
         self.be_patient(ask.claim.term);
-        if self.line.is_none() {
+        if self.link.is_none() {
             ask.answer(Err(gone("the session is gone")));
             return;
         }
@@ -543,7 +543,7 @@ impl Lane {
             self.refuse(lock, owner, &error);
             return Err(error);
         }
-        match (&self.line, taken) {
+        match (&self.link, taken) {
             (Some(_), Some(row)) => {
                 let settle =
                     move |session: Arc<Session>| async move { session.release(lock, row, owner, true).await };
@@ -750,7 +750,7 @@ impl Lane {
             (those, answer)
         };
         self.fly(renew, move |lane, (those, answer)| {
-            if noted && answer.is_err() && lane.line.is_some() {
+            if noted && answer.is_err() && lane.link.is_some() {
                 lane.send_renewal(those, false);
             } else {
                 lane.renewed(those, &answer);

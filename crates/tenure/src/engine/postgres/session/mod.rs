@@ -11,7 +11,7 @@
 //! dies notifies nobody.
 
 mod lane;
-mod line;
+mod link;
 mod names;
 mod side;
 
@@ -25,7 +25,7 @@ use tokio_postgres::Client;
 use tokio_postgres::types::{ToSql, Type};
 
 use self::lane::{Command, Lane, PATIENCE, Request};
-use self::line::{Backend, Line, get};
+use self::link::{Backend, Link, get};
 use self::names::Names;
 use self::side::{Side, Word};
 use super::connection::dial;
@@ -63,7 +63,7 @@ pub(in crate::engine) fn promises() -> Promises {
         token: "the server's clock does not step back while its numbers are lost; a promoted server's clock is at \
                 most 10 s behind; no proxy fails over behind an open connection; restored backups need a token reset",
         exclusion: "a session that the server ends by itself (an operator, a restart) frees its keys some \
-                    milliseconds before the holder is told, or, if the line is broken too, before its next renewal",
+                    milliseconds before the holder is told, or, if the connection is broken too, before its next renewal",
         shortest_term: SHORTEST_TERM,
         longest_term: LONGEST_TERM,
         longest_queue: usize::from(LONGEST_QUEUE),
@@ -163,25 +163,25 @@ pub(super) async fn open(options: super::Options, background: &Background) -> Re
     });
     // Holds are renewed where they are claimed: the connection is the proof.
     let requests = background.requests();
-    let (lines, side) = on(requests, open_all(shared.clone())).await?;
+    let (links, side) = on(requests, open_all(shared.clone())).await?;
     let mut lanes = Vec::new();
-    for line in lines {
+    for link in links {
         let (lane, commands) = mpsc::unbounded_channel();
         lanes.push(lane);
-        requests.spawn(Lane::new(shared.clone(), commands, line).run());
+        requests.spawn(Lane::new(shared.clone(), commands, link).run());
     }
     requests.spawn(side::run(shared.clone(), words, lanes.clone(), side));
     Ok(Arc::new(Sessions { shared, lanes, promises }))
 }
 
-async fn open_all(shared: Arc<Shared>) -> Result<(Vec<Line>, Side)> {
+async fn open_all(shared: Arc<Shared>) -> Result<(Vec<Link>, Side)> {
     let mut first = shared.in_time(dial(&shared.options)).await?;
     let side = shared.in_time(Side::open(&shared, Some(&mut first))).await?;
     side.introduce(&shared);
-    let mut lines = vec![shared.in_time(Line::over(&shared, first, PATIENCE)).await?];
-    let others = (1..shared.options.connections).map(|_| Line::open(&shared, PATIENCE));
-    lines.extend(futures_util::future::try_join_all(others).await?);
-    Ok((lines, side))
+    let mut links = vec![shared.in_time(Link::over(&shared, first, PATIENCE)).await?];
+    let others = (1..shared.options.connections).map(|_| Link::open(&shared, PATIENCE));
+    links.extend(futures_util::future::try_join_all(others).await?);
+    Ok((links, side))
 }
 
 /// The session of a lock.

@@ -13,7 +13,7 @@ use tokio_postgres::types::Type;
 use tokio_postgres::{AsyncMessage, Client, Row};
 
 use super::lane::{Command, Request};
-use super::line::{Backend, pooled, who};
+use super::link::{Backend, pooled, who};
 use super::{Shared, Value, gone};
 use crate::engine::postgres::connection::{Connection, Messages, dial, driven, failure};
 use crate::error::{Error, Result};
@@ -67,7 +67,7 @@ impl Side {
         Ok(Side { connection, backend, life })
     }
 
-    /// Makes it known: places are taken in its name, and questions go down its line.
+    /// Makes it known: places are taken in its name, and questions go down its connection.
     pub(super) fn introduce(&self, shared: &Shared) {
         shared.life.store(self.life, Ordering::Release);
         shared.client.send_replace(Some(self.connection.client.clone()));

@@ -81,7 +81,7 @@ impl Options {
         self
     }
 
-    /// Opens each line as `dial` does, given the host and port that the URL or the cluster names: for a cluster that tells
+    /// Opens each socket as `dial` does, given the host and port that the URL or the cluster names: for a cluster that tells
     /// addresses which cannot be reached from here. As [`dialer`](ServerOptions::dialer) of one server.
     pub fn dialer<F>(mut self, dial: impl Fn(String, u16) -> F + Send + Sync + 'static) -> Options
     where

@@ -317,7 +317,7 @@ impl Node {
         Map::read(&self.redis.commands.ask(Request::plain(questions, 2)).await?, &self.place)
     }
 
-    /// Ready for claims: there is a line, and its reign is known.
+    /// Ready for claims: there is a socket, and its reign is known.
     pub(super) async fn ready(&self) -> Result<()> {
         let is_new = self.redis.renewals.lock().reign.is_none();
         if is_new {
@@ -382,19 +382,19 @@ fn ping() -> Request {
 }
 
 async fn know_reign(connection: &Connection) -> Result<()> {
-    let (is_new, lines) = {
-        let lane = connection.lock();
-        (lane.reign.is_none(), lane.lines)
+    let (is_new, sockets) = {
+        let pipeline = connection.lock();
+        (pipeline.reign.is_none(), pipeline.sockets)
     };
     if is_new {
-        // A new line knows it from the beginning.
+        // A new socket knows it from the beginning.
         return connection.ask_one(ping()).await.map(drop);
     }
     let is_due = connection.lock().is_reign_due();
     if is_due {
         let info = connection.info("replication").await?;
         let reign = reign_in(&info)?;
-        connection.lock().begin_reign(reign, lines);
+        connection.lock().begin_reign(reign, sockets);
     }
     Ok(())
 }

@@ -134,7 +134,7 @@ impl Options {
         self
     }
 
-    /// Opens each line as `dial` does, given the host and port of a server. As [`dialer`](ServerOptions::dialer) of one server.
+    /// Opens each socket as `dial` does, given the host and port of a server. As [`dialer`](ServerOptions::dialer) of one server.
     pub fn dialer<F>(mut self, dial: impl Fn(String, u16) -> F + Clone + Send + Sync + 'static) -> Options
     where
         F: Future<Output = io::Result<TcpStream>> + Send + 'static,

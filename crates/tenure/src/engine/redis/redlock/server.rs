@@ -117,9 +117,9 @@ impl Server {
         let now = background.now();
         let said =
             first.as_ref().map(|first| (first.server.run_id.clone(), first.floor, now)).map_err(Error::clone);
-        let lines = Arc::default();
-        server.requests.start(background.requests(), &lines, options, None, first.ok());
-        server.renewals.start(background.renewals(), &lines, renewal_options, None, second.ok());
+        let sockets = Arc::default();
+        server.requests.start(background.requests(), &sockets, options, None, first.ok());
+        server.renewals.start(background.renewals(), &sockets, renewal_options, None, second.ok());
         (server, said)
     }
 

@@ -158,7 +158,7 @@ impl Voters {
                 loop {
                     match voter.release(&backs).await {
                         Err(error) if background.now() >= over => return Err(error),
-                        // Soon, so that it is there when the line is.
+                        // Soon, so that it is there when the socket is.
                         Err(_) => background.sleep_until(background.now() + ASK_AGAIN).await,
                         done => return done,
                     }
@@ -255,7 +255,7 @@ impl Voters {
     }
 
     async fn take_back_all(self: Arc<Self>, returners: Vec<Returner>) {
-        // A line that has died unnoticed is made anew meanwhile.
+        // A socket that has died unnoticed is made anew meanwhile.
         let until = self.background.now() + REQUEST_LIMIT * 2;
         let (backs, told): (Vec<Return>, Vec<_>) =
             returners.into_iter().map(|Returner { back, told }| (back, Some(told))).unzip();

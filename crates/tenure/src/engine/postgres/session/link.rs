@@ -21,7 +21,7 @@ const SETUP: &str = "set default_transaction_isolation = 'read committed'; set s
     set lock_timeout = 1000; set idle_in_transaction_session_timeout = 0; set enable_seqscan = off; set jit = off";
 
 /// A session and its connection, which moves only while the messages are polled.
-pub(super) struct Line {
+pub(super) struct Link {
     pub(super) session: Arc<Session>,
     pub(super) messages: Messages,
 }
@@ -77,18 +77,18 @@ pub(super) enum Told {
     Low,
 }
 
-impl Line {
+impl Link {
     /// Opens a session, sets it up, and raises the numbers (R6).
-    pub(super) async fn open(shared: &Arc<Shared>, patience: Duration) -> Result<Line> {
-        shared.in_time(async { Line::over(shared, dial(&shared.options).await?, patience).await }).await
+    pub(super) async fn open(shared: &Arc<Shared>, patience: Duration) -> Result<Link> {
+        shared.in_time(async { Link::over(shared, dial(&shared.options).await?, patience).await }).await
     }
 
     /// Sets up a session over a connection that is there.
-    pub(super) async fn over(shared: &Arc<Shared>, made: Connection, patience: Duration) -> Result<Line> {
+    pub(super) async fn over(shared: &Arc<Shared>, made: Connection, patience: Duration) -> Result<Link> {
         let Connection { client, mut messages } = made;
         let set_up = set_up(&client, &shared.names.quoted, patience);
         let (backend, floor, calls) = driven(&mut messages, set_up).await?;
-        Ok(Line {
+        Ok(Link {
             session: Arc::new(Session { client, shared: shared.clone(), backend, floor, calls }),
             messages,
         })
@@ -212,7 +212,7 @@ impl Session {
         self.client.batch_execute(text).await.map_err(|error| failure(&error))
     }
 
-    /// Every answer says which process gave it: another one proves that the line is shared.
+    /// Every answer says which process gave it: another one proves that the connection is shared.
     fn gave(&self, row: &Row) -> Result<()> {
         if get::<i32>(row, "pid")? == self.backend.pid { Ok(()) } else { Err(pooled()) }
     }
@@ -249,7 +249,7 @@ pub(super) async fn who(client: &Client, number: &str) -> Result<(Backend, i64)>
     Ok((Backend { pid: get(row, "pid")?, started: get(row, "started")? }, get(row, "number")?))
 }
 
-/// The server ends a session that has said nothing for so long: its client stands still, or the line is
+/// The server ends a session that has said nothing for so long: its client stands still, or the connection is
 /// half-open. Longer than every term of a hold in it, so that no validity outlives the session (R1).
 fn patience_of(patience: Duration) -> String {
     let millis = patience.as_millis();

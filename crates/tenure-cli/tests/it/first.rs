@@ -3,7 +3,7 @@
 use tenure_testkit::harness::RedisHarness;
 use tenure_testkit::server::{RedisOptions, RedisServer, Sentinel};
 
-use crate::support::{End, end_of, patient, tenure};
+use crate::support::{End, answered, end_of, patient, tenure};
 
 fn run(url: &str, words: &[&str]) -> End {
     end_of(tenure(&[&["run", "--engine", url][..], words, &["k", "--", "true"]].concat()))
@@ -60,7 +60,7 @@ fn servers_that_were_just_started_are_waited_for_or_said_to_be_new() {
     let end = run(&url, &["--no-wait"]);
     assert_eq!(end.code(), 69, "{end:?}");
     assert!(end.err.contains("started or emptied lately") && end.err.contains("tenure init"), "{end:?}");
-    let end = run(&url, &["--wait", "300ms"]);
+    let end = answered(|| run(&url, &["--wait", "300ms"]));
     assert_eq!(end.code(), 75, "{end:?}");
     assert!(end.err.contains("waiting: ") && end.err.contains("vote in "), "{end:?}");
     for _ in 0..2 {

@@ -9,7 +9,7 @@ use tenure_testkit::raw::Value;
 use tenure_testkit::server::RedisOptions;
 
 use crate::piped::{Piped, Raw, urls};
-use crate::support::{Bench, end_of, tenure, until};
+use crate::support::{Bench, answered, end_of, tenure, until};
 
 /// Who holds a key, asked by another process: lines of `tenure who`.
 fn holders(url: &str, key: &str) -> Vec<serde_json::Value> {
@@ -148,8 +148,7 @@ fn what_is_held_elsewhere_is_75() {
     first.event("granted");
     let alone = bench.traces();
     for words in [&["--no-wait", "k"][..], &["--wait", "300ms", "k"], &["--wait", "0", "k"]] {
-        let hold = Piped::hold(&bench.url(), words);
-        let end = hold.end();
+        let end = answered(|| Piped::hold(&bench.url(), words).end());
         assert_eq!(end.code(), 75, "{end:?}");
         assert!(end.err.contains("\"k\"") && !end.out.contains("granted"), "{end:?}");
         assert_eq!(bench.traces(), alone);

@@ -9,7 +9,7 @@ use tenure_testkit::patience::promised;
 use tenure_testkit::raw::Value;
 use tenure_testkit::server::RedisOptions;
 
-use crate::support::{Bench, end_of, tenure, until, until_written};
+use crate::support::{Bench, answered, end_of, tenure, until, until_written};
 
 #[test]
 fn the_command_knows_key_token_owner_and_engine_and_no_secret() {
@@ -60,7 +60,10 @@ fn codes_of_ones_own_take_the_place_of_two() {
     let holder = bench.run(&["--ttl", "9s", "--lost-code", "17", "k", "--", "sleep", "600"]);
     bench.until_held("k", true);
     assert_eq!(bench.run(&["--no-wait", "--busy-code", "0", "k", "--", "touch", "ran"]).end().code(), 0);
-    assert_eq!(bench.run(&["--wait", "10ms", "--busy-code=5", "k", "--", "touch", "ran"]).end().code(), 5);
+    assert_eq!(
+        answered(|| bench.run(&["--wait", "10ms", "--busy-code=5", "k", "--", "touch", "ran"]).end()).code(),
+        5
+    );
     assert!(!bench.file("ran").exists());
     bench.ask(&["DEL", "k"]);
     assert_eq!(holder.end().code(), 17);

@@ -8,7 +8,7 @@ use serde_json::json;
 use tenure_testkit::patience::promised;
 
 use crate::piped::{Piped, urls};
-use crate::support::{Bench, Running, end_of, runs, tenure, until, until_written};
+use crate::support::{Bench, Running, answered, end_of, runs, tenure, until, until_written};
 
 /// Says that it runs, and runs until somebody says to stop.
 const WORK: &str = "echo > $0; until [ -f stop ]; do sleep 0.2; done";
@@ -223,8 +223,9 @@ fn all_of_them_or_none() {
     for (words, why) in
         [(&["--no-wait"][..], "\"b\" on redis: somebody else"), (&["--wait=200ms"], "not granted within")]
     {
-        let end =
-            bench.run(&[words, &["--and", "b", "--and", "c", "a", "--", "touch", "ran"]].concat()).end();
+        let end = answered(|| {
+            bench.run(&[words, &["--and", "b", "--and", "c", "a", "--", "touch", "ran"]].concat()).end()
+        });
         assert_eq!(end.code(), 75, "{end:?}");
         assert!(end.err.contains(why) && end.err.contains("\"b\""), "{end:?}");
         assert_eq!(bench.traces(), ["b"]);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::support::{Bench, End, end_of, guard_of, runs, tenure, until, until_written};
+use crate::support::{Bench, End, answered, end_of, guard_of, runs, tenure, until, until_written};
 
 fn urls(bench: &Bench) -> [String; 2] {
     [format!("sqlite:{}", bench.file("locks.sqlite").display()), bench.url()]
@@ -114,7 +114,7 @@ fn a_run_that_was_killed_has_failed_and_is_run_again_if_that_is_said() {
         let run = job(&[]);
         let pid = until_written(&bench.file("pid"));
         is_skipped(&job(&[]).end(), "and is under way");
-        let late = job(&["--retry-failed", "--wait=300ms"]).end();
+        let late = answered(|| job(&["--retry-failed", "--wait=300ms"]).end());
         assert_eq!(late.code(), 75, "{late:?}");
 
         let guard = guard_of(&run);
@@ -177,7 +177,7 @@ fn nothing_is_said_of_what_is_no_failure() {
     bench.until_held("k", true);
     let busy = bench.run(&["--no-wait", "--busy-code", "0", "k", "--", "true"]).end();
     assert_eq!((busy.code(), busy.err.as_str()), (0, ""), "{busy:?}");
-    let late = bench.run(&["--wait", "100ms", "--busy-code", "0", "k", "--", "true"]).end();
+    let late = answered(|| bench.run(&["--wait", "100ms", "--busy-code", "0", "k", "--", "true"]).end());
     assert_eq!((late.code(), late.err.as_str()), (0, ""), "{late:?}");
     // Why it did not run is told, however quiet it is.
     for words in [&["--no-wait"][..], &["--no-wait", "--quiet"]] {

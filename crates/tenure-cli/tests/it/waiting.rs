@@ -7,7 +7,7 @@ use tenure_testkit::patience::promised;
 use tenure_testkit::proxy::{Direction, Opaque, Proxy};
 use tenure_testkit::raw::Value;
 
-use crate::support::{Bench, until, until_written};
+use crate::support::{Bench, answered, until, until_written};
 
 #[test]
 fn a_held_lock_is_75_without_waiting_and_after_the_wait() {
@@ -24,7 +24,7 @@ fn a_held_lock_is_75_without_waiting_and_after_the_wait() {
     assert!(begun.elapsed() < promised(Duration::from_secs(5)));
 
     let begun = Instant::now();
-    let end = bench.run(&["--wait", "400ms", "k", "--", "touch", "ran"]).end();
+    let end = answered(|| bench.run(&["--wait", "400ms", "k", "--", "touch", "ran"]).end());
     assert_eq!(end.code(), 75, "{}", end.err);
     assert!(begun.elapsed() >= Duration::from_millis(400));
     assert!(end.err.contains("not granted within 400ms"), "{}", end.err);

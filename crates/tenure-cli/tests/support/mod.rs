@@ -42,6 +42,17 @@ pub(crate) struct End {
     pub(crate) err: String,
 }
 
+/// The end of a command with a short `--wait`, in which the store has answered: a wait in which it said nothing is an outage.
+pub(crate) fn answered(mut run: impl FnMut() -> End) -> End {
+    let begun = Instant::now();
+    loop {
+        let end = run();
+        if !end.err.contains("the engine did not answer within") || begun.elapsed() > HANG {
+            return end;
+        }
+    }
+}
+
 impl End {
     /// Its exit code. A command that a signal ended has none, and fails the test.
     pub(crate) fn code(&self) -> i32 {

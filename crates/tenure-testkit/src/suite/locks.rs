@@ -63,13 +63,10 @@ async fn a_try_does_not_wait(h) {
 async fn a_wait_that_is_over_leaves_nothing(h) {
     let (one, other, key) = (h.tenure().await, h.tenure().await, key("timeout"));
     let lease = h.lock(&one, &key).ttl(LONG).acquire().await.expect("acquired");
-    let wait = Duration::from_secs(1);
     for tenure in [&one, &other] {
-        let begun = Instant::now();
-        let error = h.lock(tenure, &key).ttl(LONG).acquire_within(wait).await.expect_err("it is held");
-        assert!(error.is_timed_out() && error.kind() == ErrorKind::TimedOut, "{error}");
-        assert!(error.to_string().contains(key.as_str()), "{error}");
-        assert!(begun.elapsed() >= wait && begun.elapsed() < wait + HANG, "{:?}", begun.elapsed());
+        let lock = h.lock(tenure, &key).ttl(LONG);
+        let error = timed_out(|wait| lock.acquire_within(wait)).await;
+        assert!(error.kind() == ErrorKind::TimedOut && error.to_string().contains(key.as_str()), "{error}");
     }
     eventually(HANG, "the queue", 0, || async {
         other.engine().look(&key).await.expect("a view").waiters.len()

@@ -28,6 +28,18 @@ async fn refresh(waiting: &mut [(Arc<dyn Engine>, Stake, Busy)]) {
     within(HANG, "the refreshes", join_all(asked)).await;
 }
 
+/// Waits until a short term is over that began just now. The places are refreshed but in its last second, so that they
+/// outlast it, and no refresh is the first to find its end.
+async fn outlast_a_short_term(engine: &dyn Engine, places: &[Stake]) {
+    let begun = tokio::time::Instant::now();
+    for third in 1..3 {
+        tokio::time::sleep_until(begun + SHORT / 3 * third).await;
+        let answers = engine.renew(places).await;
+        assert!(!answers.iter().any(|answer| matches!(answer, Renewed::Lost)), "{answers:?}");
+    }
+    tokio::time::sleep_until(begun + SHORT + Duration::from_millis(50)).await;
+}
+
 cases! { queues:
 
 /// A release hands the key to the one who waits, and tells it.
@@ -126,8 +138,9 @@ async fn r8_first_come_first_served(h) needs [Queue] {
 async fn r8_a_newcomer_does_not_pass_a_queue_after_expiry(h) needs [Queue] {
     let (engine, late, key) = (h.engine().await, h.engine().await, key("newcomer"));
     for join in [false, true] {
-        let _holder = take(&*engine, &key, h.ttl()).await;
+        let _holder = take(&*engine, &key, SHORT).await;
         let (waiter, busy) = wait_for(&*engine, &key, LONG).await;
+        outlast_a_short_term(&*engine, std::slice::from_ref(&waiter)).await;
         eventually(HANG, "expiry", true, || async {
             h.truth(&key).await.first() != Some(&_holder.owner.to_string())
         })
@@ -147,10 +160,10 @@ async fn r8_a_newcomer_does_not_pass_a_queue_after_expiry(h) needs [Queue] {
 /// At expiry, refreshing a place gives the key to the head.
 async fn r8_a_refresh_after_expiry_hands_over_to_the_head(h) needs [Queue] {
     let (engine, key) = (h.engine().await, key("kick"));
-    let _holder = take(&*engine, &key, h.ttl()).await;
+    let _holder = take(&*engine, &key, SHORT).await;
     let (head, _lost) = wait_for(&*engine, &key, LONG).await;
     let (second, _wake) = wait_for(&*engine, &key, LONG).await;
-    tokio::time::sleep(h.ttl() + Duration::from_millis(20)).await;
+    outlast_a_short_term(&*engine, &[head.clone(), second.clone()]).await;
     let answers = engine.renew(std::slice::from_ref(&second)).await;
     assert!(matches!(answers[..], [Renewed::Waiting(_)]), "{answers:?}");
     held_by(h, &head).await;
@@ -311,11 +324,10 @@ async fn r7_a_dead_waiter_at_the_head(h) needs [Queue, Figures] {
 /// A waiter that does not refresh its place is passed over, and told so when it asks.
 async fn a_place_that_is_not_refreshed_is_lost(h) needs [Queue] {
     let (engine, key) = (h.engine().await, key("stale"));
-    let term = h.ttl();
     let holder = take(&*engine, &key, LONG).await;
-    let (stale, _wake) = wait_for(&*engine, &key, term).await;
+    let (stale, _wake) = wait_for(&*engine, &key, SHORT).await;
     let (fresh, busy) = wait_for(&*engine, &key, LONG).await;
-    tokio::time::sleep(refresh_interval(term) * 3 + Duration::from_millis(50)).await;
+    outlast_a_short_term(&*engine, std::slice::from_ref(&fresh)).await;
     give_back(&*engine, &holder).await;
     handed(&*engine, &fresh, busy).await;
     held_by(h, &fresh).await;

@@ -31,13 +31,14 @@ async fn r10_foreign_holder(h) needs [Redis, Figures] {
     let (redis, tenure, key) = (redis(h), h.tenure().await, key("foreign"));
     let name = redis.physical(&key);
     for runs_out in [false, true] {
-        let term = if runs_out { "3000" } else { "60000" };
-        redis.command(&["SET", &name, "some-go-program", "NX", "PX", term]);
+        redis.command(&["SET", &name, "some-go-program", "NX", "PX", "3600000"]);
         let lock = tenure.mutex(&key).ttl(LONG);
         assert!(lock.try_acquire().await.expect("an answer").is_none());
-        let error = lock.acquire_within(Duration::from_secs(1)).await.expect_err("it is held");
-        assert!(error.is_timed_out(), "{error}");
+        timed_out(|wait| lock.acquire_within(wait)).await;
         assert_eq!(h.truth(&key).await, ["some-go-program"]);
+        if runs_out {
+            redis.command(&["PEXPIRE", &name, "2000"]);
+        }
         let waiting = acquiring(lock.clone());
         if !runs_out {
             tokio::time::sleep(Duration::from_millis(400)).await;
@@ -296,11 +297,9 @@ async fn waits_leave_no_subscription(h) needs [Redis] {
             let name = format!("{base}/{round}/{number}");
             leases.push(holder.mutex(&name).ttl(LONG).acquire().await.expect("acquired"));
             let lock = tenure.mutex(&name).ttl(LONG);
-            waits.spawn(async move { lock.acquire_within(Duration::from_secs(1)).await });
+            waits.spawn(async move { timed_out(|wait| lock.acquire_within(wait)).await });
         }
-        for result in waits.join_all().await {
-            assert!(result.expect_err("it is held").is_timed_out());
-        }
+        waits.join_all().await;
         drop(leases);
         nothing_is_left(h).await;
         if round == 0 {

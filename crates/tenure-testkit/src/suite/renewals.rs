@@ -40,13 +40,18 @@ async fn r2_renewal_keeps(h) {
 }
 
 /// A server that is slow to answer costs no lease: what it says late counts.
-async fn r2_late_answers_count(h) needs [Faults] {
+async fn r2_late_answers_count(h) needs [Faults, Figures] {
     let (tenure, key) = (h.tenure().await, key("late"));
-    let lease = tenure.mutex(&key).ttl(SHORT).acquire().await.expect("acquired");
+    // A machine that stands still makes a late answer too late; the longer term has room for more tries.
+    let (term, renewals) = if figures_count() { (SHORT, 3) } else { (SHORT * 5, 1) };
+    let lease = tenure.mutex(&key).ttl(term).acquire().await.expect("acquired");
     line(h).delay(Direction::Reply, Duration::from_millis(700));
-    for _ in 0..45 {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-        assert!(lease.is_held());
+    for _ in 0..renewals {
+        let before = lease.valid_until();
+        while lease.valid_until() < before + term / 4 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            assert!(lease.is_held());
+        }
     }
     line(h).heal();
     assert_eq!(lease.release().await.expect("an answer"), Released::Released);

@@ -38,8 +38,8 @@ async fn a_set_that_fails_leaves_nothing(h) {
     let set = one.lock_set(in_all_modes(h, &one, &keys));
     assert!(set.try_acquire().await.expect("an answer").is_none());
     only_this_is_left(h, &keys, &held).await;
-    let error = set.acquire_within(Duration::from_secs(1)).await.expect_err("one is taken");
-    assert!(error.is_timed_out() && error.to_string().contains(keys[2].as_str()), "{error}");
+    let error = timed_out(|wait| set.acquire_within(wait)).await;
+    assert!(error.to_string().contains(keys[2].as_str()), "{error}");
     only_this_is_left(h, &keys, &held).await;
     assert!(tokio::time::timeout(Duration::from_millis(100), set.acquire()).await.is_err());
     only_this_is_left(h, &keys, &held).await;

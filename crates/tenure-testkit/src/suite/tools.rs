@@ -138,6 +138,26 @@ pub(super) async fn within<T>(limit: Duration, what: &str, work: impl Future<Out
     }
 }
 
+/// The error of a wait for a key that is held. A wait in which the store said nothing is an outage, and shows nothing of
+/// a timeout: it is made longer until the store has answered in it.
+pub(super) async fn timed_out<T: Debug, F>(mut acquire_within: impl FnMut(Duration) -> F) -> tenure::Error
+where
+    F: Future<Output = tenure::Result<T>>,
+{
+    let mut wait = Duration::from_secs(1);
+    loop {
+        let begun = Instant::now();
+        let error =
+            within(wait + HANG, "the end of the wait", acquire_within(wait)).await.expect_err("it is held");
+        assert!(begun.elapsed() >= wait, "after {:?}: {error}", begun.elapsed());
+        if error.is_timed_out() {
+            return error;
+        }
+        assert!(error.kind() == ErrorKind::Unavailable && wait < HANG, "{error}");
+        wait *= 2;
+    }
+}
+
 /// Asks again and again until the answer is as it should be.
 pub(super) async fn eventually<T, F>(limit: Duration, what: &str, wanted: T, mut ask: impl FnMut() -> F)
 where

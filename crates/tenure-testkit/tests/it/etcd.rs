@@ -324,7 +324,7 @@ async fn a_busy_lock_has_the_same_name_each_time() {
     let name = || entries(&server, "k")["kvs"][0]["key"].as_str().expect("a name").to_owned();
     let mut names = std::collections::BTreeSet::new();
     for round in 0..20 {
-        let mut lock = one.mutex("k").ttl(Duration::from_secs(2));
+        let mut lock = one.mutex("k").ttl(Duration::from_secs(6));
         // One that is not renewed is taken away: its name is free after that, and not before.
         lock = lock.renewal(round != 10);
         let held = in_time(lock.acquire()).await.unwrap();

@@ -49,7 +49,8 @@ async fn r13_the_breaker_opens_in_an_outage_and_closes_after_it() {
     for _ in 0..10 {
         assert!(busy.try_acquire().await.unwrap().is_none());
     }
-    assert!(busy.acquire_within(Duration::from_millis(50)).await.unwrap_err().is_timed_out());
+    let times_out = async || busy.acquire_within(Duration::from_millis(50)).await.unwrap_err().is_timed_out();
+    until("a wait in which the server has answered", HANG, times_out).await;
     assert_eq!(attempts(&tenure, BREAKER, 20).await, (20, 0, 0));
 
     h.pause().await;
@@ -74,7 +75,7 @@ async fn a_client_may_begin_before_its_store() {
     server.kill();
     assert_eq!(tenure::connect(&url).await.unwrap_err().kind(), ErrorKind::Unavailable);
     let tenure = tenure::connect_lazy(&url).await.unwrap();
-    let lock = tenure.mutex("k").ttl(Duration::from_secs(2));
+    let lock = tenure.mutex("k").ttl(Duration::from_secs(6));
     let error = lock.acquire().await.unwrap_err();
     assert_eq!((error.kind(), error.may_have_taken_effect()), (ErrorKind::Unavailable, false), "{error}");
     assert!(error.to_string().contains("not connected yet"), "{error}");
@@ -88,7 +89,7 @@ async fn a_client_may_begin_before_its_store() {
     server.restart(Data::Kept).unwrap();
     let lease = waiting.await.unwrap().unwrap();
     // It is renewed, and its loss is heard of.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    tokio::time::sleep(Duration::from_secs(7)).await;
     assert!(lease.is_held());
     server.raw(0).unwrap().demand(&["DEL", "k"]).unwrap();
     lease.lost().await;

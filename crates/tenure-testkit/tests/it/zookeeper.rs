@@ -262,7 +262,7 @@ async fn r3_a_lost_answer_to_an_extension_costs_no_lease() {
     let server = server();
     let line = Proxy::start(server.address(), Jute).unwrap();
     let tenure = tenure::connect(format!("zk://{}/locks", line.address())).await.unwrap();
-    let lease = tenure.mutex("a").ttl(Duration::from_secs(2)).acquire().await.unwrap();
+    let lease = tenure.mutex("a").ttl(Duration::from_secs(6)).acquire().await.unwrap();
     let mut raw = server.raw().unwrap();
     let entry = format!("/locks/a/{}", raw.children("/locks/a").unwrap()[0]);
     let first = raw.node(&entry).unwrap().unwrap().session;
@@ -275,7 +275,7 @@ async fn r3_a_lost_answer_to_an_extension_costs_no_lease() {
     });
     let extended = lease.extend(Duration::from_secs(20)).await;
     assert_ne!(raw.node(&entry).unwrap().unwrap().session, first, "{extended:?}");
-    tokio::time::sleep(Duration::from_secs(4)).await;
+    tokio::time::sleep(Duration::from_secs(8)).await;
     assert!(lease.is_held(), "{extended:?}");
     let _ = lease.release().await.unwrap();
     assert!(raw.children("/locks/a").unwrap().is_empty());

@@ -164,10 +164,11 @@ if [ ${#beside[@]} -gt 0 ]; then
         "${test[@]}" "${beside[@]}" "$@" || failed=1
         "${test[@]}" "${words[@]}" "$@" && exit $failed
     ) </dev/null >"$log.beside" 2>&1 &
-fi
-"${test[@]}" "${words[@]}" "$@" </dev/null 2>&1 | tee "$log" || passed=no
-if [ ${#beside[@]} -gt 0 ]; then
+    # First, since they are compiled on one processor: at the end the other one would be idle.
     "${test[@]}" --workspace --doc "$@" </dev/null 2>&1 | tee -a "$log" || passed=no
+fi
+"${test[@]}" "${words[@]}" "$@" </dev/null 2>&1 | tee -a "$log" || passed=no
+if [ ${#beside[@]} -gt 0 ]; then
     wait $! || passed=no
     tee -a "$log" <"$log.beside"
 fi

@@ -53,18 +53,11 @@ pub(crate) fn package_tools(root: &Path) -> Result<(), String> {
 
 /// Everything CI runs besides the tests.
 pub(crate) fn checks(root: &Path) -> Result<(), String> {
-    let mut list = vec![
-        Step::cargo(&["fmt", "--all", "--check"]),
-        Step::cargo(&["xtask", "tidy"]),
-        Step::cargo(&["xtask", "licences"]),
-        Step::new("scripts/check-python.sh", &[]),
-        // It has all that depends on the system; the other stores are for the night.
-        Step::new("scripts/check-targets.sh", &["redis"]),
-    ];
     // `--all-targets` leaves out the suite, and the tests of the night.
     let lints = ["clippy", "--workspace", "--no-default-features", FEATURES, "--locked"];
-    list.push(Step::cargo(&[&lints[..], &["--all-targets", "--", "-Dwarnings"]].concat()));
-    list.push(Step::cargo(&[&lints[..], &["--test=*", "--", "-Dwarnings"]].concat()));
+    let lints = ["--all-targets", "--test=*"]
+        .map(|targets| Step::cargo(&[&lints[..], &[targets, "--", "-Dwarnings"]].concat()));
+    let mut list = vec![Step::cargo(&["xtask", "tidy"]), Step::cargo(&["xtask", "licences"])];
     for features in FEATURE_SETS {
         let mut words = vec!["clippy", "--package", "tenure", "--lib", "--locked"];
         words.extend(features);
@@ -83,7 +76,20 @@ pub(crate) fn checks(root: &Path) -> Result<(), String> {
         "--locked",
     ];
     list.push(Step::cargo(&documentation).with("RUSTDOCFLAGS", "-Dwarnings"));
-    steps(root, &list)
+    let beside = [
+        // It has all that depends on the system; the other stores are for the night.
+        Step::new("scripts/check-targets.sh", &["redis"]),
+        Step::new("scripts/check-python.sh", &[]),
+        Step::cargo(&["fmt", "--all", "--check"]),
+    ];
+    let linted = steps(root, &lints);
+    // What is left uses one processor most of the time.
+    let outcomes = std::thread::scope(|scope| {
+        let beside = scope.spawn(|| steps(root, &beside));
+        [linted, steps(root, &list), beside.join().expect("steps do not panic")]
+    });
+    let failed: Vec<String> = outcomes.into_iter().filter_map(Result::err).collect();
+    if failed.is_empty() { Ok(()) } else { Err(failed.join("\n")) }
 }
 
 /// What the quick tests leave: promises in figures, one test at a time; what takes long or needs much; many seeds. `part`:

@@ -18,7 +18,7 @@ usage: cargo xtask CHORE
   checks    formatting, lints, feature combinations, other systems, Python, documentation, tidy, licences
   nightly   the tests that the quick ones leave; `nightly STORE`: those whose names contain it
   steady    the tests again and again, beside busy processes: `steady --runs 10`
-  peers     free locks on one Redis: Tenure, an earlier version and the client rslock, in turns: `peers --runs 5`
+  peers     free locks on each store: Tenure, an earlier version and, on Redis, rslock, in turns: `peers --runs 5`
   package   a static command, for Debian and as an image, in target/package; `package aarch64` for that machine
   package-tools  installs what `package` needs: as root, on Debian
   tidy      the rules of the source tree that no compiler checks
@@ -40,6 +40,9 @@ fn main() -> ExitCode {
         ["steady", "--runs", runs] => count(runs).and_then(|runs| steady::steady(&root, runs)),
         ["peers"] => peers::peers(&root, 5),
         ["peers", "--runs", runs] => count(runs).and_then(|runs| peers::peers(&root, runs)),
+        [peers::ON_A_STORE, store, runs] => {
+            count(runs).and_then(|runs| peers::on_a_store(&root, store, runs))
+        }
         [task] if steady::WORK.contains(&task) => steady::be_in_the_way(task),
         ["tidy"] => told(tidy::complaints(&root)),
         ["licences"] => told(dependencies::complaints(&root)),

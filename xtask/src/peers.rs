@@ -1,48 +1,56 @@
-//! What a free lock on one Redis costs beside the client `rslock` and an earlier version, in one run.
+//! What a free lock costs on each store beside an earlier version, and on one Redis beside the client `rslock`, in one run.
 
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
 
 /// The version that later ones are compared with.
 const BEFORE: &str = "7c6409b";
 const TASKS: [&str; 3] = ["1", "64", "256"];
-/// How long a server may take to start.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STORES: &str = "redis cluster redlock sqlite postgres postgres-session mysql etcd zookeeper";
+/// How this program calls itself while a store runs.
+pub(crate) const ON_A_STORE: &str = "peers-on";
 
-/// Prints the median of the pairs per second of each, measured in turns on a server that ends with this.
+/// Prints a table of pairs per second. The variable `STORES` names the stores, unless all are wanted.
 pub(crate) fn peers(root: &Path, runs: u32) -> Result<(), String> {
     let folder = root.join("target/peers");
-    let now = build(root, &folder, "now")?;
-    let before = build(&earlier(root, &folder)?, &folder, BEFORE)?;
-    let contenders = [
-        ("server", &now, "server"),
-        ("rslock", &now, "rslock"),
-        (BEFORE, &before, "tenure"),
-        ("now", &now, "tenure"),
-    ];
-    let server = Server::start()?;
-    println!(
-        "{:>6} {:>9} {:>9} {BEFORE:>9} {:>9} {:>10} {:>9}",
-        "tasks", "server", "rslock", "now", "/ rslock", "/ before"
-    );
-    for tasks in TASKS {
-        let mut rates = [const { Vec::new() }; 4];
-        for _ in 0..runs {
-            for ((name, program, client), rates) in contenders.iter().zip(&mut rates) {
-                let host = format!("127.0.0.1:{}", server.port);
-                let rate = output(Command::new(program).args([*client, &*host, tasks]))?;
-                rates.push(rate.trim().parse::<f64>().map_err(|error| format!("{name}: {error}"))?);
-            }
-        }
-        let [server, rslock, before, now] = rates.map(median);
-        let (to_rslock, to_before) = (now / rslock, now / before);
-        println!(
-            "{tasks:>6} {server:>9.0} {rslock:>9.0} {before:>9.0} {now:>9.0} {to_rslock:>10.2} {to_before:>9.2}"
-        );
+    build(root, &folder, "now")?;
+    build(&earlier(root, &folder)?, &folder, BEFORE)?;
+    println!("| store | tasks | pairs a second | / {BEFORE} | / rslock | / the server's limit |");
+    println!("| --- | ---: | ---: | ---: | ---: | ---: |");
+    let this = std::env::current_exe().map_err(|error| error.to_string())?;
+    for store in std::env::var("STORES").as_deref().unwrap_or(STORES).split_whitespace() {
+        let mut with_store = Command::new(root.join("scripts/with-store.sh"));
+        print!("{}", output(with_store.arg(store).arg(&this).args([ON_A_STORE, store, &runs.to_string()]))?);
     }
     Ok(())
+}
+
+/// Prints the rows of the store at `TENURE_URL`: medians of runs in turns.
+pub(crate) fn on_a_store(root: &Path, store: &str, runs: u32) -> Result<(), String> {
+    let url = std::env::var("TENURE_URL").map_err(|error| format!("TENURE_URL: {error}"))?;
+    let all = [("now", "tenure"), (BEFORE, "tenure"), ("now", "rslock"), ("now", "server")];
+    let contenders = if store == "redis" { &all[..] } else { &all[..2] };
+    for tasks in TASKS {
+        let mut rates = vec![Vec::new(); contenders.len()];
+        for run in 0..runs as usize {
+            // Each is first in turn: a store warms up, or fills up.
+            for at in (0..contenders.len()).map(|at| (at + run) % contenders.len()) {
+                let (version, client) = contenders[at];
+                let program = program(&root.join("target/peers"), version);
+                let rate = output(Command::new(program).args([client, &url, tasks]))?;
+                rates[at].push(rate.trim().parse::<f64>().map_err(|error| format!("{client}: {error}"))?);
+            }
+        }
+        let rates: Vec<f64> = rates.into_iter().map(median).collect();
+        let ratio =
+            |at: usize| rates.get(at).map_or("-".to_owned(), |other| format!("{:.2}", rates[0] / other));
+        println!("| {store} | {tasks} | {:.0} | {} | {} | {} |", rates[0], ratio(1), ratio(2), ratio(3));
+    }
+    Ok(())
+}
+
+fn program(folder: &Path, version: &str) -> PathBuf {
+    folder.join(version).with_extension("program")
 }
 
 fn median(mut rates: Vec<f64>) -> f64 {
@@ -51,14 +59,14 @@ fn median(mut rates: Vec<f64>) -> f64 {
 }
 
 /// Builds `bench/pairs` of a source tree. Both are built in one folder, so that what they share is built once.
-fn build(tree: &Path, folder: &Path, name: &str) -> Result<PathBuf, String> {
+fn build(tree: &Path, folder: &Path, name: &str) -> Result<(), String> {
     eprintln!("==> building bench/pairs, {name}");
     let mut cargo = crate::as_typed("cargo");
     cargo.args(["build", "--release", "--manifest-path"]).arg(tree.join("bench/pairs/Cargo.toml"));
     output(cargo.arg("--target-dir").arg(folder))?;
-    let program = folder.join(name).with_extension("program");
-    std::fs::copy(folder.join("release/pairs"), &program).map_err(|error| error.to_string())?;
-    Ok(program)
+    std::fs::copy(folder.join("release/pairs"), program(folder, name))
+        .map(drop)
+        .map_err(|error| error.to_string())
 }
 
 /// The source tree of the earlier version, with today's program to measure it.
@@ -86,37 +94,5 @@ fn output(program: &mut Command) -> Result<String, String> {
     match ended.status.success() {
         true => Ok(String::from_utf8_lossy(&ended.stdout).into_owned()),
         false => Err(named(ended.status.to_string())),
-    }
-}
-
-/// A Redis server that keeps nothing.
-struct Server {
-    process: Child,
-    port: u16,
-}
-
-impl Server {
-    fn start() -> Result<Server, String> {
-        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|listener| listener.local_addr());
-        let port = free.map_err(|error| error.to_string())?.port();
-        let mut redis = Command::new("redis-server");
-        redis.args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--save", "", "--appendonly", "no"]);
-        let process =
-            redis.stdout(Stdio::null()).spawn().map_err(|error| format!("redis-server: {error}"))?;
-        let (server, begun) = (Server { process, port }, Instant::now());
-        while TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err() {
-            if begun.elapsed() > PATIENCE {
-                return Err("redis-server does not answer".to_owned());
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        Ok(server)
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }

@@ -1,8 +1,8 @@
 //! How many free locks are acquired and released in a second, by tasks of one client:
 //!
-//!     pairs rslock|tenure|beside|server HOST:PORT[,HOST:PORT,HOST:PORT] TASKS
+//!     pairs rslock|tenure|beside|server URL TASKS
 //!
-//! `beside` is Tenure by `connect_beside`. `server` is no client but the limit of the first server: pairs as most programs make them, 64 in each pipeline.
+//! `beside` is Tenure by `connect_beside`. `server` is no client but the limit of a Redis server: pairs as most programs make them, 64 in each pipeline.
 
 use std::time::{Duration, Instant};
 
@@ -22,18 +22,18 @@ type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 #[tokio::main(worker_threads = 2)]
 async fn main() -> Outcome<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [client, hosts, tasks] = &arguments[..] else {
-        return Err("usage: pairs rslock|tenure|beside|server HOST:PORT[,HOST:PORT,HOST:PORT] TASKS".into());
+    let [client, url, tasks] = &arguments[..] else {
+        return Err("usage: pairs rslock|tenure|beside|server URL TASKS".into());
     };
     let tasks = tasks.parse()?;
     let rate = match client.as_str() {
         "rslock" => {
+            let (_, hosts) = url.split_once("://").ok_or("that is no URL of servers")?;
             let locks = LockManager::new(hosts.split(',').map(|host| format!("redis://{host}/")).collect());
             rate(tasks, |task| by_rslock(locks.clone(), task)).await?
         }
         "tenure" | "beside" => {
-            let scheme = if hosts.contains(',') { "redlock" } else { "redis" };
-            let url = format!("{scheme}://{hosts}");
+            tenure::init(url).await?;
             let locks = if client == "beside" {
                 tenure::connect_beside(url).await?
             } else {
@@ -44,9 +44,7 @@ async fn main() -> Outcome<()> {
             rate
         }
         "server" => {
-            let host = hosts.split(',').next().unwrap_or(hosts);
-            let line =
-                redis::Client::open(format!("redis://{host}/"))?.get_multiplexed_async_connection().await?;
+            let line = redis::Client::open(url.as_str())?.get_multiplexed_async_connection().await?;
             rate(tasks, |task| by_pipelines(line.clone(), task)).await?
         }
         other => return Err(format!("{other} is none of rslock, tenure, beside, server").into()),
@@ -82,7 +80,7 @@ async fn by_rslock(locks: LockManager, task: usize) -> Outcome<usize> {
 async fn by_tenure(locks: Tenure, task: usize) -> Outcome<usize> {
     let (lock, begun, mut done) = (locks.mutex(format!("tenure:{task}")), Instant::now(), 0);
     while begun.elapsed() < SPAN {
-        lock.acquire().await?.release().await?;
+        let _ = lock.acquire().await?.release().await?;
         done += 1;
     }
     Ok(done)

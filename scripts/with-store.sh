@@ -1,0 +1,148 @@
+#!/usr/bin/env bash
+# Runs a command with TENURE_URL naming a new store, set up as it is delivered: a commit waits for the disk.
+#
+#   scripts/with-store.sh STORE COMMAND...
+#
+# It listens from PORT on, 7399 unless said. Databases refuse to run as root: for root they run as the users postgres and
+# mysql, whom the packages made.
+set -euo pipefail
+stores="memory sqlite redis cluster redlock postgres postgres-session mysql etcd zookeeper"
+if [ $# -lt 2 ] || [[ " $stores " != *" $1 "* ]]; then
+    echo "usage: scripts/with-store.sh STORE COMMAND...; a STORE is one of: $stores" >&2
+    exit 64
+fi
+port=${PORT:-7399}
+# Else somebody else's server would be taken for ours, and written to.
+for place in $(seq "$port" $((port + 4))); do
+    if (: <>"/dev/tcp/127.0.0.1/$place") 2>/dev/null; then
+        echo "with-store.sh: port $place is in use; name five free ones by PORT" >&2
+        exit 69
+    fi
+done
+
+folder=$(mktemp -d)
+chmod 755 "$folder"
+server=
+stop() {
+    local one
+    for one in $server; do
+        # What a script starts in the background does not hear INT.
+        { kill -TERM "$one" && wait "$one"; } || true
+    done
+}
+trap 'stop; rm -rf "$folder"' EXIT
+
+is_root() { [ "$(id -u)" = 0 ]; }
+
+until_ready() {
+    local n
+    for n in $(seq 300); do
+        "$@" >"$folder/ready" 2>&1 && return
+        sleep 0.1
+    done
+    cat "$folder/ready" "$folder/log" >&2
+    return 1
+}
+
+redis() {
+    redis-server --port "$port" --bind 127.0.0.1 --save '' --appendonly no --dir "$folder" "$@" >"$folder/log" &
+    server=$!
+    until_ready redis-cli -p "$port" ping
+    url="redis://127.0.0.1:$port"
+}
+
+# One node, which has all slots.
+cluster() {
+    redis --cluster-enabled yes --cluster-announce-ip 127.0.0.1
+    redis-cli -p "$port" cluster addslotsrange 0 16383 >"$folder/ready"
+    until_ready sh -c "redis-cli -p $port cluster info | grep cluster_state:ok"
+    url="redis+cluster://127.0.0.1:$port"
+}
+
+# Five servers, which say that they are new: else they are silent for a minute.
+redlock() {
+    local at place places=
+    for at in 0 1 2 3 4; do
+        place=$((port + at))
+        mkdir "$folder/redlock-$at"
+        redis-server --port "$place" --bind 127.0.0.1 --save '' --appendonly no --dir "$folder/redlock-$at" >"$folder/log" &
+        server="$server $!"
+        until_ready redis-cli -p "$place" ping
+        redis-cli -p "$place" set tenure:voter \
+            "$(redis-cli -p "$place" info server | tr -d '\r' | sed -n 's/^run_id://p'):0:0" >"$folder/ready"
+        places="$places,127.0.0.1:$place"
+    done
+    url="redlock://${places#,}"
+}
+
+memory() {
+    url=memory:
+}
+
+sqlite() {
+    url="sqlite:$folder/locks.sqlite"
+}
+
+postgres() {
+    local programs as=() data="$folder/postgres"
+    programs=${TENURE_POSTGRES_BIN:-$(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -n 1)}
+    mkdir "$data"
+    if is_root; then
+        as=(setpriv --reuid=postgres --regid=postgres --clear-groups)
+        chown postgres: "$data"
+    fi
+    (cd "$data" && "${as[@]}" "$programs/initdb" -D "$data" -A trust -U postgres --no-locale -E UTF8) >"$folder/log"
+    # In another folder: this one may be closed to that user.
+    (cd "$data" && exec "${as[@]}" "$programs/postgres" -D "$data" -p "$port" \
+        -c listen_addresses=127.0.0.1 -c unix_socket_directories="$data") >"$folder/log" 2>&1 &
+    server=$!
+    until_ready "$programs/pg_isready" -h 127.0.0.1 -p "$port"
+    url="postgres://postgres@127.0.0.1:$port/postgres"
+}
+
+postgres-session() {
+    postgres
+    url+="?hold=session"
+}
+
+mysql() {
+    local data="$folder/mysql" owner=()
+    mkdir "$data"
+    if is_root; then
+        owner=(--user=mysql)
+        chown mysql: "$data"
+    fi
+    PATH="$PATH:/usr/sbin"
+    mariadb-install-db --no-defaults "${owner[@]}" --datadir="$data" --skip-test-db \
+        --auth-root-authentication-method=normal >"$folder/log"
+    (cd "$data" && exec mariadbd --no-defaults "${owner[@]}" --datadir="$data" --port="$port" \
+        --bind-address=127.0.0.1 --socket="$data/socket" --pid-file="$data/pid") >"$folder/log" 2>&1 &
+    server=$!
+    until_ready mariadb-admin --no-defaults --socket="$data/socket" -u root ping
+    mariadb --no-defaults --socket="$data/socket" -u root -e \
+        "create database locks; create user bench@'127.0.0.1'; grant all on *.* to bench@'127.0.0.1'"
+    url="mysql://bench@127.0.0.1:$port/locks"
+}
+
+etcd() {
+    local client="http://127.0.0.1:$port" peer="http://127.0.0.1:$((port + 1))"
+    command etcd --data-dir "$folder/etcd" --listen-client-urls "$client" \
+        --advertise-client-urls "$client" --listen-peer-urls "$peer" --initial-advertise-peer-urls "$peer" \
+        --initial-cluster "default=$peer" >"$folder/log" 2>&1 &
+    server=$!
+    until_ready env ETCDCTL_API=3 etcdctl --endpoints "$client" endpoint health
+    url="etcd://127.0.0.1:$port"
+}
+
+zookeeper() {
+    printf '%s\n' tickTime=2000 "dataDir=$folder/zookeeper" "clientPort=$port" clientPortAddress=127.0.0.1 \
+        admin.enableServer=false maxClientCnxns=0 4lw.commands.whitelist=srvr >"$folder/zoo.cfg"
+    java -cp "${TENURE_ZOOKEEPER_JAR:-/usr/share/java/zookeeper.jar}" \
+        org.apache.zookeeper.server.quorum.QuorumPeerMain "$folder/zoo.cfg" >"$folder/log" 2>&1 &
+    server=$!
+    until_ready bash -c "exec 3<>/dev/tcp/127.0.0.1/$port && echo srvr >&3 && grep -q Mode: <&3"
+    url="zk://127.0.0.1:$port"
+}
+
+"$1"
+TENURE_URL=$url "${@:2}"

@@ -56,7 +56,7 @@ async fn a_cut_line_is_made_anew(h) needs [Faults] {
 /// A server that is far away: a cut line is made anew, also where that takes many round trips, and
 /// the lease is kept; or, where a hold ends with its connection, the loss is told at once.
 async fn a_cut_line_to_a_distant_server_does_not_cost_the_lease(h) needs [Faults, Figures] {
-    let (tenure, key) = (h.tenure().await, key("distant"));
+    let (tenure, key) = (of_a_slow_server(h).await, key("distant"));
     if tenure.promises().ends == Ends::Connection {
         return told_at_once(h, &tenure, Duration::from_millis(100)).await;
     }

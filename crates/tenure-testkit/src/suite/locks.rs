@@ -159,7 +159,9 @@ async fn r5_terms_are_rounded_up(h) needs [Words, Patience] {
     lease.extend(Duration::from_secs(25) + Duration::from_nanos(1)).await.expect("extended");
     let _ = lease.release().await.expect("released");
     let mut sent = sent.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    // A script that the server did not know yet is sent twice.
+    // A script that the server did not know yet is sent twice, and beside an extension that is answered late the
+    // old term is renewed.
+    sent.sort_unstable();
     sent.dedup();
     assert_eq!(sent, [20_001, 25_001]);
 }

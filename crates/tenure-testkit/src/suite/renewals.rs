@@ -41,8 +41,7 @@ async fn r2_renewal_keeps(h) {
 
 /// A server that is slow to answer costs no lease: what it says late counts.
 async fn r2_late_answers_count(h) needs [Faults, Figures] {
-    let (tenure, key) = (h.tenure().await, key("late"));
-    // A machine that stands still makes a late answer too late; the longer term has room for more tries.
+    let (tenure, key) = (of_a_slow_server(h).await, key("late"));
     let (term, renewals) = if figures_count() { (SHORT, 3) } else { (SHORT * 5, 1) };
     let lease = tenure.mutex(&key).ttl(term).acquire().await.expect("acquired");
     line(h).delay(Direction::Reply, Duration::from_millis(700));

@@ -12,7 +12,7 @@ use rand::Rng;
 use tenure::engine::{Answer, Busy, Claim, Engine, Grant, Mode, Released, Renewed, Stake, Woken};
 use tenure::{ErrorKind, Key, Lock, Moment, Owner, Tenure, Wakes};
 
-use crate::harness::{Harness, Need};
+use crate::harness::{Harness, IS_ANSWERED, Need};
 
 pub(super) use crate::patience::{HANG, figures_count, pause, promised, rounds};
 
@@ -57,6 +57,11 @@ pub(super) fn busy_of(answer: tenure::Result<Answer>) -> Busy {
         Ok(Answer::Busy(busy)) => busy,
         other => panic!("should have been busy: {other:?}"),
     }
+}
+
+/// A client of a slow server. That its usual time limits suffice is a figure; where figures do not count it has long ones.
+pub(super) async fn of_a_slow_server(h: &dyn Harness) -> Tenure {
+    IS_ANSWERED.scope(!figures_count(), h.tenure()).await
 }
 
 /// Claims a key that must be free.

@@ -9,6 +9,7 @@ use tenure::engine::redis::redlock::Redlock;
 use tenure::engine::redis::redlock::protocol::{Bid, Held, Return, Says, Voter};
 use tenure::{Background, Key, Owner};
 use tenure_testkit::harness::RedlockHarness;
+use tenure_testkit::patience::HANG;
 use tenure_testkit::sim::votes;
 
 /// Nothing ends while they are compared.
@@ -101,7 +102,7 @@ async fn clock(voter: &Arc<dyn Voter>) -> u64 {
 async fn the_simulated_rule_is_that_of_the_server() {
     let harness = RedlockHarness::of(3);
     let background = Background::threads().unwrap();
-    let options = Redlock::options(&harness.url()).unwrap();
+    let options = Redlock::options(&harness.url()).unwrap().request_limit(HANG);
     let real = options.voters(&background).await.unwrap().remove(0);
     let simulated = votes::voter(TERM);
     let (here, there) = (clock(&simulated).await, clock(&real).await);

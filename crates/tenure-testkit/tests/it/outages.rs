@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use tenure::{ErrorKind, Outage, Policy, Tenure};
-use tenure_testkit::harness::{Faults, Harness, RedisHarness};
+use tenure_testkit::harness::{Faults, Harness, RedisHarness, RedlockHarness};
 use tenure_testkit::patience::HANG;
 use tenure_testkit::patience::{promised, until};
+use tenure_testkit::proxy::Direction;
 use tenure_testkit::server::{Data, RedisOptions, RedisServer};
 
 const PAUSE: Duration = Duration::from_secs(1);
@@ -136,4 +137,14 @@ async fn r13_waiting_ends_with_the_outage_or_at_its_limit() {
     assert!(lease.is_held() && lease.token().get() > 0);
     let _ = lease.release().await.unwrap();
     nothing_is_left(&h).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn servers_that_vote_have_the_time_that_the_url_gives_them() {
+    let h = RedlockHarness::of(3);
+    let tenure = tenure::connect(format!("{}&timeout=60s", h.url())).await.unwrap();
+    h.line().delay(Direction::Reply, Duration::from_millis(2100));
+    let lease = tenure.mutex("k").ttl(HANG * 2).acquire().await.unwrap();
+    lease.extend(HANG * 3).await.unwrap();
+    assert_eq!(tenure.look("k").await.unwrap().holders.len(), 1);
 }

@@ -154,10 +154,12 @@ impl Options {
     /// # Errors
     /// As [`open`].
     pub async fn connect(self, background: &Background) -> Result<Redlock> {
+        // A shorter limit is kept by each server's connection.
+        let limit = self.servers.iter().map(|server| server.limit).fold(REQUEST_LIMIT, Duration::max);
         let servers = Server::connect_all(self.servers, self.longest_term, background).await?;
         let (servers, clocks): (Vec<Server>, Vec<_>) = servers.into_iter().unzip();
         let voters = servers.into_iter().map(|server| Arc::new(server) as Arc<dyn Voter>).collect();
-        let redlock = Redlock::over(voters, self.longest_term, background);
+        let redlock = Redlock::of(Voters::new(voters, limit, background), self.longest_term);
         for (voter, clock) in clocks.into_iter().enumerate() {
             if let Some((clock, heard)) = clock {
                 redlock.voters.ballots.heard(voter, clock, heard, heard);
@@ -225,7 +227,11 @@ impl Redlock {
     /// The engine over voters that are there already: for simulation.
     #[must_use]
     pub fn over(voters: Vec<Arc<dyn Voter>>, longest_term: Duration, background: &Background) -> Redlock {
-        let (voters, background) = (Arc::new(Voters::new(voters, background)), background.clone());
+        Redlock::of(Voters::new(voters, REQUEST_LIMIT, background), longest_term)
+    }
+
+    fn of(voters: Voters, longest_term: Duration) -> Redlock {
+        let (background, voters) = (voters.background.clone(), Arc::new(voters));
         Redlock { voters, longest_term, background, warned: AtomicBool::new(false), sent: Mutex::default() }
     }
 
@@ -303,7 +309,7 @@ impl Redlock {
         let mut last = vec![self.held_by(claim.owner); self.voters.all.len()];
         let mut before = self.sent(claim.owner).unwrap_or(0);
         // What comes later than half of the term is not worth having.
-        let until = self.background.now() + (claim.term / 2).min(REQUEST_LIMIT);
+        let until = self.background.now() + (claim.term / 2).min(self.voters.limit);
         for attempt in 0..TRIES {
             if attempt > 0 {
                 let pause = self.background.jitter(PAUSE);
@@ -364,7 +370,7 @@ impl Redlock {
     /// One round of renewals: each hold is kept that a majority of all prolonged in this very round.
     async fn renew_round(&self, holds: Arc<[Held]>) -> Vec<Renewed> {
         let shortest = holds.iter().map(|held| held.term).min().unwrap_or_default();
-        let until = self.background.now() + (shortest / 2).min(REQUEST_LIMIT / 2);
+        let until = self.background.now() + (shortest / 2).min(self.voters.limit / 2);
         // How long each lasts where it is there; and where it is not.
         let (mut yes, mut no, mut trouble) = (vec![Vec::new(); holds.len()], vec![0; holds.len()], None);
         let mut answers = self.voters.ask_all(|voter| {

@@ -9,13 +9,12 @@ use std::time::Duration;
 
 use super::protocol::Silent;
 use super::voters::Voters;
-use crate::engine::REQUEST_LIMIT;
 use crate::time::Moment;
 
 impl Voters {
     /// Shortens the silence of all by what they know. Whether that was possible.
     pub(super) async fn shorten_silence(&self) -> bool {
-        let until = self.background.now() + REQUEST_LIMIT;
+        let until = self.background.now() + self.limit;
         let Some(before) = self.all_silent(until).await else { return false };
         // Asked after all have answered: between the two was a moment at which nobody could be granted anything.
         let Some(silent) = self.all_silent(until).await else { return false };
@@ -28,7 +27,7 @@ impl Voters {
 
     /// Nothing was ever granted: whoever knows that says so.
     pub(super) async fn are_new(&self) -> bool {
-        let until = self.background.now() + REQUEST_LIMIT;
+        let until = self.background.now() + self.limit;
         match self.all_silent(until).await {
             Some(silent) => self.forgot(silent, Duration::from_secs(365 * 86_400)).await,
             None => false,

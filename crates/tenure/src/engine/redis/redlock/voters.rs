@@ -12,9 +12,9 @@ use tokio::sync::oneshot;
 
 use super::protocol::{AHEAD, Bid, Held, Return, Says, Voter};
 use crate::background::Background;
+use crate::engine::Released;
 use crate::engine::redis::client::closed;
 use crate::engine::redis::resp::micros;
-use crate::engine::{REQUEST_LIMIT, Released};
 use crate::error::{Error, ErrorKind, Result};
 use crate::time::Moment;
 
@@ -37,6 +37,8 @@ pub(super) struct Voters {
     pub(super) all: Vec<Arc<dyn Voter>>,
     pub(super) ballots: Ballots,
     pub(super) background: Background,
+    /// How long a round may take.
+    pub(super) limit: Duration,
     bidders: Gathering<Bidder>,
     returners: Gathering<Returner>,
 }
@@ -45,6 +47,7 @@ pub(super) struct Voters {
 pub(super) struct Answers<T: Send + 'static> {
     waiting: FuturesUnordered<BoxFuture<'static, (usize, Result<T>)>>,
     majority: usize,
+    limit: Duration,
     background: Background,
 }
 
@@ -61,7 +64,7 @@ impl<T: Send + 'static> Answers<T> {
     /// What everybody says who answers soon: a majority at least.
     pub(super) async fn all(mut self) -> Result<Vec<(usize, T)>> {
         let (mut said, mut trouble) = (Vec::new(), None);
-        let mut until = self.background.now() + REQUEST_LIMIT;
+        let mut until = self.background.now() + self.limit;
         while let Some((voter, answer)) = self.next(until).await {
             match answer {
                 Ok(answer) => said.push((voter, answer)),
@@ -115,8 +118,9 @@ pub(super) fn no_majority(answered: usize, trouble: Option<Error>) -> Error {
 }
 
 impl Voters {
-    pub(super) fn new(all: Vec<Arc<dyn Voter>>, background: &Background) -> Voters {
+    pub(super) fn new(all: Vec<Arc<dyn Voter>>, limit: Duration, background: &Background) -> Voters {
         Voters {
+            limit,
             ballots: Ballots::new(all.len()),
             all,
             background: background.clone(),
@@ -145,7 +149,7 @@ impl Voters {
             let answer = ask(voter);
             waiting.push(Box::pin(async move { (number, answer.await) }) as BoxFuture<'static, _>);
         }
-        Answers { waiting, majority: self.majority(), background: self.background.clone() }
+        Answers { waiting, majority: self.majority(), limit: self.limit, background: self.background.clone() }
     }
 
     /// Gives back everywhere, and tries again where nothing was answered, until the holds would have ended by themselves.
@@ -256,7 +260,7 @@ impl Voters {
 
     async fn take_back_all(self: Arc<Self>, returners: Vec<Returner>) {
         // A socket that has died unnoticed is made anew meanwhile.
-        let until = self.background.now() + REQUEST_LIMIT * 2;
+        let until = self.background.now() + self.limit * 2;
         let (backs, told): (Vec<Return>, Vec<_>) =
             returners.into_iter().map(|Returner { back, told }| (back, Some(told))).unzip();
         // How many found it, how many did not, and who is to be told.

@@ -43,7 +43,7 @@ const WHERE_ALLOWED: [(&str, &[&str], &str); 4] = [
 
 /// What the library stands on, from below. A folder uses those below it and itself, so that there is no circle.
 const BASE: [&str; 7] = ["background", "error", "key", "observe", "promises", "saved", "time"];
-const FLOORS: [(&str, &[&str]); 2] = [("engine", &[]), ("core", &["engine", "policy"])];
+const FLOORS: [(&str, &[&str]); 3] = [("engine", &[]), ("policy", &[]), ("core", &["engine", "policy"])];
 
 /// Everything that is wrong with the tree.
 pub(crate) fn complaints(root: &Path) -> Result<Vec<String>, String> {
@@ -126,7 +126,8 @@ fn circles(name: &str, text: &str) -> Vec<String> {
     let is_test = name.ends_with("/tests.rs") || name.contains("/tests/");
     let place = name.strip_prefix("crates/tenure/src/").filter(|_| !is_test);
     let floor = place.and_then(|place| place.split(['/', '.']).next());
-    let Some((floor, below)) = FLOORS.into_iter().find(|(name, _)| Some(*name) == floor) else {
+    let mut floors = FLOORS.into_iter().chain(BASE.map(|name| (name, &[][..])));
+    let Some((floor, below)) = floors.find(|(name, _)| Some(*name) == floor) else {
         return Vec::new();
     };
     let mut complaints = Vec::new();
@@ -211,7 +212,9 @@ mod tests {
     #[test]
     fn no_floor_uses_one_above() {
         let text = "use crate::core::held;\nuse crate::time::Moment;\n#[cfg(test)]\nmod tests { use crate::client::Tenure; }\n";
-        assert_eq!(circles("crates/tenure/src/engine/x.rs", text).len(), 1);
+        for below in ["engine/x.rs", "policy.rs", "key.rs"] {
+            assert_eq!(circles(&format!("crates/tenure/src/{below}"), text).len(), 1, "{below}");
+        }
         for fits in [
             "crates/tenure/src/core/x.rs",
             "crates/tenure/src/lock.rs",

@@ -8,11 +8,13 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::background::Background;
-use crate::core::renewer::OUTAGE_PATIENCE;
 use crate::error::{Error, ErrorKind, Result};
 use crate::observe::GateMeters;
 use crate::observe::Gauge;
 use crate::time::Moment;
+
+/// How long a waiter endures that the engine does not answer for its place (R13: fail fast).
+pub(crate) const OUTAGE_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Bounds (R14): without them a slip of the pen is a lock that never opens, or never fails.
 const MOST: u32 = 1_000_000;

@@ -9,11 +9,11 @@ use tokio::sync::Notify;
 use super::Core;
 use super::held::{Hold, Settings};
 use super::local_queue::LocalQueue;
-use super::renewer::{OUTAGE_PATIENCE, Ticket};
+use super::renewer::Ticket;
 use crate::engine::{Answer, Busy, Claim, Grant, REQUEST_LIMIT, Renewed, Stake, Wake, Woken};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Owner;
-use crate::policy::Probe;
+use crate::policy::{OUTAGE_PATIENCE, Probe};
 use crate::time::Moment;
 
 /// When a claim that waits is repeated after it failed.

@@ -16,10 +16,8 @@ use crate::engine::{Doubt, Engine, MOST_RENEWED, Renewed, Stake};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Owner;
 use crate::observe::RenewalMeters;
+use crate::policy::OUTAGE_PATIENCE;
 use crate::time::{Moment, refresh_interval};
-
-/// How long a waiter endures that the engine does not answer for its place (R13: fail fast).
-pub(crate) const OUTAGE_PATIENCE: Duration = Duration::from_secs(5);
 
 /// How often a holder asks whose store has no connection for it.
 const CROWDED: Duration = Duration::from_millis(100);

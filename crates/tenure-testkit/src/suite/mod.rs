@@ -56,6 +56,7 @@ macro_rules! cases {
 }
 
 pub mod access;
+pub mod admission;
 pub mod cancel;
 pub mod claims;
 pub mod elections;
@@ -80,6 +81,7 @@ pub mod waiters;
 const GROUPS: &[&[Case]] = &[
     claims::CASES,
     queues::CASES,
+    admission::CASES,
     renewals::CASES,
     views::CASES,
     operators::CASES,

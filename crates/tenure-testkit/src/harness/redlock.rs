@@ -78,10 +78,28 @@ impl RedlockHarness {
         &self.servers[..=self.servers.len() / 2]
     }
 
+    /// One that may fail without costing a hold. Where a rival's bid came first at one server, the hold rests on all the others.
+    fn dispensable(&self) -> &RedisServer {
+        let names = self.on_all(&["KEYS", "*"]).into_iter().flat_map(Value::texts);
+        let lacking = names.filter(|name| is_a_lock(name)).find_map(|name| {
+            let values: Vec<_> = self.on_all(&["GET", &name]).into_iter().map(Value::text).collect();
+            let servers_with = |value| values.iter().filter(|other| *other == value).count();
+            let held =
+                values.iter().find(|value| value.is_some() && servers_with(*value) > values.len() / 2)?;
+            values.iter().position(|value| value != held)
+        });
+        &self.servers[lacking.unwrap_or(0)]
+    }
+
     fn on_all(&self, words: &[&str]) -> Vec<Value> {
         let ask = |server| raw(server).demand(words).unwrap_or_else(|error| panic!("{words:?}: {error}"));
         self.servers.iter().map(ask).collect()
     }
+}
+
+/// The record of ballots is none: it outlives a lock, for an hour.
+fn is_a_lock(name: &str) -> bool {
+    name != VOTER && !name.contains("}:ballot")
 }
 
 fn url(places: &[SocketAddr]) -> String {
@@ -150,8 +168,7 @@ impl Harness for RedlockHarness {
 
     async fn leftovers(&self) -> Vec<String> {
         let names = self.on_all(&["KEYS", "*"]).into_iter().flat_map(Value::texts);
-        // The record of ballots outlives a lock, for an hour.
-        names.filter(|name| name != VOTER && !name.contains("}:ballot")).collect()
+        names.filter(|name| is_a_lock(name)).collect()
     }
 
     fn log(&self) -> String {
@@ -179,7 +196,7 @@ impl Faults for RedlockHarness {
 
     /// One of them: as many as may fail.
     async fn restart(&self, data: Data) {
-        self.servers[0].restart(data).unwrap_or_else(|error| panic!("{error}"));
+        self.dispensable().restart(data).unwrap_or_else(|error| panic!("{error}"));
     }
 
     async fn kill_connections(&self) {

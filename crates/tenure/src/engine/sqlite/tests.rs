@@ -90,7 +90,8 @@ async fn r1_terms_run_on_while_the_machine_is_suspended() {
     let holder = Tenure::with_background(engine.clone(), place.background.clone());
     let lease = holder.mutex("a/key").ttl(LONG).acquire().await.unwrap();
     let (other, claim) = (place.open().await, place.claim());
-    place.clock.sleep(LONG / 2);
+    // Less than a third: no renewal is due yet.
+    place.clock.sleep(LONG / 4);
     assert!(lease.is_held());
     assert!(is_busy(&other, &claim).await);
     // From here on nothing was renewed in time: the renewer was suspended, too.

@@ -18,14 +18,14 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 use crate::promises::Promises;
 
-pub(crate) mod admission;
+mod admission;
 #[cfg(any(feature = "etcd", feature = "mysql", feature = "postgres"))]
 mod batch;
 #[cfg(feature = "_servers")]
 mod credentials;
 #[cfg(feature = "_servers")]
 mod dial;
-mod driver;
+pub(crate) mod driver;
 #[cfg(feature = "etcd")]
 pub mod etcd;
 #[cfg(any(feature = "etcd", feature = "mysql", feature = "postgres", feature = "redis-plain"))]

@@ -9,7 +9,7 @@ use tracing::Instrument as _;
 use crate::client::Tenure;
 use crate::core::held::Settings;
 use crate::core::local_queue::{LocalQueue, closed};
-use crate::engine::{MAX_OFFICE_VALUE_BYTES, Mode, Released, admission};
+use crate::engine::{MAX_OFFICE_VALUE_BYTES, Mode, Released, driver};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Key;
 use crate::lease::Lease;
@@ -424,7 +424,7 @@ fn check_mode(mode: Mode, promises: &Promises) -> Result<()> {
     let missing = match mode {
         Mode::Shared if !promises.shared => "shared holds",
         Mode::Permits { .. } if !promises.permits => "permits",
-        _ => return admission::check(mode, None),
+        _ => return driver::check_permits(mode),
     };
     Err(Error::new(ErrorKind::Unsupported, format!("this engine has no {missing}"))
         .advice("`tenure engines` shows which engine has them"))

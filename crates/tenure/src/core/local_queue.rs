@@ -1,23 +1,29 @@
 //! The tasks of one client that want one key in one mode. They share an acquisition and take turns.
 //!
-//! While a queue claims or releases, one background task works for it; while it is held, none does.
-//! So no request is ever dropped by a caller that goes away, and a held key costs no task.
+//! While a queue claims or releases, one job works for it; a held key costs no task. A task that alone depends on the job polls
+//! it itself, so that no other thread has to be woken. When the task goes away, others come to depend on the job, or it waits
+//! in the store's queue, the job moves to the client's thread; it is never dropped (R3).
 
 use std::collections::{HashMap, VecDeque};
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::future::poll_fn;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError, Weak};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::sync::{Notify, oneshot};
 
+use super::Core;
 use super::acquire::{self, Acquisition, Entered, InTheWay, Place};
 use super::held::{Hold, LossCause, Settings};
-use super::jobs::{Desk, Job, Worker, job};
+use super::jobs::Job;
 use super::renewer::{self, Ticket};
-use super::{Core, QueueId};
 use crate::engine::{Answer, Claim, Mode, REQUEST_LIMIT, Released, Stake};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Token};
+use crate::policy::Gate;
 use crate::time::Moment;
 
 /// The most turns of one grant, so that other processes come to their turn.
@@ -29,10 +35,73 @@ const SILENCE: Duration = Duration::from_millis(100);
 /// The most tasks of one client that wait for one key in one mode.
 const MAX_WAITING: usize = 100_000;
 
+/// What a queue is for. The number is 0 where all of a client that want the same wait together, or that of the gate
+/// before them.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct QueueId {
+    pub(crate) key: Key,
+    pub(crate) mode: Mode,
+    number: u64,
+}
+
+/// The local queues of a client. A queue lives as long as a lock, a lease or its job uses it.
+#[derive(Default)]
+pub(super) struct LocalQueues {
+    by_id: Mutex<HashMap<QueueId, Weak<LocalQueue>>>,
+    /// How many were made for one task alone.
+    alone: AtomicU64,
+}
+
+impl LocalQueues {
+    pub(super) fn lock(&self) -> MutexGuard<'_, HashMap<QueueId, Weak<LocalQueue>>> {
+        self.by_id.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Core {
+    /// The queue of a key, for all behind the same gate who take turns on one hold.
+    pub(crate) fn queue(self: &Arc<Self>, key: &Key, mode: Mode, gate: Option<&Gate>) -> Arc<LocalQueue> {
+        self.queue_of(QueueId { key: key.clone(), mode, number: gate.map_or(0, |gate| gate.number) })
+    }
+
+    /// A new queue, for one who needs a hold of its own.
+    pub(crate) fn queue_alone(self: &Arc<Self>, key: &Key, mode: Mode) -> Arc<LocalQueue> {
+        let number = self.queues.alone.fetch_add(1, Ordering::Relaxed) + 1;
+        self.queue_of(QueueId { key: key.clone(), mode, number })
+    }
+
+    fn queue_of(self: &Arc<Self>, id: QueueId) -> Arc<LocalQueue> {
+        let mut queues = self.queues.lock();
+        if let Some(queue) = queues.get(&id).and_then(Weak::upgrade) {
+            return queue;
+        }
+        let queue = Arc::new(LocalQueue::new(self, id.clone()));
+        queues.insert(id, Arc::downgrade(&queue));
+        queue
+    }
+
+    /// Whether this client itself holds a key, in whatever mode. It looks at all queues.
+    fn holds(&self, key: &Key) -> bool {
+        let queues = self.queues.lock();
+        let of_key = queues.iter().filter(|(id, _)| id.key == *key);
+        let of_key: Vec<_> = of_key.filter_map(|(_, queue)| queue.upgrade()).collect();
+        drop(queues);
+        of_key.iter().any(|queue| queue.is_held())
+    }
+
+    /// Forgets a queue that has ended, unless there is another for the same.
+    fn forget_queue(&self, id: &QueueId) {
+        let mut queues = self.queues.lock();
+        if queues.get(id).is_some_and(|queue| queue.strong_count() == 0) {
+            queues.remove(id);
+        }
+    }
+}
+
 pub(crate) struct LocalQueue {
     pub(crate) id: QueueId,
     core: Weak<Core>,
-    pub(crate) desk: Desk,
+    desk: Desk,
     state: Mutex<State>,
     left: Notify,
 }
@@ -132,7 +201,7 @@ impl Drop for Waiting {
 }
 
 impl LocalQueue {
-    pub(crate) fn new(core: &Arc<Core>, id: QueueId) -> LocalQueue {
+    fn new(core: &Arc<Core>, id: QueueId) -> LocalQueue {
         let (state, left) = (Mutex::default(), Notify::new());
         LocalQueue { id, core: Arc::downgrade(core), desk: Desk::default(), state, left }
     }
@@ -179,7 +248,7 @@ impl LocalQueue {
     }
 
     /// Whether its job is nothing for a task of the user: it waits for others, or others wait for it.
-    pub(crate) fn is_patient(&self, waiters: usize) -> bool {
+    fn is_patient(&self, waiters: usize) -> bool {
         let state = self.lock();
         state.waiting.len() > waiters || state.place.is_some()
     }
@@ -496,6 +565,92 @@ impl Held {
             && now.since(self.since) < MAX_TURN_TIME
             && self.hold.is_held()
             && self.hold.valid_until().since(now) > term / 3
+    }
+}
+
+/// Makes a job. It is owed until it has ended: closing and the last handle wait for it.
+fn job(core: &Core, work: impl Future<Output = ()> + Send + 'static) -> Job {
+    let owed = core.background.owe();
+    Box::pin(async move {
+        work.await;
+        drop(owed);
+    })
+}
+
+/// Where a queue's job lies while a task of the user carries it out.
+#[derive(Default)]
+struct Desk(Mutex<Option<Job>>);
+
+impl Desk {
+    fn lay(&self, job: Job) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(job);
+    }
+
+    /// Passes the job on to the client's thread, if one lies here.
+    fn clear(&self, core: &Core) {
+        let job = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        job.into_iter().for_each(|job| core.hand_over(job));
+    }
+
+    /// The same, unless it is being polled at this moment: then its poller passes it on.
+    fn clear_if_left_alone(&self, core: &Core) {
+        let job = match self.0.try_lock() {
+            Ok(mut desk) => desk.take(),
+            Err(TryLockError::Poisoned(broken)) => broken.into_inner().take(),
+            Err(TryLockError::WouldBlock) => None,
+        };
+        job.into_iter().for_each(|job| core.hand_over(job));
+    }
+
+    /// Polls the job. Ready when it is not ours any more: it has ended, or was passed on.
+    fn poll(&self, core: &Core, queue: &LocalQueue, waiters: usize, cx: &mut Context<'_>) -> Poll<()> {
+        let mut desk = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(job) = desk.as_mut() else { return Poll::Ready(()) };
+        // Timers and tasks that it makes belong to the client's runtime, where it may end up.
+        let _runtime = core.background.requests().enter();
+        if job.as_mut().poll(cx).is_ready() {
+            *desk = None;
+            return Poll::Ready(());
+        }
+        if queue.is_patient(waiters) {
+            desk.take().into_iter().for_each(|job| core.hand_over(job));
+            return Poll::Ready(());
+        }
+        Poll::Pending
+    }
+}
+
+/// A task that waits for an answer, and carries out the work for it if that is its own.
+struct Worker {
+    core: Arc<Core>,
+    queue: Arc<LocalQueue>,
+    /// Whether the job on the queue's desk was laid there by this one.
+    own: bool,
+    /// How many wait in the queue on behalf of this one.
+    waiters: usize,
+}
+
+impl Worker {
+    async fn until<T>(&mut self, answer: &mut oneshot::Receiver<T>) -> Option<T> {
+        poll_fn(|cx| {
+            if let Poll::Ready(answer) = answer.poll_unpin(cx) {
+                return Poll::Ready(answer.ok());
+            }
+            if !self.own || self.queue.desk.poll(&self.core, &self.queue, self.waiters, cx).is_pending() {
+                return Poll::Pending;
+            }
+            self.own = false;
+            answer.poll_unpin(cx).map(Result::ok)
+        })
+        .await
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        if self.own {
+            self.queue.desk.clear(&self.core);
+        }
     }
 }
 

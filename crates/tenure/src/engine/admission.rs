@@ -49,13 +49,10 @@ pub(in crate::engine) fn admitted(
     waiting.into_iter().take_while(enters).count()
 }
 
-/// Refuses a mode that makes no sense, or that cannot be compared with the one a key is used in.
-pub(crate) fn check(mode: Mode, in_use: Option<Mode>) -> Result<()> {
+/// Refuses a mode that cannot be compared with the one a key is used in.
+pub(in crate::engine) fn check(mode: Mode, in_use: Option<Mode>) -> Result<()> {
     let refuse = |what: String| Err(Error::new(ErrorKind::Invalid, what));
     match (mode, in_use) {
-        (Mode::Permits { take, of }, _) if take == 0 || take > of => {
-            refuse(format!("{take} permits of {of} cannot be taken: take from 1 to all of them"))
-        }
         (Mode::Permits { of, .. }, Some(Mode::Permits { of: stored, .. })) if of != stored => refuse(
             format!("the key has a total of {stored} permits, not {of}; all who use a key say one total"),
         ),
@@ -169,8 +166,6 @@ mod tests {
         let stored = Some(Mode::Permits { take: 1, of: 5 });
         let error = check(Mode::Permits { take: 1, of: 4 }, stored).unwrap_err();
         assert!(error.to_string().contains("total of 5 permits, not 4"), "{error}");
-        assert!(check(Mode::Permits { take: 0, of: 4 }, None).is_err());
-        assert!(check(Mode::Permits { take: 5, of: 4 }, None).is_err());
         assert!(check(Mode::Permits { take: 5, of: 5 }, stored).is_ok());
         assert!(check(Mode::Exclusive, stored).is_err());
         assert!(check(Mode::Permits { take: 1, of: 1 }, Some(Mode::Shared)).is_err());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::{Answer, Claim, Cursor, Doubt, Engine, Page, Record, Released, Renewed, Stake, View, admission};
+use super::{Answer, Claim, Cursor, Doubt, Engine, Mode, Page, Record, Released, Renewed, Stake, View};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Key;
 use crate::promises::Promises;
@@ -45,7 +45,7 @@ impl<D: Driver> Engine for D {
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
         let about = about(self, "claim", &claim.key);
         check_term(claim.term, &Driver::promises(self)).map_err(&about)?;
-        admission::check(claim.mode, None).map_err(&about)?;
+        check_permits(claim.mode).map_err(&about)?;
         Driver::claim(self, claim).await.map_err(about)
     }
 
@@ -92,6 +92,17 @@ fn about(driver: &impl Driver, operation: &'static str, key: &Key) -> impl Fn(Er
     move |error| error.operation(operation).key(key).within(Driver::promises(driver).engine)
 }
 
+/// Refuses permits that no key could grant.
+pub(crate) fn check_permits(mode: Mode) -> Result<()> {
+    match mode {
+        Mode::Permits { take, of } if take == 0 || take > of => {
+            let what = format!("{take} permits of {of} cannot be taken: take from 1 to all of them");
+            Err(Error::new(ErrorKind::Invalid, what))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// The error of a record whose stake does not hold the key.
 pub(super) fn not_held() -> Error {
     Error::new(ErrorKind::Lost, "the key is not held by this owner any more")
@@ -106,4 +117,15 @@ pub(super) fn check_value(claim: &Claim) -> Result<()> {
         return Err(Error::new(ErrorKind::Invalid, what));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn from_one_to_all_permits_can_be_taken() {
+        let can = [0, 1, 4, 5].map(|take| check_permits(Mode::Permits { take, of: 4 }).is_ok());
+        assert_eq!(can, [false, true, true, false]);
+    }
 }

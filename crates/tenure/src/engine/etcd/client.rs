@@ -17,7 +17,7 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::messages::{self, AuthenticateRequest, AuthenticateResponse, KeepAliveRequest, Question};
-use super::{Member, Options};
+use super::options::{Member, Options};
 use crate::background::Background;
 use crate::engine::credentials::Credentials;
 use crate::engine::dial::{dial, speaks_tls};

@@ -364,3 +364,35 @@ impl Drop for Owned {
         self.sooner.notify_one();
     }
 }
+
+/// Where calls are heard: by what the names of this client's entries of a key begin with.
+#[derive(Default)]
+pub(super) struct Ears(Mutex<HashMap<Vec<u8>, Arc<Ear>>>);
+
+#[derive(Default)]
+pub(super) struct Ear {
+    /// It hears all that comes from now on.
+    pub(super) open: AtomicBool,
+    pub(super) used: AtomicBool,
+}
+
+impl Ears {
+    pub(super) fn lock(&self) -> MutexGuard<'_, HashMap<Vec<u8>, Arc<Ear>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether an entry that is made now will hear if it is called.
+    pub(super) fn hear(&self, name: &[u8]) -> bool {
+        let ears = self.lock();
+        let Some(ear) = ears.get(start_of(name)) else { return false };
+        ear.used.store(true, Ordering::Relaxed);
+        ear.open.load(Ordering::Acquire)
+    }
+}
+
+/// What all names of a client's entries of a key begin with, as long as they are made on one lease.
+pub(super) fn start_of(name: &[u8]) -> &[u8] {
+    let directory = name.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
+    let lease = name[directory..].iter().position(|byte| *byte == b'.').map_or(0, |at| at + 1);
+    &name[..directory + lease]
+}

@@ -20,7 +20,7 @@ use std::time::SystemTime;
 
 use super::messages::{KeyValue, RangeResponse};
 use crate::engine::Mode;
-use crate::engine::batch::database::Way;
+use crate::engine::batch::Way;
 use crate::engine::ordered::{self, Ordered, Place, read_word, word};
 use crate::key::{Key, Owner};
 

@@ -29,15 +29,14 @@ use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use super::LOOK;
 use super::client::{Answers, Connection, Failure, framed};
-use super::leases::Own;
+use super::leases::{Own, start_of};
 use super::messages::{
     self, KeyValue, NO_DELETE, NO_PUT, RangeRequest, WatchCancel, WatchCreate, WatchRequest, WatchResponse,
     Wish,
 };
 use super::names::{self, Entry, Queue, end_of};
-use super::store::Store;
+use super::{LOOK, Store};
 use crate::engine::Mode;
 use crate::engine::admission;
 use crate::engine::ordered::Place;
@@ -276,38 +275,6 @@ impl Watcher {
 const MOST_EARS: usize = 1024;
 /// How long a watch is kept that nobody uses.
 const IDLE: Duration = Duration::from_secs(5);
-
-/// Where calls are heard: by what the names of this client's entries of a key begin with.
-#[derive(Default)]
-pub(super) struct Ears(Mutex<HashMap<Vec<u8>, Arc<Ear>>>);
-
-#[derive(Default)]
-struct Ear {
-    /// It hears all that comes from now on.
-    open: AtomicBool,
-    used: AtomicBool,
-}
-
-impl Ears {
-    fn lock(&self) -> MutexGuard<'_, HashMap<Vec<u8>, Arc<Ear>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Whether an entry that is made now will hear if it is called.
-    pub(super) fn hear(&self, name: &[u8]) -> bool {
-        let ears = self.lock();
-        let Some(ear) = ears.get(start_of(name)) else { return false };
-        ear.used.store(true, Ordering::Relaxed);
-        ear.open.load(Ordering::Acquire)
-    }
-}
-
-/// What all names of a client's entries of a key begin with, as long as they are made on one lease.
-fn start_of(name: &[u8]) -> &[u8] {
-    let directory = name.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
-    let lease = name[directory..].iter().position(|byte| *byte == b'.').map_or(0, |at| at + 1);
-    &name[..directory + lease]
-}
 
 impl Store {
     /// Sees to it that an entry that waits is told when it enters. `before`: those who are older. `is_called`: they call it,

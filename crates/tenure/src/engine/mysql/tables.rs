@@ -7,7 +7,7 @@ use sqlx::Row as _;
 use sqlx::mysql::MySqlRow;
 
 use super::connection::{Call, Speaker, Value};
-use crate::engine::batch::database::{Ask, Capacity, Database, Kept, Said, Seen};
+use crate::engine::batch::{Ask, Capacity, Database, Kept, Said, Seen};
 use crate::engine::sql::codec::{self, Columns, PAGE, Question, micros, nonsense, owner_bytes};
 use crate::engine::sql::pool::Pool;
 use crate::engine::{Cursor, Mode, Page, Record, Stake};

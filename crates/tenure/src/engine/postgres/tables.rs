@@ -15,7 +15,7 @@ use tokio_postgres::{AsyncMessage, Client, Row, Statement};
 use super::connection::{Connection, dial, driven, failure, is_not_acquired};
 use super::options::Options;
 use super::schema::quoted;
-use crate::engine::batch::database::{Ask, Capacity, Database, Kept, Said, Seen};
+use crate::engine::batch::{Ask, Capacity, Database, Kept, Said, Seen};
 use crate::engine::mailboxes::Mailboxes;
 use crate::engine::sql::codec::{self, PAGE, Question, micros, nonsense, owner_bytes};
 use crate::engine::sql::pool::{Driver, Pool, Refusal};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::pool::Refusal;
 use crate::engine::admission;
-use crate::engine::batch::database::{Ask, Kept, Said, Seen, Way};
+use crate::engine::batch::{Ask, Kept, Said, Seen, Way};
 use crate::engine::{Cursor, Holder, Mode, Page, Record};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner, Token};

@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::link::{How, Link, Session, Told};
 use super::{Shared, gone, unlock_refused};
-use crate::engine::batch::database::Way;
+use crate::engine::batch::Way;
 use crate::engine::postgres::connection::failure;
 use crate::engine::{Answer, Busy, Claim, Grant, Record, Released, Renewed, Wake, Woken};
 use crate::error::{Error, ErrorKind, Result};

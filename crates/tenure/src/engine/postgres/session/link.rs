@@ -9,7 +9,7 @@ use tokio_postgres::{Client, Row, Statement};
 use super::lane::{Place, Prolonged, linger};
 use super::{Shared, Value};
 use crate::engine::Claim;
-use crate::engine::batch::database::Way;
+use crate::engine::batch::Way;
 use crate::engine::postgres::connection::{Connection, Messages, dial, driven, failure};
 use crate::engine::sql::codec::{Columns as _, LONGEST_QUEUE, micros, owner_bytes};
 use crate::error::{Error, ErrorKind, Result};

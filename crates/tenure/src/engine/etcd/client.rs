@@ -1,7 +1,7 @@
-//! The way to a cluster: HTTP/2, and on it the calls of gRPC. A connection that breaks is made anew, to the next member.
+//! A gRPC client over HTTP/2. When a connection breaks, it reconnects to the next member.
 //!
-//! A general client would do, but it does not say whether a request had left when its connection ended. That is
-//! what a lock has to know: a claim that may have arrived must be undone (R3).
+//! A general client would do, but it does not say whether a request had been sent when its connection ended. A lock has to know
+//! that: a claim that may have arrived must be undone (R3).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use super::messages::{self, AuthenticateRequest, AuthenticateResponse, KeepAliveRequest, Question};
+use super::messages::{self, AuthenticateRequest, AuthenticateResponse, KeepAliveRequest, Rpc};
 use super::options::{Member, Options};
 use crate::background::Background;
 use crate::engine::credentials::Credentials;
@@ -29,30 +29,29 @@ use crate::time::Moment;
 const SHORTEST_CONNECT: Duration = Duration::from_millis(100);
 const HUNG_UP: &str = "the server hung up in the TLS handshake";
 
-/// A connection to a cluster, for questions of any kind. What is asked runs on a runtime of the client: to drop
-/// the one who waits takes nothing back.
+/// A connection to a cluster. Requests run on a runtime of the client, so dropping the caller's future does not cancel them.
 pub(super) struct Connection {
     options: Options,
     runtime: Handle,
     background: Background,
-    link: tokio::sync::Mutex<Current>,
-    /// What the server gave us for user and password; empty where nobody has to log in.
+    channel: tokio::sync::Mutex<Current>,
+    /// The server's token for user and password; empty if no login is needed.
     token: Mutex<Option<Arc<str>>>,
 }
 
-/// How far a question has come.
+/// How far a request has come.
 #[derive(Default)]
 struct Progress {
-    /// By which link it went; 0: there was none yet.
-    link: AtomicU64,
-    /// Whether it may have left.
+    /// The number of its channel; 0: there was none yet.
+    channel: AtomicU64,
+    /// Whether it may have been sent.
     left: AtomicBool,
 }
 
 #[derive(Default)]
 struct Current {
-    link: Option<Link>,
-    /// Counts the links, so that one that failed is given up once.
+    channel: Option<Channel>,
+    /// Counts the channels, so that one that failed is given up once.
     number: u64,
     /// Which member comes next.
     next: usize,
@@ -62,31 +61,29 @@ impl Connection {
     /// `runtime`: that of requests or that of renewals.
     pub(super) fn new(options: Options, runtime: &Handle, background: &Background) -> Arc<Connection> {
         let (runtime, background) = (runtime.clone(), background.clone());
-        let (link, token) = (tokio::sync::Mutex::default(), Mutex::default());
-        Arc::new(Connection { options, runtime, background, link, token })
+        let (channel, token) = (tokio::sync::Mutex::default(), Mutex::default());
+        Arc::new(Connection { options, runtime, background, channel, token })
     }
 
     pub(super) fn limit(&self) -> Duration {
         self.options.limit
     }
 
-    /// Asks a question.
-    pub(super) async fn ask<Q: Question>(self: &Arc<Self>, question: &Q) -> Result<Q::Answer, Failure> {
-        let (this, question) = (self.clone(), framed(question));
-        let asked = self.runtime.spawn(async move { this.ask_here(Q::METHOD, question).await });
-        let answer =
-            asked.await.unwrap_or_else(|_| Err(Failure::transport("the client was closed", true)))?;
-        read(answer)
+    pub(super) async fn send<Q: Rpc>(self: &Arc<Self>, message: &Q) -> Result<Q::Response, Failure> {
+        let (this, message) = (self.clone(), framed(message));
+        let task = self.runtime.spawn(async move { this.send_here(Q::METHOD, message).await });
+        let reply = task.await.unwrap_or_else(|_| Err(Failure::transport("the client was closed", true)))?;
+        read(reply)
     }
 
-    async fn ask_here(&self, method: &'static str, question: Bytes) -> Result<Bytes, Failure> {
+    async fn send_here(&self, method: &'static str, message: Bytes) -> Result<Bytes, Failure> {
         let (limit, progress) = (self.options.limit, Progress::default());
-        match timeout(limit, self.ask_twice(method, question, &progress)).await {
-            Ok(answer) => answer,
+        match timeout(limit, self.send_with_retry(method, message, &progress)).await {
+            Ok(reply) => reply,
             Err(_) => {
-                // A connection that is silent, or a member that cannot answer: the next question goes elsewhere.
-                self.give_up(progress.link.load(Ordering::Acquire)).await;
-                // A cluster that was made anew is silent, too, where it is shown a login of the one before.
+                // The connection is silent, or the member cannot reply: the next request goes elsewhere.
+                self.give_up(progress.channel.load(Ordering::Acquire)).await;
+                // A recreated cluster is silent, too, if it gets a token of the old one.
                 self.forget_login();
                 let what = format!("the server did not answer within {limit:?}");
                 Err(Failure::transport(what, progress.left.load(Ordering::Acquire)))
@@ -94,17 +91,22 @@ impl Connection {
         }
     }
 
-    /// Asks once more if the first try certainly did nothing, and a new connection or a new login may do better.
-    async fn ask_twice(&self, method: &str, question: Bytes, progress: &Progress) -> Result<Bytes, Failure> {
+    /// Retries once if the first try certainly did nothing, and a new connection or a new login may do better.
+    async fn send_with_retry(
+        &self,
+        method: &str,
+        message: Bytes,
+        progress: &Progress,
+    ) -> Result<Bytes, Failure> {
         let mut again = true;
         loop {
-            let (link, number) = self.link().await?;
-            progress.link.store(number, Ordering::Release);
-            let token = self.token(&link).await?;
-            let failure = match link.ask(method, question.clone(), &token, &progress.left).await {
-                Ok(answer) => {
-                    link.hear(self.background.now());
-                    return Ok(answer);
+            let (channel, number) = self.channel().await?;
+            progress.channel.store(number, Ordering::Release);
+            let token = self.token(&channel).await?;
+            let failure = match channel.send(method, message.clone(), &token, &progress.left).await {
+                Ok(reply) => {
+                    channel.touch(self.background.now());
+                    return Ok(reply);
                 }
                 Err(failure) => failure,
             };
@@ -116,25 +118,26 @@ impl Connection {
         }
     }
 
-    /// Leaves a link or a login that did not do. Whether another one may.
-    async fn learn(&self, failure: &Failure, link: u64, token: &Arc<str>) -> bool {
+    /// Gives up a channel or a login that failed. Returns whether another one may do better.
+    async fn learn(&self, failure: &Failure, channel: u64, token: &Arc<str>) -> bool {
         if failure.is_stale_login() {
             let mut current = self.token.lock().unwrap_or_else(PoisonError::into_inner);
             current.take_if(|current| current == token);
             return true;
         }
         if failure.is_members() {
-            self.give_up(link).await;
+            self.give_up(channel).await;
         }
         failure.is_members()
     }
 
-    /// Opens a call that goes on, with its first question.
-    pub(super) async fn open<Q: Question>(&self, first: &Q) -> Result<Stream, Failure> {
-        let (link, number) = self.link().await?;
-        let token = self.token(&link).await?;
-        let (question, left) = (framed(first), AtomicBool::new(false));
-        let opened = timeout(self.options.limit, link.open(Q::METHOD, question, false, &token, &left)).await;
+    /// Opens a streaming call with its first message.
+    pub(super) async fn open<Q: Rpc>(&self, first: &Q) -> Result<Stream, Failure> {
+        let (channel, number) = self.channel().await?;
+        let token = self.token(&channel).await?;
+        let (message, left) = (framed(first), AtomicBool::new(false));
+        let opened =
+            timeout(self.options.limit, channel.open(Q::METHOD, message, false, &token, &left)).await;
         let opened =
             opened.unwrap_or_else(|_| Err(Failure::transport("the server did not answer in time", true)));
         if let Err(failure) = &opened {
@@ -143,7 +146,7 @@ impl Connection {
         opened
     }
 
-    /// The next question logs in anew.
+    /// The next request logs in again.
     pub(super) fn forget_login(&self) {
         *self.token.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
@@ -151,31 +154,31 @@ impl Connection {
     /// Makes the connection now, if there is none.
     pub(super) async fn connect(self: &Arc<Self>) -> Result<(), Failure> {
         let this = self.clone();
-        // All of it there: the caller's runtime may have no timer.
+        // The timeout runs there, too: the caller's runtime may have no timer.
         let connecting = self.runtime.spawn(async move {
             let limit = this.options.connect_limit;
-            let connected = async { this.token(&this.link().await?.0).await.map(drop) };
+            let connected = async { this.token(&this.channel().await?.0).await.map(drop) };
             let late = |_| Err(Failure::transport(format!("no connection was made within {limit:?}"), false));
             timeout(limit, connected).await.unwrap_or_else(late)
         });
         connecting.await.unwrap_or_else(|_| Err(Failure::transport("the client was closed", false)))
     }
 
-    /// Whether the server takes the login, or wants one. What it allows can be seen only where a key is used.
+    /// Checks that the server accepts the login, or needs none. Missing rights show only when a key is used.
     pub(super) async fn check_login(self: &Arc<Self>) -> Result<(), Failure> {
-        match self.ask(&messages::name(b"\0")).await {
+        match self.send(&messages::name(b"\0")).await {
             Err(failure) if !failure.is_missing_right() => Err(failure),
             _ => Ok(()),
         }
     }
 
-    async fn link(&self) -> Result<(Link, u64), Failure> {
-        let mut current = self.link.lock().await;
-        if let Some(link) = current.link.clone() {
-            if link.lives(self.options.limit / 4, self.background.now()).await {
-                return Ok((link, current.number));
+    async fn channel(&self) -> Result<(Channel, u64), Failure> {
+        let mut current = self.channel.lock().await;
+        if let Some(channel) = current.channel.clone() {
+            if channel.is_alive(self.options.limit / 4, self.background.now()).await {
+                return Ok((channel, current.number));
             }
-            current.link = None;
+            current.channel = None;
         }
         let members = &self.options.members;
         let each =
@@ -185,10 +188,10 @@ impl Connection {
             let member = &members[current.next % members.len()];
             current.next = (current.next + 1) % members.len();
             match timeout(each, self.reach(member)).await {
-                Ok(Ok(link)) => {
+                Ok(Ok(channel)) => {
                     current.number += 1;
-                    current.link = Some(link.clone());
-                    return Ok((link, current.number));
+                    current.channel = Some(channel.clone());
+                    return Ok((channel, current.number));
                 }
                 Ok(Err(what)) => last = Some(format!("{member}: {what}")),
                 Err(_) => last = Some(format!("{member} did not answer within {each:?}")),
@@ -197,14 +200,14 @@ impl Connection {
         Err(Failure::transport(last.unwrap_or_default(), false))
     }
 
-    async fn reach(&self, member: &Member) -> Result<Link, String> {
+    async fn reach(&self, member: &Member) -> Result<Channel, String> {
         let socket = dial(&member.host, member.port).await;
         let socket = socket.map_err(|error| error.to_string())?;
         // Without it small requests wait for one another.
         socket.set_nodelay(true).map_err(|error| error.to_string())?;
         let now = self.background.now();
         let Some(config) = &self.options.tls else {
-            let begun = Link::begin(socket, format!("http://{member}"), now).await;
+            let begun = Channel::begin(socket, format!("http://{member}"), now).await;
             return match begun {
                 Err(_) if speaks_tls(&member.host, member.port).await => Err(tls::ONLY_TLS.to_owned()),
                 begun => begun,
@@ -213,11 +216,11 @@ impl Connection {
         let name = member.server_name().map_err(|error| error.to_string())?;
         let connector = tokio_rustls::TlsConnector::from(config.clone());
         let socket = connector.connect(name.clone(), socket).await.map_err(|error| match error.kind() {
-            // Which of the two depends on how much of the greeting the server had read.
+            // Which of the two depends on how much of the ClientHello the server had read.
             std::io::ErrorKind::UnexpectedEof | std::io::ErrorKind::ConnectionReset => HUNG_UP.to_owned(),
             _ => error.to_string(),
         })?;
-        let failure = match Link::begin(socket, format!("https://{member}"), now).await {
+        let failure = match Channel::begin(socket, format!("https://{member}"), now).await {
             Err(failure) if tls::refused(&failure).is_none() => failure,
             begun => return begun,
         };
@@ -230,16 +233,16 @@ impl Connection {
         }
     }
 
-    /// Leaves a link that failed to those who still wait on it.
+    /// Stops using a channel that failed. Requests in flight keep it.
     async fn give_up(&self, number: u64) {
-        let mut current = self.link.lock().await;
+        let mut current = self.channel.lock().await;
         if number == current.number {
-            current.link = None;
+            current.channel = None;
         }
     }
 
-    /// What proves who we are.
-    async fn token(&self, link: &Link) -> Result<Arc<str>, Failure> {
+    /// The token of the login; logs in if there is none.
+    async fn token(&self, channel: &Channel) -> Result<Arc<str>, Failure> {
         let known = self.token.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some(token) = known {
             return Ok(token);
@@ -247,12 +250,12 @@ impl Connection {
         let token: Arc<str> = match (self.options.credentials)() {
             None => "".into(),
             Some(Credentials { user, password }) => {
-                let question = AuthenticateRequest { name: user.unwrap_or_default(), password };
+                let message = AuthenticateRequest { name: user.unwrap_or_default(), password };
                 let (method, left) = (AuthenticateRequest::METHOD, AtomicBool::new(false));
-                match link.ask(method, framed(&question), "", &left).await {
-                    Ok(answer) => read::<AuthenticateResponse>(answer)?.token.into(),
+                match channel.send(method, framed(&message), "", &left).await {
+                    Ok(reply) => read::<AuthenticateResponse>(reply)?.token.into(),
                     Err(failure) if failure.needs_no_login() => "".into(),
-                    // The question itself was not asked yet.
+                    // The request itself was not sent yet.
                     Err(failure) => return Err(failure.harmless()),
                 }
             }
@@ -262,44 +265,43 @@ impl Connection {
     }
 }
 
-fn read<A: Message + Default>(answer: Bytes) -> Result<A, Failure> {
-    A::decode(answer).map_err(|error| {
+fn read<A: Message + Default>(reply: Bytes) -> Result<A, Failure> {
+    A::decode(reply).map_err(|error| {
         Failure::transport(format!("the server answered what cannot be read: {error}"), true)
     })
 }
 
 /// How much the server may send before it has to wait for us.
 const WINDOW: u32 = 8 << 20;
-/// The longest answer that is taken in. Long queues come in one.
-const LONGEST_ANSWER: usize = 256 << 20;
-/// After so long a silence a connection is asked whether it is there before it carries a request.
+/// The longest response that is accepted. A long queue comes in one.
+const LONGEST_RESPONSE: usize = 256 << 20;
+/// A channel that was silent for this long is pinged before it is used.
 const DOUBTFUL: Duration = Duration::from_secs(2);
-/// What stands before each message: whether it is compressed, and its length.
+/// The length of a message's header: whether it is compressed, and its length.
 const HEAD: usize = 5;
 
-/// A connection. It ends with the last of these, when what is under way has been answered.
+/// An HTTP/2 connection. It closes with its last clone, once the requests in flight have their responses.
 #[derive(Clone)]
-struct Link {
+struct Channel {
     send: SendRequest<Bytes>,
-    /// The beginning of what is asked for: scheme and place.
-    place: Arc<str>,
+    /// Scheme and address, with which each request's URI begins.
+    origin: Arc<str>,
     state: Arc<State>,
 }
 
 struct State {
-    /// When the last answer came.
-    heard: AtomicU64,
+    last_reply: AtomicU64,
     echo: tokio::sync::Mutex<PingPong>,
 }
 
-/// A call that has begun: both directions are open.
+/// A streaming call: both directions are open.
 pub(super) struct Stream {
-    pub(super) questions: SendStream<Bytes>,
-    pub(super) answers: Answers,
+    pub(super) requests: SendStream<Bytes>,
+    pub(super) responses: Responses,
 }
 
-/// What a server answers to a call, message by message.
-pub(super) struct Answers {
+/// The responses of a call, message by message.
+pub(super) struct Responses {
     stream: RecvStream,
     buffer: BytesMut,
 }
@@ -316,14 +318,14 @@ pub(super) fn framed(message: &impl Message) -> Bytes {
     bytes.freeze()
 }
 
-impl Link {
-    /// Begins to speak HTTP/2, and waits for the first sign that the server does, too: nothing else must have been said to
-    /// one that does not. The connection is carried by a task of the runtime it is called on.
+impl Channel {
+    /// Starts HTTP/2, and waits for the first sign that the server speaks it: nothing else must be sent to one that does not. A
+    /// task on the current runtime drives the connection.
     pub(super) async fn begin(
         socket: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-        place: String,
+        origin: String,
         now: Moment,
-    ) -> Result<Link, String> {
+    ) -> Result<Channel, String> {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW).initial_connection_window_size(WINDOW).enable_push(false);
         let text = |error: h2::Error| error.to_string();
@@ -332,8 +334,8 @@ impl Link {
         tokio::select! {
             biased;
             ended = &mut connection => return Err(ended.map_or_else(text, |()| "the server ended the connection".to_owned())),
-            heard = echo.ping(Ping::opaque()) => {
-                heard.map_err(text)?;
+            pong = echo.ping(Ping::opaque()) => {
+                pong.map_err(text)?;
             }
         }
         tokio::spawn(async move {
@@ -341,77 +343,77 @@ impl Link {
                 tracing::debug!(%error, "a connection to etcd ended");
             }
         });
-        let state = Arc::new(State { heard: AtomicU64::new(now.as_nanos()), echo: echo.into() });
-        Ok(Link { send, place: place.into(), state })
+        let state = Arc::new(State { last_reply: AtomicU64::new(now.as_nanos()), echo: echo.into() });
+        Ok(Channel { send, origin: origin.into(), state })
     }
 
-    /// Whether it is there, as far as can be told within a limit. Asked only after a silence: a request that is lost on
-    /// a dead connection is unclear, and must be undone.
-    async fn lives(&self, limit: Duration, now: Moment) -> bool {
-        if now.since(Moment::from_nanos(self.state.heard.load(Ordering::Relaxed))) < DOUBTFUL {
+    /// Whether the channel is alive, as far as can be told within a limit. Pings only after a silence: a request that is lost on
+    /// a dead connection has an unknown outcome, and must be undone.
+    async fn is_alive(&self, limit: Duration, now: Moment) -> bool {
+        if now.since(Moment::from_nanos(self.state.last_reply.load(Ordering::Relaxed))) < DOUBTFUL {
             return true;
         }
         let echo = async { self.state.echo.lock().await.ping(Ping::opaque()).await.is_ok() };
-        let lives = tokio::time::timeout(limit, echo).await == Ok(true);
-        self.hear(now);
-        lives
+        let is_alive = tokio::time::timeout(limit, echo).await == Ok(true);
+        self.touch(now);
+        is_alive
     }
 
-    /// Something was heard on it.
-    pub(super) fn hear(&self, now: Moment) {
-        self.state.heard.fetch_max(now.as_nanos(), Ordering::Relaxed);
+    /// Records a sign of life.
+    pub(super) fn touch(&self, now: Moment) {
+        self.state.last_reply.fetch_max(now.as_nanos(), Ordering::Relaxed);
     }
 
-    /// Asks one question and reads one answer. `left` becomes true when the question may have left.
-    pub(super) async fn ask(
+    /// Sends one request and reads one response. `left` becomes true when the request may have been sent.
+    pub(super) async fn send(
         &self,
         method: &str,
-        question: Bytes,
+        message: Bytes,
         token: &str,
         left: &AtomicBool,
     ) -> Result<Bytes, Failure> {
-        // A proxy ends this call when the questions end, and may not have answered by then.
+        // A proxy ends this call when the request stream ends, and may not have replied by then.
         let goes_on = method == KeepAliveRequest::METHOD;
-        let mut stream = self.open(method, question, !goes_on, token, left).await?;
-        match stream.answers.next().await? {
-            Some(answer) => {
+        let mut stream = self.open(method, message, !goes_on, token, left).await?;
+        match stream.responses.next().await? {
+            Some(reply) => {
                 if goes_on {
-                    // The answer counts, whatever becomes of the rest.
-                    let _ = stream.questions.send_data(Bytes::new(), true);
-                    tokio::spawn(async move { while let Ok(Some(_)) = stream.answers.next().await {} });
-                    return Ok(answer);
+                    // The response counts, whatever becomes of the rest.
+                    let _ = stream.requests.send_data(Bytes::new(), true);
+                    tokio::spawn(async move { while let Ok(Some(_)) = stream.responses.next().await {} });
+                    return Ok(reply);
                 }
-                // The end of the answer says whether it is one; then nothing is left to be cancelled.
-                while stream.answers.next().await?.is_some() {}
-                Ok(answer)
+                // The trailers say whether the call succeeded; after them nothing is left to be cancelled.
+                while stream.responses.next().await?.is_some() {}
+                Ok(reply)
             }
             None => Err(Failure::transport("the server ended the call without an answer", true)),
         }
     }
 
-    /// Begins a call with a first question. `last`: there will be no other.
+    /// Begins a call with its first message. `last`: there will be no other.
     pub(super) async fn open(
         &self,
         method: &str,
-        question: Bytes,
+        message: Bytes,
         last: bool,
         token: &str,
         left: &AtomicBool,
     ) -> Result<Stream, Failure> {
         let lost = |error: h2::Error| Failure::transport(format!("the connection failed: {error}"), false);
         let mut send = self.send.clone().ready().await.map_err(lost)?;
-        let mut request = Request::post(format!("{}{method}", self.place))
+        let mut request = Request::post(format!("{}{method}", self.origin))
             .header("content-type", "application/grpc")
             .header("te", "trailers")
-            // Refused at once by a member that has no leader, and told when it loses one.
+            // A member that has no leader then refuses the call at once, and ends it when it loses its leader.
             .header("hasleader", "true");
         if !token.is_empty() {
             request = request.header("token", token);
         }
         let request = request.body(()).map_err(|error| Failure::transport(error.to_string(), false))?;
-        let (response, mut questions) = send.send_request(request, false).map_err(lost)?;
+        let (response, mut requests) = send.send_request(request, false).map_err(lost)?;
         left.store(true, Ordering::Release);
-        questions.send_data(question, last).map_err(broken)?;
+        requests.send_data(message, last).map_err(broken)?;
         let response = response.await.map_err(broken)?;
         let (head, stream) = response.into_parts();
         judge(&head.headers, false)?;
@@ -421,11 +423,11 @@ impl Link {
                 true,
             ));
         }
-        Ok(Stream { questions, answers: Answers { stream, buffer: BytesMut::new() } })
+        Ok(Stream { requests, responses: Responses { stream, buffer: BytesMut::new() } })
     }
 }
 
-impl Answers {
+impl Responses {
     /// The next message; `None` at the end, if it is a good one.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
         loop {
@@ -434,7 +436,7 @@ impl Answers {
             }
             let Some(piece) = self.stream.data().await else { break };
             let piece = piece.map_err(broken)?;
-            // It cannot be too much: it is what came.
+            // Cannot fail: no more is released than was received.
             let _ = self.stream.flow_control().release_capacity(piece.len());
             self.buffer.extend_from_slice(&piece);
         }
@@ -446,7 +448,7 @@ impl Answers {
     fn whole(&mut self) -> Result<Option<Bytes>, Failure> {
         let Some(mut head) = self.buffer.get(..HEAD) else { return Ok(None) };
         let (compressed, length) = (head.get_u8() != 0, head.get_u32() as usize);
-        if compressed || length > LONGEST_ANSWER {
+        if compressed || length > LONGEST_RESPONSE {
             return Err(Failure::transport("the server answered what cannot be read", true));
         }
         if self.buffer.len() < HEAD + length {
@@ -458,14 +460,14 @@ impl Answers {
     }
 }
 
-/// A stream that broke after its question had left.
+/// A stream that broke after its request was sent.
 fn broken(error: h2::Error) -> Failure {
-    // What the server says it has not looked at was not carried out.
+    // The server has not executed a stream that it refused.
     let refused = error.reason() == Some(h2::Reason::REFUSED_STREAM);
     Failure::transport(format!("the connection was cut before the answer came: {error}"), !refused)
 }
 
-/// Reads how a call ended. `last`: it has ended, so it must say how.
+/// Reads the status of a call. `last`: the call has ended, so it must have one.
 fn judge(headers: &HeaderMap, last: bool) -> Result<(), Failure> {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     match text("grpc-status").map(|status| status.parse().unwrap_or(2)) {
@@ -492,35 +494,35 @@ const UNIMPLEMENTED: u16 = 12;
 const UNAVAILABLE: u16 = 14;
 const UNAUTHENTICATED: u16 = 16;
 
-/// Refusals with these codes were not carried out.
+/// Requests that are refused with these codes were not executed.
 const CERTAIN_CODES: [u16; 8] =
     [INVALID, NOT_FOUND, DENIED, EXHAUSTED, PRECONDITION, OUT_OF_RANGE, UNIMPLEMENTED, UNAUTHENTICATED];
-/// Refusals with a code that tells nothing. The request was not carried out, and may be the next time.
+/// Refusals whose code tells nothing. The request was not executed, and a retry may succeed.
 const CERTAIN: [&str; 4] = ["no leader", "too many requests", "proposal dropped", "not a primary lessor"];
-/// What a member says that does not take part yet.
+/// The refusal of a member that does not vote yet.
 const LEARNER: &str = "not supported for learner";
 
-/// A call that was not answered, or answered by a refusal.
+/// A call that got no response, or was refused.
 #[derive(Clone, Debug)]
 pub(super) struct Failure {
     /// gRPC's code; `UNAVAILABLE` where the connection failed.
     code: u16,
     message: String,
-    /// Whether the request may have been carried out.
+    /// Whether the request may have been executed.
     pub(super) maybe: bool,
 }
 
 impl Failure {
-    /// The connection failed, or gave no answer in time.
+    /// The connection failed, or timed out.
     pub(super) fn transport(message: impl Into<String>, maybe: bool) -> Failure {
         Failure { code: UNAVAILABLE, message: message.into(), maybe }
     }
 
     /// The server refused.
     fn refusal(code: u16, message: String) -> Failure {
-        // Whoever has no leader proposes nothing.
+        // A member without a leader proposes nothing.
         let certain = CERTAIN_CODES.contains(&code) || CERTAIN.iter().any(|sign| message.contains(sign));
-        // A store that is full at the end of a transaction may have carried it out.
+        // A store that is full at the end of a transaction may have executed it.
         let maybe = !certain || message.contains("space exceeded");
         Failure { code, message, maybe }
     }
@@ -530,7 +532,7 @@ impl Failure {
         Failure { maybe: false, ..self }
     }
 
-    /// Whether the login has run out, so that a new one may help.
+    /// Whether the login has expired, so that a new one may help.
     fn is_stale_login(&self) -> bool {
         let signs = ["invalid auth token", "auth store is old", "user name is empty"];
         signs.iter().any(|sign| self.message.contains(sign))
@@ -546,12 +548,12 @@ impl Failure {
         self.code == DENIED
     }
 
-    /// Whether the store takes nothing more that has to be written.
+    /// Whether the store is out of space, and refuses writes.
     pub(super) fn is_full(&self) -> bool {
         self.message.contains("space exceeded")
     }
 
-    /// Whether the request may still be carried out, after this.
+    /// Whether the request may still be executed after this failure.
     pub(super) fn may_come_late(&self) -> bool {
         self.maybe && !self.is_full()
     }

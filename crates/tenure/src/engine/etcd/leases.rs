@@ -1,10 +1,10 @@
-//! Leases, what entries of this client end with should it die; and these entries, with the time for which each is wanted.
+//! The leases with which this client's entries expire if it dies; and these entries, each with its own expiry.
 //!
-//! There is a lease for each term, so one keep-alive renews all who have that term. It is renewed when somebody asks for
-//! what is on it, never by itself: a client that holds nothing is silent, and one that stands still loses what it has.
+//! There is a lease for each term, so one keep-alive renews all entries of that term. A lease is renewed only by a request for
+//! one of its entries: a client that holds nothing is silent, and one that stalls loses its holds.
 //!
-//! So an entry that is not renewed does not end by its lease as long as others are: the client takes it away when its own
-//! time is over.
+//! So an entry that is not renewed stays on its lease as long as others are renewed: the client deletes it when its own term is
+//! over.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,13 +26,13 @@ use crate::time::Moment;
 #[derive(Debug)]
 pub(super) struct Lease {
     pub(super) id: i64,
-    /// What the server granted: whole seconds, and not less than it likes.
+    /// The granted term: whole seconds, and at least the server's minimum.
     pub(super) term: Duration,
-    /// Until when it is proved: its term from before the last request was sent that was answered with a time.
+    /// Until when the lease is proved: its term, counted from before the last successful request was sent.
     until: AtomicU64,
-    /// Takes no new entries, and loses those it has to another one.
+    /// The lease takes no new entries, and its entries move to another one.
     retired: AtomicBool,
-    /// The server does not know it any more.
+    /// The server no longer knows the lease.
     gone: AtomicBool,
 }
 
@@ -50,7 +50,7 @@ impl Lease {
         self.gone.load(Ordering::Acquire)
     }
 
-    /// The server says that it is not there. True the first time.
+    /// Records that the server no longer knows the lease. True the first time.
     pub(super) fn lose(&self) -> bool {
         self.retire();
         !self.gone.swap(true, Ordering::AcqRel)
@@ -60,27 +60,27 @@ impl Lease {
         self.retired.load(Ordering::Acquire)
     }
 
-    /// Something may still come onto it that nobody here knows of: a claim whose fate is unclear. It would live as
-    /// long as the lease, so the lease must end, and those that are known go to another one.
+    /// A claim with an unknown outcome may still put an entry on the lease. That entry would live as long as the lease, so the
+    /// lease must expire, and the known entries move to another one.
     pub(super) fn retire(&self) {
         self.retired.store(true, Ordering::Release);
     }
 
-    /// Whether it was proved so lately that to ask again is not worth it.
+    /// Whether the lease was proved so recently that another keep-alive is not worth it.
     fn is_fresh(&self, now: Moment) -> bool {
         let span = (self.term / 30).min(Duration::from_secs(1));
         self.until() > now + (self.term - span)
     }
 
-    /// Keeps it alive, unless that was just done. Whether it is.
+    /// Sends a keep-alive, unless that was just done. Returns whether the lease is alive.
     ///
-    /// Nobody waits for another one who asks: that one's connection may be silent.
+    /// A caller never waits for another caller's keep-alive, whose connection may be silent.
     pub(super) async fn renew(&self, by: &Arc<Connection>, background: &Background) -> Result<bool, Failure> {
         let sent = background.now();
         if self.is_gone() || self.is_fresh(sent) {
             return Ok(!self.is_gone());
         }
-        match by.ask(&KeepAliveRequest { id: self.id }).await?.ttl {
+        match by.send(&KeepAliveRequest { id: self.id }).await?.ttl {
             seconds @ 1.. => {
                 self.prove(sent, seconds);
                 Ok(true)
@@ -99,8 +99,7 @@ impl Leases {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A lease for entries of a term, of which two thirds at least are still to come. Two who ask at the same time
-    /// may get two.
+    /// A lease for entries of a term, with at least two thirds of it left. Two concurrent callers may get two leases.
     pub(super) async fn of(
         &self,
         term: Duration,
@@ -121,23 +120,23 @@ impl Leases {
     }
 }
 
-/// Asks for a new lease.
+/// Requests a new lease.
 pub(super) async fn grant(
     seconds: u64,
     by: &Arc<Connection>,
     background: &Background,
 ) -> Result<Lease, Failure> {
     let sent = background.now();
-    // One that is granted without our knowing has nothing on it, and ends by itself.
-    let answer = by.ask(&GrantRequest { ttl: i64::try_from(seconds).unwrap_or(i64::MAX) }).await?;
+    // If the reply is lost, the lease has no entries, and expires by itself.
+    let reply = by.send(&GrantRequest { ttl: i64::try_from(seconds).unwrap_or(i64::MAX) }).await?;
     let lease = Lease {
-        id: answer.id,
-        term: seconds_of(answer.ttl),
+        id: reply.id,
+        term: seconds_of(reply.ttl),
         until: AtomicU64::default(),
         retired: AtomicBool::default(),
         gone: AtomicBool::default(),
     };
-    lease.prove(sent, answer.ttl);
+    lease.prove(sent, reply.ttl);
     Ok(lease)
 }
 
@@ -150,29 +149,29 @@ fn seconds_of(seconds: i64) -> Duration {
 pub(super) struct Own {
     pub(super) key: Key,
     pub(super) name: Vec<u8>,
-    /// What stands before its value (`names.rs`); empty: nothing.
-    pub(super) said: Vec<u8>,
+    /// What precedes the holder's value (`names.rs`); may be empty.
+    pub(super) header: Vec<u8>,
     pub(super) mode: Mode,
     pub(super) lease: Arc<Lease>,
-    /// Those that it was asked to move to, and may be on already: no answer has said so yet. It lasts as long as all do.
+    /// Leases to which a move was sent but not confirmed. The entry is proved only as long as all of them are.
     pub(super) may_be_on: Vec<Arc<Lease>>,
-    /// Its last change of which an answer has told.
+    /// The latest revision of the entry that a reply has shown.
     pub(super) changed: i64,
     /// The revision it was created at; 0 while that is not known.
     pub(super) created: i64,
-    /// The term that was asked for.
+    /// The requested term.
     pub(super) term: Duration,
-    /// Whether it hears if it is called (`watches.rs`).
-    pub(super) hears: bool,
-    /// Who comes after it, in order, as far as that is known. The first of them is called when it leaves.
+    /// Whether a listener receives the entry's notifications (`watches.rs`).
+    pub(super) listens: bool,
+    /// The known successors, in order. The first is notified when this entry is deleted.
     pub(super) after: Vec<Entry>,
-    /// Whether nobody was there when it came.
+    /// Whether the queue was empty when the entry was created.
     pub(super) came_first: bool,
-    /// Whether it was seen to hold the key.
+    /// Whether the entry was seen to hold the key.
     pub(super) holds: bool,
-    /// When the last request began that was answered *not yet*, or the first.
-    pub(super) asked: Moment,
-    /// When it is taken away, unless it is renewed.
+    /// When the last request began that was answered *not yet*, or else the first.
+    pub(super) sent: Moment,
+    /// When the entry is deleted, unless it is renewed.
     pub(super) until: Moment,
 }
 
@@ -181,7 +180,7 @@ impl Own {
         std::iter::once(&self.lease).chain(&self.may_be_on)
     }
 
-    /// Until when it lasts at least.
+    /// Until when the entry lasts at least.
     pub(super) fn proved(&self) -> Moment {
         let until = |lease: &Arc<Lease>| if lease.is_gone() { Moment::default() } else { lease.until() };
         self.leases().map(until).fold(self.until, Moment::min)
@@ -191,14 +190,14 @@ impl Own {
         self.leases().all(|lease| lease.is_gone())
     }
 
-    /// It is asked to move to this lease.
+    /// Records that a move to this lease is sent.
     pub(super) fn leaves_for(&mut self, lease: &Arc<Lease>) {
-        // One that is gone takes nothing any more.
+        // A lease that is gone takes no entries.
         self.may_be_on.retain(|known| known.id != lease.id && !known.is_gone());
         self.may_be_on.push(lease.clone());
     }
 
-    /// It was seen at the store. Answers may come in another order than that in which they were given.
+    /// Records the entry as a reply shows it. Replies may arrive out of order.
     pub(super) fn seen(&mut self, entry: &KeyValue) {
         if entry.mod_revision < self.changed {
             return;
@@ -206,22 +205,22 @@ impl Own {
         self.changed = entry.mod_revision;
         if let Some(lease) = self.may_be_on.iter().find(|lease| lease.id == entry.lease).cloned() {
             self.lease = lease;
-            // The others were to take it from where it is no more.
+            // The other moves are conditional on a lease that the entry has left.
             self.may_be_on.clear();
         }
     }
 
-    /// What is written into it, for a value of its holder.
+    /// What is stored in the entry for a holder's value.
     pub(super) fn content(&self, value: &[u8]) -> Vec<u8> {
-        let between: &[u8] = if self.said.is_empty() || value.is_empty() { b"" } else { b"." };
-        [&self.said, between, value].concat()
+        let between: &[u8] = if self.header.is_empty() || value.is_empty() { b"" } else { b"." };
+        [&self.header, between, value].concat()
     }
 }
 
 #[derive(Default)]
 pub(super) struct Owned {
     state: Mutex<State>,
-    /// Told when something ends sooner than was known.
+    /// Notified when an entry expires before the next check.
     pub(super) sooner: Arc<Notify>,
 }
 
@@ -229,10 +228,10 @@ pub(super) struct Owned {
 struct State {
     by_owner: HashMap<Owner, (Own, Option<AbortHandle>)>,
     by_time: BTreeSet<(Moment, Owner)>,
-    /// Names that may be at the store, and whose they are.
+    /// Names that may be at the store, and their owners.
     names: HashMap<Vec<u8>, Owner>,
-    /// When whoever takes them away looks again.
-    looks_at: Moment,
+    /// The next check for expired entries.
+    next_check: Moment,
 }
 
 impl State {
@@ -255,7 +254,7 @@ impl Owned {
         self.lock().by_owner.get(&owner).map(|(own, _)| own.clone())
     }
 
-    /// Notes an entry, before it is asked for.
+    /// Records an entry, before its claim is sent.
     pub(super) fn insert(&self, owner: Owner, own: Own) {
         let until = own.until;
         let mut state = self.lock();
@@ -265,7 +264,7 @@ impl Owned {
         self.schedule(state, until);
     }
 
-    /// Changes what is known, if it is still there. `None`: it is not.
+    /// Changes the record of an entry. `None`: there is none.
     pub(super) fn change<T>(&self, owner: Owner, change: impl FnOnce(&mut Own) -> T) -> Option<T> {
         let mut state = self.lock();
         let (own, _) = state.by_owner.get_mut(&owner)?;
@@ -281,14 +280,14 @@ impl Owned {
     }
 
     fn schedule(&self, state: MutexGuard<'_, State>, until: Moment) {
-        let too_late = until < state.looks_at;
+        let too_late = until < state.next_check;
         drop(state);
         if too_late {
             self.sooner.notify_one();
         }
     }
 
-    /// Forgets an entry that is not there any more, and ends the task that waits for its turn.
+    /// Forgets an entry that is gone, and aborts the task that waits for its turn.
     pub(super) fn remove(&self, owner: Owner) -> Option<Own> {
         let mut state = self.lock();
         let own = state.remove(owner)?;
@@ -296,8 +295,8 @@ impl Owned {
         Some(own)
     }
 
-    /// Takes the first name that nobody has. A name that was given up is free when its entry is certainly gone: until
-    /// then a new one would take its place in the queue.
+    /// Reserves the first free name. A name that was given up is free once its entry is certainly gone: until then a new entry
+    /// would inherit its position in the queue.
     pub(super) fn name(&self, owner: Owner, named: impl Fn(u32) -> Vec<u8>) -> Vec<u8> {
         let mut state = self.lock();
         let mut number = 0;
@@ -311,12 +310,11 @@ impl Owned {
         }
     }
 
-    /// An entry that had ended is gone.
+    /// Frees the name of an expired entry that is gone.
     pub(super) fn free(&self, name: &[u8]) {
         self.lock().names.remove(name);
     }
 
-    /// Whose a name is at present.
     pub(super) fn owner_of(&self, name: &[u8]) -> Option<Owner> {
         self.lock().names.get(name).copied()
     }
@@ -327,7 +325,7 @@ impl Owned {
         follows.inspect(AbortHandle::abort);
     }
 
-    /// Names the task that waits for an entry's turn. It ends with the entry, and there is one only.
+    /// Starts the task that waits for an entry's turn, unless one runs. It ends with the entry.
     pub(super) fn follow(&self, owner: Owner, begin: impl FnOnce() -> AbortHandle) {
         if let Some((_, follows)) = self.lock().by_owner.get_mut(&owner)
             && follows.as_ref().is_none_or(AbortHandle::is_finished)
@@ -336,7 +334,7 @@ impl Owned {
         }
     }
 
-    /// Those who may have an entry on a lease.
+    /// The owners that may have an entry on a lease.
     pub(super) fn on(&self, lease: &Arc<Lease>) -> Vec<Owner> {
         let state = self.lock();
         let is_on = |own: &Own| own.leases().any(|known| known.id == lease.id);
@@ -344,7 +342,7 @@ impl Owned {
         on.map(|(owner, _)| *owner).collect()
     }
 
-    /// Takes what has ended, and tells when to look again: then at the latest.
+    /// Removes and returns the expired entries, and the time of the next check: `latest` at the latest.
     pub(super) fn due(&self, now: Moment, latest: Moment) -> (Vec<Own>, Moment) {
         let mut state = self.lock();
         let mut ended = Vec::new();
@@ -352,8 +350,8 @@ impl Owned {
             state.by_time.remove(&(until, owner));
             ended.extend(state.remove(owner));
         }
-        state.looks_at = state.by_time.first().map_or(latest, |(until, _)| latest.min(*until));
-        (ended, state.looks_at)
+        state.next_check = state.by_time.first().map_or(latest, |(until, _)| latest.min(*until));
+        (ended, state.next_check)
     }
 }
 
@@ -365,28 +363,28 @@ impl Drop for Owned {
     }
 }
 
-/// Where calls are heard: by what the names of this client's entries of a key begin with.
+/// The listeners for notifications, by the common prefix of this client's entry names for a key.
 #[derive(Default)]
-pub(super) struct Ears(Mutex<HashMap<Vec<u8>, Arc<Ear>>>);
+pub(super) struct Listeners(Mutex<HashMap<Vec<u8>, Arc<Listener>>>);
 
 #[derive(Default)]
-pub(super) struct Ear {
-    /// It hears all that comes from now on.
+pub(super) struct Listener {
+    /// The watch is confirmed: it receives all later notifications.
     pub(super) open: AtomicBool,
     pub(super) used: AtomicBool,
 }
 
-impl Ears {
-    pub(super) fn lock(&self) -> MutexGuard<'_, HashMap<Vec<u8>, Arc<Ear>>> {
+impl Listeners {
+    pub(super) fn lock(&self) -> MutexGuard<'_, HashMap<Vec<u8>, Arc<Listener>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether an entry that is made now will hear if it is called.
-    pub(super) fn hear(&self, name: &[u8]) -> bool {
-        let ears = self.lock();
-        let Some(ear) = ears.get(start_of(name)) else { return false };
-        ear.used.store(true, Ordering::Relaxed);
-        ear.open.load(Ordering::Acquire)
+    /// Whether an entry that is created now will receive its notifications.
+    pub(super) fn is_listening(&self, name: &[u8]) -> bool {
+        let listeners = self.lock();
+        let Some(listener) = listeners.get(start_of(name)) else { return false };
+        listener.used.store(true, Ordering::Relaxed);
+        listener.open.load(Ordering::Acquire)
     }
 }
 

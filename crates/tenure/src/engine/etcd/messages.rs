@@ -1,5 +1,5 @@
-//! The messages of etcd's interface that are asked and answered here, by the field numbers of its protocol, and how
-//! questions about keys are written as operations of transactions.
+//! The messages of etcd's API that are used here, with the field numbers of its protocol, and builders for the operations of
+//! transactions.
 //!
 //! They are few, so they are written down: to generate them would need `protoc` wherever this is built.
 
@@ -7,22 +7,22 @@ use prost::{Message, Oneof};
 
 use super::names::end_of;
 
-/// What a call is named, and what it asks and answers.
-pub(super) trait Question: Message {
+/// A request, with its gRPC method and the type of its response.
+pub(super) trait Rpc: Message {
     const METHOD: &'static str;
-    type Answer: Message + Default;
+    type Response: Message + Default;
 }
 
-macro_rules! questions {
-    ($($question:ident -> $answer:ident by $method:literal)+) => {
-        $(impl Question for $question {
+macro_rules! rpcs {
+    ($($request:ident -> $response:ident by $method:literal)+) => {
+        $(impl Rpc for $request {
             const METHOD: &'static str = $method;
-            type Answer = $answer;
+            type Response = $response;
         })+
     };
 }
 
-questions! {
+rpcs! {
     TxnRequest -> TxnResponse by "/etcdserverpb.KV/Txn"
     RangeRequest -> RangeResponse by "/etcdserverpb.KV/Range"
     GrantRequest -> GrantResponse by "/etcdserverpb.Lease/LeaseGrant"
@@ -66,7 +66,7 @@ pub(super) struct RangeRequest {
     pub(super) order: i32,
     #[prost(int32, tag = "6")]
     pub(super) by: i32,
-    /// By what the member has that is asked, which may be behind the others.
+    /// Read from the member's own copy, which may lag behind the others.
     #[prost(bool, tag = "7")]
     pub(super) local: bool,
     #[prost(bool, tag = "8")]
@@ -89,7 +89,7 @@ pub(super) struct RangeResponse {
     pub(super) kvs: Vec<KeyValue>,
     #[prost(bool, tag = "3")]
     pub(super) more: bool,
-    /// How many there are, also those that were not asked for.
+    /// How many keys are in the range, also beyond the limit.
     #[prost(int64, tag = "4")]
     pub(super) count: i64,
 }
@@ -141,7 +141,7 @@ pub(super) enum Operation {
     Txn(TxnRequest),
 }
 
-/// What an operation came to. That something was written needs no answer.
+/// The result of an operation. That of a put is not needed.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Done {
     #[prost(oneof = "Outcome", tags = "1, 3, 4")]
@@ -177,7 +177,7 @@ pub(super) struct Compare {
     pub(super) target: i32,
     #[prost(bytes = "vec", tag = "3")]
     pub(super) key: Vec<u8>,
-    /// Said also where it is 0, as the protocol wants it.
+    /// Sent even if it is 0, as the protocol requires.
     #[prost(int64, optional, tag = "5")]
     pub(super) create_revision: Option<i64>,
     #[prost(int64, optional, tag = "6")]
@@ -219,7 +219,7 @@ pub(super) struct GrantRequest {
 pub(super) struct GrantResponse {
     #[prost(int64, tag = "2")]
     pub(super) id: i64,
-    /// In seconds; may be more than was asked for.
+    /// In seconds; may be more than was requested.
     #[prost(int64, tag = "3")]
     pub(super) ttl: i64,
 }
@@ -266,12 +266,12 @@ pub(super) struct AuthenticateResponse {
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct WatchRequest {
-    #[prost(oneof = "Wish", tags = "1, 2")]
-    pub(super) wish: Option<Wish>,
+    #[prost(oneof = "WatchAction", tags = "1, 2")]
+    pub(super) action: Option<WatchAction>,
 }
 
 #[derive(Clone, PartialEq, Oneof)]
-pub(super) enum Wish {
+pub(super) enum WatchAction {
     #[prost(message, tag = "1")]
     Create(WatchCreate),
     #[prost(message, tag = "2")]
@@ -340,7 +340,7 @@ pub(super) fn put(name: &[u8], value: Vec<u8>, lease: i64) -> Do {
 }
 
 /// Changes the value of an entry.
-pub(super) fn say(name: &[u8], value: Vec<u8>) -> Do {
+pub(super) fn set_value(name: &[u8], value: Vec<u8>) -> Do {
     write(PutRequest { key: name.to_vec(), value, ignore_lease: true, ..PutRequest::default() })
 }
 
@@ -348,7 +348,7 @@ fn write(put: PutRequest) -> Do {
     Do { operation: Some(Operation::Put(put)) }
 }
 
-/// Moves an entry from one lease to another, and looks at it. One that comes late finds it elsewhere, and leaves it there.
+/// Moves an entry from one lease to another, and reads it. A move that arrives late finds another lease, and changes nothing.
 pub(super) fn carry(name: &[u8], created: i64, (from, to): (i64, i64)) -> Do {
     let attach =
         write(PutRequest { key: name.to_vec(), lease: to, ignore_value: true, ..PutRequest::default() });
@@ -356,8 +356,8 @@ pub(super) fn carry(name: &[u8], created: i64, (from, to): (i64, i64)) -> Do {
     nested(given(vec![is_still(name, created), is_on(name, from)], vec![attach, look.clone()], vec![look]))
 }
 
-/// Changes nothing of an entry. Whoever listens for it hears that.
-pub(super) fn call(name: &[u8]) -> Do {
+/// Rewrites an entry unchanged, which its listener receives as a notification.
+pub(super) fn notify(name: &[u8]) -> Do {
     let key = name.to_vec();
     write(PutRequest { key, ignore_value: true, ignore_lease: true, ..PutRequest::default() })
 }
@@ -395,12 +395,12 @@ fn by_creation(sign: i32, key: &[u8], range_end: Vec<u8>, revision: i64) -> Comp
     Compare { sign, target: CREATED, key, create_revision, range_end, ..Compare::default() }
 }
 
-/// Operations that are carried out together.
+/// Operations that are executed together.
 pub(super) fn all(operations: Vec<Do>) -> TxnRequest {
     given(Vec::new(), operations, Vec::new())
 }
 
-/// Operations that are carried out if something is so, and others if it is not.
+/// Executes `success` if all comparisons hold, else `failure`.
 pub(super) fn given(compare: Vec<Compare>, success: Vec<Do>, failure: Vec<Do>) -> TxnRequest {
     TxnRequest { compare, success, failure }
 }
@@ -418,7 +418,7 @@ pub(super) fn found(done: Option<Done>) -> Option<RangeResponse> {
     }
 }
 
-/// The one name that was looked at, alone or after it was moved.
+/// The one entry that was read, alone or after a move.
 pub(super) fn seen(done: Option<Done>) -> Option<KeyValue> {
     let found = match done?.outcome? {
         Outcome::Txn(txn) => found(txn.responses.into_iter().last()),
@@ -428,8 +428,8 @@ pub(super) fn seen(done: Option<Done>) -> Option<KeyValue> {
     found?.kvs.into_iter().next()
 }
 
-/// What a transaction among the operations came to.
-pub(super) fn came_to(done: Option<Done>) -> Option<TxnResponse> {
+/// The result of a nested transaction.
+pub(super) fn txn_result(done: Option<Done>) -> Option<TxnResponse> {
     match done?.outcome? {
         Outcome::Txn(txn) => Some(txn),
         _ => None,

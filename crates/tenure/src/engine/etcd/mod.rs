@@ -1,8 +1,8 @@
 //! etcd.
 //!
-//! Whoever holds or wants a key has an entry below it, on a lease; the oldest is first in the queue. That is the layout of
-//! Go's package `concurrency`, so programs in Go and Tenure exclude each other and wait in one queue. What is asked at
-//! the same time is one transaction. See `docs/engines/etcd.md`.
+//! Each holder and waiter has an entry below the key, on a lease; the oldest is first in the queue. That is the layout of Go's
+//! package `concurrency`, so programs in Go and Tenure exclude each other and wait in one queue. Concurrent requests share one
+//! transaction. See `docs/engines/etcd.md`.
 
 mod client;
 mod leases;
@@ -20,14 +20,14 @@ use async_trait::async_trait;
 use futures_util::future::{join_all, try_join_all};
 
 use self::client::{Connection, Failure};
-use self::leases::{Ears, Lease, Leases, Own, Owned};
+use self::leases::{Lease, Leases, Listeners, Own, Owned};
 use self::messages::{Do, Done, RangeRequest, TimeToLiveRequest, TxnRequest, TxnResponse};
 use self::names::{Entry, Queue, end_of};
 use self::options::LONGEST_TERM;
 pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
 use self::watches::Watches;
 pub use super::Credentials;
-use super::batch::{Ask, Batched, Capacity, Database, Kept, Said, Seen};
+use super::batch::{Batched, Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use super::mailboxes::Mailboxes;
 use super::ordered::Place;
 use super::{
@@ -40,31 +40,30 @@ use crate::promises::{Ends, Promises, Wakes};
 use crate::time::{Moment, pushed_term};
 
 const ENGINE: &str = "etcd";
-/// What servers grant at least where nothing is configured; each client asks its own.
+/// The shortest lease of a server with default settings; each client measures that of its own server.
 const SHORTEST_TERM: Duration = Duration::from_secs(2);
 /// Clients that may wait for one key: each that joins reads the whole queue.
 const LONGEST_QUEUE: usize = 512;
-/// How many of a queue one who joins reads: enough to know who is in.
+/// How many entries a claim reads when it joins a queue: enough to know the holders.
 const LOOK: i64 = 12;
-/// Flights on their way at the same time.
-const LANES: usize = 4;
-/// The most questions in one flight. The server counts those that are nested, too, and takes 128 unless it is told.
+/// Batches in flight at the same time.
+const MOST_BATCHES: usize = 4;
+/// The most requests in one batch. The server counts nested operations, too, and accepts 128 by default.
 const MOST: usize = 120;
 /// Names that are read for one page of a listing.
 const PAGE: i64 = 1000;
-/// The most bytes of values in one flight. Each is in it twice, and the server takes a request of 1.5 MiB, unless it is
-/// told.
+/// The most bytes of values in one batch. Each value is sent twice, and the server accepts 1.5 MiB by default.
 const MOST_BYTES: usize = 512 << 10;
-/// How often a claim is asked for alone, where others change the queue all the time.
+/// How often a claim is tried alone while other clients keep changing the queue.
 const TRIES: usize = 16;
-/// So many of a queue tell who is in, and who comes next.
+/// So many entries of a queue show the holder and the next waiter.
 const HEAD: i64 = 3;
-/// How often it is looked at least for what has ended.
-const LOOKS_AGAIN: Duration = Duration::from_secs(1);
-/// How often what could not be taken away is tried again.
+/// The longest interval between two checks for expired entries.
+const EXPIRY_CHECK: Duration = Duration::from_secs(1);
+/// How soon a failed deletion is retried.
 const TRY_AGAIN: Duration = Duration::from_millis(200);
 
-/// How its URLs are written.
+/// The syntax of this engine's URLs.
 pub(super) const URLS: &[&str] = &["etcd://[user:password@]host[:port][,host[:port]]", "etcds://…"];
 
 /// Connects to the cluster of a URL: `etcd://` or `etcds://[user:password@]host[:port][,host[:port]…]`, with `?prefix=…`,
@@ -76,7 +75,7 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>>
     Ok(Arc::new(Etcd::options(url)?.connect(background).await?))
 }
 
-/// What it promises, unless `max_ttl` makes the longest term shorter, or the server has another shortest one.
+/// The engine's promises, unless `max_ttl` shortens the longest term, or the server has another shortest one.
 pub(super) fn promises() -> Promises {
     Promises {
         engine: ENGINE,
@@ -109,7 +108,7 @@ impl fmt::Debug for Etcd {
 }
 
 impl Etcd {
-    /// How to reach a cluster, from a URL; more can be said before connecting.
+    /// Reads options from a URL; more can be set before connecting.
     ///
     /// # Errors
     /// `Invalid` for a bad URL.
@@ -158,12 +157,12 @@ impl Engine for Etcd {
 }
 
 impl Options {
-    /// Connects. Requests and renewals run where `background` says; give it to the client, too.
+    /// Connects. Requests and renewals run on `background`; give it to the client, too.
     ///
     /// # Errors
     /// As [`open`], without those about URLs.
     pub async fn connect(self, background: &Background) -> Result<Etcd> {
-        // What is asked here leaves nothing behind.
+        // These requests leave nothing behind.
         self.connect_inner(background).await.map_err(|error| named("connect")(error.surely()))
     }
 
@@ -173,9 +172,9 @@ impl Options {
         let requests = Connection::new(self, background.requests(), background);
         requests.connect().await?;
         requests.check_login().await?;
-        // Before it is needed: to a distant server it takes longer than a short term.
+        // Connect early: to a distant server that takes longer than a short term.
         renewals.connect().await?;
-        // What a server grants to one who asks for less. It ends by itself.
+        // The server rounds a short lease up to its minimum. This lease expires by itself.
         let shortest_term = leases::grant(1, &requests, background).await?.term;
         if longest_term < shortest_term {
             let what = format!(
@@ -186,7 +185,7 @@ impl Options {
         let promises = Promises { shortest_term, longest_term, ..promises() };
         let store = Store::new(background, &prefix, promises, (requests, renewals));
         let batched = Batched::new(store.clone(), &prefix, background);
-        // It is new, so nothing is there yet.
+        // The store is new, so the cell is empty.
         let _ = store.mailboxes.set(batched.mailboxes());
         Ok(Etcd { store, batched })
     }
@@ -195,16 +194,16 @@ impl Options {
 struct Store {
     background: Background,
     prefix: String,
-    /// What its names end with: `<pid>@<host>`.
+    /// The suffix of this client's entry names: `<pid>@<host>`.
     identity: String,
     promises: Promises,
     requests: Arc<Connection>,
-    /// Apart, so that claims that wait cannot hold renewals up.
+    /// Separate, so that claims that wait cannot delay renewals.
     renewals: Arc<Connection>,
     leases: Leases,
     owned: Owned,
     watches: Arc<Watches>,
-    ears: Ears,
+    listeners: Listeners,
     mailboxes: OnceLock<Arc<Mailboxes>>,
     on_doubt: Mutex<Option<Doubt>>,
     me: Weak<Store>,
@@ -234,12 +233,12 @@ impl Store {
             leases: Leases::default(),
             owned: Owned::default(),
             watches,
-            ears: Ears::default(),
+            listeners: Listeners::default(),
             mailboxes: OnceLock::new(),
             on_doubt: Mutex::default(),
             me: me.clone(),
         });
-        background.requests().spawn(end_in_time(Arc::downgrade(&store)));
+        background.requests().spawn(expire_entries(Arc::downgrade(&store)));
         store
     }
 
@@ -252,7 +251,7 @@ impl Store {
         Key::new(name.strip_prefix(self.prefix.as_str())?).ok()
     }
 
-    /// The name of an entry that is made now, which is nobody else's from now on, and what stands before its value.
+    /// Reserves the name of a new entry. Returns it, and the header of the entry's value.
     fn name(&self, claim: &Claim, lease: &Lease) -> (Vec<u8>, Vec<u8>) {
         let (directory, since, identity) = (self.directory(&claim.key), names::unix_ms(), &self.identity);
         if claim.value.is_empty() {
@@ -266,20 +265,20 @@ impl Store {
         (self.owned.name(claim.owner, named), Vec::new())
     }
 
-    /// Those who hold a key or wait for it, as far as a question about its queue finds them.
+    /// The holders and waiters of a key, as far as `range` covers them.
     async fn queue(&self, key: &Key, range: RangeRequest) -> Result<Queue, Failure> {
-        Ok(Queue::read(&self.directory(key), self.requests.ask(&range).await?))
+        Ok(Queue::read(&self.directory(key), self.requests.send(&range).await?))
     }
 
-    /// The same, of a question among the operations of a transaction.
+    /// The same, from the result of a range in a transaction.
     fn queue_of(&self, key: &Key, done: Option<Done>) -> Queue {
         Queue::read(&self.directory(key), messages::found(done).unwrap_or_default())
     }
 
-    /// Keeps leases alive. What is on one that has gone is in doubt.
+    /// Keeps leases alive. The owners of entries on a lease that has gone are in doubt.
     async fn keep(&self, leases: &[Arc<Lease>], by: &Arc<Connection>) -> Result<(), Failure> {
         let renewals = leases.iter().map(|lease| async move {
-            // If the server does not know it any more, it knows nothing of what was on it.
+            // If the server has lost the lease, it has lost the entries on it, too.
             if !lease.renew(by, &self.background).await? && lease.lose() {
                 self.owned.on(lease).into_iter().for_each(|owner| self.doubt(owner));
             }
@@ -288,13 +287,13 @@ impl Store {
         join_all(renewals).await.into_iter().collect()
     }
 
-    /// For how long from `asked` an entry lasts at least, by its lease and by what we take away; at most `term`.
-    fn proved(&self, owner: Owner, asked: Moment, term: Duration) -> Duration {
-        let left = self.owned.change(owner, |own| own.proved().since(asked));
+    /// How long after `sent` an entry lasts at least, given its lease and this client's own expiry; at most `term`.
+    fn proved(&self, owner: Owner, sent: Moment, term: Duration) -> Duration {
+        let left = self.owned.change(owner, |own| own.proved().since(sent));
         left.unwrap_or_default().min(term)
     }
 
-    /// Lets an owner ask at once for what it has, which is gone.
+    /// Makes the renewer check an owner at once, because its entry is gone.
     fn doubt(&self, owner: Owner) {
         let doubt = self.on_doubt.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some(doubt) = doubt {
@@ -305,13 +304,13 @@ impl Store {
 
 // Entering and leaving.
 
-/// What one question of a flight waits for.
-enum Asked<'a> {
+/// What the transaction does for one request of a batch.
+enum Planned<'a> {
     Claim(&'a Claim, Own),
     Release(&'a Stake, Own),
-    /// Whether this owner is there at all: claims that were never sent are released, too.
+    /// Checks whether the owner has an entry at all: claims that were never sent are released, too.
     Look(&'a Stake),
-    /// It is not in the flight.
+    /// The request is not in the transaction.
     Alone,
 }
 
@@ -321,116 +320,119 @@ struct Leaving<'a> {
     key: &'a Key,
     name: &'a [u8],
     created: i64,
-    /// Whether it calls the next one: nobody relies on those who leave room for others.
-    calls: bool,
-    /// Who comes after it, as far as that is known: the first of them is called.
+    /// Whether the next waiter is notified: no waiter relies on that from readers or takers of permits.
+    notifies: bool,
+    /// The known successors: the first of them is notified.
     after: &'a [Entry],
 }
 
 impl<'a> Leaving<'a> {
-    /// `alone`: there is no other question about its key in the transaction. An entry cannot be called twice, nor be
-    /// called and deleted, in one.
+    /// `alone`: the transaction has no other request for this key. One transaction cannot notify an entry twice, nor notify and
+    /// delete it.
     fn of(own: &'a Own, alone: bool) -> Leaving<'a> {
         let after = if alone { &own.after[..] } else { &[] };
-        // Those who came after the first of a queue watch it.
-        let calls = own.mode == Mode::Exclusive && !own.came_first;
-        Leaving { key: &own.key, name: &own.name, created: own.created, calls, after }
+        // The first entry of a queue is watched by those that came after it.
+        let notifies = own.mode == Mode::Exclusive && !own.came_first;
+        Leaving { key: &own.key, name: &own.name, created: own.created, notifies, after }
     }
 }
 
 impl Store {
-    /// Questions about different keys, in one transaction.
-    async fn ask_together(&self, asks: &[Ask]) -> Result<Vec<Said>> {
+    /// Executes requests in one transaction.
+    async fn execute_batch(&self, requests: &[Request]) -> Result<Vec<Reply>> {
         let now = self.background.now();
-        let leases = self.leases_for(asks).await?;
-        let (mut asked, mut operations) = (Vec::new(), Vec::new());
+        let leases = self.leases_for(requests).await?;
+        let (mut planned, mut operations) = (Vec::new(), Vec::new());
         let mut room = MOST_BYTES;
-        for (at, ask) in asks.iter().enumerate() {
-            asked.push(match ask {
-                // One that is there already is not entered twice.
-                Ask::Claim(claim) if claim.value.len() <= room && self.owned.get(claim.owner).is_none() => {
+        for (at, request) in requests.iter().enumerate() {
+            planned.push(match request {
+                // An owner that has an entry gets no second one.
+                Request::Claim(claim)
+                    if claim.value.len() <= room && self.owned.get(claim.owner).is_none() =>
+                {
                     room -= claim.value.len();
                     let own = self.entry(claim, leases[&claim.term].clone(), now);
                     operations.push(self.enter(claim, &own));
-                    Asked::Claim(claim, own)
+                    Planned::Claim(claim, own)
                 }
-                Ask::Release(stake) => match self.owned.get(stake.owner) {
+                Request::Release(stake) => match self.owned.get(stake.owner) {
                     Some(own) => {
-                        let mut others = asks[..at].iter().rev().take(1).chain(asks[at + 1..].iter().take(1));
+                        let mut others =
+                            requests[..at].iter().rev().take(1).chain(requests[at + 1..].iter().take(1));
                         let alone = others.all(|other| other.key() != &stake.key);
                         let leaving = Leaving::of(&own, alone);
-                        operations.push(match leaving.calls {
+                        operations.push(match leaving.notifies {
                             true => messages::nested(self.leave(leaving)),
                             false => messages::delete(&own.name),
                         });
-                        Asked::Release(stake, own)
+                        Planned::Release(stake, own)
                     }
                     None => {
-                        // One look at a queue serves all who ask for it.
-                        if !matches!(asked.last(), Some(Asked::Look(last)) if last.key == stake.key) {
+                        // One read of a queue serves all releases of its key.
+                        if !matches!(planned.last(), Some(Planned::Look(last)) if last.key == stake.key) {
                             operations.push(messages::read(messages::directory(&self.directory(&stake.key))));
                         }
-                        Asked::Look(stake)
+                        Planned::Look(stake)
                     }
                 },
-                Ask::Claim(_) => Asked::Alone,
+                Request::Claim(_) => Planned::Alone,
             });
         }
         if operations.is_empty() {
-            return Ok(asked.iter().map(|_| Said::Alone).collect());
+            return Ok(planned.iter().map(|_| Reply::Alone).collect());
         }
         let leases: Vec<Arc<Lease>> = leases.into_values().collect();
-        // Older servers check no rights within nested transactions, and would grant what can be neither renewed nor
-        // released. They do check the branch that is never taken.
-        let rights = asked.iter().filter_map(|asked| match asked {
-            Asked::Claim(_, own) => Some(messages::delete(&own.name)),
+        // Older servers check no rights within nested transactions, and would grant what can be neither renewed nor released.
+        // They do check the branch that is never taken.
+        let rights = planned.iter().filter_map(|planned| match planned {
+            Planned::Claim(_, own) => Some(messages::delete(&own.name)),
             _ => None,
         });
         let txn = messages::given(Vec::new(), operations, rights.collect());
-        let (done, kept) = tokio::join!(self.requests.ask(&txn), self.keep(&leases, &self.requests));
+        let (done, kept) = tokio::join!(self.requests.send(&txn), self.keep(&leases, &self.requests));
         if let Err(failure) = kept {
             // What was proved before still counts.
             tracing::debug!(error = %Error::from(failure), "a lease was not kept alive");
         }
         match done {
-            Ok(done) => Ok(self.take_all_in(asked, done)),
-            // It takes no claim, and so nothing that travels with one.
+            Ok(done) => Ok(self.read_replies(planned, done)),
+            // A full store refuses claims, and with them the whole batch.
             Err(failure) if failure.is_full() => {
-                let error = self.failed(failure, &asked, &leases);
-                let said = |asked: &Asked<'_>| match asked {
-                    Asked::Claim(..) => Said::Refused(error.clone()),
-                    _ => Said::Alone,
+                let error = self.failed(failure, &planned, &leases);
+                let reply = |planned: &Planned<'_>| match planned {
+                    Planned::Claim(..) => Reply::Refused(error.clone()),
+                    _ => Reply::Alone,
                 };
-                Ok(asked.iter().map(said).collect())
+                Ok(planned.iter().map(reply).collect())
             }
-            Err(failure) => Err(self.failed(failure, &asked, &leases)),
+            Err(failure) => Err(self.failed(failure, &planned, &leases)),
         }
     }
 
-    fn take_all_in(&self, asked: Vec<Asked<'_>>, done: TxnResponse) -> Vec<Said> {
+    fn read_replies(&self, planned: Vec<Planned<'_>>, done: TxnResponse) -> Vec<Reply> {
         let revision = done.header.map_or(0, |header| header.revision);
         let (mut done, mut looked) = (done.responses.into_iter(), None::<(&Key, Queue)>);
-        let mut said = Vec::new();
-        for asked in asked {
-            let Asked::Look(stake) = asked else {
+        let mut replies = Vec::new();
+        for planned in planned {
+            let Planned::Look(stake) = planned else {
                 looked = None;
-                said.push(self.take_in(asked, revision, &mut done));
+                replies.push(self.read_reply(planned, revision, &mut done));
                 continue;
             };
             if looked.as_ref().is_none_or(|(key, _)| **key != stake.key) {
                 looked = Some((&stake.key, self.queue_of(&stake.key, done.next())));
             }
             let is_there = looked.as_ref().is_some_and(|(_, queue)| queue.of(stake.owner).is_some());
-            said.push(if is_there { Said::Alone } else { Said::Released(false) });
+            replies.push(if is_there { Reply::Alone } else { Reply::Released(false) });
         }
-        said
+        replies
     }
 
-    /// A lease for each term that is asked for.
-    async fn leases_for(&self, asks: &[Ask]) -> Result<HashMap<Duration, Arc<Lease>>, Failure> {
+    /// A lease for each requested term.
+    async fn leases_for(&self, requests: &[Request]) -> Result<HashMap<Duration, Arc<Lease>>, Failure> {
         let mut leases = HashMap::new();
-        for ask in asks {
-            if let Ask::Claim(Claim { term, .. }) = ask
+        for request in requests {
+            if let Request::Claim(Claim { term, .. }) = request
                 && !leases.contains_key(term)
             {
                 leases.insert(*term, self.leases.of(*term, &self.requests, &self.background).await?);
@@ -439,35 +441,35 @@ impl Store {
         Ok(leases)
     }
 
-    /// A new entry. It is known before it is sent, so that it can be taken back whatever becomes of the answer.
-    fn entry(&self, claim: &Claim, lease: Arc<Lease>, asked: Moment) -> Own {
-        let (name, said) = self.name(claim, &lease);
-        // It is not taken away before the answer is there: that would come first, and find nothing yet.
-        let (key, mode, until) = (claim.key.clone(), claim.mode, asked + Duration::MAX);
-        let hears = claim.join && mode == Mode::Exclusive && self.ears.hear(&name);
+    /// A new entry. It is recorded before it is sent, so that it can be deleted even if the reply is lost.
+    fn entry(&self, claim: &Claim, lease: Arc<Lease>, sent: Moment) -> Own {
+        let (name, header) = self.name(claim, &lease);
+        // The entry does not expire before the reply: the deletion could overtake the claim and find nothing.
+        let (key, mode, until) = (claim.key.clone(), claim.mode, sent + Duration::MAX);
+        let listens = claim.join && mode == Mode::Exclusive && self.listeners.is_listening(&name);
         let (term, after, came_first) = (claim.term, Vec::new(), false);
         let own = Own {
             key,
             name,
-            said,
+            header,
             mode,
             lease,
             may_be_on: Vec::new(),
             changed: 0,
             created: 0,
             term,
-            hears,
+            listens,
             after,
             came_first,
             holds: false,
-            asked,
+            sent,
             until,
         };
         self.owned.insert(claim.owner, own.clone());
         own
     }
 
-    /// Enters where there is no other. Otherwise it takes a place in the queue and looks at it; a try only looks.
+    /// Acquires the key if it has no entry. Otherwise joins the queue and reads it; a try only reads.
     fn enter(&self, claim: &Claim, own: &Own) -> Do {
         let directory = self.directory(&claim.key);
         let put = messages::put(&own.name, own.content(&claim.value), own.lease.id);
@@ -477,8 +479,8 @@ impl Store {
             Mode::Permits { of, .. } => messages::oldest(LOOK + i64::from(of), &directory),
         });
         messages::nested(match claim.join {
-            // Where it waited lately somebody is there: to ask whether costs as much as to look who.
-            true if own.hears => messages::given(Vec::new(), vec![put, look], Vec::new()),
+            // A key for which this client waited lately is probably busy, and the comparison costs as much as the read.
+            true if own.listens => messages::given(Vec::new(), vec![put, look], Vec::new()),
             true => messages::given(
                 vec![messages::nothing_since(&directory, 0)],
                 vec![put.clone()],
@@ -488,131 +490,138 @@ impl Store {
         })
     }
 
-    /// What a flight that failed means: for entries that may be there, and for leases.
-    fn failed(&self, failure: Failure, asked: &[Asked<'_>], leases: &[Arc<Lease>]) -> Error {
-        // If one of several is gone, the members find out which when they go alone.
+    /// Updates entries and leases after a batch failed.
+    fn failed(&self, failure: Failure, planned: &[Planned<'_>], leases: &[Arc<Lease>]) -> Error {
+        // If one of several leases is gone, the requests find out which when they are retried alone.
         if failure.may_come_late() || failure.is_lease_gone() {
             leases.iter().for_each(|lease| lease.retire());
         }
-        for asked in asked {
-            match asked {
-                Asked::Claim(claim, own) if failure.maybe => {
-                    self.owned.change(claim.owner, |known| known.until = own.asked + claim.term);
+        for planned in planned {
+            match planned {
+                Planned::Claim(claim, own) if failure.maybe => {
+                    self.owned.change(claim.owner, |known| known.until = own.sent + claim.term);
                 }
-                Asked::Claim(claim, _) => drop(self.owned.remove(claim.owner)),
-                Asked::Release(_, own) => self.may_leave_late(&failure, own),
-                Asked::Look(_) | Asked::Alone => {}
+                Planned::Claim(claim, _) => drop(self.owned.remove(claim.owner)),
+                Planned::Release(_, own) => self.may_leave_late(&failure, own),
+                Planned::Look(_) | Planned::Alone => {}
             }
         }
         failure.into()
     }
 
-    fn take_in(&self, asked: Asked<'_>, revision: i64, done: &mut impl Iterator<Item = Done>) -> Said {
-        match asked {
-            Asked::Alone | Asked::Look(_) => Said::Alone,
-            Asked::Release(stake, own) => {
+    fn read_reply(
+        &self,
+        planned: Planned<'_>,
+        revision: i64,
+        done: &mut impl Iterator<Item = Done>,
+    ) -> Reply {
+        match planned {
+            Planned::Alone | Planned::Look(_) => Reply::Alone,
+            Planned::Release(stake, own) => {
                 self.owned.remove(stake.owner);
                 let leaving = Leaving::of(&own, false);
-                if !leaving.calls {
-                    return Said::Released(messages::deleted(done.next()).is_some_and(|deleted| deleted > 0));
+                if !leaving.notifies {
+                    return Reply::Released(
+                        messages::deleted(done.next()).is_some_and(|deleted| deleted > 0),
+                    );
                 }
-                let txn = messages::came_to(done.next()).unwrap_or_default();
-                Said::Released(self.left(leaving, txn))
+                let txn = messages::txn_result(done.next()).unwrap_or_default();
+                Reply::Released(self.left(leaving, txn))
             }
-            Asked::Claim(claim, own) => {
-                let Some(txn) = messages::came_to(done.next()) else { return Said::Alone };
+            Planned::Claim(claim, own) => {
+                let Some(txn) = messages::txn_result(done.next()) else { return Reply::Alone };
                 if txn.succeeded && txn.responses.len() == 1 {
                     self.owned.change(claim.owner, |own| own.came_first = true);
-                    return self.granted(claim, revision, own.asked).unwrap_or(Said::Alone);
+                    return self.granted(claim, revision, own.sent).unwrap_or(Reply::Alone);
                 }
                 let queue = self.queue_of(&claim.key, txn.responses.into_iter().last());
                 if claim.join {
-                    let place = queue.place_of_newest(&own.name);
-                    let placed = self.placed(claim, (&own.name, revision), place, &queue, own.asked);
-                    return placed.unwrap_or(Said::Alone);
+                    let position = queue.position_of_newest(&own.name);
+                    let reply = self.reply_at(claim, (&own.name, revision), position, &queue, own.sent);
+                    return reply.unwrap_or(Reply::Alone);
                 }
                 self.owned.remove(claim.owner);
                 match queue.order.admits(claim.mode) {
-                    Err(error) => Said::Refused(error),
-                    // Somebody who shares, or nobody but the holders of longer keys.
-                    Ok(true) => Said::Alone,
-                    Ok(false) => Said::Busy(queue.way(None)),
+                    Err(error) => Reply::Refused(error),
+                    // Only compatible holders were found, or only those of longer keys.
+                    Ok(true) => Reply::Alone,
+                    Ok(false) => Reply::Busy(queue.blocker(None)),
                 }
             }
         }
     }
 
     /// The claim's own entry holds the key. `None`: it was removed meanwhile.
-    fn granted(&self, claim: &Claim, created: i64, asked: Moment) -> Option<Said> {
+    fn granted(&self, claim: &Claim, created: i64, sent: Moment) -> Option<Reply> {
         let made = self.owned.change(claim.owner, |own| {
             own.created = created;
             let made = !std::mem::replace(&mut own.holds, true);
             if made {
-                own.until = asked + claim.term;
+                own.until = sent + claim.term;
             }
             made
         })?;
-        let term = self.proved(claim.owner, asked, claim.term);
-        Some(Said::Granted { raw: u64::try_from(created).ok()?, term, made })
+        let term = self.proved(claim.owner, sent, claim.term);
+        Some(Reply::Granted { raw: u64::try_from(created).ok()?, term, made })
     }
 
-    /// Says where a claim's own entry is. `None`: it is gone, or must not be there.
-    fn placed(
+    /// The reply for a claim's entry at this position. `None`: the entry is gone, or must not be there.
+    fn reply_at(
         &self,
         claim: &Claim,
         (name, created): (&[u8], i64),
-        place: Place,
+        position: Place,
         queue: &Queue,
-        asked: Moment,
-    ) -> Option<Said> {
+        sent: Moment,
+    ) -> Option<Reply> {
         self.owned.change(claim.owner, |own| own.created = created)?;
         queue.order.check(claim.mode, queue.find(name)).ok()?;
-        match place {
-            Place::In => self.granted(claim, created, asked),
+        match position {
+            Place::In => self.granted(claim, created, sent),
             Place::Waits(ahead) if ahead < LONGEST_QUEUE => {
                 self.owned.change(claim.owner, |own| {
-                    // It may have been called already.
+                    // The entry may have been notified already.
                     if !own.holds {
-                        own.asked = own.asked.max(asked);
-                        own.until = asked + pushed_term(claim.term);
+                        own.sent = own.sent.max(sent);
+                        own.until = sent + pushed_term(claim.term);
                     }
                 });
                 if claim.mode == Mode::Exclusive {
                     self.listen(name);
                 }
                 let before = queue.before(name);
-                // With one ahead the queue may be a quiet one: then a watch is as quick as a call.
-                let hears = self.owned.get(claim.owner).is_some_and(|own| own.hears);
-                let is_called = hears && before.len() > 1 && before.iter().all(Entry::calls);
-                self.follow((claim.owner, claim.mode), before, is_called);
-                Some(Said::Busy(queue.way(Some(ahead))))
+                // With one entry ahead the queue may be quiet: then a watch is as quick as a notification.
+                let listens = self.owned.get(claim.owner).is_some_and(|own| own.listens);
+                let is_notified = listens && before.len() > 1 && before.iter().all(Entry::notifies);
+                self.follow((claim.owner, claim.mode), before, is_notified);
+                Some(Reply::Busy(queue.blocker(Some(ahead))))
             }
             Place::Waits(_) | Place::Gone => None,
         }
     }
 
-    async fn claim_alone(&self, claim: &Claim) -> Result<Said> {
+    async fn claim_alone(&self, claim: &Claim) -> Result<Reply> {
         for _ in 0..TRIES {
-            let said = match self.owned.get(claim.owner) {
+            let reply = match self.owned.get(claim.owner) {
                 Some(own) => self.claim_again(claim, &own).await?,
-                None if claim.join => self.ask_together(&[Ask::Claim(claim.clone())]).await?.pop(),
+                None if claim.join => self.execute_batch(&[Request::Claim(claim.clone())]).await?.pop(),
                 None => self.try_alone(claim).await?,
             };
-            match said {
-                None | Some(Said::Alone) => {}
-                Some(said) => return Ok(said),
+            match reply {
+                None | Some(Reply::Alone) => {}
+                Some(reply) => return Ok(reply),
             }
         }
         let what = "the keys below this one change all the time; it was not acquired";
         Err(Error::new(ErrorKind::Unavailable, what).advice("try again, or wait for it"))
     }
 
-    /// Enters only if the queue lets it in at once, and nobody came since that was seen.
-    async fn try_alone(&self, claim: &Claim) -> Result<Option<Said>> {
+    /// Acquires only if the queue admits the claim at once, and no entry was created since the queue was read.
+    async fn try_alone(&self, claim: &Claim) -> Result<Option<Reply>> {
         let (now, directory) = (self.background.now(), self.directory(&claim.key));
         let queue = self.queue(&claim.key, messages::directory(&directory)).await?;
         if !queue.order.admits(claim.mode)? {
-            return Ok(Some(Said::Busy(queue.way(None))));
+            return Ok(Some(Reply::Busy(queue.blocker(None))));
         }
         let lease = self.leases.of(claim.term, &self.requests, &self.background).await?;
         let own = self.entry(claim, lease.clone(), now);
@@ -620,109 +629,113 @@ impl Store {
         let after = messages::read(messages::name(&own.name));
         let unchanged = messages::nothing_since(&directory, queue.revision);
         let txn = messages::given(vec![unchanged], vec![put, after], Vec::new());
-        match self.requests.ask(&txn).await {
+        match self.requests.send(&txn).await {
             Ok(txn) if txn.succeeded => {
-                // Alone in what was read: those who were there before let it in.
+                // Only this entry was read: the earlier ones admitted it.
                 let queue = self.queue_of(&claim.key, txn.responses.into_iter().last());
                 let Some(created) = queue.created(&own.name) else { return Ok(None) };
-                Ok(self.placed(claim, (&own.name, created), queue.place(&own.name), &queue, now))
+                Ok(self.reply_at(claim, (&own.name, created), queue.position(&own.name), &queue, now))
             }
             Ok(_) => {
                 self.owned.remove(claim.owner);
                 Ok(None)
             }
-            Err(failure) => Err(self.failed(failure, &[Asked::Claim(claim, own)], &[lease])),
+            Err(failure) => Err(self.failed(failure, &[Planned::Claim(claim, own)], &[lease])),
         }
     }
 
-    /// Asks as one who has an entry: its value changes, its lease and its place do not.
-    async fn claim_again(&self, claim: &Claim, own: &Own) -> Result<Option<Said>> {
+    /// Claims for an owner that has an entry: its value changes, its lease and its position do not.
+    async fn claim_again(&self, claim: &Claim, own: &Own) -> Result<Option<Reply>> {
         if own.mode != claim.mode {
             let what = format!("{ENGINE} keeps the mode of a hold in its name: it cannot become another one");
             let error = Error::new(ErrorKind::Unsupported, what);
-            return Ok(Some(Said::Refused(error.advice("release it, and acquire it in the other mode"))));
+            return Ok(Some(Reply::Refused(error.advice("release it, and acquire it in the other mode"))));
         }
         let now = self.background.now();
-        let say = messages::say(&own.name, own.content(&claim.value));
+        let update = messages::set_value(&own.name, own.content(&claim.value));
         let look = messages::read(messages::directory(&self.directory(&claim.key)));
         let is_still = messages::is_still(&own.name, own.created);
-        let txn = self.requests.ask(&messages::given(vec![is_still], vec![say, look], Vec::new())).await?;
+        let txn =
+            self.requests.send(&messages::given(vec![is_still], vec![update, look], Vec::new())).await?;
         if !txn.succeeded {
             self.owned.remove(claim.owner);
             return Ok(None);
         }
         let queue = self.queue_of(&claim.key, txn.responses.into_iter().last());
         let created = queue.created(&own.name).unwrap_or(own.created);
-        if let Some(said) = self.placed(claim, (&own.name, created), queue.place(&own.name), &queue, now) {
-            return Ok(Some(said));
+        if let Some(reply) =
+            self.reply_at(claim, (&own.name, created), queue.position(&own.name), &queue, now)
+        {
+            return Ok(Some(reply));
         }
-        // It must not stay there.
+        // The entry must not stay in the queue.
         self.release_alone(&claim.stake()).await?;
         queue.order.check(claim.mode, queue.find(&own.name))?;
         let what = format!("{LONGEST_QUEUE} clients wait for this key already");
-        Ok(Some(Said::Refused(Error::new(ErrorKind::Full, what).advice("try again later"))))
+        Ok(Some(Reply::Refused(Error::new(ErrorKind::Full, what).advice("try again later"))))
     }
 
     /// Releases by owner, also what another client has.
-    async fn release_alone(&self, stake: &Stake) -> Result<Said> {
+    async fn release_alone(&self, stake: &Stake) -> Result<Reply> {
         let Some(own) = self.owned.get(stake.owner) else { return self.release_other(stake).await };
-        let left = self.let_go(Leaving::of(&own, false)).await;
+        let left = self.delete_entry(Leaving::of(&own, false)).await;
         let left = left.inspect_err(|failure| self.may_leave_late(failure, &own))?;
         self.owned.remove(stake.owner);
-        Ok(Said::Released(left))
+        Ok(Reply::Released(left))
     }
 
     /// Releases what another client has.
-    async fn release_other(&self, stake: &Stake) -> Result<Said> {
+    async fn release_other(&self, stake: &Stake) -> Result<Reply> {
         let directory = messages::directory(&self.directory(&stake.key));
         let queue = self.queue(&stake.key, directory).await?;
-        let Some(entry) = queue.of(stake.owner) else { return Ok(Said::Released(false)) };
-        let (name, created, calls) = (&entry.name, entry.created, entry.calls());
-        let leaving = Leaving { key: &stake.key, name, created, calls, after: &[] };
-        Ok(Said::Released(self.let_go(leaving).await?))
+        let Some(entry) = queue.of(stake.owner) else { return Ok(Reply::Released(false)) };
+        let (name, created, notifies) = (&entry.name, entry.created, entry.notifies());
+        let leaving = Leaving { key: &stake.key, name, created, notifies, after: &[] };
+        Ok(Reply::Released(self.delete_entry(leaving).await?))
     }
 
-    /// Deletes an entry. By the time that this arrives it may have left, and another one come by the same name.
-    async fn let_go(&self, mut leaving: Leaving<'_>) -> Result<bool, Failure> {
+    /// Deletes an entry. By the time the request arrives, a new entry may have the same name.
+    async fn delete_entry(&self, mut leaving: Leaving<'_>) -> Result<bool, Failure> {
         let is_still = messages::is_still(leaving.name, leaving.created);
         loop {
             let leave = messages::nested(self.leave(leaving));
             let txn = messages::given(vec![is_still.clone()], vec![leave], Vec::new());
-            match self.requests.ask(&txn).await {
+            match self.requests.send(&txn).await {
                 Ok(txn) => {
-                    let left = messages::came_to(txn.responses.into_iter().next());
+                    let left = messages::txn_result(txn.responses.into_iter().next());
                     return Ok(left.is_some_and(|left| self.left(leaving, left)));
                 }
-                // To call the next one is to write: that one finds its turn by itself.
-                Err(failure) if failure.is_full() && leaving.calls => leaving.calls = false,
+                // A notification is a write, which a full store refuses. The next waiter finds its turn by itself.
+                Err(failure) if failure.is_full() && leaving.notifies => leaving.notifies = false,
                 Err(failure) => return Err(failure),
             }
         }
     }
 
-    /// A release that was not answered may be carried out later. It must not find another entry with this name.
+    /// A release without a reply may be executed later. It must not find another entry with this name.
     fn may_leave_late(&self, failure: &Failure, own: &Own) {
         if failure.may_come_late() {
             own.leases().for_each(|lease| lease.retire());
         }
     }
 
-    /// Deletes an entry, and calls the next one; or looks who that is, if somebody came.
+    /// Deletes an entry and notifies the next waiter; or reads the head of the queue, if an unknown waiter has joined.
     fn leave(&self, entry: Leaving<'_>) -> TxnRequest {
         let (delete, directory) = (messages::delete(entry.name), self.directory(entry.key));
-        if !entry.calls {
+        if !entry.notifies {
             return messages::all(vec![delete]);
         }
         let look = vec![delete.clone(), messages::read(messages::oldest(HEAD, &directory))];
         match entry.after.split_first() {
             Some((next, after)) => {
-                let (is_there, call) = match next.call(after).filter(|_| !after.is_empty()) {
-                    Some(call) => {
-                        (messages::is_as_created(&next.name, next.created), messages::say(&next.name, call))
-                    }
-                    None => (messages::is_still(&next.name, next.created), messages::call(&next.name)),
+                let (is_there, notification) = match next.notification(after).filter(|_| !after.is_empty()) {
+                    Some(notification) => (
+                        messages::is_as_created(&next.name, next.created),
+                        messages::set_value(&next.name, notification),
+                    ),
+                    None => (messages::is_still(&next.name, next.created), messages::notify(&next.name)),
                 };
-                messages::given(vec![is_there], vec![delete, call], look)
+                messages::given(vec![is_there], vec![delete, notification], look)
             }
             None => {
                 messages::given(vec![messages::nothing_since(&directory, entry.created)], vec![delete], look)
@@ -730,21 +743,21 @@ impl Store {
         }
     }
 
-    /// Whether an entry was there when it was to leave. If another one has to be called, that is done.
+    /// Whether the deletion found the entry. Notifies the next waiter if that is still needed.
     fn left(&self, entry: Leaving<'_>, txn: TxnResponse) -> bool {
         let mut done = txn.responses.into_iter();
         let was_there = messages::deleted(done.next()).is_some_and(|deleted| deleted > 0);
         let queue = self.queue_of(entry.key, done.next());
-        // Who is older than the one that left knows of its turn already. Whoever is behind the holder now has lost the one
-        // who would have called it.
+        // An entry older than the deleted one knows of its turn already. The waiter now behind the holder has lost the entry that
+        // would have notified it.
         let behind = [queue.order.holders().first(), queue.order.waiters().first()].into_iter().flatten();
-        let next = behind.into_iter().find(|next| next.calls() && next.created > entry.created);
+        let next = behind.into_iter().find(|next| next.notifies() && next.created > entry.created);
         if let Some(Entry { name, created, .. }) = next {
             let is_still = messages::is_still(name, *created);
-            let call = messages::given(vec![is_still], vec![messages::call(name)], Vec::new());
+            let notification = messages::given(vec![is_still], vec![messages::notify(name)], Vec::new());
             let by = self.requests.clone();
-            // Without it, it finds out a little later.
-            self.background.requests().spawn(async move { by.ask(&call).await.map(drop) });
+            // If this fails, the waiter finds out a little later.
+            self.background.requests().spawn(async move { by.send(&notification).await.map(drop) });
         }
         was_there
     }
@@ -752,28 +765,28 @@ impl Store {
 
 // Renewing.
 
-/// What is asked for one stake: where its answers are.
+/// Where the results for one stake are.
 struct Renewal {
     own: Own,
-    /// Among those about names: of one that holds, is moved, or may have been.
+    /// The index in `names`, for an entry that holds, is moved, or may have been.
     name: Option<usize>,
-    /// Among those about queues: of one that waits.
+    /// The index in `directories`, for an entry that waits.
     directory: Option<usize>,
 }
 
 /// The operations of a renewal.
 #[derive(Default)]
-struct Questions {
-    /// Looks at single names, or moves of entries, which look first.
+struct RenewalOperations {
+    /// Reads of single names, or moves of entries, which read them, too.
     names: Vec<Do>,
-    /// Looks at whole queues, one for each.
+    /// Reads of whole queues, one for each.
     directories: Vec<Do>,
     directory_of: HashMap<Vec<u8>, usize>,
-    /// What is to be kept alive.
+    /// The leases to keep alive.
     leases: Vec<Arc<Lease>>,
 }
 
-impl Questions {
+impl RenewalOperations {
     fn directory(&mut self, directory: Vec<u8>) -> usize {
         let next = self.directories.len();
         *self.directory_of.entry(directory).or_insert_with_key(|directory| {
@@ -790,22 +803,22 @@ impl Questions {
 }
 
 impl Store {
-    /// One answer per stake, in order.
-    async fn renew_all(&self, stakes: &[Stake], stay: bool) -> Result<Vec<Kept>, Failure> {
+    /// One reply per stake, in order.
+    async fn renew_all(&self, stakes: &[Stake], pinned: bool) -> Result<Vec<RenewReply>, Failure> {
         let now = self.background.now();
-        let (mut asked, mut questions) = (Vec::new(), Questions::default());
+        let (mut planned, mut operations) = (Vec::new(), RenewalOperations::default());
         for stake in stakes {
-            asked.push(self.to_renew(stake, now, stay, &mut questions).await?);
+            planned.push(self.to_renew(stake, now, pinned, &mut operations).await?);
         }
         let by = &self.renewals;
         let (names, directories) =
-            (self.in_flights(questions.names, by), self.in_flights(questions.directories, by));
+            (self.in_batches(operations.names, by), self.in_batches(operations.directories, by));
         let ((), names, directories) =
-            tokio::try_join!(self.keep(&questions.leases, by), names, directories)?;
+            tokio::try_join!(self.keep(&operations.leases, by), names, directories)?;
         let (mut names, directories) = (names.into_iter().map(Some).collect::<Vec<_>>(), directories);
         let mut queues: Vec<Option<Queue>> = directories.iter().map(|_| None).collect();
-        let answers = stakes.iter().zip(asked).map(|(stake, asked)| {
-            let Some(Renewal { own, name, directory }) = asked else { return Kept::Lost };
+        let answers = stakes.iter().zip(planned).map(|(stake, planned)| {
+            let Some(Renewal { own, name, directory }) = planned else { return RenewReply::Lost };
             let seen = name.and_then(|at| messages::seen(names[at].take()));
             let seen = seen.filter(|seen| own.created == 0 || seen.create_revision == own.created);
             if let Some(seen) = &seen {
@@ -819,7 +832,7 @@ impl Store {
                     self.still_waits(stake, &own, queue, now)
                 }
             };
-            if matches!(kept, Kept::Lost) {
+            if matches!(kept, RenewReply::Lost) {
                 self.owned.remove(stake.owner);
             }
             kept
@@ -827,15 +840,15 @@ impl Store {
         Ok(answers.collect())
     }
 
-    /// What is to be asked for a stake. `None`: it has no entry any more. `stays`: it is not moved to another lease.
+    /// Adds the operations for a stake. `None`: its entry is gone. `pinned`: the entry is not moved to another lease.
     async fn to_renew(
         &self,
         stake: &Stake,
         now: Moment,
-        stays: bool,
-        questions: &mut Questions,
+        pinned: bool,
+        operations: &mut RenewalOperations,
     ) -> Result<Option<Renewal>, Failure> {
-        // From here on it is not taken away before the answer counts.
+        // From here on the entry does not expire before the reply counts.
         let Some(own) = self.owned.change(stake.owner, |own| {
             let term = if own.holds { own.lease.term.max(stake.term) } else { pushed_term(stake.term) };
             own.until = own.until.max(now + term);
@@ -843,9 +856,9 @@ impl Store {
         }) else {
             return Ok(None);
         };
-        let to = if stays { own.lease.clone() } else { self.lease_for(stake, &own).await? };
+        let to = if pinned { own.lease.clone() } else { self.lease_for(stake, &own).await? };
         let noted = self.owned.change(stake.owner, |own| {
-            // It may have entered meanwhile: then it does not go where it was to wait.
+            // The entry may hold the key by now: then it does not move to a waiter's short lease.
             let moves = to.id != own.lease.id && (!own.holds || to.term >= own.lease.term);
             if moves {
                 own.leaves_for(&to);
@@ -853,71 +866,75 @@ impl Store {
             (own.clone(), moves)
         });
         let Some((own, moves)) = noted else { return Ok(None) };
-        // If it is moved, it does not matter how long it would have stayed.
-        own.leases().skip(usize::from(moves)).for_each(|lease| questions.lease(lease));
+        // The lease that an entry leaves needs no keep-alive.
+        own.leases().skip(usize::from(moves)).for_each(|lease| operations.lease(lease));
         let name = (own.holds || !own.may_be_on.is_empty()).then(|| {
-            questions.names.push(if moves {
+            operations.names.push(if moves {
                 messages::carry(&own.name, own.created, (own.lease.id, to.id))
             } else {
                 messages::read(messages::name(&own.name))
             });
-            questions.names.len() - 1
+            operations.names.len() - 1
         });
-        let directory = (!own.holds).then(|| questions.directory(self.directory(&own.key)));
+        let directory = (!own.holds).then(|| operations.directory(self.directory(&own.key)));
         Ok(Some(Renewal { own, name, directory }))
     }
 
-    /// One with the term of the stake, but not shorter than what it has; for one who waits a short one, so that a dead
-    /// client holds up those behind it for a moment only.
+    /// For a holder, a lease with the stake's term, but not shorter than its current one. For a waiter a short one, so that a
+    /// dead client delays the waiters behind it only briefly.
     async fn lease_for(&self, stake: &Stake, own: &Own) -> Result<Arc<Lease>, Failure> {
-        let place = pushed_term(stake.term);
+        let short = pushed_term(stake.term);
         let fits = match own.holds {
             true => own.lease.term >= stake.term,
-            false => own.lease.term < place + Duration::from_secs(1),
+            false => own.lease.term < short + Duration::from_secs(1),
         };
         if fits && !own.lease.is_retired() {
             return Ok(own.lease.clone());
         }
-        let term = if own.holds { stake.term.max(own.lease.term) } else { place };
+        let term = if own.holds { stake.term.max(own.lease.term) } else { short };
         self.leases.of(term, &self.renewals, &self.background).await
     }
 
-    /// Carries out operations, as many at a time as the server takes.
-    async fn in_flights(&self, mut operations: Vec<Do>, by: &Arc<Connection>) -> Result<Vec<Done>, Failure> {
-        let mut flights = Vec::new();
+    /// Executes operations, as many per transaction as the server accepts.
+    async fn in_batches(&self, mut operations: Vec<Do>, by: &Arc<Connection>) -> Result<Vec<Done>, Failure> {
+        let mut batches = Vec::new();
         while !operations.is_empty() {
             let rest = operations.split_off(operations.len().min(MOST));
             let txn = messages::all(std::mem::replace(&mut operations, rest));
-            flights.push(async move { by.ask(&txn).await });
+            batches.push(async move { by.send(&txn).await });
         }
-        let done = try_join_all(flights).await?;
+        let done = try_join_all(batches).await?;
         Ok(done.into_iter().flat_map(|done| done.responses).collect())
     }
 
-    fn still_waits(&self, stake: &Stake, asked: &Own, queue: &Queue, now: Moment) -> Kept {
-        match queue.place(&asked.name) {
-            Place::Gone => Kept::Lost,
+    fn still_waits(&self, stake: &Stake, own: &Own, queue: &Queue, now: Moment) -> RenewReply {
+        match queue.position(&own.name) {
+            Place::Gone => RenewReply::Lost,
             Place::In => {
                 self.owned.change(stake.owner, |own| own.holds = true);
                 self.kept(stake, true, now)
             }
             Place::Waits(ahead) => {
                 let is_there = self.owned.change(stake.owner, |own| {
-                    own.asked = own.asked.max(now);
+                    own.sent = own.sent.max(now);
                     !own.is_gone()
                 });
-                self.follow((stake.owner, asked.mode), queue.before(&asked.name), false);
-                if is_there == Some(true) { Kept::Waits(queue.way(Some(ahead))) } else { Kept::Lost }
+                self.follow((stake.owner, own.mode), queue.before(&own.name), false);
+                if is_there == Some(true) {
+                    RenewReply::Waits(queue.blocker(Some(ahead)))
+                } else {
+                    RenewReply::Lost
+                }
             }
         }
     }
 
-    /// It lasts as long as its lease is proved, if both are there.
-    fn kept(&self, stake: &Stake, is_there: bool, now: Moment) -> Kept {
+    /// An entry lasts as long as its lease is proved, if both exist.
+    fn kept(&self, stake: &Stake, is_there: bool, now: Moment) -> RenewReply {
         let term = self.owned.change(stake.owner, |own| (!own.is_gone()).then_some(own.lease.term)).flatten();
         match term.filter(|_| is_there) {
-            Some(term) => Kept::Holds(self.proved(stake.owner, now, term)),
-            None => Kept::Lost,
+            Some(term) => RenewReply::Holds(self.proved(stake.owner, now, term)),
+            None => RenewReply::Lost,
         }
     }
 }
@@ -928,34 +945,34 @@ fn holder(entry: &Entry, remaining: Duration) -> Holder {
     Holder { owner, mode, remaining, raw: u64::try_from(entry.created).ok(), host, since_unix_ms, value }
 }
 
-/// Takes entries away whose time is over, as long as the store lives.
-async fn end_in_time(store: Weak<Store>) {
+/// Deletes expired entries, as long as the store lives.
+async fn expire_entries(store: Weak<Store>) {
     loop {
         let Some(now) = store.upgrade() else { return };
         let time = now.background.now();
-        let (ended, next) = now.owned.due(time, time + LOOKS_AGAIN);
+        let (ended, next) = now.owned.due(time, time + EXPIRY_CHECK);
         let sooner = now.owned.sooner.clone();
         if !ended.is_empty() {
             let by = now.requests.clone();
-            now.background.requests().spawn(take_away(ended, by, store.clone()));
+            now.background.requests().spawn(delete_expired(ended, by, store.clone()));
         }
         drop(now);
         tokio::select! {
             () = sooner.notified() => {}
-            // A timer stands still while the machine is suspended, the clock does not.
+            // A timer pauses while the machine is suspended, the clock does not.
             () = tokio::time::sleep(next.since(time)) => {}
         }
     }
 }
 
-/// Deletes entries, or at last sees to it that their leases end. Nobody is called: whoever waits finds its turn by itself.
-async fn take_away(ended: Vec<Own>, by: Arc<Connection>, store: Weak<Store>) {
+/// Deletes entries, or failing that lets their leases expire. Sends no notification: waiters find their turn by themselves.
+async fn delete_expired(ended: Vec<Own>, by: Arc<Connection>, store: Weak<Store>) {
     for some in ended.chunks(MOST) {
         let deletions: Vec<Do> = some.iter().map(|own| messages::delete(&own.name)).collect();
         let txn = messages::all(deletions);
-        while by.ask(&txn).await.is_err() {
+        while by.send(&txn).await.is_err() {
             some.iter().flat_map(Own::leases).for_each(|lease| lease.retire());
-            // Nobody else keeps them alive then.
+            // Nothing keeps these leases alive then.
             if some.iter().all(Own::is_gone) || Arc::strong_count(&by) == 1 {
                 break;
             }
@@ -980,21 +997,21 @@ impl Database for Store {
 
     fn capacity(&self) -> Capacity {
         let limit = self.requests.limit();
-        // Two claims of one key in one transaction would both succeed (R16): what they make has one revision.
-        Capacity { limit, flights: LANES, requests: MOST, of_a_key: MOST, ends_with_a_claim: true }
+        // Two claims of one key in one transaction would both succeed (R16): their entries have the same revision.
+        Capacity { limit, batches: MOST_BATCHES, requests: MOST, of_a_key: MOST, ends_with_a_claim: true }
     }
 
-    async fn fly(&self, asks: &[Ask], alone: bool) -> Result<Vec<Said>> {
-        match asks {
-            [Ask::Claim(claim)] if alone => Ok(vec![self.claim_alone(claim).await?]),
-            [Ask::Release(stake)] if alone => Ok(vec![self.release_alone(stake).await?]),
-            _ => self.ask_together(asks).await,
+    async fn execute(&self, requests: &[Request], alone: bool) -> Result<Vec<Reply>> {
+        match requests {
+            [Request::Claim(claim)] if alone => Ok(vec![self.claim_alone(claim).await?]),
+            [Request::Release(stake)] if alone => Ok(vec![self.release_alone(stake).await?]),
+            _ => self.execute_batch(requests).await,
         }
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Kept>> {
+    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
         match self.renew_all(stakes, false).await {
-            // What is moved is written.
+            // Moving an entry is a write.
             Err(failure) if failure.is_full() => Ok(self.renew_all(stakes, true).await?),
             kept => Ok(kept?),
         }
@@ -1008,18 +1025,18 @@ impl Database for Store {
         Err(timeless())
     }
 
-    async fn look(&self, key: &Key) -> Result<Seen> {
+    async fn look(&self, key: &Key) -> Result<Snapshot> {
         let directory = self.directory(key);
         let queue = self.queue(key, messages::directory(&directory)).await?;
         let mut left: BTreeMap<i64, Duration> =
             queue.order.holders().iter().map(|entry| (entry.lease, Duration::ZERO)).collect();
         let leases: Vec<i64> = left.keys().copied().collect();
-        let asked = leases.into_iter().map(|id| async move {
-            let answer = self.requests.ask(&TimeToLiveRequest { id }).await?;
-            // Gone since: then its holder is, too.
+        let lookups = leases.into_iter().map(|id| async move {
+            let answer = self.requests.send(&TimeToLiveRequest { id }).await?;
+            // If the lease has expired since, so has its holder.
             Ok::<_, Failure>((id, u64::try_from(answer.ttl).ok()))
         });
-        for (lease, seconds) in try_join_all(asked).await? {
+        for (lease, seconds) in try_join_all(lookups).await? {
             match seconds {
                 Some(seconds) => left.insert(lease, Duration::from_secs(seconds)),
                 None => left.remove(&lease),
@@ -1027,7 +1044,7 @@ impl Database for Store {
         }
         let holders =
             queue.order.holders().iter().filter_map(|entry| Some(holder(entry, *left.get(&entry.lease)?)));
-        Ok(Seen {
+        Ok(Snapshot {
             holders: holders.collect(),
             waiters: queue.order.waiters().iter().filter_map(|entry| entry.owner).collect(),
             note: None,
@@ -1045,7 +1062,7 @@ impl Database for Store {
         };
         let found = self
             .requests
-            .ask(&RangeRequest { key, range_end, limit: PAGE, keys_only: true, ..RangeRequest::default() })
+            .send(&RangeRequest { key, range_end, limit: PAGE, keys_only: true, ..RangeRequest::default() })
             .await?;
         // The name after the last one: a directory is longer than any name in it that was seen.
         let next = found.kvs.last().filter(|_| found.more).map(|last| {
@@ -1055,7 +1072,7 @@ impl Database for Store {
         });
         let candidates = found.kvs.iter().filter(|found| names::may_be_entry(&found.key));
         let looks = candidates.map(|found| messages::read(messages::name(&found.key))).collect();
-        let seen = self.in_flights(looks, &self.requests).await?.into_iter();
+        let seen = self.in_batches(looks, &self.requests).await?.into_iter();
         let mut keys: Vec<Key> =
             seen.filter_map(|seen| self.key_of(names::read(messages::seen(Some(seen))?)?)).collect();
         keys.dedup();

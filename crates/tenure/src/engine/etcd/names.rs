@@ -1,26 +1,26 @@
 //! Which names stand for a key on etcd (R9, R10). A wire format: other versions read them, and so do programs in Go.
 //!
-//! Whoever holds or wants a key has an entry below `<prefix><key>/`. The oldest is first in the queue, by the revision it
-//! was created at. That is the layout of Go's package `concurrency`, whose entries are named by their lease, `<lease>`.
+//! Each holder and waiter has an entry below `<prefix><key>/`. The oldest, by create revision, is first in the queue. That is the
+//! layout of Go's package `concurrency`, whose entries are named by their lease, `<lease>`.
 //!
 //! | ours | its value |
 //! | --- | --- |
 //! | `<lease>.<number>.<mode>..<pid>@<host>` | `<owner>.<since>`, and `.<value>` if it was given one later |
-//! | `<lease>.<owner>.<mode>.<since>.<pid>@<host>`, if it has a value from the start | the holder's own: so whoever leads is seen by programs in Go, too |
+//! | `<lease>.<owner>.<mode>.<since>.<pid>@<host>`, if it has a value from the start | the holder's own: so programs in Go see the leader, too |
 //!
 //! The lease in the name is the first that the entry had. Lease, owner and since are hexadecimal.
 //!
-//! Whoever is called has more in its value, `<owner>.<since>;<next>;<next>…`: those who come after it, each as
+//! An entry that was notified has more in its value, `<owner>.<since>;<next>;<next>…`: its successors, each as
 //! `<name>,<created>,<owner>.<since>`. The name is without the directory's.
 //!
-//! The first form is used again and again. The server remembers each name that it ever had until somebody compacts its
-//! history, and each question about a queue costs time for all of them: a busy lock would become slower by the minute.
+//! Names of the first form are reused. The server remembers each name that it ever had until its history is compacted, and each
+//! read of a queue costs time for all of them: a busy lock would become slower by the minute.
 
 use std::time::SystemTime;
 
 use super::messages::{KeyValue, RangeResponse};
 use crate::engine::Mode;
-use crate::engine::batch::Way;
+use crate::engine::batch::Blocker;
 use crate::engine::ordered::{self, Ordered, Place, read_word, word};
 use crate::key::{Key, Owner};
 
@@ -29,7 +29,7 @@ pub(super) fn directory(prefix: &str, key: &Key) -> Vec<u8> {
     format!("{prefix}{key}/").into_bytes()
 }
 
-/// What names of this process's entries end with. It separates nothing and is not too long.
+/// The suffix of this process's entry names. It has no separators and a bounded length.
 pub(super) fn identity() -> String {
     let name = rustix::system::uname();
     let plain = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '_' };
@@ -43,7 +43,7 @@ pub(super) fn unix_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(0)
 }
 
-/// The name of an entry that others have had before, and will have again: the one with this number.
+/// The reusable entry name with this number.
 pub(super) fn numbered(directory: &[u8], lease: i64, number: u32, mode: Mode, identity: &str) -> Vec<u8> {
     let mode = word(mode);
     [directory, format!("{lease:x}.{number}.{mode}..{identity}").as_bytes()].concat()
@@ -85,23 +85,23 @@ fn below(name: &[u8]) -> usize {
     name.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1)
 }
 
-/// Who comes after an entry that was called, by what was in it before and what is now. `None`: that is no call that says
-/// so. A value that is the holder's own says nothing, whatever it looks like.
-pub(super) fn called(name: &[u8], said: &[u8], content: &[u8]) -> Option<Vec<Entry>> {
-    let nexts = content.strip_prefix(said).filter(|_| !said.is_empty())?.strip_prefix(b";")?;
+/// The successors that a notification lists, given the entry's header and its new content. `None`: the content is no such
+/// notification. A holder's own value never is one, whatever it looks like.
+pub(super) fn successors(name: &[u8], header: &[u8], content: &[u8]) -> Option<Vec<Entry>> {
+    let nexts = content.strip_prefix(header).filter(|_| !header.is_empty())?.strip_prefix(b";")?;
     let entry = |next: &[u8]| {
         let mut parts = next.splitn(3, |byte| *byte == b',');
         let (next, created, content) = (parts.next()?, parts.next()?, parts.next()?);
         let created = i64::from_str_radix(std::str::from_utf8(created).ok()?, 16).ok()?;
         let (key, value) = ([&name[..below(name)], next].concat(), content.to_vec());
-        // Which lease it is on matters to nobody here.
+        // The lease does not matter here.
         let found = KeyValue { key, create_revision: created, mod_revision: created, value, lease: 1 };
         Some(read(found)?.1)
     };
     nexts.split(|byte| *byte == b';').map(entry).collect()
 }
 
-/// One who holds a key or waits for it.
+/// A holder or a waiter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) name: Vec<u8>,
@@ -109,7 +109,7 @@ pub(super) struct Entry {
     is_ours: bool,
     /// `None`: not one of ours.
     pub(super) owner: Option<Owner>,
-    /// Since when it is there, by the clock of its process. Known when the owner is.
+    /// When the entry was created, by the clock of its process. Known when the owner is.
     pub(super) since: Option<u64>,
     pub(super) mode: Mode,
     pub(super) created: i64,
@@ -120,26 +120,27 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// Whether it listens for calls, and calls the next one when it leaves.
-    pub(super) fn calls(&self) -> bool {
+    /// Whether the entry's client listens for notifications, and notifies the next waiter on release.
+    pub(super) fn notifies(&self) -> bool {
         self.is_ours && self.mode == Mode::Exclusive
     }
 
-    /// What is in it, if nobody has changed that, and it is no value of its own.
+    /// The entry's content, if that is unchanged and has no value of the holder's.
     fn content(&self) -> Option<Vec<u8>> {
         let (owner, since) = self.owner.zip(self.since).filter(|_| self.value.is_empty())?;
         (self.changed == self.created).then(|| content(owner, since))
     }
 
-    /// What tells it that it is in, and who comes after it. `None`: it cannot be told by that.
-    pub(super) fn call(&self, after: &[Entry]) -> Option<Vec<u8>> {
-        let mut call = self.content()?;
+    /// The content that tells this entry that it holds the key, and lists its successors. `None`: it cannot be told that way.
+    pub(super) fn notification(&self, after: &[Entry]) -> Option<Vec<u8>> {
+        let mut notification = self.content()?;
         for next in after {
             let Some(content) = next.content() else { break };
             let created = format!(",{:x},", next.created);
-            call.extend([b";", &next.name[below(&next.name)..], created.as_bytes(), &content].concat());
+            notification
+                .extend([b";", &next.name[below(&next.name)..], created.as_bytes(), &content].concat());
         }
-        Some(call)
+        Some(notification)
     }
 
     /// `pid@host` of its process, if it is one of ours.
@@ -152,7 +153,7 @@ impl Entry {
 /// The directory that a name is in, and whose entry it is. `None` for what is no entry: it is ignored.
 pub(super) fn read(found: KeyValue) -> Option<(usize, Entry)> {
     let KeyValue { key: name, create_revision: created, mod_revision: changed, lease, value } = found;
-    // An entry that would stay for ever is none.
+    // A key without a lease would stay for ever, and is no entry.
     if lease == 0 {
         return None;
     }
@@ -170,7 +171,7 @@ pub(super) fn read(found: KeyValue) -> Option<(usize, Entry)> {
     let (owner, since, value) = match since {
         "" => {
             whose.parse::<u32>().ok()?;
-            said(value)
+            parse_content(value)
         }
         since => (Some(whose.parse().ok()?), u64::from_str_radix(since, 16).ok(), value),
     };
@@ -186,16 +187,16 @@ pub(super) fn may_be_entry(name: &[u8]) -> bool {
 }
 
 /// Takes the content of a numbered entry apart.
-fn said(content: Vec<u8>) -> (Option<Owner>, Option<u64>, Vec<u8>) {
+fn parse_content(content: Vec<u8>) -> (Option<Owner>, Option<u64>, Vec<u8>) {
     let mut parts = content.splitn(3, |byte| *byte == b'.');
     let mut text = || std::str::from_utf8(parts.next()?).ok();
     let (owner, since) = (text().and_then(|owner| owner.parse().ok()), text());
-    let (since, is_called) = match since.and_then(|since| since.split_once(';')) {
+    let (since, is_notified) = match since.and_then(|since| since.split_once(';')) {
         Some((since, _)) => (Some(since), true),
         None => (since, false),
     };
     let since = since.and_then(|since| u64::from_str_radix(since, 16).ok());
-    let value = parts.next().filter(|_| !is_called).unwrap_or_default().to_vec();
+    let value = parts.next().filter(|_| !is_notified).unwrap_or_default().to_vec();
     (owner, since, value)
 }
 
@@ -231,20 +232,20 @@ impl Queue {
         self.order.entries.iter().position(|entry| entry.name == name)
     }
 
-    pub(super) fn place(&self, name: &[u8]) -> Place {
+    pub(super) fn position(&self, name: &[u8]) -> Place {
         self.order.place(self.find(name))
     }
 
-    /// Where an entry is that was made as the queue was read: if it is not among the oldest, it is the last.
-    pub(super) fn place_of_newest(&self, name: &[u8]) -> Place {
+    /// The position of an entry that was created as the queue was read: if it is not among the oldest, it is the last.
+    pub(super) fn position_of_newest(&self, name: &[u8]) -> Place {
         let waiting = self.order.waiters().len();
-        match (self.place(name), self.beyond) {
+        match (self.position(name), self.beyond) {
             (Place::Gone, Some(beyond @ 1..)) if waiting > 0 => Place::Waits(waiting + beyond - 1),
-            (place, _) => place,
+            (position, _) => position,
         }
     }
 
-    /// Those who are before an entry, or all if it is not there.
+    /// The entries ahead of one, or all if it is not there.
     pub(super) fn before(&self, name: &[u8]) -> &[Entry] {
         self.order.before(self.find(name))
     }
@@ -259,10 +260,10 @@ impl Queue {
         self.order.entries.iter().find(|entry| entry.owner == Some(owner))
     }
 
-    /// What is in the way of somebody.
-    pub(super) fn way(&self, ahead: Option<usize>) -> Way {
+    /// What blocks a claim.
+    pub(super) fn blocker(&self, ahead: Option<usize>) -> Blocker {
         let holder = self.order.entries.first().and_then(Entry::host).map(str::to_owned);
-        Way { ahead, ends_in: None, holder }
+        Blocker { ahead, ends_in: None, holder }
     }
 }
 
@@ -303,16 +304,16 @@ mod tests {
     #[test]
     fn golden_names_that_are_used_again() {
         let (directory, owner) = (b"app:orders/42/", Owner::from_id(0xab));
-        let said = content(owner, 0x19af);
-        assert_eq!(String::from_utf8(said.clone()).unwrap(), format!("{}ab.19af", "0".repeat(30)));
+        let header = content(owner, 0x19af);
+        assert_eq!(String::from_utf8(header.clone()).unwrap(), format!("{}ab.19af", "0".repeat(30)));
         for (mode, word) in MODES {
             let name = numbered(directory, 0x694d, 3, mode, "12@host.example");
             let golden = format!("app:orders/42/694d.3.{word}..12@host.example");
             assert_eq!(String::from_utf8(name).unwrap(), golden);
             for (content, owner, value) in [
-                (said.clone(), Some(owner), &b""[..]),
-                ([&said[..], b".later.on"].concat(), Some(owner), b"later.on"),
-                // Somebody has emptied it.
+                (header.clone(), Some(owner), &b""[..]),
+                ([&header[..], b".later.on"].concat(), Some(owner), b"later.on"),
+                // Another program has emptied the value.
                 (Vec::new(), None, b""),
             ] {
                 let (at, entry) = found(&golden, 5, &content).unwrap();
@@ -328,38 +329,38 @@ mod tests {
         let (directory, created) = (b"app:orders/42/", 7);
         let content_of = |owner| content(Owner::from_id(owner), 0x19af);
         let entry = |owner, content: Option<&[u8]>| {
-            let said = content.map_or_else(|| content_of(owner), <[u8]>::to_vec);
+            let header = content.map_or_else(|| content_of(owner), <[u8]>::to_vec);
             let key = numbered(directory, 0x694d, 3, Mode::Exclusive, "12@host.example");
-            read(KeyValue { key, create_revision: created, mod_revision: created, value: said, lease: 5 })
+            read(KeyValue { key, create_revision: created, mod_revision: created, value: header, lease: 5 })
                 .unwrap()
                 .1
         };
         let (next, after) = (entry(0xab, None), [entry(0xac, None), entry(0xad, None)]);
-        let call = next.call(&after).unwrap();
+        let notification = next.notification(&after).unwrap();
         let zeros = "0".repeat(30);
         let golden = format!(
             "{zeros}ab.19af;694d.3.x..12@host.example,7,{zeros}ac.19af;694d.3.x..12@host.example,7,{zeros}ad.19af"
         );
-        assert_eq!(String::from_utf8(call.clone()).unwrap(), golden);
-        let told = called(&next.name, &content_of(0xab), &call).unwrap();
-        assert_eq!(told, after.clone().map(|after| Entry { lease: 1, ..after }));
-        // Whoever reads it sees who it is.
-        assert_eq!(entry(0, Some(&call)), Entry { value: Vec::new(), ..next.clone() });
-        assert_eq!(next.call(&[]).unwrap(), content_of(0xab), "nobody comes after it");
-        // Somebody who wrote into it may have said more.
-        assert_eq!(Entry { changed: 8, ..next.clone() }.call(&after), None);
-        assert_eq!(Entry { value: b"mine".to_vec(), ..next }.call(&after), None);
-        let (name, said) = (&told[0].name, content_of(0xab));
-        for (said, content) in [
-            (&said, &said),
-            // Of another one who had the name.
-            (&content_of(0xac), &call),
+        assert_eq!(String::from_utf8(notification.clone()).unwrap(), golden);
+        let listed = successors(&next.name, &content_of(0xab), &notification).unwrap();
+        assert_eq!(listed, after.clone().map(|after| Entry { lease: 1, ..after }));
+        // A reader still sees the owner.
+        assert_eq!(entry(0, Some(&notification)), Entry { value: Vec::new(), ..next.clone() });
+        assert_eq!(next.notification(&[]).unwrap(), content_of(0xab), "nobody comes after it");
+        // An entry that was rewritten may contain more.
+        assert_eq!(Entry { changed: 8, ..next.clone() }.notification(&after), None);
+        assert_eq!(Entry { value: b"mine".to_vec(), ..next }.notification(&after), None);
+        let (name, header) = (&listed[0].name, content_of(0xab));
+        for (header, content) in [
+            (&header, &header),
+            // Of an earlier owner of the name.
+            (&content_of(0xac), &notification),
             // Values of the holder's, given later and from the start.
-            (&said, &[&said[..], b".", &call[said.len()..]].concat()),
-            (&Vec::new(), &call),
-            (&Vec::new(), &call[said.len()..].to_vec()),
+            (&header, &[&header[..], b".", &notification[header.len()..]].concat()),
+            (&Vec::new(), &notification),
+            (&Vec::new(), &notification[header.len()..].to_vec()),
         ] {
-            assert_eq!(called(name, said, content), None, "{}", String::from_utf8_lossy(content));
+            assert_eq!(successors(name, header, content), None, "{}", String::from_utf8_lossy(content));
         }
     }
 
@@ -411,7 +412,7 @@ mod tests {
                 ..KeyValue::default()
             })
             .collect();
-        // As the store answers: by name.
+        // In the order of the store's reply: by name.
         kvs.sort_by(|one, other| one.key.cmp(&other.key));
         let nested = owned(b"k/longer/", 5, Owner::from_id(1), Mode::Exclusive, 1, "1@h");
         kvs.push(KeyValue { key: nested, create_revision: 1, lease: 5, ..KeyValue::default() });
@@ -421,18 +422,18 @@ mod tests {
     #[test]
     fn the_oldest_is_in_and_keys_below_do_not_count() {
         let (queue, names) = queue(&[Mode::Exclusive, Mode::Exclusive, Mode::Shared]);
-        let places: Vec<_> = names.iter().map(|name| queue.place(name)).collect();
-        assert_eq!(places, [Place::In, Place::Waits(0), Place::Waits(1)]);
+        let positions: Vec<_> = names.iter().map(|name| queue.position(name)).collect();
+        assert_eq!(positions, [Place::In, Place::Waits(0), Place::Waits(1)]);
         assert_eq!((queue.order.holders().len(), queue.order.waiters().len()), (1, 2));
         assert_eq!(queue.before(&names[1]).len(), 1);
-        assert_eq!(queue.place(b"k/5.x"), Place::Gone);
+        assert_eq!(queue.position(b"k/5.x"), Place::Gone);
     }
 
     #[test]
     fn those_who_share_are_in_together_and_do_not_pass_a_writer() {
         let (queue, names) = queue(&[Mode::Shared, Mode::Shared, Mode::Exclusive, Mode::Shared]);
-        let places: Vec<_> = names.iter().map(|name| queue.place(name)).collect();
-        assert_eq!(places, [Place::In, Place::In, Place::Waits(0), Place::Waits(1)]);
+        let positions: Vec<_> = names.iter().map(|name| queue.position(name)).collect();
+        assert_eq!(positions, [Place::In, Place::In, Place::Waits(0), Place::Waits(1)]);
         assert!(!queue.order.admits(Mode::Shared).unwrap());
         assert!(queue.order.check(Mode::Permits { take: 1, of: 2 }, None).is_err());
     }

@@ -1,4 +1,4 @@
-//! How a cluster of etcd is reached, and what a URL says about it.
+//! The options of a connection to etcd, and how they are read from a URL.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,9 +12,9 @@ use crate::engine::url::{self, Url, invalid};
 use crate::error::Result;
 
 pub(super) const LONGEST_TERM: Duration = Duration::from_secs(30 * 24 * 3600);
-/// How long a request may take, unless said otherwise.
+/// The default time limit of a request.
 pub const DEFAULT_REQUEST_LIMIT: Duration = Duration::from_secs(2);
-/// The port of clients, unless said otherwise.
+/// The default port for clients.
 const PORT: u16 = 2379;
 /// The most members that may be named.
 const MOST_MEMBERS: usize = 32;
@@ -60,7 +60,7 @@ impl Member {
 impl fmt::Debug for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Options")
-            .field("place", &self.place())
+            .field("address", &self.address())
             .field("tls", &self.tls.is_some())
             .field("prefix", &self.prefix)
             .field("request_limit", &self.limit)
@@ -99,7 +99,7 @@ impl Options {
         Ok(tls_settings(&url)?.into_iter().fold(options, Options::tls))
     }
 
-    /// Speaks TLS with these settings.
+    /// Uses TLS with these settings.
     pub fn tls(mut self, config: Arc<rustls::ClientConfig>) -> Options {
         let mut config = rustls::ClientConfig::clone(&config);
         // Servers that speak more than one protocol on a port ask which one is wanted.
@@ -108,7 +108,7 @@ impl Options {
         self
     }
 
-    /// Asks for user and password at each login, so that they may change.
+    /// Calls `ask` for user and password at each login, so that they may change.
     pub fn credentials(mut self, ask: impl Fn() -> Option<Credentials> + Send + Sync + 'static) -> Options {
         self.credentials = Arc::new(ask);
         self
@@ -123,7 +123,7 @@ impl Options {
         Ok(self)
     }
 
-    /// How long a request, or a connect, may take: two seconds unless said. At least 10 ms.
+    /// How long a request, or a connect, may take: two seconds by default. At least 10 ms.
     pub fn request_limit(mut self, limit: Duration) -> Options {
         self.limit = url::request_limit(limit);
         self.connect_limit = self.limit;
@@ -136,8 +136,8 @@ impl Options {
         Options { limit: self.limit / 2, ..self.clone() }
     }
 
-    /// Where the cluster is, for people.
-    pub(super) fn place(&self) -> String {
+    /// The members' addresses, for messages.
+    pub(super) fn address(&self) -> String {
         self.members.iter().map(Member::to_string).collect::<Vec<_>>().join(",")
     }
 }
@@ -151,7 +151,7 @@ mod tests {
     fn urls_are_read() {
         let url = "etcd://u%40x:p%3Aw@one,two.example:7000,[::1]:5/?prefix=app%2F&ttl=10s&max_ttl=1h";
         let options = Options::from_url(url).unwrap();
-        assert_eq!(options.place(), "one:2379,two.example:7000,[::1]:5");
+        assert_eq!(options.address(), "one:2379,two.example:7000,[::1]:5");
         assert_eq!((options.prefix.as_str(), options.longest_term), ("app/", Duration::from_secs(3600)));
         let login = (options.credentials)().unwrap();
         assert_eq!((login.user.as_deref(), login.password.as_str()), (Some("u@x"), "p:w"));

@@ -1,27 +1,26 @@
-//! Being told that names are gone, or called: one call that goes on, with all watches of this client on it; and on these,
-//! waiting for one's turn.
+//! Watches for entries that are deleted or notified, all on one stream per client; and how a waiter learns of its turn.
 //!
-//! A watch begins *now*. One that began at an older revision would be served by a loop of the server that runs ten
-//! times a second. So whoever wants to know what happened before has to look after the watch was confirmed.
+//! A watch begins *now*. One that began at an older revision would be served by a loop of the server that runs ten times a
+//! second. So a caller that needs earlier events has to read after the watch was confirmed.
 //!
-//! The server gives each watch its number, and confirms them in the order in which they were asked for. Numbers of our own would collide
-//! with those of others behind a proxy.
+//! The server numbers the watches, and confirms them in the order of the requests. Numbers of our own would collide with those of
+//! other clients behind a proxy.
 //!
-//! Whoever waits near the head hears of all who leave, and so knows its turn without asking. That would be too much to
-//! hear for all in a long queue: who is farther back waits first until one goes who is some places ahead.
+//! A waiter near the head watches all deletions, and so knows its turn without a read. That would be too many events in a long
+//! queue: a waiter farther back first waits for the deletion of an entry some positions ahead.
 //!
-//! Whoever leaves writes to the entry that comes next, in the transaction in which it deletes its own. Its client hears
-//! of that by one watch for all its entries of a key, which is kept as long as it is used.
-//! A watch for each wait would come too late where holds are short: the server looks after a new one ten times a
-//! second only, if something is written at the moment it begins.
+//! A release notifies the next entry by writing to it, in the transaction that deletes its own. The next entry's client receives
+//! that through one watch for all its entries of a key, which is kept as long as it is used. A watch for each wait would come too
+//! late where holds are short: if something is written at the moment a watch begins, the server serves it only ten times a
+//! second.
 //!
-//! A call that says who comes after the called one is written by a holder as it leaves, and by nobody else: whoever hears it
-//! is in. Any other call is a hint: who is called looks who is in, and finds out by that who comes next. Whoever is not
-//! called, as the one before it died or is a program in Go, finds its turn by itself.
+//! Only a holder that releases writes a notification that lists successors, so its receiver holds the key. Any other notification
+//! is a hint: the receiver reads the queue, and learns the holder and its own successors. A waiter that is not notified, because
+//! its predecessor died or is a program in Go, finds its turn by itself.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,11 +28,11 @@ use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use super::client::{Answers, Connection, Failure, framed};
+use super::client::{Connection, Failure, Responses, framed};
 use super::leases::{Own, start_of};
 use super::messages::{
-    self, KeyValue, NO_DELETE, NO_PUT, RangeRequest, WatchCancel, WatchCreate, WatchRequest, WatchResponse,
-    Wish,
+    self, KeyValue, NO_DELETE, NO_PUT, RangeRequest, WatchAction, WatchCancel, WatchCreate, WatchRequest,
+    WatchResponse,
 };
 use super::names::{self, Entry, Queue, end_of};
 use super::{LOOK, Store};
@@ -46,56 +45,55 @@ use crate::time::pushed_term;
 
 /// How long to wait after the connection to the server broke.
 const PAUSE: std::ops::Range<Duration> = Duration::from_millis(20)..Duration::from_millis(200);
-/// For how long one who should be called relies on that, for each who is before it: one of them may be dead.
-const UNCALLED: Duration = Duration::from_millis(250);
-/// For how long one who is far back in the queue does nothing, for each who is before it.
+/// How long a waiter relies on a notification, per entry ahead of it: one of their owners may be dead.
+const NOTIFICATION_WAIT: Duration = Duration::from_millis(250);
+/// How long a waiter far back in the queue does nothing, per entry ahead of it.
 const FAR: Duration = Duration::from_millis(2);
-/// How many who wait are before one who is near the head.
+/// A waiter with fewer waiters ahead is near the head.
 const NEAR: usize = 8;
 
-/// After so long a silence a call is given up.
+/// The stream is given up if a watch is not confirmed within this time.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(2);
 
-/// What one watches for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum News {
+enum ChangeKind {
     /// Names that are deleted.
     Gone,
     /// Names that are written again.
-    Called,
+    Notified,
 }
 
-/// A name that it happened to, and the revision at which it did.
+/// The name of an entry that changed, and the revision of the change.
 #[derive(Debug)]
-pub(super) struct Told {
+pub(super) struct Change {
     pub(super) name: Vec<u8>,
     pub(super) at: i64,
     /// What was written.
     pub(super) value: Vec<u8>,
 }
 
-impl Told {
-    /// Whether it is about the entry with this name that was created at a revision. A member that is behind tells
-    /// of what happened to an earlier one, too.
+impl Change {
+    /// Whether the change concerns the entry with this name and create revision. A member that lags also reports changes of an
+    /// earlier entry.
     pub(super) fn is(&self, name: &[u8], created: i64) -> bool {
         self.at > created && self.name == name
     }
 }
 
-/// Where watches are asked for. The call ends with this.
+/// Creates watches. Dropping it ends the stream.
 pub(super) struct Watches {
-    wishes: mpsc::UnboundedSender<Order>,
+    commands: mpsc::UnboundedSender<Command>,
     last: AtomicI64,
 }
 
-enum Order {
+enum Command {
     Watch {
         create: WatchCreate,
         watcher: Watcher,
     },
     /// By our own number.
     End(i64),
-    /// Nothing is heard on the call: another connection may do better.
+    /// The stream is silent: another connection may do better.
     GiveUp,
 }
 
@@ -103,39 +101,39 @@ struct Watcher {
     /// Our own number.
     own: i64,
     confirmed: Option<oneshot::Sender<()>>,
-    news: News,
-    tells: mpsc::UnboundedSender<Vec<Told>>,
+    kind: ChangeKind,
+    sender: mpsc::UnboundedSender<Vec<Change>>,
 }
 
-/// A watch that was confirmed. Dropped, it is cancelled.
+/// A confirmed watch. Dropping it cancels it.
 pub(super) struct Watch {
     id: i64,
-    wishes: mpsc::UnboundedSender<Order>,
-    told: mpsc::UnboundedReceiver<Vec<Told>>,
+    commands: mpsc::UnboundedSender<Command>,
+    changes: mpsc::UnboundedReceiver<Vec<Change>>,
 }
 
 impl Watches {
     pub(super) fn new(connection: &Arc<Connection>, runtime: &tokio::runtime::Handle) -> Watches {
-        let (wishes, ordered) = mpsc::unbounded_channel();
-        runtime.spawn(carry(connection.clone(), ordered));
-        Watches { wishes, last: AtomicI64::new(0) }
+        let (commands, receiver) = mpsc::unbounded_channel();
+        runtime.spawn(run(connection.clone(), receiver));
+        Watches { commands, last: AtomicI64::new(0) }
     }
 
     /// Watches a name, or a range of them, from now on. `None`: the connection broke; look, and watch again.
-    async fn watch(&self, news: News, key: Vec<u8>, range_end: Vec<u8>) -> Option<Watch> {
+    async fn watch(&self, kind: ChangeKind, key: Vec<u8>, range_end: Vec<u8>) -> Option<Watch> {
         let id = self.last.fetch_add(1, Ordering::Relaxed) + 1;
         let (confirmed, is_confirmed) = oneshot::channel();
-        let (tells, told) = mpsc::unbounded_channel();
-        let not = if news == News::Gone { NO_PUT } else { NO_DELETE };
+        let (sender, changes) = mpsc::unbounded_channel();
+        let not = if kind == ChangeKind::Gone { NO_PUT } else { NO_DELETE };
         let create = WatchCreate { key, range_end, filters: vec![not] };
-        let watcher = Watcher { own: id, confirmed: Some(confirmed), news, tells };
-        // Made before it is asked for, so that it is cancelled in any case.
-        let watch = Watch { id, wishes: self.wishes.clone(), told };
-        self.wishes.send(Order::Watch { create, watcher }).ok()?;
+        let watcher = Watcher { own: id, confirmed: Some(confirmed), kind, sender };
+        // Made before the request is sent, so that the watch is cancelled in any case.
+        let watch = Watch { id, commands: self.commands.clone(), changes };
+        self.commands.send(Command::Watch { create, watcher }).ok()?;
         match timeout(CONFIRMED_WITHIN, is_confirmed).await {
             Ok(confirmed) => confirmed.ok().map(|()| watch),
             Err(_) => {
-                let _ = self.wishes.send(Order::GiveUp);
+                let _ = self.commands.send(Command::GiveUp);
                 None
             }
         }
@@ -143,28 +141,28 @@ impl Watches {
 }
 
 impl Watch {
-    /// What it happened to next; `None`: the connection broke.
-    pub(super) async fn next(&mut self) -> Option<Vec<Told>> {
-        self.told.recv().await
+    /// The next changes; `None`: the connection broke.
+    pub(super) async fn next(&mut self) -> Option<Vec<Change>> {
+        self.changes.recv().await
     }
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        // If nobody listens, it has ended.
-        let _ = self.wishes.send(Order::End(self.id));
+        // If the task is gone, the watch has ended.
+        let _ = self.commands.send(Command::End(self.id));
     }
 }
 
-/// Opens the call when the first watch is wanted, and anew after it broke.
-async fn carry(connection: Arc<Connection>, mut orders: mpsc::UnboundedReceiver<Order>) {
-    while let Some(order) = orders.recv().await {
-        let Order::Watch { create, watcher } = order else { continue };
-        let mut watchers = Watchers { asked: VecDeque::from([Some(watcher)]), known: HashMap::new() };
-        let first = WatchRequest { wish: Some(Wish::Create(create)) };
+/// Opens the stream for the first watch, and again after it broke.
+async fn run(connection: Arc<Connection>, mut commands: mpsc::UnboundedReceiver<Command>) {
+    while let Some(command) = commands.recv().await {
+        let Command::Watch { create, watcher } = command else { continue };
+        let mut watchers = Watchers { unconfirmed: VecDeque::from([Some(watcher)]), known: HashMap::new() };
+        let first = WatchRequest { action: Some(WatchAction::Create(create)) };
         match connection.open(&first).await {
             Ok(stream) => {
-                let ended = converse(stream.questions, stream.answers, &mut orders, &mut watchers).await;
+                let ended = serve(stream.requests, stream.responses, &mut commands, &mut watchers).await;
                 if let Err(what) = ended {
                     tracing::debug!(what, "watches on etcd broke off");
                     if what == REFUSED {
@@ -176,58 +174,60 @@ async fn carry(connection: Arc<Connection>, mut orders: mpsc::UnboundedReceiver<
                 tracing::debug!(error = %Error::from(failure), "etcd cannot be watched");
             }
         }
-        // Whoever watched is told so by the loss of its watcher.
+        // Dropping the watchers closes their channels, which tells the watching tasks.
     }
 }
 
-/// The login may have run out, which the server does not say. It counts for the whole call.
+/// The login may have expired, which the server does not say. One login counts for the whole stream.
 const REFUSED: &str = "the server refused a watch";
 
-/// Who watches on a call.
+/// The watchers of a stream.
 struct Watchers {
-    /// Those that are not confirmed yet, in order; `None` where nobody wants it any more.
-    asked: VecDeque<Option<Watcher>>,
+    /// Not confirmed yet, in order; `None` for a watch that was dropped.
+    unconfirmed: VecDeque<Option<Watcher>>,
     /// By the server's numbers.
     known: HashMap<i64, Watcher>,
 }
 
-async fn converse(
-    mut questions: h2::SendStream<Bytes>,
-    mut answers: Answers,
-    orders: &mut mpsc::UnboundedReceiver<Order>,
+async fn serve(
+    mut requests: h2::SendStream<Bytes>,
+    mut responses: Responses,
+    commands: &mut mpsc::UnboundedReceiver<Command>,
     watchers: &mut Watchers,
 ) -> Result<(), String> {
     loop {
-        let wish = tokio::select! {
-            order = orders.recv() => match order {
+        let action = tokio::select! {
+            command = commands.recv() => match command {
                 None => return Ok(()),
-                Some(Order::GiveUp) => return Err("the server does not answer".to_owned()),
-                Some(Order::Watch { create, watcher }) => {
-                    watchers.asked.push_back(Some(watcher));
-                    Some(Wish::Create(create))
+                Some(Command::GiveUp) => return Err("the server does not answer".to_owned()),
+                Some(Command::Watch { create, watcher }) => {
+                    watchers.unconfirmed.push_back(Some(watcher));
+                    Some(WatchAction::Create(create))
                 }
-                Some(Order::End(own)) => watchers.end(own).map(|id| Wish::Cancel(WatchCancel { id })),
+                Some(Command::End(own)) => watchers.end(own).map(|id| WatchAction::Cancel(WatchCancel { id })),
             },
-            answer = answers.next() => {
-                let answer = answer.map_err(|failure| Error::from(failure).to_string())?;
-                let answer = answer.ok_or("the server ended the call")?;
-                let unwanted = watchers.hear(WatchResponse::decode(answer).map_err(|error| error.to_string())?)?;
-                unwanted.map(|id| Wish::Cancel(WatchCancel { id }))
+            response = responses.next() => {
+                let response = response.map_err(|failure| Error::from(failure).to_string())?;
+                let response = response.ok_or("the server ended the call")?;
+                let unwanted = watchers.receive(WatchResponse::decode(response).map_err(|error| error.to_string())?)?;
+                unwanted.map(|id| WatchAction::Cancel(WatchCancel { id }))
             }
         };
-        if let Some(wish) = wish {
-            let sent = questions.send_data(framed(&WatchRequest { wish: Some(wish) }), false);
+        if let Some(action) = action {
+            let sent = requests.send_data(framed(&WatchRequest { action: Some(action) }), false);
             sent.map_err(|error| error.to_string())?;
         }
     }
 }
 
 impl Watchers {
-    /// Nobody wants it any more. The server's number, if it has one to cancel.
+    /// Forgets a dropped watch. Returns the server's number, if there is one to cancel.
     fn end(&mut self, own: i64) -> Option<i64> {
         let is_it = |watcher: &Watcher| watcher.own == own;
-        if let Some(asked) = self.asked.iter_mut().find(|asked| asked.as_ref().is_some_and(is_it)) {
-            *asked = None;
+        if let Some(unconfirmed) =
+            self.unconfirmed.iter_mut().find(|unconfirmed| unconfirmed.as_ref().is_some_and(is_it))
+        {
+            *unconfirmed = None;
             return None;
         }
         let id = self.known.iter().find(|(_, watcher)| is_it(watcher)).map(|(id, _)| *id)?;
@@ -235,66 +235,68 @@ impl Watchers {
         Some(id)
     }
 
-    /// Takes in what the server says. The number of a watch that nobody wants any more, if it was just made.
-    fn hear(&mut self, answer: WatchResponse) -> Result<Option<i64>, String> {
-        if answer.created {
-            let asked = self.asked.pop_front().ok_or("the server confirmed what nobody asked for")?;
-            if answer.canceled {
+    /// Handles a response. Returns the number of a watch that was just created, but dropped before.
+    fn receive(&mut self, response: WatchResponse) -> Result<Option<i64>, String> {
+        if response.created {
+            let unconfirmed =
+                self.unconfirmed.pop_front().ok_or("the server confirmed a watch that was not requested")?;
+            if response.canceled {
                 return Err(REFUSED.to_owned());
             }
-            let Some(mut watcher) = asked else { return Ok(Some(answer.id)) };
+            let Some(mut watcher) = unconfirmed else { return Ok(Some(response.id)) };
             let _ = watcher.confirmed.take().map(|confirmed| confirmed.send(()));
-            self.known.insert(answer.id, watcher);
+            self.known.insert(response.id, watcher);
         }
-        if answer.canceled {
-            // By us, or because it cannot go on: then its watcher ends.
-            self.known.remove(&answer.id);
+        if response.canceled {
+            // Cancelled by us, or because the watch cannot go on: then its watcher ends.
+            self.known.remove(&response.id);
             return Ok(None);
         }
-        if let Some(watcher) = self.known.get(&answer.id) {
-            watcher.tell(answer);
+        if let Some(watcher) = self.known.get(&response.id) {
+            watcher.deliver(response);
         }
         Ok(None)
     }
 }
 
 impl Watcher {
-    fn tell(&self, answer: WatchResponse) {
-        // What is made is not called by that.
-        let counts = |entry: &KeyValue| self.news == News::Gone || entry.create_revision < entry.mod_revision;
-        let entries = answer.events.into_iter().filter_map(|event| event.kv).filter(counts);
-        let told = |entry: KeyValue| Told { name: entry.key, at: entry.mod_revision, value: entry.value };
-        let told: Vec<Told> = entries.map(told).collect();
-        if !told.is_empty() {
-            let _ = self.tells.send(told);
+    fn deliver(&self, response: WatchResponse) {
+        // Creating an entry is no notification.
+        let counts =
+            |entry: &KeyValue| self.kind == ChangeKind::Gone || entry.create_revision < entry.mod_revision;
+        let entries = response.events.into_iter().filter_map(|event| event.kv).filter(counts);
+        let change = |entry: KeyValue| Change { name: entry.key, at: entry.mod_revision, value: entry.value };
+        let changes: Vec<Change> = entries.map(change).collect();
+        if !changes.is_empty() {
+            let _ = self.sender.send(changes);
         }
     }
 }
 
-/// The most keys for which calls are heard.
-const MOST_EARS: usize = 1024;
-/// How long a watch is kept that nobody uses.
+/// The most keys that have a listener.
+const MOST_LISTENERS: usize = 1024;
+/// How long an unused listener is kept.
 const IDLE: Duration = Duration::from_secs(5);
 
 impl Store {
-    /// Sees to it that an entry that waits is told when it enters. `before`: those who are older. `is_called`: they call it,
-    /// so it watches only if that takes long.
-    pub(super) fn follow(&self, (owner, mode): (Owner, Mode), before: &[Entry], is_called: bool) {
+    /// Starts the task that hands the key to a waiter when its turn comes. `before`: the older entries. `is_notified`: they will
+    /// notify it, so it watches only if that takes long.
+    pub(super) fn follow(&self, (owner, mode): (Owner, Mode), before: &[Entry], is_notified: bool) {
         self.owned.follow(owner, || {
             let before = before.to_vec();
-            let waiting = wait(self.me.clone(), self.watches.clone(), owner, mode, before, is_called);
+            let waiting = wait(self.me.clone(), self.watches.clone(), owner, mode, before, is_notified);
             self.background.requests().spawn(waiting).abort_handle()
         });
     }
 
-    /// Those who are before an entry of ours; `None` if it is not there any more.
+    /// The entries ahead of one of ours; `None` if ours is gone.
     async fn before(&self, own: &Own) -> Result<Option<Vec<Entry>>, Failure> {
         let range = RangeRequest { newest: own.created, ..messages::directory(&self.directory(&own.key)) };
         let queue = self.queue(&own.key, range).await?;
         Ok(queue.find(&own.name).map(|at| queue.order.before(Some(at)).to_vec()))
     }
 
-    /// Tells an owner that it holds the key, for a short time: it may be dead, and prolongs it if it is not.
+    /// Notifies an owner that it holds the key, for a short term: it may be dead, and renews the hold if it is not.
     fn hand_over(&self, owner: Owner) {
         let now = self.background.now();
         let held = self.owned.change(owner, |own| {
@@ -303,8 +305,8 @@ impl Store {
             }
             let term = pushed_term(own.term);
             own.until = now + term;
-            // What it is told counts from the last answer that was *not yet*, which it asked for before `asked`.
-            Some((own.clone(), own.proved().since(own.asked).min(term)))
+            // The owner counts the term from its last request that was answered *not yet*, which began before `sent`.
+            Some((own.clone(), own.proved().since(own.sent).min(term)))
         });
         let Some((Own { key, created, .. }, term)) = held.flatten() else { return };
         if let Some(mailboxes) = self.mailboxes.get() {
@@ -313,44 +315,45 @@ impl Store {
         }
     }
 
-    /// Begins to hear calls for entries that are named like this one.
+    /// Starts a listener for the notifications of entries that are named like this one.
     pub(super) fn listen(&self, name: &[u8]) {
         let start = start_of(name).to_vec();
-        let ear = {
-            let mut ears = self.ears.lock();
-            if ears.contains_key(&start) || ears.len() >= MOST_EARS {
+        let listener = {
+            let mut listeners = self.listeners.lock();
+            if listeners.contains_key(&start) || listeners.len() >= MOST_LISTENERS {
                 return;
             }
-            ears.entry(start.clone()).or_default().clone()
+            listeners.entry(start.clone()).or_default().clone()
         };
         let (store, watches) = (self.me.clone(), self.watches.clone());
         self.background.requests().spawn(async move {
-            if let Some(mut watch) = watches.watch(News::Called, start.clone(), end_of(&start)).await {
-                ear.open.store(true, Ordering::Release);
+            if let Some(mut watch) = watches.watch(ChangeKind::Notified, start.clone(), end_of(&start)).await
+            {
+                listener.open.store(true, Ordering::Release);
                 loop {
-                    let told = match timeout(IDLE, watch.next()).await {
-                        Ok(Some(told)) => told,
-                        Err(_) if ear.used.swap(false, Ordering::Relaxed) => continue,
+                    let changes = match timeout(IDLE, watch.next()).await {
+                        Ok(Some(changes)) => changes,
+                        Err(_) if listener.used.swap(false, Ordering::Relaxed) => continue,
                         Ok(None) | Err(_) => break,
                     };
                     let Some(store) = store.upgrade() else { return };
-                    told.iter().for_each(|told| store.called(told));
+                    changes.iter().for_each(|change| store.notified(change));
                 }
             }
-            // Whoever relies on it finds its turn by itself.
+            // Waiters that rely on this listener find their turn by themselves.
             if let Some(store) = store.upgrade() {
-                store.ears.lock().remove(&start);
+                store.listeners.lock().remove(&start);
             }
         });
     }
 
-    /// An entry of ours was called: it is in, or looks whether it is.
-    fn called(&self, told: &Told) {
-        let Some(owner) = self.owned.owner_of(&told.name) else { return };
+    /// An entry of ours was notified: it holds the key, or reads whether it does.
+    fn notified(&self, change: &Change) {
+        let Some(owner) = self.owned.owner_of(&change.name) else { return };
         let is_in = self.owned.change(owner, |own| {
-            // The answer to its claim may be still to come, and an old call may be for an earlier entry of this name.
-            let is_it = own.created > 0 && told.is(&own.name, own.created);
-            let after = names::called(&own.name, &own.said, &told.value).filter(|_| is_it);
+            // The reply to its claim may still be in flight, and an old notification may be for an earlier entry of this name.
+            let is_it = own.created > 0 && change.is(&own.name, own.created);
+            let after = names::successors(&own.name, &own.header, &change.value).filter(|_| is_it);
             after.map(|after| own.after = after).is_some()
         });
         if is_in == Some(true) {
@@ -360,16 +363,16 @@ impl Store {
         self.background.requests().spawn(async move {
             let Some(own) = store.owned.get(owner).filter(|own| !own.holds) else { return };
             let head = messages::oldest(LOOK, &store.directory(&own.key));
-            // Whoever is older than it never comes back, so old news can only say too late that it is in; unless they are of
-            // an earlier entry with this name. To hear the latest takes as long as the disk that the next change is being
-            // written to: that is asked for only if it must be.
+            // Older entries never come back, so a stale read can only show the grant too late, unless it shows an earlier entry
+            // of this name. A linearizable read waits for the disk that the next change is being written to, so it is sent only
+            // if it must be.
             for local in [true, false] {
                 let head = RangeRequest { local, ..head.clone() };
                 let Ok(queue) = store.queue(&own.key, head).await else { return };
                 let is_it = !local || queue.created(&own.name) == Some(own.created);
-                match queue.place(&own.name) {
+                match queue.position(&own.name) {
                     Place::In if is_it => return store.enters(owner, &queue),
-                    // The one before it gave up: nobody is left who would call it.
+                    // The predecessor gave up: no entry is left that would notify this one.
                     Place::Waits(_) if !local => {
                         store.owned.stop_following(owner);
                         store.follow((owner, own.mode), queue.before(&own.name), false);
@@ -380,11 +383,11 @@ impl Store {
         });
     }
 
-    /// An entry of ours is in, as was seen; and so was who comes next.
+    /// A read showed that an entry of ours holds the key, and which waiters follow it.
     fn enters(&self, owner: Owner, queue: &Queue) {
         let known = self.owned.change(owner, |own| {
             own.created = queue.created(&own.name).unwrap_or(own.created);
-            own.after = queue.order.waiters().iter().take_while(|next| next.calls()).cloned().collect();
+            own.after = queue.order.waiters().iter().take_while(|next| next.notifies()).cloned().collect();
         });
         if known.is_some() {
             self.hand_over(owner);
@@ -394,11 +397,11 @@ impl Store {
 
 /// How a while of watching ended.
 enum Watched {
-    /// There is room.
+    /// The entry is admitted.
     In,
-    /// Its own entry went.
+    /// The entry itself was deleted.
     Gone,
-    /// The connection to the server broke, or it is far from the head: watch again.
+    /// The connection to the server broke, or the entry is far from the head: watch again.
     Again,
 }
 
@@ -408,13 +411,13 @@ async fn wait(
     owner: Owner,
     mode: Mode,
     mut before: Vec<Entry>,
-    is_called: bool,
+    is_notified: bool,
 ) {
     let ahead = u32::try_from(before.len()).unwrap_or(u32::MAX);
-    if is_called {
-        tokio::time::sleep(UNCALLED * ahead).await;
+    if is_notified {
+        tokio::time::sleep(NOTIFICATION_WAIT * ahead).await;
     } else if before.len() > near(mode) {
-        // Many who are that far back give up before it would matter.
+        // Many waiters that far back give up before it would matter.
         tokio::time::sleep(FAR * ahead).await;
     }
     loop {
@@ -422,16 +425,17 @@ async fn wait(
         let Some(own) = own else { return };
         if let Some(at) = before.len().checked_sub(near(own.mode)) {
             let far = &before[at];
-            // What is looked at after a watch was confirmed cannot have gone unnoticed.
-            match watches.watch(News::Gone, far.name.clone(), Vec::new()).await {
+            // The read follows the confirmation of the watch, so no deletion is missed.
+            match watches.watch(ChangeKind::Gone, far.name.clone(), Vec::new()).await {
                 Some(mut watch) if is_there(&store, far).await => drop(watch.next().await),
                 Some(_) => {}
                 None => pause(&store).await,
             }
         }
         let directory = own.name.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
-        let watch =
-            watches.watch(News::Gone, own.name[..directory].to_vec(), end_of(&own.name[..directory])).await;
+        let watch = watches
+            .watch(ChangeKind::Gone, own.name[..directory].to_vec(), end_of(&own.name[..directory]))
+            .await;
         let Some(now) = store.upgrade() else { return };
         let looked = now.before(&own).await;
         drop(now);
@@ -455,32 +459,32 @@ async fn wait(
     }
 }
 
-/// From how many on somebody is far from the head: one of them at least has to go before there can be room.
+/// With so many entries ahead a waiter is far from the head: at least one of them has to go before there can be room.
 fn near(mode: Mode) -> usize {
     match mode {
         Mode::Exclusive => NEAR,
-        // Those who have some are before it, too.
+        // The holders of permits are ahead of it, too.
         Mode::Permits { of, .. } => NEAR + of as usize,
-        // It enters beside any number of others.
+        // A reader enters beside any number of others.
         Mode::Shared => usize::MAX,
     }
 }
 
 async fn is_there(store: &Weak<Store>, entry: &Entry) -> bool {
     let Some(by) = store.upgrade().map(|store| store.requests.clone()) else { return false };
-    let found = by.ask(&messages::name(&entry.name)).await;
-    // It may have left, and come again behind us.
+    let found = by.send(&messages::name(&entry.name)).await;
+    // The entry may have been deleted, and created again behind ours.
     found.is_ok_and(|found| found.kvs.first().is_some_and(|found| found.create_revision == entry.created))
 }
 
-/// After the connection to the server broke, so that not all come back at once.
+/// Jitter after the connection broke, so that the waiters do not all retry at once.
 async fn pause(store: &Weak<Store>) {
     if let Some(pause) = store.upgrade().map(|store| store.background.jitter(PAUSE)) {
         tokio::time::sleep(pause).await;
     }
 }
 
-/// Waits until an entry fits beside those who are before it. Nobody ever joins those.
+/// Waits until an entry fits beside those ahead of it, which only ever become fewer.
 async fn room(mut watch: Watch, before: &mut Vec<Entry>, own: &Own) -> Watched {
     while !admission::fits(before.iter().map(|entry| entry.mode), own.mode) {
         // The queue was longer than was known.
@@ -502,10 +506,10 @@ mod tests {
 
     #[test]
     fn old_news_are_not_about_a_new_entry() {
-        let told = Told { name: b"k/5".to_vec(), at: 7, value: Vec::new() };
-        assert!(told.is(b"k/5", 6));
-        assert!(!told.is(b"k/5", 8), "it left, and came again since");
-        assert!(!told.is(b"k/6", 6));
+        let change = Change { name: b"k/5".to_vec(), at: 7, value: Vec::new() };
+        assert!(change.is(b"k/5", 6));
+        assert!(!change.is(b"k/5", 8), "it left, and came again since");
+        assert!(!change.is(b"k/6", 6));
     }
 
     #[test]

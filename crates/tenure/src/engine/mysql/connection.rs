@@ -1,4 +1,4 @@
-//! A connection: made, logged in, known to reach a server that takes writes, and asked; and what its errors mean.
+//! Connecting and logging in to a server that accepts writes, executing calls, and what the server's errors mean.
 
 use std::time::Duration;
 
@@ -34,35 +34,35 @@ pub(super) struct Call {
     pub(super) values: Vec<Value>,
 }
 
-/// Speaks with the procedures of a database.
-pub(super) struct Speaker {
+/// Executes calls of the procedures of a database.
+pub(super) struct MysqlDriver {
     pub(super) options: Options,
-    /// What is asked most, known to the server from the first time on.
+    /// The most frequent call, prepared on each new connection.
     pub(super) statement: &'static str,
 }
 
 #[async_trait]
-impl Driver for Speaker {
+impl Driver for MysqlDriver {
     type Connection = MySqlConnection;
     type Call = Call;
     type Row = MySqlRow;
 
-    /// Its end is not known before it is asked.
+    /// A closed connection is not noticed before it is used.
     const DOUBTFUL: Duration = Duration::from_millis(250);
 
-    fn place(&self) -> String {
-        self.options.place().to_owned()
+    fn address(&self) -> String {
+        self.options.address().to_owned()
     }
 
     async fn connect(&self) -> Result<MySqlConnection> {
         dial(&self.options, self.statement).await
     }
 
-    async fn lives(&self, connection: &mut MySqlConnection, asks: bool) -> bool {
-        !asks || connection.ping().await.is_ok()
+    async fn is_alive(&self, connection: &mut MySqlConnection, ping: bool) -> bool {
+        !ping || connection.ping().await.is_ok()
     }
 
-    async fn ask(
+    async fn execute(
         &self,
         mut connection: MySqlConnection,
         call: &Call,
@@ -71,22 +71,22 @@ impl Driver for Speaker {
             Value::Number(number) => query.bind(number),
             Value::Bytes(bytes) => query.bind(&bytes[..]),
         });
-        let mut answer = query.fetch_all(&mut connection).await;
-        if let Ok(rows) = &answer
+        let mut reply = query.fetch_all(&mut connection).await;
+        if let Ok(rows) = &reply
             && [FLY, RENEW].contains(&call.sql)
             && is_read_only(rows, &mut connection).await.unwrap_or(true)
         {
-            answer = Err(std::io::Error::from(std::io::ErrorKind::ReadOnlyFilesystem).into());
+            reply = Err(std::io::Error::from(std::io::ErrorKind::ReadOnlyFilesystem).into());
         }
-        let is_whole = match &answer {
+        let is_whole = match &reply {
             Ok(_) => true,
             Err(error) => matches!(error, sqlx::Error::Database(refusal) if !ends(refusal.as_ref())),
         };
-        let answer = answer.map_err(|error| match is_not_acquired(&error) {
+        let reply = reply.map_err(|error| match is_not_acquired(&error) {
             true => Refusal::NotAcquired(failure(&error)),
             false => Refusal::Failed(failure(&error)),
         });
-        (is_whole.then_some(connection), answer)
+        (is_whole.then_some(connection), reply)
     }
 }
 
@@ -96,17 +96,17 @@ fn ends(refusal: &dyn sqlx::error::DatabaseError) -> bool {
     matches!(number, Some(1053 | 1077 | 1290 | 1792 | 1836 | 1927 | 4031))
 }
 
-/// Whether the server was read-only when it had written: then another one is the primary, and what it says counts for nothing.
+/// Whether the server was read-only after it had written: then another one is the primary, and the reply does not count.
 async fn is_read_only(rows: &[MySqlRow], connection: &mut MySqlConnection) -> sqlx::Result<bool> {
-    let said = rows.first().and_then(|row| row.try_get_unchecked::<String, _>("read_only").ok());
-    let said = match said {
-        Some(said) => said,
-        // The procedures are older, and do not tell.
+    let text = rows.first().and_then(|row| row.try_get_unchecked::<String, _>("read_only").ok());
+    let text = match text {
+        Some(text) => text,
+        // Older procedures do not report the setting.
         None => {
             connection.fetch_one("select cast(@@global.read_only as char)").await?.try_get_unchecked(0)?
         }
     };
-    Ok(!is_off(&said))
+    Ok(!is_off(&text))
 }
 
 fn is_off(setting: &str) -> bool {
@@ -115,40 +115,43 @@ fn is_off(setting: &str) -> bool {
 
 /// Logs in, and refuses a server that is too old, takes no writes, or was not prepared.
 async fn dial(options: &Options, statement: &'static str) -> Result<MySqlConnection> {
-    let place = |error: Error| error.prefixed(&format!("{}: ", options.place()));
-    let said = |error: sqlx::Error| place(failure(&error).surely());
+    let addressed = |error: Error| error.prefixed(&format!("{}: ", options.address()));
+    let failed = |error: sqlx::Error| addressed(failure(&error).surely());
     let mut connection = options.log_in().await?;
-    connection.execute(SESSION).await.map_err(said)?;
+    connection.execute(SESSION).await.map_err(failed)?;
     // MySQL calls one of them otherwise since 8.0, and MariaDB has words in place of numbers since 12.
-    let question = |session: &str| {
+    let query = |session: &str| {
         let text =
             format!("select version(), cast(@@global.read_only as char), cast(@@session.{session} as char)");
         sqlx::raw_sql(AssertSqlSafe(text))
     };
-    let row = match connection.fetch_one(question("tx_read_only")).await {
+    let row = match connection.fetch_one(query("tx_read_only")).await {
         Ok(row) => row,
-        Err(_) => connection.fetch_one(question("transaction_read_only")).await.map_err(said)?,
+        Err(_) => connection.fetch_one(query("transaction_read_only")).await.map_err(failed)?,
     };
-    let version: String = row.try_get_unchecked(0).map_err(said)?;
+    let version: String = row.try_get_unchecked(0).map_err(failed)?;
     if !is_new_enough(&version) {
         let what = format!("the server is {}", plain(&version));
-        return Err(
-            place(Error::new(ErrorKind::Unsupported, what)).advice("MariaDB 10.6 or MySQL 8.0.4 is needed")
-        );
+        return Err(addressed(Error::new(ErrorKind::Unsupported, what))
+            .advice("MariaDB 10.6 or MySQL 8.0.4 is needed"));
     }
-    let read_only = |column: usize| row.try_get_unchecked::<String, _>(column).map(|said| !is_off(&said));
-    if read_only(1).map_err(said)? || read_only(2).map_err(said)? {
-        return Err(place(Error::new(ErrorKind::Unavailable, "the server is read-only, as replicas are"))
-            .advice("connect to the primary"));
+    let read_only =
+        |column: usize| row.try_get_unchecked::<String, _>(column).map(|setting| !is_off(&setting));
+    if read_only(1).map_err(failed)? || read_only(2).map_err(failed)? {
+        return Err(addressed(Error::new(
+            ErrorKind::Unavailable,
+            "the server is read-only, as replicas are",
+        ))
+        .advice("connect to the primary"));
     }
-    let row = connection.fetch_one("call tenure_version()").await.map_err(said)?;
-    let found: i64 = row.try_get_unchecked(0).map_err(said)?;
+    let row = connection.fetch_one("call tenure_version()").await.map_err(failed)?;
+    let found: i64 = row.try_get_unchecked(0).map_err(failed)?;
     if found != VERSION {
         let what = format!("the tables have version {found}, and this Tenure knows version {VERSION}");
-        return Err(place(Error::new(ErrorKind::Unsupported, what))
+        return Err(addressed(Error::new(ErrorKind::Unsupported, what))
             .advice("use the Tenure that made them, or one that is newer"));
     }
-    connection.prepare(sqlx::SqlStr::from_static(statement)).await.map_err(said)?;
+    connection.prepare(sqlx::SqlStr::from_static(statement)).await.map_err(failed)?;
     Ok(connection)
 }
 
@@ -160,13 +163,13 @@ fn is_new_enough(version: &str) -> bool {
     if version.to_ascii_lowercase().contains("mariadb") { number >= (10, 6, 0) } else { number >= (8, 0, 4) }
 }
 
-/// Nothing of somebody else is replaced, or taken for ours.
+/// Refuses a database in which the script would replace a foreign object, or take it for ours.
 async fn refuse_foreign(options: &Options, connection: &mut MySqlConnection) -> Result<()> {
-    let said = |error: sqlx::Error| failure(&error).surely().prefixed(&format!("{}: ", options.place()));
-    let found = connection.fetch_optional(sqlx::raw_sql(schema::FOREIGN)).await.map_err(said)?;
+    let failed = |error: sqlx::Error| failure(&error).surely().prefixed(&format!("{}: ", options.address()));
+    let found = connection.fetch_optional(sqlx::raw_sql(schema::FOREIGN)).await.map_err(failed)?;
     let Some(found) = found else { return Ok(()) };
-    let found: String = found.try_get_unchecked(0).map_err(said)?;
-    let what = format!("{}: the database has a {found} that is not ours", options.place());
+    let found: String = found.try_get_unchecked(0).map_err(failed)?;
+    let what = format!("{}: the database has a {found} that is not ours", options.address());
     Err(Error::new(ErrorKind::Unsupported, what)
         .advice("nothing was created; name a database for locks alone"))
 }
@@ -176,16 +179,16 @@ pub(super) async fn run(options: Options, statements: Vec<String>) -> Result<()>
     // Making tables takes longer than a lock may.
     let limit = options.limit.max(Duration::from_secs(30));
     let ran = tokio::time::timeout(limit, async {
-        let said = |error: sqlx::Error| failure(&error).prefixed(&format!("{}: ", options.place()));
+        let failed = |error: sqlx::Error| failure(&error).prefixed(&format!("{}: ", options.address()));
         let mut connection = options.log_in().await?;
         for (at, statement) in statements.into_iter().enumerate() {
             if at == schema::BEFORE.len() {
-                // Nobody else makes them at this moment.
+                // No other client creates them at this moment.
                 refuse_foreign(&options, &mut connection).await?;
             }
-            connection.execute(sqlx::raw_sql(AssertSqlSafe(statement))).await.map_err(said)?;
+            connection.execute(sqlx::raw_sql(AssertSqlSafe(statement))).await.map_err(failed)?;
         }
-        connection.close().await.map_err(said)
+        connection.close().await.map_err(failed)
     });
     ran.await.unwrap_or_else(|_| {
         Err(Error::new(ErrorKind::Unavailable, format!("no answer within {limit:?}"))
@@ -193,8 +196,7 @@ pub(super) async fn run(options: Options, statements: Vec<String>) -> Result<()>
     })
 }
 
-/// An error for one of the driver's. Where the server refused, our procedures rolled their transaction back: nothing
-/// took effect.
+/// Converts an error of the driver. If the server refused, our procedures rolled their transaction back: nothing took effect.
 pub(super) fn failure(error: &sqlx::Error) -> Error {
     match error {
         sqlx::Error::Database(refusal) => match refusal.try_downcast_ref::<MySqlDatabaseError>() {
@@ -208,11 +210,11 @@ pub(super) fn failure(error: &sqlx::Error) -> Error {
         }
         sqlx::Error::Io(error) => tls_failed(&error.to_string()).unwrap_or_else(|| connection_failed(error)),
         sqlx::Error::Tls(error) => {
-            let said = error.to_string();
-            tls_failed(&said).unwrap_or_else(|| unavailable(format!("TLS failed: {}", plain(&said))))
+            let text = error.to_string();
+            tls_failed(&text).unwrap_or_else(|| unavailable(format!("TLS failed: {}", plain(&text))))
         }
         sqlx::Error::Protocol(what) => internal(what),
-        // Its words could hold what was configured, which may be secret.
+        // The driver's message could contain settings, which may be secret.
         sqlx::Error::Configuration(what) if what.to_string().contains("RSA") => {
             let what = "the server takes this user's password only over TLS (caching_sha2_password)";
             Error::new(ErrorKind::Denied, what).advice(
@@ -227,21 +229,21 @@ pub(super) fn failure(error: &sqlx::Error) -> Error {
 }
 
 /// An error for a failure of TLS that no waiting mends.
-fn tls_failed(said: &str) -> Option<Error> {
-    if said.contains("does not support TLS") {
+fn tls_failed(text: &str) -> Option<Error> {
+    if text.contains("does not support TLS") {
         return Some(speaks_no_tls());
     }
-    let refused = tls::refused(said)?;
+    let refused = tls::refused(text)?;
     // The driver trusts authorities only, and no certificate by itself.
-    Some(match said.contains("CaUsedAsEndEntity") {
+    Some(match text.contains("CaUsedAsEndEntity") {
         true => refused
             .advice("let an authority sign the certificate, or add verify=no where nobody stands between"),
         false => refused,
     })
 }
 
-/// Whether nothing was done because somebody else was in the way for that moment, so that it may be tried again:
-/// a deadlock, a wait that was over, or a name that two made at once.
+/// Whether another transaction blocked the call for the moment, so that nothing was done and it may be retried: a deadlock, a
+/// lock timeout, or a concurrent insert of the same name.
 pub(super) fn is_not_acquired(error: &sqlx::Error) -> bool {
     let sqlx::Error::Database(refusal) = error else { return false };
     let number = refusal.try_downcast_ref::<MySqlDatabaseError>().map(MySqlDatabaseError::number);
@@ -249,15 +251,15 @@ pub(super) fn is_not_acquired(error: &sqlx::Error) -> bool {
 }
 
 fn refused(number: u16, message: &str) -> Error {
-    let words = format!("the server refused: {} ({number})", plain(message));
+    let what = format!("the server refused: {} ({number})", plain(message));
     let (kind, advice, maybe) = meaning(number);
-    let error = Error::new(kind, words);
+    let error = Error::new(kind, what);
     let error = if advice.is_empty() { error } else { error.advice(advice) };
     let error = if [1040, 1203, 1226].contains(&number) { error.crowded() } else { error };
     if maybe { error.maybe() } else { error }
 }
 
-/// The kind, what to do, and whether it may have taken effect.
+/// The error's kind, the advice, and whether the request may have taken effect.
 fn meaning(number: u16) -> (ErrorKind, &'static str, bool) {
     use ErrorKind::{Denied, Internal, Unavailable, Unsupported};
     match number {
@@ -280,7 +282,7 @@ fn meaning(number: u16) -> (ErrorKind, &'static str, bool) {
         }
         1040 | 1203 | 1226 => (Unavailable, "the server has too few connections: see max_connections", false),
         1037 | 1038 | 1041 => (Unavailable, "the server is out of memory", false),
-        // It ended the connection, which can be after a commit.
+        // The server ended the connection, which can be after a commit.
         1053 | 1077 | 1927 | 1317 | 4031 | 1152 | 1159 | 1161 => (Unavailable, "try again shortly", true),
         _ => (Internal, "", true),
     }

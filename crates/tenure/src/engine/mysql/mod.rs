@@ -1,7 +1,7 @@
 //! MySQL and MariaDB: lease rows.
 //!
-//! Who holds and who waits are rows; procedures in the database carry out whole flights of requests, each in one
-//! call and one transaction of its own. See `docs/engines/mysql.md`.
+//! Holders and waiters are rows; procedures in the database execute whole batches of requests, each in one call and one
+//! transaction of its own. See `docs/engines/mysql.md`.
 
 mod connection;
 mod options;
@@ -10,7 +10,7 @@ mod tables;
 
 use std::sync::Arc;
 
-use self::connection::Speaker;
+use self::connection::MysqlDriver;
 pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
 use self::tables::{FLY, RENEW, Tables};
 pub use super::Credentials;
@@ -24,7 +24,7 @@ use crate::promises::{Promises, Wakes};
 
 const ENGINE: &str = "mysql";
 
-/// How its URLs are written.
+/// The syntax of this engine's URLs.
 pub(super) const URLS: &[&str] = &["mysql://[user[:password]@]host[:port]/database"];
 
 /// Opens the database of a URL.
@@ -37,7 +37,7 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>>
     Ok(Arc::new(options.connect(background).await?))
 }
 
-/// Makes the tables and procedures that the engine needs. To do it again changes nothing.
+/// Creates the tables and procedures that the engine needs. Running it again changes nothing.
 ///
 /// # Errors
 /// As [`open`]; `Denied` if the user may not create tables and routines.
@@ -46,7 +46,7 @@ pub async fn init(url: &str) -> Result<()> {
     let background = Background::threads()?;
     let run = connection::run(options.clone(), schema::statements());
     match pool::on(background.requests(), run).await.map_err(named("init")) {
-        // Whoever may use what is there need not be one who may create it, or see that it is ours.
+        // A user who may use the tables need not have the right to create them, or to see that they are ours.
         Err(error)
             if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Unsupported)
                 && options.connect(&background).await.is_ok() =>
@@ -66,12 +66,12 @@ pub fn script(url: &str) -> Result<String> {
     Ok(schema::script())
 }
 
-/// The engine, to be opened with more than a URL can say.
+/// Opens the engine with options that a URL cannot express.
 #[derive(Debug)]
 pub struct Mysql(());
 
 impl Mysql {
-    /// How to reach a database, from a URL; more can be said before connecting.
+    /// Reads options from a URL; more can be set before connecting.
     ///
     /// # Errors
     /// `Invalid` for a bad URL.
@@ -81,17 +81,17 @@ impl Mysql {
 }
 
 impl Options {
-    /// Connects. Requests and renewals run where `background` says; give it to the client, too.
+    /// Connects. Requests and renewals run on `background`; give it to the client, too.
     ///
     /// # Errors
     /// As [`open`], without those about URLs.
     pub async fn connect(self, background: &Background) -> Result<Batched> {
-        let speaker = |statement| Speaker { options: self.clone(), statement };
+        let driver = |statement| MysqlDriver { options: self.clone(), statement };
         let (requests, renewals) = match self.is_alone {
-            true => Pool::shared(speaker(FLY), self.limit, background),
+            true => Pool::shared(driver(FLY), self.limit, background),
             false => (
-                Pool::requests(speaker(FLY), self.limit, background),
-                Pool::renewals(speaker(RENEW), self.limit, background),
+                Pool::requests(driver(FLY), self.limit, background),
+                Pool::renewals(driver(RENEW), self.limit, background),
             ),
         };
         let tables = Tables {
@@ -103,14 +103,14 @@ impl Options {
         };
         tables.requests.open().await.map_err(named("connect"))?;
         if !self.is_alone {
-            // Before it is needed: to a distant server it takes longer than a short term.
+            // Connect early: to a distant server that takes longer than a short term.
             tables.renewals.open().await.map_err(named("connect"))?;
         }
         Ok(Batched::new(Arc::new(tables), &self.prefix, background))
     }
 }
 
-/// What it promises, unless `max_ttl` makes the longest term shorter.
+/// The engine's promises, unless `max_ttl` shortens the longest term.
 pub(super) fn promises() -> Promises {
     let exclusion = "a database clock that steps forward; a replica that is promoted, or a backup that is restored, \
                      without the last commits; commits that the server does not write to its disk \

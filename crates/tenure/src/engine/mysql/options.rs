@@ -18,7 +18,7 @@ use crate::engine::tls::{self, Certificates};
 use crate::engine::url::{self, Url, invalid};
 use crate::error::{Error, ErrorKind, Result};
 
-/// Parameters of JDBC, Prisma, Django and Rails: heeded, or a matter of their own.
+/// Parameters of JDBC, Prisma, Django and Rails that are accepted: some are used, the others concern only those drivers.
 const FOREIGN: &[&str] = &[
     "user",
     "password",
@@ -38,7 +38,7 @@ const FOREIGN: &[&str] = &[
 #[must_use]
 pub struct Options {
     login: MySqlConnectOptions,
-    place: String,
+    address: String,
     /// The host of a URL, which may have several addresses.
     name: Option<String>,
     credentials: Ask,
@@ -47,14 +47,14 @@ pub struct Options {
     pub(super) longest_term: Duration,
     /// Whether one connection does everything.
     pub(super) is_alone: bool,
-    /// Whether a password that is said only where it is encrypted may be, whatever certificate the server has.
+    /// Whether to fall back to TLS with any certificate if the server accepts the password only over TLS.
     may_encrypt: bool,
 }
 
 impl fmt::Debug for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Options")
-            .field("place", &self.place)
+            .field("address", &self.address)
             .field("prefix", &self.prefix)
             .field("request_limit", &self.limit)
             .finish_non_exhaustive()
@@ -86,7 +86,7 @@ impl Options {
             None => login.ssl_mode(MySqlSslMode::Disabled),
         };
         Ok(Options {
-            place: format!("{}/{database}", socket.map_or_else(|| format!("{host}:{port}"), str::to_owned)),
+            address: format!("{}/{database}", socket.map_or_else(|| format!("{host}:{port}"), str::to_owned)),
             name: socket.is_none().then_some(host),
             prefix: url::checked_prefix(url.prefix())?,
             limit: url.limit()?,
@@ -97,10 +97,10 @@ impl Options {
         })
     }
 
-    /// Reaches the server as `login` says, TLS included.
+    /// Connects with `login`, TLS included.
     pub fn from_login(login: MySqlConnectOptions) -> Options {
         Options {
-            place: format!("{}:{}", login.get_host(), login.get_port()),
+            address: format!("{}:{}", login.get_host(), login.get_port()),
             name: None,
             login,
             credentials: Arc::new(|| None),
@@ -112,8 +112,7 @@ impl Options {
         }
     }
 
-    /// Asks for user and password at each connect, so that they may change; where it answers `None`, those of
-    /// the URL count.
+    /// Calls `ask` for user and password at each connect, so that they may change; if it returns `None`, those of the URL count.
     pub fn credentials(mut self, ask: impl Fn() -> Option<Credentials> + Send + Sync + 'static) -> Options {
         self.credentials = Arc::new(ask);
         self
@@ -128,7 +127,7 @@ impl Options {
         Ok(self)
     }
 
-    /// How long a request, or a connect, may take: two seconds unless said. At least 10 ms.
+    /// How long a request, or a connect, may take: two seconds by default. At least 10 ms.
     pub fn request_limit(mut self, limit: Duration) -> Options {
         self.limit = url::request_limit(limit);
         self
@@ -149,8 +148,8 @@ impl Options {
 
     /// Connects and logs in.
     ///
-    /// MySQL takes the password of most accounts only where it is encrypted. On this machine, where nothing has to be, it is
-    /// by whatever certificate the server has made for itself.
+    /// MySQL accepts the password of most accounts only over TLS. On this machine, where TLS is not required, the login then uses
+    /// whatever certificate the server has made for itself.
     ///
     /// # Errors
     /// `Denied` if the login is refused, `Unavailable` if the server cannot be reached.
@@ -161,7 +160,7 @@ impl Options {
                 Err(refused @ sqlx::Error::Configuration(_)) if self.may_encrypt => {
                     let encrypted = login.clone().ssl_mode(MySqlSslMode::Required);
                     match self.reach(&encrypted).await {
-                        // What it wants is clearer than why that failed.
+                        // The first refusal is clearer than this failure.
                         Err(sqlx::Error::Io(_) | sqlx::Error::Tls(_)) => Err(refused),
                         made => made,
                     }
@@ -170,14 +169,14 @@ impl Options {
             }
         };
         let made = match tokio::time::timeout(self.limit, connecting).await {
-            // Nothing was asked for yet, so nothing can have taken effect.
+            // Nothing was sent yet, so nothing can have taken effect.
             Ok(made) => made.map_err(|error| failure(&error).surely()),
             Err(_) => {
                 let what = format!("no connection within {:?}", self.limit);
                 Err(Error::new(ErrorKind::Unavailable, what).advice("see whether the server answers"))
             }
         };
-        made.map_err(|error| error.prefixed(&format!("{}: ", self.place)))
+        made.map_err(|error| error.prefixed(&format!("{}: ", self.address)))
     }
 
     /// Logs in at the first address that answers. The driver would wait for a silent one, and never try the next.
@@ -189,7 +188,7 @@ impl Options {
             attempts.push(async move {
                 match MySqlConnection::connect_with(&login).await {
                     Err(sqlx::Error::Io(error)) if error.raw_os_error().is_some() => Err(error),
-                    // A refusal is the server's answer, too.
+                    // A refusal is a reply of the server, too.
                     answered => Ok(answered),
                 }
             });
@@ -198,9 +197,9 @@ impl Options {
         race(attempts, self.limit / 3).await?
     }
 
-    /// Where the server is, for people.
-    pub(super) fn place(&self) -> &str {
-        &self.place
+    /// The server's address, for messages.
+    pub(super) fn address(&self) -> &str {
+        &self.address
     }
 }
 
@@ -247,12 +246,12 @@ mod tests {
     fn urls_are_read() {
         let url = "mysql://u%40x:p%3A&=w@db.example:7000/shop?prefix=app:&ttl=10s&max_ttl=1h&sslmode=disable";
         let options = Options::from_url(url).unwrap();
-        assert_eq!((options.place(), options.prefix.as_str()), ("db.example:7000/shop", "app:"));
+        assert_eq!((options.address(), options.prefix.as_str()), ("db.example:7000/shop", "app:"));
         assert_eq!(options.longest_term, Duration::from_secs(3600));
         assert_eq!((options.login().get_username(), options.login().get_port()), ("u@x", 7000));
         assert!(!format!("{options:?}").contains("&=w"));
         let socket = Options::from_url("mysql://localhost/shop?socket=/run/mysqld/mysqld.sock").unwrap();
-        assert_eq!(socket.place(), "/run/mysqld/mysqld.sock/shop");
+        assert_eq!(socket.address(), "/run/mysqld/mysqld.sock/shop");
     }
 
     #[test]

@@ -1,22 +1,22 @@
-//! The tables, and the procedures that carry out flights.
+//! The tables, and the procedures that execute batches.
 
 /// The parts, in order; a line `//` ends each statement.
 const PARTS: [&str; 4] = [
     include_str!("schema/tables.sql"),
-    include_str!("schema/line.sql"),
+    include_str!("schema/queue.sql"),
     include_str!("schema/fly.sql"),
     include_str!("schema/views.sql"),
 ];
 
-/// The procedures remember the mode they are made under, and so do not depend on what their callers have. Two that run
-/// this at once come one after another; the lock ends with the connection, too.
+/// The procedures remember the mode they are created under, and so do not depend on their callers' mode. The lock serializes
+/// concurrent runs, and ends with the connection, too.
 pub(super) const BEFORE: [&str; 3] = [
     "set session sql_mode = 'STRICT_ALL_TABLES'",
     "set names utf8mb4",
     "do get_lock(concat('tenure-', sha1(database())), 30)",
 ];
 
-/// Finds something of somebody else that the statements would replace, or take for ours.
+/// Finds a foreign object that the statements would replace, or take for ours.
 pub(super) const FOREIGN: &str = "
     select what from (
         select concat('table ', table_name) as what from information_schema.tables

@@ -1,4 +1,4 @@
-//! Lease rows: what is asked of the procedures, and what they answer.
+//! Lease rows: calls of the procedures, and their replies.
 
 use std::time::Duration;
 
@@ -6,22 +6,22 @@ use async_trait::async_trait;
 use sqlx::Row as _;
 use sqlx::mysql::MySqlRow;
 
-use super::connection::{Call, Speaker, Value};
-use crate::engine::batch::{Ask, Capacity, Database, Kept, Said, Seen};
-use crate::engine::sql::codec::{self, Columns, PAGE, Question, micros, nonsense, owner_bytes};
+use super::connection::{Call, MysqlDriver, Value};
+use crate::engine::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
+use crate::engine::sql::codec::{self, Arguments, Columns, PAGE, bad_reply, micros, owner_bytes};
 use crate::engine::sql::pool::Pool;
 use crate::engine::{Cursor, Mode, Page, Record, Stake};
 use crate::error::Result;
 use crate::key::Key;
 use crate::promises::Promises;
 
-/// Connections for flights.
-const LANES: usize = 4;
-/// The most requests of one key in a flight: its row is locked until the commit, and a renewal waits only briefly.
+/// Connections for batches.
+const MOST_BATCHES: usize = 4;
+/// The most requests of one key in a batch: its row is locked until the commit, and a renewal waits only briefly.
 const MOST_OF_A_KEY: usize = 8;
-/// The most questions in one flight.
+/// The most requests in one batch.
 const MOST: usize = 128;
-/// The bit from which on the detail of a refusal says the mode.
+/// The lowest bit of the mode in the detail of a refusal.
 const MODE_BIT: u32 = 32;
 
 pub(super) const FLY: &str = "call tenure_fly(?, ?, ?)";
@@ -30,11 +30,10 @@ pub(super) const RENEW: &str = "call tenure_renew(?)";
 /// The tables of one database.
 #[derive(Debug)]
 pub(super) struct Tables {
-    pub(super) requests: Pool<Speaker>,
-    /// Apart, so that claims that wait cannot hold renewals up.
-    pub(super) renewals: Pool<Speaker>,
+    pub(super) requests: Pool<MysqlDriver>,
+    /// Separate, so that claims that wait cannot delay renewals.
+    pub(super) renewals: Pool<MysqlDriver>,
     pub(super) host: String,
-    /// What is before every key.
     pub(super) prefix: String,
     pub(super) longest_term: Duration,
 }
@@ -49,11 +48,11 @@ impl Tables {
         format!("{}{key}", self.prefix)
     }
 
-    /// One flight. How it is written is told beside the procedure.
-    fn flight(&self, asks: &[Ask], alone: bool) -> Call {
+    /// The encoding is described beside the procedure.
+    fn batch(&self, requests: &[Request], alone: bool) -> Call {
         let mut text = Vec::new();
-        for ask in asks {
-            let Question { kind, key, owner, mode, take, total, term, value, joins } = ask.into();
+        for request in requests {
+            let Arguments { kind, key, owner, mode, take, total, term, value, joins } = request.into();
             let (joins, name) = (u8::from(joins), self.name(key));
             text.extend(format!("{kind}{mode}{joins}{take:010}{total:010}{term:019}").bytes());
             text.extend(owner_bytes(owner));
@@ -64,7 +63,7 @@ impl Tables {
         Call { sql: FLY, values: vec![Value::Number(i64::from(alone)), host, Value::Bytes(text)] }
     }
 
-    /// One flight of renewals, sorted by name, so that two of them cannot wait for each other.
+    /// One batch of renewals, sorted by name, so that two batches cannot deadlock.
     fn renewal(&self, stakes: &[Stake]) -> Call {
         let mut named: Vec<(String, usize, &Stake)> =
             stakes.iter().zip(1..).map(|(stake, at)| (self.name(&stake.key), at, stake)).collect();
@@ -87,20 +86,26 @@ impl Database for Tables {
 
     fn capacity(&self) -> Capacity {
         let limit = self.requests.limit();
-        Capacity { limit, flights: LANES, requests: MOST, of_a_key: MOST_OF_A_KEY, ends_with_a_claim: false }
-    }
-
-    async fn fly(&self, asks: &[Ask], alone: bool) -> Result<Vec<Said>> {
-        match self.requests.call(self.flight(asks, alone), alone).await {
-            Ok(rows) => codec::said(&lines(&rows)?, asks, mode_in_use),
-            Err(refusal) => codec::refused(refusal, asks, alone),
+        Capacity {
+            limit,
+            batches: MOST_BATCHES,
+            requests: MOST,
+            of_a_key: MOST_OF_A_KEY,
+            ends_with_a_claim: false,
         }
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Kept>> {
+    async fn execute(&self, requests: &[Request], alone: bool) -> Result<Vec<Reply>> {
+        match self.requests.call(self.batch(requests, alone), alone).await {
+            Ok(rows) => codec::replies(&lines(&rows)?, requests, mode_in_use),
+            Err(refusal) => codec::refused(refusal, requests, alone),
+        }
+    }
+
+    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
         let wait = stakes.iter().map(|stake| stake.term / 10).min().unwrap_or_default();
         let rows = self.renewals.call_within(self.renewal(stakes), false, wait).await?;
-        codec::kept(&lines(&rows)?, stakes.len())
+        codec::renew_replies(&lines(&rows)?, stakes.len())
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<bool> {
@@ -109,12 +114,12 @@ impl Database for Tables {
         Ok(codec::only(&self.call("call tenure_note(?, ?, ?)", values).await?)? > 0)
     }
 
-    async fn look(&self, key: &Key) -> Result<Seen> {
+    async fn look(&self, key: &Key) -> Result<Snapshot> {
         let name = self.name(key);
         let tables = ["tenure_holds", "tenure_keys", "tenure_places", "tenure_notes"];
         let physical = tables.map(|table| format!("{table}.name = {name}"));
         let rows = self.call("call tenure_look(?)", vec![Value::Bytes(name.into_bytes())]).await?;
-        codec::seen(&rows, physical.into())
+        codec::snapshot(&rows, physical.into())
     }
 
     async fn list(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
@@ -132,30 +137,30 @@ impl Database for Tables {
 
 impl Columns for MySqlRow {
     fn number(&self, column: usize) -> Result<Option<i64>> {
-        self.try_get_unchecked(column).map_err(|error| nonsense(&error.to_string()))
+        self.try_get_unchecked(column).map_err(|error| bad_reply(&error.to_string()))
     }
 
     fn bytes(&self, column: usize) -> Result<Option<Vec<u8>>> {
-        self.try_get_unchecked(column).map_err(|error| nonsense(&error.to_string()))
+        self.try_get_unchecked(column).map_err(|error| bad_reply(&error.to_string()))
     }
 }
 
-/// A row of a flight's answer, which is one text: a line for each, with commas between its values.
+/// A row of a batch's reply, which is one text: a line for each row, with commas between its values.
 struct Line(Vec<String>);
 
 fn lines(rows: &[MySqlRow]) -> Result<Vec<Line>> {
     let text = rows.first().map(|row| row.text(0)).transpose()?.flatten();
-    let text = text.ok_or_else(|| nonsense("an answer without a text"))?;
+    let text = text.ok_or_else(|| bad_reply("an answer without a text"))?;
     Ok(text.lines().map(|line| Line(line.split(',').map(str::to_owned).collect())).collect())
 }
 
 impl Line {
     fn value<T>(&self, column: usize, read: impl Fn(&str) -> Option<T>) -> Result<Option<T>> {
-        let text = self.0.get(column).ok_or_else(|| nonsense("a line that is too short"))?;
+        let text = self.0.get(column).ok_or_else(|| bad_reply("a line that is too short"))?;
         if text.is_empty() {
             return Ok(None);
         }
-        read(text).map(Some).ok_or_else(|| nonsense(text))
+        read(text).map(Some).ok_or_else(|| bad_reply(text))
     }
 }
 
@@ -164,7 +169,7 @@ impl Columns for Line {
         self.value(column, |digits| digits.parse().ok())
     }
 
-    /// They are written in hexadecimal.
+    /// Bytes are written in hexadecimal.
     fn bytes(&self, column: usize) -> Result<Option<Vec<u8>>> {
         self.value(column, |hex| {
             let digits = |at: usize| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok();

@@ -1,4 +1,4 @@
-//! A connection: made, logged in, and known to reach a server that takes writes; and what its errors mean.
+//! Connecting and logging in to a server that accepts writes, and what the server's errors mean.
 
 use std::error::Error as _;
 use std::future::poll_fn;
@@ -16,11 +16,11 @@ use tokio_postgres::{AsyncMessage, Client, Config, NoTls, Row, Socket};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::options::{Hold, Options};
-use crate::engine::sql::codec::{Columns, connection_failed, nonsense, plain, speaks_no_tls};
+use crate::engine::sql::codec::{Columns, bad_reply, connection_failed, plain, speaks_no_tls};
 use crate::engine::tls;
 use crate::error::{Error, ErrorKind, Result};
 
-/// How long a message to oneself may take.
+/// How long a test notification may take.
 const ECHO: Duration = Duration::from_millis(1000);
 const TRY_AGAIN: &str = "try again shortly";
 const GRANT: &str = "let its owner grant what docs/engines/postgres.md names under Rights";
@@ -28,7 +28,7 @@ const ENCRYPT: &str =
     "the server may want TLS: add sslmode=verify-full to the URL, and ca=PATH for an authority of your own";
 const INIT: &str = "run: tenure init URL";
 
-/// What the server says on a connection. The connection moves only while this is polled, and ends with it.
+/// The server's asynchronous messages. The connection makes progress only while this is polled, and closes with it.
 pub(super) type Messages =
     Pin<Box<dyn Stream<Item = std::result::Result<AsyncMessage, tokio_postgres::Error>> + Send>>;
 
@@ -39,16 +39,16 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Runs statements whose answers do not matter.
-    pub(super) async fn say(&mut self, text: &str) -> Result<()> {
-        let said = async { self.client.batch_execute(text).await.map_err(|error| failure(&error)) };
-        driven(&mut self.messages, said).await
+    /// Runs statements whose results do not matter.
+    pub(super) async fn execute(&mut self, text: &str) -> Result<()> {
+        let running = async { self.client.batch_execute(text).await.map_err(|error| failure(&error)) };
+        driven(&mut self.messages, running).await
     }
 
-    /// Whether it hears what another connection says on a channel that it listens on. If not, a pooler stands between.
-    pub(super) async fn hears(&mut self, other: &mut Connection, channel: &str) -> Result<bool> {
-        let heard = tokio::time::timeout(ECHO, async {
-            other.say(&format!("select pg_notify('{channel}', 'echo')")).await?;
+    /// Whether this connection, which listens on `channel`, receives a notification from `other`. If not, a pooler is in between.
+    pub(super) async fn receives(&mut self, other: &mut Connection, channel: &str) -> Result<bool> {
+        let received = tokio::time::timeout(ECHO, async {
+            other.execute(&format!("select pg_notify('{channel}', 'echo')")).await?;
             while let Some(message) = self.messages.next().await {
                 if let AsyncMessage::Notification(_) = message.map_err(|error| failure(&error))? {
                     return Ok(true);
@@ -56,11 +56,11 @@ impl Connection {
             }
             Err(Error::new(ErrorKind::Unavailable, "the server closed the connection"))
         });
-        heard.await.unwrap_or(Ok(false))
+        received.await.unwrap_or(Ok(false))
     }
 }
 
-/// Makes a connection to the first host that takes writes, within the time limit. Nothing was said on it but a question.
+/// Connects to the first host that accepts writes, within the time limit. Only one query has run on the connection.
 pub(super) async fn dial(options: &Options) -> Result<Connection> {
     let hosts = options.each_host();
     // A login at a distant server takes most of a second.
@@ -77,7 +77,7 @@ pub(super) async fn dial(options: &Options) -> Result<Connection> {
         });
         match made.await {
             Ok(Ok(connection)) => return Ok(connection),
-            // The others are replicas, perhaps: that is not why.
+            // Keep this error: the other hosts may be replicas, whose refusals would hide the cause.
             _ if trouble.is_crowded() => {}
             Ok(Err(error)) => trouble = error,
             Err(_) => {
@@ -86,7 +86,7 @@ pub(super) async fn dial(options: &Options) -> Result<Connection> {
             }
         }
     }
-    Err(trouble.prefixed(&format!("{}: ", options.place())))
+    Err(trouble.prefixed(&format!("{}: ", options.address())))
 }
 
 async fn log_in<T>(host: &Config, tls: T) -> Result<Connection>
@@ -97,7 +97,7 @@ where
     <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
 {
     let made = host.connect(tls).await;
-    // Nothing was asked for yet, so nothing can have taken effect.
+    // Nothing was sent yet, so nothing can have taken effect.
     let (client, mut connection) = made.map_err(|error| failure(&error).surely())?;
     let messages = Box::pin(stream_of(move |cx| connection.poll_message(cx)));
     Ok(Connection { client: Arc::new(client), messages })
@@ -105,14 +105,14 @@ where
 
 /// Refuses a server that is too old, or that takes no writes.
 async fn check(client: &Client, hold: Hold) -> Result<()> {
-    const QUESTION: &str = "select current_setting('server_version_num')::int, pg_is_in_recovery(), \
+    const QUERY: &str = "select current_setting('server_version_num')::int, pg_is_in_recovery(), \
                             current_setting('transaction_read_only')::bool";
-    let row = client.query_typed_one(QUESTION, &[]).await.map_err(|error| failure(&error).surely())?;
+    let row = client.query_typed_one(QUERY, &[]).await.map_err(|error| failure(&error).surely())?;
     let column = |error: tokio_postgres::Error| failure(&error).surely();
     let version: i32 = row.try_get(0).map_err(column)?;
     let (replica, read_only): (bool, bool) =
         (row.try_get(1).map_err(column)?, row.try_get(2).map_err(column)?);
-    // Sessions that hold locks must be let be, which can be said since 14.
+    // Session locks need `idle_session_timeout`, which exists since 14.
     let (oldest, needed) = match hold {
         Hold::Rows => (120_000, "version 12 or later is needed"),
         Hold::Session => (140_000, "hold=session needs version 14 or later"),
@@ -132,8 +132,7 @@ async fn check(client: &Client, hold: Hold) -> Result<()> {
     Ok(())
 }
 
-/// Carries out work that waits for answers, and moves the connection meanwhile. What the server says unasked is
-/// dropped.
+/// Runs work that waits for replies, and drives the connection meanwhile. Asynchronous messages are dropped.
 pub(super) async fn driven<T>(messages: &mut Messages, work: impl Future<Output = Result<T>>) -> Result<T> {
     let mut work = pin!(work);
     let mut ended = None;
@@ -148,7 +147,7 @@ pub(super) async fn driven<T>(messages: &mut Messages, work: impl Future<Output 
                 Poll::Pending => break,
             }
         }
-        // The last answers may have come with the end.
+        // The last replies may have arrived with the close.
         if let Poll::Ready(result) = work.as_mut().poll(cx) {
             return Poll::Ready(result);
         }
@@ -164,7 +163,7 @@ pub(super) async fn driven<T>(messages: &mut Messages, work: impl Future<Output 
 pub(super) async fn run(options: Options, script: String) -> Result<()> {
     const LIMIT: Duration = Duration::from_secs(30);
     let mut connection = dial(&options).await?;
-    tokio::time::timeout(LIMIT, connection.say(&script)).await.unwrap_or_else(|_| {
+    tokio::time::timeout(LIMIT, connection.execute(&script)).await.unwrap_or_else(|_| {
         Err(Error::new(ErrorKind::Unavailable, format!("it was not done within {LIMIT:?}")).maybe())
     })
 }
@@ -187,8 +186,8 @@ impl<'a> FromSql<'a> for Sent<'a> {
 
 impl Columns for Row {
     fn number(&self, column: usize) -> Result<Option<i64>> {
-        let sent: Option<Sent<'_>> = self.try_get(column).map_err(|error| nonsense(&error.to_string()))?;
-        // Numbers are as long as their type says, the first byte first.
+        let sent: Option<Sent<'_>> = self.try_get(column).map_err(|error| bad_reply(&error.to_string()))?;
+        // Numbers are big-endian, and as long as their type.
         let number = |Sent(bytes): Sent<'_>| {
             let sign = if bytes.first().is_some_and(|first| *first > 127) { -1 } else { 0 };
             bytes.iter().fold(sign, |number, byte| (number << 8) | i64::from(*byte))
@@ -197,13 +196,13 @@ impl Columns for Row {
     }
 
     fn bytes(&self, column: usize) -> Result<Option<Vec<u8>>> {
-        let sent: Option<Sent<'_>> = self.try_get(column).map_err(|error| nonsense(&error.to_string()))?;
+        let sent: Option<Sent<'_>> = self.try_get(column).map_err(|error| bad_reply(&error.to_string()))?;
         Ok(sent.map(|Sent(bytes)| bytes.to_vec()))
     }
 }
 
-/// An error for one of the driver's. Where the server refused, its transaction was undone: nothing took effect,
-/// except where it says that it ended the connection, which can be after a commit.
+/// Converts an error of the driver. If the server refused, its transaction was rolled back and nothing took effect; but the
+/// server may end the connection after a commit.
 pub(super) fn failure(error: &tokio_postgres::Error) -> Error {
     if let Some(refusal) = error.as_db_error() {
         return refused(refusal);
@@ -212,25 +211,25 @@ pub(super) fn failure(error: &tokio_postgres::Error) -> Error {
         return refused;
     }
     let broken = error.source().and_then(|source| source.downcast_ref::<io::Error>());
-    let said = error.source().map_or_else(|| error.to_string(), |source| format!("{error}: {source}"));
+    let text = error.source().map_or_else(|| error.to_string(), |source| format!("{error}: {source}"));
     match broken {
         Some(io) => connection_failed(io),
         None if error.is_closed() => unavailable("the server closed the connection").maybe(),
-        None if said.contains("does not support TLS") => speaks_no_tls(),
-        None if said.contains("password missing") => {
+        None if text.contains("does not support TLS") => speaks_no_tls(),
+        None if text.contains("password missing") => {
             Error::new(ErrorKind::Denied, "the server wants a password")
                 .advice("write postgres://user:password@host/database")
         }
-        None if said.contains("unexpected message from server") => {
+        None if text.contains("unexpected message from server") => {
             unavailable("what answers there does not speak as PostgreSQL does")
                 .advice("check host and port")
                 .maybe()
         }
-        None => unavailable(plain(&said)).maybe(),
+        None => unavailable(plain(&text)).maybe(),
     }
 }
 
-/// Whether nothing was done because somebody else was in the way for that moment, so that it may be tried again.
+/// Whether another transaction blocked the call for the moment: nothing was done, and it may be retried.
 pub(super) fn is_not_acquired(error: &tokio_postgres::Error) -> bool {
     let passing = [
         &SqlState::T_R_SERIALIZATION_FAILURE,
@@ -242,15 +241,15 @@ pub(super) fn is_not_acquired(error: &tokio_postgres::Error) -> bool {
 
 fn refused(refusal: &DbError) -> Error {
     let code = refusal.code();
-    let words = format!("the server refused: {} ({})", plain(refusal.message()), code.code());
+    let what = format!("the server refused: {} ({})", plain(refusal.message()), code.code());
     let (kind, advice, maybe) = match refusal.message() {
-        said if said.contains("no encryption") => (ErrorKind::Denied, ENCRYPT, false),
-        said if said.contains("client certificate") => {
+        text if text.contains("no encryption") => (ErrorKind::Denied, ENCRYPT, false),
+        text if text.contains("client certificate") => {
             (ErrorKind::Denied, "add cert=PATH and key=PATH to the URL", false)
         }
         _ => meaning(code),
     };
-    let error = Error::new(kind, words);
+    let error = Error::new(kind, what);
     let error = if *code == SqlState::TOO_MANY_CONNECTIONS { error.crowded() } else { error };
     let error = match (advice, refusal.hint()) {
         ("", Some(hint)) => error.advice(hint),
@@ -260,7 +259,7 @@ fn refused(refusal: &DbError) -> Error {
     if maybe { error.maybe() } else { error }
 }
 
-/// The kind, what to do, and whether it may have taken effect.
+/// The error's kind, the advice, and whether the request may have taken effect.
 fn meaning(code: &SqlState) -> (ErrorKind, &'static str, bool) {
     use ErrorKind::{Denied, Internal, Unavailable, Unsupported};
     match code.code() {

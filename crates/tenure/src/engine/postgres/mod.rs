@@ -1,8 +1,8 @@
 //! PostgreSQL: lease rows, or locks of sessions.
 //!
-//! Who holds and who waits are rows; functions in the database carry out whole flights of requests, each in one call
-//! and one commit. A release hands the key to the head of the queue and tells it by NOTIFY. See
-//! `docs/engines/postgres.md`. With `hold=session` a hold rests on a connection instead.
+//! Holders and waiters are rows; functions in the database execute whole batches of requests, each in one call and one commit. A
+//! release hands the key to the head of the queue and tells it by NOTIFY. See `docs/engines/postgres.md`. With `hold=session` a
+//! hold rests on a connection instead.
 
 mod connection;
 mod options;
@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 
 use self::connection::Connection;
 pub use self::options::{DEFAULT_REQUEST_LIMIT, Hold, Options};
-use self::tables::{Ears, Speaker, Tables, Words};
+use self::tables::{PostgresDriver, Statements, Subscription, Tables};
 pub use super::Credentials;
 use super::Engine;
 use super::batch::Batched;
@@ -25,10 +25,10 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::promises::{Promises, Wakes};
 
 const ENGINE: &str = "postgres";
-/// Said on each connection that is not a pooler's. What a client gave up must not go on for long in the server.
-const GREETING: &str = "set default_transaction_isolation = 'read committed'; set statement_timeout = '3s'";
+/// Run on each connection that is not a pooler's. A request that the client gave up must not run for long in the server.
+const SETUP: &str = "set default_transaction_isolation = 'read committed'; set statement_timeout = '3s'";
 
-/// How its URLs are written.
+/// The syntax of this engine's URLs.
 pub(super) const URLS: &[&str] = &["postgres://[user[:password]@]host[:port]/database"];
 
 /// Opens the database of a URL.
@@ -41,7 +41,7 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>>
     Postgres::options(url)?.connect(background).await
 }
 
-/// Makes the schema that the engine needs. To do it again changes nothing.
+/// Creates the schema that the engine needs. Running it again changes nothing.
 ///
 /// # Errors
 /// As [`open`]; `Denied` if the user may not create a schema.
@@ -50,7 +50,7 @@ pub async fn init(url: &str) -> Result<()> {
     let background = Background::threads()?;
     let run = connection::run(options.clone(), schema::script(&options.schema));
     match pool::on(background.requests(), run).await.map_err(named("init")) {
-        // Whoever may use what is there need not be one who may create it.
+        // A user who may use the schema need not have the right to create it.
         Err(error) if error.kind() == ErrorKind::Denied && options.connect(&background).await.is_ok() => {
             Ok(())
         }
@@ -66,12 +66,12 @@ pub fn script(url: &str) -> Result<String> {
     Ok(schema::script(&Options::from_url(url).map_err(named("init"))?.schema))
 }
 
-/// The engine, to be opened with more than a URL can say.
+/// Opens the engine with options that a URL cannot express.
 #[derive(Debug)]
 pub struct Postgres(());
 
 impl Postgres {
-    /// How to reach a database, from a URL; more can be said before connecting.
+    /// Reads options from a URL; more can be set before connecting.
     ///
     /// # Errors
     /// `Invalid` for a bad URL.
@@ -81,7 +81,7 @@ impl Postgres {
 }
 
 impl Options {
-    /// Connects. Requests and renewals run where `background` says; give it to the client, too.
+    /// Connects. Requests and renewals run on `background`; give it to the client, too.
     ///
     /// # Errors
     /// As [`open`], without those about URLs.
@@ -101,51 +101,52 @@ impl Options {
 
     async fn rows(self, background: &Background) -> Result<Batched> {
         let channel = format!("tenure_{}", background.owner());
-        let (first, is_told) = pool::on(background.renewals(), first(self.clone(), channel.clone())).await?;
-        let words = Words::new(&self, if is_told { channel.clone() } else { String::new() });
-        let ears = is_told.then(|| Arc::new(Ears::new(channel)));
-        // Behind a pooler of transactions the next request may be another session's, which knows nothing of this one.
-        let speaker = |known, first, ears| {
-            let greeting = if is_told { GREETING } else { "" };
-            let known = is_told.then_some(known);
-            Speaker { options: self.clone(), greeting, known, first: Mutex::new(first), ears }
+        let (first, is_notified) =
+            pool::on(background.renewals(), first(self.clone(), channel.clone())).await?;
+        let statements = Statements::new(&self, if is_notified { channel.clone() } else { String::new() });
+        let subscription = is_notified.then(|| Arc::new(Subscription::new(channel)));
+        // Behind a transaction pooler the next request may run in another session, which has none of this one's state.
+        let driver = |prepared, first, subscription| {
+            let setup = if is_notified { SETUP } else { "" };
+            let prepared = is_notified.then_some(prepared);
+            PostgresDriver { options: self.clone(), setup, prepared, first: Mutex::new(first), subscription }
         };
-        let (fly, limit) = (words.fly(&[], false), self.limit);
+        let (batch, limit) = (statements.batch(&[], false), self.limit);
         let (requests, renewals) = match self.connections {
-            1 => Pool::shared(speaker(fly, Some(first), ears.clone()), limit, background),
+            1 => Pool::shared(driver(batch, Some(first), subscription.clone()), limit, background),
             _ => {
-                let renews = speaker(words.renew(&[]), Some(first), ears.clone());
+                let renews = driver(statements.renew(&[]), Some(first), subscription.clone());
                 let renewals = Pool::renewals(renews, limit, background);
-                (Pool::requests(speaker(fly, None, None), limit, background), renewals)
+                (Pool::requests(driver(batch, None, None), limit, background), renewals)
             }
         };
-        let tables = Arc::new(Tables { requests, renewals, words, longest_term: self.longest_term });
-        // Before it is needed: to a distant server it takes longer than a short term.
+        let tables = Arc::new(Tables { requests, renewals, statements, longest_term: self.longest_term });
+        // Connect early: to a distant server that takes longer than a short term.
         tables.renewals.open().await?;
         tables.check_version().await?;
         let rows = Batched::new(tables, &self.prefix, background);
-        ears.iter().for_each(|ears| ears.tell(rows.mailboxes()));
+        subscription.iter().for_each(|subscription| subscription.deliver_to(rows.mailboxes()));
         Ok(rows)
     }
 }
 
-/// The first connection, and whether it hears what others say: if not, a pooler stands between.
+/// The first connection, and whether it receives notifications: if not, a pooler is in between.
 async fn first(options: Options, channel: String) -> Result<(Connection, bool)> {
     let mut first = connection::dial(&options).await?;
-    first.say(&format!("listen \"{channel}\"")).await?;
-    let is_told = first.hears(&mut connection::dial(&options).await?, &channel).await?;
-    if !is_told {
-        // If this fails, a connection of the pooler hears what nobody wants.
-        let _ = tokio::time::timeout(options.limit, first.say("unlisten *")).await;
+    first.execute(&format!("listen \"{channel}\"")).await?;
+    let is_notified = first.receives(&mut connection::dial(&options).await?, &channel).await?;
+    if !is_notified {
+        // If this fails, a connection of the pooler receives useless notifications.
+        let _ = tokio::time::timeout(options.limit, first.execute("unlisten *")).await;
         tracing::warn!(
             "a pooler stands between this client and PostgreSQL: waiters are not told of a release, but ask; \
              connect to the server itself for quick hand-overs"
         );
     }
-    Ok((first, is_told))
+    Ok((first, is_notified))
 }
 
-/// What it promises, unless `max_ttl` makes the longest term shorter, or a pooler stands between.
+/// The engine's promises, unless `max_ttl` shortens the longest term, or a pooler is in between.
 pub(super) fn promises() -> Promises {
     let exclusion = "a database clock that steps forward; a replica that is promoted, or a backup that is restored, \
                      without the last commits; commits that the server does not write to its disk \

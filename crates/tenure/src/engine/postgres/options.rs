@@ -14,7 +14,7 @@ use crate::engine::tls::Certificates;
 use crate::engine::url::{self, Url, invalid};
 use crate::error::Result;
 
-/// Parameters of libpq, JDBC and Prisma: heeded, or a matter of their own.
+/// Parameters of libpq, JDBC and Prisma that are accepted: some are used, the others concern only those drivers.
 const FOREIGN: &[&str] = &[
     "user",
     "password",
@@ -34,9 +34,9 @@ const FOREIGN: &[&str] = &[
 const PORT: u16 = 5432;
 /// The longest name that PostgreSQL keeps whole, in bytes.
 const LONGEST_NAME: usize = 63;
-/// How many connections hold session locks, unless said otherwise.
+/// How many connections hold session locks by default.
 const CONNECTIONS: usize = 4;
-/// How long a connection may be silent before the kernel asks whether the other side is there.
+/// How long a connection may be idle before the kernel sends keep-alive probes.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 /// How long what was sent may stay unconfirmed.
 const UNCONFIRMED: Duration = Duration::from_secs(20);
@@ -54,7 +54,7 @@ pub enum Hold {
 #[derive(Clone)]
 #[must_use]
 pub struct Options {
-    /// All that tokio-postgres has to know, but for what `credentials` answers.
+    /// All settings of tokio-postgres, except what `credentials` returns.
     config: Config,
     pub(super) tls: Option<Arc<rustls::ClientConfig>>,
     #[cfg(feature = "sqlx-postgres")]
@@ -72,7 +72,7 @@ pub struct Options {
 impl fmt::Debug for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Options")
-            .field("place", &self.place())
+            .field("address", &self.address())
             .field("tls", &self.tls.is_some())
             .field("schema", &self.schema)
             .field("prefix", &self.prefix)
@@ -100,7 +100,7 @@ impl Options {
         options.prefix(url.prefix())?.schema(url.parameter("schema").unwrap_or("tenure"))
     }
 
-    /// Reaches the server as `config` says, without TLS: [`tls`](Options::tls) switches it on.
+    /// Connects with `config`, without TLS: [`tls`](Options::tls) switches it on.
     pub fn from_config(mut config: Config) -> Options {
         config.keepalives(true).keepalives_idle(KEEPALIVE).keepalives_interval(KEEPALIVE / 3);
         config.tcp_user_timeout(UNCONFIRMED);
@@ -122,20 +122,19 @@ impl Options {
         }
     }
 
-    /// Speaks TLS with these settings, and with nobody who does not.
+    /// Requires TLS, with these settings.
     pub fn tls(mut self, config: Arc<rustls::ClientConfig>) -> Options {
         self.tls = Some(config);
         self
     }
 
-    /// Asks for user and password at each connect, so that they may change; where it answers `None`, those of
-    /// the URL count.
+    /// Calls `ask` for user and password at each connect, so that they may change; if it returns `None`, those of the URL count.
     pub fn credentials(mut self, ask: impl Fn() -> Option<Credentials> + Send + Sync + 'static) -> Options {
         self.credentials = Arc::new(ask);
         self
     }
 
-    /// The schema with Tenure's tables: `tenure` unless said.
+    /// The schema with Tenure's tables: `tenure` by default.
     ///
     /// # Errors
     /// `Invalid` unless it has 1 to 63 bytes and no control characters.
@@ -156,13 +155,13 @@ impl Options {
         Ok(self)
     }
 
-    /// What holds rest on: rows unless said.
+    /// What holds rest on: rows by default.
     pub fn hold(mut self, hold: Hold) -> Options {
         self.hold = hold;
         self
     }
 
-    /// How long a request, or a connect, may take: two seconds unless said. At least 10 ms.
+    /// How long a request, or a connect, may take: two seconds by default. At least 10 ms.
     pub fn request_limit(mut self, limit: Duration) -> Options {
         self.limit = url::request_limit(limit);
         self
@@ -186,8 +185,8 @@ impl Options {
         config
     }
 
-    /// The same for each host alone. The driver waits for one that takes a connection and says nothing as long as it may wait at
-    /// all, and never tries the next.
+    /// The same for each host alone. The driver waits without a limit of its own for a host that accepts a connection and stays
+    /// silent, and never tries the next.
     pub(super) fn each_host(&self) -> Vec<Config> {
         let all = self.config();
         if all.get_hosts().len() < 2 {
@@ -266,17 +265,17 @@ impl Options {
         config.get_hosts().iter().enumerate().map(of).collect()
     }
 
-    /// Where the server is, for people.
-    pub(super) fn place(&self) -> String {
+    /// The server's address, for messages.
+    pub(super) fn address(&self) -> String {
         let ports = self.config.get_ports();
-        let place = |(at, host): (usize, &Host)| {
+        let address = |(at, host): (usize, &Host)| {
             let port = ports.get(at).or(ports.first()).copied().unwrap_or(PORT);
             match host {
                 Host::Tcp(name) => format!("{name}:{port}"),
                 Host::Unix(path) => path.display().to_string(),
             }
         };
-        self.config.get_hosts().iter().enumerate().map(place).collect::<Vec<_>>().join(",")
+        self.config.get_hosts().iter().enumerate().map(address).collect::<Vec<_>>().join(",")
     }
 }
 
@@ -296,17 +295,17 @@ fn config_of(url: &Url) -> Result<Config> {
     }
     let (user, password) = options::login(url);
     let database = url.path.strip_prefix('/').filter(|name| !name.is_empty());
-    let said = user.into_iter().fold(&mut config, Config::user);
-    let said = password.into_iter().fold(said, Config::password);
-    let said = database.into_iter().fold(said, Config::dbname);
-    let said = url.parameter("application_name").into_iter().fold(said, Config::application_name);
-    let said = url.parameter("options").into_iter().fold(said, Config::options);
+    let builder = user.into_iter().fold(&mut config, Config::user);
+    let builder = password.into_iter().fold(builder, Config::password);
+    let builder = database.into_iter().fold(builder, Config::dbname);
+    let builder = url.parameter("application_name").into_iter().fold(builder, Config::application_name);
+    let builder = url.parameter("options").into_iter().fold(builder, Config::options);
     let bindings = [
         ("prefer", ChannelBinding::Prefer),
         ("disable", ChannelBinding::Disable),
         ("require", ChannelBinding::Require),
     ];
-    said.channel_binding(url.one_of("channel_binding", &bindings)?);
+    builder.channel_binding(url.one_of("channel_binding", &bindings)?);
     url.one_of("target_session_attrs", &[("any", ()), ("primary", ()), ("read-write", ())])
         .map_err(|error| error.advice("locks need the server that takes writes"))?;
     Ok(config)
@@ -322,7 +321,7 @@ mod tests {
         let url = "postgres://u%40x:p%3Aw@db.example:7000/shop?prefix=app:&schema=locks&ttl=10s&max_ttl=1h\
                    &hold=session&connections=8&sslmode=disable";
         let options = Options::from_url(url).unwrap();
-        assert_eq!(options.place(), "db.example:7000");
+        assert_eq!(options.address(), "db.example:7000");
         assert_eq!((options.prefix.as_str(), options.schema.as_str()), ("app:", "locks"));
         assert_eq!((options.hold, options.connections), (Hold::Session, 8));
         assert_eq!(options.longest_term, Duration::from_secs(3600));
@@ -332,12 +331,12 @@ mod tests {
         assert!(!format!("{options:?}").contains("p:w"));
 
         let many = Options::from_url("postgresql://a@127.0.0.1,[::1]:5433/x").unwrap();
-        assert!(many.place().starts_with("127.0.0.1:"), "{}", many.place());
+        assert!(many.address().starts_with("127.0.0.1:"), "{}", many.address());
         let each = many.each_host();
         assert_eq!(each.iter().map(Config::get_ports).collect::<Vec<_>>(), [[5432], [5433]]);
         assert!(each.iter().all(|one| one.get_user() == Some("a") && one.get_dbname() == Some("x")));
         let socket = Options::from_url("postgres://%2Frun%2Fpostgresql/x").unwrap();
-        assert_eq!(socket.place(), "/run/postgresql");
+        assert_eq!(socket.address(), "/run/postgresql");
     }
 
     #[test]

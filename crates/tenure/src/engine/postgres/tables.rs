@@ -1,4 +1,4 @@
-//! Lease rows: what is asked of the functions of a schema, and the connections that carry it.
+//! Lease rows: calls of the functions of a schema, and the connections for them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -15,9 +15,9 @@ use tokio_postgres::{AsyncMessage, Client, Row, Statement};
 use super::connection::{Connection, dial, driven, failure, is_not_acquired};
 use super::options::Options;
 use super::schema::quoted;
-use crate::engine::batch::{Ask, Capacity, Database, Kept, Said, Seen};
+use crate::engine::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use crate::engine::mailboxes::Mailboxes;
-use crate::engine::sql::codec::{self, PAGE, Question, micros, nonsense, owner_bytes};
+use crate::engine::sql::codec::{self, Arguments, PAGE, bad_reply, micros, owner_bytes};
 use crate::engine::sql::pool::{Driver, Pool, Refusal};
 use crate::engine::{Cursor, Mode, Page, Record, Stake};
 use crate::error::{Error, ErrorKind, Result};
@@ -26,18 +26,18 @@ use crate::promises::{Promises, Wakes};
 
 /// The version of the schema.
 const VERSION: i64 = 1;
-/// Connections for flights.
-const LANES: usize = 3;
-/// The most questions in one flight.
+/// Connections for batches.
+const MOST_BATCHES: usize = 3;
+/// The most requests in one batch.
 const MOST: usize = 128;
 
 /// The tables of one schema.
 #[derive(Debug)]
 pub(super) struct Tables {
-    pub(super) requests: Pool<Speaker>,
-    /// Apart, so that claims that wait cannot hold renewals up.
-    pub(super) renewals: Pool<Speaker>,
-    pub(super) words: Words,
+    pub(super) requests: Pool<PostgresDriver>,
+    /// Separate, so that claims that wait cannot delay renewals.
+    pub(super) renewals: Pool<PostgresDriver>,
+    pub(super) statements: Statements,
     pub(super) longest_term: Duration,
 }
 
@@ -47,7 +47,8 @@ impl Tables {
     }
 
     pub(super) async fn check_version(&self) -> Result<()> {
-        let found = codec::only(&self.call(self.words.call("select version from @.meta", vec![])).await?)?;
+        let found =
+            codec::only(&self.call(self.statements.call("select version from @.meta", vec![])).await?)?;
         if found == VERSION {
             return Ok(());
         }
@@ -60,58 +61,58 @@ impl Tables {
 #[async_trait]
 impl Database for Tables {
     fn promises(&self) -> Promises {
-        let wakes = if self.words.channel.is_empty() { Wakes::Poll } else { Wakes::Push };
+        let wakes = if self.statements.channel.is_empty() { Wakes::Poll } else { Wakes::Push };
         Promises { longest_term: self.longest_term, wakes, ..super::promises() }
     }
 
     fn capacity(&self) -> Capacity {
         let limit = self.requests.limit();
-        Capacity { limit, flights: LANES, requests: MOST, of_a_key: 1, ends_with_a_claim: false }
+        Capacity { limit, batches: MOST_BATCHES, requests: MOST, of_a_key: 1, ends_with_a_claim: false }
     }
 
-    async fn fly(&self, asks: &[Ask], alone: bool) -> Result<Vec<Said>> {
-        match self.requests.call(self.words.fly(asks, alone), alone).await {
-            Ok(rows) => codec::said(&rows, asks, mode_in_use),
-            Err(refusal) => codec::refused(refusal, asks, alone),
+    async fn execute(&self, requests: &[Request], alone: bool) -> Result<Vec<Reply>> {
+        match self.requests.call(self.statements.batch(requests, alone), alone).await {
+            Ok(rows) => codec::replies(&rows, requests, mode_in_use),
+            Err(refusal) => codec::refused(refusal, requests, alone),
         }
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Kept>> {
+    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
         let wait = stakes.iter().map(|stake| stake.term / 10).min().unwrap_or_default();
-        let rows = self.renewals.call_within(self.words.renew(stakes), false, wait).await?;
-        codec::kept(&rows, stakes.len())
+        let rows = self.renewals.call_within(self.statements.renew(stakes), false, wait).await?;
+        codec::renew_replies(&rows, stakes.len())
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<bool> {
         let values = vec![
-            value(self.words.name(&stake.key), Type::TEXT),
+            value(self.statements.name(&stake.key), Type::TEXT),
             value(owner_bytes(stake.owner), Type::BYTEA),
             value(record.0.clone(), Type::BYTEA),
         ];
-        let rows = self.call(self.words.call("select @.note($1,$2,$3)", values)).await?;
+        let rows = self.call(self.statements.call("select @.note($1,$2,$3)", values)).await?;
         Ok(codec::only(&rows)? != 0)
     }
 
-    async fn look(&self, key: &Key) -> Result<Seen> {
-        let name = self.words.name(key);
+    async fn look(&self, key: &Key) -> Result<Snapshot> {
+        let name = self.statements.name(key);
         let tables = ["keys", "holds", "places", "notes"];
-        let physical = tables.map(|table| format!("{}.{table}.key = {name}", self.words.schema));
-        let call = self.words.call("select * from @.look($1)", vec![value(name, Type::TEXT)]);
-        codec::seen(&self.call(call).await?, physical.into())
+        let physical = tables.map(|table| format!("{}.{table}.key = {name}", self.statements.schema));
+        let call = self.statements.call("select * from @.look($1)", vec![value(name, Type::TEXT)]);
+        codec::snapshot(&self.call(call).await?, physical.into())
     }
 
     async fn list(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
-        let prefix = &self.words.prefix;
+        let prefix = &self.statements.prefix;
         let values = vec![
             value(format!("{prefix}{starts_with}"), Type::TEXT),
             value(after.map(|after| format!("{prefix}{}", after.0)).unwrap_or_default(), Type::TEXT),
             value(i32::from(PAGE) + 1, Type::INT4),
         ];
-        codec::page(&self.call(self.words.call("select * from @.list($1,$2,$3)", values)).await?, prefix)
+        codec::page(&self.call(self.statements.call("select * from @.list($1,$2,$3)", values)).await?, prefix)
     }
 
     async fn time(&self) -> Result<Duration> {
-        Ok(codec::span(codec::only(&self.call(self.words.call("select @.clock()", Vec::new())).await?)?))
+        Ok(codec::span(codec::only(&self.call(self.statements.call("select @.clock()", Vec::new())).await?)?))
     }
 }
 
@@ -121,28 +122,27 @@ fn mode_in_use(row: &Row) -> Result<Mode> {
     let used = row.text(6)?.unwrap_or_default();
     match used.strip_prefix("permits ").map(str::parse) {
         Some(Ok(of)) => Ok(Mode::Permits { take: 1, of }),
-        Some(Err(_)) => Err(nonsense("a total that is no number")),
+        Some(Err(_)) => Err(bad_reply("a total that is no number")),
         None if used == "shared" => Ok(Mode::Shared),
         None => Ok(Mode::Exclusive),
     }
 }
 
-/// What statements are made of.
+/// Builds the statements of a client.
 #[derive(Debug)]
-pub(super) struct Words {
-    /// As SQL writes it.
+pub(super) struct Statements {
+    /// Quoted for SQL.
     schema: String,
-    /// What is before every key.
     prefix: String,
     /// Where this client listens; empty where it does not.
     channel: String,
     host: String,
 }
 
-impl Words {
-    pub(super) fn new(options: &Options, channel: String) -> Words {
+impl Statements {
+    pub(super) fn new(options: &Options, channel: String) -> Statements {
         let (schema, prefix) = (quoted(&options.schema), options.prefix.clone());
-        Words { schema, prefix, channel, host: crate::engine::host() }
+        Statements { schema, prefix, channel, host: crate::engine::host() }
     }
 
     /// The name of a key in the tables.
@@ -155,29 +155,27 @@ impl Words {
         Call { sql: text.replace('@', &self.schema), values }
     }
 
-    /// One flight.
-    pub(super) fn fly(&self, asks: &[Ask], alone: bool) -> Call {
+    pub(super) fn batch(&self, requests: &[Request], alone: bool) -> Call {
         // More permits than that are as good as none: the total is compared as it is sent.
         let count = |count: u32| i32::try_from(count).unwrap_or(i32::MAX);
-        let asks: Vec<Question<'_>> = asks.iter().map(Question::from).collect();
+        let requests: Vec<Arguments<'_>> = requests.iter().map(Arguments::from).collect();
         let values = vec![
             value(alone, Type::BOOL),
             value(self.channel.clone(), Type::TEXT),
             value(self.host.clone(), Type::TEXT),
-            array(&asks, |ask| ask.kind, Type::INT2_ARRAY),
-            array(&asks, |ask| self.name(ask.key), Type::TEXT_ARRAY),
-            array(&asks, |ask| owner_bytes(ask.owner), Type::BYTEA_ARRAY),
-            array(&asks, |ask| ask.mode, Type::INT2_ARRAY),
-            array(&asks, |ask| count(ask.take), Type::INT4_ARRAY),
-            array(&asks, |ask| count(ask.total), Type::INT4_ARRAY),
-            array(&asks, |ask| ask.term, Type::INT8_ARRAY),
-            array(&asks, |ask| ask.value.to_vec(), Type::BYTEA_ARRAY),
-            array(&asks, |ask| ask.joins, Type::BOOL_ARRAY),
+            array(&requests, |request| request.kind, Type::INT2_ARRAY),
+            array(&requests, |request| self.name(request.key), Type::TEXT_ARRAY),
+            array(&requests, |request| owner_bytes(request.owner), Type::BYTEA_ARRAY),
+            array(&requests, |request| request.mode, Type::INT2_ARRAY),
+            array(&requests, |request| count(request.take), Type::INT4_ARRAY),
+            array(&requests, |request| count(request.total), Type::INT4_ARRAY),
+            array(&requests, |request| request.term, Type::INT8_ARRAY),
+            array(&requests, |request| request.value.to_vec(), Type::BYTEA_ARRAY),
+            array(&requests, |request| request.joins, Type::BOOL_ARRAY),
         ];
         self.call("select * from @.fly($1,$2,$3,$4,$5,$6,$7,$8,$9,$10,$11,$12)", values)
     }
 
-    /// One flight of renewals.
     pub(super) fn renew(&self, stakes: &[Stake]) -> Call {
         let values = vec![
             value(self.channel.clone(), Type::TEXT),
@@ -212,105 +210,106 @@ impl Call {
     }
 }
 
-/// Speaks with the functions of a schema.
-pub(super) struct Speaker {
+/// Executes calls of the functions of a schema.
+pub(super) struct PostgresDriver {
     pub(super) options: Options,
-    /// Said on each new connection; nothing where a pooler gives it to somebody else next.
-    pub(super) greeting: &'static str,
-    /// What is asked most. Known to the server by each new connection, unless a pooler may give that away.
-    pub(super) known: Option<Call>,
+    /// Run on each new connection; empty behind a pooler, which may give the connection to another client.
+    pub(super) setup: &'static str,
+    /// The most frequent call. Prepared on each new connection, except behind a pooler.
+    pub(super) prepared: Option<Call>,
     /// A connection that was made before.
     pub(super) first: Mutex<Option<Connection>>,
-    /// What its connections hear; nothing behind a pooler.
-    pub(super) ears: Option<Arc<Ears>>,
+    /// `None` behind a pooler.
+    pub(super) subscription: Option<Arc<Subscription>>,
 }
 
-/// A connection that moves by itself.
+/// A connection that is driven by a task of its own.
 pub(super) struct Pooled {
     client: Arc<Client>,
     /// What the server has parsed and planned already.
-    known: Option<(String, Statement)>,
-    ear: Option<Arc<Ear>>,
-    moves: AbortHandle,
+    prepared: Option<(String, Statement)>,
+    listener: Option<Arc<Listener>>,
+    task: AbortHandle,
 }
 
 impl Drop for Pooled {
     fn drop(&mut self) {
-        self.moves.abort();
+        self.task.abort();
     }
 }
 
-/// Where a client is told that keys were handed over: on one of its connections, whichever that is, since a message that came
-/// twice would be taken for another one. What is told while none listens is found out by the next refresh of a place.
-pub(super) struct Ears {
+/// Where a client is notified of hand-overs. Only one of its connections listens, since a duplicate notification would be taken
+/// for a new one. A hand-over while none listens is found by the next refresh of the queue entry.
+pub(super) struct Subscription {
     channel: String,
-    /// Whether one listens.
+    /// Whether a connection listens.
     is_taken: AtomicBool,
     mailboxes: OnceLock<Arc<Mailboxes>>,
 }
 
-impl Ears {
-    pub(super) fn new(channel: String) -> Ears {
-        Ears { channel, is_taken: AtomicBool::new(false), mailboxes: OnceLock::new() }
+impl Subscription {
+    pub(super) fn new(channel: String) -> Subscription {
+        Subscription { channel, is_taken: AtomicBool::new(false), mailboxes: OnceLock::new() }
     }
 
-    /// Whom to tell.
-    pub(super) fn tell(&self, mailboxes: Arc<Mailboxes>) {
+    pub(super) fn deliver_to(&self, mailboxes: Arc<Mailboxes>) {
         let _ = self.mailboxes.set(mailboxes);
     }
 }
 
-/// One connection's part in it.
-struct Ear {
-    ears: Arc<Ears>,
+/// One connection's part in the subscription.
+struct Listener {
+    subscription: Arc<Subscription>,
     listens: AtomicBool,
 }
 
-impl Ear {
-    /// What to say if it is this connection that has to listen from now on.
-    fn takes(&self) -> Option<String> {
-        if self.ears.is_taken.swap(true, Ordering::SeqCst) {
+impl Listener {
+    /// The statement to run if this connection has to listen from now on.
+    fn subscribe(&self) -> Option<String> {
+        if self.subscription.is_taken.swap(true, Ordering::SeqCst) {
             return None;
         }
         self.listens.store(true, Ordering::SeqCst);
-        Some(format!("listen \"{}\"", self.ears.channel))
+        Some(format!("listen \"{}\"", self.subscription.channel))
     }
 
-    /// It hears nothing any more: another one has to, and all who wait ask meanwhile.
-    fn leaves(&self) {
+    /// Another connection has to listen from now on, and all waiters ask the server meanwhile.
+    fn unsubscribe(&self) {
         if self.listens.swap(false, Ordering::SeqCst) {
-            self.ears.is_taken.store(false, Ordering::SeqCst);
-            self.ears.mailboxes.get().into_iter().for_each(|mailboxes| mailboxes.ask_all());
+            self.subscription.is_taken.store(false, Ordering::SeqCst);
+            self.subscription.mailboxes.get().into_iter().for_each(|mailboxes| mailboxes.ask_all());
         }
     }
 
-    fn hears(&self, message: &AsyncMessage) {
-        if let (AsyncMessage::Notification(message), Some(mailboxes)) = (message, self.ears.mailboxes.get()) {
+    fn receive(&self, message: &AsyncMessage) {
+        if let (AsyncMessage::Notification(message), Some(mailboxes)) =
+            (message, self.subscription.mailboxes.get())
+        {
             mailboxes.deliver(message.payload().as_bytes(), 0);
         }
     }
 }
 
-/// A connection that is there as long as this.
-struct Hearing(Option<Arc<Ear>>);
+/// Unsubscribes when the task of the connection ends.
+struct ListenGuard(Option<Arc<Listener>>);
 
-impl Drop for Hearing {
+impl Drop for ListenGuard {
     fn drop(&mut self) {
-        self.0.iter().for_each(|ear| ear.leaves());
+        self.0.iter().for_each(|listener| listener.unsubscribe());
     }
 }
 
 #[async_trait]
-impl Driver for Speaker {
+impl Driver for PostgresDriver {
     type Connection = Pooled;
     type Call = Call;
     type Row = Row;
 
-    /// Its end is known at once, unless the connection is cut.
+    /// A closed connection is noticed at once, unless the route is cut.
     const DOUBTFUL: Duration = Duration::from_secs(1);
 
-    fn place(&self) -> String {
-        self.options.place()
+    fn address(&self) -> String {
+        self.options.address()
     }
 
     async fn connect(&self) -> Result<Pooled> {
@@ -319,64 +318,66 @@ impl Driver for Speaker {
             Some(made) => made,
             None => dial(&self.options).await?,
         };
-        let new_ear =
-            |ears: &Arc<Ears>| Arc::new(Ear { ears: ears.clone(), listens: AtomicBool::new(false) });
-        let ear = self.ears.as_ref().map(new_ear);
-        let hearing = Hearing(ear.clone());
-        let listen = ear.as_ref().and_then(|ear| ear.takes());
-        let greeting: Vec<&str> = [self.greeting, listen.as_deref().unwrap_or_default()]
+        let new_listener = |subscription: &Arc<Subscription>| {
+            Arc::new(Listener { subscription: subscription.clone(), listens: AtomicBool::new(false) })
+        };
+        let listener = self.subscription.as_ref().map(new_listener);
+        let guard = ListenGuard(listener.clone());
+        let listen = listener.as_ref().and_then(|listener| listener.subscribe());
+        let setup: Vec<&str> = [self.setup, listen.as_deref().unwrap_or_default()]
             .into_iter()
             .filter(|text| !text.is_empty())
             .collect();
         let introduce = async {
-            let greeting = async {
-                match greeting.is_empty() {
+            let setup = async {
+                match setup.is_empty() {
                     true => Ok(()),
-                    false => client.batch_execute(&greeting.join("; ")).await,
+                    false => client.batch_execute(&setup.join("; ")).await,
                 }
             };
-            let known = async {
-                let call = self.known.as_ref()?;
-                // Where there is no such function yet, it is whoever asks for it who is told.
+            let prepared = async {
+                let call = self.prepared.as_ref()?;
+                // If the function does not exist yet, the first request reports that.
                 let statement = client.prepare_typed(&call.sql, &call.types()).await;
                 Some((call.sql.clone(), statement.ok()?))
             };
-            // They travel together: the server may be far away.
-            let (greeted, known) = join(greeting, known).await;
-            greeted.map_err(|error| failure(&error))?;
-            Ok(known)
+            // Pipelined: the server may be far away.
+            let (done, prepared) = join(setup, prepared).await;
+            done.map_err(|error| failure(&error))?;
+            Ok(prepared)
         };
-        let known = driven(&mut messages, introduce).await?;
-        let moves = tokio::spawn(async move {
+        let prepared = driven(&mut messages, introduce).await?;
+        let task = tokio::spawn(async move {
             while let Some(Ok(message)) = messages.next().await {
-                hearing.0.iter().for_each(|ear| ear.hears(&message));
+                guard.0.iter().for_each(|listener| listener.receive(&message));
             }
         });
-        Ok(Pooled { client, known, ear, moves: moves.abort_handle() })
+        Ok(Pooled { client, prepared, listener, task: task.abort_handle() })
     }
 
-    async fn lives(&self, pooled: &mut Pooled, asks: bool) -> bool {
-        !pooled.client.is_closed() && (!asks || pooled.client.check_connection().await.is_ok())
+    async fn is_alive(&self, pooled: &mut Pooled, ping: bool) -> bool {
+        !pooled.client.is_closed() && (!ping || pooled.client.check_connection().await.is_ok())
     }
 
-    async fn ask(&self, mut pooled: Pooled, call: &Call) -> (Option<Pooled>, Result<Vec<Row>, Refusal>) {
-        // The one that listened is gone, perhaps.
-        if let Some((ear, listen)) = pooled.ear.as_ref().and_then(|ear| Some((ear, ear.takes()?)))
+    async fn execute(&self, mut pooled: Pooled, call: &Call) -> (Option<Pooled>, Result<Vec<Row>, Refusal>) {
+        // The connection that listened may be gone.
+        if let Some((listener, listen)) =
+            pooled.listener.as_ref().and_then(|listener| Some((listener, listener.subscribe()?)))
             && pooled.client.batch_execute(&listen).await.is_err()
         {
-            ear.leaves();
+            listener.unsubscribe();
         }
         let values = || call.values.iter().map(|(value, _)| &**value as &(dyn ToSql + Sync));
-        let answer = match pooled.known.as_ref().filter(|(sql, _)| *sql == call.sql) {
+        let reply = match pooled.prepared.as_ref().filter(|(sql, _)| *sql == call.sql) {
             Some((_, statement)) => {
                 let plain: Vec<_> = values().collect();
                 match pooled.client.query(statement, &plain).await {
                     Err(error) if is_forgotten(&error) => {
-                        // The long way works.
-                        pooled.known = None;
+                        // Retry without the prepared statement.
+                        pooled.prepared = None;
                         return (Some(pooled), Err(Refusal::Again(failure(&error))));
                     }
-                    answer => answer,
+                    reply => reply,
                 }
             }
             None => {
@@ -384,19 +385,18 @@ impl Driver for Speaker {
                 pooled.client.query_typed(&call.sql, &typed).await
             }
         };
-        // Another server takes writes now.
+        // Another server accepts writes now.
         let is_over =
-            matches!(&answer, Err(error) if error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION));
-        let answer = answer.map_err(|error| match is_not_acquired(&error) {
+            matches!(&reply, Err(error) if error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION));
+        let reply = reply.map_err(|error| match is_not_acquired(&error) {
             true => Refusal::NotAcquired(failure(&error)),
             false => Refusal::Failed(failure(&error)),
         });
-        ((!is_over && !pooled.client.is_closed()).then_some(pooled), answer)
+        ((!is_over && !pooled.client.is_closed()).then_some(pooled), reply)
     }
 }
 
-/// Whether the server does not know a statement any more, or as another one: somebody reset the session, or made the
-/// schema anew.
+/// Whether a prepared statement is unknown or outdated: the session was reset, or the schema was recreated.
 fn is_forgotten(error: &tokio_postgres::Error) -> bool {
     let codes = [SqlState::INVALID_SQL_STATEMENT_NAME, SqlState::FEATURE_NOT_SUPPORTED];
     error.code().is_some_and(|code| codes.contains(code))

@@ -1,11 +1,11 @@
-//! What is asked of routines in a database, and what they answer: the same for every driver.
+//! Requests to the routines of a database, and their replies: the same for every driver.
 
 use std::io;
 use std::time::Duration;
 
 use super::pool::Refusal;
 use crate::engine::admission;
-use crate::engine::batch::{Ask, Kept, Said, Seen, Way};
+use crate::engine::batch::{Blocker, RenewReply, Reply, Request, Snapshot};
 use crate::engine::{Cursor, Holder, Mode, Page, Record};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner, Token};
@@ -15,8 +15,8 @@ pub(in crate::engine) const LONGEST_QUEUE: u16 = 1024;
 /// Keys in one page of a listing.
 pub(in crate::engine) const PAGE: u16 = 1000;
 
-/// One question of a flight, as routines are asked it.
-pub(in crate::engine) struct Question<'a> {
+/// One request of a batch, as the routines take it.
+pub(in crate::engine) struct Arguments<'a> {
     /// 1: a claim, 2: a release.
     pub(in crate::engine) kind: i16,
     pub(in crate::engine) key: &'a Key,
@@ -31,26 +31,26 @@ pub(in crate::engine) struct Question<'a> {
     pub(in crate::engine) joins: bool,
 }
 
-impl<'a> From<&'a Ask> for Question<'a> {
-    fn from(ask: &'a Ask) -> Question<'a> {
-        let (kind, key, owner, mode) = match ask {
-            Ask::Claim(claim) => (1, &claim.key, claim.owner, claim.mode),
-            Ask::Release(stake) => (2, &stake.key, stake.owner, stake.mode),
+impl<'a> From<&'a Request> for Arguments<'a> {
+    fn from(request: &'a Request) -> Arguments<'a> {
+        let (kind, key, owner, mode) = match request {
+            Request::Claim(claim) => (1, &claim.key, claim.owner, claim.mode),
+            Request::Release(stake) => (2, &stake.key, stake.owner, stake.mode),
         };
-        let (term, value, joins) = match ask {
-            Ask::Claim(claim) => (micros(claim.term), &*claim.value, claim.join),
-            Ask::Release(_) => (0, &[][..], false),
+        let (term, value, joins) = match request {
+            Request::Claim(claim) => (micros(claim.term), &*claim.value, claim.join),
+            Request::Release(_) => (0, &[][..], false),
         };
         let (mode, take, total) = match mode {
             Mode::Exclusive => (1, 0, 0),
             Mode::Shared => (2, 0, 0),
             Mode::Permits { take, of } => (3, take, of),
         };
-        Question { kind, key, owner, mode, take, total, term, value, joins }
+        Arguments { kind, key, owner, mode, take, total, term, value, joins }
     }
 }
 
-/// A row of an answer. A value that is not there is `None`.
+/// A row of a reply. A null is `None`.
 pub(in crate::engine) trait Columns {
     fn number(&self, column: usize) -> Result<Option<i64>>;
 
@@ -70,91 +70,90 @@ pub(in crate::engine) trait Columns {
     }
 
     fn owner(&self, column: usize) -> Result<Option<Owner>> {
-        let id = |bytes: Vec<u8>| bytes.try_into().map_err(|_| nonsense("an owner that has not 16 bytes"));
+        let id = |bytes: Vec<u8>| bytes.try_into().map_err(|_| bad_reply("an owner that has not 16 bytes"));
         Ok(self.bytes(column)?.map(id).transpose()?.map(|id| Owner::from_id(u128::from_be_bytes(id))))
     }
 
-    /// Who is in the way: how many wait before, when the first hold ends, and a holder.
-    fn way(&self, ahead: usize, ends: usize, holder: usize) -> Result<Way> {
-        Ok(Way { ahead: self.count(ahead)?, ends_in: self.span(ends)?, holder: self.text(holder)? })
+    /// Reads what blocks a claim from these columns.
+    fn blocker(&self, ahead: usize, ends: usize, holder: usize) -> Result<Blocker> {
+        Ok(Blocker { ahead: self.count(ahead)?, ends_in: self.span(ends)?, holder: self.text(holder)? })
     }
 }
 
-/// What a flight was answered: one for each of its questions, in order. `in_use` reads the mode that a key is used in from
-/// the answer to one that asked for another.
-pub(in crate::engine) fn said<R: Columns>(
+/// Decodes one reply for each request of a batch, in order. `in_use` reads the key's current mode from the reply to a claim of
+/// another mode.
+pub(in crate::engine) fn replies<R: Columns>(
     rows: &[R],
-    asks: &[Ask],
+    requests: &[Request],
     in_use: impl Fn(&R) -> Result<Mode>,
-) -> Result<Vec<Said>> {
-    in_order(rows, asks.len(), |row, at| {
+) -> Result<Vec<Reply>> {
+    in_order(rows, requests.len(), |row, at| {
         Ok(match row.number(1)? {
             Some(verdict @ (1 | 2)) => {
                 let raw = row.count(2)?.filter(|raw| *raw < Token::RAW_END);
-                let raw = raw.ok_or_else(|| nonsense("a number that is none"))?;
-                Said::Granted { raw, term: row.span(3)?.unwrap_or_default(), made: verdict == 1 }
+                let raw = raw.ok_or_else(|| bad_reply("a number out of range"))?;
+                Reply::Granted { raw, term: row.span(3)?.unwrap_or_default(), made: verdict == 1 }
             }
-            Some(3) => Said::Busy(row.way(4, 3, 5)?),
-            Some(4) => Said::Released(true),
-            Some(5) => Said::Released(false),
-            Some(6) => Said::Alone,
-            Some(7) => Said::Refused(other_mode(in_use(row)?, &asks[at])),
+            Some(3) => Reply::Busy(row.blocker(4, 3, 5)?),
+            Some(4) => Reply::Released(true),
+            Some(5) => Reply::Released(false),
+            Some(6) => Reply::Alone,
+            Some(7) => Reply::Refused(other_mode(in_use(row)?, &requests[at])),
             Some(8) => {
                 let what = format!("{LONGEST_QUEUE} clients wait for the key already");
-                Said::Refused(Error::new(ErrorKind::Full, what).advice("wait and try again"))
+                Reply::Refused(Error::new(ErrorKind::Full, what).advice("wait and try again"))
             }
             Some(9) => {
                 let what = "the numbers of this key are used up";
-                Said::Refused(Error::new(ErrorKind::Internal, what).advice("take another key"))
+                Reply::Refused(Error::new(ErrorKind::Internal, what).advice("take another key"))
             }
-            _ => return Err(nonsense("an unknown verdict")),
+            _ => return Err(bad_reply("an unknown verdict")),
         })
     })
 }
 
-/// What renewals were answered, in the order in which they were asked.
-pub(in crate::engine) fn kept(rows: &[impl Columns], count: usize) -> Result<Vec<Kept>> {
+/// Decodes the replies to renewals, in the order of the requests.
+pub(in crate::engine) fn renew_replies(rows: &[impl Columns], count: usize) -> Result<Vec<RenewReply>> {
     in_order(rows, count, |row, _| {
         Ok(match row.number(1)? {
-            Some(1) => Kept::Holds(row.span(2)?.unwrap_or_default()),
-            Some(2) => Kept::Waits(row.way(3, 4, 5)?),
-            Some(3) => Kept::Lost,
-            Some(6) => Kept::Unclear,
-            _ => return Err(nonsense("an unknown verdict")),
+            Some(1) => RenewReply::Holds(row.span(2)?.unwrap_or_default()),
+            Some(2) => RenewReply::Waits(row.blocker(3, 4, 5)?),
+            Some(3) => RenewReply::Lost,
+            Some(6) => RenewReply::Unclear,
+            _ => return Err(bad_reply("an unknown verdict")),
         })
     })
 }
 
-/// Reads rows that begin with the number of the question they answer, from 1 on.
+/// Reads rows that begin with the number of their request, from 1 on.
 fn in_order<R: Columns, T>(
     rows: &[R],
     count: usize,
     read: impl Fn(&R, usize) -> Result<T>,
 ) -> Result<Vec<T>> {
-    let mut answers: Vec<Option<T>> = (0..count).map(|_| None).collect();
+    let mut replies: Vec<Option<T>> = (0..count).map(|_| None).collect();
     for row in rows {
         let at = row.number(0)?.and_then(|at| usize::try_from(at - 1).ok()).filter(|at| *at < count);
-        let at = at.ok_or_else(|| nonsense("an answer to nothing"))?;
-        answers[at] = Some(read(row, at)?);
+        let at = at.ok_or_else(|| bad_reply("a reply without a request"))?;
+        replies[at] = Some(read(row, at)?);
     }
-    answers.into_iter().map(|answer| answer.ok_or_else(|| nonsense("a question without an answer"))).collect()
+    replies.into_iter().map(|reply| reply.ok_or_else(|| bad_reply("a request without a reply"))).collect()
 }
 
-/// The key is used in another mode than the one that was asked for.
-fn other_mode(used: Mode, ask: &Ask) -> Error {
-    let Ask::Claim(claim) = ask else { return nonsense("a refusal of something else than a claim") };
+/// The key is in use in another mode than the requested one.
+fn other_mode(used: Mode, request: &Request) -> Error {
+    let Request::Claim(claim) = request else { return bad_reply("a refusal of something else than a claim") };
     match admission::check(claim.mode, Some(used)) {
         Err(error) => error,
-        Ok(()) => nonsense("a refusal of a mode that fits"),
+        Ok(()) => bad_reply("a refusal of a mode that fits"),
     }
 }
 
-/// What was seen of a key.
-pub(in crate::engine) fn seen(rows: &[impl Columns], physical: Vec<String>) -> Result<Seen> {
-    let mut seen = Seen { physical, ..Seen::default() };
+pub(in crate::engine) fn snapshot(rows: &[impl Columns], physical: Vec<String>) -> Result<Snapshot> {
+    let mut snapshot = Snapshot { physical, ..Snapshot::default() };
     for row in rows {
         match row.number(0)? {
-            Some(1) => seen.holders.push(Holder {
+            Some(1) => snapshot.holders.push(Holder {
                 owner: row.owner(1)?,
                 mode: mode(row.number(2)?, row.count(3)?, row.count(4)?)?,
                 remaining: row.span(5)?.unwrap_or_default(),
@@ -163,15 +162,15 @@ pub(in crate::engine) fn seen(rows: &[impl Columns], physical: Vec<String>) -> R
                 since_unix_ms: row.count(8)?,
                 value: row.bytes(9)?.unwrap_or_default(),
             }),
-            Some(2) => seen.waiters.extend(row.owner(1)?),
+            Some(2) => snapshot.waiters.extend(row.owner(1)?),
             Some(3) => {
                 let age = row.span(5)?.unwrap_or_default();
-                seen.note = row.bytes(9)?.map(|record| (Record(record), age));
+                snapshot.note = row.bytes(9)?.map(|record| (Record(record), age));
             }
-            _ => return Err(nonsense("a row of an unknown kind")),
+            _ => return Err(bad_reply("a row of an unknown kind")),
         }
     }
-    Ok(seen)
+    Ok(snapshot)
 }
 
 pub(in crate::engine) fn mode(mode: Option<i64>, take: Option<u32>, of: Option<u32>) -> Result<Mode> {
@@ -179,17 +178,17 @@ pub(in crate::engine) fn mode(mode: Option<i64>, take: Option<u32>, of: Option<u
         (Some(1), ..) => Ok(Mode::Exclusive),
         (Some(2), ..) => Ok(Mode::Shared),
         (Some(3), Some(take), Some(of)) => Ok(Mode::Permits { take, of }),
-        _ => Err(nonsense("a row of an unknown mode")),
+        _ => Err(bad_reply("a row of an unknown mode")),
     }
 }
 
-/// A page of a listing, of which one name more was asked for than it has. Keys have `prefix` before them there.
+/// A page of a listing, from a query for one name more than a page has. The names begin with `prefix`.
 pub(in crate::engine) fn page(rows: &[impl Columns], prefix: &str) -> Result<Page> {
     let most = usize::from(PAGE);
     let mut names = Vec::with_capacity(rows.len().min(most));
     for row in rows.iter().take(most) {
         let name = String::from_utf8(row.bytes(0)?.unwrap_or_default());
-        let name = name.map_err(|_| nonsense("a name that is not UTF-8"))?;
+        let name = name.map_err(|_| bad_reply("a name that is not UTF-8"))?;
         names.push(name.strip_prefix(prefix).map(str::to_owned).unwrap_or(name));
     }
     let next = names.last().filter(|_| rows.len() > most).map(|last| Cursor(last.clone()));
@@ -199,7 +198,7 @@ pub(in crate::engine) fn page(rows: &[impl Columns], prefix: &str) -> Result<Pag
 /// The first number of the first row.
 pub(in crate::engine) fn only(rows: &[impl Columns]) -> Result<i64> {
     let number = rows.first().map(|row| row.number(0)).transpose()?.flatten();
-    number.ok_or_else(|| nonsense("an answer without a number"))
+    number.ok_or_else(|| bad_reply("an answer without a number"))
 }
 
 /// An owner as databases keep it.
@@ -215,41 +214,40 @@ pub(in crate::engine) fn span(micros: i64) -> Duration {
     Duration::from_micros(u64::try_from(micros).unwrap_or(0))
 }
 
-pub(in crate::engine) fn nonsense(what: &str) -> Error {
+pub(in crate::engine) fn bad_reply(what: &str) -> Error {
     Error::new(ErrorKind::Internal, format!("the database answered something else: {}", plain(what))).maybe()
 }
 
-/// Foreign words for people: as they are, on one line.
-pub(in crate::engine) fn plain(words: &str) -> String {
-    words.chars().map(|one| if one.is_control() { ' ' } else { one }).collect()
+/// Puts a server's or a driver's text on one line.
+pub(in crate::engine) fn plain(text: &str) -> String {
+    text.chars().map(|one| if one.is_control() { ' ' } else { one }).collect()
 }
 
-/// What becomes of a request whose connection failed, or could not be made.
+/// The error of a request whose connection failed, or could not be made.
 pub(in crate::engine) fn connection_failed(error: &io::Error) -> Error {
-    let said = error.to_string();
+    let message = error.to_string();
     let failed = |what: &str| Error::new(ErrorKind::Unavailable, what);
-    if said.contains("lookup address") {
+    if message.contains("lookup address") {
         return failed("the host has no address").advice("check its name in the URL");
     }
     match error.kind() {
         io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => {
             failed("nobody listens there").advice("check host and port, and that the server runs")
         }
-        _ => failed(&format!("the connection to the server failed: {}", plain(&said))).maybe(),
+        _ => failed(&format!("the connection to the server failed: {}", plain(&message))).maybe(),
     }
 }
 
-/// The URL wants TLS, and the server has none.
+/// The URL requires TLS, and the server has none.
 pub(in crate::engine) fn speaks_no_tls() -> Error {
     Error::new(ErrorKind::Denied, "the server speaks no TLS")
         .advice("give it a certificate, or add sslmode=disable to the URL where nobody stands between")
 }
 
-/// A flight that was not carried out. One that met somebody else's lock did nothing, and a lone try is answered as by a
-/// holder.
-pub(in crate::engine) fn refused(refusal: Refusal, asks: &[Ask], alone: bool) -> Result<Vec<Said>> {
-    match (refusal, asks) {
-        (Refusal::NotAcquired(_), [Ask::Claim(_)]) if alone => Ok(vec![Said::Busy(Way::default())]),
+/// The result of a batch that was refused. A lock conflict changed nothing; a claim that was sent alone is then busy.
+pub(in crate::engine) fn refused(refusal: Refusal, requests: &[Request], alone: bool) -> Result<Vec<Reply>> {
+    match (refusal, requests) {
+        (Refusal::NotAcquired(_), [Request::Claim(_)]) if alone => Ok(vec![Reply::Busy(Blocker::default())]),
         (refusal, _) => Err(refusal.into()),
     }
 }

@@ -1,4 +1,4 @@
-//! What PostgreSQL and MySQL share: the pool of connections, the encoding of requests and answers, the options of a URL.
+//! What PostgreSQL and MySQL share: the connection pool, the encoding of requests and replies, the options of a URL.
 
 pub(super) mod codec;
 pub(super) mod options;

@@ -1,4 +1,4 @@
-//! What can be said of every SQL database, and what holds in it promise.
+//! The URL options and the promises that all SQL databases share.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use crate::engine::url::{Url, invalid};
 use crate::error::Result;
 use crate::promises::{Ends, Promises, Wakes};
 
-/// How long a request may take, unless said otherwise.
+/// The default time limit of a request.
 pub const DEFAULT_REQUEST_LIMIT: Duration = Duration::from_secs(2);
 pub(in crate::engine) const SHORTEST_TERM: Duration = Duration::from_millis(100);
 pub(in crate::engine) const LONGEST_TERM: Duration = Duration::from_secs(30 * 24 * 3600);
-/// The most connections that a URL can ask for.
+/// The most connections that a URL can set.
 const MOST_CONNECTIONS: usize = 64;
 
 /// What lease rows promise, unless `max_ttl` makes the longest term shorter.
@@ -35,7 +35,7 @@ pub(in crate::engine) fn promises(engine: &'static str, wakes: Wakes, exclusion:
     }
 }
 
-/// How many connections a client may have, if the URL says.
+/// How many connections a client may have, if the URL sets that.
 pub(in crate::engine) fn connections(url: &Url) -> Result<Option<usize>> {
     let read = |value: &str| {
         let count = value.parse().ok().filter(|count| (1..=MOST_CONNECTIONS).contains(count));

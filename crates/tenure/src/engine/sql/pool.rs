@@ -1,4 +1,4 @@
-//! Connections to a database: made, kept, and used by one request at a time.
+//! A pool of connections to a database, each used by one request at a time.
 
 use std::fmt;
 use std::pin::pin;
@@ -13,48 +13,48 @@ use crate::background::Background;
 use crate::error::{Error, ErrorKind, Result};
 use crate::time::Moment;
 
-/// After this a connection that is being made has probably met a dead route, and another one may be tried beside it.
+/// A connect that takes longer has probably met a dead route, and another one may start beside it.
 const ALONE: Duration = Duration::from_millis(400);
-/// How long an answer is waited for that nobody wants any more, in limits of a request. A connection costs a server much more than
-/// a request: if all who are answered late made new ones, a server with much to do would do nothing else.
+/// How long the pool awaits the reply to a request that timed out, in request limits. A connection costs a server much more than
+/// a request: if each late reply caused a reconnect, a loaded server would do nothing else.
 const LATE: u32 = 5;
 /// The most connections that are kept unused.
 const MOST_IDLE: usize = 8;
-/// How often a request that met somebody else's lock is tried again.
+/// How often a request is tried that fails on another transaction's lock.
 const TRIES: usize = 3;
 
-/// Speaks with a database.
+/// Connects to a database and executes calls.
 #[async_trait]
 pub(in crate::engine) trait Driver: Send + Sync + 'static {
     type Connection: Send + 'static;
     type Call: Send + Sync + 'static;
     type Row: Send + 'static;
 
-    /// A connection that was unused for so long is asked whether it is there before it is trusted with a request.
+    /// A connection that was idle for this long is pinged before it is used.
     const DOUBTFUL: Duration;
 
-    /// Where the server is, for people.
-    fn place(&self) -> String;
+    /// The server's address, for messages.
+    fn address(&self) -> String;
 
-    /// Makes a connection to a server that takes writes. Takes as long as it takes.
+    /// Connects to a server that accepts writes. Has no time limit.
     async fn connect(&self) -> Result<Self::Connection>;
 
-    /// Whether a connection is there: as far as is known, or, with `asks`, because the server answers.
-    async fn lives(&self, connection: &mut Self::Connection, asks: bool) -> bool;
+    /// Whether a connection is alive: as far as is known, or, with `ping`, because the server replies.
+    async fn is_alive(&self, connection: &mut Self::Connection, ping: bool) -> bool;
 
-    /// Asks once. Gives the connection back if it can be asked again.
-    async fn ask(
+    /// Executes a call once. Returns the connection if it can be reused.
+    async fn execute(
         &self,
         connection: Self::Connection,
         call: &Self::Call,
     ) -> (Option<Self::Connection>, Result<Vec<Self::Row>, Refusal>);
 }
 
-/// Why there is no answer.
+/// Why a call failed.
 pub(in crate::engine) enum Refusal {
-    /// Somebody else was in the way; nothing was done.
+    /// Another transaction blocked the call; nothing was done.
     NotAcquired(Error),
-    /// Nothing was done, and the same connection does it when it is asked again.
+    /// Nothing was done, and a retry on the same connection will work.
     Again(Error),
     /// Anything else.
     Failed(Error),
@@ -71,93 +71,92 @@ impl From<Refusal> for Error {
 /// Connections that are kept, for requests with one time limit.
 pub(in crate::engine) struct Pool<D: Driver> {
     runtime: Handle,
-    /// Whether an idle connection is asked whether it is there. A renewal that fails is repeated at once, and has no
-    /// time to ask first.
+    /// Whether an idle connection is pinged first. A renewal that fails is retried at once, and has no time for a ping.
     checks: bool,
-    kept: Arc<Kept<D>>,
+    inner: Arc<Inner<D>>,
 }
 
-struct Kept<D: Driver> {
+struct Inner<D: Driver> {
     driver: D,
     limit: Duration,
-    /// How many requests have a connection at the same time, unless one keeps the others waiting for too long.
+    /// How many requests may use connections at once, unless one keeps the others waiting for too long.
     turns: Arc<Semaphore>,
     most_idle: usize,
     background: Background,
     idle: Mutex<Vec<(D::Connection, Moment)>>,
-    /// Whose turn it is to make a connection.
+    /// Serializes connects.
     dialling: tokio::sync::Mutex<()>,
 }
 
 impl<D: Driver> fmt::Debug for Pool<D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Pool").field(&self.kept.driver.place()).finish()
+        f.debug_tuple("Pool").field(&self.inner.driver.address()).finish()
     }
 }
 
 impl<D: Driver> Pool<D> {
     /// For requests. `limit`: how long one may take, and a connect.
     pub(in crate::engine) fn requests(driver: D, limit: Duration, background: &Background) -> Pool<D> {
-        let kept = Kept::new(driver, limit, (Semaphore::MAX_PERMITS, MOST_IDLE), background);
-        Pool { runtime: background.requests().clone(), checks: true, kept }
+        let inner = Inner::new(driver, limit, (Semaphore::MAX_PERMITS, MOST_IDLE), background);
+        Pool { runtime: background.requests().clone(), checks: true, inner }
     }
 
     /// For renewals, which are repeated when they fail.
     pub(in crate::engine) fn renewals(driver: D, limit: Duration, background: &Background) -> Pool<D> {
-        let kept = Kept::new(driver, limit, (Semaphore::MAX_PERMITS, MOST_IDLE), background);
-        Pool { runtime: background.renewals().clone(), checks: false, kept }
+        let inner = Inner::new(driver, limit, (Semaphore::MAX_PERMITS, MOST_IDLE), background);
+        Pool { runtime: background.renewals().clone(), checks: false, inner }
     }
 
-    /// For requests and for renewals, which take turns on one connection. It lives where renewals run, and nothing else
-    /// stands in its way. Renewals find out when it is dead: to ask before each request made many clients of a busy server
-    /// connect anew, which took what was left of it.
+    /// For requests and renewals that take turns on one connection. It runs on the runtime of renewals, which nothing else
+    /// blocks. Renewals detect that it is dead: a ping before each request made many clients of a busy server reconnect, which
+    /// used up the rest of its capacity.
     pub(in crate::engine) fn shared(
         driver: D,
         limit: Duration,
         background: &Background,
     ) -> (Pool<D>, Pool<D>) {
-        let kept = Kept::new(driver, limit, (1, 1), background);
-        let pool = || Pool { runtime: background.renewals().clone(), checks: false, kept: kept.clone() };
+        let inner = Inner::new(driver, limit, (1, 1), background);
+        let pool = || Pool { runtime: background.renewals().clone(), checks: false, inner: inner.clone() };
         (pool(), pool())
     }
 
     pub(in crate::engine) fn limit(&self) -> Duration {
-        self.kept.limit
+        self.inner.limit
     }
 
     /// Makes a connection before it is needed.
     pub(in crate::engine) async fn open(&self) -> Result<()> {
-        let kept = self.kept.clone();
+        let inner = self.inner.clone();
         let open = async move {
-            kept.keep(kept.in_time(kept.driver.connect()).await?);
+            inner.keep(inner.in_time(inner.driver.connect()).await?);
             Ok(())
         };
         on(&self.runtime, open).await
     }
 
-    /// Asks. Dropped, the request goes on. `patient`: it is tried again when it met a lock.
+    /// Dropping the future does not cancel the request. `patient`: it is retried after a lock conflict.
     pub(in crate::engine) async fn call(&self, call: D::Call, patient: bool) -> Result<Vec<D::Row>, Refusal> {
-        self.call_within(call, patient, self.kept.limit / 2).await
+        self.call_within(call, patient, self.inner.limit / 2).await
     }
 
-    /// The same. It lets others have a shared connection for no longer than `wait`.
+    /// Like `call`, but waits for a shared connection for no longer than `wait`.
     pub(in crate::engine) async fn call_within(
         &self,
         call: D::Call,
         patient: bool,
         wait: Duration,
     ) -> Result<Vec<D::Row>, Refusal> {
-        let wait = wait.min(self.kept.limit / 2);
-        let worked = self.runtime.spawn(self.kept.clone().call(call, patient, self.checks, wait));
+        let wait = wait.min(self.inner.limit / 2);
+        let worked = self.runtime.spawn(self.inner.clone().call(call, patient, self.checks, wait));
         worked.await.unwrap_or_else(|_| Err(Refusal::Failed(closed().maybe())))
     }
 }
 
-impl<D: Driver> Kept<D> {
-    fn new(driver: D, limit: Duration, most: (usize, usize), background: &Background) -> Arc<Kept<D>> {
+impl<D: Driver> Inner<D> {
+    fn new(driver: D, limit: Duration, most: (usize, usize), background: &Background) -> Arc<Inner<D>> {
         let (turns, background) = (Arc::new(Semaphore::new(most.0)), background.clone());
         let (idle, dialling) = (Mutex::default(), tokio::sync::Mutex::default());
-        Arc::new(Kept { driver, limit, turns, most_idle: most.1, background, idle, dialling })
+        Arc::new(Inner { driver, limit, turns, most_idle: most.1, background, idle, dialling })
     }
 
     async fn call(
@@ -168,22 +167,22 @@ impl<D: Driver> Kept<D> {
         wait: Duration,
     ) -> Result<Vec<D::Row>, Refusal> {
         let (limit, call, begun) = (self.limit, Arc::new(call), self.background.now());
-        // Nothing was asked for yet, so nothing can have taken effect.
+        // Nothing was sent yet, so nothing can have taken effect.
         let (_turn, made) = self.in_turn(checks, wait).await;
         let mut connection = made.map_err(|error| Refusal::Failed(error.surely()))?;
         let (mut late, mut tries) = (pin!(tokio::time::sleep(limit)), 0);
-        let (connection, answer) = loop {
+        let (connection, reply) = loop {
             tries += 1;
-            let (kept, call) = (self.clone(), call.clone());
-            let mut asking = Box::pin(async move { kept.driver.ask(connection, &call).await });
-            let answered = tokio::select! {
+            let (inner, call) = (self.clone(), call.clone());
+            let mut running = Box::pin(async move { inner.driver.execute(connection, &call).await });
+            let finished = tokio::select! {
                 biased;
-                answered = &mut asking => answered,
+                finished = &mut running => finished,
                 () = &mut late => {
                     self.distrust(begun);
-                    // In the middle of an answer the connection is of no use, and after it, it is.
+                    // The connection is unusable in the middle of a reply, but can be reused after it.
                     tokio::spawn(async move {
-                        if let Ok((Some(whole), _)) = tokio::time::timeout(limit * LATE, asking).await {
+                        if let Ok((Some(whole), _)) = tokio::time::timeout(limit * LATE, running).await {
                             self.keep(whole);
                         }
                     });
@@ -192,22 +191,22 @@ impl<D: Driver> Kept<D> {
                     return Err(Refusal::Failed(error.advice(advice).maybe()));
                 }
             };
-            // After a long wait for a row another one would end as if the server were silent.
+            // After a long wait for a row, a retry would time out as if the server were silent.
             let has_time = tries < TRIES && self.background.now().since(begun) < limit / 3;
-            match answered {
+            match finished {
                 (Some(whole), Err(Refusal::NotAcquired(_))) if patient && has_time => connection = whole,
                 (Some(whole), Err(Refusal::Again(_))) => connection = whole,
-                answered => break answered,
+                finished => break finished,
             }
         };
         if let Some(connection) = connection {
             self.keep(connection);
         }
-        answer
+        reply
     }
 
-    /// Whoever has the connection may wait for a row, or for a dead server: that costs the next one no more than `wait`, unless
-    /// the server has no other connection. Then it keeps its place in the queue.
+    /// The request that has the connection may wait for a row, or for a dead server. That costs the next one no more than `wait`,
+    /// unless the server has no connection to spare: then the next one keeps its position in the queue.
     async fn in_turn(
         &self,
         checks: bool,
@@ -223,11 +222,11 @@ impl<D: Driver> Kept<D> {
         (turn, self.in_time(self.connection(checks)).await)
     }
 
-    /// Answers with an error when a connection takes longer than it may.
+    /// Fails if getting a connection exceeds the time limit.
     async fn in_time<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let limit = self.limit;
         tokio::time::timeout(limit, work).await.unwrap_or_else(|_| {
-            let what = format!("{}: no connection within {limit:?}", self.driver.place());
+            let what = format!("{}: no connection within {limit:?}", self.driver.address());
             Err(Error::new(ErrorKind::Unavailable, what).advice("see whether the server answers"))
         })
     }
@@ -245,7 +244,7 @@ impl<D: Driver> Kept<D> {
         drop(too_many);
     }
 
-    /// Lets go of what was not used since then: if the route is cut, no other connection of that time is any better.
+    /// Drops the connections that were not used since `then`: if the route is cut, they are all dead.
     fn distrust(&self, then: Moment) {
         let mut idle = self.idle();
         let (fresh, old) = std::mem::take(&mut *idle).into_iter().partition(|(_, used)| *used > then);
@@ -254,34 +253,34 @@ impl<D: Driver> Kept<D> {
         drop::<Vec<_>>(old);
     }
 
-    /// One that was kept and answers, or a new one.
+    /// An idle connection that is alive, or a new one.
     async fn connection(&self, checks: bool) -> Result<D::Connection> {
         let begun = self.background.now();
-        let mut kept = pin!(self.usable(checks));
-        match tokio::time::timeout(self.limit / 4, &mut kept).await {
+        let mut reused = pin!(self.usable(checks));
+        match tokio::time::timeout(self.limit / 4, &mut reused).await {
             Ok(Some(connection)) => return Ok(connection),
             Ok(None) => return self.another(checks).await,
             Err(_) => self.distrust(begun),
         }
-        // It is dead, or the server has much to do.
+        // The connection is dead, or the server is loaded.
         tokio::select! {
             biased;
-            Some(connection) = &mut kept => Ok(connection),
+            Some(connection) = &mut reused => Ok(connection),
             made = self.another(checks) => made,
         }
     }
 
-    /// A connection that was kept, if it is there. Takes as long as the server does to answer.
+    /// An idle connection, if it is alive. The ping has no time limit.
     async fn usable(&self, checks: bool) -> Option<D::Connection> {
         let (mut connection, used) = self.idle().pop()?;
         let unused = self.background.now().since(used);
         // After a minute a firewall on the way may have forgotten it.
-        let asks = unused >= D::DOUBTFUL && (checks || unused >= Duration::from_secs(60));
-        self.driver.lives(&mut connection, asks).await.then_some(connection)
+        let ping = unused >= D::DOUBTFUL && (checks || unused >= Duration::from_secs(60));
+        self.driver.is_alive(&mut connection, ping).await.then_some(connection)
     }
 
-    /// One that has become free, or a new one. Requests that are repeated meanwhile do not all dial at once: on a
-    /// machine that has much to do, none of them would be there in time.
+    /// A connection that has become idle, or a new one. Retried requests do not all connect at once: on a loaded machine none of
+    /// them would finish in time.
     async fn another(&self, checks: bool) -> Result<D::Connection> {
         let turn = self.dialling.lock().await;
         if let Ok(Some(connection)) = tokio::time::timeout(self.limit / 4, self.usable(checks)).await {
@@ -297,7 +296,7 @@ impl<D: Driver> Kept<D> {
     }
 }
 
-/// Carries out work on a runtime. Dropped, it goes on.
+/// Runs `work` on a runtime. Dropping the future does not cancel it.
 pub(in crate::engine) async fn on<T: Send + 'static>(
     runtime: &Handle,
     work: impl Future<Output = Result<T>> + Send + 'static,
@@ -315,7 +314,7 @@ mod tests {
 
     use super::*;
 
-    /// A server behind a route that is cut without a word: connections of before are silent.
+    /// A server behind a route that was cut silently: older connections never reply.
     struct Cut(AtomicUsize);
 
     /// So many were made before the route was cut.
@@ -329,7 +328,7 @@ mod tests {
 
         const DOUBTFUL: Duration = Duration::ZERO;
 
-        fn place(&self) -> String {
+        fn address(&self) -> String {
             "here".to_owned()
         }
 
@@ -337,14 +336,14 @@ mod tests {
             Ok(self.0.fetch_add(1, Ordering::Relaxed))
         }
 
-        async fn lives(&self, number: &mut usize, asks: bool) -> bool {
-            if asks && *number < BEFORE {
+        async fn is_alive(&self, number: &mut usize, ping: bool) -> bool {
+            if ping && *number < BEFORE {
                 std::future::pending::<()>().await;
             }
             true
         }
 
-        async fn ask(&self, number: usize, _: &()) -> (Option<usize>, Result<Vec<usize>, Refusal>) {
+        async fn execute(&self, number: usize, _: &()) -> (Option<usize>, Result<Vec<usize>, Refusal>) {
             if number < BEFORE {
                 std::future::pending::<()>().await;
             }
@@ -358,12 +357,12 @@ mod tests {
         let driver = || Cut(AtomicUsize::new(0));
         let pools =
             [Pool::requests(driver(), limit, &background), Pool::renewals(driver(), limit, &background)];
-        for (pool, asks_first) in pools.into_iter().zip([true, false]) {
+        for (pool, pings_first) in pools.into_iter().zip([true, false]) {
             for _ in 0..BEFORE {
                 pool.open().await.unwrap();
             }
             let first = pool.call((), false).await;
-            assert_eq!(first.is_ok(), asks_first, "a renewal has no time to ask whether the route is there");
+            assert_eq!(first.is_ok(), pings_first, "a renewal has no time to ask whether the route is there");
             assert!(pool.call((), false).await.is_ok_and(|rows| rows[0] >= BEFORE));
         }
     }

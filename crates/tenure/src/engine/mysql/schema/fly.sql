@@ -1,6 +1,6 @@
--- A flight: questions sorted by name, carried out in order; one transaction. Answers a text with a line for each: at,
+-- A batch: requests sorted by name, executed in order in one transaction. Returns a text with a line for each: at,
 -- verdict, raw, left, ahead, holder (hexadecimal), detail; empty where there is none.
--- A question is, with digits padded to so many characters: kind (1: 1 claim, 2 release), mode (1: 1 exclusive, 2 shared,
+-- A request is, with digits padded to so many characters: kind (1: 1 claim, 2 release), mode (1: 1 exclusive, 2 shared,
 -- 3 permits), whether it joins (1), how many permits it takes (10) of how many (10), the term in microseconds (19),
 -- the owner (16 bytes), the length of the name (4) and of the value (8), the name, the value. The next one follows. A
 -- JSON text is several times slower: it becomes a table on disk.
@@ -54,15 +54,15 @@ begin
             elseif v_kind = 2 then
                 set v_verdict = 5;
             else
-                -- A prune takes this row for itself alone: no name is made while it runs, and every one after it is
-                -- made with the floor that it left.
+                -- A prune locks this row exclusively: no name is inserted while it runs, and later ones start from the minimum
+                -- that it left.
                 select max(floor_raw) into v_floor from tenure_meta where one = 1 lock in share mode;
                 insert into tenure_keys (name, raw, used_us) values (v_name, v_floor, v_now);
                 set v_last = v_floor, v_crowd = 0, v_held = null, v_until = 0;
             end if;
         end if;
         if v_verdict is null and not v_crowd then
-            -- Nobody waits, and at most one holds it, alone: it is in the row.
+            -- No waiters and at most one holder, an exclusive one: the hold is in the row.
             if v_kind = 2 then
                 set v_verdict = 5;
                 if v_held = v_owner then
@@ -73,7 +73,7 @@ begin
             elseif v_mode = 1 and v_last >= 9007199254740990 then
                 set v_verdict = 9;
             elseif v_mode = 1 and (v_held is null or v_held = v_owner or v_until <= v_now) then
-                -- Asking as a holder: a new value and a new number, never a new term.
+                -- A claim by the holder gets a new value and a new number, never a new term.
                 set v_verdict = if(v_held = v_owner and v_until > v_now, 2, 1);
                 set v_raw = greatest(v_last + 1, if(v_now < 4503599627370496, v_now, 0));
                 if v_verdict = 2 then
@@ -87,7 +87,7 @@ begin
             elseif not v_joins and v_mode <> 3 and v_held <> v_owner and v_until > v_now then
                 set v_verdict = 3, v_left = v_until - v_now, v_holder = v_host;
             else
-                -- It gets a crowd.
+                -- The name gets a crowd.
                 if v_until > v_now then
                     insert into tenure_holds select name, owner, 1, 0, 0, raw, until_us, host, since_ms, value
                         from tenure_keys where name = v_name and owner is not null;
@@ -111,14 +111,14 @@ begin
             coalesce(v_ahead, ''), ',', coalesce(hex(v_holder), ''), ',', coalesce(v_detail, ''), '\n');
     end while;
     commit;
-    -- Last: a primary that was demoted meanwhile goes on writing for those who made this.
+    -- Read last: a primary that was demoted meanwhile still accepts the writes of the definer of this procedure.
     select v_said as said, cast(@@global.read_only as char) as read_only;
 end
 //
--- Renews holds and refreshes places, sorted by name. Answers a line for each: at, verdict, left, ahead, when the first
--- hold ends, holder. Verdicts: 1 holds, 2 waits, 3 lost, 6 another transaction has the row even after a few more tries.
--- It waits for no row, so that one that is stuck costs no other lease. A question is: at (10), the term (19), the owner
--- (16 bytes), the length of the name (4), the name.
+-- Renews holds and refreshes queue entries, sorted by name. Returns a line for each: at, verdict, left, ahead, when the first
+-- hold ends, holder. Verdicts: 1 holds, 2 waits, 3 lost, 6 another transaction has the row even after a few more tries. The
+-- procedure waits for no row, so that one that is stuck costs no other lease. A request is: at (10), the term (19), the owner (16
+-- bytes), the length of the name (4), the name.
 drop procedure if exists tenure_renew
 //
 create procedure tenure_renew(in p_stakes longblob)
@@ -146,7 +146,7 @@ begin
             v_name = substr(p_stakes, v_pos + 49, v_named), v_pos = v_pos + 49 + v_named;
         set v_left = null, v_ahead = null, v_verdict = null, v_try = 0;
         tries: loop
-            -- What is done for the first place of a name is not done again for the next one: a client may have a thousand.
+            -- The work for the first queue entry of a name is not repeated for the next: a client may have a thousand.
             if v_name = v_settled then
                 leave tries;
             end if;
@@ -186,7 +186,7 @@ begin
                     call tenure_settle(v_name, v_now);
                     call tenure_way(v_name, v_now, v_ends, v_holder);
                     set v_settled = v_name, v_free_at = v_now + v_ends, v_near = 0, v_near_ahead = 0;
-                    -- It may have been let in.
+                    -- The waiter may have been admitted.
                     select max(until_us) into v_until from tenure_holds
                         where name = v_name and owner = v_owner and until_us > v_now;
                 end if;
@@ -200,7 +200,7 @@ begin
                 update tenure_holds set until_us = v_now + v_left where name = v_name and owner = v_owner;
             elseif v_verdict is null then
                 set v_verdict = 2;
-                -- From the last one that was counted: to begin anew with each of a thousand places takes seconds.
+                -- Count from the previous entry: to begin anew with each of a thousand entries takes seconds.
                 select count(*) into v_between from tenure_places
                     where name = v_name and seq >= least(v_near, v_place) and seq < greatest(v_near, v_place)
                         and deadline_us > v_now;
@@ -213,7 +213,7 @@ begin
             if(v_verdict = 2, coalesce(v_ends, ''), ''), ',', if(v_verdict = 2, coalesce(hex(v_holder), ''), ''), '\n');
     end while;
     commit;
-    -- Last: a primary that was demoted meanwhile goes on writing for those who made this.
+    -- Read last: a primary that was demoted meanwhile still accepts the writes of the definer of this procedure.
     select v_said as said, cast(@@global.read_only as char) as read_only;
 end
 //

@@ -22,9 +22,9 @@ end
 //
 call tenure_begin_init()
 //
--- One row per name. It outlives the hold, so that its number goes on growing. An exclusive holder whom nobody waits
--- for is in it (owner and what follows), so that to take and to give back a name is one update. As soon as others
--- wait, or share, it has a crowd: then all who hold it are in tenure_holds, and none is here.
+-- One row per name. It outlives the hold, so that its number goes on growing. An exclusive holder without waiters is in the row
+-- (owner and what follows), so that an acquire or a release is one update. As soon as others wait, or share, the name has a
+-- crowd: then all its holders are in tenure_holds, and none is here.
 create table if not exists tenure_keys (
     name varbinary(1280) primary key,
     raw bigint not null,
@@ -37,7 +37,7 @@ create table if not exists tenure_keys (
     value mediumblob
 ) engine = innodb row_format = dynamic
 //
--- Who holds a name that has a crowd.
+-- The holders of a name that has a crowd.
 create table if not exists tenure_holds (
     name varbinary(1280) not null,
     owner binary(16) not null,
@@ -52,7 +52,7 @@ create table if not exists tenure_holds (
     primary key (name, owner)
 ) engine = innodb row_format = dynamic
 //
--- Who waits for a name, in order of `seq`.
+-- The queue entries of a name, in order of `seq`.
 create table if not exists tenure_places (
     name varbinary(1280) not null,
     seq bigint not null,
@@ -68,7 +68,7 @@ create table if not exists tenure_places (
     unique key tenure_places_owner (name, owner)
 ) engine = innodb row_format = dynamic
 //
--- All holders, for those who want to see them.
+-- All holders, for inspection.
 create or replace view tenure_held as
     select name, owner, 1 as mode, 0 as take, 0 as total, raw, until_us, host, since_ms, value
         from tenure_keys where owner is not null

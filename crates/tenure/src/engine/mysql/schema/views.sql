@@ -1,4 +1,4 @@
--- Stores a record beside a name, if the owner holds it. Answers whether it did.
+-- Stores a record beside a name, if the owner holds it. Returns whether it did.
 drop procedure if exists tenure_note
 //
 create procedure tenure_note(in p_name varbinary(1280), in p_owner varbinary(16), in p_record mediumblob)
@@ -24,7 +24,7 @@ begin
     select v_found as `stored`;
 end
 //
--- Looks at a name and changes nothing. Kinds: 1 a holder, 2 who waits, 3 the note and its age.
+-- Reads a name and changes nothing. Kinds: 1 a holder, 2 a waiter, 3 the note and its age.
 drop procedure if exists tenure_look
 //
 create procedure tenure_look(in p_name varbinary(1280))
@@ -63,8 +63,8 @@ begin
     order by name limit p_most;
 end
 //
--- Removes names that nobody holds or waits for and that were not used for so long (microseconds), at most so many.
--- The floor rises first, so that a name that comes again gets a larger number than it had. Answers how many.
+-- Removes names without holders or waiters that were not used for so long (microseconds), at most so many. The minimum
+-- (floor_raw) rises first, so that a name that comes again gets a larger number than it had. Returns how many.
 drop procedure if exists tenure_prune
 //
 create procedure tenure_prune(in p_idle bigint, in p_most int)
@@ -83,7 +83,7 @@ begin
     end;
     set transaction isolation level read committed;
     start transaction;
-    -- From here on no name is being made, and those made later are made with the floor that this leaves.
+    -- From here on no name is inserted, and later ones start from the minimum that this leaves.
     select max(floor_raw) into v_found from tenure_meta where one = 1 for update;
     set v_now = timestampdiff(microsecond, timestamp'1970-01-01 00:00:00', utc_timestamp(6));
     open dead;
@@ -112,7 +112,7 @@ begin
     select v_pruned as pruned;
 end
 //
--- Last of all: whoever finds this finds the others.
+-- Created last: if this procedure exists, so do the others.
 drop procedure if exists tenure_version
 //
 create procedure tenure_version()

@@ -1,4 +1,4 @@
--- What a key with a crowd needs, one key at a time. Whoever calls these has locked the row of the key.
+-- The functions for a key with a crowd (waiters, or holders that share it), one key at a time. The caller has locked its row.
 
 create or replace function @SCHEMA@.clock() returns bigint language sql volatile as $$
     select (extract(epoch from clock_timestamp()) * 1000000)::bigint
@@ -13,7 +13,7 @@ create or replace function @SCHEMA@.whole(mode smallint, total int) returns bigi
     select case mode when 3 then total else 1099511627776 end
 $$;
 
--- A third of the term, at most a second, three times: so long a place lasts, and a hold that was handed over.
+-- A third of the term, at most a second, three times: the term of a queue entry, and of a hold that was handed over.
 create or replace function @SCHEMA@.short(term bigint) returns bigint language sql immutable as $$
     select 3 * least(term / 3, 1000000)
 $$;
@@ -23,9 +23,8 @@ create or replace function @SCHEMA@.next(raw bigint, clock bigint) returns bigin
     select greatest(raw + 1, case when clock < 4503599627370496 then clock end)
 $$;
 
--- Removes what has run out, and hands the key to whom it admits, for a short term. Who listens is told.
--- Answers the row as it is to be now, how much is taken of the key, how many rows of `holds` it has, and whether
--- somebody waits.
+-- Removes what has expired, and hands the key to the waiters that it admits, for a short term. Notifies those that listen.
+-- Returns the new row, how much of the key is taken, how many rows of `holds` it has, and whether it has waiters.
 create or replace function @SCHEMA@.settle(inout k @SCHEMA@.keys, clock bigint, out taken bigint, out many bigint,
     out queued boolean)
 language plpgsql as $$
@@ -91,7 +90,7 @@ begin
 end
 $$;
 
--- When the first of the holds ends, and who has one.
+-- When the first hold expires, and the host of a holder.
 create or replace function @SCHEMA@.way(k @SCHEMA@.keys, clock bigint, out left_us bigint, out holder text)
 language plpgsql stable as $$
 #variable_conflict use_column
@@ -106,8 +105,8 @@ begin
 end
 $$;
 
--- How many wait before a place. In a long queue those who left or ran out count, too: a place has no fewer before it,
--- and nobody looks at thousands of rows for it.
+-- How many waiters are ahead of an entry. In a long queue entries that left or expired count, too: the result is never too low,
+-- and no scan of thousands of rows is needed.
 create or replace function @SCHEMA@.before(key text, seq bigint, clock bigint) returns int language plpgsql stable as $$
 #variable_conflict use_column
 declare
@@ -143,7 +142,7 @@ begin
     select * into k from @SCHEMA@.keys t where t.key = enter.key;
     settled := @SCHEMA@.settle(k, clock);
     k := settled.k;
-    -- The own hold, and whoever says how the key is used: who is in, else who is next. The own hold may change,
+    -- The own hold, and the entry that decides the mode in use: a holder, else the next waiter. The own hold may change its mode,
     -- but not from permits.
     if k.owner is not null then
         select k.owner, 1::smallint as mode, 0 as total, 1099511627776 as weight, k.until into mine
@@ -182,7 +181,7 @@ begin
         end if;
         k.raw := @SCHEMA@.next(k.raw, clock);
         raw := k.raw;
-        -- Asking as a holder: a new value and a new number, never a new term.
+        -- A claim by the holder gets a new value and a new number, never a new term.
         verdict := case when mine.owner is null then 1 else 2 end;
         lasts := coalesce(mine.until, clock + term);
         left_us := lasts - clock;
@@ -203,7 +202,7 @@ begin
                 lasts, enter.host, clock / 1000, enter.val);
         end if;
         if verdict = 2 then
-            -- A holder that became a smaller one may let others in.
+            -- A holder that now takes less may admit others.
             settled := @SCHEMA@.settle(k, clock);
             k := settled.k;
         end if;
@@ -224,7 +223,7 @@ begin
                 return;
             end if;
         end if;
-        -- A place of this owner that ran out would be in the way of the new one.
+        -- An expired queue entry of this owner would conflict with the new one.
         if waiting > 0 then
             delete from @SCHEMA@.places p where p.key = enter.key and p.owner = enter.owner;
         end if;
@@ -240,7 +239,7 @@ begin
 end
 $$;
 
--- Gives back a hold or a place of a key that has a crowd. Answers whether there was one that counted.
+-- Releases a hold or a queue entry of a key that has a crowd. Returns whether there was one that had not expired.
 create or replace function @SCHEMA@.leave(key text, owner bytea, clock bigint) returns boolean
 language plpgsql as $$
 #variable_conflict use_column
@@ -269,7 +268,7 @@ begin
 end
 $$;
 
--- Renews a hold or a place of a key that has a crowd.
+-- Renews a hold or a queue entry of a key that has a crowd.
 create or replace function @SCHEMA@.refresh(client text, key text, owner bytea, term bigint, clock bigint,
     out verdict smallint, out left_us bigint, out ahead int, out ends_us bigint, out holder text)
 language plpgsql as $$
@@ -282,7 +281,7 @@ declare
 begin
     select * into k from @SCHEMA@.keys t where t.key = refresh.key;
     if k.owner = refresh.owner and k.until > clock then
-        -- The refresh of another place of the same key, in the same call, has just handed it over.
+        -- The refresh of another queue entry of this key, in the same call, has just handed it over.
         lasts := greatest(k.until, clock + term);
         update @SCHEMA@.keys t set until = lasts where t.key = refresh.key;
     else

@@ -1,10 +1,10 @@
--- A flight: questions about different keys, sorted by key. Kinds: 1 claim, 2 release. Modes: 1 exclusive, 2 shared,
+-- A batch: requests for different keys, sorted by key. Kinds: 1 claim, 2 release. Modes: 1 exclusive, 2 shared,
 -- 3 permits. Verdicts: 1 granted, 2 held already, 3 busy, 4 released, 5 was lost, 6 another transaction has the row,
 -- 7 another mode is in use, 8 the queue is full, 9 the numbers are used up.
 --
--- It waits for no row that another transaction has. What it can wait for, briefly, is a name that another flight is
--- just making: both make theirs in one statement, in order, so that they cannot wait for each other in a circle.
--- The settings keep it to the indexes, however few rows there were when it was planned.
+-- A batch waits for no row that another transaction has locked. It can wait, briefly, for a name that another batch is inserting:
+-- both insert theirs in one statement, in order, so that they cannot deadlock. The settings keep the plan on the indexes, however
+-- few rows there were when it was made.
 create or replace function @SCHEMA@.fly(alone boolean, client text, host text, kinds int2[], keys text[],
     owners bytea[], modes int2[], takes int4[], totals int4[], terms int8[], vals bytea[], joins bool[])
 returns table(at int4, verdict int2, raw int8, left_us int8, ahead int4, holder text, detail text)
@@ -102,8 +102,8 @@ begin
         from unnest(ats, verdicts, raws, lefts, holders) d(at, verdict, raw, left_us, holder);
 
     if found_rows < asked then
-        -- Names that are new. They are made under a lock that a prune takes for itself alone, and the floor is read
-        -- after it: so no number restarts.
+        -- New names. They are inserted under a lock that a prune takes exclusively, and the minimum (`floor`) is read after it:
+        -- so no number restarts.
         perform set_config('lock_timeout', case when alone then '1500ms' else '100ms' end, true);
         perform pg_advisory_xact_lock_shared(7310586371929040742);
         select m.floor into low from @SCHEMA@.meta m;
@@ -134,7 +134,7 @@ begin
         found_rows := found_rows + written;
     end if;
     if found_rows < asked then
-        -- What is left is locked by somebody else, or is given back though there is no such name.
+        -- What is left is locked by another transaction, or is the release of a name that does not exist.
         for i in select generate_series(1, asked) except select unnest(ats || slow || fresh) loop
             at := i;
             verdict := case when exists (select from @SCHEMA@.keys k where k.key = keys[i]) then 6 else 5 end;

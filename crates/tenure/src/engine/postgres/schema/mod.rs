@@ -1,4 +1,4 @@
-//! The schema, as SQL: the tables, and the functions that carry out flights.
+//! The schema, as SQL: the tables, and the functions that execute batches.
 
 /// The parts, in the order in which they are run, as one transaction.
 const PARTS: [&str; 6] = [

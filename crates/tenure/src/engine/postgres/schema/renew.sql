@@ -1,6 +1,6 @@
--- Renews holds and refreshes places, in any order. Verdicts: 1 holds, 2 waits, 3 lost, 6 another transaction has the
--- row even after a few more tries: nothing was done, ask again. It waits for no row, so that one that is stuck costs
--- no other lease.
+-- Renews holds and refreshes queue entries, in any order. Verdicts: 1 holds, 2 waits, 3 lost, 6 another transaction has the row
+-- even after a few more tries: nothing was done, retry. The function waits for no row, so that one that is stuck costs no other
+-- lease.
 create or replace function @SCHEMA@.renew(client text, keys text[], owners bytea[], terms int8[])
 returns table(at int4, verdict int2, left_us int8, ahead int4, ends_us int8, holder text)
 language plpgsql
@@ -15,7 +15,7 @@ as $$
 #variable_conflict use_column
 declare
     now bigint;
-    -- The numbers of those that are still to be asked, and their questions.
+    -- The indexes of the requests that are still to do, and their arguments.
     todo int4[] := array(select generate_series(1, cardinality(keys)));
     names text[] := keys;
     whose bytea[] := owners;
@@ -67,7 +67,7 @@ begin
         if coalesce(cardinality(seen), 0) = cardinality(todo) then
             return;
         end if;
-        -- Gone, or locked by somebody else, who as a rule commits at once.
+        -- Gone, or locked by another transaction, which as a rule commits at once.
         todo := array(select unnest(todo) except select unnest(seen) order by 1);
         left_us := null; ahead := null; ends_us := null; holder := null;
         foreach i in array todo loop

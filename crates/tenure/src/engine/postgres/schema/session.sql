@@ -1,9 +1,8 @@
 -- Session locks (`?hold=session`): what stands beside the advisory locks.
 --
--- Who holds a key is decided by a lock of the server's own, held by a session. The rows here only describe:
--- a row of session_holds counts while the lock of its number is held by the backend it names. They are
--- unlogged, because a crash of the server ends the sessions, and the locks with them. Numbers and notes
--- outlive that, and are logged.
+-- An advisory lock, held by a session, decides who holds a key. The rows here only describe it: a row of session_holds counts
+-- while the lock of its number is held by the backend it names. They are unlogged, because a crash of the server ends the
+-- sessions, and the locks with them. Numbers and notes outlive that, and are logged.
 
 create sequence if not exists @SCHEMA@.session_tokens as bigint minvalue 1 maxvalue 9007199254740991 no cycle;
 
@@ -48,11 +47,11 @@ create table if not exists @SCHEMA@.session_notes (
 create or replace function @SCHEMA@.session_now() returns bigint language sql volatile as
 $$ select (extract(epoch from clock_timestamp()) * 1000000)::bigint $$;
 
--- Raises the numbers to a second above the server's clock: nextval of others may run beside it, but not a million times;
--- and whoever connects within that second finds nothing to do, so that clients that connect at the same time do not
--- stand in a line for the lock. To ten seconds more where another server raised them last, whose clock may have been so much
--- ahead, and never further: a copy that is promoted right after it raises its own to the same, and must come out
--- above. To ten seconds where they were found to have gone back (p_went_back).
+-- Raises the numbers to a second above the clock: other sessions may call nextval meanwhile, but not a million times. A client
+-- that connects within that second finds nothing to do, so concurrent connects do not queue for the lock. To ten seconds more if
+-- another server raised them last, whose clock may have been so much ahead, and never further: a copy that is promoted right
+-- after it raises its own to the same, and must come out above. To ten seconds if they were found to have gone back
+-- (p_went_back).
 create or replace function @SCHEMA@.session_raise(p_went_back boolean) returns bigint language plpgsql volatile as $$
 declare
   here text;
@@ -70,7 +69,7 @@ begin
     here := extract(epoch from pg_postmaster_start_time())::text;
   end;
   loop
-    -- The server's name is seen once its numbers are raised: until then nobody is at work.
+    -- The name of a server is visible once its numbers are raised: until then no session draws any.
     is_new := not exists (select from @SCHEMA@.session_server s where s.server = here);
     wanted := clock + case when is_new then 11000000 when p_went_back then 9000000 else 0 end;
     select s.last_value into last from @SCHEMA@.session_tokens s;
@@ -78,7 +77,7 @@ begin
       return last;
     end if;
     exit when locked;
-    -- The space of two numbers; keys are in that of one. With the lock it looks once more: somebody else may have done it.
+    -- A lock of two numbers, while keys use one. With the lock, check once more: another session may have done the work.
     locked := pg_try_advisory_xact_lock(1413828178, 1);
     if not locked then
       perform pg_sleep(0.002);
@@ -92,8 +91,8 @@ begin
   return (select s.last_value from @SCHEMA@.session_tokens s);
 end $$;
 
--- The first place of a queue whose client is there: it holds the lock of its life, which is of two numbers,
--- those of keys being of one. Others are removed.
+-- The first queue entry whose client is alive, which means that it holds its liveness lock (of two numbers, while those of keys
+-- are of one). Entries ahead of it are removed.
 create or replace function @SCHEMA@.session_first(p_lock bigint) returns @SCHEMA@.session_places
 language plpgsql volatile as $$
 declare
@@ -108,17 +107,16 @@ begin
   return null;
 end $$;
 
--- Tells the one who waits first to try. A wake is a hint.
+-- Notifies the first waiter. A wake is a hint.
 create or replace function @SCHEMA@.session_wake(place @SCHEMA@.session_places) returns void
 language sql volatile as $$
   select pg_notify(place.channel, 'wake ' || place.lock || ' ' || encode(place.owner, 'hex'))
 $$;
 
--- Enters. p_how: 0 try, 1 take a place if it is busy, 2 try from a place.
--- p_try: false where another owner of this very session has the lock, which the server would grant again.
--- Every statement here has a snapshot of its own, so that a place that was there before the lock was given
--- back is seen by whoever gives it back.
--- verdict: 1 granted, 2 busy, 3 the queue is full, 4 the place is gone, 5 the number is not above the floor.
+-- A claim. p_how: 0 try, 1 join the queue if the key is busy, 2 retry from the queue. p_try: false if another owner in this
+-- session has the lock, which the server would grant again. Every statement here has a snapshot of its own, so that a release
+-- sees each queue entry that was there before the unlock. verdict: 1 granted, 2 busy, 3 the queue is full, 4 the queue entry is
+-- gone, 5 the number is not above the minimum.
 create or replace function @SCHEMA@.session_claim(
   p_how smallint, p_try boolean, p_lock bigint, p_key text, p_owner bytea, p_life bigint, p_channel text,
   p_host text, p_term bigint, p_value bytea, p_floor bigint, p_linger bigint, p_most integer, out verdict smallint, out pid integer, out raw bigint, out ahead integer, out left_us bigint, out holder text)
@@ -152,14 +150,14 @@ begin
       verdict := 1;
       return;
     end if;
-    -- Somebody came first. It may have tried just now and found us here: it is told again.
+    -- Another waiter is first. It may have tried just now and found the lock taken here, so it is notified again.
     perform pg_advisory_unlock(p_lock);
     if head.seq is not null then
       perform @SCHEMA@.session_wake(head);
     end if;
   end if;
   if p_how = 1 then
-    -- No more wait than numbers were given since the first of them came.
+    -- There are no more waiters than sequence numbers since the first of them.
     select max(s.seq) - min(s.seq) + 1 into waiting from @SCHEMA@.session_places s where s.lock = p_lock;
     if waiting >= p_most then
       delete from @SCHEMA@.session_places s where s.lock = p_lock and s.deadline <= @SCHEMA@.session_now();
@@ -180,7 +178,7 @@ begin
     verdict := 4;
     return;
   end if;
-  -- Whoever has just joined tries again from its place.
+  -- A waiter that has just joined retries from the queue, and gets the count then.
   if p_how = 2 then
     select count(*) into ahead from @SCHEMA@.session_places s where s.lock = p_lock and s.seq < mine;
   end if;
@@ -189,9 +187,9 @@ begin
     from @SCHEMA@.session_holds h where h.lock = p_lock;
 end $$;
 
--- Refreshes places, all in one statement, and tells how many wait before each. Places that are over are left out. It
--- waits for no row: another transaction has one only to remove it. The settings keep it to the indexes, however few rows
--- there were when it was planned: it looks at each place of a queue once, not once for every place behind it.
+-- Refreshes queue entries in one statement, and returns how many are ahead of each. Expired entries are left out. It waits for no
+-- row: another transaction locks one only to remove it. The settings keep the plan on the indexes, however few rows there were
+-- when it was made: each entry of a queue is read once, not once for every entry behind it.
 create or replace function @SCHEMA@.session_refresh(
   p_locks bigint[], p_owners bytea[], p_lingers bigint[], p_life bigint, p_channel text)
 returns table (at bigint, pid integer, ahead integer, left_us bigint, holder text) language plpgsql volatile
@@ -224,7 +222,7 @@ begin
       from steps s left join lateral (select h.until, h.host from @SCHEMA@.session_holds h where h.lock = s.lock) h on true;
 end $$;
 
--- Asks again as the holder, in its session: another value, another number, the same term.
+-- A claim by the holder, in its session: another value, another number, the same term.
 create or replace function @SCHEMA@.session_again(p_lock bigint, p_owner bytea, p_value bytea, out pid integer, out raw bigint)
 language plpgsql volatile as $$
 #variable_conflict use_column
@@ -233,8 +231,8 @@ begin
     where h.lock = p_lock and h.owner = p_owner and h.pid = pg_backend_pid() returning h.pid, h.raw into pid, raw;
 end $$;
 
--- Gives back what this session holds (p_held), or leaves the queue, and wakes the one that may try now. The key
--- itself is for those who read the server's log.
+-- Releases a hold of this session (p_held), or leaves the queue, and wakes the waiter that may try now. The key itself is only
+-- for the log of the server.
 create or replace function @SCHEMA@.session_release(p_lock bigint, p_key text, p_owner bytea, p_held boolean, out pid integer, out was boolean)
 language plpgsql volatile as $$
 #variable_conflict use_column
@@ -257,7 +255,7 @@ begin
   end if;
 end $$;
 
--- Proves that the session is there, and so all that it holds; tells others until when.
+-- Proves that the session is alive, and so all its holds. Writes their new expiry for other clients.
 create or replace function @SCHEMA@.session_renew(
   p_locks bigint[], p_keys text[], p_owners bytea[], p_terms bigint[])
 returns integer language plpgsql volatile as $$
@@ -268,7 +266,7 @@ begin
   return pg_backend_pid();
 end $$;
 
--- Who has the lock of a key, by what the server says of its locks.
+-- The backend that holds the lock of a key, according to pg_locks.
 create or replace function @SCHEMA@.session_backend(p_lock bigint) returns integer language sql volatile as $$
   select l.pid from pg_locks l
     where l.locktype = 'advisory' and l.granted and l.objsubid = 1
@@ -277,8 +275,8 @@ create or replace function @SCHEMA@.session_backend(p_lock bigint) returns integ
     order by l.pid limit 1
 $$;
 
--- Takes it from an owner, wherever that is: a place at once, a hold by asking its client for it.
--- verdict: 0 it has nothing, 1 a place is gone, 2 its client was asked, which this backend belongs to.
+-- Releases for an owner of any client: deletes a queue entry at once, or asks the client to release its hold. verdict: 0 the
+-- owner has nothing, 1 a queue entry was deleted, 2 the client was asked, and pid is its backend.
 create or replace function @SCHEMA@.session_revoke(p_lock bigint, p_owner bytea, p_ask boolean, out verdict smallint, out pid integer)
 language plpgsql volatile as $$
 #variable_conflict use_column
@@ -301,7 +299,7 @@ begin
   pid := held.pid;
 end $$;
 
--- Ends a session that its own client has given up, and no other that has its number by now.
+-- Terminates a session that its own client has given up, and no other that has its pid by now.
 create or replace function @SCHEMA@.session_end(p_pid integer, p_started bigint) returns boolean
 language sql volatile as $$
   select pg_terminate_backend(a.pid) from pg_stat_activity a
@@ -322,7 +320,7 @@ begin
   end if;
 end $$;
 
--- What there is of a key. kind: 1 holder, 2 waiter, 3 note.
+-- The state of a key. kind: 1 holder, 2 waiter, 3 note.
 create or replace function @SCHEMA@.session_look(p_lock bigint, p_key text)
 returns table (kind smallint, owner bytea, left_us bigint, raw bigint, host text, since_ms bigint, value bytea)
 language plpgsql volatile as $$
@@ -354,7 +352,7 @@ language sql volatile as $$
     order by h.key limit p_most
 $$;
 
--- Removes what describes nothing any more: locks that nobody has, since this long.
+-- Removes the rows of locks that have not been held for this long.
 create or replace function @SCHEMA@.session_prune(p_idle interval, p_most integer) returns bigint
 language sql volatile as $$
   with gone as (

@@ -1,10 +1,10 @@
 -- Tenure: lease rows, version 1. Run as the owner-to-be of the schema; to run it again changes nothing.
 begin;
--- Two that run this at once come one after another.
+-- Serializes concurrent runs of this script.
 select pg_advisory_xact_lock(7310586371929040741);
 set local client_min_messages = warning;
 
--- Nothing of somebody else is replaced, or taken for ours: a schema may be an application's, too.
+-- Foreign objects are neither replaced nor taken for ours: an application may use the schema, too.
 select set_config('tenure.schema', @NAME@, true);
 do $$
 declare
@@ -85,7 +85,7 @@ create table if not exists @SCHEMA@.holds (
     primary key (key, owner)
 ) with (fillfactor = 50);
 
--- Who waits, in order of `seq`.
+-- The queue entries, in order of `seq`.
 create table if not exists @SCHEMA@.places (
     key text collate "C",
     seq bigint,
@@ -93,7 +93,7 @@ create table if not exists @SCHEMA@.places (
     mode smallint not null,
     take int not null,
     total int not null,
-    -- The channel on which its client listens; empty: it asks.
+    -- The channel on which the client listens. Empty: it polls.
     client text not null,
     term bigint not null,
     deadline bigint not null,

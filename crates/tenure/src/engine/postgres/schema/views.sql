@@ -22,7 +22,7 @@ begin
 end
 $$;
 
--- Looks at a key and changes nothing. Kinds: 1 a holder, 2 who waits, 3 the note and its age.
+-- Reads a key and changes nothing. Kinds: 1 a holder, 2 a waiter, 3 the note and its age.
 create or replace function @SCHEMA@.look(key text)
 returns table(kind int2, owner bytea, mode int2, take int4, total int4, left_us int8, raw int8, host text,
     since_ms int8, value bytea)
@@ -67,8 +67,8 @@ begin
 end
 $$;
 
--- Removes names that nobody holds or waits for and that were not used for so long, at most so many. The floor rises
--- first, so that a name that comes again gets a larger number than it had.
+-- Removes names without holders or waiters that were not used for so long, at most so many. The minimum (`floor`) rises first, so
+-- that a name that comes again gets a larger number than it had.
 create or replace function @SCHEMA@.prune(idle interval, most int) returns bigint
 language plpgsql as $$
 #variable_conflict use_column
@@ -78,7 +78,7 @@ declare
     dead text[];
     highest bigint;
 begin
-    -- No name is being made while it runs; and names are made with the floor that it leaves.
+    -- No name is inserted while this runs, and later ones start from the minimum that it leaves.
     perform set_config('lock_timeout', '10s', true);
     perform pg_advisory_xact_lock(7310586371929040742);
     now := @SCHEMA@.clock();
@@ -90,7 +90,7 @@ begin
             and not exists (select from @SCHEMA@.places p where p.key = k.key and p.deadline > before)
         order by k.key limit most for update of k skip locked
     ) d;
-    -- Once more, now that nobody else can change them: somebody may have come before the rows were locked.
+    -- Check again with the rows locked: a claim may have come before the lock.
     select array_agg(k.key), max(k.raw) into dead, highest from @SCHEMA@.keys k
         where k.key = any(dead) and (k.owner is null or k.until <= now) and k.until <= before
             and not exists (select from @SCHEMA@.holds h where h.key = k.key and h.until > before)

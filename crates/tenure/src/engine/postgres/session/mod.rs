@@ -1,19 +1,18 @@
 //! Session locks: a key is an advisory lock that a session of the server's holds (`?hold=session`).
 //!
-//! The sessions are the engine's own, a few of them, and each key has its session by its number. A hold ends
-//! with its session: when the process dies the server lets go at once, and when the session dies the holder is
-//! told at once. Terms are kept by the client, which gives back what is not renewed; a client that stands
-//! still is ended by the server, which waits for a sign of life for longer than the longest term.
+//! The engine opens a few sessions of its own, and a key's number selects one. A hold ends with its session: when the process
+//! dies the server releases it at once, and when the session dies the holder is notified at once. The client enforces terms, and
+//! releases what is not renewed; the server ends the session of a stalled client by an idle timeout that exceeds the longest
+//! term.
 //!
-//! Waiting never blocks in the server: a statement that waits there has a snapshot, and holds up whoever waits
-//! for old snapshots to end, such as `CREATE INDEX CONCURRENTLY`. Whoever waits has a row in a queue, and whoever
-//! gives the key back notifies the first of it; the head of the queue also asks by itself, since a client that
-//! dies notifies nobody.
+//! Waiting never blocks in the server: a statement that waits there has a snapshot, and delays commands that wait for old
+//! snapshots to end, such as `CREATE INDEX CONCURRENTLY`. A waiter has a row in a queue, and a release notifies the head of that
+//! queue; the head also polls, since a client that dies sends no notification.
 
-mod lane;
-mod link;
+mod backend;
+mod control;
 mod names;
-mod side;
+mod worker;
 
 use std::fmt;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -24,10 +23,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_postgres::Client;
 use tokio_postgres::types::{ToSql, Type};
 
-use self::lane::{Command, Lane, PATIENCE, Request};
-use self::link::{Backend, Link, get};
+use self::backend::{Backend, SessionConnection, get};
+use self::control::{Control, ControlCommand};
 use self::names::Names;
-use self::side::{Side, Word};
+use self::worker::{Command, Request, SHORTEST_IDLE_TIMEOUT, Worker};
 use super::connection::dial;
 use crate::background::Background;
 use crate::engine::driver;
@@ -45,7 +44,7 @@ const SHORTEST_TERM: Duration = Duration::from_millis(100);
 /// What the server's timeouts can be set to is 24 days.
 const LONGEST_TERM: Duration = Duration::from_secs(20 * 24 * 3600);
 
-/// How its URLs are written.
+/// The syntax of this engine's URLs.
 pub(in crate::engine) const URLS: &[&str] =
     &["postgres://[user[:password]@]host[:port]/database?hold=session"];
 
@@ -77,19 +76,19 @@ type Value<'a> = (&'a (dyn ToSql + Sync), Type);
 struct Shared {
     options: super::Options,
     names: Names,
-    /// Where the client is told of things.
+    /// The channel of the client's notifications.
     channel: String,
     host: String,
     background: Background,
-    /// The lock that says that this client is there.
+    /// The advisory lock that shows that this client is alive.
     life: AtomicI64,
     doubt: OnceLock<Doubt>,
     client: watch::Sender<Option<Arc<Client>>>,
-    side: mpsc::UnboundedSender<Word>,
+    control: mpsc::UnboundedSender<ControlCommand>,
 }
 
 impl Shared {
-    /// Opens something, or gives up.
+    /// Limits the time to open a session.
     async fn in_time<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let until = self.background.now() + self.options.limit;
         tokio::select! {
@@ -109,7 +108,7 @@ impl Shared {
         }
     }
 
-    /// The client of the side session, once there is one.
+    /// The client of the control session, once there is one.
     async fn client(&self) -> Arc<Client> {
         let mut clients = self.client.subscribe();
         loop {
@@ -124,32 +123,32 @@ impl Shared {
 
     /// A session may be dead.
     fn suspect(&self) {
-        let _ = self.side.send(Word::Suspect);
+        let _ = self.control.send(ControlCommand::Suspect);
     }
 
     fn end(&self, backend: Backend) {
         self.suspect();
-        let _ = self.side.send(Word::End(backend));
+        let _ = self.control.send(ControlCommand::End(backend));
     }
 }
 
 /// A client of a database, holding by sessions.
 pub(in crate::engine::postgres) struct Sessions {
     shared: Arc<Shared>,
-    lanes: Vec<mpsc::UnboundedSender<Command>>,
+    workers: Vec<mpsc::UnboundedSender<Command>>,
     promises: Promises,
 }
 
 impl fmt::Debug for Sessions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Sessions({} connections, {})", self.lanes.len(), self.shared.channel)
+        write!(f, "Sessions({} connections, {})", self.workers.len(), self.shared.channel)
     }
 }
 
 /// Opens the sessions of a client.
 pub(super) async fn open(options: super::Options, background: &Background) -> Result<Arc<dyn Engine>> {
     let promises = Promises { longest_term: LONGEST_TERM.min(options.longest_term), ..promises() };
-    let (side, words) = mpsc::unbounded_channel();
+    let (control, commands) = mpsc::unbounded_channel();
     let shared = Arc::new(Shared {
         names: Names::new(&options.schema, &options.prefix),
         channel: format!("tenure_{}", background.owner()),
@@ -159,68 +158,70 @@ pub(super) async fn open(options: super::Options, background: &Background) -> Re
         life: AtomicI64::new(0),
         doubt: OnceLock::new(),
         client: watch::Sender::new(None),
-        side,
+        control,
     });
     // Holds are renewed where they are claimed: the connection is the proof.
     let requests = background.requests();
-    let (links, side) = on(requests, open_all(shared.clone())).await?;
-    let mut lanes = Vec::new();
-    for link in links {
-        let (lane, commands) = mpsc::unbounded_channel();
-        lanes.push(lane);
-        requests.spawn(Lane::new(shared.clone(), commands, link).run());
+    let (connections, control) = on(requests, open_all(shared.clone())).await?;
+    let mut workers = Vec::new();
+    for connection in connections {
+        let (worker, commands) = mpsc::unbounded_channel();
+        workers.push(worker);
+        requests.spawn(Worker::new(shared.clone(), commands, connection).run());
     }
-    requests.spawn(side::run(shared.clone(), words, lanes.clone(), side));
-    Ok(Arc::new(Sessions { shared, lanes, promises }))
+    requests.spawn(control::run(shared.clone(), commands, workers.clone(), control));
+    Ok(Arc::new(Sessions { shared, workers, promises }))
 }
 
-async fn open_all(shared: Arc<Shared>) -> Result<(Vec<Link>, Side)> {
+async fn open_all(shared: Arc<Shared>) -> Result<(Vec<SessionConnection>, Control)> {
     let mut first = shared.in_time(dial(&shared.options)).await?;
-    let side = shared.in_time(Side::open(&shared, Some(&mut first))).await?;
-    side.introduce(&shared);
-    let mut links = vec![shared.in_time(Link::over(&shared, first, PATIENCE)).await?];
-    let others = (1..shared.options.connections).map(|_| Link::open(&shared, PATIENCE));
-    links.extend(futures_util::future::try_join_all(others).await?);
-    Ok((links, side))
+    let control = shared.in_time(Control::open(&shared, Some(&mut first))).await?;
+    control.introduce(&shared);
+    let mut connections =
+        vec![shared.in_time(SessionConnection::over(&shared, first, SHORTEST_IDLE_TIMEOUT)).await?];
+    let others =
+        (1..shared.options.connections).map(|_| SessionConnection::open(&shared, SHORTEST_IDLE_TIMEOUT));
+    connections.extend(futures_util::future::try_join_all(others).await?);
+    Ok((connections, control))
 }
 
 /// The session of a lock.
-fn lane_of(lock: i64, lanes: usize) -> usize {
-    usize::try_from(lock.unsigned_abs() % lanes as u64).unwrap_or_default()
+fn worker_of(lock: i64, workers: usize) -> usize {
+    usize::try_from(lock.unsigned_abs() % workers as u64).unwrap_or_default()
 }
 
-/// Nobody knows what becomes of it.
 fn gone(what: &str) -> Error {
     Error::new(ErrorKind::Unavailable, what)
 }
 
-/// The server said that it was not ours to give back.
+/// The server reported that the session did not hold the lock.
 fn unlock_refused() {
-    tracing::warn!("the server had no lock to give back: something else unlocked it in this session");
+    tracing::warn!("the server had no lock to release: something else unlocked it in this session");
     crate::observe::Counter::new("tenure_session_unlocks_refused_total", &[("engine", NAME)]).increment(1);
 }
 
 impl Sessions {
     fn send(&self, key: &Key, owner: Owner, request: Request) {
         let lock = self.shared.names.lock(key);
-        // A lane ends with the background only; then the answer does not come, which is told below.
-        let _ = self.lanes[lane_of(lock, self.lanes.len())].send(Command::For(lock, owner, request));
+        // A worker ends only with the background; the caller then sees its reply channel close.
+        let _ = self.workers[worker_of(lock, self.workers.len())].send(Command::For(lock, owner, request));
     }
 }
 
-/// Takes what is not this client's from an owner: a place at once, a hold by asking its client.
+/// Releases for an owner of another client: deletes a queue entry at once, or asks the client to release its hold.
 async fn revoke(shared: Arc<Shared>, stake: Stake) -> Result<Released> {
     let (lock, owner) = (shared.names.lock(&stake.key), owner_bytes(stake.owner));
     let text = format!("select verdict, pid from {}.session_revoke($1, $2, $3)", shared.names.quoted);
     let background = shared.background.clone();
     let until = background.now() + shared.options.limit * 3 / 4;
-    let (mut asks, mut pause) = (true, Duration::from_millis(2));
+    let (mut notifies, mut pause) = (true, Duration::from_millis(2));
     loop {
-        let parameters: [Value<'_>; 3] = [(&lock, Type::INT8), (&owner, Type::BYTEA), (&asks, Type::BOOL)];
-        let rows = side::ask(&shared, &text, &parameters).await.map_err(Error::maybe)?;
+        let parameters: [Value<'_>; 3] =
+            [(&lock, Type::INT8), (&owner, Type::BYTEA), (&notifies, Type::BOOL)];
+        let rows = control::query(&shared, &text, &parameters).await.map_err(Error::maybe)?;
         let row = rows.first().ok_or_else(|| Error::new(ErrorKind::Internal, "no answer"))?;
         match get::<i16>(row, "verdict")? {
-            0 if asks => return Ok(Released::WasLost),
+            0 if notifies => return Ok(Released::WasLost),
             0 | 1 => return Ok(Released::Released),
             _ if background.now() >= until => {
                 let pid: i32 = get(row, "pid")?;
@@ -232,7 +233,7 @@ async fn revoke(shared: Arc<Shared>, stake: Stake) -> Result<Released> {
             }
             _ => {}
         }
-        asks = false;
+        notifies = false;
         background.sleep_until(background.now() + pause).await;
         pause = (pause * 2).min(Duration::from_millis(20));
     }
@@ -276,7 +277,7 @@ impl driver::Driver for Sessions {
         for answer in answers {
             renewed.push(tokio::select! {
                 biased;
-                // Without an answer its lane has ended, and the session with it.
+                // The channel closes if the worker has ended, and its session with it.
                 answer = answer => answer.unwrap_or(Renewed::Lost),
                 () = background.sleep_until(until) => Renewed::Unknown(gone("the session did not answer in time")),
             });
@@ -291,9 +292,9 @@ impl driver::Driver for Sessions {
         if let Some(released) = answer {
             return Ok(released);
         }
-        // It goes on, whatever becomes of the caller.
-        let asked = self.shared.background.requests().spawn(revoke(self.shared.clone(), stake.clone()));
-        asked.await.map_err(unanswered)?
+        // Spawned, so that cancelling the caller does not cancel it.
+        let revoking = self.shared.background.requests().spawn(revoke(self.shared.clone(), stake.clone()));
+        revoking.await.map_err(unanswered)?
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
@@ -310,8 +311,8 @@ impl driver::Driver for Sessions {
             "select kind, owner, 1, 0, 0, left_us, raw, host, since_ms, value from {}.session_look($1, $2)",
             names.quoted
         );
-        let rows = side::ask(&self.shared, &text, &[(&lock, Type::INT8), (&row, Type::TEXT)]).await?;
-        Ok(codec::seen(&rows, names.physical(key))?.view(Wake::never()))
+        let rows = control::query(&self.shared, &text, &[(&lock, Type::INT8), (&row, Type::TEXT)]).await?;
+        Ok(codec::snapshot(&rows, names.physical(key))?.view(Wake::never()))
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
@@ -321,12 +322,12 @@ impl driver::Driver for Sessions {
         let text = format!("select session_list from {}.session_list($1, $2, $3)", names.quoted);
         let values: [Value<'_>; 3] =
             [(&starts, Type::TEXT), (&after, Type::TEXT), (&(i32::from(PAGE) + 1), Type::INT4)];
-        codec::page(&side::ask(&self.shared, &text, &values).await?, &names.prefix)
+        codec::page(&control::query(&self.shared, &text, &values).await?, &names.prefix)
     }
 
     async fn time(&self, _key: &Key) -> Result<Duration> {
         let text = format!("select {}.session_now()", self.shared.names.quoted);
-        codec::only(&side::ask(&self.shared, &text, &[]).await?).map(codec::span)
+        codec::only(&control::query(&self.shared, &text, &[]).await?).map(codec::span)
     }
 
     fn on_doubt(&self, doubt: Doubt) {

@@ -1,12 +1,12 @@
-//! Which advisory lock stands for a key. A wire format: every version of Tenure, and every program that
-//! wants to look, must come to the same number.
+//! Which advisory lock stands for a key. A wire format: every version of Tenure, and every program that inspects locks, must
+//! compute the same number.
 
 use sha2::{Digest, Sha256};
 
 use crate::engine::postgres::schema::quoted;
 use crate::key::Key;
 
-/// The first part of what is hashed: another version of this rule would say another one.
+/// The first part of what is hashed: another version of this rule would use another label.
 const LABEL: &str = "tenure/postgres/session/1";
 
 /// How keys of one deployment are named.

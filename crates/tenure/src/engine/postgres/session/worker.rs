@@ -1,8 +1,8 @@
-//! A lane: one session of the server's, and all that the client does in it.
+//! A worker: the task that owns one server session, and all that the client does in it.
 //!
-//! Several holds share a session. The server lets a session take a lock twice, so that two owners of one client
-//! are told apart here: a statement that may take a lock is sent for one owner at a time, and only where no
-//! other has it. One task owns all this; requests are written in the order in which it decides.
+//! Several holds share a session. The server lets a session take a lock twice, so the worker tells two owners of one client
+//! apart: it sends a statement that may take a lock for one owner at a time, and only if no other has the lock. Requests are
+//! written in the order in which the worker decides on them.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::future::Future;
@@ -16,56 +16,54 @@ use futures_util::task::noop_waker_ref;
 use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, oneshot};
 
-use super::link::{How, Link, Session, Told};
+use super::backend::{ClaimReply, How, Session, SessionConnection};
 use super::{Shared, gone, unlock_refused};
-use crate::engine::batch::Way;
+use crate::engine::batch::Blocker;
 use crate::engine::postgres::connection::failure;
 use crate::engine::{Answer, Busy, Claim, Grant, Record, Released, Renewed, Wake, Woken};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Owner;
 use crate::time::{Moment, pushed_term, refresh_interval};
 
-/// The head of a queue asks again after so long: a client that dies wakes nobody.
+/// The head of a queue retries after this long: a client that dies wakes no waiter.
 const RECHECK: std::ops::Range<Duration> = Duration::from_millis(50)..Duration::from_millis(150);
-/// What the server's patience with a silent session is more than the longest term in it.
+/// By how much a session's idle timeout exceeds the longest term in it.
 const MARGIN: Duration = Duration::from_secs(2);
-/// The least of that patience.
-pub(super) const PATIENCE: Duration = Duration::from_secs(4);
-/// What holders are given to learn of a loss, before anything is done that lets others in.
-const NEWS: Duration = Duration::from_millis(100);
-/// A session that is asleep is looked at after so long.
+pub(super) const SHORTEST_IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long holders get to learn of a loss, before the client does anything that lets others acquire.
+const LOSS_DELAY: Duration = Duration::from_millis(100);
+/// The timer of a session that is asleep.
 const FAR: Duration = Duration::from_secs(3600);
-/// How often a number is asked for anew that is not above the floor.
+/// How often a claim is retried whose number is not above the minimum.
 const RAISES: u8 = 3;
 
-/// What a lane is told to do.
 pub(super) enum Command {
-    /// Something for an owner, who wants or has this lock.
+    /// A request of an owner that wants or holds this lock.
     For(i64, Owner, Request),
-    /// All places should be refreshed: the client is another one to those who wake it.
+    /// The control session was replaced: all queue entries must be refreshed to name the new one.
     Rewake,
 }
 
 /// What is done for an owner.
 pub(super) enum Request {
-    Claim(Claim, Reply),
-    Release(Giver),
+    Claim(Claim, ClaimSender),
+    Release(ReleaseSender),
     Renew(Duration, oneshot::Sender<Renewed>),
     /// Stores a record under the key's name in rows.
     Note(String, Record, oneshot::Sender<Result<bool>>),
-    /// A place may try now.
+    /// A waiter may try now.
     Wake,
-    /// An operator takes it away.
+    /// An operator revokes the hold.
     Revoke,
 }
 
-/// Who gives something back, and may wait to be told: `None` if there was nothing of this owner here.
-type Giver = Option<oneshot::Sender<Result<Option<Released>>>>;
+/// Where the result of a release goes, if a caller waits for it. The result is `None` if the owner had nothing here.
+type ReleaseSender = Option<oneshot::Sender<Result<Option<Released>>>>;
 
-type Reply = oneshot::Sender<Result<Answer>>;
+type ClaimSender = oneshot::Sender<Result<Answer>>;
 
-/// A hold that a renewal prolongs.
-pub(super) struct Prolonged {
+/// The renewal of a hold.
+pub(super) struct Renewal {
     pub(super) lock: i64,
     pub(super) row: String,
     pub(super) owner: Owner,
@@ -73,50 +71,50 @@ pub(super) struct Prolonged {
     done: oneshot::Sender<Renewed>,
 }
 
-/// A place in a queue that is refreshed.
-pub(super) struct Place {
+/// The refresh of a queue entry.
+pub(super) struct Refresh {
     pub(super) lock: i64,
     pub(super) owner: Owner,
     pub(super) linger: Duration,
     done: oneshot::Sender<Renewed>,
 }
 
-/// What is done with an answer. An error is one after which nobody knows what the session holds.
-type TakeIn = Box<dyn FnOnce(&mut Lane) -> Result<()> + Send>;
-type Flight = Pin<Box<dyn Future<Output = TakeIn> + Send>>;
+/// Handles a reply. An error means that the session's locks are unknown.
+type Handler = Box<dyn FnOnce(&mut Worker) -> Result<()> + Send>;
+type InFlight = Pin<Box<dyn Future<Output = Handler> + Send>>;
 
 /// How serving a session ended.
 enum End {
     /// The client is gone.
     Closed,
-    /// The session is.
+    /// The session is gone.
     Broken(Error),
 }
 
-pub(super) struct Lane {
+pub(super) struct Worker {
     shared: Arc<Shared>,
     commands: mpsc::UnboundedReceiver<Command>,
     locks: HashMap<i64, Lock>,
-    /// When to look at which lock again.
-    agenda: BTreeSet<(Moment, i64)>,
-    link: Option<Link>,
-    flying: FuturesUnordered<Flight>,
-    /// When those that are not answered were sent: the server answers in order.
+    /// When to check which lock again.
+    timers: BTreeSet<(Moment, i64)>,
+    connection: Option<SessionConnection>,
+    in_flight: FuturesUnordered<InFlight>,
+    /// When the requests in flight were sent: the server replies in order.
     sent: VecDeque<Moment>,
     last_sent: Moment,
-    patience: Duration,
-    /// Whether the server was told to wait for ever: nothing is held.
+    idle_timeout: Duration,
+    /// Whether the idle timeout is switched off, because nothing is held.
     asleep: bool,
-    renewals: Vec<Prolonged>,
-    places: Vec<Place>,
-    /// What came while there was no session.
+    renewals: Vec<Renewal>,
+    refreshes: Vec<Refresh>,
+    /// Commands that arrived while there was no session.
     later: VecDeque<Command>,
 }
 
-/// A lane that is dropped, because its runtime ends, takes its session with it.
-impl Drop for Lane {
+/// A worker that is dropped, because its runtime ends, closes its session.
+impl Drop for Worker {
     fn drop(&mut self) {
-        self.link = None;
+        self.connection = None;
         for held in self.locks.values_mut().filter_map(|entry| entry.held.take()) {
             self.shared.doubt(held.owner);
         }
@@ -124,21 +122,25 @@ impl Drop for Lane {
 }
 
 /// One session after another.
-impl Lane {
-    pub(super) fn new(shared: Arc<Shared>, commands: mpsc::UnboundedReceiver<Command>, link: Link) -> Lane {
-        Lane {
+impl Worker {
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        commands: mpsc::UnboundedReceiver<Command>,
+        connection: SessionConnection,
+    ) -> Worker {
+        Worker {
             last_sent: shared.background.now(),
             shared,
             commands,
             locks: HashMap::new(),
-            agenda: BTreeSet::new(),
-            link: Some(link),
-            flying: FuturesUnordered::new(),
+            timers: BTreeSet::new(),
+            connection: Some(connection),
+            in_flight: FuturesUnordered::new(),
             sent: VecDeque::new(),
-            patience: PATIENCE,
+            idle_timeout: SHORTEST_IDLE_TIMEOUT,
             asleep: false,
             renewals: Vec::new(),
-            places: Vec::new(),
+            refreshes: Vec::new(),
             later: VecDeque::new(),
         }
     }
@@ -146,7 +148,7 @@ impl Lane {
     /// Serves until the client is gone: over one session after another.
     pub(super) async fn run(mut self) {
         loop {
-            if self.link.is_some() {
+            if self.connection.is_some() {
                 match self.serve().await {
                     End::Closed => return self.close().await,
                     End::Broken(error) => self.broken(&error).await,
@@ -160,14 +162,14 @@ impl Lane {
                 },
             };
             if let Some(command) = self.without_a_session(command) {
-                match Link::open(&self.shared, self.patience).await {
-                    Ok(link) => {
+                match SessionConnection::open(&self.shared, self.idle_timeout).await {
+                    Ok(connection) => {
                         self.last_sent = self.now();
                         self.asleep = false;
-                        self.link = Some(link);
-                        self.carry_out(command);
+                        self.connection = Some(connection);
+                        self.execute(command);
                         for command in std::mem::take(&mut self.later) {
-                            self.carry_out(command);
+                            self.execute(command);
                         }
                     }
                     Err(error) => self.refuse_all(command, &error),
@@ -186,93 +188,95 @@ impl Lane {
             let background = background.clone();
             async move { background.sleep_until(moment).await }
         };
-        let mut sleeps_until = self.next_look();
+        let mut sleeps_until = self.next_check();
         let mut sleep = Box::pin(sleep_until(sleeps_until));
         loop {
-            self.fly_renewals();
-            // A timer that is early enough is left alone: most requests change nothing about it.
-            let look_at = self.next_look();
-            if look_at < sleeps_until {
-                sleeps_until = look_at;
+            self.flush_renewals();
+            // A timer that is early enough is left alone: most requests do not change it.
+            let due = self.next_check();
+            if due < sleeps_until {
+                sleeps_until = due;
                 sleep.set(sleep_until(sleeps_until));
             }
-            let Some(link) = self.link.as_mut() else { return End::Broken(gone("the session is gone")) };
+            let Some(connection) = self.connection.as_mut() else {
+                return End::Broken(gone("the session is gone"));
+            };
             tokio::select! {
                 biased;
-                message = link.messages.next() => match message {
+                message = connection.messages.next() => match message {
                     Some(Ok(_)) => {}
                     Some(Err(error)) => return End::Broken(failure(&error)),
                     None => return End::Broken(gone("the server closed the session")),
                 },
-                Some(take_in) = self.flying.next(), if !self.flying.is_empty() => {
-                    let mut next = Some(take_in);
-                    while let Some(take_in) = next {
+                Some(handler) = self.in_flight.next(), if !self.in_flight.is_empty() => {
+                    let mut next = Some(handler);
+                    while let Some(handler) = next {
                         self.sent.pop_front();
-                        if let Err(error) = take_in(self) {
+                        if let Err(error) = handler(self) {
                             return End::Broken(error);
                         }
-                        next = self.flying.next().now_or_never().flatten();
+                        next = self.in_flight.next().now_or_never().flatten();
                     }
                 }
                 command = self.commands.recv() => {
                     let Some(command) = command else { return End::Closed };
-                    self.carry_out(command);
+                    self.execute(command);
                     while let Ok(more) = self.commands.try_recv() {
-                        self.carry_out(more);
+                        self.execute(more);
                     }
                 }
                 () = &mut sleep => {
-                    if let Err(error) = self.look_around() {
+                    if let Err(error) = self.on_timer() {
                         return End::Broken(error);
                     }
-                    sleeps_until = self.next_look();
+                    sleeps_until = self.next_check();
                     sleep.set(sleep_until(sleeps_until));
                 }
             }
         }
     }
 
-    /// When something is due: a hold's end, a recheck, a request that is not answered, a sign of life.
-    fn next_look(&self) -> Moment {
-        let alive = self.last_sent + if self.asleep { FAR } else { self.patience / 3 };
+    /// When something is due: an expiry, a recheck, the timeout of a request, a heartbeat.
+    fn next_check(&self) -> Moment {
+        let alive = self.last_sent + if self.asleep { FAR } else { self.idle_timeout / 3 };
         let answered = self.sent.front().map(|sent| *sent + self.shared.options.limit);
-        let agenda = self.agenda.first().map(|(at, _)| *at);
-        [answered, agenda].into_iter().flatten().fold(alive, Moment::min)
+        let timers = self.timers.first().map(|(at, _)| *at);
+        [answered, timers].into_iter().flatten().fold(alive, Moment::min)
     }
 
-    fn look_around(&mut self) -> Result<()> {
+    fn on_timer(&mut self) -> Result<()> {
         let now = self.now();
         if self.sent.front().is_some_and(|sent| *sent + self.shared.options.limit <= now) {
             return Err(gone("the session did not answer in time and was given up"));
         }
-        while let Some(&(at, lock)) = self.agenda.first().filter(|(at, _)| *at <= now) {
-            self.agenda.remove(&(at, lock));
-            self.look_at(lock, now);
+        while let Some(&(at, lock)) = self.timers.first().filter(|(at, _)| *at <= now) {
+            self.timers.remove(&(at, lock));
+            self.check(lock, now);
         }
-        if !self.asleep && self.last_sent + self.patience / 3 <= now {
-            self.show_life();
+        if !self.asleep && self.last_sent + self.idle_timeout / 3 <= now {
+            self.heartbeat();
         }
         Ok(())
     }
 
-    /// Tells the server that the client is there; or, where nothing is held, that it need not be told any more.
-    fn show_life(&mut self) {
+    /// Sends a heartbeat; or, if nothing is held, switches the idle timeout off.
+    fn heartbeat(&mut self) {
         if self.locks.values().any(|entry| entry.taker.is_some()) {
             return self.send_renewal(Vec::new(), false);
         }
         self.asleep = true;
-        self.fly(|session| async move { session.sleep().await }, |_, answer| answer);
+        self.send(|session| async move { session.sleep().await }, |_, answer| answer);
     }
 
-    /// Ends a hold whose term is over, lets the place at the head try, and says when to come again.
-    fn look_at(&mut self, lock: i64, now: Moment) {
+    /// Releases a hold that has expired, lets the head of the queue retry, and schedules the next check.
+    fn check(&mut self, lock: i64, now: Moment) {
         let Some(entry) = self.locks.get_mut(&lock) else { return };
         entry.planned = None;
         if let Some(held) = &entry.held
             && held.until <= now
         {
             let owner = held.owner;
-            self.give_back(lock, owner, None);
+            self.release_hold(lock, owner, None);
         }
         let Some(entry) = self.locks.get_mut(&lock) else { return };
         if let Some(owner) = entry.due(now) {
@@ -281,36 +285,36 @@ impl Lane {
         self.plan(lock);
     }
 
-    /// Notes when to look at a lock, and forgets it if there is nothing.
+    /// Schedules the next check of a lock, or forgets the lock if it is unused.
     fn plan(&mut self, lock: i64) {
         let Some(entry) = self.locks.get_mut(&lock) else { return };
-        let (planned, next) = (entry.planned, entry.next_look());
+        let (planned, next) = (entry.planned, entry.next_check());
         if entry.is_empty() {
             self.locks.remove(&lock);
         } else if planned.is_some_and(|planned| next.is_none_or(|next| planned <= next)) {
-            // It is looked at early enough; then it is planned again.
+            // The scheduled check is early enough, and schedules the next one.
             return;
         } else {
             entry.planned = next;
-            self.agenda.extend(next.map(|next| (next, lock)));
+            self.timers.extend(next.map(|next| (next, lock)));
         }
         if let Some(planned) = planned {
-            self.agenda.remove(&(planned, lock));
+            self.timers.remove(&(planned, lock));
         }
     }
 
-    /// The session is gone, and all that it held: whoever held something is told at once.
+    /// The session is gone, and so are its locks: their holders are notified at once.
     async fn broken(&mut self, error: &Error) {
-        let backend = self.link.take().map(|link| link.session.backend);
-        while let Some(take_in) = self.flying.next().await {
-            let _ = take_in(self);
+        let backend = self.connection.take().map(|connection| connection.session.backend);
+        while let Some(handler) = self.in_flight.next().await {
+            let _ = handler(self);
         }
         self.sent.clear();
-        self.agenda.clear();
+        self.timers.clear();
         for one in std::mem::take(&mut self.renewals) {
             let _ = one.done.send(Renewed::Lost);
         }
-        for one in std::mem::take(&mut self.places) {
+        for one in std::mem::take(&mut self.refreshes) {
             let _ = one.done.send(Renewed::Unknown(error.clone()));
         }
         let mut lost = Vec::new();
@@ -327,39 +331,39 @@ impl Lane {
         }
         self.wake_all();
         if let Some(backend) = backend {
-            // The server may not have noticed. Another session ends this one, once those who lost it know.
+            // The server may not have noticed. The control session terminates this one, once the holders know of their loss.
             let (shared, background) = (self.shared.clone(), self.shared.background.clone());
             background.renewals().spawn(async move {
-                let told = shared.background.now() + NEWS;
-                shared.background.sleep_until(told).await;
+                let until = shared.background.now() + LOSS_DELAY;
+                shared.background.sleep_until(until).await;
                 shared.end(backend);
             });
         }
     }
 
-    /// Ends the session in an orderly way; what it holds is free then.
+    /// Closes the session gracefully, which frees its locks.
     async fn close(&mut self) {
-        let Some(mut link) = self.link.take() else { return };
-        drop(link.session);
-        let until_closed = async { while let Some(Ok(_)) = link.messages.next().await {} };
+        let Some(mut connection) = self.connection.take() else { return };
+        drop(connection.session);
+        let until_closed = async { while let Some(Ok(_)) = connection.messages.next().await {} };
         let _ = tokio::time::timeout(Duration::from_millis(100), until_closed).await;
     }
 }
 
-/// What the lane is told.
-impl Lane {
-    fn carry_out(&mut self, command: Command) {
+/// Commands.
+impl Worker {
+    fn execute(&mut self, command: Command) {
         match command {
-            command if self.link.is_none() => self.later.push_back(command),
+            command if self.connection.is_none() => self.later.push_back(command),
             Command::Rewake => self.wake_all(),
             Command::For(lock, owner, request) => self.handle(lock, owner, request),
         }
     }
 
     fn handle(&mut self, lock: i64, owner: Owner, request: Request) {
-        // One request of an owner at a time: what it came to decides about the next.
-        if let Some(ask) = self.locks.get_mut(&lock).and_then(|entry| entry.asks.get_mut(&owner)) {
-            ask.then.push_back(request);
+        // One request per owner at a time: its result decides about the next.
+        if let Some(pending) = self.locks.get_mut(&lock).and_then(|entry| entry.claims.get_mut(&owner)) {
+            pending.then.push_back(request);
             return;
         }
         match request {
@@ -376,7 +380,7 @@ impl Lane {
         self.plan(lock);
     }
 
-    /// Carries out what needs no session, because nothing is held without one.
+    /// Completes a command that needs no session, because nothing is held without one. Returns any other.
     fn without_a_session(&mut self, command: Command) -> Option<Command> {
         let Command::For(lock, owner, request) = command else {
             self.wake_all();
@@ -393,7 +397,7 @@ impl Lane {
         None
     }
 
-    /// There is no session to be had: everybody who asks is told.
+    /// No session can be opened: fails all queued commands.
     fn refuse_all(&mut self, first: Command, error: &Error) {
         let mut command = Some(first);
         while let Some(one) = command {
@@ -409,7 +413,7 @@ impl Lane {
         }
     }
 
-    /// All who wait are told to refresh their places.
+    /// Makes all waiters refresh their queue entries.
     fn wake_all(&mut self) {
         for waiter in self.locks.values_mut().flat_map(|entry| entry.waiting.values_mut()) {
             if let Some(wake) = waiter.wake.take() {
@@ -418,43 +422,43 @@ impl Lane {
         }
     }
 
-    /// Writes a request, now; `take_in` gets its answer.
-    fn fly<A: Future<Output: Send> + Send + 'static>(
+    /// Writes a request now; `handler` gets its reply.
+    fn send<A: Future<Output: Send> + Send + 'static>(
         &mut self,
-        ask: impl FnOnce(Arc<Session>) -> A,
-        take_in: impl FnOnce(&mut Lane, A::Output) -> Result<()> + Send + 'static,
+        request: impl FnOnce(Arc<Session>) -> A,
+        handler: impl FnOnce(&mut Worker, A::Output) -> Result<()> + Send + 'static,
     ) {
-        let Some(link) = &self.link else { return };
-        let asked = ask(link.session.clone());
-        let mut flight: Flight = Box::pin(async move {
-            let answer = asked.await;
-            Box::new(move |lane: &mut Lane| take_in(lane, answer)) as TakeIn
+        let Some(connection) = &self.connection else { return };
+        let future = request(connection.session.clone());
+        let mut future: InFlight = Box::pin(async move {
+            let answer = future.await;
+            Box::new(move |worker: &mut Worker| handler(worker, answer)) as Handler
         });
         // Polled once, so that requests are written in the order in which they were decided on.
-        let flight: Flight = match flight.as_mut().poll(&mut Context::from_waker(noop_waker_ref())) {
-            Poll::Ready(take_in) => Box::pin(std::future::ready(take_in)),
-            Poll::Pending => flight,
+        let future: InFlight = match future.as_mut().poll(&mut Context::from_waker(noop_waker_ref())) {
+            Poll::Ready(handler) => Box::pin(std::future::ready(handler)),
+            Poll::Pending => future,
         };
         self.last_sent = self.now();
         self.sent.push_back(self.last_sent);
-        self.flying.push(flight);
+        self.in_flight.push(future);
     }
 }
 
 /// Claims.
-impl Lane {
-    fn claim(&mut self, lock: i64, claim: Claim, done: Reply) {
+impl Worker {
+    fn claim(&mut self, lock: i64, claim: Claim, done: ClaimSender) {
         let owner = claim.owner;
         if !self.locks.get(&lock).is_some_and(|entry| entry.is_held_by(owner)) {
             let (how, term) = (if claim.join { How::Join } else { How::Try }, claim.term);
-            return self.ask(lock, Ask::new(claim, how, term, Some(done)));
+            return self.send_claim(lock, PendingClaim::new(claim, how, term, Some(done)));
         }
         let again = move |session: Arc<Session>| async move { session.again(lock, owner, claim.value).await };
-        self.fly(again, move |lane, answer| {
-            let held = lane.locks.get(&lock).and_then(|entry| entry.held.as_ref());
+        self.send(again, move |worker, answer| {
+            let held = worker.locks.get(&lock).and_then(|entry| entry.held.as_ref());
             let until = held.filter(|held| held.owner == owner).map(|held| held.until);
             let answer = match (answer, until) {
-                (Ok(Some(raw)), Some(until)) => grant(raw, until.since(lane.now()), false),
+                (Ok(Some(raw)), Some(until)) => grant(raw, until.since(worker.now()), false),
                 (Ok(_), _) => Err(gone("the hold ended meanwhile").maybe()),
                 (Err(error), _) => Err(error),
             };
@@ -463,92 +467,93 @@ impl Lane {
         });
     }
 
-    /// Lets a place try, if there is one.
+    /// Retries the claim of a waiter, if the owner is one.
     fn try_again(&mut self, lock: i64, owner: Owner) {
         let Some(entry) = self.locks.get_mut(&lock) else { return };
-        if entry.asks.contains_key(&owner) {
+        if entry.claims.contains_key(&owner) {
             return;
         }
         let Some(waiter) = entry.waiting.get(&owner) else { return };
         let claim = waiter.claim.clone();
         entry.no_recheck(owner);
         let term = pushed_term(claim.term);
-        self.ask(lock, Ask::new(claim, How::Again, term, None));
+        self.send_claim(lock, PendingClaim::new(claim, How::Again, term, None));
     }
 
-    fn ask(&mut self, lock: i64, mut ask: Ask) {
-        self.be_patient(ask.claim.term);
-        if self.link.is_none() {
-            ask.answer(Err(gone("the session is gone")));
+    fn send_claim(&mut self, lock: i64, mut pending: PendingClaim) {
+        self.extend_idle_timeout(pending.claim.term);
+        if self.connection.is_none() {
+            pending.answer(Err(gone("the session is gone")));
             return;
         }
         let entry = self.locks.entry(lock).or_default();
-        let owner = ask.claim.owner;
-        ask.takes = entry.taker.is_none();
-        if ask.takes {
+        let owner = pending.claim.owner;
+        pending.takes = entry.taker.is_none();
+        if pending.takes {
             entry.taker = Some(owner);
         }
-        let (claim, how, takes, term) = (ask.claim.clone(), ask.how, ask.takes, ask.term);
-        ask.sent = self.shared.background.now();
-        entry.asks.insert(owner, ask);
+        let (claim, how, takes, term) = (pending.claim.clone(), pending.how, pending.takes, pending.term);
+        pending.sent = self.shared.background.now();
+        entry.claims.insert(owner, pending);
         let claim =
             move |session: Arc<Session>| async move { session.claim(lock, claim, how, takes, term).await };
-        self.fly(claim, move |lane, answer| lane.asked(lock, owner, answer));
+        self.send(claim, move |worker, answer| worker.on_claim_reply(lock, owner, answer));
     }
 
-    /// Before a hold of a long term is asked for, the server is told to wait longer for a sign of life.
-    fn be_patient(&mut self, term: Duration) {
-        if term + MARGIN <= self.patience && !self.asleep {
+    /// Raises the session's idle timeout before a hold of a long term is requested.
+    fn extend_idle_timeout(&mut self, term: Duration) {
+        if term + MARGIN <= self.idle_timeout && !self.asleep {
             return;
         }
-        self.patience = self.patience.max(term + MARGIN);
+        self.idle_timeout = self.idle_timeout.max(term + MARGIN);
         self.asleep = false;
-        let patience = self.patience;
-        self.fly(move |session| async move { session.patience(patience).await }, |_, answer| answer);
+        let idle_timeout = self.idle_timeout;
+        self.send(move |session| async move { session.idle_timeout(idle_timeout).await }, |_, answer| answer);
     }
 
-    fn asked(&mut self, lock: i64, owner: Owner, answer: Result<Told>) -> Result<()> {
-        let Some(ask) = self.locks.get_mut(&lock).and_then(|entry| entry.asks.get_mut(&owner)) else {
+    fn on_claim_reply(&mut self, lock: i64, owner: Owner, answer: Result<ClaimReply>) -> Result<()> {
+        let Some(pending) = self.locks.get_mut(&lock).and_then(|entry| entry.claims.get_mut(&owner)) else {
             return Ok(());
         };
         match answer {
-            Ok(Told::Granted { raw }) => self.granted(lock, owner, raw),
-            Ok(Told::Busy(way)) => self.busy(lock, owner, way),
-            Ok(Told::Full) => {
+            Ok(ClaimReply::Granted { raw }) => self.granted(lock, owner, raw),
+            Ok(ClaimReply::Busy(blocker)) => self.busy(lock, owner, blocker),
+            Ok(ClaimReply::Full) => {
                 self.refuse(lock, owner, &Error::new(ErrorKind::Full, "the queue of this key is full"));
             }
-            Ok(Told::Gone) => self.place_gone(lock, owner),
-            Ok(Told::Low) if ask.raises < RAISES => {
-                ask.raises += 1;
+            Ok(ClaimReply::Gone) => self.queue_entry_gone(lock, owner),
+            Ok(ClaimReply::Low) if pending.raises < RAISES => {
+                pending.raises += 1;
                 let raise = |session: Arc<Session>| async move { session.raise().await };
-                self.fly(raise, move |lane, answer| {
+                self.send(raise, move |worker, answer| {
                     match answer {
-                        Ok(()) => lane.ask_once_more(lock, owner, None),
-                        Err(error) => lane.refuse(lock, owner, &error),
+                        Ok(()) => worker.resend_claim(lock, owner, None),
+                        Err(error) => worker.refuse(lock, owner, &error),
                     }
                     Ok(())
                 });
             }
-            Ok(Told::Low) => self.refuse(lock, owner, &numbers_went_back()),
+            Ok(ClaimReply::Low) => self.refuse(lock, owner, &numbers_went_back()),
             Err(error) => return self.failed(lock, owner, error),
         }
         Ok(())
     }
 
-    /// A claim that failed may have left the lock taken: it is given back before anything else happens to it.
+    /// A claim that failed may have taken the lock, so the lock is released before any other request for it.
     fn failed(&mut self, lock: i64, owner: Owner, error: Error) -> Result<()> {
-        let ask = self.locks.get(&lock).and_then(|entry| entry.asks.get(&owner));
-        let taken = ask.filter(|ask| ask.takes).map(|ask| self.shared.names.row(&ask.claim.key));
+        let pending = self.locks.get(&lock).and_then(|entry| entry.claims.get(&owner));
+        let taken =
+            pending.filter(|pending| pending.takes).map(|pending| self.shared.names.row(&pending.claim.key));
         if error.kind() == ErrorKind::Unsupported {
             self.refuse(lock, owner, &error);
             return Err(error);
         }
-        match (&self.link, taken) {
+        match (&self.connection, taken) {
             (Some(_), Some(row)) => {
                 let settle =
                     move |session: Arc<Session>| async move { session.release(lock, row, owner, true).await };
-                self.fly(settle, move |lane, answer| {
-                    lane.refuse(lock, owner, &error);
+                self.send(settle, move |worker, answer| {
+                    worker.refuse(lock, owner, &error);
                     answer.map(drop)
                 });
             }
@@ -559,20 +564,20 @@ impl Lane {
     }
 
     fn refuse(&mut self, lock: i64, owner: Owner, error: &Error) {
-        self.end_ask(lock, owner, |ask| ask.answer(Err(error.clone())));
+        self.finish_claim(lock, owner, |pending| pending.answer(Err(error.clone())));
     }
 
-    /// Ends a request: what came meanwhile for its owner is carried out now.
-    fn end_ask<T>(&mut self, lock: i64, owner: Owner, end: impl FnOnce(Ask) -> T) -> Option<T> {
+    /// Ends a claim, and executes the requests that arrived for its owner meanwhile.
+    fn finish_claim<T>(&mut self, lock: i64, owner: Owner, end: impl FnOnce(PendingClaim) -> T) -> Option<T> {
         let entry = self.locks.get_mut(&lock)?;
-        let mut ask = entry.asks.remove(&owner)?;
-        if ask.takes && !entry.is_held_by(owner) {
+        let mut pending = entry.claims.remove(&owner)?;
+        if pending.takes && !entry.is_held_by(owner) {
             entry.taker = None;
         }
-        let then = std::mem::take(&mut ask.then);
-        let ended = end(ask);
+        let then = std::mem::take(&mut pending.then);
+        let ended = end(pending);
         for request in then {
-            self.carry_out(Command::For(lock, owner, request));
+            self.execute(Command::For(lock, owner, request));
         }
         self.plan(lock);
         Some(ended)
@@ -581,14 +586,14 @@ impl Lane {
     fn granted(&mut self, lock: i64, owner: Owner, raw: i64) {
         let now = self.now();
         let Some(entry) = self.locks.get_mut(&lock) else { return };
-        let Some(ask) = entry.asks.get(&owner) else { return };
-        let term = ask.term;
-        let row = self.shared.names.row(&ask.claim.key);
+        let Some(pending) = entry.claims.get(&owner) else { return };
+        let term = pending.term;
+        let row = self.shared.names.row(&pending.claim.key);
         entry.held = Some(Held { owner, row, until: now + term });
         let wake = entry.waiting.remove(&owner).and_then(|waiter| waiter.wake);
-        let undelivered = self.end_ask(lock, owner, |ask| {
-            let wanted_back = ask.is_unwanted();
-            let delivered = match ask.reply {
+        let undelivered = self.finish_claim(lock, owner, |pending| {
+            let wanted_back = pending.is_unwanted();
+            let delivered = match pending.reply {
                 Some(done) => done.send(grant(raw, term, true).map(Answer::Granted)).is_ok(),
                 None => wake.is_none_or(|wake| {
                     grant(raw, term, false).is_ok_and(|grant| wake.send(Woken::Granted(grant)).is_ok())
@@ -597,58 +602,57 @@ impl Lane {
             !delivered && !wanted_back
         });
         if undelivered == Some(true) && self.locks.get(&lock).is_some_and(|entry| entry.is_held_by(owner)) {
-            self.give_back(lock, owner, None);
+            self.release_hold(lock, owner, None);
             self.plan(lock);
         }
     }
 
-    fn busy(&mut self, lock: i64, owner: Owner, way: Way) {
+    fn busy(&mut self, lock: i64, owner: Owner, blocker: Blocker) {
         let recheck = self.shared.background.jitter(RECHECK);
         let now = self.now();
         let Some(entry) = self.locks.get_mut(&lock) else { return };
-        let Some(ask) = entry.asks.get(&owner) else { return };
-        if ask.how == How::Try {
-            self.end_ask(lock, owner, |ask| ask.answer(Ok(Answer::Busy(busy_outside(way)))));
+        let Some(pending) = entry.claims.get(&owner) else { return };
+        if pending.how == How::Try {
+            self.finish_claim(lock, owner, |pending| pending.answer(Ok(Answer::Busy(busy_outside(blocker)))));
             return;
         }
-        let (joined, is_unwanted) = (ask.how == How::Join, ask.is_unwanted());
+        let (joined, is_unwanted) = (pending.how == How::Join, pending.is_unwanted());
         if joined || !entry.waiting.contains_key(&owner) {
-            let (over_at, claim) = (ask.sent + linger(ask.claim.term), ask.claim.clone());
+            let (over_at, claim) = (pending.sent + linger(pending.claim.term), pending.claim.clone());
             entry.wait(&claim, over_at);
         }
-        match way.ahead {
+        match blocker.ahead {
             Some(0) => entry.recheck(now + recheck, owner),
             _ => entry.no_recheck(owner),
         }
-        // It is in the queue now, and whoever gives the key back from here on sees it. Whoever did before did
-        // not: it has to try once more.
+        // The entry is queued now, and any later release sees it. An earlier release did not, so the claim is tried once more.
         if joined && !is_unwanted {
-            return self.ask_once_more(lock, owner, Some(How::Again));
+            return self.resend_claim(lock, owner, Some(How::Again));
         }
-        self.tell_of_the_place(lock, owner, way);
+        self.reply_queued(lock, owner, blocker);
     }
 
-    fn ask_once_more(&mut self, lock: i64, owner: Owner, how: Option<How>) {
+    fn resend_claim(&mut self, lock: i64, owner: Owner, how: Option<How>) {
         let Some(entry) = self.locks.get_mut(&lock) else { return };
-        let Some(ask) = entry.asks.remove(&owner) else { return };
-        if ask.takes {
+        let Some(pending) = entry.claims.remove(&owner) else { return };
+        if pending.takes {
             entry.taker = None;
         }
-        self.ask(lock, Ask { how: how.unwrap_or(ask.how), ..ask });
+        self.send_claim(lock, PendingClaim { how: how.unwrap_or(pending.how), ..pending });
     }
 
-    /// Tells the one who asked that it waits.
-    fn tell_of_the_place(&mut self, lock: i64, owner: Owner, way: Way) {
+    /// Tells the caller that it is queued.
+    fn reply_queued(&mut self, lock: i64, owner: Owner, blocker: Blocker) {
         let Some(entry) = self.locks.get_mut(&lock) else { return };
         let Some(waiter) = entry.waiting.get_mut(&owner) else { return };
-        let wake = match entry.asks.get(&owner).map(|ask| &ask.reply) {
+        let wake = match entry.claims.get(&owner).map(|pending| &pending.reply) {
             Some(Some(_)) => waiter.new_wake(),
             _ => Wake::never(),
         };
-        let busy = waiter.busy(way, wake);
-        let deserted = self.end_ask(lock, owner, |ask| {
-            let unwanted = ask.is_unwanted();
-            !ask.answer(Ok(Answer::Busy(busy))) && !unwanted
+        let busy = waiter.busy(blocker, wake);
+        let deserted = self.finish_claim(lock, owner, |pending| {
+            let unwanted = pending.is_unwanted();
+            !pending.answer(Ok(Answer::Busy(busy))) && !unwanted
         });
         if deserted == Some(true) {
             self.release(lock, owner, None);
@@ -656,30 +660,35 @@ impl Lane {
         }
     }
 
-    /// The place has run out, or the client was taken for dead.
-    fn place_gone(&mut self, lock: i64, owner: Owner) {
+    /// The queue entry has expired, or the client was taken for dead.
+    fn queue_entry_gone(&mut self, lock: i64, owner: Owner) {
         let Some(entry) = self.locks.get_mut(&lock) else { return };
         let wake = entry.waiting.remove(&owner).and_then(|waiter| waiter.wake);
         if let Some(wake) = wake {
             let _ = wake.send(Woken::Ask);
         }
-        self.end_ask(lock, owner, |ask| {
+        self.finish_claim(lock, owner, |pending| {
             let wake = Wake::new(std::future::ready(Woken::Ask));
-            ask.answer(Ok(Answer::Busy(Busy { ahead: None, wake, ask_within: RECHECK.start, holder: None })))
+            pending.answer(Ok(Answer::Busy(Busy {
+                ahead: None,
+                wake,
+                ask_within: RECHECK.start,
+                holder: None,
+            })))
         });
     }
 }
 
 /// Releases.
-impl Lane {
-    fn release(&mut self, lock: i64, owner: Owner, done: Giver) {
+impl Worker {
+    fn release(&mut self, lock: i64, owner: Owner, done: ReleaseSender) {
         let (mut held, mut waited) = (false, None);
         if let Some(entry) = self.locks.get_mut(&lock) {
             held = entry.is_held_by(owner);
             waited = entry.waiting.remove(&owner);
         }
         if held {
-            self.give_back(lock, owner, done);
+            self.release_hold(lock, owner, done);
         } else if let Some(waiter) = waited {
             let row = self.shared.names.row(&waiter.claim.key);
             self.send_release(lock, row, owner, false, done);
@@ -688,82 +697,82 @@ impl Lane {
         }
     }
 
-    fn give_back(&mut self, lock: i64, owner: Owner, done: Giver) {
+    fn release_hold(&mut self, lock: i64, owner: Owner, done: ReleaseSender) {
         let Some(entry) = self.locks.get_mut(&lock) else { return };
         let Some(held) = entry.held.take() else { return };
-        // From here on another owner may ask: its request comes after this one.
+        // From here on another owner may claim: its request is written after this one.
         entry.taker = None;
         self.send_release(lock, held.row, owner, true, done);
     }
 
-    fn send_release(&mut self, lock: i64, row: String, owner: Owner, held: bool, done: Giver) {
+    fn send_release(&mut self, lock: i64, row: String, owner: Owner, held: bool, done: ReleaseSender) {
         let release =
             move |session: Arc<Session>| async move { session.release(lock, row, owner, held).await };
-        self.fly(release, move |_, answer| {
+        self.send(release, move |_, answer| {
             let failed = answer.as_ref().err().filter(|_| held).cloned();
             if held && matches!(answer, Ok(false)) {
                 unlock_refused();
             }
             if let Some(done) = done {
-                let told = |was| Some(if was { Released::Released } else { Released::WasLost });
-                let _ = done.send(answer.map(told).map_err(Error::maybe));
+                let outcome = |was| Some(if was { Released::Released } else { Released::WasLost });
+                let _ = done.send(answer.map(outcome).map_err(Error::maybe));
             }
-            // Whether it holds the lock still is not known.
+            // After a failure the session may still hold the lock.
             failed.map_or(Ok(()), Err)
         });
     }
 }
 
 /// Renewals and notes.
-impl Lane {
+impl Worker {
     fn renew(&mut self, lock: i64, owner: Owner, term: Duration, done: oneshot::Sender<Renewed>) {
         match self.locks.get(&lock) {
             Some(Lock { held: Some(held), .. }) if held.owner == owner => {
                 let row = held.row.clone();
-                self.renewals.push(Prolonged { lock, row, owner, term, done });
+                self.renewals.push(Renewal { lock, row, owner, term, done });
             }
             Some(entry) if entry.waiting.contains_key(&owner) => {
-                self.places.push(Place { lock, owner, linger: Duration::ZERO, done });
+                self.refreshes.push(Refresh { lock, owner, linger: Duration::ZERO, done });
             }
             _ => drop(done.send(Renewed::Lost)),
         }
     }
 
-    /// Renewals that came together travel together, and so do refreshes.
-    fn fly_renewals(&mut self) {
+    /// Sends the pending renewals as one batch, and the refreshes as another.
+    fn flush_renewals(&mut self) {
         if !self.renewals.is_empty() {
             let those = std::mem::take(&mut self.renewals);
             self.send_renewal(those, true);
         }
-        if !self.places.is_empty() {
-            let those = std::mem::take(&mut self.places);
+        if !self.refreshes.is_empty() {
+            let those = std::mem::take(&mut self.refreshes);
             self.send_refresh(those);
         }
     }
 
-    /// `noted`: others are told until when, which needs room in the database. The proof does not.
-    fn send_renewal(&mut self, those: Vec<Prolonged>, noted: bool) {
+    /// `noted`: the new expiry is written for other clients, which needs space in the database. Proving the hold does not.
+    fn send_renewal(&mut self, those: Vec<Renewal>, noted: bool) {
         let longest = those.iter().map(|one| one.term).max().unwrap_or_default();
-        self.be_patient(longest);
+        self.extend_idle_timeout(longest);
         let renew = move |session: Arc<Session>| async move {
             let answer = session.renew(if noted { &those[..] } else { &[] }).await;
             (those, answer)
         };
-        self.fly(renew, move |lane, (those, answer)| {
-            if noted && answer.is_err() && lane.link.is_some() {
-                lane.send_renewal(those, false);
+        self.send(renew, move |worker, (those, answer)| {
+            if noted && answer.is_err() && worker.connection.is_some() {
+                worker.send_renewal(those, false);
             } else {
-                lane.renewed(those, &answer);
+                worker.renewed(those, &answer);
             }
             Ok(())
         });
     }
 
-    fn renewed(&mut self, those: Vec<Prolonged>, answer: &Result<()>) {
+    fn renewed(&mut self, those: Vec<Renewal>, answer: &Result<()>) {
         let now = self.now();
         for one in those {
             let held = self.locks.get_mut(&one.lock).and_then(|entry| entry.held.as_mut());
-            let told = match (answer, held.filter(|held| held.owner == one.owner)) {
+            let outcome = match (answer, held.filter(|held| held.owner == one.owner)) {
                 (Ok(()), Some(held)) => {
                     held.until = held.until.max(now + one.term);
                     Renewed::Kept(held.until.since(now))
@@ -771,23 +780,22 @@ impl Lane {
                 (Ok(()), None) => Renewed::Lost,
                 (Err(error), _) => Renewed::Unknown(error.clone()),
             };
-            let _ = one.done.send(told);
+            let _ = one.done.send(outcome);
         }
     }
 
-    /// Refreshes places in one call: a client may have thousands of them. Whether the key can be had is found out by the
-    /// head of its queue.
-    fn send_refresh(&mut self, those: Vec<Place>) {
+    /// Refreshes queue entries in one call: a client may have thousands. Only the head of a queue checks whether the key is free.
+    fn send_refresh(&mut self, those: Vec<Refresh>) {
         let (mut sent, now) = (Vec::with_capacity(those.len()), self.now());
         for mut one in those {
             let waiter = self.locks.get_mut(&one.lock).and_then(|entry| entry.waiting.get_mut(&one.owner));
             let Some(waiter) = waiter else {
-                // It left the queue just now, or has the key.
-                self.answer_for_place(one, None);
+                // The waiter has just left the queue, or acquired the key.
+                self.finish_refresh(one, None);
                 continue;
             };
             one.linger = linger(waiter.claim.term);
-            // Here it lasts until the answer says otherwise: it may last at the server.
+            // Keep the entry until the reply says otherwise: the server may have refreshed it.
             waiter.over_at = waiter.over_at.max(now + one.linger);
             sent.push(one);
         }
@@ -795,13 +803,13 @@ impl Lane {
             return;
         }
         let refresh = |session: Arc<Session>| async move { (session.refresh(&sent).await, sent) };
-        self.fly(refresh, |lane, (answer, those)| {
+        self.send(refresh, |worker, (answer, those)| {
             match answer {
-                Ok(ways) => {
-                    for (one, way) in those.into_iter().zip(ways) {
+                Ok(blockers) => {
+                    for (one, blocker) in those.into_iter().zip(blockers) {
                         let lock = one.lock;
-                        lane.answer_for_place(one, way);
-                        lane.plan(lock);
+                        worker.finish_refresh(one, blocker);
+                        worker.plan(lock);
                     }
                 }
                 Err(error) => {
@@ -814,21 +822,21 @@ impl Lane {
         });
     }
 
-    /// What is told is what is known now: the key may have been had since it was asked.
-    fn answer_for_place(&mut self, one: Place, way: Option<Way>) {
-        let Place { lock, owner, done, .. } = one;
+    /// Replies with the current state: the owner may have acquired the key since the refresh was sent.
+    fn finish_refresh(&mut self, one: Refresh, blocker: Option<Blocker>) {
+        let Refresh { lock, owner, done, .. } = one;
         let now = self.now();
-        let told = match self.locks.get_mut(&lock) {
+        let outcome = match self.locks.get_mut(&lock) {
             None => Renewed::Lost,
-            Some(entry) => match (entry.held.as_ref(), entry.waiting.get_mut(&owner), way) {
+            Some(entry) => match (entry.held.as_ref(), entry.waiting.get_mut(&owner), blocker) {
                 (Some(held), ..) if held.owner == owner => Renewed::Kept(held.until.since(now)),
-                (_, Some(waiter), Some(way)) => {
-                    // The wake of the first answer stays the one that counts.
+                (_, Some(waiter), Some(blocker)) => {
+                    // The wake of the first reply stays in force.
                     let has_wake = waiter.wake.as_ref().is_some_and(|wake| !wake.is_closed());
                     let wake = if has_wake { Wake::never() } else { waiter.new_wake() };
-                    let (is_head, busy) = (way.ahead == Some(0), waiter.busy(way, wake));
-                    if is_head && !entry.rechecks(owner) && !entry.asks.contains_key(&owner) {
-                        // It has come to the head: those before it may have gone without a word.
+                    let (is_head, busy) = (blocker.ahead == Some(0), waiter.busy(blocker, wake));
+                    if is_head && !entry.rechecks(owner) && !entry.claims.contains_key(&owner) {
+                        // The waiter has become the head: those ahead of it may have gone without a notification.
                         entry.recheck(now, owner);
                     }
                     Renewed::Waiting(busy)
@@ -841,7 +849,7 @@ impl Lane {
                 }
             },
         };
-        let _ = done.send(told);
+        let _ = done.send(outcome);
     }
 
     fn note(
@@ -856,27 +864,27 @@ impl Lane {
             return drop(done.send(Ok(false)));
         }
         let note = move |session: Arc<Session>| async move { session.note(lock, owner, row, record.0).await };
-        self.fly(note, move |_, answer| {
+        self.send(note, move |_, answer| {
             let _ = done.send(answer);
             Ok(())
         });
     }
 }
 
-/// What a lane knows of one lock: who of this client has it, who asks for it, and who waits.
+/// What a worker knows of one lock: this client's holder, claims and waiters.
 #[derive(Default)]
 struct Lock {
-    /// The owner that has it, or for which a statement is under way that may take it.
+    /// The owner that holds the lock, or for which a statement is in flight that may take it.
     taker: Option<Owner>,
     held: Option<Held>,
-    /// Requests that are not answered: one for each owner.
-    asks: HashMap<Owner, Ask>,
+    /// Claims in flight: at most one per owner.
+    claims: HashMap<Owner, PendingClaim>,
     waiting: HashMap<Owner, Waiter>,
-    /// No place is over before this. There may be thousands: they are looked through when it comes, not before.
+    /// No queue entry expires before this. There may be thousands, so they are not scanned earlier.
     first_over: Option<Moment>,
-    /// The place at the head, and when it asks again unasked.
+    /// The head of the queue, and when it retries without a notification.
     recheck: Option<(Moment, Owner)>,
-    /// When the lane looks at it again.
+    /// When the worker checks the lock again.
     planned: Option<Moment>,
 }
 
@@ -884,31 +892,31 @@ struct Lock {
 #[derive(Debug)]
 struct Held {
     owner: Owner,
-    /// The key, as rows have it.
+    /// The key's name in rows.
     row: String,
-    /// When its term is over. It is given back then: nobody renewed it.
+    /// When the hold is released, unless it is renewed.
     until: Moment,
 }
 
-/// A request to enter that is under way.
-struct Ask {
+/// A claim in flight.
+struct PendingClaim {
     claim: Claim,
     how: How,
     term: Duration,
     takes: bool,
     sent: Moment,
     raises: u8,
-    /// Who waits for the answer; `None`: a place that tries again, and is told by its wake.
-    reply: Option<Reply>,
-    /// What came meanwhile for this owner.
+    /// `None`: a waiter retries, and gets the result through its wake.
+    reply: Option<ClaimSender>,
+    /// Requests that arrived for this owner meanwhile.
     then: VecDeque<Request>,
 }
 
-/// A place of this client in the queue.
+/// A queue entry of this client.
 struct Waiter {
     claim: Claim,
     wake: Option<oneshot::Sender<Woken>>,
-    /// When the place is over unless it is refreshed.
+    /// When the entry expires unless it is refreshed.
     over_at: Moment,
 }
 
@@ -918,17 +926,17 @@ impl Lock {
     }
 
     fn is_empty(&self) -> bool {
-        self.taker.is_none() && self.asks.is_empty() && self.waiting.is_empty()
+        self.taker.is_none() && self.claims.is_empty() && self.waiting.is_empty()
     }
 
-    /// Keeps a place, until `over_at` unless that is refreshed.
+    /// Records a queue entry that lasts until `over_at` unless it is refreshed.
     fn wait(&mut self, claim: &Claim, over_at: Moment) {
         self.first_over = Some(self.first_over.map_or(over_at, |first| first.min(over_at)));
         let new = || Waiter { claim: claim.clone(), wake: None, over_at };
         self.waiting.entry(claim.owner).or_insert_with(new).over_at = over_at;
     }
 
-    /// The place at the head asks again at this time, unless somebody tells it to before.
+    /// The head of the queue retries at this time, unless it is notified earlier.
     fn recheck(&mut self, at: Moment, owner: Owner) {
         self.recheck = Some((at, owner));
     }
@@ -937,26 +945,25 @@ impl Lock {
         self.recheck.is_some_and(|(_, whose)| whose == owner)
     }
 
-    /// It asks now, or is not at the head.
+    /// The owner retries now, or is not the head.
     fn no_recheck(&mut self, owner: Owner) {
         self.recheck = self.recheck.filter(|(_, whose)| *whose != owner);
     }
 
-    /// The place that is to ask again now. Places that are over are forgotten.
+    /// The waiter that has to retry now. Forgets expired queue entries.
     fn due(&mut self, now: Moment) -> Option<Owner> {
         if self.first_over.is_some_and(|first| first <= now) {
             self.waiting.retain(|_, waiter| waiter.over_at > now);
             self.first_over = self.waiting.values().map(|waiter| waiter.over_at).min();
         }
         if self.taker.is_some() {
-            // It is ours, or soon may be: there is nothing to be had by asking.
+            // This client holds the lock, or soon may: a retry is useless.
             return None;
         }
         self.recheck.take_if(|(at, _)| *at <= now).map(|(_, owner)| owner)
     }
 
-    /// When there is something to do.
-    fn next_look(&self) -> Option<Moment> {
+    fn next_check(&self) -> Option<Moment> {
         let end = self.held.as_ref().map(|held| held.until);
         let recheck = self.recheck.filter(|_| self.taker.is_none()).map(|(at, _)| at);
         [end, recheck, self.first_over].into_iter().flatten().min()
@@ -964,50 +971,49 @@ impl Lock {
 }
 
 impl Waiter {
-    /// Another wake: the one that counts from now on.
+    /// Replaces the wake.
     fn new_wake(&mut self) -> Wake {
-        let (tell, told) = oneshot::channel();
-        self.wake = Some(tell);
+        let (sender, receiver) = oneshot::channel();
+        self.wake = Some(sender);
         Wake::new(async move {
-            match told.await {
+            match receiver.await {
                 Ok(woken) => woken,
                 Err(_) => std::future::pending().await,
             }
         })
     }
 
-    /// What the one who waits is told.
-    fn busy(&self, way: Way, wake: Wake) -> Busy {
+    fn busy(&self, blocker: Blocker, wake: Wake) -> Busy {
         let ask_within = refresh_interval(self.claim.term);
-        Busy { ahead: Some(way.ahead.unwrap_or_default()), wake, ask_within, holder: way.holder }
+        Busy { ahead: Some(blocker.ahead.unwrap_or_default()), wake, ask_within, holder: blocker.holder }
     }
 }
 
-impl Ask {
-    fn new(claim: Claim, how: How, term: Duration, reply: Option<Reply>) -> Ask {
+impl PendingClaim {
+    fn new(claim: Claim, how: How, term: Duration, reply: Option<ClaimSender>) -> PendingClaim {
         let sent = Moment::default();
-        Ask { claim, how, term, takes: false, sent, raises: 0, reply, then: VecDeque::new() }
+        PendingClaim { claim, how, term, takes: false, sent, raises: 0, reply, then: VecDeque::new() }
     }
 
-    /// False if the one who waited for the answer has gone.
+    /// False if the caller has gone.
     fn answer(self, answer: Result<Answer>) -> bool {
         self.reply.is_none_or(|done| done.send(answer).is_ok())
     }
 
-    /// Whether it was asked meanwhile to give back what this brings.
+    /// Whether a release arrived while the claim was in flight.
     fn is_unwanted(&self) -> bool {
         self.then.iter().any(|request| matches!(request, Request::Release(_) | Request::Revoke))
     }
 }
 
-/// How long a place lasts that is not refreshed.
+/// How long a queue entry lasts without a refresh.
 pub(super) fn linger(term: Duration) -> Duration {
     refresh_interval(term) * 3
 }
 
-fn busy_outside(way: Way) -> Busy {
-    let ask_within = way.ends_in.map_or(RECHECK.end, |left| left.clamp(RECHECK.start, RECHECK.end * 2));
-    Busy { ahead: None, wake: Wake::never(), ask_within, holder: way.holder }
+fn busy_outside(blocker: Blocker) -> Busy {
+    let ask_within = blocker.ends_in.map_or(RECHECK.end, |left| left.clamp(RECHECK.start, RECHECK.end * 2));
+    Busy { ahead: None, wake: Wake::never(), ask_within, holder: blocker.holder }
 }
 
 fn grant(raw: i64, term: Duration, made: bool) -> Result<Grant> {

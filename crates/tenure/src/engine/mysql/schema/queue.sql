@@ -1,4 +1,4 @@
--- The line of one name that has a crowd, and whose row in tenure_keys the caller has locked.
+-- The queue of one name that has a crowd, and whose row in tenure_keys the caller has locked.
 drop procedure if exists tenure_mint
 //
 -- The next number; null where they are used up. A clock beyond what a number can hold counts for nothing.
@@ -15,7 +15,7 @@ end
 //
 drop procedure if exists tenure_settle
 //
--- Removes what has run out, and hands the name to whom it admits, for a short term.
+-- Removes what has expired, and hands the name to the waiters that it admits, for a short term.
 create procedure tenure_settle(in p_name varbinary(1280), in p_now bigint)
 begin
     declare v_seq, v_taken, v_take, v_total, v_deadline, v_term, v_raw bigint;
@@ -64,7 +64,7 @@ enter: begin
     declare v_fits int default 0;
     set p_raw = null, p_left = null, p_ahead = null, p_holder = null, p_detail = null;
     call tenure_settle(p_name, p_now);
-    -- Whoever is in, or is next, says how the name is used; the own hold may change, but not from permits.
+    -- A holder, or the next waiter, decides the mode in use. The own hold may change its mode, but not from permits.
     select max(u.mode), max(u.total) into v_other, v_other_total from (
         select mode, total, owner from tenure_holds where name = p_name
         union all
@@ -83,7 +83,7 @@ enter: begin
     select max(until_us) into v_until from tenure_holds where name = p_name and owner = p_owner;
     if v_until is not null then
         if v_fits then
-            -- Asking as a holder: a new value and a new number, never a new term.
+            -- A claim by the holder gets a new value and a new number, never a new term.
             call tenure_mint(p_name, p_now, p_raw);
             if p_raw is null then
                 set p_verdict = 9;
@@ -92,7 +92,7 @@ enter: begin
             update tenure_holds set mode = p_mode, take = p_take, total = p_total, raw = p_raw, value = p_value
                 where name = p_name and owner = p_owner;
             set p_verdict = 2, p_left = v_until - p_now;
-            -- A holder that became a smaller one may let others in.
+            -- A holder that now takes less may admit others.
             call tenure_settle(p_name, p_now);
         else
             set p_verdict = 3;
@@ -128,7 +128,7 @@ enter: begin
                 leave enter;
             end if;
         end if;
-        -- A place of this owner that ran out would be in the way of the new one.
+        -- An expired queue entry of this owner would conflict with the new one.
         delete from tenure_places where name = p_name and owner = p_owner;
         select coalesce(max(seq), 0) + 1 into v_place from tenure_places where name = p_name;
         insert into tenure_places values (p_name, v_place, p_owner, p_mode, p_take, p_total, p_term,
@@ -144,7 +144,7 @@ end
 //
 drop procedure if exists tenure_way
 //
--- When the first of the holds ends, and who has one.
+-- When the first hold expires, and the host of a holder.
 create procedure tenure_way(in p_name varbinary(1280), in p_now bigint, out p_left bigint,
     out p_holder varbinary(512))
 begin
@@ -153,7 +153,7 @@ end
 //
 drop procedure if exists tenure_leave
 //
--- Gives back a hold or a place. Verdict 4: there was one that counted; 5: there was none.
+-- Releases a hold or a queue entry. Verdict 4: there was one that had not expired. 5: there was none.
 create procedure tenure_leave(in p_name varbinary(1280), in p_owner varbinary(16), in p_now bigint,
     out p_verdict int)
 begin

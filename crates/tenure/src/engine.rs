@@ -1,4 +1,4 @@
-//! What an engine is: eight questions that a store answers about keys, and what it tells unasked.
+//! The engine interface: eight requests that a store answers about keys, and one notification that it sends.
 //!
 //! [`Engine`] is the contract between the core and a store. Its one default method refuses, so that an
 //! engine built of another one cannot bypass it unnoticed. Users rarely need this module; authors
@@ -62,16 +62,16 @@ pub use credentials::Credentials;
 
 pub use registry::{Known, known};
 
-/// The most stakes in one renewal: few enough that a busy store answers within its time limit. Were they more, a client
-/// with a thousand leases could lose them all at once, and again with each try.
+/// The most stakes in one renewal: few enough that a busy store replies within its time limit. With more, a client with a
+/// thousand leases could lose them all at once, and again with each retry.
 pub const MOST_RENEWED: usize = 256;
 
 /// The longest value of a candidate or leader, in bytes.
 pub const MAX_OFFICE_VALUE_BYTES: usize = 65_536;
-/// The time limit of one request, where an engine is not told another.
+/// The default time limit of one request.
 pub(crate) const REQUEST_LIMIT: Duration = Duration::from_secs(2);
 
-/// How often somebody who looks is told to look again.
+/// How often an observer polls a key.
 #[cfg(any(
     feature = "etcd",
     feature = "mysql",
@@ -81,7 +81,7 @@ pub(crate) const REQUEST_LIMIT: Duration = Duration::from_secs(2);
 ))]
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
 
-/// Tells somebody who looks to look again, where the store tells of no changes.
+/// A wake that makes an observer poll again, for stores that do not notify of changes.
 #[cfg(any(
     feature = "etcd",
     feature = "mysql",
@@ -106,65 +106,61 @@ fn host() -> String {
 
 /// A store that decides who holds a key.
 ///
-/// Every request has a time limit of the engine's own, and ends with an error that says whether it
-/// may have taken effect. Dropping a returned future must not take back what is on the wire.
-/// Engines have no clock of their own: they answer with durations, and the core stamps the moment
-/// before the request was sent. Expiry is judged by the store's clock. An engine is `Any`, so that a caller
-/// that needs more than the contract of one engine can find out whether it has that one.
+/// Every request has a time limit of the engine's own, and fails with an error that says whether it may have taken effect.
+/// Dropping a returned future must not cancel a request that was already sent. Engines have no clock of their own: they reply
+/// with durations, and the core records the time before the request was sent. Expiry is judged by the store's clock. An engine is
+/// `Any`, so that a caller that needs more than this contract can downcast it.
 #[async_trait]
 pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// What this engine guarantees.
     fn promises(&self) -> Promises;
 
-    /// Asks to enter. One round trip when nobody is in the way.
+    /// Tries to acquire a key. Takes one round trip if nothing blocks the claim.
     ///
-    /// Asking as an owner that holds the key already changes the value, never the term, and mints a
-    /// new number ([`Grant::made`] is false); where the number is that of the place in the queue, it is the same one. With `join`, a busy answer means that the owner now
-    /// waits in the key's queue, if the engine keeps one; without, nothing that blocks others was
-    /// written. An error that may have taken effect must be undone with [`release`](Engine::release).
+    /// A claim by an owner that already holds the key changes the value, never the term, and mints a new number ([`Grant::made`]
+    /// is false); if the number is that of the queue entry, it stays the same. With `join`, a busy reply means that the owner now
+    /// waits in the key's queue, if the engine keeps one; without, nothing that blocks others was written. After an error that
+    /// may have taken effect, the caller must undo the claim with [`release`](Engine::release).
     async fn claim(&self, claim: &Claim) -> Result<Answer>;
 
-    /// Prolongs what is held and refreshes places in queues: one answer per stake, in order.
+    /// Renews holds and refreshes queue entries. Returns one reply per stake, in order.
     ///
-    /// There are at most [`MOST_RENEWED`] of them.
-    /// Never creates a hold that was not there, never shortens a term. Where a key is free and has a
-    /// queue, refreshing any place of it hands the key to the head. A waiting stake that turns out
-    /// to hold the key answers `Kept`: the message that told of it was lost.
+    /// There are at most [`MOST_RENEWED`] stakes. A renewal never creates a hold and never shortens a term. If a key is free and
+    /// has a queue, refreshing any of its entries hands the key to the head. A waiting stake that turns out to hold the key gets
+    /// `Kept`: its notification was lost.
     async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed>;
 
-    /// Gives back a hold, or leaves the queue. By owner, idempotent, in any state of knowledge.
+    /// Releases a hold or leaves the queue, by owner. Idempotent, and safe even if the outcome of the claim is unknown.
     async fn release(&self, stake: &Stake) -> Result<Released>;
 
-    /// Stores a record beside the key, in one step with "the stake still holds it". It outlives the
-    /// hold.
+    /// Stores a record beside the key, atomically with a check that the stake still holds the key. The record outlives the hold.
     ///
     /// # Errors
     /// `Lost` if the stake does not hold the key.
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()>;
 
-    /// Who holds the key, who waits, and the record beside it.
+    /// Returns the holders and waiters of a key, and the record beside it.
     async fn look(&self, key: &Key) -> Result<View>;
 
-    /// A page of the keys that are held and start with a text. Bounded; not for hot paths.
+    /// Returns a page of the held keys that start with a prefix. Bounded; not for hot paths.
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page>;
 
-    /// How long ago 1970 began, by the clock that the records beside this key are dated by.
+    /// Returns the time since 1970, by the clock that dates the records beside this key.
     ///
     /// # Errors
-    /// `Unsupported` unless an engine says otherwise: then jobs cannot be run once a day.
+    /// `Unsupported` unless the engine overrides this method: then jobs cannot be run once a day.
     async fn time(&self, key: &Key) -> Result<Duration> {
         let error = Error::new(ErrorKind::Unsupported, "this engine does not tell the time of day");
         Err(error.operation("time").key(key).engine(self.promises().engine))
     }
 
-    /// Gives the engine what it calls when it learns, by itself, that a hold or a place may be gone:
-    /// because a connection ended, a session expired, a key was deleted. The core then renews that
-    /// stake at once. An engine that learns of it by renewals only does nothing with it.
+    /// Registers the callback that the engine calls when it detects that a hold or a queue entry may be gone: a connection
+    /// closed, a session expired, a key was deleted. The core then renews that stake at once. An engine that detects losses only
+    /// through renewals ignores the callback.
     fn on_doubt(&self, doubt: Doubt);
 }
 
-/// Tells the core that what an owner has may be gone. Cheap to clone, to call often, and from any
-/// thread; it never waits.
+/// Notifies the core that an owner's stake may be gone. Cheap to clone and to call, from any thread; it never blocks.
 #[derive(Clone)]
 pub struct Doubt(Arc<dyn Fn(Owner) + Send + Sync>);
 
@@ -175,7 +171,7 @@ impl Doubt {
         Doubt(Arc::new(told))
     }
 
-    /// Something of this owner may be gone.
+    /// Reports that a stake of this owner may be gone.
     pub fn tell(&self, owner: Owner) {
         (self.0)(owner);
     }
@@ -206,17 +202,17 @@ pub enum Mode {
 /// A request to enter.
 #[derive(Clone, Debug)]
 pub struct Claim {
-    /// What is asked for.
+    /// The key to acquire.
     pub key: Key,
-    /// Who asks.
+    /// The acquisition that sends the claim.
     pub owner: Owner,
-    /// How it is to be held.
+    /// How the key is to be held.
     pub mode: Mode,
-    /// For how long, unless renewed.
+    /// How long the hold lasts unless renewed.
     pub term: Duration,
     /// What others see beside the holder; may be empty.
     pub value: Vec<u8>,
-    /// Whether to queue if it is busy.
+    /// Whether to join the queue if the key is busy.
     pub join: bool,
 }
 
@@ -228,12 +224,12 @@ impl Claim {
     }
 }
 
-/// The answer to a claim.
+/// The reply to a claim.
 #[derive(Debug)]
 pub enum Answer {
-    /// It is held now.
+    /// The owner now holds the key.
     Granted(Grant),
-    /// Somebody is in the way.
+    /// Another owner blocks the claim.
     Busy(Busy),
 }
 
@@ -242,45 +238,45 @@ pub enum Answer {
 pub struct Grant {
     /// The number, below 2^53, larger than that of every earlier grant of the key.
     pub raw: u64,
-    /// For how long it was granted.
+    /// The granted term.
     pub term: Duration,
-    /// Whether this very request made the grant. If not (it was pushed, or was there already), its
-    /// validity counts from an earlier request (R1).
+    /// Whether this request made the grant. If not (the key was handed over, or already held), the grant's validity counts from
+    /// an earlier request (R1).
     pub made: bool,
 }
 
-/// Somebody is in the way.
+/// The reply to a claim that another owner blocks.
 #[derive(Debug)]
 pub struct Busy {
-    /// How many wait before this owner; `None` if it does not wait.
+    /// How many waiters are ahead of this owner; `None` if the owner is not queued.
     pub ahead: Option<usize>,
-    /// Resolves when the key was handed over, or when refreshing the place may be worthwhile.
+    /// Resolves when the key was handed over, or when refreshing the queue entry may be worthwhile.
     pub wake: Wake,
-    /// The latest time to refresh the place, counted from the answer.
+    /// The latest time to refresh the queue entry, counted from the reply.
     pub ask_within: Duration,
-    /// Who holds it, for people; as far as the engine can say.
+    /// The holder, for display, if the engine knows it.
     pub holder: Option<String>,
 }
 
-/// What a waiter is told.
+/// Why a waiter was woken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Woken {
     /// The key was handed over.
     Granted(Grant),
-    /// Something may have changed: refresh the place.
+    /// Something may have changed: refresh the queue entry.
     Ask,
 }
 
-/// A future that ends when a waiter should do something. It may never end: a wake is a hint.
+/// A future that resolves when a waiter should act. It may never resolve: a wake is a hint.
 pub struct Wake(Pin<Box<dyn Future<Output = Woken> + Send>>);
 
 impl Wake {
-    /// A wake that ends with `future`.
+    /// A wake that resolves with `future`.
     pub fn new(future: impl Future<Output = Woken> + Send + 'static) -> Wake {
         Wake(Box::pin(future))
     }
 
-    /// A wake that never ends.
+    /// A wake that never resolves.
     #[must_use]
     pub fn never() -> Wake {
         Wake::new(std::future::pending())
@@ -301,14 +297,14 @@ impl fmt::Debug for Wake {
     }
 }
 
-/// What a client has at an engine: a hold or a place in a queue.
+/// What a client has at an engine: a hold or a queue entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stake {
     /// The key.
     pub key: Key,
-    /// Whose it is.
+    /// The acquisition that the stake belongs to.
     pub owner: Owner,
-    /// How it is, or will be, held.
+    /// How the key is, or will be, held.
     pub mode: Mode,
     /// The term that a renewal grants.
     pub term: Duration,
@@ -316,32 +312,32 @@ pub struct Stake {
     pub raw: Option<u64>,
 }
 
-/// The answer to a renewal of one stake.
+/// The reply to the renewal of one stake.
 #[derive(Debug)]
 pub enum Renewed {
-    /// It holds the key, and from now on for this long at least.
+    /// The owner holds the key, for at least this long from now.
     Kept(Duration),
-    /// It waits; its place was refreshed. The wake of the first answer stays the one that counts.
+    /// The owner still waits; its queue entry was refreshed. The wake of the first reply remains the one to wait on.
     Waiting(Busy),
-    /// It neither holds nor waits.
+    /// The owner neither holds nor waits.
     Lost,
-    /// Nothing is known; the clock runs on.
+    /// The outcome is unknown; the term keeps running.
     Unknown(Error),
 }
 
-/// The answer to a release.
+/// The reply to a release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[must_use = "it may have been lost before, and the work have overlapped with somebody else's: see `or_lost`"]
 pub enum Released {
-    /// It was held, or waited, and is given back now.
+    /// The hold was released, or the queue entry removed.
     Released,
-    /// There was nothing to give back: it had been lost before.
+    /// There was nothing to release: the stake was already lost.
     WasLost,
 }
 
 impl Released {
-    /// `Lost` if it had been lost before, for `lease.release().await?.or_lost()?`: what was done under it may have overlapped
-    /// with somebody else's work. Where that is done and cannot be taken back, drop the lease instead.
+    /// Fails if the lease was already lost, for `lease.release().await?.or_lost()?`: work done under it may have overlapped with
+    /// another holder's. If that work is finished and cannot be undone, drop the lease instead.
     ///
     /// # Errors
     /// `Lost`.
@@ -360,14 +356,14 @@ impl Released {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record(pub Vec<u8>);
 
-/// What an engine says about a key.
+/// The state of a key, as an engine reports it.
 #[derive(Debug)]
 pub struct View {
-    /// Who holds it. Empty: nobody.
+    /// The holders; empty if the key is free.
     pub holders: Vec<Holder>,
-    /// Who waits, the next one first.
+    /// The waiters, in queue order.
     pub waiters: Vec<Owner>,
-    /// The record beside it, and how long ago it was stored by the store's clock.
+    /// The record beside the key, and how long ago it was stored by the store's clock.
     pub note: Option<(Record, Duration)>,
     /// Every name under which the store keeps something of this key, the hold itself first, whether or
     /// not there is anything now (R9).
@@ -379,23 +375,23 @@ pub struct View {
 /// One holder of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Holder {
-    /// Whose hold it is; `None` if it is not one of Tenure's.
+    /// The owner; `None` if the holder is not a Tenure client.
     pub owner: Option<Owner>,
-    /// How it is held.
+    /// How the key is held.
     pub mode: Mode,
-    /// How long it lasts unless renewed.
+    /// How long the hold lasts unless renewed.
     pub remaining: Duration,
     /// The number of the grant, where the store keeps it.
     pub raw: Option<u64>,
     /// Host and process, `pid@host`, where known.
     pub host: Option<String>,
-    /// When it entered, as milliseconds since 1970 by its own clock, where known. For people only.
+    /// When the hold began, in milliseconds since 1970 by the holder's clock, if known. For display only.
     pub since_unix_ms: Option<u64>,
     /// The holder's value.
     pub value: Vec<u8>,
 }
 
-/// Where to go on in a listing; made by the engine, opaque to others.
+/// Where a listing continues; made by the engine, opaque to others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cursor(pub String);
 

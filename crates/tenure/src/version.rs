@@ -1,4 +1,4 @@
-//! Optimistic locking: write a row back only if nobody has changed it since it was read.
+//! Optimistic locking: write a row back only if no other writer has changed it since it was read.
 //!
 //! The lightest way to keep two writers of one row apart: no lock, no lease, one more column. It fits where
 //! writers seldom meet, and what is done between reading and writing can be done again. Where they meet often,
@@ -36,7 +36,7 @@
 //! # Ok(()) }
 //! ```
 //!
-//! A version keeps out whoever has read something older. It does not know who holds a lock: for that see
+//! A version refuses a writer that has read an older row. It does not know who holds a lock: for that see
 //! [`fence`](crate::fence). Both fit into one transaction.
 
 use std::error::Error as StdError;
@@ -128,7 +128,7 @@ impl From<sqlx::Error> for VersionError {
     }
 }
 
-/// What a statement that writes one version of one row has come to.
+/// The result of a statement that writes one version of one row.
 pub trait Written {
     /// Judges by the rows that were matched: none is a conflict.
     ///
@@ -175,7 +175,7 @@ impl Written for sqlx::sqlite::SqliteQueryResult {
 ///
 /// An error type of your own says so in a line: `matches!(self, MyError::Version(e) if e.is_conflict())`.
 pub trait IsConflict {
-    /// Whether somebody else was first, so that reading again and trying again may succeed.
+    /// Whether another writer was first, so that reading again and retrying may succeed.
     fn is_conflict(&self) -> bool;
 }
 
@@ -196,7 +196,7 @@ impl IsConflict for sqlx::Error {
     }
 }
 
-/// That the guard met another transaction; not that it refused.
+/// True if the guard conflicted with another transaction; false if it refused the holder.
 impl IsConflict for crate::fence::FenceError {
     fn is_conflict(&self) -> bool {
         self.is_contended()
@@ -216,8 +216,8 @@ impl IsConflict for Box<dyn StdError + Send + Sync> {
     }
 }
 
-/// Runs `attempt` until it ends without a conflict, or the policy is at its end; then the last conflict is
-/// the answer. Any other error ends it at once.
+/// Runs `attempt` until it ends without a conflict or the policy is exhausted, and then returns its last result. Any other error
+/// is returned at once.
 ///
 /// Each attempt reads anew, and what it began it has rolled back when it fails: dropping sqlx's transaction
 /// does. Between two attempts it pauses as `policy` says, [`POLICY`] if you have none; a policy out of bounds
@@ -225,7 +225,7 @@ impl IsConflict for Box<dyn StdError + Send + Sync> {
 /// the pool. Call it in a tokio runtime with time enabled.
 ///
 /// # Errors
-/// What the last attempt met.
+/// The error of the last attempt.
 ///
 /// # Cancel safety
 /// Dropping it drops the attempt that runs, or the pause.

@@ -1,7 +1,7 @@
-//! Which waiters of a queue may enter: a pure function, so that it can be tested to the bottom.
+//! Which waiters of a queue may enter: a pure function, so that it can be tested exhaustively.
 //!
-//! One rule makes a mutex, a writer-fair read-write lock and a strict semaphore: somebody is admitted
-//! when the weights of all who hold, of all who wait ahead, and its own, fit together.
+//! One rule makes a mutex, a writer-fair read-write lock and a strict semaphore: a waiter is admitted when its weight fits
+//! together with those of all holders and of all waiters ahead of it.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::key::Owner;
 use crate::time::refresh_interval;
 
-/// All of a key whose total has no number: what an exclusive holder takes.
+/// The total of a key without permits, all of which an exclusive holder takes.
 const WHOLE: u64 = u64::MAX / 2;
 
-/// Timers count whole milliseconds and round down: whoever asks when a hold ends asks a little later.
+/// Timers round down to whole milliseconds, so a waiter refreshes slightly after a hold expires.
 const AFTER_EXPIRY: Duration = Duration::from_millis(2);
 
 /// How much a mode takes, of how much.
@@ -34,8 +34,8 @@ pub(in crate::engine) fn fits(ahead: impl IntoIterator<Item = Mode>, mine: Mode)
 
 /// How many from the head of `waiting` are admitted beside the `held` ones.
 ///
-/// Weights only add up along the queue, so who does not fit keeps everybody behind it out too: the
-/// admitted are always a first part of the queue.
+/// Weights only add up along the queue, so a waiter that does not fit blocks all behind it: the admitted waiters are always a
+/// prefix of the queue.
 pub(in crate::engine) fn admitted(
     held: impl IntoIterator<Item = Mode>,
     waiting: impl IntoIterator<Item = Mode>,
@@ -72,7 +72,7 @@ pub(in crate::engine) fn in_use(all: impl IntoIterator<Item = (Owner, Mode)>, ow
     used.find(|(who, mode)| *who != owner || matches!(mode, Mode::Permits { .. })).map(|(_, mode)| mode)
 }
 
-/// When to ask again: the first who waits when a hold may end, the others when their places need it.
+/// When to refresh: the first waiter when a hold may expire, the others when their queue entries need it.
 pub(in crate::engine) fn ask_within(
     ahead: Option<usize>,
     holds_end: impl IntoIterator<Item = Duration>,
@@ -103,7 +103,7 @@ mod tests {
         prop_oneof![locks, permits]
     }
 
-    /// A state a queue can be in: everybody came one after another and nobody left since.
+    /// A reachable state of a queue: the owners arrived in order and none has left.
     fn arrived(all: &[Mode]) -> (Vec<Mode>, Vec<Mode>) {
         let inside = admitted([], all.iter().copied());
         (all[..inside].to_vec(), all[inside..].to_vec())

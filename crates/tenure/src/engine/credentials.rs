@@ -18,5 +18,5 @@ impl fmt::Debug for Credentials {
     }
 }
 
-/// Asked at each connect, so that what it answers may change.
+/// Called at each connect, so that the credentials may change.
 pub(in crate::engine) type Ask = Arc<dyn Fn() -> Option<Credentials> + Send + Sync>;

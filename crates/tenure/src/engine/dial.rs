@@ -10,13 +10,13 @@ use tokio::net::TcpStream;
 /// How long an address may be silent before the next one is tried beside it (RFC 8305).
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// How long a connection may be silent until the system asks whether it is there. Some networks forget one after four minutes, and tell nobody.
+/// Idle time before the first keepalive probe. Some networks silently drop a connection after four idle minutes.
 const SILENT: Duration = Duration::from_secs(60);
 
 /// Connects to whichever address of a name answers first.
 ///
 /// # Errors
-/// What the last of them failed with.
+/// The error of the last attempt.
 pub async fn dial(host: &str, port: u16) -> io::Result<TcpStream> {
     let addresses: Vec<_> = tokio::net::lookup_host((host, port)).await?.map(TcpStream::connect).collect();
     let stream = race(addresses, HEAD_START).await?;
@@ -26,7 +26,7 @@ pub async fn dial(host: &str, port: u16) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Whether a server speaks TLS on a port, whatever its certificate, and whomever it lets in.
+/// Whether a server speaks TLS on a port, regardless of its certificate and of whether it accepts this client.
 #[cfg(any(feature = "etcd", feature = "zookeeper"))]
 pub(in crate::engine) async fn speaks_tls(host: &str, port: u16) -> bool {
     use super::tls::Certificates;

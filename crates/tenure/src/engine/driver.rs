@@ -12,14 +12,14 @@ use crate::key::Key;
 use crate::promises::Promises;
 use crate::time::check_term;
 
-/// The store's own part of [`Engine`], with the same contract. Its errors say what happened, and no more.
+/// The store's own part of [`Engine`], with the same contract. Its errors carry no operation, key or engine yet.
 pub(super) trait Driver: Debug + Any + Send + Sync {
     fn promises(&self) -> Promises;
 
     /// The term is within the promises, and the mode makes sense.
     fn claim(&self, claim: &Claim) -> impl Future<Output = Result<Answer>> + Send;
 
-    /// There is one stake at least. An error is that of each.
+    /// `stakes` is not empty. An error applies to every stake.
     fn renew(&self, stakes: &[Stake]) -> impl Future<Output = Result<Vec<Renewed>>> + Send;
 
     fn release(&self, stake: &Stake) -> impl Future<Output = Result<Released>> + Send;
@@ -32,7 +32,7 @@ pub(super) trait Driver: Debug + Any + Send + Sync {
 
     fn time(&self, key: &Key) -> impl Future<Output = Result<Duration>> + Send;
 
-    /// Most stores learn of what is gone by renewals only.
+    /// Most stores detect losses only through renewals.
     fn on_doubt(&self, _doubt: Doubt) {}
 }
 

@@ -1,7 +1,7 @@
-//! Mailboxes: who waits here for a message that the key was handed over.
+//! Mailboxes, in which this client's waiters receive the notification that a key was handed over.
 //!
-//! A mailbox is registered before the claim that enters the queue is sent, so a message cannot come
-//! too early. One that nobody waits for any more is handed back.
+//! A mailbox is registered before the claim that joins the queue is sent, so a notification cannot arrive too early. A grant that
+//! has no waiter any more is released.
 
 use std::collections::{HashMap, HashSet};
 use std::future::Future;
@@ -14,46 +14,46 @@ use std::time::Duration;
 use crate::engine::{Grant, Wake, Woken};
 use crate::key::{Key, Owner};
 
-/// A hold that nobody here wants: its key and owner.
+/// The key and owner of a hold that has no waiter in this client.
 pub(in crate::engine) type Unwanted = (Key, Owner);
-/// Gives a hold back.
+/// Releases such a hold.
 pub(in crate::engine) type HandBack = Box<dyn Fn(Unwanted) + Send + Sync>;
 
 pub(in crate::engine) struct Mailboxes {
     prefix: String,
     boxes: Mutex<HashMap<Owner, Mailbox>>,
-    /// How many there are, to be read without the lock.
+    /// The length of `boxes`, readable without the lock.
     count: AtomicUsize,
-    /// Who waited, and learned of its hold by an answer: a message that says the same may still be on its way, and where it
-    /// has a connection of its own it may come late. Locked after the mailboxes.
-    told: Mutex<HashSet<Owner>>,
-    /// How many those are.
-    told_count: AtomicUsize,
+    /// Waiters that learned of their hold from a reply. A notification of the same grant may still be in flight, and may arrive
+    /// late if it has its own connection. Locked after `boxes`.
+    replied: Mutex<HashSet<Owner>>,
+    /// The length of `replied`, readable without the lock.
+    replied_count: AtomicUsize,
     next_id: AtomicU64,
     hand_back: HandBack,
 }
 
 struct Mailbox {
-    /// Tells a mailbox from an earlier one of the same owner.
+    /// Distinguishes a mailbox from an earlier one of the same owner.
     id: u64,
     key: Key,
-    news: Option<Woken>,
+    notification: Option<Woken>,
     listener: Listener,
 }
 
 enum Listener {
     /// A wake future exists; it was polled if there is a waker.
     Listens(Option<Waker>),
-    /// It ended with `Ask`; the owner waits on, without a future for the moment.
+    /// The wake resolved with `Ask`; the owner still waits, but has no future at the moment.
     Asked,
 }
 
-/// A registered mailbox; dropped, it is closed.
+/// A registered mailbox, which is closed on drop.
 pub(in crate::engine) struct Registration {
     mailboxes: Arc<Mailboxes>,
     owner: Owner,
     id: u64,
-    /// Whether to close the mailbox with it: not for a second wake of a place.
+    /// Whether dropping closes the mailbox: false for later wakes of the same queue entry.
     closes: bool,
     ended: bool,
 }
@@ -64,8 +64,8 @@ impl Mailboxes {
             prefix: prefix.to_owned(),
             boxes: Mutex::default(),
             count: AtomicUsize::new(0),
-            told: Mutex::default(),
-            told_count: AtomicUsize::new(0),
+            replied: Mutex::default(),
+            replied_count: AtomicUsize::new(0),
             next_id: AtomicU64::new(1),
             hand_back,
         }
@@ -79,7 +79,7 @@ impl Mailboxes {
         self.count.store(boxes.len(), Ordering::Release);
     }
 
-    /// How many wait.
+    /// The number of waiters.
     pub(in crate::engine) fn count(&self) -> usize {
         self.count.load(Ordering::Acquire)
     }
@@ -87,14 +87,14 @@ impl Mailboxes {
     /// Opens a mailbox.
     pub(in crate::engine) fn register(self: &Arc<Self>, key: &Key, owner: Owner) -> Registration {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let mailbox = Mailbox { id, key: key.clone(), news: None, listener: Listener::Listens(None) };
+        let mailbox = Mailbox { id, key: key.clone(), notification: None, listener: Listener::Listens(None) };
         let mut boxes = self.lock();
         boxes.insert(owner, mailbox);
         self.counted(&boxes);
         Registration { mailboxes: self.clone(), owner, id, closes: true, ended: false }
     }
 
-    /// Another wake for a place that is waited for, if its first one ended with `Ask`.
+    /// Returns another wake for a waiter whose previous wake resolved with `Ask`.
     pub(in crate::engine) fn listen_again(self: &Arc<Self>, owner: Owner) -> Wake {
         let mut boxes = self.lock();
         match boxes.get_mut(&owner) {
@@ -108,67 +108,66 @@ impl Mailboxes {
         }
     }
 
-    /// Closes the mailbox of an owner who holds the key by an answer. A message about that which comes later is none about a
-    /// hold that nobody wants.
+    /// Closes the mailbox of an owner that learned of its hold from a reply, so that a late notification of the same grant does
+    /// not release the hold.
     pub(in crate::engine) fn granted(&self, owner: Owner) {
         if self.count() > 0 {
             let mut boxes = self.lock();
             let mailbox = boxes.remove(&owner);
             self.counted(&boxes);
             if mailbox.is_some() {
-                self.change_told(|told| told.insert(owner));
+                self.change_replied(|replied| replied.insert(owner));
             }
             drop(boxes);
             drop(mailbox);
         }
     }
 
-    fn change_told(&self, change: impl FnOnce(&mut HashSet<Owner>) -> bool) -> bool {
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        let changed = change(&mut told);
-        self.told_count.store(told.len(), Ordering::Release);
+    fn change_replied(&self, change: impl FnOnce(&mut HashSet<Owner>) -> bool) -> bool {
+        let mut replied = self.replied.lock().unwrap_or_else(PoisonError::into_inner);
+        let changed = change(&mut replied);
+        self.replied_count.store(replied.len(), Ordering::Release);
         changed
     }
 
     /// Closes the mailbox of an owner whose acquisition is over.
     pub(in crate::engine) fn forget(&self, owner: Owner) {
-        if self.told_count.load(Ordering::Acquire) > 0 {
-            self.change_told(|told| told.remove(&owner));
+        if self.replied_count.load(Ordering::Acquire) > 0 {
+            self.change_replied(|replied| replied.remove(&owner));
         }
         if self.count() > 0 {
             let mut boxes = self.lock();
             let mailbox = boxes.remove(&owner);
             self.counted(&boxes);
             drop(boxes);
-            // Without the lock: its waker may be the last of a task that has a mailbox, too.
+            // Dropped outside the lock: its waker may be the last reference to a task that has a mailbox, too.
             drop(mailbox);
         }
     }
 
-    /// Lets all who wait refresh their places: messages may have been lost.
+    /// Makes all waiters refresh their queue entries: notifications may have been lost.
     pub(in crate::engine) fn ask_all(&self) {
         let wakers: Vec<Waker> = {
             let mut boxes = self.lock();
-            boxes.values_mut().filter_map(|mailbox| mailbox.tell(Woken::Ask)).collect()
+            boxes.values_mut().filter_map(|mailbox| mailbox.notify(Woken::Ask)).collect()
         };
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Takes a message in. `floor` is the connection's: a number not above it is no grant (R6). Its
-    /// owner refreshes its place then, finds that it holds the key, and asks for another number. It is
-    /// not handed back: the owner may be asking already, and a release that comes after that request
-    /// would take a hold that is in use.
-    pub(in crate::engine) fn deliver(&self, payload: &[u8], floor: u64) {
+    /// Handles a notification. A number not above the connection's `minimum` is no grant (R6): the owner then refreshes its queue
+    /// entry, finds that it holds the key, and requests a new number. That hold is not released here: the owner's request may
+    /// already be in flight, and a release after it would end a hold that is in use.
+    pub(in crate::engine) fn deliver(&self, payload: &[u8], minimum: u64) {
         let Some(message) = Message::read(payload) else { return };
         let (waker, unwanted) = {
             let mut boxes = self.lock();
             match boxes.get_mut(&message.owner) {
-                Some(mailbox) if message.grant.raw > floor => {
-                    (mailbox.tell(Woken::Granted(message.grant)), false)
+                Some(mailbox) if message.grant.raw > minimum => {
+                    (mailbox.notify(Woken::Granted(message.grant)), false)
                 }
-                Some(mailbox) => (mailbox.tell(Woken::Ask), false),
-                // It comes once.
-                None => (None, !self.change_told(|told| told.remove(&message.owner))),
+                Some(mailbox) => (mailbox.notify(Woken::Ask), false),
+                // A grant is notified only once.
+                None => (None, !self.change_replied(|replied| replied.remove(&message.owner))),
             }
         };
         if let Some(waker) = waker {
@@ -184,17 +183,17 @@ impl Mailboxes {
 }
 
 impl Mailbox {
-    fn tell(&mut self, news: Woken) -> Option<Waker> {
-        match (&mut self.listener, news) {
-            // Whoever asked already will see a grant when its place is refreshed.
+    fn notify(&mut self, notification: Woken) -> Option<Waker> {
+        match (&mut self.listener, notification) {
+            // The owner is already refreshing, and the reply will show any grant.
             (Listener::Asked, Woken::Ask) => None,
             (Listener::Asked, Woken::Granted(_)) => {
-                self.news = Some(news);
+                self.notification = Some(notification);
                 None
             }
             (Listener::Listens(waker), _) => {
-                if !matches!(self.news, Some(Woken::Granted(_))) {
-                    self.news = Some(news);
+                if !matches!(self.notification, Some(Woken::Granted(_))) {
+                    self.notification = Some(notification);
                 }
                 waker.take()
             }
@@ -203,7 +202,6 @@ impl Mailbox {
 }
 
 impl Registration {
-    /// The wake of the place in the queue.
     pub(in crate::engine) fn into_wake(self) -> Wake {
         Wake::new(self)
     }
@@ -218,7 +216,7 @@ impl Future for Registration {
         let Some(mailbox) = boxes.get_mut(&this.owner).filter(|mailbox| mailbox.id == this.id) else {
             return Poll::Pending; // settled otherwise
         };
-        match mailbox.news.take() {
+        match mailbox.notification.take() {
             None => {
                 mailbox.listener = Listener::Listens(Some(cx.waker().clone()));
                 Poll::Pending
@@ -249,13 +247,13 @@ impl Drop for Registration {
                 return;
             };
             if !self.closes {
-                // A grant stays, unread: the owner may have heard of it by a refresh, and use it.
+                // An unread grant is kept: the owner may have learned of it from a refresh, and be using it.
                 mailbox.listener = Listener::Asked;
                 return;
             }
             let mailbox = boxes.remove(&self.owner);
             self.mailboxes.counted(&boxes);
-            mailbox.filter(|mailbox| matches!(mailbox.news, Some(Woken::Granted(_))))
+            mailbox.filter(|mailbox| matches!(mailbox.notification, Some(Woken::Granted(_))))
         };
         if let Some(mailbox) = unwanted {
             (self.mailboxes.hand_back)((mailbox.key, self.owner));
@@ -332,7 +330,7 @@ mod tests {
         mailboxes.deliver(&message(owner), 0);
         drop(wake);
         assert_eq!(returned.lock().unwrap().drain(..).collect::<Vec<_>>(), [(key.clone(), owner)]);
-        // Released meanwhile: the release gives it back.
+        // Released meanwhile: that release ends the hold.
         let wake = mailboxes.register(&key, owner).into_wake();
         mailboxes.deliver(&message(owner), 0);
         mailboxes.forget(owner);
@@ -349,7 +347,7 @@ mod tests {
         drop(wake);
         mailboxes.deliver(&message(owner), 0);
         assert!(returned.lock().unwrap().is_empty());
-        // One that it is told of after it has left is nobody's.
+        // A grant that is notified after its owner has left is released.
         let wake = mailboxes.register(&key, owner).into_wake();
         mailboxes.granted(owner);
         mailboxes.forget(owner);
@@ -365,7 +363,7 @@ mod tests {
         let mut wake = mailboxes.register(&key, owner).into_wake();
         mailboxes.deliver(&message(owner), 1000);
         assert_eq!(poll(&mut wake), Some(Woken::Ask));
-        // Its owner may be asking for a larger one already: a release would come after that.
+        // Its owner may already be requesting a larger number: a release would arrive after that request.
         assert!(returned.lock().unwrap().is_empty());
     }
 
@@ -376,8 +374,8 @@ mod tests {
         let mut first = mailboxes.register(&key, owner).into_wake();
         mailboxes.ask_all();
         assert_eq!(poll(&mut first), Some(Woken::Ask));
-        // The message comes; then the late answer of an earlier refresh, whose wake nobody uses, while
-        // a later refresh has said that the key is held.
+        // The notification arrives; then the late reply to an earlier refresh, whose wake is unused, while a later refresh has
+        // reported that the key is held.
         mailboxes.deliver(&message(owner), 0);
         drop(mailboxes.listen_again(owner));
         assert!(returned.lock().unwrap().is_empty());

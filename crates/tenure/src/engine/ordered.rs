@@ -1,33 +1,33 @@
-//! Where an entry stands in the queue of its key, and who keeps it out: for stores that order entries.
+//! The position of an entry in its key's queue, and the entries that block it: for stores that order entries.
 //!
-//! An entry enters when it fits beside all that are older, whether those hold or wait. So everybody comes to the same
-//! answer by looking, nobody has to be told who holds, and the place in the queue is the fencing token.
+//! An entry is admitted when it fits beside all older entries, holding or waiting. So every client reaches the same result by
+//! reading the queue, no client has to be told who holds, and the entry's number is the fencing token.
 
 use super::Mode;
 use super::admission;
 use crate::error::Result;
 
-/// What a store keeps of one who holds a key or waits for it.
+/// The store's record of one holder or waiter.
 pub(super) trait Entry {
     fn mode(&self) -> Mode;
 }
 
-/// Those who hold a key and those who wait for it, in the order in which they came.
+/// The holders and waiters of a key, in order of arrival.
 #[derive(Clone, Debug)]
 pub(super) struct Ordered<E> {
     pub(super) entries: Vec<E>,
-    /// How many hold, from the first on.
+    /// The first `held` entries hold the key.
     held: usize,
 }
 
 /// Where in the queue an entry is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
-    /// It holds the key.
+    /// The entry holds the key.
     In,
-    /// So many wait before it.
+    /// The entry waits behind this many waiters.
     Waits(usize),
-    /// It is not there.
+    /// The entry is not in the queue.
     Gone,
 }
 
@@ -45,7 +45,6 @@ impl<E: Entry> Ordered<E> {
         &self.entries[self.held..]
     }
 
-    /// Where the entry at an index is.
     pub(super) fn place(&self, at: Option<usize>) -> Place {
         match at {
             None => Place::Gone,
@@ -54,12 +53,12 @@ impl<E: Entry> Ordered<E> {
         }
     }
 
-    /// Those who are before an entry, or all if it is not there.
+    /// The entries before index `at`, or all entries for `None`.
     pub(super) fn before(&self, at: Option<usize>) -> &[E] {
         &self.entries[..at.unwrap_or(self.entries.len())]
     }
 
-    /// Refuses a mode that does not go with that of those who are before an entry.
+    /// Refuses a mode that is incompatible with that of the entries before `at`.
     pub(super) fn check(&self, mode: Mode, at: Option<usize>) -> Result<()> {
         admission::check(mode, self.before(at).first().map(E::mode))
     }
@@ -73,10 +72,10 @@ impl<E: Entry> Ordered<E> {
         Ok(admission::fits(self.entries.iter().map(E::mode), mode))
     }
 
-    /// Of those who keep out the entry at an index the nearest ones, who leave no room for it together. As long as they
-    /// are all there it cannot enter, so it need not hear of the others.
+    /// The nearest entries that together leave no room for the entry at index `of`. It cannot be admitted while they all exist,
+    /// so it need not watch the others.
     #[cfg(any(test, feature = "zookeeper"))]
-    pub(super) fn in_the_way(&self, of: usize) -> Vec<&E> {
+    pub(super) fn blockers(&self, of: usize) -> Vec<&E> {
         if of < self.held {
             return Vec::new();
         }
@@ -90,7 +89,7 @@ impl<E: Entry> Ordered<E> {
                 break;
             }
         }
-        // Readers before a writer do not matter: the writer alone keeps everybody out.
+        // Readers before a writer do not matter: the writer alone blocks all later entries.
         found.retain(|entry| {
             let without = taken - admission::weight(entry.mode()).0;
             let is_needed = without <= room;
@@ -112,7 +111,7 @@ pub(super) fn word(mode: Mode) -> String {
     }
 }
 
-/// The mode that is written so.
+/// The inverse of [`word`].
 pub(super) fn read_word(word: &str) -> Option<Mode> {
     match word {
         "x" => Some(Mode::Exclusive),
@@ -148,8 +147,8 @@ mod tests {
     #[test]
     fn each_has_its_place_and_is_kept_out_by_the_nearest_who_leave_no_room() {
         use Place::{In, Waits};
-        // Modes in the order in which they came; where the last one is, and who keeps it out.
-        for (modes, place, in_the_way) in [
+        // Modes in order of arrival; the position of the last entry, and its blockers.
+        for (modes, place, blockers) in [
             (&[X][..], In, &[][..]),
             (&[X, X], Waits(0), &[0]),
             (&[X, X, X], Waits(1), &[1]),
@@ -162,8 +161,8 @@ mod tests {
             (&[P, P, P, P, P, P], Waits(2), &[4, 3, 2]),
         ] {
             let (queue, last) = (queue(modes), modes.len() - 1);
-            let found: Vec<_> = queue.in_the_way(last).iter().map(|entry| entry.0).collect();
-            assert_eq!((queue.place(Some(last)), &found[..]), (place, in_the_way), "{modes:?}");
+            let found: Vec<_> = queue.blockers(last).iter().map(|entry| entry.0).collect();
+            assert_eq!((queue.place(Some(last)), &found[..]), (place, blockers), "{modes:?}");
             assert_eq!((queue.before(Some(last)).len(), queue.before(None).len()), (last, modes.len()));
             assert_eq!(queue.holders().len() + queue.waiters().len(), modes.len());
         }
@@ -205,15 +204,14 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 2_000, failure_persistence: None, ..ProptestConfig::default() })]
 
-        /// Whoever of the others leaves: as long as those who are watched stay, one cannot enter. So no wake
-        /// is missed.
+        /// Whichever other entries leave, a waiter cannot be admitted while those it watches remain. So no wake is missed.
         #[test]
         fn nobody_enters_past_those_it_watches(modes in modes(), leaves in proptest::collection::vec(any::<bool>(), 12)) {
             let (queue, last) = (queue(&modes), modes.len() - 1);
-            let (holds, in_the_way) = (queue.place(Some(last)) == Place::In, queue.in_the_way(last));
-            prop_assert_eq!(holds, in_the_way.is_empty());
+            let (holds, blockers) = (queue.place(Some(last)) == Place::In, queue.blockers(last));
+            prop_assert_eq!(holds, blockers.is_empty());
             let stay = queue.entries[..last].iter().zip(&leaves)
-                .filter(|(entry, leaves)| !**leaves || in_the_way.contains(entry))
+                .filter(|(entry, leaves)| !**leaves || blockers.contains(entry))
                 .map(|(entry, _)| entry.1);
             if !holds {
                 prop_assert!(!admission::fits(stay, modes[last]));

@@ -12,9 +12,9 @@ use crate::promises::Promises;
 type Open = for<'a> fn(&'a str, &'a Background) -> BoxFuture<'a, Result<Arc<dyn Engine>>>;
 
 pub(crate) struct Row {
-    /// How its URLs are written; they also say its schemes.
+    /// The engine's URL forms, which also give its schemes.
     urls: &'static [&'static str],
-    /// What it promises before its server is known.
+    /// The engine's promises before its server is known.
     pub(crate) promises: fn() -> Promises,
     open: Open,
 }
@@ -59,9 +59,9 @@ const ROWS: &[Row] = &[
 /// An engine that this build knows.
 #[derive(Clone, Debug)]
 pub struct Known {
-    /// How its URLs are written.
+    /// The forms of its URLs.
     pub urls: &'static [&'static str],
-    /// What it promises unless its URL or its server says less.
+    /// The engine's promises, unless its URL or its server restricts them.
     pub promises: Promises,
 }
 
@@ -90,7 +90,7 @@ pub(crate) fn scheme(url: &str) -> &str {
     }
 }
 
-/// It gets the scheme only: the rest of a URL may hold a password.
+/// Takes only the scheme: the rest of a URL may contain a password.
 fn no_engine(scheme: &str) -> Error {
     if let Some(feature) = feature_of(scheme) {
         return Error::new(ErrorKind::Invalid, format!("this build has no engine for {scheme}:"))

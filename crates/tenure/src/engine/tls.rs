@@ -1,4 +1,4 @@
-//! Whom a client trusts, and how it proves who it is.
+//! TLS settings: trusted certificates, and the client's own.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,12 +14,12 @@ use super::url::{Url, invalid};
 use crate::error::{Error, ErrorKind, Result};
 use crate::saved;
 
-/// What a URL says of certificates: files of PEM or DER.
+/// The certificate settings of a URL. Files are PEM or DER.
 #[derive(Clone, Debug, Default)]
 pub(in crate::engine) struct Certificates {
-    /// Those that are trusted, instead of the system's.
+    /// Trusted certificates, instead of the system's.
     pub(in crate::engine) ca: Option<PathBuf>,
-    /// The client's own.
+    /// The client's certificate.
     pub(in crate::engine) cert: Option<PathBuf>,
     pub(in crate::engine) key: Option<PathBuf>,
     pub(in crate::engine) unchecked: bool,
@@ -36,7 +36,7 @@ pub fn tls_settings(url: &Url) -> Result<Option<Arc<rustls::ClientConfig>>> {
 }
 
 impl Certificates {
-    /// What a URL says of them; `None` if it does not ask for TLS.
+    /// Returns `None` if the URL does not ask for TLS.
     pub(in crate::engine) fn of(url: &Url) -> Result<Option<Certificates>> {
         let file = |name| url.parameter(name).filter(|file| *file != "system").map(PathBuf::from);
         let certificates = Certificates {
@@ -50,13 +50,14 @@ impl Certificates {
             return Err(invalid("the URL names a key without a certificate").advice("add cert=PATH"));
         }
         if certificates.unchecked {
-            static TOLD: std::sync::Once = std::sync::Once::new();
-            TOLD.call_once(|| tracing::warn!("verify=no: whoever stands in between can pose as the server"));
+            static WARNED: std::sync::Once = std::sync::Once::new();
+            WARNED
+                .call_once(|| tracing::warn!("verify=no: whoever stands in between can pose as the server"));
         }
         Ok(url.is_secure()?.then_some(certificates))
     }
 
-    /// The client's own certificates and its key, which may stand in the same file.
+    /// The client's certificate chain and key, which may be in the same file.
     pub(in crate::engine) fn identity(
         &self,
     ) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>> {
@@ -76,12 +77,12 @@ impl Certificates {
 
     pub(in crate::engine) fn config(&self) -> Result<rustls::ClientConfig> {
         let provider = provider()?;
-        let judge = Arc::new(self.judge(provider.clone())?);
+        let verifier = Arc::new(self.verifier(provider.clone())?);
         let builder = rustls::ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(|error| Error::new(ErrorKind::Internal, "TLS cannot be set up").source_error(error))?
             .dangerous()
-            .with_custom_certificate_verifier(judge);
+            .with_custom_certificate_verifier(verifier);
         let Some((chain, key)) = self.identity()? else { return Ok(builder.with_no_client_auth()) };
         builder.with_client_auth_cert(chain, key).map_err(|error| {
             invalid("the files of cert= and key= cannot be used together")
@@ -90,7 +91,7 @@ impl Certificates {
         })
     }
 
-    fn judge(&self, provider: Arc<CryptoProvider>) -> Result<Judge> {
+    fn verifier(&self, provider: Arc<CryptoProvider>) -> Result<Verifier> {
         let (mut roots, mut named) = (rustls::RootCertStore::empty(), Vec::new());
         match &self.ca {
             Some(path) => {
@@ -109,7 +110,7 @@ impl Certificates {
         }
         let usual =
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build().ok();
-        Ok(Judge { usual, named, unchecked: self.unchecked, any_name: self.any_name, provider })
+        Ok(Verifier { usual, named, unchecked: self.unchecked, any_name: self.any_name, provider })
     }
 }
 
@@ -135,10 +136,10 @@ pub(in crate::engine) fn read(path: &Path) -> Result<Vec<CertificateDer<'static>
     }
 }
 
-/// Judges a server's certificate: as usual, but for one that the user has named itself. A server that made its own, by the recipe
-/// of its manual, has no authority that could vouch for it. That it has the key is proved in any case.
+/// Verifies a server's certificate as usual, but also accepts one that the user has named directly: a self-signed certificate, as
+/// servers' manuals suggest, has no authority to vouch for it. The server must always prove that it has the key.
 #[derive(Debug)]
-struct Judge {
+struct Verifier {
     usual: Option<Arc<WebPkiServerVerifier>>,
     named: Vec<CertificateDer<'static>>,
     unchecked: bool,
@@ -146,7 +147,7 @@ struct Judge {
     provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for Judge {
+impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
         shown: &CertificateDer<'_>,
@@ -160,11 +161,11 @@ impl ServerCertVerifier for Judge {
         }
         let Some(usual) = &self.usual else { return Err(CertificateError::UnknownIssuer.into()) };
         match usual.verify_server_cert(shown, between, name, ocsp, now) {
-            // It is looked at last.
+            // The name is checked last, so all other checks have passed.
             Err(rustls::Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) if self.any_name => Ok(ServerCertVerified::assertion()),
-            judged => judged,
+            verified => verified,
         }
     }
 
@@ -200,10 +201,10 @@ pub(in crate::engine) fn is_of_another_name(failure: &std::io::Error) -> bool {
     failure.to_string().contains(ANOTHER_NAME)
 }
 
-/// What is said of a server that a plain connection does not reach.
+/// The error text for a plain connection to a server that requires TLS.
 pub(in crate::engine) const ONLY_TLS: &str = "the URL says a plain connection, and the server speaks TLS";
 
-/// What rustls says, what it means, and the way out.
+/// Texts in errors of rustls, their meaning, and advice.
 const FAILURES: [(&[&str], &str, &str); 8] = [
     (
         &["CertificateRequired"],
@@ -241,7 +242,7 @@ const FAILURES: [(&[&str], &str, &str); 8] = [
     (&["certificate expired"], "the server's certificate has expired", "the server needs a new certificate"),
 ];
 
-/// An error for a failure of TLS that no waiting mends; `None` for any other.
+/// Returns an error for a TLS failure that retrying cannot fix; `None` for any other.
 #[must_use]
 pub fn refused(failure: &str) -> Option<Error> {
     let (_, what, advice) =
@@ -249,7 +250,7 @@ pub fn refused(failure: &str) -> Option<Error> {
     Some(Error::new(ErrorKind::Denied, format!("TLS failed: {what}")).advice(*advice))
 }
 
-/// The provider that the program has installed, or ours. Ours is installed for nobody: the program may do that later.
+/// The provider that the program has installed, or ours. Ours is not installed as the default: the program may set one later.
 fn provider() -> Result<Arc<CryptoProvider>> {
     if let Some(installed) = CryptoProvider::get_default() {
         return Ok(installed.clone());

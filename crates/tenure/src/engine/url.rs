@@ -37,7 +37,7 @@ pub struct Url {
 }
 
 impl Url {
-    /// Reads one.
+    /// Parses a URL.
     ///
     /// # Errors
     /// `Invalid`, with the part that cannot be read.
@@ -71,8 +71,8 @@ impl Url {
         })
     }
 
-    /// Reads one for a store that has these schemes and, beside the shared ones, these parameters.
-    /// `foreign`: those of other tools, which are taken and not advertised.
+    /// Parses a URL for a store that has these schemes and, beside the shared parameters, its `own`. `foreign`: parameters of
+    /// other tools, which are accepted but not advertised.
     pub(super) fn of(text: &str, schemes: &[&str], own: &[&str], foreign: &[&str]) -> Result<Url> {
         if !text.trim().split_once(':').is_some_and(|(scheme, _)| schemes.contains(&scheme)) {
             return Err(invalid(format!("the scheme of the URL is not {}://", schemes.join(":// or "))));
@@ -90,7 +90,7 @@ impl Url {
     /// Hosts and ports, one at least.
     ///
     /// # Errors
-    /// `Invalid` if it names none.
+    /// `Invalid` if the URL names no host.
     pub fn servers(&self, usual_port: u16) -> Result<Vec<(String, u16)>> {
         if self.hosts.is_empty() {
             return Err(invalid("the URL names no host").advice(format!("write {}://HOST", self.scheme)));
@@ -104,7 +104,7 @@ impl Url {
         self.parameters.iter().rfind(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 
-    /// Whether nothing that is said to its servers leaves this machine.
+    /// Whether all traffic to the servers stays on this machine.
     #[must_use]
     pub fn is_local(&self) -> bool {
         let is_local = |host: &str| {
@@ -117,10 +117,10 @@ impl Url {
         }
     }
 
-    /// Whether it asks for TLS: by its scheme, by `sslmode`, or, of a database, by certificates or by being elsewhere.
+    /// Whether the URL asks for TLS: by its scheme, by `sslmode`, or, for a database, by certificates or a remote host.
     ///
     /// # Errors
-    /// `Invalid` if it contradicts itself, or leaves the choice to the other side.
+    /// `Invalid` if the URL contradicts itself, or leaves the choice to the server.
     pub fn is_secure(&self) -> Result<bool> {
         let family = self.scheme.split('+').next().unwrap_or_default();
         let by_scheme = ["rediss", "redlocks", "etcds", "zks"].contains(&family);
@@ -147,7 +147,7 @@ impl Url {
         }
     }
 
-    /// What stands before every name in the store.
+    /// The prefix of every name in the store.
     pub(super) fn prefix(&self) -> &str {
         self.parameter("prefix").unwrap_or_default()
     }
@@ -169,10 +169,10 @@ impl Url {
         self.parameter("max_ttl").map_or(Ok(longest), |text| read_longest_term(text, shortest, longest))
     }
 
-    /// What a parameter means that is one of a few words; the first unless said.
+    /// Reads a parameter that has one of a few values; the first is the default.
     pub(super) fn one_of<T: Copy>(&self, name: &str, words: &[(&str, T)]) -> Result<T> {
-        let said = self.parameter(name).unwrap_or(words[0].0);
-        words.iter().find(|(word, _)| *word == said).map(|(_, meaning)| *meaning).ok_or_else(|| {
+        let given = self.parameter(name).unwrap_or(words[0].0);
+        words.iter().find(|(word, _)| *word == given).map(|(_, meaning)| *meaning).ok_or_else(|| {
             let words: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
             invalid(format!("{name} in the URL is neither {}", words.join(" nor ")))
         })
@@ -196,7 +196,7 @@ fn host(text: &str) -> Result<(String, Option<u16>)> {
     Ok((decoded(name, "host")?, port))
 }
 
-/// Name and value in our words, where libpq, MySQL's tools, JDBC, Prisma or redis-py have their own.
+/// Parses a parameter, and translates the spellings of libpq, MySQL's tools, JDBC, Prisma and redis-py into ours.
 fn parameter(text: &str) -> (String, String) {
     let plain = |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
     let (name, value) = text.split_once('=').unwrap_or((text, ""));

@@ -1,4 +1,4 @@
-//! Why a guard does not let somebody in.
+//! Why a guard refuses a holder.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -7,43 +7,42 @@ use crate::error::{Error, ErrorKind};
 use crate::fence::Stamp;
 use crate::key::quoted;
 
-/// Why a guard let nobody in. Nothing was written, unless [`Store`](FenceError::Store) says that it is
-/// unknown.
+/// Why a guard refused a holder. Nothing was written, unless [`Store`](FenceError::Store) says that the outcome is unknown.
 ///
-/// `name` is what the guard was asked to enter; empty where the rule was asked without a guard.
+/// `name` is the resource that was to be entered; empty if the rule was applied without a guard.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum FenceError {
-    /// A later holder was here. This one's lease has passed on: stop, and do not try again with it.
+    /// A later holder has entered, so this lease is lost: stop, and do not try again with it.
     #[non_exhaustive]
     Stale {
-        /// What was to be entered.
+        /// The resource.
         name: String,
         /// The largest token that was seen here.
         seen: u64,
-        /// The one that was given.
+        /// The token that was given.
         given: u64,
     },
     /// The mark belongs to another lock: another engine, realm or key. Their tokens cannot be compared.
     #[non_exhaustive]
     Mismatch {
-        /// What was to be entered.
+        /// The resource.
         name: String,
         /// The lock that the mark belongs to, in words.
         bound: String,
         /// The lock that was given, in words.
         given: String,
     },
-    /// Permits: several hold them at once, so one number cannot tell who came too late.
+    /// Permits have several holders at once, so one number cannot identify a stale holder.
     #[non_exhaustive]
     Unsupported {
-        /// What was to be entered.
+        /// The resource.
         name: String,
     },
-    /// The token is 0: the lease was got while the lock's store was down, and excludes nobody.
+    /// The token is 0: the lease was issued while the lock's store was down, and excludes no other holder.
     #[non_exhaustive]
     Degraded {
-        /// What was to be entered.
+        /// The resource.
         name: String,
     },
     /// No row of the caller's own was changed: a later holder was here, or there is no such row.
@@ -52,8 +51,8 @@ pub enum FenceError {
         /// The token that was given.
         given: u64,
     },
-    /// Another transaction was in the way: a deadlock, a serialisation failure, a lock timeout. The lease is
-    /// as good as before: roll back, and run the whole transaction again.
+    /// The transaction conflicted with another: a deadlock, a serialisation failure, a lock timeout. The lease is unaffected:
+    /// roll back, and run the whole transaction again.
     Contended(Error),
     /// The mark could not be read or raised; or the call itself is wrong. The error says which.
     Store(Error),
@@ -72,7 +71,7 @@ impl FenceError {
         FenceError::Degraded { name: String::new() }
     }
 
-    /// That a mark belongs to another lock than a stamp. For authors of guards.
+    /// The error for a mark that belongs to another lock than the stamp. For authors of guards.
     #[must_use]
     pub fn mismatch(engine: &str, realm: Option<&str>, key: &str, given: &Stamp) -> FenceError {
         let bound = lock_in_words(engine, realm, key);
@@ -80,7 +79,7 @@ impl FenceError {
         FenceError::Mismatch { name: String::new(), bound, given }
     }
 
-    /// Names what was to be entered. For authors of guards.
+    /// Sets the name of the resource. For authors of guards.
     #[must_use]
     pub fn at(mut self, entered: &str) -> FenceError {
         match &mut self {
@@ -171,7 +170,7 @@ impl StdError for FenceError {
 }
 
 impl From<FenceError> for Error {
-    /// For functions that answer [`tenure::Result`](crate::Result): stale is `Lost`.
+    /// For functions that return [`tenure::Result`](crate::Result): stale is `Lost`.
     fn from(error: FenceError) -> Error {
         let kind = match &error {
             FenceError::Contended(inner) | FenceError::Store(inner) => return inner.clone(),

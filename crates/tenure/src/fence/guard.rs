@@ -1,4 +1,4 @@
-//! What every guard can do, and the one for tests.
+//! The trait of all guards, and an in-memory guard for tests.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,8 +7,7 @@ use async_trait::async_trait;
 
 use crate::fence::{FenceError, Mark, Stamp};
 
-/// A guard that keeps its marks apart from what it protects: it lets a holder in, and what is written afterwards
-/// is written by somebody else.
+/// A guard that keeps its marks apart from the resource: it admits a holder, and the write follows in a separate step.
 ///
 /// That is weaker than a guard that compares in the step that writes. Between entering and writing a later holder
 /// may enter and write, and the earlier write lands after it. Where the data is in a database or in Redis, enter
@@ -21,7 +20,7 @@ pub trait Guard: Send + Sync {
     /// As each guard says; [`Stale`](FenceError::Stale) behind a later holder.
     ///
     /// # Cancel safety
-    /// Dropping it leaves open whether the mark was raised. Entering again is safe.
+    /// If the future is dropped, the mark may or may not have been raised. Entering again is safe.
     async fn enter(&self, name: &str, stamp: &Stamp) -> Result<(), FenceError>;
 }
 
@@ -32,7 +31,7 @@ impl<G: Guard + ?Sized> Guard for Arc<G> {
     }
 }
 
-/// A guard whose marks are in this process: for tests. They are gone when it ends, and with them all protection.
+/// A guard whose marks are in this process, for tests. The marks, and all protection, are lost when the process exits.
 #[derive(Debug, Default)]
 pub struct MemoryGuard(Mutex<HashMap<String, (Stamp, Mark)>>);
 

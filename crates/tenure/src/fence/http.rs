@@ -1,14 +1,13 @@
 //! The guard for a service behind HTTP: the header `Fencing-Token`.
 //!
-//! A server puts [`FenceLayer`] before what it protects. It refuses who comes behind a later holder with
-//! `412 Precondition Failed`, before the service sees the request. A client adds the header with
-//! [`add_header`] or [`StampLayer`].
+//! A server puts [`FenceLayer`] in front of the protected service. The layer refuses a stale holder with `412 Precondition
+//! Failed`, before the service sees the request. A client adds the header with [`add_header`] or [`StampLayer`].
 //!
-//! **Put it behind authentication.** A token is a claim, not a proof. Whoever may send one can send the largest there
-//! is, and every honest holder is stale from then on.
+//! **Put it behind authentication.** A token is a claim, not a proof. Any client that may send a token can send the largest
+//! possible one, and every honest holder is stale from then on.
 //!
 //! **What it proves.** The mark is raised before the service works, in a step of its own. A holder that passes and
-//! then stands still may write after a later holder did. Where the service writes to a database, enter once more in
+//! then pauses may write after a later holder did. If the service writes to a database, enter once more in
 //! its transaction, with the stamp that [`FencingToken`] or the request's extensions have.
 //!
 //! | answer | when |
@@ -55,7 +54,7 @@ pub fn add_header(headers: &mut HeaderMap, stamp: impl Into<Stamp>) -> Result<()
 /// Reads the header; `None` if there is none.
 ///
 /// # Errors
-/// `Invalid` if it is there twice, too long, or no stamp.
+/// `Invalid` if the header is repeated, too long, or not a stamp.
 pub fn read_header(headers: &HeaderMap) -> Result<Option<Stamp>> {
     let invalid = |what: &str| Error::new(ErrorKind::Invalid, format!("the header Fencing-Token {what}"));
     let mut values = headers.get_all(FENCING_TOKEN).iter();
@@ -70,10 +69,10 @@ pub fn read_header(headers: &HeaderMap) -> Result<Option<Stamp>> {
     text.parse().map(Some).map_err(|error: Error| invalid("is no stamp").source_error(error))
 }
 
-/// Why a request was not let in, as an answer.
+/// Why a request was refused, as a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// The status of the answer.
+    /// The status of the response.
     pub status: StatusCode,
     title: &'static str,
     detail: String,
@@ -96,23 +95,23 @@ impl Problem {
     }
 
     fn refused(error: &FenceError) -> Problem {
-        let told = error.to_string();
+        let message = error.to_string();
         match error {
             FenceError::Stale { seen, given, .. } => {
                 let status = StatusCode::PRECONDITION_FAILED;
                 Problem {
                     tokens: Some((*seen, *given)),
-                    ..Problem::new(status, "the fencing token is stale", told)
+                    ..Problem::new(status, "the fencing token is stale", message)
                 }
             }
             FenceError::NotWritten { .. } => {
-                Problem::new(StatusCode::PRECONDITION_FAILED, "the fencing token is stale", told)
+                Problem::new(StatusCode::PRECONDITION_FAILED, "the fencing token is stale", message)
             }
             FenceError::Mismatch { .. } => {
-                Problem::new(StatusCode::CONFLICT, "the fencing token is of another lock", told)
+                Problem::new(StatusCode::CONFLICT, "the fencing token is of another lock", message)
             }
             FenceError::Unsupported { .. } | FenceError::Degraded { .. } => {
-                Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "such a lease cannot be fenced", told)
+                Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "such a lease cannot be fenced", message)
             }
             FenceError::Contended(_) | FenceError::Store(_) => {
                 // The error may name hosts and tables.
@@ -137,7 +136,7 @@ impl Problem {
         )
     }
 
-    /// The answer.
+    /// Builds the response.
     pub fn response<B: From<String>>(&self) -> Response<B> {
         let mut response = Response::new(B::from(self.json()));
         *response.status_mut() = self.status;
@@ -161,10 +160,10 @@ fn escaped(text: &str) -> String {
     })
 }
 
-/// Which thing a request is about; `None` if it needs no token.
+/// Maps a request to the name of its resource; `None` if it needs no token.
 type Resource = Arc<dyn Fn(&Method, &Uri) -> Option<String> + Send + Sync>;
 
-/// Lets requests in whose token no later one was seen of.
+/// Admits a request unless a later token was seen for its resource.
 #[derive(Clone)]
 pub struct FenceLayer {
     guard: Arc<dyn Guard>,
@@ -179,8 +178,8 @@ impl std::fmt::Debug for FenceLayer {
 }
 
 impl FenceLayer {
-    /// Asks `guard` about what `resource` says that a request is about. A request for which it says `None`, such as
-    /// one that only reads, passes without a token.
+    /// Checks each request with `guard`, under the name that `resource` returns for it. A request for which it returns `None`,
+    /// such as one that only reads, passes without a token.
     pub fn new(
         guard: impl Guard + 'static,
         resource: impl Fn(&Method, &Uri) -> Option<String> + Send + Sync + 'static,
@@ -246,7 +245,7 @@ where
     }
 
     fn call(&mut self, mut request: Request<B>) -> Self::Future {
-        // The one that is ready, not its clone.
+        // Call the service that was polled ready, not its clone.
         let next = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, next);
         let layer = self.layer.clone();

@@ -7,7 +7,7 @@ use crate::key::Token;
 /// What a resource remembers of the tokens it has seen: the largest of a writer and of a reader.
 ///
 /// This is the rule alone, without a store: the guards keep a mark beside what it protects, and carry
-/// the rule out in one step there. [`Mark::default`] is that of a resource which nobody entered yet.
+/// the rule out in one step there. [`Mark::default`] is that of a resource that no holder has entered yet.
 ///
 /// ```
 /// use tenure::engine::Mode;
@@ -120,7 +120,7 @@ mod tests {
     }
 
     proptest! {
-        /// Against the history itself: who is refused is behind somebody it must not be behind.
+        /// Checked against the history: a holder is refused exactly when a conflicting later holder has entered.
         #[test]
         fn a_mark_remembers_all_that_matters(entries in prop::collection::vec(entry(), 0..60)) {
             let mut mark = Mark::default();
@@ -146,7 +146,7 @@ mod tests {
             }
         }
 
-        /// Whoever writes while it holds is never refused: tokens come in the order of the grants.
+        /// A current holder is never refused: tokens come in the order of the grants.
         #[test]
         fn nobody_is_refused_without_reason(phases in prop::collection::vec((1usize..5, any::<bool>()), 1..30)) {
             let mut mark = Mark::default();

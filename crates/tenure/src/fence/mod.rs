@@ -1,9 +1,8 @@
 //! The other half of fencing: resources that refuse a stale holder.
 //!
-//! A lock service cannot stop a holder that stood still, wakes up after its term, and writes. What it
-//! writes to can: each grant has a larger [`Token`](crate::Token), and whoever keeps the largest one it has
-//! seen, the [`Mark`], refuses a smaller one. A *guard* keeps the mark beside the data and compares in the
-//! same step that writes:
+//! A lock service cannot stop a holder that pauses, resumes after its term, and writes. The resource can: each grant has a larger
+//! [`Token`](crate::Token), and a resource that keeps the largest one it has seen, the [`Mark`], refuses a smaller one. A *guard*
+//! keeps the mark beside the data and compares in the same step that writes:
 //!
 //! | what the lock protects | guard | feature |
 //! | --- | --- | --- |

@@ -109,7 +109,7 @@ impl Fence {
     /// written. Kind `NotALock` if something else is stored under the name of the mark, which is left alone.
     ///
     /// # Cancel safety
-    /// Dropping it leaves open whether it was written. Writing again is safe.
+    /// If the future is dropped, the value may or may not have been written. Writing again is safe.
     pub async fn set(
         &self,
         connection: &mut (impl ConnectionLike + Send),
@@ -210,7 +210,7 @@ impl Fence {
     /// `Store`.
     ///
     /// # Cancel safety
-    /// Dropping it leaves open whether it was removed.
+    /// If the future is dropped, the mark may or may not have been removed.
     pub async fn reset(
         &self,
         connection: &mut (impl ConnectionLike + Send),
@@ -250,13 +250,13 @@ impl FencedScript<'_> {
         self
     }
 
-    /// Runs it.
+    /// Runs the script.
     ///
     /// # Errors
     /// As [`Fence::set`]; `Store` of kind `Invalid` without a key, or with keys of different slots.
     ///
     /// # Cancel safety
-    /// Dropping it leaves open whether it ran.
+    /// If the future is dropped, the script may or may not have run.
     pub async fn run<T: FromRedisValue>(
         self,
         connection: &mut (impl ConnectionLike + Send),
@@ -293,11 +293,11 @@ impl FencedScript<'_> {
             call.arg(argument);
         }
         let mut answer: Vec<Value> = call.invoke_async(connection).await.map_err(failed)?;
-        let said =
+        let status =
             answer.first().and_then(|word| String::from_redis_value_ref(word).ok()).unwrap_or_default();
         let words: Vec<String> =
             answer.iter().skip(1).filter_map(|word| String::from_redis_value_ref(word).ok()).collect();
-        match (said.as_str(), &words[..]) {
+        match (status.as_str(), &words[..]) {
             ("ok", _) => {
                 let value = if answer.len() > 1 { answer.swap_remove(1) } else { Value::Nil };
                 T::from_redis_value(value).map_err(|error| failed(error.into()))
@@ -355,8 +355,8 @@ fn failed(error: RedisError) -> FenceError {
     let definite = error.code().is_some();
     let what = format!("Redis did not do it: {error}");
     let kind = if definite { ErrorKind::Internal } else { ErrorKind::Unavailable };
-    let told = Error::new(kind, what).operation("enter").source_error(error);
-    FenceError::Store(told.maybe())
+    let failure = Error::new(kind, what).operation("enter").source_error(error);
+    FenceError::Store(failure.maybe())
 }
 
 #[cfg(test)]

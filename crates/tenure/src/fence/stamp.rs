@@ -30,7 +30,7 @@ pub const MAX_REALM_BYTES: usize = 128;
 /// ```
 ///
 /// In names, `%`, `"`, `\` and what is not ASCII are written as `%` and two hexadecimal digits for each byte. A
-/// stamp is a claim, not a proof: who can send one can write any number. Read it behind authentication.
+/// stamp is a claim, not a proof: its sender can write any number. Read it behind authentication.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Stamp {
     engine: Cow<'static, str>,
@@ -82,7 +82,7 @@ impl Stamp {
         &self.key
     }
 
-    /// How it is held.
+    /// How the key is held.
     #[must_use]
     pub fn mode(&self) -> Mode {
         self.mode
@@ -187,7 +187,7 @@ fn read(text: &str) -> Result<Stamp, String> {
     let mut found = Found::default();
     while !reader.0.is_empty() {
         let (name, value) = reader.parameter()?;
-        let place = match name {
+        let slot = match name {
             "engine" => &mut found.engine,
             "realm" => &mut found.realm,
             "key" => &mut found.key,
@@ -196,7 +196,7 @@ fn read(text: &str) -> Result<Stamp, String> {
             "of" => &mut found.of,
             _ => return Err(format!("the parameter {} is not known", name.escape_debug())),
         };
-        if place.replace(value).is_some() {
+        if slot.replace(value).is_some() {
             return Err(format!("the parameter {name} comes twice"));
         }
     }

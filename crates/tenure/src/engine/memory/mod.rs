@@ -1,8 +1,8 @@
 //! The reference engine: a store in this process.
 //!
-//! It behaves as the Redis engine does, so that the core can be tried on a paused clock: every
-//! request is one step, expiry is judged by the store's clock when a request comes and never by a
-//! task, and a release hands the key to whom it admits by a push that can be lost. It knows all modes.
+//! It behaves as the Redis engine does, so that the core can be tested on a paused clock: every request is atomic, expiry is
+//! judged by the store's clock when a request arrives and never by a task, and a release hands the key to the waiters that fit by
+//! a notification that can be lost. All modes are supported.
 
 #[cfg(test)]
 mod tests;
@@ -33,7 +33,7 @@ use crate::time::{Moment, pushed_term, refresh_interval};
 const NAME: &str = "memory";
 const SHORTEST_TERM: Duration = Duration::from_millis(100);
 const LONGEST_TERM: Duration = Duration::from_secs(30 * 24 * 3600);
-/// The longest queue of one key, and the most who may watch one key.
+/// The most waiters of one key, and the most observers.
 const LONGEST_QUEUE: usize = 4096;
 const PAGE: usize = 1000;
 
@@ -58,11 +58,11 @@ pub struct Memory {
 /// What is in a store: for tests that prove that nothing was left behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Census {
-    /// Holds that have not run out.
+    /// Holds that have not expired.
     pub holders: usize,
-    /// Places in queues that have not run out.
+    /// Queue entries that have not expired.
     pub waiters: usize,
-    /// Wakes that somebody still listens to.
+    /// Wakes that still have a listener.
     pub listeners: usize,
 }
 
@@ -94,7 +94,7 @@ impl Memory {
         let state = self.store.lock();
         let Some(entry) = state.keys.get(key) else { return (Vec::new(), Vec::new()) };
         let holders = entry.holders.iter().filter(|held| held.until > now).map(|held| held.owner);
-        let waiters = entry.queue.iter().filter(|place| place.deadline > now).map(|place| place.owner);
+        let waiters = entry.queue.iter().filter(|waiter| waiter.deadline > now).map(|waiter| waiter.owner);
         (holders.collect(), waiters.collect())
     }
 
@@ -106,7 +106,7 @@ impl Memory {
         let mut census = Census::default();
         for entry in state.keys.values() {
             census.holders += entry.holders.iter().filter(|held| held.until > now).count();
-            census.waiters += entry.queue.iter().filter(|place| place.deadline > now).count();
+            census.waiters += entry.queue.iter().filter(|waiter| waiter.deadline > now).count();
             census.listeners += entry.listeners(now);
         }
         census
@@ -119,7 +119,6 @@ impl fmt::Debug for Memory {
     }
 }
 
-/// How its URLs are written.
 pub(super) const URLS: &[&str] = &["memory:"];
 
 /// A new store, for one client.
@@ -128,7 +127,7 @@ pub(super) async fn open(url: &str, background: &Background) -> Result<Arc<dyn E
     Ok(Arc::new(Memory::new(background)))
 }
 
-/// The memory engine has nothing to be told: neither a place, nor parameters of its own.
+/// The memory engine takes neither an address nor parameters of its own.
 fn only_ttl(url: &str) -> Result<()> {
     let rest = url.strip_prefix("memory:").unwrap_or(url);
     let known = |parameters: &str| parameters.split('&').all(|one| one.is_empty() || one.starts_with("ttl="));
@@ -191,7 +190,7 @@ impl driver::Driver for Memory {
         self.store.at(key, |entry, _, now| {
             Ok(View {
                 holders: holders(entry, now),
-                waiters: entry.queue.iter().map(|place| place.owner).collect(),
+                waiters: entry.queue.iter().map(|waiter| waiter.owner).collect(),
                 note: entry.note.as_ref().map(|(record, stored)| (record.clone(), now.since(*stored))),
                 physical: vec![key.as_str().to_owned()],
                 wake: entry.watch(),
@@ -244,13 +243,12 @@ struct State {
     /// One counter for all keys, as on a server: the number of the last grant.
     counter: u64,
     clients: u64,
-    /// How far the removal of forgotten entries has come.
+    /// How far the sweep of expired entries has come.
     swept: Option<Key>,
 }
 
 impl State {
-    /// Removes one entry, if its time has come, that nobody asked about since it ran out: so a store
-    /// does not grow with the keys that were ever used.
+    /// Checks one entry and removes it if it has expired, so that a store does not grow with all keys that were ever used.
     fn sweep_one(&mut self, now: Moment) {
         let after = self.swept.take().map_or(Bound::Unbounded, Bound::Excluded);
         let next = self.keys.range((after, Bound::Unbounded)).next();
@@ -268,10 +266,10 @@ impl State {
 #[derive(Default)]
 struct Entry {
     holders: Vec<Held>,
-    queue: VecDeque<Place>,
+    queue: VecDeque<Waiter>,
     note: Option<(Record, Moment)>,
     watchers: Vec<oneshot::Sender<()>>,
-    /// Before this no hold and no place runs out. There may be thousands, so they are not looked at each time.
+    /// No hold or queue entry expires before this time. There may be thousands, so they are not scanned on each request.
     nothing_over_before: Moment,
 }
 
@@ -284,18 +282,18 @@ struct Held {
     value: Vec<u8>,
 }
 
-struct Place {
+struct Waiter {
     owner: Owner,
     mode: Mode,
     term: Duration,
     deadline: Moment,
     host: String,
     value: Vec<u8>,
-    /// Where a hand-over is told. More than one after the same request came twice.
+    /// Receivers of the hand-over. More than one if the same claim was sent twice.
     mailboxes: Vec<oneshot::Sender<Grant>>,
 }
 
-impl Place {
+impl Waiter {
     fn refresh(&mut self, now: Moment) {
         self.deadline = now + refresh_interval(self.term) * 3;
     }
@@ -326,8 +324,8 @@ impl Store {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// One step at one key, as a script on a server: what has run out is gone before it, who can
-    /// enter has entered before and after it, and an entry with nothing in it is removed.
+    /// Runs one atomic step on a key, like a script on a server. Before and after it, expired holds are removed and waiters that
+    /// fit are admitted; an empty entry is removed at the end.
     fn at<T>(&self, key: &Key, step: impl FnOnce(&mut Entry, &mut u64, Moment) -> T) -> T {
         let now = self.now();
         let mut state = self.lock();
@@ -349,13 +347,13 @@ impl Store {
             if let Some(held) = entry.holders.iter().position(|held| held.owner == claim.owner) {
                 return Ok(entry.claim_again(held, claim, counter, now));
             }
-            if let Some(place) = entry.queue.iter().position(|place| place.owner == claim.owner) {
-                let waiting = &mut entry.queue[place];
+            if let Some(position) = entry.queue.iter().position(|waiter| waiter.owner == claim.owner) {
+                let waiting = &mut entry.queue[position];
                 waiting.value.clone_from(&claim.value);
                 waiting.refresh(now);
                 waiting.forget_closed();
                 let wake = self.mailbox(claim, waiting);
-                return Ok(Answer::Busy(entry.busy(Some(place), claim.term, wake, now)));
+                return Ok(Answer::Busy(entry.busy(Some(position), claim.term, wake, now)));
             }
             if admission::fits(entry.modes(), claim.mode) {
                 let raw = mint(counter);
@@ -388,7 +386,7 @@ impl Store {
             let what = format!("{LONGEST_QUEUE} clients wait for the key already");
             return Err(Error::new(ErrorKind::Full, what).advice("wait and try again"));
         }
-        let mut place = Place {
+        let mut waiter = Waiter {
             owner: claim.owner,
             mode: claim.mode,
             term: claim.term,
@@ -397,22 +395,22 @@ impl Store {
             value: claim.value.clone(),
             mailboxes: Vec::new(),
         };
-        place.refresh(now);
-        let wake = self.mailbox(claim, &mut place);
-        entry.nothing_over_before = entry.nothing_over_before.min(place.deadline);
-        entry.queue.push_back(place);
+        waiter.refresh(now);
+        let wake = self.mailbox(claim, &mut waiter);
+        entry.nothing_over_before = entry.nothing_over_before.min(waiter.deadline);
+        entry.queue.push_back(waiter);
         entry.changed();
         let ahead = entry.queue.len() - 1;
         Ok(Answer::Busy(entry.busy(Some(ahead), claim.term, wake, now)))
     }
 
-    fn mailbox(self: &Arc<Store>, claim: &Claim, place: &mut Place) -> Wake {
+    fn mailbox(self: &Arc<Store>, claim: &Claim, waiter: &mut Waiter) -> Wake {
         let (sender, receiver) = oneshot::channel();
-        place.mailboxes.push(sender);
+        waiter.mailboxes.push(sender);
         let (store, key, owner) = (self.clone(), claim.key.clone(), claim.owner);
         Wake::new(Mailbox::new(receiver, move |grant| {
             if let Some(grant) = grant {
-                store.hand_back(&key, owner, grant.raw);
+                store.release_unwanted(&key, owner, grant.raw);
             }
         }))
     }
@@ -424,10 +422,10 @@ impl Store {
                 held.until = held.until.max(now + stake.term);
                 return Renewed::Kept(held.until.since(now));
             }
-            let place = entry.queue.iter().position(|place| place.owner == stake.owner);
-            let Some(place) = place else { return Renewed::Lost };
-            entry.queue[place].refresh(now);
-            Renewed::Waiting(entry.busy(Some(place), stake.term, Wake::never(), now))
+            let position = entry.queue.iter().position(|waiter| waiter.owner == stake.owner);
+            let Some(position) = position else { return Renewed::Lost };
+            entry.queue[position].refresh(now);
+            Renewed::Waiting(entry.busy(Some(position), stake.term, Wake::never(), now))
         })
     }
 
@@ -435,7 +433,7 @@ impl Store {
         self.at(&stake.key, |entry, _, _| {
             let before = entry.holders.len() + entry.queue.len();
             entry.holders.retain(|held| held.owner != stake.owner);
-            entry.queue.retain(|place| place.owner != stake.owner);
+            entry.queue.retain(|waiter| waiter.owner != stake.owner);
             if entry.holders.len() + entry.queue.len() == before {
                 return Released::WasLost;
             }
@@ -444,8 +442,8 @@ impl Store {
         })
     }
 
-    /// Gives back a grant that was pushed and reached nobody, unless it became another grant since.
-    fn hand_back(&self, key: &Key, owner: Owner, raw: u64) {
+    /// Releases a grant whose notification had no receiver, unless it has become another grant since.
+    fn release_unwanted(&self, key: &Key, owner: Owner, raw: u64) {
         self.at(key, |entry, _, _| {
             let before = entry.holders.len();
             entry.holders.retain(|held| held.owner != owner || held.raw != raw);
@@ -457,17 +455,17 @@ impl Store {
 }
 
 impl Entry {
-    /// Drops what has run out and hands the key to whom it admits.
+    /// Removes expired holds and queue entries, and hands the key to the waiters that fit.
     fn settle(&mut self, counter: &mut u64, now: Moment) {
         let mut changed = self.nothing_over_before <= now && self.drop_what_is_over(now);
         loop {
             let held = self.holders.iter().map(|held| held.mode);
-            let enter = admission::admitted(held, self.queue.iter().map(|place| place.mode));
+            let enter = admission::admitted(held, self.queue.iter().map(|waiter| waiter.mode));
             if enter == 0 {
                 break;
             }
             changed = true;
-            // Who cannot be told is skipped, which may make room for another: so once more after it.
+            // A waiter that cannot be notified is skipped, which may make room for another: hence the outer loop.
             for _ in 0..enter {
                 if let Some(head) = self.queue.pop_front() {
                     self.hand_over(head, counter, now);
@@ -479,13 +477,13 @@ impl Entry {
         }
     }
 
-    /// Whether there was anything.
+    /// Returns whether anything had expired.
     fn drop_what_is_over(&mut self, now: Moment) -> bool {
         let before = (self.holders.len(), self.queue.len());
         self.holders.retain(|held| held.until > now);
-        self.queue.retain(|place| place.deadline > now);
+        self.queue.retain(|waiter| waiter.deadline > now);
         let ends =
-            self.holders.iter().map(|held| held.until).chain(self.queue.iter().map(|place| place.deadline));
+            self.holders.iter().map(|held| held.until).chain(self.queue.iter().map(|waiter| waiter.deadline));
         self.nothing_over_before = ends.min().unwrap_or(Moment::from_nanos(u64::MAX));
         before != (self.holders.len(), self.queue.len())
     }
@@ -495,8 +493,8 @@ impl Entry {
         self.holders.push(held);
     }
 
-    /// Publishes first and sets then: who cannot be told is skipped, and the next one gets it.
-    fn hand_over(&mut self, mut head: Place, counter: &mut u64, now: Moment) {
+    /// Notifies first and then grants: a waiter that cannot be notified is skipped, and the next one gets the key.
+    fn hand_over(&mut self, mut head: Waiter, counter: &mut u64, now: Moment) {
         head.forget_closed();
         let term = pushed_term(head.term);
         let grant = Grant { raw: *counter + 1, term, made: false };
@@ -514,8 +512,8 @@ impl Entry {
         });
     }
 
-    /// Asking as a holder: a new value and a new number, never a new term. In another mode it is a
-    /// conversion, without a gap or not at all.
+    /// A claim by a holder: a new value and a new number, never a new term. In another mode it is a conversion, without a gap or
+    /// not at all.
     fn claim_again(&mut self, held: usize, claim: &Claim, counter: &mut u64, now: Moment) -> Answer {
         let others = self.holders.iter().enumerate().filter(|(at, _)| *at != held);
         if !admission::fits(others.map(|(_, other)| other.mode), claim.mode) {
@@ -540,23 +538,23 @@ impl Entry {
 
     fn in_use(&self, owner: Owner) -> Option<Mode> {
         let holders = self.holders.iter().map(|held| (held.owner, held.mode));
-        admission::in_use(holders.chain(self.queue.iter().map(|place| (place.owner, place.mode))), owner)
+        admission::in_use(holders.chain(self.queue.iter().map(|waiter| (waiter.owner, waiter.mode))), owner)
     }
 
     fn modes(&self) -> impl Iterator<Item = Mode> {
         let holders = self.holders.iter().map(|held| held.mode);
-        holders.chain(self.queue.iter().map(|place| place.mode))
+        holders.chain(self.queue.iter().map(|waiter| waiter.mode))
     }
 
-    /// Tells whoever looks at the key.
+    /// Notifies the key's observers.
     fn changed(&mut self) {
         for watcher in self.watchers.drain(..) {
-            // Nobody looks any more: nothing to tell.
+            // The observer may have gone away.
             let _ = watcher.send(());
         }
     }
 
-    /// A wake that ends with the next change; never, if too many watch.
+    /// A wake that resolves at the next change; never, if there are too many observers.
     fn watch(&mut self) -> Wake {
         self.watchers.retain(|watcher| !watcher.is_closed());
         if self.watchers.len() >= LONGEST_QUEUE {
@@ -572,18 +570,18 @@ impl Entry {
         })
     }
 
-    /// How many listen to this key: waiters whose place has not run out, and those who look.
+    /// The number of open wakes on this key: of unexpired waiters, and of observers.
     fn listeners(&self, now: Moment) -> usize {
-        let waiting = self.queue.iter().filter(|place| place.deadline > now);
-        let mailboxes = waiting.flat_map(|place| &place.mailboxes);
+        let waiting = self.queue.iter().filter(|waiter| waiter.deadline > now);
+        let mailboxes = waiting.flat_map(|waiter| &waiter.mailboxes);
         mailboxes.filter(|mailbox| !mailbox.is_closed()).count()
             + self.watchers.iter().filter(|watcher| !watcher.is_closed()).count()
     }
 
-    /// Whether nothing of it counts any more.
+    /// Whether the entry can be removed.
     fn is_spent(&self, now: Moment) -> bool {
         self.holders.iter().all(|held| held.until <= now)
-            && self.queue.iter().all(|place| place.deadline <= now)
+            && self.queue.iter().all(|waiter| waiter.deadline <= now)
             && self.note.is_none()
             && self.watchers.iter().all(oneshot::Sender::is_closed)
     }
@@ -594,19 +592,19 @@ fn mint(counter: &mut u64) -> u64 {
     *counter
 }
 
-/// Where the hand-over of a place arrives.
+/// Receives the hand-over to a waiter.
 pub(in crate::engine) struct Mailbox {
     receiver: Option<oneshot::Receiver<Grant>>,
-    unheard: Box<dyn Fn(Option<Grant>) + Send>,
+    on_drop: Box<dyn Fn(Option<Grant>) + Send>,
 }
 
 impl Mailbox {
-    /// `unheard` is told when it is dropped before a hand-over was heard; a grant that is there then is to be handed back.
+    /// `on_drop` is called if the mailbox is dropped before it resolves, with any unread grant, which it must release.
     pub(in crate::engine) fn new(
         receiver: oneshot::Receiver<Grant>,
-        unheard: impl Fn(Option<Grant>) + Send + 'static,
+        on_drop: impl Fn(Option<Grant>) + Send + 'static,
     ) -> Mailbox {
-        Mailbox { receiver: Some(receiver), unheard: Box::new(unheard) }
+        Mailbox { receiver: Some(receiver), on_drop: Box::new(on_drop) }
     }
 }
 
@@ -617,10 +615,10 @@ impl Future for Mailbox {
         let Some(receiver) = self.receiver.as_mut() else { return Poll::Pending };
         match Pin::new(receiver).poll(cx) {
             Poll::Pending => Poll::Pending,
-            Poll::Ready(told) => {
+            Poll::Ready(received) => {
                 self.receiver = None;
-                // The place went without a hand-over: as on a server, nobody tells; a refresh will.
-                told.map_or(Poll::Pending, |grant| Poll::Ready(Woken::Granted(grant)))
+                // The queue entry was removed without a hand-over. As on a server, only a refresh reports that.
+                received.map_or(Poll::Pending, |grant| Poll::Ready(Woken::Granted(grant)))
             }
         }
     }
@@ -631,6 +629,6 @@ impl Drop for Mailbox {
         let Some(mut receiver) = self.receiver.take() else { return };
         // Closed first: from here on a hand-over finds nobody and skips the place.
         receiver.close();
-        (self.unheard)(receiver.try_recv().ok());
+        (self.on_drop)(receiver.try_recv().ok());
     }
 }

@@ -93,12 +93,12 @@ async fn a_waiter_nobody_can_tell_is_skipped_and_a_grant_nobody_takes_is_handed_
     let engine = engine();
     granted(&engine, &ask(1, EXCLUSIVE)).await;
     drop(busy(&engine, &ask(2, EXCLUSIVE)).await);
-    let told = busy(&engine, &ask(3, EXCLUSIVE)).await;
+    let notified = busy(&engine, &ask(3, EXCLUSIVE)).await;
     let mut last = busy(&engine, &ask(4, EXCLUSIVE)).await;
     let _ = release(&engine, &ask(1, EXCLUSIVE)).await;
     assert!(matches!(renew(&engine, &ask(2, EXCLUSIVE)).await, Renewed::Lost));
     assert_eq!(woken(&mut last.wake), None);
-    drop(told); // it holds the key, and nobody will ever know
+    drop(notified); // it holds the key, and nobody will ever know
     assert!(pushed(&mut last.wake).is_some());
 }
 
@@ -108,7 +108,7 @@ async fn a_late_hand_back_does_not_take_what_was_granted_anew() {
     granted(&engine, &ask(1, EXCLUSIVE)).await;
     let waiting = busy(&engine, &ask(2, EXCLUSIVE)).await;
     let _ = release(&engine, &ask(1, EXCLUSIVE)).await;
-    // The push is on its way; a refresh tells first, and the number is asked for.
+    // The notification is in flight; a refresh reports the hold first, and the owner requests its number.
     assert!(matches!(renew(&engine, &ask(2, EXCLUSIVE)).await, Renewed::Kept(_)));
     let grant = granted(&engine, &ask(2, EXCLUSIVE)).await;
     assert!(!grant.made);
@@ -127,8 +127,8 @@ async fn places_run_out_unless_they_are_refreshed() {
         assert!(matches!(renew(&engine, &ask(3, EXCLUSIVE)).await, Renewed::Waiting(_)));
     }
     assert!(matches!(renew(&engine, &ask(2, EXCLUSIVE)).await, Renewed::Lost));
-    let Renewed::Waiting(place) = renew(&engine, &ask(3, EXCLUSIVE)).await else { panic!("not waiting") };
-    assert_eq!(place.ahead, Some(0));
+    let Renewed::Waiting(waiter) = renew(&engine, &ask(3, EXCLUSIVE)).await else { panic!("not waiting") };
+    assert_eq!(waiter.ahead, Some(0));
 }
 
 #[tokio::test(start_paused = true)]
@@ -241,9 +241,9 @@ async fn leaving_the_queue_lets_the_next_one_in() {
 async fn a_queue_is_bounded() {
     let engine = engine();
     granted(&engine, &ask(1, EXCLUSIVE)).await;
-    let mut places = Vec::new();
+    let mut waiters = Vec::new();
     for owner in 2..2 + LONGEST_QUEUE {
-        places.push(busy(&engine, &ask(owner as u128, EXCLUSIVE)).await);
+        waiters.push(busy(&engine, &ask(owner as u128, EXCLUSIVE)).await);
     }
     let error = engine.claim(&ask(u128::MAX, EXCLUSIVE)).await.unwrap_err();
     assert_eq!((error.kind(), error.may_have_taken_effect()), (ErrorKind::Full, false));

@@ -1,14 +1,13 @@
-//! The clients of a file: whether one lives, and how it is told that a key was handed over to it.
+//! The clients of a file: whether one is alive, and how it is notified that a key was handed over to it.
 //!
-//! Each has two files beside the database. A client holds `flock(2)` on the file named by its id from before anything refers to
-//! it. The kernel lets go of that when the last descriptor of it is closed, however the process ends, and across pid
-//! namespaces. A process id would say less: it is used again, and means nothing in another namespace. The other
-//! file is a pipe, through which hand-overs are told.
+//! Each client has two files beside the database. It holds `flock(2)` on the file named by its id from before anything refers to
+//! that id. The kernel releases the lock when the last descriptor is closed, however the process ends, and across pid namespaces.
+//! A process id would not do: it is reused, and means nothing in another namespace. The other file is a pipe, which carries the
+//! notifications of hand-overs.
 //!
-//! The kernel wakes nobody when a lock of `flock(2)` is let go, except one who blocks for it. That would be a
-//! thread for each holder, which cannot be called off when the waiter leaves. So while somebody waits, this
-//! client's one thread tries the locks of those it waits for every 20 ms: three system calls each, nothing
-//! at the database, and nothing at all while nobody waits.
+//! When a `flock(2)` lock is released, the kernel wakes only threads that block on it. That would take one thread per holder,
+//! which could not be cancelled when the waiter leaves. So while this client has waiters, one thread tries the locks of their
+//! blockers every 20 ms: three system calls each, no database access, and no work at all without waiters.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{File, Permissions};
@@ -34,9 +33,9 @@ use crate::key::{Key, Owner};
 
 /// How many entries a sweep looks at.
 const SWEEP: usize = 4096;
-/// How often a new client tries another id: each time somebody looked at the file before it was locked.
+/// How many ids a new client tries: a try fails if a sweep inspects the file before it is locked.
 const TRIES: usize = 64;
-/// How often the holders' processes are looked for, while somebody waits for them.
+/// How often the holders' processes are checked while this client waits for them.
 const LOOK: Duration = Duration::from_millis(20);
 /// The longest line in a pipe, which is written whole or not at all.
 const LINE: usize = 4096;
@@ -51,24 +50,24 @@ impl ClientId {
     }
 }
 
-/// The folder of a database's clients: `PATH.clients`. Who may write the database may write all that is in it, as with SQLite's
-/// own files: else a user would not see that another one's client is dead, and could not tell it anything.
+/// The folder of a database's clients: `PATH.clients`. Its files get the database's permissions, as SQLite's own do: otherwise a
+/// user could neither detect that another user's client is dead nor notify it.
 #[derive(Clone, Debug)]
 pub(super) struct Folder {
     path: PathBuf,
-    /// The database's.
+    /// The database's mode and group.
     mode: u32,
     group: u32,
 }
 
-/// How a client can be told something.
+/// How a client can be notified.
 pub(super) enum Reach {
-    /// Through this.
-    Told(OwnedFd),
+    /// Through this pipe.
+    Pipe(OwnedFd),
     /// Its process has ended.
     Gone,
-    /// Not at all; it finds out when it refreshes its place.
-    Untold,
+    /// Not at all; the client finds out when it refreshes its queue entry.
+    Unreachable,
 }
 
 /// The name of a file beside the database.
@@ -84,16 +83,16 @@ impl Folder {
         Ok(Folder { path: beside(database, ".clients"), mode: like.mode() & 0o666, group: like.gid() })
     }
 
-    /// Makes sure that it is there.
+    /// Creates the folder if it is missing.
     pub(super) fn make(&self) -> io::Result<()> {
         match std::fs::create_dir(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && self.path.is_dir() => Ok(()),
-            // Who may read may also enter.
+            // Add search permission wherever there is read permission.
             made => made.map(|()| self.share(&self.path, self.mode | (self.mode & 0o444) >> 2)),
         }
     }
 
-    /// Gives what was just made to those who share the database. Who may not do that has a file of his own.
+    /// Gives a new file the database's group and this mode. If that is not permitted, the file stays the user's own.
     fn share(&self, path: &Path, mode: u32) {
         let _ = std::os::unix::fs::chown(path, None, Some(self.group));
         let _ = std::fs::set_permissions(path, Permissions::from_mode(mode));
@@ -112,14 +111,14 @@ impl Folder {
         self.path.join(format!("{}.wake", id.name()))
     }
 
-    /// A new client: its id, and the file whose lock says that it lives.
+    /// Registers a new client. Returns its id, and the file whose lock shows that it is alive.
     pub(super) fn register(&self, background: &Background) -> io::Result<(ClientId, OwnedFd)> {
         for _ in 0..TRIES {
             let id = ClientId(background.owner().id());
             let path = self.file(id);
             let flags = OFlags::CREATE | OFlags::EXCL | OFlags::RDWR | OFlags::CLOEXEC;
             let file = open(&path, flags, Mode::from_raw_mode(0o666))?;
-            // Whoever sweeps may look at it just now, and take it for one that somebody left.
+            // A sweep may inspect the file right now and take it for a dead client's.
             let mine = flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok();
             let there = rustix::fs::stat(&path).is_ok_and(|there| {
                 rustix::fs::fstat(&file)
@@ -134,8 +133,8 @@ impl Folder {
         Err(io::Error::other("the client's file was taken away again and again"))
     }
 
-    /// Whether it is certain that a client is dead: nobody holds the lock of its file. Where the file
-    /// cannot be opened nothing is certain, and the term decides.
+    /// Whether a client is certainly dead: no process holds the lock of its file. If the file cannot be opened nothing is
+    /// certain, and the term decides.
     pub(super) fn is_dead(&self, id: ClientId) -> bool {
         match open(self.file(id), OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty()) {
             Ok(file) => flock(&file, FlockOperation::NonBlockingLockShared).is_ok(),
@@ -143,7 +142,7 @@ impl Folder {
         }
     }
 
-    /// Whether another client may live. One whose file cannot be opened counts as one that does.
+    /// Whether another client may be alive. A client whose file cannot be opened counts as alive.
     pub(super) fn has_others(&self, me: ClientId) -> bool {
         let Ok(entries) = std::fs::read_dir(&self.path) else { return true };
         let is_client = |name: &str| name.len() == 32 && name != me.name();
@@ -155,40 +154,39 @@ impl Folder {
         })
     }
 
-    /// Makes the pipe through which a client is told. Held open for both, it never ends.
+    /// Creates a client's notification pipe. It is opened for reading and writing, so it never reaches end of file.
     pub(super) fn make_wakes(&self, id: ClientId) -> io::Result<OwnedFd> {
         let path = self.wakes(id);
         match mknodat(CWD, &path, FileType::Fifo, Mode::from_raw_mode(0o666), 0) {
             Ok(()) => self.share(&path, self.mode),
-            // The id is ours alone: it is from a time when something after this failed.
+            // The id is ours alone, so the pipe is left from an earlier call that failed later on.
             Err(Errno::EXIST) => {}
             Err(error) => return Err(error.into()),
         }
         Ok(open(&path, OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?)
     }
 
-    /// How to tell a client something.
     pub(super) fn reach(&self, id: ClientId) -> Reach {
         match open(self.wakes(id), OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()) {
-            Ok(pipe) => Reach::Told(pipe),
+            Ok(pipe) => Reach::Pipe(pipe),
             Err(Errno::NXIO) => Reach::Gone,
-            Err(_) => Reach::Untold,
+            Err(_) => Reach::Unreachable,
         }
     }
 
-    /// Removes the files of a client that is dead and of which the database knows nothing any more.
+    /// Removes the files of a dead client that has no rows in the database any more.
     pub(super) fn remove(&self, id: ClientId) {
         let Ok(file) = open(self.file(id), OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty()) else { return };
-        // Locked until it is gone: one that is just being made looks dead, and is not taken away once it lives.
+        // Locked until removed: a client that is just being created looks dead, and must not lose its file once it is alive.
         if flock(&file, FlockOperation::NonBlockingLockShared).is_ok() {
             self.forget(id);
         }
     }
 
-    /// Removes the files of a client of which the database knows nothing, and never will: also while a copy
-    /// of its liveness is open somewhere.
+    /// Removes the files of a client that has no rows in the database and never will, even while a copy of its liveness file is
+    /// open.
     pub(super) fn forget(&self, id: ClientId) {
-        // The lock's file last: as long as it is there, somebody can still find out that it is dead.
+        // The lock file last: as long as it exists, other clients can still detect that this one is dead.
         let _ = std::fs::remove_file(self.wakes(id));
         let _ = std::fs::remove_file(self.file(id));
     }
@@ -216,8 +214,8 @@ impl Folder {
     }
 }
 
-/// A turn to write, of one client among all processes: first come, first served, which the database's own
-/// lock is not. It decides nothing; should it fail, that lock still does.
+/// A client's turn to write, among all processes: first come, first served, which the database's own lock is not. It only adds
+/// fairness; if it fails, the database's lock still excludes.
 pub(super) struct Turn<'a>(Option<&'a File>);
 
 impl<'a> Turn<'a> {
@@ -245,9 +243,9 @@ pub(super) struct Wakes {
     me: Arc<Me>,
     queue: Arc<Queue>,
     waiters: Mutex<HashMap<Owner, Waiter>>,
-    /// Whether the thread looks for the end of clients. Changed under the lock of the waiters.
+    /// Whether the thread polls for the death of clients. Changed under the lock of `waiters`.
     looks: AtomicBool,
-    /// This client's own pipe, once somebody waits.
+    /// This client's own pipe, created for its first waiter.
     pipe: Mutex<Option<Arc<OwnedFd>>>,
     closed: AtomicBool,
 }
@@ -256,7 +254,7 @@ pub(super) struct Wakes {
 struct Waiter {
     /// More than one after the same request came twice.
     mailboxes: Vec<oneshot::Sender<Grant>>,
-    /// Clients whose end lets somebody in.
+    /// Clients whose death may admit a waiter.
     before: Vec<ClientId>,
 }
 
@@ -275,14 +273,14 @@ impl Wakes {
         self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a waiter, before it asks: whatever is told after that is heard.
+    /// Registers a waiter before its claim is sent, so that no notification is missed.
     pub(super) fn register(self: &Arc<Wakes>, key: &Key, owner: Owner) -> io::Result<Mailbox> {
         self.listen()?;
         let (sender, receiver) = oneshot::channel();
         self.lock().entry(owner).or_default().mailboxes.push(sender);
         let (wakes, key) = (self.clone(), key.clone());
         Ok(Mailbox::new(receiver, move |grant| match grant {
-            Some(grant) => wakes.hand_back(&key, owner, grant.raw),
+            Some(grant) => wakes.release_unwanted(&key, owner, grant.raw),
             None => wakes.forget_closed(owner),
         }))
     }
@@ -299,14 +297,14 @@ impl Wakes {
         Ok(())
     }
 
-    /// Has the thread look at what has changed.
+    /// Wakes the thread so that it rereads its state.
     fn nudge(&self) {
         if let Some(pipe) = &*self.pipe.lock().unwrap_or_else(PoisonError::into_inner) {
             let _ = rustix::io::write(pipe, b"\n");
         }
     }
 
-    /// Whose end lets a waiter in, by the last answer.
+    /// Sets the clients that block a waiter, from the last reply.
     pub(super) fn watch(&self, owner: Owner, before: Vec<ClientId>) {
         let mut waiters = self.lock();
         let Some(waiter) = waiters.get_mut(&owner) else { return };
@@ -318,16 +316,15 @@ impl Wakes {
         }
     }
 
-    /// It does not wait any more.
     pub(super) fn forget(&self, owner: Owner) {
-        // Dropped after the lock is let go: the end of a mailbox wakes whoever waits for it.
+        // Dropped after the lock is released: dropping a mailbox wakes its receiver.
         let forgotten = self.lock().remove(&owner);
         drop(forgotten);
     }
 
-    /// One of its mailboxes was closed.
+    /// Removes the closed mailboxes of a waiter, and the waiter with the last one.
     fn forget_closed(&self, owner: Owner) {
-        // Dropped after the lock is let go, as in `forget`.
+        // Dropped after the lock is released, as in `forget`.
         let (mut closed, mut forgotten) = (Vec::new(), None);
         let mut waiters = self.lock();
         if let Some(waiter) = waiters.get_mut(&owner) {
@@ -340,19 +337,19 @@ impl Wakes {
         drop((closed, forgotten));
     }
 
-    /// Tells a waiter of this client. If nobody listens, what was handed over is given back.
+    /// Notifies a waiter of this client. If no receiver is left, the grant is released.
     pub(super) fn deliver(&self, key: &Key, owner: Owner, grant: Grant) {
         let waiter = self.lock().remove(&owner);
         let mailboxes = waiter.map(|waiter| waiter.mailboxes).unwrap_or_default();
         if !mailboxes.into_iter().any(|mailbox| mailbox.send(grant).is_ok()) {
-            self.hand_back(key, owner, grant.raw);
+            self.release_unwanted(key, owner, grant.raw);
         }
     }
 
-    fn hand_back(&self, key: &Key, owner: Owner, raw: u64) {
+    fn release_unwanted(&self, key: &Key, owner: Owner, raw: u64) {
         let key = key.clone();
-        // If it cannot be asked, the client ends, and all it has with it.
-        let _ = self.queue.ask(false, move |transaction| transaction.hand_back(&key, owner, raw));
+        // If the request cannot be queued, the client is closing, which ends all its holds.
+        let _ = self.queue.submit(false, move |transaction| transaction.release_unwanted(&key, owner, raw));
     }
 
     pub(super) fn close(&self) {
@@ -369,52 +366,52 @@ impl Wakes {
     }
 
     fn run(&self, pipe: &OwnedFd) {
-        let mut said = Vec::new();
+        let mut partial = Vec::new();
         while !self.closed.load(Ordering::Acquire) {
             let watched = self.watched();
             let patience = Timespec { tv_sec: 0, tv_nsec: i64::from(LOOK.subsec_nanos()) };
             let mut fds = [PollFd::new(pipe, PollFlags::IN)];
             // A signal ends the waiting early, which harms nothing.
             let _ = poll(&mut fds, (!watched.is_empty()).then_some(&patience));
-            self.read(pipe, &mut said);
+            self.read(pipe, &mut partial);
             for client in watched.into_iter().filter(|client| self.me.folder.is_dead(*client)) {
                 for waiter in self.lock().values_mut() {
                     waiter.before.retain(|watched| *watched != client);
                 }
-                // The one whom it lets in is told; so is this client, if that is one of its waiters.
-                let _ = self.queue.ask(false, move |transaction| transaction.bury_if_dead(client));
+                // This notifies the waiter that is admitted, whether of this client or of another.
+                let _ = self.queue.submit(false, move |transaction| transaction.bury_if_dead(client));
             }
         }
     }
 
-    /// Reads what was told, and keeps the beginning of a line that is not whole yet.
-    fn read(&self, pipe: &OwnedFd, said: &mut Vec<u8>) {
+    /// Reads notifications from the pipe, and keeps an incomplete line in `partial`.
+    fn read(&self, pipe: &OwnedFd, partial: &mut Vec<u8>) {
         let mut buffer = [0; LINE];
         while let Ok(count @ 1..) = rustix::io::read(pipe, &mut buffer) {
-            said.extend_from_slice(&buffer[..count]);
-            while let Some(end) = said.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = said.drain(..=end).collect();
-                if let Some((key, owner, grant)) = heard(&line[..end]) {
+            partial.extend_from_slice(&buffer[..count]);
+            while let Some(end) = partial.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = partial.drain(..=end).collect();
+                if let Some((key, owner, grant)) = parse_line(&line[..end]) {
                     self.deliver(&key, owner, grant);
                 }
             }
-            if said.len() > LINE {
-                said.clear();
+            if partial.len() > LINE {
+                partial.clear();
             }
         }
     }
 }
 
-/// Tells a waiter of another client. If its pipe is full, it finds out when it refreshes its place.
-pub(super) fn tell(pipe: impl AsFd, key: &Key, owner: Owner, grant: Grant) {
+/// Notifies a waiter of another client. If the pipe is full, the waiter finds out when it refreshes its queue entry.
+pub(super) fn notify(pipe: impl AsFd, key: &Key, owner: Owner, grant: Grant) {
     let line = format!("g1 {owner} {} {} {key}\n", grant.raw, grant.term.as_nanos());
     if let Err(error) = rustix::io::write(pipe, line.as_bytes()) {
-        tracing::debug!(%key, %error, "a hand-over could not be told");
+        tracing::debug!(%key, %error, "a waiter could not be notified");
     }
 }
 
 /// A line in a pipe: `g1 <owner> <number> <term in ns> <key>`.
-fn heard(line: &[u8]) -> Option<(Key, Owner, Grant)> {
+fn parse_line(line: &[u8]) -> Option<(Key, Owner, Grant)> {
     let mut words = std::str::from_utf8(line).ok()?.strip_prefix("g1 ")?.splitn(4, ' ');
     let owner = words.next()?.parse().ok()?;
     let raw = words.next()?.parse().ok()?;
@@ -432,7 +429,7 @@ mod tests {
         let key = Key::new("a key/with ä").unwrap();
         let grant = Grant { raw: 1_764_500_000_000_000, term: Duration::from_secs(3), made: false };
         let (read, write) = std::io::pipe().unwrap();
-        tell(&write, &key, Owner::from_id(0xab), grant);
+        notify(&write, &key, Owner::from_id(0xab), grant);
         let mut line = [0; 256];
         let count = rustix::io::read(&read, &mut line).unwrap();
         let line = &line[..count];
@@ -440,7 +437,7 @@ mod tests {
             line,
             "g1 000000000000000000000000000000ab 1764500000000000 3000000000 a key/with ä\n".as_bytes()
         );
-        assert_eq!(heard(&line[..count - 1]), Some((key, Owner::from_id(0xab), grant)));
+        assert_eq!(parse_line(&line[..count - 1]), Some((key, Owner::from_id(0xab), grant)));
         for bad in [
             "",
             "\n",
@@ -449,7 +446,7 @@ mod tests {
             "g2 000000000000000000000000000000ab 1 2 k",
             "g1 000000000000000000000000000000ab 1 2 ",
         ] {
-            assert_eq!(heard(bad.as_bytes()), None, "{bad}");
+            assert_eq!(parse_line(bad.as_bytes()), None, "{bad}");
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::time::{Moment, since_1970};
 const VERSION: i64 = 1;
 /// Says in the file's head that it is one of Tenure's: "TENU".
 const APPLICATION: i64 = 0x5445_4e55;
-/// How long SQLite waits for its lock in one go. Whoever waits for an answer has a limit of his own.
+/// How long SQLite waits for its lock in one go. Each caller has a time limit of its own.
 const BUSY: Duration = Duration::from_millis(250);
 /// How long opening may wait for others.
 const OPENING: Duration = Duration::from_secs(2);
@@ -67,10 +67,10 @@ const SHARED_FILE_SYSTEMS: [(u32, &str); 17] = [
 /// An open database.
 pub(super) struct Database {
     pub(super) connection: Connection,
-    /// Where it really is: all who use it by whatever name meet there.
+    /// The canonical path, the same for all clients whatever name they use.
     pub(super) path: PathBuf,
     identity: (u64, u64),
-    /// The boot of the machine to which its times belong, by the id that whoever came first knows it by.
+    /// The boot of the machine to which the file's times belong, by the boot id of the first client.
     pub(super) boot: Boot,
 }
 
@@ -87,8 +87,8 @@ impl Database {
         }
         refuse_shared(&folder)?;
         refuse_without_rights(&given)?;
-        // SQLite lets nobody else write what it makes, whatever the umask says. A node, since closing a file would let go of every lock
-        // that this process has on it.
+        // A file that SQLite creates is writable by its owner only, whatever the umask. `mknodat` opens nothing: closing a
+        // descriptor would release every lock that this process has on the file.
         let _ = mknodat(CWD, &given, FileType::RegularFile, Mode::from_raw_mode(0o666), 0);
         let failed = |error: rusqlite::Error| explain(error, &given);
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
@@ -112,8 +112,8 @@ impl Database {
         Ok(database)
     }
 
-    /// Makes the tables, and removes what was held in an earlier boot of the machine. Called when others can see that `me`
-    /// lives.
+    /// Creates the tables, and removes the holds of an earlier boot of the machine. Called once other clients can see that `me`
+    /// is alive.
     pub(super) fn begin(&mut self, folder: &Folder, me: ClientId) -> Result<()> {
         let path = self.path.clone();
         let failed = |error: rusqlite::Error| explain(error, &path);
@@ -184,7 +184,7 @@ impl Database {
             "SELECT count(*) FROM sqlite_master WHERE name NOT IN ('state', 'holds', 'places', 'notes')
                       AND name NOT LIKE 'places_by_owner' AND name NOT LIKE 'sqlite_%'";
         let foreign: i64 = self.connection.query_row(tables, [], |row| row.get(0)).map_err(failed)?;
-        // Between the two questions somebody may have made the tables.
+        // Another client may have created the tables between the two queries.
         if foreign == 0 || self.number("application_id").map_err(failed)? == APPLICATION {
             return Ok(());
         }
@@ -210,7 +210,7 @@ impl Database {
 
     /// Nothing that was held before the machine started can be held now, and its times are of another clock.
     ///
-    /// Containers may have a boot id each, on one kernel. A client that lives proves that it is the same: then the id stays.
+    /// Containers on one kernel may have a boot id each. A live client proves that the boot is the same: then the id stays.
     fn forget_other_boots(&mut self, folder: &Folder, me: ClientId) -> rusqlite::Result<()> {
         let stored = |connection: &Connection| {
             connection.query_row("SELECT boot FROM state", [], |row| row.get::<_, String>(0))
@@ -229,14 +229,14 @@ impl Database {
         forgetting.commit()
     }
 
-    /// Whether the file is still the one that its name leads to. SQLite would go on with one that was
-    /// deleted, and nobody else would see what is written there.
+    /// Whether the path still leads to the open file. SQLite would continue with a deleted file, and no other client would see
+    /// its writes.
     pub(super) fn is_in_place(&self) -> bool {
         rustix::fs::stat(&self.path).is_ok_and(|there| (there.st_dev, there.st_ino) == self.identity)
     }
 }
 
-/// Names at once all that the user may not write, where another one has made it.
+/// Fails with one error that names all files that this user may not write, for example because another user made them.
 fn refuse_without_rights(given: &Path) -> Result<()> {
     let file = std::fs::canonicalize(given).unwrap_or_else(|_| given.to_owned());
     let folder = file.parent().unwrap_or(Path::new("/"));
@@ -355,7 +355,7 @@ impl From<Error> for Trouble {
     }
 }
 
-/// What a step answers.
+/// The result of a step.
 pub(super) type Step<T> = Result<T, Trouble>;
 
 /// Whether another process has the lock of the database.

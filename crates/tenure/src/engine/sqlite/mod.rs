@@ -1,9 +1,8 @@
 //! A file, shared by the processes of one machine. No server.
 //!
-//! Holds and queues are rows of a SQLite database; what is asked at the same time is one transaction. A
-//! release hands the key to the head of the queue and tells it through a pipe. Beside its term a hold hangs
-//! on the life of its client's process, by a lock of `flock(2)` that the kernel lets go of when that ends. See
-//! `docs/engines/sqlite.md`.
+//! Holds and queues are rows of a SQLite database; concurrent requests share one transaction. A release hands the key to the
+//! head of the queue and notifies it through a pipe. Beside its term, a hold is tied to the life of its client's process by a
+//! `flock(2)` lock, which the kernel releases on exit. See `docs/engines/sqlite.md`.
 
 mod clients;
 mod database;
@@ -34,7 +33,7 @@ use crate::background::Background;
 use crate::engine::driver;
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Key;
-use crate::promises::{Ends, Promises, Wakes as Told};
+use crate::promises::{Ends, Promises, Wakes as WakeKind};
 use crate::time::since_1970;
 
 const ENGINE: &str = "sqlite";
@@ -42,7 +41,7 @@ const SHORTEST_TERM: Duration = Duration::from_millis(100);
 const LONGEST_TERM: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Clients that may wait for one key.
 const LONGEST_QUEUE: usize = 4096;
-/// How long a request waits for the database: only others that write hold it up.
+/// How long a request waits for the database: only other writers delay it.
 const LIMIT: Duration = Duration::from_secs(2);
 /// How long a renewal waits. It can be repeated at any time.
 const RENEWAL_LIMIT: Duration = Duration::from_millis(500);
@@ -71,9 +70,9 @@ pub struct Sqlite {
     queue: Arc<Queue>,
     wakes: Arc<Wakes>,
     background: Background,
-    /// `None` only while it is dropped.
+    /// `None` only during drop.
     liveness: Option<OwnedFd>,
-    /// Ends with the thread at the database.
+    /// Disconnects when the worker thread ends.
     ended: Mutex<mpsc::Receiver<()>>,
 }
 
@@ -125,27 +124,27 @@ impl Sqlite {
         Ok(Sqlite { path, longest_term, queue, wakes, background, liveness, ended })
     }
 
-    /// The open file on which the life of this client rests.
+    /// The open file whose lock shows that this client is alive.
     ///
     /// A copy of it that another process inherits keeps the client's holds, within their terms, until every
     /// copy is closed; then all of them are free at once. It is closed on `exec` unless that is changed on
     /// the copy.
     ///
     /// # Panics
-    /// Never: it is there as long as the engine.
+    /// Never: the file is open as long as the engine exists.
     pub fn liveness(&self) -> BorrowedFd<'_> {
         self.liveness.as_ref().map(AsFd::as_fd).expect("it is taken only by dropping")
     }
 
-    /// The file, as all who use it find it.
+    /// The canonical path of the file, the same for all its clients.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Asks the database's thread. Renewals come first, and their timer runs with them: requests that are stuck must not hold
-    /// them up. Dropping the future takes nothing back.
-    async fn ask<T: Send + 'static>(
+    /// Sends a request to the worker thread. Renewals come first, and their timer runs on the renewer's runtime: stuck requests
+    /// must not delay them. Dropping the future does not cancel the request.
+    async fn submit<T: Send + 'static>(
         &self,
         is_renewal: bool,
         work: impl FnMut(&mut Transaction<'_>) -> Step<T> + Send + 'static,
@@ -154,15 +153,15 @@ impl Sqlite {
             true => (self.background.renewals(), RENEWAL_LIMIT),
             false => (self.background.requests(), LIMIT),
         };
-        let asked = self.queue.ask(is_renewal, work)?;
+        let submitted = self.queue.submit(is_renewal, work)?;
         let answer = tokio::select! {
             biased;
-            answer = asked.answer => Ok(answer),
+            answer = submitted.answer => Ok(answer),
             () = patience(runtime, limit) => Err(()),
         };
         match answer {
             Ok(Ok(answer)) => answer,
-            Ok(Err(_)) if asked.stage.was_begun() => {
+            Ok(Err(_)) if submitted.stage.was_begun() => {
                 Err(Error::new(ErrorKind::Internal, "the thread at the database failed").maybe())
             }
             Ok(Err(_)) => Err(Error::new(ErrorKind::Closed, "the client was closed")),
@@ -170,13 +169,13 @@ impl Sqlite {
                 let what = format!("{} could not be written for {limit:?}", self.path.display());
                 let error = Error::new(ErrorKind::Unavailable, what)
                     .advice("look for a process that is stopped in the middle of a write, or a slow disk");
-                Err(if asked.stage.abandon() { error } else { error.maybe() })
+                Err(if submitted.stage.abandon() { error } else { error.maybe() })
             }
         }
     }
 }
 
-/// Opens everything, on the thread that will work with it.
+/// Opens the database and the client's files, on the worker thread.
 fn prepare(path: &Path, boot: Boot, clock: StoreClock, background: &Background) -> Result<(Worker, OwnedFd)> {
     let mut database = Database::open(path, &boot)?;
     let beside = |error| explain_io(error, "no files of clients can be made beside", &database.path);
@@ -197,17 +196,17 @@ fn prepare(path: &Path, boot: Boot, clock: StoreClock, background: &Background) 
 impl Drop for Sqlite {
     fn drop(&mut self) {
         self.queue.leave();
-        // From here on the client is dead for all others, unless a copy lives.
+        // From here on other clients see this one as dead, unless a copy of the file is open.
         self.liveness = None;
         self.wakes.close();
         self.queue.close();
-        // What the program leaves behind when it ends before that is removed by the next client.
+        // If the program exits before the worker is done, the next client removes what is left.
         let _ = self.ended.get_mut().unwrap_or_else(PoisonError::into_inner).recv_timeout(LEAVING);
     }
 }
 
-/// Is over after `limit`, by a timer of one of the client's own runtimes: the caller's may have none. Never, once
-/// that runtime has ended; then the database's own limits are left.
+/// Resolves after `limit`, by a timer of one of the client's own runtimes: the caller's may have none. Never resolves once that
+/// runtime has shut down; then only the database's own limits apply.
 async fn patience(runtime: &Handle, limit: Duration) {
     let mut timer = JoinSet::new();
     timer.spawn_on(async move { tokio::time::sleep(limit).await }, runtime);
@@ -220,10 +219,9 @@ fn named(operation: &'static str) -> impl Fn(Error) -> Error {
     move |error| error.operation(operation).engine(ENGINE)
 }
 
-/// How its URLs are written.
 pub(super) const URLS: &[&str] = &["sqlite:PATH"];
 
-/// What it promises, unless `max_ttl` makes the longest term shorter.
+/// The engine's promises, unless `max_ttl` makes the longest term shorter.
 pub(super) fn promises() -> Promises {
     Promises {
         engine: ENGINE,
@@ -231,7 +229,7 @@ pub(super) fn promises() -> Promises {
         permits: true,
         converts: true,
         fifo: true,
-        wakes: Told::Push,
+        wakes: WakeKind::Push,
         notes: true,
         ends: Ends::Process,
         token: "one counter in the file, never below the wall clock in microseconds. Tokens grow as long as that \
@@ -258,19 +256,19 @@ impl driver::Driver for Sqlite {
                     explain_io(error, "no pipe for wakes can be made beside", &self.path)
                 })?),
             };
-        let (asks, owner, queue) = (claim.clone(), claim.owner, self.queue.clone());
+        let (request, owner, queue) = (claim.clone(), claim.owner, self.queue.clone());
         let work = move |transaction: &mut Transaction<'_>| {
             queue.refuse_if_leaving()?;
-            transaction.claim(&asks)
+            transaction.claim(&request)
         };
-        match self.ask(false, work).await? {
+        match self.submit(false, work).await? {
             (Answer::Busy(busy), before) => {
                 self.wakes.watch(owner, before);
                 let mailbox = mailbox.filter(|_| busy.ahead.is_some());
                 Ok(Answer::Busy(Busy { wake: mailbox.map_or_else(Wake::never, Wake::new), ..busy }))
             }
             (granted, _) => {
-                // Whatever was told of an earlier hold is out of date.
+                // Any notification of an earlier grant is out of date.
                 self.wakes.forget(owner);
                 Ok(granted)
             }
@@ -278,12 +276,12 @@ impl driver::Driver for Sqlite {
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
-        let asks = stakes.to_vec();
+        let request = stakes.to_vec();
         let renew = move |transaction: &mut Transaction<'_>| {
-            asks.iter().map(|stake| transaction.renew(stake)).collect::<Step<Vec<_>>>()
+            request.iter().map(|stake| transaction.renew(stake)).collect::<Step<Vec<_>>>()
         };
-        let answers = self.ask(true, renew).await?;
-        let heard = |(stake, (renewed, before)): (&Stake, _)| {
+        let answers = self.submit(true, renew).await?;
+        let track = |(stake, (renewed, before)): (&Stake, _)| {
             match &renewed {
                 Renewed::Waiting(_) => self.wakes.watch(stake.owner, before),
                 Renewed::Lost => self.wakes.forget(stake.owner),
@@ -291,33 +289,33 @@ impl driver::Driver for Sqlite {
             }
             renewed
         };
-        Ok(stakes.iter().zip(answers).map(heard).collect())
+        Ok(stakes.iter().zip(answers).map(track).collect())
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {
-        let (asks, wakes) = (stake.clone(), self.wakes.clone());
+        let (request, wakes) = (stake.clone(), self.wakes.clone());
         let release = move |transaction: &mut Transaction<'_>| {
-            // Not before: what is handed over to somebody unknown is given back, and would not be found here.
-            wakes.forget(asks.owner);
-            transaction.release(&asks)
+            // Not earlier: a grant to an unknown owner is released at once, and this release would then not find it.
+            wakes.forget(request.owner);
+            transaction.release(&request)
         };
-        self.ask(false, release).await
+        self.submit(false, release).await
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        let (asks, record) = (stake.clone(), record.clone());
-        self.ask(false, move |transaction| transaction.note(&asks, &record)).await
+        let (request, record) = (stake.clone(), record.clone());
+        self.submit(false, move |transaction| transaction.note(&request, &record)).await
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        let asks = key.clone();
-        let view = self.ask(false, move |transaction| transaction.look(&asks)).await?;
+        let request = key.clone();
+        let view = self.submit(false, move |transaction| transaction.look(&request)).await?;
         Ok(View { wake: super::look_again(&self.background), ..view })
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
         let starts_with = starts_with.to_owned();
-        self.ask(false, move |transaction| transaction.list(&starts_with, after.as_ref())).await
+        self.submit(false, move |transaction| transaction.list(&starts_with, after.as_ref())).await
     }
 
     async fn time(&self, _key: &Key) -> Result<Duration> {

@@ -16,7 +16,7 @@ use crate::time::Moment;
 /// Nothing ends or is renewed by itself, however slow the machine is.
 const LONG: Duration = Duration::from_secs(3600);
 
-/// The machine's clock, and what it ran on beside.
+/// The machine's clock, plus the simulated time in suspend.
 #[derive(Debug, Default)]
 struct Suspended(AtomicU64);
 
@@ -32,18 +32,18 @@ impl Clock for Suspended {
     }
 }
 
-struct Place {
+struct Fixture {
     folder: TempDir,
     clock: Arc<Suspended>,
     background: Background,
 }
 
-impl Place {
-    fn new() -> Place {
+impl Fixture {
+    fn new() -> Fixture {
         let folder = tempfile::Builder::new().prefix("tenure-sqlite-").tempdir().unwrap();
         let clock = Arc::new(Suspended::default());
         let background = Background::on_this_runtime_with(1, clock.clone());
-        Place { folder, clock, background }
+        Fixture { folder, clock, background }
     }
 
     fn path(&self) -> PathBuf {
@@ -64,7 +64,7 @@ impl Place {
         Claim { key, owner, mode: Mode::Exclusive, term: LONG, value: Vec::new(), join: false }
     }
 
-    /// As somebody does who cleans up.
+    /// Deletes the database as a user's cleanup would.
     fn delete(&self) {
         for end in ["", "-wal", "-shm"] {
             let _ = std::fs::remove_file(format!("{}{end}", self.path().display()));
@@ -85,66 +85,66 @@ async fn is_busy(engine: &Sqlite, claim: &Claim) -> bool {
 
 #[tokio::test]
 async fn r1_terms_run_on_while_the_machine_is_suspended() {
-    let place = Place::new();
-    let engine = Arc::new(place.open().await);
-    let holder = Tenure::with_background(engine.clone(), place.background.clone());
+    let fixture = Fixture::new();
+    let engine = Arc::new(fixture.open().await);
+    let holder = Tenure::with_background(engine.clone(), fixture.background.clone());
     let lease = holder.mutex("a/key").ttl(LONG).acquire().await.unwrap();
-    let (other, claim) = (place.open().await, place.claim());
+    let (other, claim) = (fixture.open().await, fixture.claim());
     // Less than a third: no renewal is due yet.
-    place.clock.sleep(LONG / 4);
+    fixture.clock.sleep(LONG / 4);
     assert!(lease.is_held());
     assert!(is_busy(&other, &claim).await);
     // From here on nothing was renewed in time: the renewer was suspended, too.
-    place.clock.sleep(LONG);
+    fixture.clock.sleep(LONG);
     assert!(!lease.is_held(), "valid after its term");
     let next = granted(&other, &claim).await;
     assert!(next.raw > lease.raw_token());
     assert_eq!(tokio::time::timeout(LONG / 10, lease.lost()).await.unwrap(), LossCause::Expired);
 }
 
-/// As a process leaves it that was killed with the machine.
-fn leave_behind(place: &Place, key: &str, client: u128) {
-    let database = rusqlite::Connection::open(place.path()).unwrap();
+/// Inserts a hold as left by a process that died with the machine.
+fn leave_behind(fixture: &Fixture, key: &str, client: u128) {
+    let database = rusqlite::Connection::open(fixture.path()).unwrap();
     let hold = "INSERT INTO holds VALUES (?1, ?2, 1, 0, 0, ?3, 9000000000000000000, 1, 'somebody', 0, x'')";
-    let (owner, client) = (place.background.owner().id().to_be_bytes(), client.to_be_bytes());
+    let (owner, client) = (fixture.background.owner().id().to_be_bytes(), client.to_be_bytes());
     database.execute(hold, (key, &owner[..], &client[..])).unwrap();
 }
 
 #[tokio::test]
 async fn what_was_held_in_another_boot_is_over() {
-    let place = Place::new();
-    let before = place.open_in("before").await;
-    let first = granted(&before, &place.claim()).await;
+    let fixture = Fixture::new();
+    let before = fixture.open_in("before").await;
+    let first = granted(&before, &fixture.claim()).await;
     drop(before);
-    leave_behind(&place, "a/key", 7);
-    std::fs::write(place.folder.path().join(format!("locks.sqlite.clients/{:032x}", 7)), "").unwrap();
-    let after = place.open_in("after").await;
-    let next = granted(&after, &place.claim()).await;
+    leave_behind(&fixture, "a/key", 7);
+    std::fs::write(fixture.folder.path().join(format!("locks.sqlite.clients/{:032x}", 7)), "").unwrap();
+    let after = fixture.open_in("after").await;
+    let next = granted(&after, &fixture.claim()).await;
     assert!(next.raw > first.raw, "{next:?} after {first:?}");
 }
 
-/// A file that cannot be opened may be that of somebody who lives: in a container, as another user.
+/// A file that cannot be opened may belong to a live client: in a container, or of another user.
 #[tokio::test]
 async fn whoever_cannot_be_asked_keeps_what_he_has() {
-    let place = Place::new();
-    drop(place.open_in("before").await);
-    leave_behind(&place, "a/key", 7);
-    let file = place.folder.path().join(format!("locks.sqlite.clients/{:032x}", 7));
+    let fixture = Fixture::new();
+    drop(fixture.open_in("before").await);
+    leave_behind(&fixture, "a/key", 7);
+    let file = fixture.folder.path().join(format!("locks.sqlite.clients/{:032x}", 7));
     std::os::unix::fs::symlink(&file, &file).unwrap();
-    let after = place.open_in("after").await;
-    assert!(is_busy(&after, &place.claim()).await);
+    let after = fixture.open_in("after").await;
+    assert!(is_busy(&after, &fixture.claim()).await);
 }
 
 /// Containers on one kernel may have a boot id each. They exclude each other, in whatever order they come and go.
 #[tokio::test]
 async fn containers_with_boot_ids_of_their_own_share_a_file() {
-    let place = Place::new();
-    let mut engine = place.open_in("0").await;
+    let fixture = Fixture::new();
+    let mut engine = fixture.open_in("0").await;
     for round in 1..20 {
-        let held = place.claim();
+        let held = fixture.claim();
         granted(&engine, &held).await;
-        let other = place.open_in(&round.to_string()).await;
-        assert!(is_busy(&other, &place.claim()).await, "two hold in round {round}");
+        let other = fixture.open_in(&round.to_string()).await;
+        assert!(is_busy(&other, &fixture.claim()).await, "two hold in round {round}");
         assert!(matches!(engine.renew(&[held.stake()]).await[..], [Renewed::Kept(_)]));
         assert_eq!(engine.release(&held.stake()).await.unwrap(), Released::Released);
         engine = other;
@@ -153,24 +153,24 @@ async fn containers_with_boot_ids_of_their_own_share_a_file() {
 
 #[tokio::test]
 async fn r6_numbers_grow_whatever_becomes_of_the_file() {
-    let place = Place::new();
-    let (mut last, mut engine) = (0, place.open().await);
+    let fixture = Fixture::new();
+    let (mut last, mut engine) = (0, fixture.open().await);
     for round in 0..12 {
-        let claim = place.claim();
+        let claim = fixture.claim();
         let raw = granted(&engine, &claim).await.raw;
         assert!(raw > last, "{raw} after {last} in round {round}");
         last = raw;
         assert_eq!(engine.release(&claim.stake()).await.unwrap(), Released::Released);
         match round % 4 {
-            0 => place.delete(),
-            1 => std::fs::remove_file(place.path()).unwrap(),
+            0 => fixture.delete(),
+            1 => std::fs::remove_file(fixture.path()).unwrap(),
             2 => {
                 drop(engine);
-                place.delete();
-                engine = place.open().await;
+                fixture.delete();
+                engine = fixture.open().await;
             }
             _ => {
-                let raw = rusqlite::Connection::open(place.path()).unwrap();
+                let raw = rusqlite::Connection::open(fixture.path()).unwrap();
                 raw.execute_batch("DELETE FROM holds; UPDATE state SET raw = 0").unwrap();
             }
         }
@@ -179,13 +179,13 @@ async fn r6_numbers_grow_whatever_becomes_of_the_file() {
 
 #[tokio::test]
 async fn a_file_that_goes_under_its_clients_is_told_and_made_anew() {
-    let place = Place::new();
-    let (one, two) = (place.open().await, place.open().await);
-    let held = place.claim();
+    let fixture = Fixture::new();
+    let (one, two) = (fixture.open().await, fixture.open().await);
+    let held = fixture.claim();
     let first = granted(&one, &held).await;
-    place.delete();
+    fixture.delete();
     assert!(matches!(one.renew(&[held.stake()]).await[..], [Renewed::Lost]));
-    let next = place.claim();
+    let next = fixture.claim();
     assert!(granted(&two, &next).await.raw > first.raw);
     // Both see the same new file.
     assert!(is_busy(&one, &held).await);
@@ -194,35 +194,35 @@ async fn a_file_that_goes_under_its_clients_is_told_and_made_anew() {
 
 #[tokio::test]
 async fn a_file_that_cannot_be_made_anew_is_an_error_until_it_can() {
-    let place = Place::new();
-    let engine = place.open().await;
-    let away = place.folder.path().with_extension("away");
-    std::fs::rename(place.folder.path(), &away).unwrap();
-    let error = engine.claim(&place.claim()).await.unwrap_err();
+    let fixture = Fixture::new();
+    let engine = fixture.open().await;
+    let away = fixture.folder.path().with_extension("away");
+    std::fs::rename(fixture.folder.path(), &away).unwrap();
+    let error = engine.claim(&fixture.claim()).await.unwrap_err();
     assert!(error.to_string().starts_with("claim \"a/key\" on sqlite: there is no folder"), "{error}");
     assert!(!error.may_have_taken_effect());
-    std::fs::rename(&away, place.folder.path()).unwrap();
-    granted(&engine, &place.claim()).await;
+    std::fs::rename(&away, fixture.folder.path()).unwrap();
+    granted(&engine, &fixture.claim()).await;
 }
 
-/// They were asked for before it, while somebody else writes, and are more than one batch.
+/// The claims are queued before the renewal, while another connection writes, and fill more than one batch.
 #[tokio::test(start_paused = true)]
 async fn r16_a_renewal_passes_claims_that_wait() {
     // A paused clock does not move while a task blocks: no time limit ends.
     let (_until_the_end, end) = std::sync::mpsc::channel::<()>();
     tokio::task::spawn_blocking(move || end.recv());
-    let place = Place::new();
-    let engine = Arc::new(place.open().await);
-    let held = place.claim();
+    let fixture = Fixture::new();
+    let engine = Arc::new(fixture.open().await);
+    let held = fixture.claim();
     granted(&engine, &held).await;
-    let slow = rusqlite::Connection::open(place.path()).unwrap();
+    let slow = rusqlite::Connection::open(fixture.path()).unwrap();
     slow.execute_batch("BEGIN IMMEDIATE").unwrap();
     // Tasks go on in the order in which they were answered, however slow the machine is.
     let answered = Arc::new(AtomicUsize::new(0));
     let mut claims = Vec::new();
     for number in 0..600 {
         let (engine, key) = (engine.clone(), Key::new(format!("behind/{number}")).unwrap());
-        let (claim, answered) = (Claim { key, ..place.claim() }, answered.clone());
+        let (claim, answered) = (Claim { key, ..fixture.claim() }, answered.clone());
         claims.push(tokio::spawn(async move {
             let _ = engine.claim(&claim).await;
             answered.fetch_add(1, Ordering::Relaxed);
@@ -243,32 +243,32 @@ async fn r16_a_renewal_passes_claims_that_wait() {
 
 #[tokio::test]
 async fn r3_a_request_that_nobody_could_take_up_is_given_up_for_certain() {
-    let place = Place::new();
-    let engine = place.open().await;
-    let slow = rusqlite::Connection::open(place.path()).unwrap();
+    let fixture = Fixture::new();
+    let engine = fixture.open().await;
+    let slow = rusqlite::Connection::open(fixture.path()).unwrap();
     slow.execute_batch("BEGIN IMMEDIATE").unwrap();
-    let claim = place.claim();
+    let claim = fixture.claim();
     let error = engine.claim(&claim).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(!error.may_have_taken_effect() && error.to_string().contains("could not be written"), "{error}");
     slow.execute_batch("ROLLBACK").unwrap();
-    let other = place.open().await;
-    granted(&other, &place.claim()).await;
+    let other = fixture.open().await;
+    granted(&other, &fixture.claim()).await;
     assert_eq!(engine.release(&claim.stake()).await.unwrap(), Released::WasLost);
 }
 
 #[tokio::test]
 async fn r16_a_flight_that_fails_changes_nothing_and_its_members_go_alone() {
-    let place = Place::new();
-    let engine = Arc::new(place.open().await);
-    let slow = rusqlite::Connection::open(place.path()).unwrap();
+    let fixture = Fixture::new();
+    let engine = Arc::new(fixture.open().await);
+    let slow = rusqlite::Connection::open(fixture.path()).unwrap();
     let refuse =
         "CREATE TRIGGER no BEFORE INSERT ON holds WHEN NEW.key = 'bad' BEGIN SELECT RAISE(ABORT, 'no'); END";
     slow.execute_batch(refuse).unwrap();
     slow.execute_batch("BEGIN IMMEDIATE").unwrap();
     let mut asked = Vec::new();
     for key in ["good", "bad", "well"] {
-        let claim = Claim { key: Key::new(key).unwrap(), ..place.claim() };
+        let claim = Claim { key: Key::new(key).unwrap(), ..fixture.claim() };
         let engine = engine.clone();
         asked.push(tokio::spawn(async move { engine.claim(&claim).await }));
     }
@@ -287,33 +287,33 @@ async fn r16_a_flight_that_fails_changes_nothing_and_its_members_go_alone() {
     assert_eq!(holds, 2);
 }
 
-/// The files of clients are gone: nobody's death is seen and nobody is told, so the terms and the refreshes of
-/// places decide, as with a store that knows no better.
+/// The clients' files are gone: deaths are not detected and waiters are not notified, so terms and refreshes decide, as on a
+/// store without liveness checks.
 #[tokio::test]
 async fn without_the_clients_files_terms_and_refreshes_decide() {
-    let place = Place::new();
-    let (one, two) = (place.open().await, place.open().await);
-    let (held, waits) = (place.claim(), Claim { join: true, ..place.claim() });
+    let fixture = Fixture::new();
+    let (one, two) = (fixture.open().await, fixture.open().await);
+    let (held, waits) = (fixture.claim(), Claim { join: true, ..fixture.claim() });
     granted(&one, &held).await;
     let Ok(Answer::Busy(_busy)) = two.claim(&waits).await else { panic!("it is held") };
-    std::fs::remove_dir_all(format!("{}.clients", place.path().display())).unwrap();
+    std::fs::remove_dir_all(format!("{}.clients", fixture.path().display())).unwrap();
     assert!(matches!(two.renew(&[waits.stake()]).await[..], [Renewed::Waiting(_)]));
     assert!(matches!(one.renew(&[held.stake()]).await[..], [Renewed::Kept(_)]));
     assert_eq!(one.release(&held.stake()).await.unwrap(), Released::Released);
     assert!(matches!(two.renew(&[waits.stake()]).await[..], [Renewed::Kept(_)]));
-    // One who comes now makes the folder anew.
-    assert!(is_busy(&place.open().await, &place.claim()).await);
+    // A new client recreates the folder.
+    assert!(is_busy(&fixture.open().await, &fixture.claim()).await);
 }
 
 #[tokio::test]
 async fn a_client_with_nothing_left_removes_its_files_though_a_copy_of_its_liveness_is_open() {
-    let place = Place::new();
-    let engine = place.open().await;
-    let claim = Claim { join: true, ..place.claim() };
+    let fixture = Fixture::new();
+    let engine = fixture.open().await;
+    let claim = Claim { join: true, ..fixture.claim() };
     granted(&engine, &claim).await;
-    assert!(is_busy(&engine, &Claim { join: true, ..place.claim() }).await);
+    assert!(is_busy(&engine, &Claim { join: true, ..fixture.claim() }).await);
     let copy = engine.liveness().try_clone_to_owned().unwrap();
-    let folder = format!("{}.clients", place.path().display());
+    let folder = format!("{}.clients", fixture.path().display());
     assert_eq!(std::fs::read_dir(&folder).unwrap().count(), 2);
     for owner in engine.look(&claim.key).await.unwrap().waiters {
         let _ = engine.release(&Claim { owner, ..claim.clone() }.stake()).await.unwrap();
@@ -327,12 +327,12 @@ async fn a_client_with_nothing_left_removes_its_files_though_a_copy_of_its_liven
 /// Another client finds us dead and removes our files before our claim has had its turn.
 #[tokio::test]
 async fn a_claim_that_is_queued_when_the_client_ends_is_not_made() {
-    let place = Place::new();
-    let engine = Arc::new(place.open().await);
+    let fixture = Fixture::new();
+    let engine = Arc::new(fixture.open().await);
     let (folder, queue) = (Folder::of(engine.path()).unwrap(), engine.queue.clone());
-    let slow = rusqlite::Connection::open(place.path()).unwrap();
+    let slow = rusqlite::Connection::open(fixture.path()).unwrap();
     slow.execute_batch("BEGIN IMMEDIATE").unwrap();
-    let (claiming, claim) = (engine.clone(), place.claim());
+    let (claiming, claim) = (engine.clone(), fixture.claim());
     let asked = tokio::spawn(async move { claiming.claim(&claim).await });
     tokio::time::sleep(Duration::from_millis(20)).await;
     asked.abort();
@@ -351,19 +351,19 @@ async fn a_claim_that_is_queued_when_the_client_ends_is_not_made() {
 
 #[tokio::test]
 async fn a_pipe_that_was_made_before_something_failed_is_taken_again() {
-    let place = Place::new();
-    let engine = place.open().await;
+    let fixture = Fixture::new();
+    let engine = fixture.open().await;
     let (folder, id) = (Folder::of(engine.path()).unwrap(), engine.wakes.me().id);
     drop(folder.make_wakes(id).unwrap());
-    let (held, waits) = (place.claim(), Claim { join: true, ..place.claim() });
+    let (held, waits) = (fixture.claim(), Claim { join: true, ..fixture.claim() });
     granted(&engine, &held).await;
     assert!(is_busy(&engine, &waits).await);
 }
 
 #[tokio::test]
 async fn a_client_that_is_being_made_is_not_taken_for_dead() {
-    let place = Place::new();
-    let engine = place.open().await;
+    let fixture = Fixture::new();
+    let engine = fixture.open().await;
     let folder = Folder::of(engine.path()).unwrap();
     let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
     let (sweeper, stopped) = (folder.clone(), stop.clone());
@@ -373,7 +373,7 @@ async fn a_client_that_is_being_made_is_not_taken_for_dead() {
         }
     });
     for _ in 0..2_000 {
-        let (id, file) = folder.register(&place.background).unwrap();
+        let (id, file) = folder.register(&fixture.background).unwrap();
         assert!(!folder.is_dead(id));
         assert!(folder.dead().iter().all(|dead| *dead != id));
         drop(file);
@@ -381,7 +381,7 @@ async fn a_client_that_is_being_made_is_not_taken_for_dead() {
     stop.store(true, Ordering::SeqCst);
     sweeping.join().unwrap();
     let owner = Owner::from_id(1);
-    granted(&engine, &Claim { owner, ..place.claim() }).await;
+    granted(&engine, &Claim { owner, ..fixture.claim() }).await;
     folder.dead().into_iter().for_each(|client| folder.remove(client));
     assert_eq!(std::fs::read_dir(format!("{}.clients", engine.path().display())).unwrap().count(), 1);
 }

@@ -1,7 +1,7 @@
-//! One transaction: every question of the engine, in terms of rows.
+//! One transaction: every request of the engine, in terms of rows.
 //!
-//! It is what the memory engine does under its lock. Before it answers about a key, what has run out is gone
-//! and who can enter has entered.
+//! A transaction does what the memory engine does under its lock. Before it replies about a key, it removes expired holds and
+//! admits the waiters that fit.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -28,46 +28,46 @@ const WATCHED: usize = 64;
 const PAGE: usize = 1000;
 /// Holds looked at in one step of the sweep.
 const SWEEP: usize = 16;
-/// Up to here it is counted how many wait before a place.
+/// Up to this length, the waiters ahead of a queue entry are counted exactly.
 const COUNTED: i64 = 256;
 
-/// Who asks.
+/// This client.
 pub(super) struct Me {
     pub(super) id: ClientId,
     pub(super) folder: Folder,
     pub(super) host: String,
 }
 
-/// A hand-over, to be told once it is committed.
-pub(super) struct Told {
+/// A hand-over, to be sent once the transaction has committed.
+pub(super) struct Notification {
     pub(super) to: To,
     pub(super) key: Key,
     pub(super) owner: Owner,
     pub(super) grant: Grant,
 }
 
-/// Whom it is told.
+/// The receiver of a notification.
 pub(super) enum To {
     /// A waiter of this client.
     Us,
-    /// One of another client.
+    /// A waiter of another client.
     Other(Arc<OwnedFd>),
 }
 
-/// Other clients whose end lets somebody in. None where nobody is in the way.
+/// Other clients whose death may admit a waiter. Empty if nothing blocks it.
 pub(super) type Before = Vec<ClientId>;
 
-/// How far the removal of what ran out has come.
+/// How far the sweep of expired rows has come.
 #[derive(Default)]
 pub(super) struct Swept {
     holds: String,
     queues: String,
 }
 
-/// Who holds a key, and who is the next, once all who can enter have.
+/// The holders of a key and the next waiter, after all waiters that fit were admitted.
 struct Settled {
     holds: Vec<Held>,
-    head: Option<Place>,
+    head: Option<Waiter>,
 }
 
 /// One transaction.
@@ -77,11 +77,11 @@ pub(super) struct Transaction<'a> {
     boot: &'a Boot,
     now: i64,
     counter: Option<u64>,
-    /// What was found out about other clients.
+    /// Cached liveness of other clients.
     dead: HashMap<ClientId, bool>,
-    /// Kept until the commit: one of each client, however much it is handed.
+    /// Kept until the commit: one pipe per client, however many grants it gets.
     pipes: HashMap<ClientId, Arc<OwnedFd>>,
-    pub(super) told: Vec<Told>,
+    pub(super) notifications: Vec<Notification>,
     /// Clients that were found dead; their files can go once this is committed.
     pub(super) buried: Vec<ClientId>,
 }
@@ -93,17 +93,17 @@ impl Settled {
 
     fn in_use(&self, owner: Owner) -> Option<Mode> {
         let holders = self.holds.iter().map(|held| (held.owner, held.mode));
-        admission::in_use(holders.chain(self.head.iter().map(|place| (place.owner, place.mode))), owner)
+        admission::in_use(holders.chain(self.head.iter().map(|waiter| (waiter.owner, waiter.mode))), owner)
     }
 }
 
 impl<'a> Transaction<'a> {
     pub(super) fn new(rows: Batched<'a>, me: &'a Me, boot: &'a Boot, now: i64) -> Transaction<'a> {
-        let (dead, pipes, told, buried) = (HashMap::new(), HashMap::new(), Vec::new(), Vec::new());
-        Transaction { rows, me, boot, now, counter: None, dead, pipes, told, buried }
+        let (dead, pipes, notifications, buried) = (HashMap::new(), HashMap::new(), Vec::new(), Vec::new());
+        Transaction { rows, me, boot, now, counter: None, dead, pipes, notifications, buried }
     }
 
-    /// Writes what is written once for all that were in it.
+    /// Writes the counter, once for the whole batch.
     pub(super) fn finish(&mut self) -> Step<()> {
         if let Some(raw) = self.counter {
             self.rows.set_counter(raw)?;
@@ -142,26 +142,26 @@ impl<'a> Transaction<'a> {
         client != me.id && *self.dead.entry(client).or_insert_with(|| me.folder.is_dead(client))
     }
 
-    /// Removes what has run out and hands the key to whom it admits.
+    /// Removes expired rows and hands the key to the waiters that fit.
     fn settle(&mut self, key: &Key) -> Step<Settled> {
         let mut holds = self.rows.holds(key)?;
         for held in holds.extract_if(.., |held| held.until <= self.now) {
             self.rows.remove_hold(key, held.owner)?;
         }
-        while let Some(place) = self.rows.head(key)? {
-            let counts = place.deadline > self.now;
-            if counts && !admission::fits(holds.iter().map(|held| held.mode), place.mode) {
-                return Ok(Settled { holds, head: Some(place) });
+        while let Some(waiter) = self.rows.head(key)? {
+            let counts = waiter.deadline > self.now;
+            if counts && !admission::fits(holds.iter().map(|held| held.mode), waiter.mode) {
+                return Ok(Settled { holds, head: Some(waiter) });
             }
-            self.rows.remove_place(key, place.owner)?;
+            self.rows.remove_waiter(key, waiter.owner)?;
             if counts {
-                holds.extend(self.hand_over(key, place)?);
+                holds.extend(self.hand_over(key, waiter)?);
             }
         }
         Ok(Settled { holds, head: None })
     }
 
-    /// As [`settle`](Transaction::settle), where somebody is in the way: unless that one is dead.
+    /// As [`settle`](Transaction::settle), and also removes holders that are dead. For requests that are blocked.
     fn settle_among_the_living(&mut self, key: &Key) -> Step<Settled> {
         loop {
             let settled = self.settle(key)?;
@@ -176,42 +176,42 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Gives the key to the one who is next, for a short term. Who has gone is passed over.
-    fn hand_over(&mut self, key: &Key, place: Place) -> Step<Option<Held>> {
-        let to = if place.client == self.me.id {
+    /// Grants the key to the next waiter, for a short term. A waiter whose client is dead is skipped.
+    fn hand_over(&mut self, key: &Key, waiter: Waiter) -> Step<Option<Held>> {
+        let to = if waiter.client == self.me.id {
             Some(To::Us)
-        } else if self.is_dead(place.client) {
+        } else if self.is_dead(waiter.client) {
             return Ok(None);
-        } else if let Some(pipe) = self.pipes.get(&place.client) {
+        } else if let Some(pipe) = self.pipes.get(&waiter.client) {
             Some(To::Other(pipe.clone()))
         } else {
-            match self.me.folder.reach(place.client) {
-                Reach::Told(pipe) => {
-                    let pipe = self.pipes.entry(place.client).or_insert(Arc::new(pipe));
+            match self.me.folder.reach(waiter.client) {
+                Reach::Pipe(pipe) => {
+                    let pipe = self.pipes.entry(waiter.client).or_insert(Arc::new(pipe));
                     Some(To::Other(pipe.clone()))
                 }
                 Reach::Gone => return Ok(None),
-                Reach::Untold => None,
+                Reach::Unreachable => None,
             }
         };
-        let term = pushed_term(span(place.term));
+        let term = pushed_term(span(waiter.term));
         let raw = self.mint()?;
         let held = Held {
-            owner: place.owner,
-            mode: place.mode,
-            client: place.client,
+            owner: waiter.owner,
+            mode: waiter.mode,
+            client: waiter.client,
             until: self.now.saturating_add(nanos(term)),
-            host: place.host,
+            host: waiter.host,
         };
-        self.rows.add_hold(key, &held, raw, wall_micros() / 1000, &place.value)?;
+        self.rows.add_hold(key, &held, raw, wall_micros() / 1000, &waiter.value)?;
         if let Some(to) = to {
             let grant = Grant { raw, term, made: false };
-            self.told.push(Told { to, key: key.clone(), owner: place.owner, grant });
+            self.notifications.push(Notification { to, key: key.clone(), owner: waiter.owner, grant });
         }
         Ok(Some(held))
     }
 
-    /// Removes all that a dead client has, and hands on what others wait for.
+    /// Removes all rows of a dead client, and hands over the keys that have waiters.
     fn bury(&mut self, client: ClientId) -> Step<()> {
         for key in self.rows.remove_client(client)? {
             self.settle(&key)?;
@@ -269,8 +269,8 @@ impl<'a> Transaction<'a> {
         Ok(Grant { raw, term: claim.term, made: true })
     }
 
-    /// Asking as a holder: a new value and a new number, never a new term. In another mode it is a
-    /// conversion, without a gap or not at all.
+    /// A claim by a holder: a new value and a new number, never a new term. In another mode it is a conversion, without a gap or
+    /// not at all.
     fn claim_again(&mut self, claim: &Claim, left: Duration) -> Step<Grant> {
         let raw = self.mint()?;
         self.rows.change_hold(&claim.key, claim.owner, claim.mode, raw, &claim.value)?;
@@ -279,13 +279,13 @@ impl<'a> Transaction<'a> {
         Ok(Grant { raw, term: left, made: false })
     }
 
-    /// Refreshes the place that it has in the queue, or takes one if it joins. Answers how many are before it.
+    /// Refreshes the owner's queue entry, or adds one if the claim joins. Returns how many waiters are ahead.
     fn wait(&mut self, claim: &Claim, has_queue: bool) -> Step<Option<usize>> {
         let (key, owner) = (&claim.key, claim.owner);
         if has_queue
-            && let Some(seq) = self.rows.refresh_place(key, owner, self.now, self.deadline(claim.term))?
+            && let Some(seq) = self.rows.refresh_waiter(key, owner, self.now, self.deadline(claim.term))?
         {
-            self.rows.change_place(key, owner, &claim.value)?;
+            self.rows.change_waiter(key, owner, &claim.value)?;
             return Ok(Some(self.rows.ahead(key, seq, self.now)?));
         }
         claim.join.then(|| self.join(claim)).transpose()
@@ -296,16 +296,16 @@ impl<'a> Transaction<'a> {
         let (first, mut last) = self.rows.queue(key)?;
         let may_be_full = usize::try_from(last - first).is_ok_and(|between| between + 1 >= LONGEST_QUEUE);
         if may_be_full {
-            self.rows.purge_places(key, self.now)?;
+            self.rows.purge_waiters(key, self.now)?;
             (_, last) = self.rows.queue(key)?;
         }
         if may_be_full && self.rows.waiting(key)? >= LONGEST_QUEUE {
             let what = format!("{LONGEST_QUEUE} clients wait for the key already");
             return Err(Error::new(ErrorKind::Full, what).advice("wait and try again").into());
         }
-        // A place of this owner that ran out would be in the way of the new one.
-        self.rows.remove_place(key, owner)?;
-        let place = Place {
+        // An expired entry of this owner would violate the unique index.
+        self.rows.remove_waiter(key, owner)?;
+        let waiter = Waiter {
             seq: last + 1,
             owner,
             mode: claim.mode,
@@ -315,8 +315,8 @@ impl<'a> Transaction<'a> {
             host: self.me.host.clone(),
             value: claim.value.clone(),
         };
-        self.rows.add_place(key, &place)?;
-        Ok(self.rows.ahead(key, place.seq, self.now)?)
+        self.rows.add_waiter(key, &waiter)?;
+        Ok(self.rows.ahead(key, waiter.seq, self.now)?)
     }
 
     fn deadline(&self, term: Duration) -> i64 {
@@ -342,16 +342,16 @@ impl<'a> Transaction<'a> {
     pub(super) fn renew(&mut self, stake: &Stake) -> Step<(Renewed, Before)> {
         let (key, owner, now) = (&stake.key, stake.owner, self.now);
         let kept = |until| Ok((Renewed::Kept(span(until - now)), Vec::new()));
-        // Whoever lives is seen to live: only his end is an end of what he renews.
+        // A client's death is detected directly, so a renewed hold gets the longest term, not the stake's.
         let until = now.saturating_add(nanos(LONGEST_TERM));
-        if let Some(until) = self.rows.prolong(key, owner, now, until)? {
+        if let Some(until) = self.rows.extend(key, owner, now, until)? {
             return kept(until);
         }
-        let Some(seq) = self.rows.refresh_place(key, owner, now, self.deadline(stake.term))? else {
+        let Some(seq) = self.rows.refresh_waiter(key, owner, now, self.deadline(stake.term))? else {
             return Ok((Renewed::Lost, Vec::new()));
         };
         let settled = self.settle_among_the_living(key)?;
-        if let Some(until) = self.rows.prolong(key, owner, now, until)? {
+        if let Some(until) = self.rows.extend(key, owner, now, until)? {
             return kept(until);
         }
         let ahead = self.rows.ahead(key, seq, now)?;
@@ -363,14 +363,14 @@ impl<'a> Transaction<'a> {
         let (key, owner) = (&stake.key, stake.owner);
         let mut gave = self.rows.remove_hold(key, owner)?;
         if gave.is_none() {
-            gave = self.rows.remove_place(key, owner)?;
+            gave = self.rows.remove_waiter(key, owner)?;
         }
         self.pass_on(key)?;
         Ok(if gave.is_some_and(|until| until > self.now) { Released::Released } else { Released::WasLost })
     }
 
-    /// Gives back a grant that was pushed and reached nobody, unless it became another grant since.
-    pub(super) fn hand_back(&mut self, key: &Key, owner: Owner, raw: u64) -> Step<()> {
+    /// Releases a grant whose notification had no receiver, unless it has become another grant since.
+    pub(super) fn release_unwanted(&mut self, key: &Key, owner: Owner, raw: u64) -> Step<()> {
         if self.rows.remove_grant(key, owner, raw)? {
             self.pass_on(key)?;
         }
@@ -392,7 +392,7 @@ impl<'a> Transaction<'a> {
         Ok(self.rows.set_note(&stake.key, &record.0, wall_micros()).map(drop)?)
     }
 
-    /// Looks, and changes nothing: not even what has run out.
+    /// Changes nothing, not even expired rows.
     pub(super) fn look(&mut self, key: &Key) -> Step<View> {
         let mut holders = Vec::new();
         for shown in self.rows.shown(key)? {
@@ -446,7 +446,7 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Removes a few of the holds and places that ran out and that nobody has asked about since.
+    /// Removes a few expired holds and queue entries that no request has touched since.
     pub(super) fn sweep(&mut self, swept: &mut Swept) -> Step<()> {
         let some = self.rows.holds_after(&swept.holds, false, SWEEP)?;
         swept.holds = some.last().map(|(name, ..)| name.clone()).unwrap_or_default();
@@ -459,7 +459,7 @@ impl<'a> Transaction<'a> {
         }
         let queue = self.rows.queue_after(&swept.queues)?;
         if let Some(key) = queue.as_ref().and_then(|name| Key::new(name).ok()) {
-            self.rows.purge_places(&key, self.now)?;
+            self.rows.purge_waiters(&key, self.now)?;
             self.settle(&key)?;
         }
         swept.queues = queue.unwrap_or_default();
@@ -480,7 +480,7 @@ fn span(nanos: i64) -> Duration {
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
 }
 
-/// A hold, as it is decided by.
+/// The columns of a hold that admission needs.
 #[derive(Clone, Debug)]
 struct Held {
     owner: Owner,
@@ -490,7 +490,7 @@ struct Held {
     host: String,
 }
 
-/// A hold, as it is shown.
+/// A hold with the columns that `look` returns.
 struct Shown {
     held: Held,
     raw: u64,
@@ -498,9 +498,8 @@ struct Shown {
     value: Vec<u8>,
 }
 
-/// A place in a queue.
 #[derive(Clone, Debug)]
-struct Place {
+struct Waiter {
     seq: i64,
     owner: Owner,
     mode: Mode,
@@ -572,12 +571,12 @@ fn held(row: &Row<'_>) -> Sql<Held> {
 }
 
 impl Batched<'_> {
-    /// Carries out a statement. Answers how many rows it changed.
+    /// Executes a statement. Returns how many rows it changed.
     fn run(self, sql: &str, with: impl Params) -> Sql<usize> {
         self.0.prepare_cached(sql)?.execute(with)
     }
 
-    /// The first row of an answer.
+    /// The first row of a query.
     fn one<T>(self, sql: &str, with: impl Params, read: impl FnOnce(&Row<'_>) -> Sql<T>) -> Sql<T> {
         self.0.prepare_cached(sql)?.query_row(with, read)
     }
@@ -625,20 +624,20 @@ impl Batched<'_> {
         self.run("INSERT INTO holds VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11)", row)
     }
 
-    /// Another mode, value and number for a hold. Its client stays: whose life it hangs on does not change.
+    /// Sets the mode, value and number of a hold. The hold stays tied to the life of the same client.
     fn change_hold(self, key: &Key, owner: Owner, new: Mode, raw: u64, value: &[u8]) -> Sql<usize> {
         let (mode, take, total) = mode_numbers(new);
         let sql = "UPDATE holds SET mode = ?3, take = ?4, total = ?5, raw = ?6, value = ?7 WHERE key = ?1 AND owner = ?2";
         self.run(sql, (key.as_str(), owner_bytes(owner), mode, take, total, number(raw), value))
     }
 
-    /// Prolongs a hold that has not run out, never shortens it. Answers until when it lasts.
-    fn prolong(self, key: &Key, owner: Owner, now: i64, until: i64) -> Sql<Option<i64>> {
+    /// Extends a hold that has not expired, never shortens it. Returns its expiry.
+    fn extend(self, key: &Key, owner: Owner, now: i64, until: i64) -> Sql<Option<i64>> {
         let sql = "UPDATE holds SET until = max(until, ?4) WHERE key = ?1 AND owner = ?2 AND until > ?3 RETURNING until";
         self.one(sql, (key.as_str(), owner_bytes(owner), now, until), |row| row.get(0)).optional()
     }
 
-    /// Removes a hold. Answers until when it lasted.
+    /// Removes a hold. Returns its expiry.
     fn remove_hold(self, key: &Key, owner: Owner) -> Sql<Option<i64>> {
         let sql = "DELETE FROM holds WHERE key = ?1 AND owner = ?2 RETURNING until";
         self.one(sql, (key.as_str(), owner_bytes(owner)), |row| row.get(0)).optional()
@@ -655,12 +654,12 @@ impl Batched<'_> {
         self.one(sql, (key.as_str(), owner_bytes(owner)), |row| row.get(0)).optional()
     }
 
-    /// Who is next.
-    fn head(self, key: &Key) -> Sql<Option<Place>> {
+    /// The next waiter.
+    fn head(self, key: &Key) -> Sql<Option<Waiter>> {
         let sql = "SELECT seq, owner, mode, take, total, client, term, deadline, host, value FROM places
              WHERE key = ?1 ORDER BY seq LIMIT 1";
-        let place = |row: &Row<'_>| {
-            Ok(Place {
+        let waiter = |row: &Row<'_>| {
+            Ok(Waiter {
                 seq: row.get(0)?,
                 owner: Owner::from_id(id(row, 1)?),
                 mode: mode(row, 2)?,
@@ -671,17 +670,17 @@ impl Batched<'_> {
                 value: row.get(9)?,
             })
         };
-        self.one(sql, [key.as_str()], place).optional()
+        self.one(sql, [key.as_str()], waiter).optional()
     }
 
-    /// The first and the last place of a queue; two zeros where nobody waits.
+    /// The first and the last sequence number of a queue; two zeros if it is empty.
     fn queue(self, key: &Key) -> Sql<(i64, i64)> {
         let sql = "SELECT ifnull((SELECT min(seq) FROM places WHERE key = ?1), 0),
                     ifnull((SELECT max(seq) FROM places WHERE key = ?1), 0)";
         self.one(sql, [key.as_str()], |row| Ok((row.get(0)?, row.get(1)?)))
     }
 
-    /// How many wait.
+    /// The number of queue entries, expired ones included.
     fn waiting(self, key: &Key) -> Sql<usize> {
         self.one("SELECT count(*) FROM places WHERE key = ?1", [key.as_str()], length)
     }
@@ -691,8 +690,8 @@ impl Batched<'_> {
         self.all(sql, (key.as_str(), now), |row| id(row, 0).map(Owner::from_id))
     }
 
-    /// How many wait before a place, of those whose places have not run out. In a long queue the others count, too:
-    /// nobody looks at thousands of rows for it.
+    /// How many unexpired entries are ahead of `seq`. In a long queue expired entries count too, to avoid scanning thousands of
+    /// rows.
     fn ahead(self, key: &Key, seq: i64, now: i64) -> Sql<usize> {
         let (first, _) = self.queue(key)?;
         if seq - first > COUNTED {
@@ -702,48 +701,48 @@ impl Batched<'_> {
         self.one(sql, (key.as_str(), seq, now), length)
     }
 
-    fn add_place(self, key: &Key, place: &Place) -> Sql<usize> {
-        let (mode, take, total) = mode_numbers(place.mode);
+    fn add_waiter(self, key: &Key, waiter: &Waiter) -> Sql<usize> {
+        let (mode, take, total) = mode_numbers(waiter.mode);
         let row = (
             key.as_str(),
-            place.seq,
-            owner_bytes(place.owner),
+            waiter.seq,
+            owner_bytes(waiter.owner),
             mode,
             take,
             total,
-            place.client.0.to_be_bytes(),
-            place.term,
-            place.deadline,
-            &place.host,
-            &place.value,
+            waiter.client.0.to_be_bytes(),
+            waiter.term,
+            waiter.deadline,
+            &waiter.host,
+            &waiter.value,
         );
         self.run("INSERT INTO places VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11)", row)
     }
 
-    /// Refreshes a place that has not run out. Answers where it is.
-    fn refresh_place(self, key: &Key, owner: Owner, now: i64, deadline: i64) -> Sql<Option<i64>> {
+    /// Refreshes a queue entry that has not expired. Returns its sequence number.
+    fn refresh_waiter(self, key: &Key, owner: Owner, now: i64, deadline: i64) -> Sql<Option<i64>> {
         let sql =
             "UPDATE places SET deadline = ?4 WHERE owner = ?2 AND key = ?1 AND deadline > ?3 RETURNING seq";
         self.one(sql, (key.as_str(), owner_bytes(owner), now, deadline), |row| row.get(0)).optional()
     }
 
-    fn change_place(self, key: &Key, owner: Owner, value: &[u8]) -> Sql<usize> {
+    fn change_waiter(self, key: &Key, owner: Owner, value: &[u8]) -> Sql<usize> {
         let sql = "UPDATE places SET value = ?3 WHERE owner = ?2 AND key = ?1";
         self.run(sql, (key.as_str(), owner_bytes(owner), value))
     }
 
-    /// Removes a place. Answers until when it was good.
-    fn remove_place(self, key: &Key, owner: Owner) -> Sql<Option<i64>> {
+    /// Removes a queue entry. Returns its deadline.
+    fn remove_waiter(self, key: &Key, owner: Owner) -> Sql<Option<i64>> {
         let sql = "DELETE FROM places WHERE owner = ?2 AND key = ?1 RETURNING deadline";
         self.one(sql, (key.as_str(), owner_bytes(owner)), |row| row.get(0)).optional()
     }
 
-    /// Removes the places of a key that have run out.
-    fn purge_places(self, key: &Key, now: i64) -> Sql<usize> {
+    /// Removes the expired queue entries of a key.
+    fn purge_waiters(self, key: &Key, now: i64) -> Sql<usize> {
         self.run("DELETE FROM places WHERE key = ?1 AND deadline <= ?2", (key.as_str(), now))
     }
 
-    /// Removes all that a client has. Answers the keys that others wait for, to be handed on.
+    /// Removes all rows of a client. Returns the keys that may now be handed over.
     fn remove_client(self, client: ClientId) -> Sql<Vec<Key>> {
         let client = client.0.to_be_bytes();
         let sql = "SELECT key FROM holds WHERE client = ?1 AND EXISTS (SELECT 1 FROM places WHERE places.key = holds.key)
@@ -768,7 +767,7 @@ impl Batched<'_> {
         self.run("INSERT OR REPLACE INTO notes VALUES (?1, ?2, ?3)", (key.as_str(), record, number(stored)))
     }
 
-    /// Holds of keys after a name, in order: key, until when, whose.
+    /// Holds of keys after a name, in order: key, expiry, client.
     fn holds_after(self, after: &str, inclusive: bool, most: usize) -> Sql<Vec<(String, i64, ClientId)>> {
         let sql = match inclusive {
             true => "SELECT key, until, client FROM holds WHERE key >= ?1 ORDER BY key LIMIT ?2",
@@ -778,7 +777,7 @@ impl Batched<'_> {
         self.all(sql, (after, most), |row| Ok((row.get(0)?, row.get(1)?, ClientId(id(row, 2)?))))
     }
 
-    /// The next key with a place after a name.
+    /// The first key after a name that has a queue entry.
     fn queue_after(self, after: &str) -> Sql<Option<String>> {
         let sql = "SELECT key FROM places WHERE key > ?1 ORDER BY key LIMIT 1";
         self.one(sql, [after], |row| row.get(0)).optional()

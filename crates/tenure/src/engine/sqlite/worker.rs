@@ -1,5 +1,5 @@
-//! The client's thread at the database, and the requests on their way to it. What is ready together is one
-//! transaction: a batch (R16).
+//! The client's worker thread at the database, and its request queue. Requests that are ready together run in one transaction: a
+//! batch (R16).
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -9,16 +9,16 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
-use super::clients::{Turn, Wakes, tell};
+use super::clients::{Turn, Wakes, notify};
 use super::database::{Database, Step, StoreClock, Trouble, explain, is_busy};
-use super::transaction::{Batched, Me, Swept, To, Told, Transaction};
+use super::transaction::{Batched, Me, Notification, Swept, To, Transaction};
 use crate::error::{Error, ErrorKind, Result};
 
-/// Every so many transactions something that ran out is removed.
+/// Expired rows are swept once in this many transactions.
 const SWEEP_EVERY: u64 = 16;
 /// Requests that may wait.
 const LONGEST: usize = 65_536;
-/// The most requests in one batch, beside renewals, and requests to renew.
+/// The most requests in one batch: ordinary ones, and renewals.
 const BATCH: usize = 512;
 const RENEWALS: usize = 4;
 
@@ -65,7 +65,7 @@ impl Worker {
         }
         match self.database.connection.execute_batch("BEGIN IMMEDIATE") {
             Ok(()) => {}
-            // Who waits has a limit of his own, and comes again.
+            // The requests stay queued for the next round; each caller has a time limit of its own.
             Err(error) if is_busy(&error) => return,
             Err(error) => {
                 drop(turn);
@@ -73,32 +73,32 @@ impl Worker {
                 return end_all(queue.take(), &error);
             }
         }
-        // Taken now, so that what came while we waited for the lock travels too.
+        // Taken now, so that requests that arrived while we waited for the lock join the batch.
         let mut tasks = queue.take();
         match self.carry(&mut tasks) {
-            Ok(told) => {
+            Ok(notifications) => {
                 drop(turn);
                 tasks.into_iter().for_each(|task| task.end(None));
-                self.tell(told);
+                self.notify(notifications);
             }
             Err(error) if tasks.len() <= 1 => {
                 drop(turn);
                 end_all(tasks, &error);
             }
             Err(error) => {
-                tracing::debug!(%error, "a flight failed; its members go alone");
+                tracing::debug!(%error, "a batch failed; its requests are retried one by one");
                 let results: Vec<_> = tasks.into_iter().map(|task| self.carry_alone(task)).collect();
                 drop(turn);
                 for (task, result) in results {
-                    let failure = result.map(|told| self.tell(told)).err();
+                    let failure = result.map(|notifications| self.notify(notifications)).err();
                     task.end(failure);
                 }
             }
         }
     }
 
-    /// Once each: the batch changed nothing, and may have failed because of one member.
-    fn carry_alone(&mut self, task: Box<dyn Task>) -> (Box<dyn Task>, Result<Vec<Told>>) {
+    /// Runs one task in its own transaction. A failed batch changed nothing, and may have failed because of one member.
+    fn carry_alone(&mut self, task: Box<dyn Task>) -> (Box<dyn Task>, Result<Vec<Notification>>) {
         let begun = self.database.connection.execute_batch("BEGIN IMMEDIATE");
         let mut one = vec![task];
         let result = match begun {
@@ -109,8 +109,8 @@ impl Worker {
     }
 
     /// Does the tasks in the transaction that was begun, and commits it, or rolls it back.
-    fn carry(&mut self, tasks: &mut [Box<dyn Task>]) -> Result<Vec<Told>> {
-        // After the requests were taken: a term must not be counted from before it was asked for.
+    fn carry(&mut self, tasks: &mut [Box<dyn Task>]) -> Result<Vec<Notification>> {
+        // Read after the requests were taken: a term must not count from before its request.
         let now = self.clock.now();
         self.transactions += 1;
         let me = self.me.clone();
@@ -126,12 +126,12 @@ impl Worker {
             transaction.finish()
         };
         let done = work();
-        let (told, buried) = (transaction.told, transaction.buried);
+        let (notifications, buried) = (transaction.notifications, transaction.buried);
         let committed = done.and_then(|()| Ok(self.database.connection.execute_batch("COMMIT")?));
         match committed {
             Ok(()) => {
                 buried.into_iter().for_each(|client| me.folder.remove(client));
-                Ok(told)
+                Ok(notifications)
             }
             Err(trouble) => {
                 self.roll_back();
@@ -143,17 +143,17 @@ impl Worker {
         }
     }
 
-    fn tell(&self, told: Vec<Told>) {
-        for Told { to, key, owner, grant } in told {
+    fn notify(&self, notifications: Vec<Notification>) {
+        for Notification { to, key, owner, grant } in notifications {
             match to {
                 To::Us => self.wakes.deliver(&key, owner, grant),
-                To::Other(pipe) => tell(&pipe, &key, owner, grant),
+                To::Other(pipe) => notify(&pipe, &key, owner, grant),
             }
         }
     }
 
-    /// Goes on with the file that is there now, if the one we had was deleted or replaced: it is the one that
-    /// others see. What was held in the old one is lost, and told so at the next renewal.
+    /// Reopens the path if the file was deleted or replaced, since other clients see the new file. Holds in the old file are
+    /// lost, which their next renewal reports.
     fn reopen_if_replaced(&mut self) -> Result<()> {
         if self.database.is_in_place() {
             return Ok(());
@@ -165,15 +165,15 @@ impl Worker {
         Ok(())
     }
 
-    /// Whoever died and left something, has left. The terms of its holds would say so too, later.
+    /// Removes what dead clients left behind. Their holds would also expire with their terms, but later.
     fn bury_the_dead(&self) {
         for client in self.me.folder.dead() {
-            // Closed already: the next client does it.
-            let _ = self.queue.ask(false, move |transaction| transaction.bury_if_dead(client));
+            // If the queue is already closed, the next client does this.
+            let _ = self.queue.submit(false, move |transaction| transaction.bury_if_dead(client));
         }
     }
 
-    /// Gives up what this client has, unless a copy of its liveness lives on in another process.
+    /// Releases this client's holds and queue entries, unless a copy of its liveness file is open in another process.
     fn leave(&mut self) {
         let id = self.me.id;
         let knows = |database: &Database| Batched(&database.connection).has_client(id).unwrap_or(true);
@@ -182,7 +182,7 @@ impl Worker {
             let _turn = turnstile.as_ref().ok().map(Turn::wait);
             let (_, left) = self.carry_alone(own(move |transaction| transaction.bury_if_dead(id)));
             match left {
-                Ok(told) => self.tell(told),
+                Ok(notifications) => self.notify(notifications),
                 Err(error) => {
                     tracing::warn!(%error, "what the client held could not be given back; it ends with its term")
                 }
@@ -213,7 +213,7 @@ impl Stage {
         self.0.compare_exchange(QUEUED, to, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 
-    /// Gives a request up. True if it was not begun, and now never will be.
+    /// Abandons a request. Returns true if it had not begun, and now never will.
     pub(super) fn abandon(&self) -> bool {
         self.advance(ABANDONED)
     }
@@ -225,10 +225,10 @@ impl Stage {
 
 /// A request of whatever kind.
 trait Task: Send {
-    /// Does it within a transaction, perhaps not for the first time: a transaction that failed changed nothing.
+    /// Runs the request in a transaction, perhaps not for the first time: a transaction that failed changed nothing.
     fn run(&mut self, transaction: &mut Transaction<'_>) -> rusqlite::Result<()>;
 
-    /// Answers, once it is committed or has failed.
+    /// Sends the reply, once the transaction has committed or failed.
     fn end(self: Box<Self>, failure: Option<Error>);
 }
 
@@ -254,12 +254,12 @@ impl<T: Send, F: FnMut(&mut Transaction<'_>) -> Step<T> + Send> Task for Job<T, 
             (None, Some(answer)) => answer,
             (None, None) => Err(Error::new(ErrorKind::Internal, "the request was passed over")),
         };
-        // Nobody may wait for it any more.
+        // The caller may have gone away.
         let _ = self.to.send(answer);
     }
 }
 
-/// Work whose answer nobody waits for.
+/// A task whose reply has no receiver.
 fn own(work: impl FnMut(&mut Transaction<'_>) -> Step<()> + Send + 'static) -> Box<dyn Task> {
     let (to, _) = oneshot::channel();
     Box::new(Job { work, answer: None, to })
@@ -270,7 +270,7 @@ struct Waiting {
     task: Box<dyn Task>,
 }
 
-/// What waits. Renewals are taken first, however many claims there are.
+/// Pending requests. Renewals are taken first, however many claims there are.
 #[derive(Default)]
 pub(super) struct Queue {
     inside: Mutex<Inside>,
@@ -286,7 +286,7 @@ struct Inside {
 }
 
 /// A request that was queued.
-pub(super) struct Asked<T> {
+pub(super) struct Submitted<T> {
     pub(super) stage: Arc<Stage>,
     pub(super) answer: oneshot::Receiver<Result<T>>,
 }
@@ -296,12 +296,12 @@ impl Queue {
         self.inside.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a request. `first`: it is a renewal.
-    pub(super) fn ask<T: Send + 'static>(
+    /// Queues a request. `first` is for renewals.
+    pub(super) fn submit<T: Send + 'static>(
         &self,
         first: bool,
         work: impl FnMut(&mut Transaction<'_>) -> Step<T> + Send + 'static,
-    ) -> Result<Asked<T>> {
+    ) -> Result<Submitted<T>> {
         let (to, answer) = oneshot::channel();
         let stage = Arc::new(Stage::default());
         let task = Box::new(Job { work, answer: None, to });
@@ -311,7 +311,7 @@ impl Queue {
         }
         let queue = if first { &mut inside.renewals } else { &mut inside.others };
         if queue.len() >= LONGEST {
-            // Those that were given up are taken out only when it is their turn.
+            // Abandoned requests are otherwise removed only when they reach the front.
             queue.retain(|waiting| waiting.stage.0.load(Ordering::Acquire) == QUEUED);
         }
         if queue.len() >= LONGEST {
@@ -324,7 +324,7 @@ impl Queue {
         queue.push_back(Waiting { stage: stage.clone(), task });
         drop(inside);
         self.arrived.notify_one();
-        Ok(Asked { stage, answer })
+        Ok(Submitted { stage, answer })
     }
 
     /// Waits for a request. False at the end: closed, and empty.
@@ -335,7 +335,7 @@ impl Queue {
         !empty(&mut inside)
     }
 
-    /// Takes those that travel together.
+    /// Takes the next batch.
     fn take(&self) -> Vec<Box<dyn Task>> {
         let mut inside = self.lock();
         let mut taken = Vec::new();
@@ -353,13 +353,13 @@ impl Queue {
         taken
     }
 
-    /// From here on nothing new may be made for this client, not even by what is queued already. Said before the
-    /// client is dead for others: once they have removed what it had, they look for nothing of it any more.
+    /// From here on no new rows may be made for this client, not even by queued requests. Called before other clients see it as
+    /// dead: once they have removed its rows, they never look for more.
     pub(super) fn leave(&self) {
         self.lock().leaving = true;
     }
 
-    /// Refuses where the client leaves. Within a transaction: whoever removes what is left comes before or after it.
+    /// Fails if the client is leaving. Called within a transaction, so another client's cleanup runs before or after it.
     pub(super) fn refuse_if_leaving(&self) -> Result<()> {
         match self.lock().leaving {
             true => Err(Error::new(ErrorKind::Closed, "the client was closed")),
@@ -367,7 +367,7 @@ impl Queue {
         }
     }
 
-    /// No more is taken in.
+    /// Refuses further requests.
     pub(super) fn close(&self) {
         self.lock().closed = true;
         self.arrived.notify_one();

@@ -6,8 +6,8 @@ use tokio::sync::Mutex;
 
 use crate::error::{Error, ErrorKind, Result};
 
-/// One attempt at a time. Where the server does not answer it, all who waited get its error: if each made its own, the
-/// hundredth would be told after a hundred time limits.
+/// Runs one attempt at a time. If the server does not reply, all waiting requests get that attempt's error: if each made its own
+/// attempt, the hundredth would fail only after a hundred time limits.
 #[derive(Debug, Default)]
 pub(super) struct Attempts {
     failures: AtomicU64,
@@ -15,7 +15,7 @@ pub(super) struct Attempts {
 }
 
 impl Attempts {
-    /// `attempt` must first look whether an earlier one has done its work.
+    /// `attempt` must first check whether an earlier attempt has already done the work.
     pub(super) async fn make<T>(&self, attempt: impl Future<Output = Result<T>>) -> Result<T> {
         let before = self.failures.load(Ordering::Acquire);
         let mut last_failure = self.last_failure.lock().await;

@@ -1,7 +1,7 @@
-//! One connection to a server: the protocol, how a session is begun or gone on with, and what refusals mean.
+//! One connection to a server: the protocol, how a session is opened or resumed, and what error codes mean.
 //!
-//! Everything that is written goes as a transaction (`multi`) and everything that is read as a bundle
-//! (`multiRead`), also where it is one operation: so there is one way to ask, whatever travels together.
+//! All writes are sent as a transaction (`multi`) and all reads as a bundle (`multiRead`), even a single operation: so batches
+//! and single requests share one code path.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -20,10 +20,10 @@ use crate::error::{Error, ErrorKind, Result};
 
 /// A connection may be silent for so long at least before it is given up.
 const PATIENCE: Duration = Duration::from_millis(500);
-/// No message of the server is longer; a length beyond it is none.
+/// No message of the server is longer; a larger length is garbage.
 pub(super) const LONGEST_MESSAGE: usize = 64 << 20;
 
-/// Where the servers are, and where and by which clock the work is done.
+/// The addresses of the servers, and the client's runtimes and clock.
 #[derive(Debug)]
 pub(super) struct Site {
     pub(super) options: Options,
@@ -32,15 +32,15 @@ pub(super) struct Site {
     next_host: AtomicUsize,
 }
 
-/// The way to a server.
+/// A connection to a server.
 pub(super) enum Stream {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-/// What became of an attempt to go on with a session.
+/// The outcome of an attempt to open or resume a session.
 pub(super) enum Dialled {
-    Connected(Stream, Life),
+    Connected(Stream, Params),
     /// The server knows no such session any more.
     Over,
 }
@@ -52,13 +52,13 @@ impl Site {
         Site { options, background, next_host: AtomicUsize::new(chance) }
     }
 
-    /// Connects to one host after another, once each. Nothing lives with the session yet, so its timeout is no reason to hurry.
-    pub(super) async fn dial_each(&self, life: &Life) -> Result<Dialled> {
-        let mut outcome = self.dial(life, self.options.limit).await;
+    /// Tries each host once. The session owns no nodes yet, so its timeout is no reason to hurry.
+    pub(super) async fn dial_each(&self, params: &Params) -> Result<Dialled> {
+        let mut outcome = self.dial(params, self.options.limit).await;
         for _ in 1..self.options.hosts.len() {
             match &outcome {
                 Err(error) if error.kind() == ErrorKind::Unavailable => {
-                    outcome = self.dial(life, self.options.limit).await
+                    outcome = self.dial(params, self.options.limit).await
                 }
                 _ => break,
             }
@@ -67,21 +67,21 @@ impl Site {
     }
 
     /// How long a server may be silent: less where the session would end before another connection could be made.
-    pub(super) fn silence(&self, life: &Life) -> Duration {
+    pub(super) fn silence(&self, params: &Params) -> Duration {
         let limit = self.options.limit;
-        (life.timeout() / 3).clamp(PATIENCE.min(limit), limit)
+        (params.timeout() / 3).clamp(PATIENCE.min(limit), limit)
     }
 
     /// Connects to the next host. One that is only just starting may take a connection and never answer.
-    pub(super) async fn dial(&self, life: &Life, limit: Duration) -> Result<Dialled> {
+    pub(super) async fn dial(&self, params: &Params, limit: Duration) -> Result<Dialled> {
         let hosts = &self.options.hosts;
         let (host, port) = &hosts[self.next_host.fetch_add(1, Ordering::Relaxed) % hosts.len()];
         let until = self.background.now() + limit;
         let trouble = tokio::select! {
             biased;
-            done = self.greet(host, *port, life) => match done {
+            done = self.greet(host, *port, params) => match done {
                 Ok(dialled) => return Ok(dialled),
-                // Nothing was asked for yet.
+                // No request was sent yet.
                 Err(error) if error.kind() == ErrorKind::Internal => unavailable(error.what().to_owned()),
                 Err(error) => error,
             },
@@ -92,17 +92,19 @@ impl Site {
         Err(trouble.prefixed(&format!("{host}:{port}: ")))
     }
 
-    async fn greet(&self, host: &str, port: u16, life: &Life) -> Result<Dialled> {
+    async fn greet(&self, host: &str, port: u16, params: &Params) -> Result<Dialled> {
         let mut stream = dial(host, port).await.map_err(broken)?;
         stream.set_nodelay(true).map_err(broken)?;
         let Some(config) = &self.options.tls else {
-            let begun = match self.begin(&mut stream, life).await {
-                Err(_) if life.id == 0 && speaks_tls(host, port).await => {
+            let begun = match self.begin(&mut stream, params).await {
+                Err(_) if params.id == 0 && speaks_tls(host, port).await => {
                     return Err(tls::refused(tls::ONLY_TLS).unwrap_or_else(|| garbled(())));
                 }
                 begun => begun?,
             };
-            return Ok(begun.map_or(Dialled::Over, |life| Dialled::Connected(Stream::Plain(stream), life)));
+            return Ok(
+                begun.map_or(Dialled::Over, |params| Dialled::Connected(Stream::Plain(stream), params))
+            );
         };
         let name = ServerName::try_from(host.to_owned()).map_err(|error| {
             Error::new(ErrorKind::Invalid, "the name cannot be verified by TLS").source_error(error)
@@ -116,18 +118,18 @@ impl Site {
             Error::new(ErrorKind::Unavailable, what)
                 .advice("name the server's secureClientPort; if it has none, write zk://")
         })?);
-        let begun = self.begin(&mut stream, life).await?;
-        Ok(begun.map_or(Dialled::Over, |life| Dialled::Connected(Stream::Tls(stream), life)))
+        let begun = self.begin(&mut stream, params).await?;
+        Ok(begun.map_or(Dialled::Over, |params| Dialled::Connected(Stream::Tls(stream), params)))
     }
 
-    /// Begins a session or goes on with one; `None` if the server knows it no more.
+    /// Opens or resumes a session; `None` if the server no longer knows it.
     async fn begin(
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-        life: &Life,
-    ) -> Result<Option<Life>> {
+        params: &Params,
+    ) -> Result<Option<Params>> {
         let mut encoder = Encoder::default();
-        encoder.connect(life);
+        encoder.connect(params);
         let login = (self.options.credentials)();
         if let Some(login) = &login {
             let user = login.user.as_deref().unwrap_or_default();
@@ -145,9 +147,9 @@ impl Site {
                     return Err(Error::new(ErrorKind::Denied, what).advice("check user and password"));
                 }
                 (AUTH, ..) => is_known = true,
-                _ => match Decoder(&answer).life().map_err(garbled)? {
-                    life if life.id == 0 => return Ok(None),
-                    life => begun = Some(life),
+                _ => match Decoder(&answer).params().map_err(garbled)? {
+                    params if params.id == 0 => return Ok(None),
+                    params => begun = Some(params),
                 },
             }
         }
@@ -165,7 +167,7 @@ async fn message(stream: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Writes some of it and says how much; where there is nothing to write, what was kept back goes out.
+/// Writes some of `bytes` and returns how many; flushes if `bytes` is empty.
 pub(super) async fn write_or_flush(
     writer: &mut (impl AsyncWrite + Unpin),
     bytes: &[u8],
@@ -202,7 +204,7 @@ pub(super) enum Trouble {
     Refused { at: usize, code: i32 },
     /// The connection broke or stayed silent.
     Broken(Error),
-    /// The session is over, and all that lived with it.
+    /// The session has ended, and its nodes are gone.
     Over,
 }
 
@@ -222,7 +224,7 @@ impl From<Trouble> for Error {
     }
 }
 
-/// An error for a code of the server. It changed nothing.
+/// The error for a code of the server. The request changed nothing.
 pub(super) fn refused(code: i32) -> Error {
     let (kind, what, advice) = match code {
         code::NO_AUTH | code::AUTH_FAILED => (
@@ -277,13 +279,13 @@ pub(super) fn cut(what: &str) -> Error {
     Error::new(ErrorKind::Unavailable, what).maybe().advice(TRY_AGAIN)
 }
 
-/// Numbers of requests that have no number of their own.
+/// Fixed ids of requests that have no sequence number.
 pub(super) const PING: i32 = -2;
 pub(super) const AUTH: i32 = -4;
-/// The number of messages that answer nothing: something that is watched has changed.
+/// The id of watch notifications, which are not replies.
 pub(super) const EVENT: i32 = -1;
 
-/// The codes of the server that something follows from.
+/// The server's error codes that the engine handles.
 pub(super) mod code {
     pub(in super::super) const OK: i32 = 0;
     /// An operation of a transaction that was not to blame for its failure.
@@ -328,13 +330,13 @@ mod op {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     /// Until it is deleted.
-    Lasting,
+    Persistent,
     /// Until a while after its last child has gone.
     Container,
     /// As long as the session.
-    Ours,
+    Ephemeral,
     /// As long as the session; the server appends the next number of the directory.
-    OursNumbered,
+    EphemeralSequential,
 }
 
 /// One operation of a transaction.
@@ -353,14 +355,14 @@ pub(super) enum Write {
         path: String,
         data: Vec<u8>,
     },
-    /// The node is there.
+    /// Checks that the node exists.
     Check {
         path: String,
     },
 }
 
 impl Write {
-    /// About how many bytes it has on the wire.
+    /// The approximate encoded size, in bytes.
     pub(super) fn size(&self) -> usize {
         match self {
             Write::Create { path, data, .. } | Write::SetData { path, data } => path.len() + data.len() + 64,
@@ -369,7 +371,7 @@ impl Write {
     }
 }
 
-/// One question of a bundle.
+/// One read of a bundle.
 #[derive(Clone, Debug)]
 pub(super) enum Read {
     Data(String),
@@ -385,7 +387,7 @@ impl Read {
     }
 }
 
-/// What an operation of a transaction came to.
+/// The result of one operation of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Written {
     Done,
@@ -394,7 +396,7 @@ pub(super) enum Written {
     Failed(i32),
 }
 
-/// What a question of a bundle came to.
+/// The result of one read of a bundle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Found {
     Data(Vec<u8>, Stat),
@@ -405,12 +407,12 @@ pub(super) enum Found {
 /// What the engine uses of a node's record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Stat {
-    /// The transaction that made it.
+    /// The transaction that created the node.
     pub(super) made_by: i64,
-    /// When it was made and last changed, in milliseconds since 1970 by the server's clock.
+    /// When the node was created and last changed, in milliseconds since 1970 by the server's clock.
     pub(super) made_at: i64,
     pub(super) changed_at: i64,
-    /// The session that it lives with; 0 if it lives on.
+    /// The session that owns the node; 0 if it is not ephemeral.
     pub(super) session: i64,
 }
 
@@ -420,14 +422,14 @@ pub(super) struct Malformed;
 
 /// A session, as both sides know it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Life {
-    /// 0 before it begins.
+pub(super) struct Params {
+    /// 0 before the session is opened.
     pub(super) id: i64,
     pub(super) password: Vec<u8>,
     pub(super) timeout_ms: i32,
 }
 
-impl Life {
+impl Params {
     pub(super) fn timeout(&self) -> Duration {
         Duration::from_millis(u64::try_from(self.timeout_ms).unwrap_or_default())
     }
@@ -471,18 +473,18 @@ impl Encoder {
         self.0.extend_from_slice(bytes);
     }
 
-    /// Begins a session, or goes on with one.
-    pub(super) fn connect(&mut self, life: &Life) {
+    /// Opens or resumes a session.
+    pub(super) fn connect(&mut self, params: &Params) {
         self.message(|to| {
             to.int(0);
             // Not the last change that was seen: a server that has lost its data would refuse us for ever.
             // `sync` comes first on each connection instead.
             to.long(0);
-            to.int(life.timeout_ms);
-            to.long(life.id);
-            match life.password.is_empty() {
+            to.int(params.timeout_ms);
+            to.long(params.id);
+            match params.password.is_empty() {
                 true => to.bytes(&[0; 16]),
-                false => to.bytes(&life.password),
+                false => to.bytes(&params.password),
             }
             to.flag(false);
         });
@@ -504,12 +506,12 @@ impl Encoder {
         self.request(number, op::CLOSE, |_| {});
     }
 
-    /// What follows on this connection is not older than what the leader knows now.
+    /// Makes later reads on this connection at least as recent as the leader's current state.
     pub(super) fn sync(&mut self, number: i32) {
         self.request(number, op::SYNC, |to| to.bytes(b"/"));
     }
 
-    /// As [`Read`], and tells once of the next change.
+    /// As [`Read`], and sets a watch for the next change.
     pub(super) fn watch(&mut self, number: i32, what: &Read) {
         let (op, path) = what.parts();
         self.request(number, op, |to| {
@@ -565,9 +567,9 @@ impl Encoder {
                 self.bytes(scheme.as_bytes());
                 self.bytes(id.as_bytes());
                 self.int(match kind {
-                    Kind::Lasting => 0,
-                    Kind::Ours => 1,
-                    Kind::OursNumbered => 3,
+                    Kind::Persistent => 0,
+                    Kind::Ephemeral => 1,
+                    Kind::EphemeralSequential => 3,
                     Kind::Container => 4,
                 });
             }
@@ -580,7 +582,7 @@ impl Encoder {
     }
 }
 
-/// Takes an answer apart.
+/// Parses a reply.
 #[derive(Debug)]
 pub(super) struct Decoder<'a>(pub(super) &'a [u8]);
 
@@ -624,11 +626,11 @@ impl<'a> Decoder<'a> {
         Ok(Stat { made_by, made_at, changed_at, session })
     }
 
-    /// What the server says of the session; its id is 0 if the session is over.
-    pub(super) fn life(mut self) -> Result<Life, Malformed> {
+    /// The session that the server granted; its id is 0 if the session has expired.
+    pub(super) fn params(mut self) -> Result<Params, Malformed> {
         let _version = self.int()?;
         let timeout_ms = self.int()?;
-        Ok(Life { timeout_ms, id: self.long()?, password: self.bytes()?.to_vec() })
+        Ok(Params { timeout_ms, id: self.long()?, password: self.bytes()?.to_vec() })
     }
 
     /// The number of the request that is answered, the transaction, and the code.
@@ -642,7 +644,7 @@ impl<'a> Decoder<'a> {
         self.text()
     }
 
-    /// What a watched question came to.
+    /// The result of a read that set a watch.
     pub(super) fn watched(mut self, what: &Read) -> Result<Found, Malformed> {
         self.answer(what.parts().0)
     }

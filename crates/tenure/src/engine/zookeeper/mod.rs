@@ -1,8 +1,8 @@
-//! ZooKeeper: whoever wants a key has an entry in the queue of its directory, and the first one holds it.
+//! ZooKeeper: each holder or waiter has an entry in the queue of the key's directory, and the first entry holds the key.
 //!
 //! Entries are ephemeral nodes, numbered by the server, under names that the recipes of Curator, kazoo and Go's
-//! clients understand. The engine speaks the protocol itself: what a lease rests on must be known to the request,
-//! and a connection that broke must be made anew within a short term. See `docs/engines/zookeeper.md`.
+//! clients understand. The engine implements the protocol itself: a request must know which session a lease rests on, and a
+//! broken connection must be replaced within a short term. See `docs/engines/zookeeper.md`.
 
 mod attempt;
 mod client;
@@ -30,18 +30,16 @@ use crate::promises::{Ends, Promises, Wakes};
 use crate::time::{DEFAULT_TERM, read_span};
 
 const ENGINE: &str = "zookeeper";
-/// Clients that may wait for one key: each that comes or goes reads the names of all.
+/// Clients that may wait for one key: each arrival or departure reads the names of all entries.
 const LONGEST_QUEUE: usize = 1024;
-/// How long a request may take, unless said otherwise.
+/// The default time limit of a request.
 pub const DEFAULT_REQUEST_LIMIT: Duration = Duration::from_secs(2);
-/// The shortest term that any server can keep; most keep longer ones only.
+/// The shortest term that any server can support; most support only longer ones.
 const SHORTEST_TERM: Duration = Duration::from_millis(100);
 /// The longest term that may be promised.
 const LONGEST_TERM: Duration = Duration::from_secs(30 * 24 * 3600);
-/// The port of clients, unless said otherwise.
 const DEFAULT_PORT: u16 = 2181;
 
-/// How its URLs are written.
 pub(super) const URLS: &[&str] = &[
     "zk://[user:password@]host[:port][,host[:port]...][/path]",
     "zks://[user:password@]host[:port][,host[:port]...][/path]",
@@ -61,7 +59,7 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>>
 pub struct Zookeeper(Arc<Store>);
 
 impl Zookeeper {
-    /// How to reach an ensemble, from a URL; more can be said before connecting.
+    /// Reads the options for an ensemble from a URL; they can be changed before connecting.
     ///
     /// # Errors
     /// `Invalid` for a bad URL.
@@ -70,7 +68,7 @@ impl Zookeeper {
     }
 }
 
-/// What it promises, unless the server or `max_ttl` allows less.
+/// The engine's promises, unless the server or `max_ttl` restricts them.
 pub(super) fn promises() -> Promises {
     Promises {
         engine: ENGINE,
@@ -108,7 +106,7 @@ impl driver::Driver for Zookeeper {
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
         driver::check_value(claim)?;
-        // Known, and taken, before anything is sent: a release that comes behind waits for it.
+        // The node is registered and locked before anything is sent, so that a following release waits for the claim.
         let (node, turn) = match self.0.nodes.get(claim.owner) {
             Some(node) => (node, None),
             None => {
@@ -117,7 +115,7 @@ impl driver::Driver for Zookeeper {
                 (node, turn)
             }
         };
-        self.0.carry(self.0.clone().claim(claim.clone(), node, turn)).await
+        self.0.run_detached(self.0.clone().claim(claim.clone(), node, turn)).await
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
@@ -125,24 +123,24 @@ impl driver::Driver for Zookeeper {
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {
-        self.0.carry(self.0.clone().release(stake.clone())).await
+        self.0.run_detached(self.0.clone().release(stake.clone())).await
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
         let noting = self.0.clone().note(stake.clone(), record.clone());
-        self.0.carry(noting).await
+        self.0.run_detached(noting).await
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        self.0.carry(self.0.clone().look(key.clone())).await
+        self.0.run_detached(self.0.clone().look(key.clone())).await
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        self.0.carry(self.0.clone().list(starts_with.to_owned(), after)).await
+        self.0.run_detached(self.0.clone().list(starts_with.to_owned(), after)).await
     }
 
     async fn time(&self, _key: &Key) -> Result<Duration> {
-        self.0.carry(self.0.clone().time()).await
+        self.0.run_detached(self.0.clone().time()).await
     }
 
     fn on_doubt(&self, doubt: Doubt) {
@@ -154,9 +152,9 @@ impl driver::Driver for Zookeeper {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Acl {
-    /// Everybody, as the recipes of Curator, kazoo and others leave it.
+    /// All clients, as with the recipes of Curator, kazoo and others.
     Open,
-    /// Only who logs in as the same user.
+    /// Only clients that log in as the same user.
     Creator,
 }
 
@@ -164,7 +162,7 @@ pub enum Acl {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Layout {
-    /// Entries end in `lock-` and a number: Curator's `InterProcessMutex` and Go's clients, and kazoo where it is told.
+    /// Entries end in `lock-` and a number: Curator's `InterProcessMutex`, Go's clients, and kazoo if so configured.
     Lock,
     /// Entries end in `latch-` and a number: Curator's `LeaderLatch`.
     Latch,
@@ -181,7 +179,7 @@ pub struct Options {
     acl: Acl,
     layout: Layout,
     limit: Duration,
-    /// The client's usual term: a session for it is begun at once.
+    /// The client's default term: a session for it is opened on connect.
     term: Duration,
     longest_term: Duration,
 }
@@ -233,7 +231,7 @@ impl Options {
         self
     }
 
-    /// Asks for user and password at each connect, so that they may change.
+    /// Calls `ask` for the user and password at each connect, so that they may change.
     pub fn credentials(mut self, ask: impl Fn() -> Option<Credentials> + Send + Sync + 'static) -> Options {
         self.credentials = Arc::new(ask);
         self
@@ -260,7 +258,7 @@ impl Options {
         self
     }
 
-    /// How long a request may take: two seconds unless said. At least 10 ms.
+    /// How long a request may take: two seconds by default, at least 10 ms.
     pub fn request_limit(mut self, limit: Duration) -> Options {
         self.limit = url::request_limit(limit);
         self
@@ -272,7 +270,7 @@ impl Options {
         self.names.directory(key)
     }
 
-    /// Connects. Requests run where `background` says; give it to the client, too.
+    /// Connects. Requests run on `background`; pass the same one to the client.
     ///
     /// # Errors
     /// As [`open`], without those about URLs.

@@ -4,14 +4,13 @@
 //! The directory of a lock is `<chroot>/<prefix><key>`, as other programs would name it. Nothing else lies in
 //! it but the entries of its queue, since Go's client stumbles over anything else.
 //!
-//! Entries are ephemeral nodes whose names say whose they are, how they hold, and when they came. Ours are
-//! `_c_<owner as uuid>-<mode>-lock-<number>`: Curator's form with the owner as its GUID, and the mode
-//! before the word that its mutex looks for.
+//! Entries are ephemeral nodes whose names give the owner, the mode and the order of arrival. Ours are `_c_<owner as
+//! uuid>-<mode>-lock-<number>`: Curator's form with the owner as its GUID, and the mode before the word that its mutex looks for.
 //!
-//! An entry's node holds who it is, for people, and what a later number or session cannot say:
+//! An entry's data names its process, for display, and keeps what a recreated node's stat would lose:
 //! `t1:<pid>@<host>:<term ms>:<number>:<since ms>`, then a line feed and the holder's value. Number and time are 0
-//! as long as the node's own record says them.
-//! Beside Curator's `LeaderLatch` a value stands alone: there it is the name of who leads.
+//! as long as the node's own stat has them.
+//! With Curator's `LeaderLatch` the data is the bare value, which there names the leader.
 
 use std::time::Duration;
 
@@ -21,7 +20,7 @@ use crate::engine::ordered::{self, Ordered, read_word, word};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 
-/// Where the engine keeps what is no lock. A key cannot be called so.
+/// Where the engine keeps nodes that are not locks. No key maps to this name.
 const HOME: &str = "_tenure";
 const LONGEST_PREFIX: usize = 256;
 
@@ -78,7 +77,7 @@ impl Names {
         })
     }
 
-    /// Prefix and key of a directory. `None` for what is none of ours.
+    /// Prefix and key of a directory; `None` if the directory is not ours.
     fn text(&self, directory: &str) -> Option<String> {
         let elements = directory.strip_prefix(&self.root)?.strip_prefix('/')?;
         if elements.split('/').next() == Some(HOME) {
@@ -93,7 +92,7 @@ impl Names {
         if self.root.is_empty() { "/" } else { &self.root }
     }
 
-    /// The node from whose making tokens count, with what is no lock below it.
+    /// The node from whose creation time tokens count, and the parent of all nodes that are not locks.
     pub(super) fn home(&self) -> String {
         format!("{}/{HOME}", self.root)
     }
@@ -113,7 +112,7 @@ impl Names {
     }
 }
 
-/// All directories that must be there before something can be made in this one, from the top, itself included.
+/// A directory and all its ancestors, from the top.
 pub(super) fn ancestors(directory: &str) -> impl Iterator<Item = &str> {
     let ends = directory.match_indices('/').map(|(at, _)| at).skip(1).chain([directory.len()]);
     ends.map(|end| &directory[..end]).filter(|path| path.len() > 1)
@@ -129,12 +128,12 @@ fn must_be_escaped(c: char) -> bool {
     c == '%' || c == '/' || c.is_control() || c > '\u{ffef}' || ('\u{e000}'..='\u{f8ff}').contains(&c)
 }
 
-/// Writes an element so that it is one. An empty one is a single `%`.
+/// Escapes a text into one legal path element. An empty text becomes a single `%`.
 fn escape(element: &str, whole: bool, path: &mut String) {
     if element.is_empty() {
         path.push('%');
     }
-    // A name of dots, or one that looks like an entry of a queue, is one no more when its last character is escaped.
+    // Escaping the last character disarms a name of dots, or one that looks like a queue entry.
     let last = element
         .chars()
         .next_back()
@@ -167,12 +166,12 @@ fn unescape(element: &str) -> Option<String> {
 const DIGITS: usize = 10;
 /// The length of an id with its dashes.
 const UUID: usize = 36;
-/// Our names have fewer bytes, and the slash before them.
+/// An upper bound on the bytes of our entry names, including the slash before them.
 pub(super) const LONGEST_ENTRY: usize = 90;
 /// Beyond this the server's numbers come to an end, and several entries get the same (2^31).
 const LAST_NUMBER: u64 = 2_000_000_000;
 
-/// The words before the number in entries of other programs, and how they hold.
+/// The words before the number in entries of other programs, and their modes.
 const MARKS: [(&str, Kind); 8] = [
     // Curator's InterProcessMutex and Go's clients; Tenure's own end so, too.
     ("lock-", Kind::Holds(Mode::Exclusive, Layout::Lock)),
@@ -191,15 +190,15 @@ const MARKS: [(&str, Kind); 8] = [
 #[derive(Clone, Copy)]
 enum Kind {
     Holds(Mode, Layout),
-    /// Its program would not see ours.
+    /// The entry's program would not see our entries.
     Blind,
 }
 
-/// One of a queue.
+/// A queue entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) name: String,
-    /// Its place: the server counts up.
+    /// The server's sequence number, which orders the queue.
     pub(super) number: u64,
     pub(super) mode: Mode,
 }
@@ -223,7 +222,7 @@ impl Entry {
         Ok(Some(Entry { name, number, mode }))
     }
 
-    /// Whose it is; `None` if it is not one of Tenure's.
+    /// Returns `None` if the entry is not one of Tenure's.
     pub(super) fn owner(&self) -> Option<Owner> {
         let (id, _) = ours(parts(&self.name)?.0)?;
         id.replace('-', "").parse().ok()
@@ -305,7 +304,7 @@ impl ordered::Entry for Entry {
     }
 }
 
-/// Reads the children of a directory: the queue of its key. What is no entry is nobody's business here.
+/// Parses the children of a directory as the queue of its key. Children that are not entries are ignored.
 pub(super) fn read_queue(children: Vec<String>, layout: Layout) -> Result<Ordered<Entry>> {
     let read = children.into_iter().filter_map(|name| Entry::read(name, layout).transpose());
     let mut entries = read.collect::<Result<Vec<Entry>>>()?;
@@ -320,16 +319,16 @@ pub(super) fn find(queue: &Ordered<Entry>, owner: Owner) -> Option<usize> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Told {
+pub(super) struct Content {
     pub(super) host: String,
     pub(super) term: Duration,
-    /// The number of the hold, if the node was made anew since.
+    /// The number of the hold, if the node was recreated since the grant.
     pub(super) raw: Option<u64>,
     pub(super) since_ms: Option<u64>,
     pub(super) value: Vec<u8>,
 }
 
-impl Told {
+impl Content {
     pub(super) fn write(&self, layout: Layout) -> Vec<u8> {
         if layout == Layout::Latch && !self.value.is_empty() {
             return self.value.clone();
@@ -340,15 +339,21 @@ impl Told {
     }
 
     /// `None` for what another program wrote.
-    pub(super) fn read(data: &[u8]) -> Option<Told> {
+    pub(super) fn read(data: &[u8]) -> Option<Content> {
         let end = data.iter().position(|byte| *byte == b'\n')?;
         let head = std::str::from_utf8(&data[..end]).ok()?.strip_prefix("t1:")?;
         let mut numbers = head.rsplitn(4, ':');
         let mut number = || numbers.next()?.parse::<u64>().ok();
         let (since_ms, raw, term) = (number()?, number()?, Duration::from_millis(number()?));
         let host = numbers.next()?.to_owned();
-        let said = |number: u64| Some(number).filter(|number| *number > 0);
-        Some(Told { host, term, raw: said(raw), since_ms: said(since_ms), value: data[end + 1..].to_vec() })
+        let nonzero = |number: u64| Some(number).filter(|number| *number > 0);
+        Some(Content {
+            host,
+            term,
+            raw: nonzero(raw),
+            since_ms: nonzero(since_ms),
+            value: data[end + 1..].to_vec(),
+        })
     }
 }
 
@@ -486,24 +491,24 @@ mod tests {
 
     #[test]
     fn golden_value() {
-        let mut told = Told {
+        let mut data = Content {
             host: "7@db::1".to_owned(),
             term: Duration::from_secs(30),
             raw: None,
             since_ms: None,
             value: b"a\n\0b".to_vec(),
         };
-        assert_eq!(told.write(Layout::Lock), b"t1:7@db::1:30000:0:0\na\n\0b");
-        assert_eq!(Told::read(&told.write(Layout::Lock)).as_ref(), Some(&told));
-        told.raw = Some(12);
-        told.since_ms = Some(5);
-        assert_eq!(told.write(Layout::Lock), b"t1:7@db::1:30000:12:5\na\n\0b");
-        assert_eq!(Told::read(&told.write(Layout::Lock)).as_ref(), Some(&told));
-        assert_eq!(told.write(Layout::Latch), told.value);
-        told.value.clear();
-        assert_eq!(told.write(Layout::Latch), told.write(Layout::Lock));
+        assert_eq!(data.write(Layout::Lock), b"t1:7@db::1:30000:0:0\na\n\0b");
+        assert_eq!(Content::read(&data.write(Layout::Lock)).as_ref(), Some(&data));
+        data.raw = Some(12);
+        data.since_ms = Some(5);
+        assert_eq!(data.write(Layout::Lock), b"t1:7@db::1:30000:12:5\na\n\0b");
+        assert_eq!(Content::read(&data.write(Layout::Lock)).as_ref(), Some(&data));
+        assert_eq!(data.write(Layout::Latch), data.value);
+        data.value.clear();
+        assert_eq!(data.write(Layout::Latch), data.write(Layout::Lock));
         for foreign in [&b""[..], b"10.0.0.1", b"t1:x\n", b"\xff\n"] {
-            assert_eq!(Told::read(foreign), None);
+            assert_eq!(Content::read(foreign), None);
         }
     }
 

@@ -1,7 +1,7 @@
-//! The entries of this client: each an ephemeral node, with the end that it has unless it is renewed.
+//! This client's entries: ephemeral nodes, each with the time at which it expires unless renewed.
 //!
-//! A session keeps alive what lives with it, renewed or not. So terms are kept here: what is not renewed is
-//! deleted at its end. Where the client itself is gone, the session ends, and the server deletes it.
+//! A session keeps its nodes alive whether or not they are renewed. So the client enforces terms itself and deletes expired
+//! entries. If the client dies, its session expires and the server deletes them.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::sessions::Room;
+use super::sessions::Reservation;
 use crate::engine::{Claim, Mode};
 use crate::key::{Key, Owner};
 use crate::time::Moment;
@@ -20,7 +20,7 @@ pub(super) struct Node {
     pub(super) key: Key,
     pub(super) owner: Owner,
     pub(super) mode: Mode,
-    /// Held by who changes something about it: one request at a time.
+    /// Held while a request changes the entry: one request at a time.
     pub(super) turn: Arc<tokio::sync::Mutex<()>>,
     state: Mutex<State>,
 }
@@ -28,12 +28,12 @@ pub(super) struct Node {
 /// What is known of an entry.
 #[derive(Clone, Debug)]
 pub(super) struct State {
-    /// With which session it lives; `None` while it may not be there.
-    pub(super) session: Option<Arc<Room>>,
-    /// The session that was asked to make it, or to take it over. Which of the two it lives with is unclear where
-    /// the answer was lost.
-    pub(super) asked: Option<Arc<Room>>,
-    /// Until when it is there at least if it has moved to the session that was asked to take it over.
+    /// The session that owns the node; `None` while the node may not exist.
+    pub(super) session: Option<Arc<Reservation>>,
+    /// The session that was sent the request to create the node or take it over. If the reply was lost, either session may own
+    /// it.
+    pub(super) pending: Option<Arc<Reservation>>,
+    /// How long the node is sure to exist if it has moved to the `pending` session.
     moved_lasts: Moment,
     /// Empty until the server has named it.
     pub(super) path: String,
@@ -41,12 +41,12 @@ pub(super) struct State {
     pub(super) term: Duration,
     pub(super) value: Vec<u8>,
     pub(super) holds: bool,
-    /// Until when it was promised to be there.
+    /// The time until which the node was promised to exist.
     pub(super) proved: Moment,
-    /// The paths of those of whom one must go before it can enter.
-    pub(super) in_the_way: Vec<String>,
+    /// Paths of entries of which one must go before this entry can be admitted.
+    pub(super) blockers: Vec<String>,
     pub(super) ahead: usize,
-    /// Who is in the way, for people.
+    /// The holder that blocks this entry, for display.
     pub(super) holder: Option<String>,
 }
 
@@ -63,47 +63,46 @@ impl Node {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Promises that it is there for a term after a request was sent that proved it, over the session it lives with:
-    /// until when, or until when a longer promise says. `None` if that session does not last so long, or if it lives
-    /// with another one by now.
+    /// Promises that the node exists for `term` after `sent`, when a request over its session proved it. Returns that time, or
+    /// the end of an earlier, longer promise. Returns `None` if the session does not last that long or no longer owns the node.
     ///
-    /// While it is being moved it lives with one of two: it is there for as long as both would keep it.
+    /// During a move either of two sessions may own the node, so the promise is limited to what both guarantee.
     pub(super) fn promise(
         &self,
-        by: &Room,
+        by: &Reservation,
         sent: Moment,
         term: Duration,
-        lasts: impl FnOnce(&Room) -> bool,
+        lasts: impl FnOnce(&Reservation) -> bool,
     ) -> Option<Moment> {
         let mut state = self.lock();
         state.session.as_deref().filter(|session| session.id == by.id && lasts(session))?;
-        let until = if state.asked.is_some() { state.moved_lasts.min(sent + term) } else { sent + term };
+        let until = if state.pending.is_some() { state.moved_lasts.min(sent + term) } else { sent + term };
         state.proved = state.proved.max(until);
         Some(state.proved)
     }
 
-    /// Whether it lives with this session, and no other was asked to take it over.
-    pub(super) fn stays_with(&self, room: &Room) -> bool {
+    /// Whether this session owns the node and no move is pending.
+    pub(super) fn stays_with(&self, reservation: &Reservation) -> bool {
         let state = self.lock();
-        state.asked.is_none() && state.session.as_ref().is_some_and(|session| session.id == room.id)
+        state.pending.is_none() && state.session.as_ref().is_some_and(|session| session.id == reservation.id)
     }
 
-    /// It is about to live with another session, which lasts until then at least. False if more was promised.
-    pub(super) fn leaves_for(&self, room: &Arc<Room>, until: Moment) -> bool {
+    /// Starts a move to another session, which lasts at least until `until`. Returns false if more was already promised.
+    pub(super) fn leaves_for(&self, reservation: &Arc<Reservation>, until: Moment) -> bool {
         let mut state = self.lock();
         let is_enough = state.proved <= until;
         if is_enough {
-            state.asked = Some(room.clone());
+            state.pending = Some(reservation.clone());
             state.moved_lasts = until;
         }
         is_enough
     }
 
-    /// It is there, at this path, and lives with this session.
-    pub(super) fn lives(&self, room: &Arc<Room>, path: String) {
+    /// Records that the node exists at this path and is owned by this session.
+    pub(super) fn lives(&self, reservation: &Arc<Reservation>, path: String) {
         let mut state = self.lock();
-        state.session = Some(room.clone());
-        state.asked = None;
+        state.session = Some(reservation.clone());
+        state.pending = None;
         state.path = path;
     }
 }
@@ -112,7 +111,7 @@ impl Node {
 #[derive(Debug, Default)]
 pub(super) struct Nodes {
     all: Mutex<All>,
-    /// An end has come nearer.
+    /// Notified when an entry expires before `next_check`.
     pub(super) changed: Notify,
 }
 
@@ -120,15 +119,15 @@ pub(super) struct Nodes {
 struct All {
     by_owner: HashMap<Owner, Listed>,
     by_end: BTreeSet<(Moment, Owner)>,
-    /// When whoever deletes them looks again.
-    looks_at: Moment,
+    /// When the expiry task runs next.
+    next_check: Moment,
 }
 
 #[derive(Debug)]
 struct Listed {
     node: Arc<Node>,
     end: Option<Moment>,
-    /// Its end has come: it is being deleted, and nothing prolongs it any more.
+    /// The entry has expired and is being deleted; it can no longer be extended.
     is_ending: bool,
 }
 
@@ -137,7 +136,7 @@ impl Nodes {
         self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes an entry before it is asked for, so that a release finds it. It has no end yet.
+    /// Registers an entry before its claim is sent, so that a release finds it. The entry has no expiry yet.
     pub(super) fn begin(&self, claim: &Claim) -> Arc<Node> {
         let node = Arc::new(Node {
             key: claim.key.clone(),
@@ -146,7 +145,7 @@ impl Nodes {
             turn: Arc::default(),
             state: Mutex::new(State {
                 session: None,
-                asked: None,
+                pending: None,
                 moved_lasts: Moment::default(),
                 path: String::new(),
                 raw: 0,
@@ -154,7 +153,7 @@ impl Nodes {
                 value: claim.value.clone(),
                 holds: false,
                 proved: Moment::default(),
-                in_the_way: Vec::new(),
+                blockers: Vec::new(),
                 ahead: 0,
                 holder: None,
             }),
@@ -173,16 +172,16 @@ impl Nodes {
         let Some(Listed { node, end, .. }) = all.by_owner.remove(&owner) else { return };
         end.map(|end| all.by_end.remove(&(end, owner)));
         drop(all);
-        // Whoever still knows the node must not keep its room.
-        node.change(|state| (state.session, state.asked) = (None, None));
+        // Other references to the node must not keep its reservation alive.
+        node.change(|state| (state.session, state.pending) = (None, None));
     }
 
-    /// It lasts until then at least.
-    pub(super) fn prolong(&self, owner: Owner, until: Moment) {
+    /// Makes the entry last at least until `until`.
+    pub(super) fn extend(&self, owner: Owner, until: Moment) {
         self.set_end(owner, |end| end.map_or(until, |end| end.max(until)));
     }
 
-    /// It lasts until then at most, unless somebody asks for it before.
+    /// Makes the entry expire by `until`, unless it is extended before.
     pub(super) fn shorten(&self, owner: Owner, until: Moment) {
         self.set_end(owner, |end| end.map_or(until, |end| end.min(until)));
     }
@@ -194,14 +193,14 @@ impl Nodes {
         listed.end = Some(now);
         before.map(|before| all.by_end.remove(&(before, owner)));
         all.by_end.insert((now, owner));
-        let too_late = now < all.looks_at;
+        let too_late = now < all.next_check;
         drop(all);
         if too_late {
             self.changed.notify_one();
         }
     }
 
-    /// One whose end has come could not be deleted: it comes due once more.
+    /// Schedules another attempt to delete an expired entry.
     pub(super) fn end_again(&self, owner: Owner, at: Moment) {
         let mut all = self.lock();
         if let Some(listed) = all.by_owner.get_mut(&owner) {
@@ -210,7 +209,7 @@ impl Nodes {
         }
     }
 
-    /// Whether an entry goes on. Not one whose end has come.
+    /// Whether an entry has not expired.
     pub(super) fn lasts(&self, owner: Owner, now: Moment) -> bool {
         let all = self.lock();
         let listed = all.by_owner.get(&owner).filter(|listed| !listed.is_ending);
@@ -221,14 +220,14 @@ impl Nodes {
         self.lock().by_end.first().map(|(end, _)| *end)
     }
 
-    /// When to look again for those whose end has come: then at the latest. Whoever ends sooner says so.
-    pub(super) fn look_at(&self, latest: Moment) -> Moment {
+    /// Returns when to check for expired entries next, at `latest` or before. An earlier expiry set later notifies `changed`.
+    pub(super) fn schedule_check(&self, latest: Moment) -> Moment {
         let mut all = self.lock();
-        all.looks_at = all.by_end.first().map_or(latest, |(end, _)| latest.min(*end));
-        all.looks_at
+        all.next_check = all.by_end.first().map_or(latest, |(end, _)| latest.min(*end));
+        all.next_check
     }
 
-    /// Those whose end has come. Whoever takes them deletes them.
+    /// Takes the expired entries. The caller must delete them.
     pub(super) fn take_due(&self, now: Moment) -> Vec<Arc<Node>> {
         let mut all = self.lock();
         let mut due = Vec::new();
@@ -243,7 +242,7 @@ impl Nodes {
         due
     }
 
-    /// Forgets all that lived with a session that is over; whose they were.
+    /// Forgets all entries of a session that has ended, and returns their owners.
     pub(super) fn end_with(&self, session: i64) -> Vec<Owner> {
         let lived = |node: &Node| node.lock().session.as_ref().is_some_and(|its| its.id == session);
         let all = self.lock();

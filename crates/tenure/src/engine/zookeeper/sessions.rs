@@ -1,8 +1,8 @@
-//! Sessions: what lives with one is gone when the server has not heard of it for its timeout.
+//! Sessions. The server deletes a session's ephemeral nodes when it has received nothing from it for the session's timeout.
 //!
-//! A client has one for each term that differs much, and more where one would carry too much. Behind each is a task: it
-//! writes what is asked, in flights, hears the answers in order, keeps the session alive, and goes on with it on another
-//! connection when one breaks.
+//! A client has one session for each range of similar terms, and more if one would own too many nodes. Each session has a task
+//! that sends requests in batches, receives the replies in order, keeps the session alive, and resumes it on a new connection
+//! when one breaks.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::fmt;
@@ -16,42 +16,42 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::attempt::Attempts;
 use super::client::{
-    Decoder, Dialled, EVENT, Encoder, Found, Kind, LONGEST_MESSAGE, Life, Malformed, PING, Read, Site, Stat,
-    Stream, TRY_AGAIN, Trouble, Write, Written, blame, code, cut, garbled, refused, write_or_flush,
+    Decoder, Dialled, EVENT, Encoder, Found, Kind, LONGEST_MESSAGE, Malformed, PING, Params, Read, Site,
+    Stat, Stream, TRY_AGAIN, Trouble, Write, Written, blame, code, cut, garbled, refused, write_or_flush,
 };
 use super::names::ancestors;
 use super::{LONGEST_TERM, SHORTEST_TERM};
 use crate::error::{Error, ErrorKind, Result};
 use crate::time::Moment;
 
-/// Bytes of paths that live with one session. When it ends they are in one transaction, and at about a megabyte
-/// the server cannot read its own log any more.
+/// Limit on the bytes of one session's paths. They are deleted in one transaction when the session ends, and at about a megabyte
+/// the server can no longer read its own log.
 const MOST_PATHS: usize = 512 << 10;
 
-/// What is kept in the node from whose making tokens count.
-const WORDS: &[u8] =
+/// The content of the node from whose creation time tokens count.
+const HOME_DATA: &[u8] =
     b"Tenure counts its fencing tokens from the time at which this node was made. Do not delete it.";
 
 pub(super) struct Sessions {
     pub(super) site: Arc<Site>,
     open: Mutex<Vec<Arc<Session>>>,
     beginning: Attempts,
-    /// At reading from when tokens count.
+    /// Attempts to read the time from which tokens count.
     counting: Attempts,
     on_end: OnEnd,
     bounds: OnceLock<Bounds>,
     clock: Mutex<Option<Clock>>,
 }
 
-/// What the server grants.
+/// The session timeouts that the server grants.
 #[derive(Clone, Copy, Debug)]
 struct Bounds {
-    /// The shortest timeout: two of the server's ticks, unless it is told otherwise.
+    /// Two of the server's ticks, unless configured otherwise.
     shortest: Duration,
     longest: Duration,
 }
 
-/// What the server's clock said, and when.
+/// A reading of the server's clock, and when it was taken.
 #[derive(Clone, Copy, Debug)]
 struct Clock {
     server_ms: i64,
@@ -71,18 +71,18 @@ impl Sessions {
         }
     }
 
-    /// Finds out what the server grants, and begins the session for the usual term.
+    /// Finds out which timeouts the server grants, and opens the session for the default term.
     pub(super) async fn meet(&self) -> Result<()> {
-        let long = || self.dial(Life { timeout_ms: i32::MAX, ..Life::default() });
-        // Whoever goes on with a session may ask for another timeout. One of the two is asked for the shortest, and
-        // left to end by itself: it could do so before the next answer.
+        let long = || self.dial(Params { timeout_ms: i32::MAX, ..Params::default() });
+        // A client that resumes a session may request another timeout. One of the two sessions is resumed with the shortest and
+        // left to expire: it could do so before the next reply.
         let shortest = async {
-            let (_, life) = long().await?;
-            self.dial(Life { timeout_ms: 0, ..life }).await
+            let (_, params) = long().await?;
+            self.dial(Params { timeout_ms: 0, ..params }).await
         };
         let (shortest, longest) = tokio::try_join!(shortest, long())?;
-        let (shortest, life) = (shortest.1.timeout(), longest.1);
-        let bounds = Bounds { shortest, longest: life.timeout() };
+        let (shortest, params) = (shortest.1.timeout(), longest.1);
+        let bounds = Bounds { shortest, longest: params.timeout() };
         if shortest.is_zero() || bounds.longest < shortest * 2 {
             let what = format!("the server keeps sessions from {shortest:?} to {:?} only", bounds.longest);
             return Err(Error::new(ErrorKind::Unsupported, what)
@@ -91,27 +91,27 @@ impl Sessions {
         let _ = self.bounds.set(bounds);
         let term =
             self.site.options.term.clamp(self.shortest_term(), self.longest_term().max(self.shortest_term()));
-        let session = self.begin(life, term).await?;
+        let session = self.begin(params, term).await?;
         self.counts_from(&session).await.map(drop)
     }
 
-    async fn dial(&self, life: Life) -> Result<(Stream, Life)> {
-        // A server may keep its sessions to itself as long as nothing lives with them: another one begins anew.
-        for life in [&life, &Life { timeout_ms: life.timeout_ms, ..Life::default() }] {
-            if let Dialled::Connected(stream, life) = self.site.dial_each(life).await? {
-                return Ok((stream, life));
+    async fn dial(&self, params: Params) -> Result<(Stream, Params)> {
+        // A session without nodes may be local to one server: on another server, a new session is opened.
+        for params in [&params, &Params { timeout_ms: params.timeout_ms, ..Params::default() }] {
+            if let Dialled::Connected(stream, params) = self.site.dial_each(params).await? {
+                return Ok((stream, params));
             }
         }
         let what = "the session ended as soon as it was begun";
         Err(Error::new(ErrorKind::Unavailable, what).advice(TRY_AGAIN))
     }
 
-    /// Begins a session for what lasts so long, or goes on with one that nothing lives with yet.
-    async fn begin(&self, life: Life, term: Duration) -> Result<Arc<Session>> {
+    /// Opens a session that lasts for `term`, or resumes one that owns no nodes yet.
+    async fn begin(&self, params: Params, term: Duration) -> Result<Arc<Session>> {
         let timeout = (term + self.margin()).as_millis();
-        let wanted = Life { timeout_ms: i32::try_from(timeout).unwrap_or(i32::MAX), ..life };
-        let (stream, life) = self.dial(wanted).await?;
-        let session = Session::serve(&self.site, stream, life, self.margin() / 2, self.on_end.clone());
+        let wanted = Params { timeout_ms: i32::try_from(timeout).unwrap_or(i32::MAX), ..params };
+        let (stream, params) = self.dial(wanted).await?;
+        let session = Session::serve(&self.site, stream, params, self.margin() / 2, self.on_end.clone());
         if !self.lasts(&session, term) {
             let what = format!("the server keeps a session for {:?} only", session.timeout);
             return Err(
@@ -128,8 +128,8 @@ impl Sessions {
         self.bounds.get().copied().unwrap_or(unmet)
     }
 
-    /// How much longer a session lasts than what rests on it. A follower tells the leader who is alive every
-    /// half tick, and we tell the follower every tick: if it dies in between, the leader counts from before.
+    /// How much longer a session lasts than the terms that rest on it. A follower reports live sessions to the leader every half
+    /// tick, and we ping the follower every tick: if the follower dies in between, the leader counts from the earlier ping.
     fn margin(&self) -> Duration {
         self.bounds().shortest
     }
@@ -146,55 +146,55 @@ impl Sessions {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How long what lives with a session is there after that has proved that it lives.
-    pub(super) fn life(&self, session: &Session) -> Duration {
+    /// How long a session's nodes are sure to exist after a request has proved the session alive.
+    pub(super) fn guaranteed(&self, session: &Session) -> Duration {
         session.timeout.saturating_sub(self.margin())
     }
 
     pub(super) fn lasts(&self, session: &Session, term: Duration) -> bool {
-        self.life(session) >= term
+        self.guaranteed(session) >= term
     }
 
-    /// Whether a session keeps what lives with it much longer than needed, after its client has died.
+    /// Whether a session would keep its nodes much longer than needed after its client has died.
     pub(super) fn lingers(&self, session: &Session, term: Duration) -> bool {
         session.timeout > (term + self.margin()) * 5 / 4
     }
 
-    fn ready(&self, term: Duration, bytes: usize) -> Option<Arc<Room>> {
+    fn ready(&self, term: Duration, bytes: usize) -> Option<Arc<Reservation>> {
         let mut open = self.lock();
         open.retain(|session| !session.is_over());
         let fits = |session: &&Arc<Session>| {
             self.lasts(session, term) && !self.lingers(session, term) && session.load() < MOST_PATHS
         };
         let session = open.iter().filter(fits).min_by_key(|session| session.timeout)?;
-        // Taken before the next one looks.
-        Some(Arc::new(Room::on(session, bytes)))
+        // Reserved under the lock, so that the next caller sees the load.
+        Some(Arc::new(Reservation::on(session, bytes)))
     }
 
-    /// Room for a node with a path of so many bytes, on a session for what lasts so long.
-    pub(super) async fn lasting(&self, term: Duration, bytes: usize) -> Result<Arc<Room>> {
+    /// Reserves room for a path of `bytes` bytes on a session that lasts for `term`.
+    pub(super) async fn reserve(&self, term: Duration, bytes: usize) -> Result<Arc<Reservation>> {
         if let Some(ready) = self.ready(term, bytes) {
             return Ok(ready);
         }
-        let room = async {
+        let reservation = async {
             match self.ready(term, bytes) {
                 Some(ready) => Ok(ready),
-                None => Ok(Arc::new(Room::on(&self.begin(Life::default(), term).await?, bytes))),
+                None => Ok(Arc::new(Reservation::on(&self.begin(Params::default(), term).await?, bytes))),
             }
         };
-        self.beginning.make(room).await
+        self.beginning.make(reservation).await
     }
 
-    /// A session for what belongs to no lease.
+    /// A session for requests that belong to no lease.
     pub(super) async fn any(&self) -> Result<Arc<Session>> {
         let alive = self.lock().iter().find(|session| !session.is_over()).cloned();
         match alive {
             Some(session) => Ok(session),
-            None => Ok(self.lasting(self.longest_term(), 0).await?.session.clone()),
+            None => Ok(self.reserve(self.longest_term(), 0).await?.session.clone()),
         }
     }
 
-    /// What is added to the number of a transaction of this session to make it a token.
+    /// The offset that turns a transaction id of this session into a token.
     pub(super) async fn counts_from(&self, session: &Session) -> Result<u64> {
         let known = || session.counts_from.get().copied();
         if let Some(known) = known() {
@@ -215,7 +215,9 @@ impl Sessions {
         for _ in 0..3 {
             match session.read(vec![Read::Data(home.clone())]).await?.pop() {
                 Some(Found::Data(_, stat)) => return Ok(micros(stat)),
-                Some(Found::Failed(code::NO_NODE)) => self.make(session, &home, Kind::Lasting, WORDS).await?,
+                Some(Found::Failed(code::NO_NODE)) => {
+                    self.make(session, &home, Kind::Persistent, HOME_DATA).await?
+                }
                 Some(Found::Failed(code)) => return Err(refused(code)),
                 _ => return Err(garbled(())),
             }
@@ -223,13 +225,13 @@ impl Sessions {
         Err(Error::new(ErrorKind::Unavailable, "somebody deletes the node from which tokens count"))
     }
 
-    /// Makes a node and what is above it. One that is there already is as good.
+    /// Creates a node and its ancestors. Existing nodes are not an error.
     pub(super) async fn make(&self, session: &Session, path: &str, kind: Kind, data: &[u8]) -> Outcome<()> {
         let acl = self.site.options.acl;
         let steps = ancestors(path).map(|ancestor| {
             let (kind, data) = if ancestor == path { (kind, data) } else { (Kind::Container, &[][..]) };
             let write = Write::Create { path: ancestor.to_owned(), data: data.to_vec(), kind, acl };
-            session.step(Step::writing(Way::Alone, vec![write]))
+            session.step(Step::writing(Dispatch::Alone, vec![write]))
         });
         let refused = |outcome: Outcome<_>| outcome.err().filter(|trouble| !trouble.is(code::NODE_EXISTS));
         match join_all(steps).await.into_iter().find_map(refused) {
@@ -238,8 +240,8 @@ impl Sessions {
         }
     }
 
-    /// Takes in what a record that was just written says of the server's clock.
-    pub(super) fn told_time(&self, stat: Stat) {
+    /// Records the server's clock from the stat of a node that was just written.
+    pub(super) fn record_time(&self, stat: Stat) {
         let clock = Clock { server_ms: stat.changed_at, at: self.site.background.now() };
         *self.clock.lock().unwrap_or_else(PoisonError::into_inner) = Some(clock);
     }
@@ -248,14 +250,14 @@ impl Sessions {
     pub(super) async fn age(&self, session: &Session, then: i64) -> Result<Duration> {
         let known = *self.clock.lock().unwrap_or_else(PoisonError::into_inner);
         let now = self.site.background.now();
-        // Two clocks go together for an hour well enough.
+        // The two clocks drift little enough in an hour.
         let clock = match known.filter(|clock| now.since(clock.at) < Duration::from_secs(3600)) {
             Some(clock) => clock,
             None => {
-                let write = Write::SetData { path: self.site.options.names.home(), data: WORDS.to_vec() };
-                let landed = session.step(Step::writing(Way::Alone, vec![write])).await?;
-                let Some(Written::Set(stat)) = landed.written.first() else { return Err(garbled(())) };
-                self.told_time(*stat);
+                let write = Write::SetData { path: self.site.options.names.home(), data: HOME_DATA.to_vec() };
+                let result = session.step(Step::writing(Dispatch::Alone, vec![write])).await?;
+                let Some(Written::Set(stat)) = result.written.first() else { return Err(garbled(())) };
+                self.record_time(*stat);
                 Clock { server_ms: stat.changed_at, at: self.site.background.now() }
             }
         };
@@ -273,38 +275,38 @@ impl fmt::Debug for Sessions {
     }
 }
 
-/// What travels how.
+/// How a step is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Way {
-    /// In one transaction with others that are ready.
+pub(super) enum Dispatch {
+    /// In one transaction with other steps that are ready.
     Together,
     /// In a transaction of its own, since it may be refused.
     Alone,
-    /// Before all others: what leases rest on, and what is only read.
+    /// Ahead of the queue: requests that leases rest on, and reads.
     AtOnce,
 }
 
-/// Writes that are carried out as one, and what is read after them.
+/// Writes that are applied atomically, and the reads that follow them.
 #[derive(Clone, Debug)]
 pub(super) struct Step {
-    pub(super) way: Way,
+    pub(super) dispatch: Dispatch,
     pub(super) writes: Vec<Write>,
     pub(super) reads: Vec<Read>,
 }
 
 impl Step {
     fn reading(reads: Vec<Read>) -> Step {
-        Step { way: Way::AtOnce, writes: Vec::new(), reads }
+        Step { dispatch: Dispatch::AtOnce, writes: Vec::new(), reads }
     }
 
-    pub(super) fn writing(way: Way, writes: Vec<Write>) -> Step {
-        Step { way, writes, reads: Vec::new() }
+    pub(super) fn writing(dispatch: Dispatch, writes: Vec<Write>) -> Step {
+        Step { dispatch, writes, reads: Vec::new() }
     }
 
-    /// The directory in whose queue it makes an entry.
+    /// The directory in whose queue the step creates an entry.
     fn enters(&self) -> Option<&str> {
         self.writes.iter().find_map(|write| match write {
-            Write::Create { path, kind: Kind::OursNumbered, .. } => {
+            Write::Create { path, kind: Kind::EphemeralSequential, .. } => {
                 path.rsplit_once('/').map(|(directory, _)| directory)
             }
             _ => None,
@@ -312,10 +314,10 @@ impl Step {
     }
 }
 
-/// What a step came to.
+/// The result of a step.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Landed {
-    /// The transaction.
+pub(super) struct StepResult {
+    /// The transaction id (zxid).
     pub(super) number: i64,
     pub(super) written: Vec<Written>,
     pub(super) found: Vec<Found>,
@@ -324,13 +326,13 @@ pub(super) struct Landed {
 pub(super) type Outcome<T> = Result<T, Trouble>;
 pub(super) type Done<T> = oneshot::Sender<Outcome<T>>;
 
-/// Resolves, in whatever way, when what is watched may have changed.
+/// Resolves, with either result, when the watched node may have changed.
 pub(super) type Changed = oneshot::Receiver<()>;
 
-/// What the session's task is asked for.
+/// A request to the session's task.
 #[derive(Debug)]
-pub(super) enum Ask {
-    Step(Step, Done<Landed>),
+pub(super) enum Request {
+    Step(Step, Done<StepResult>),
     Watch(Read, Done<(Found, Changed)>),
 }
 
@@ -338,25 +340,25 @@ pub(super) enum Ask {
 #[derive(Debug, Default)]
 pub(super) struct Shared {
     over: AtomicBool,
-    /// Bytes of the paths of nodes that live with it.
+    /// Bytes of the paths of the session's nodes.
     load: AtomicUsize,
 }
 
-/// Room that a session has for a node: so many bytes of its path. Given back when it is dropped.
+/// Room on a session for the bytes of one node's path. Released on drop.
 #[derive(Debug)]
-pub(super) struct Room {
+pub(super) struct Reservation {
     session: Arc<Session>,
     bytes: usize,
 }
 
-impl Room {
-    fn on(session: &Arc<Session>, bytes: usize) -> Room {
+impl Reservation {
+    fn on(session: &Arc<Session>, bytes: usize) -> Reservation {
         session.shared.load.fetch_add(bytes, Ordering::Relaxed);
-        Room { session: session.clone(), bytes }
+        Reservation { session: session.clone(), bytes }
     }
 }
 
-impl std::ops::Deref for Room {
+impl std::ops::Deref for Reservation {
     type Target = Session;
 
     fn deref(&self) -> &Session {
@@ -364,7 +366,7 @@ impl std::ops::Deref for Room {
     }
 }
 
-impl Drop for Room {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.session.shared.load.fetch_sub(self.bytes, Ordering::Relaxed);
     }
@@ -373,41 +375,41 @@ impl Drop for Room {
 /// Called when a session is over, with its id.
 type OnEnd = Arc<dyn Fn(i64) + Send + Sync>;
 
-/// A session. It lives, over one connection after another, until it is dropped or the server has let it go.
+/// A session. It outlives its connections, until it is dropped or the server expires it.
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) id: i64,
     pub(super) timeout: Duration,
-    /// What is added to the number of a transaction to make it a token.
+    /// The offset that turns a transaction id into a token.
     pub(super) counts_from: OnceLock<u64>,
     shared: Arc<Shared>,
-    asks: mpsc::UnboundedSender<Ask>,
+    requests: mpsc::UnboundedSender<Request>,
 }
 
 impl Session {
-    /// Begins a session, or goes on with one, on a connection that was just made. `tick`: how often the server
-    /// hears of it at least, while something lives with it.
-    fn serve(site: &Arc<Site>, stream: Stream, life: Life, tick: Duration, on_end: OnEnd) -> Session {
-        let (asks, asked) = mpsc::unbounded_channel();
+    /// Starts the task of a session on a new connection. `tick`: the longest interval between messages to the server while the
+    /// session owns nodes.
+    fn serve(site: &Arc<Site>, stream: Stream, params: Params, tick: Duration, on_end: OnEnd) -> Session {
+        let (requests, receiver) = mpsc::unbounded_channel();
         let shared = Arc::new(Shared::default());
-        let (id, timeout) = (life.id, life.timeout());
+        let (id, timeout) = (params.id, params.timeout());
         let actor = Actor {
             site: site.clone(),
             shared: shared.clone(),
-            life,
+            params,
             tick,
-            asks: asked,
+            requests: receiver,
             queue: VecDeque::new(),
             out: Encoder::default(),
             sent: VecDeque::new(),
             last_sent: site.background.now(),
             number: 0,
-            flights: 0,
+            in_flight: 0,
             watches: HashMap::new(),
         };
-        // Where renewals run: a blocked task must not silence it.
+        // On the renewer's runtime: a blocked task must not stop the pings.
         site.background.renewals().spawn(actor.run(stream, on_end));
-        Session { id, timeout, counts_from: OnceLock::new(), shared, asks }
+        Session { id, timeout, counts_from: OnceLock::new(), shared, requests }
     }
 
     pub(super) fn is_over(&self) -> bool {
@@ -418,62 +420,62 @@ impl Session {
         self.shared.load.load(Ordering::Relaxed)
     }
 
-    async fn ask<T>(&self, ask: impl FnOnce(Done<T>) -> Ask) -> Outcome<T> {
-        let (done, answer) = oneshot::channel();
-        // The task has ended: the answer does not come, which is told below.
-        let _ = self.asks.send(ask(done));
-        answer.await.unwrap_or(Err(Trouble::Over))
+    async fn request<T>(&self, request: impl FnOnce(Done<T>) -> Request) -> Outcome<T> {
+        let (done, reply) = oneshot::channel();
+        // If the task has ended, the reply channel closes, which is handled below.
+        let _ = self.requests.send(request(done));
+        reply.await.unwrap_or(Err(Trouble::Over))
     }
 
-    /// Carries out a step. Answered within the time limit of a request, on whatever runtime.
-    pub(super) async fn step(&self, step: Step) -> Outcome<Landed> {
-        self.ask(|done| Ask::Step(step, done)).await
+    /// Executes a step. Completes within the time limit of a request, on any runtime.
+    pub(super) async fn step(&self, step: Step) -> Outcome<StepResult> {
+        self.request(|done| Request::Step(step, done)).await
     }
 
     pub(super) async fn read(&self, reads: Vec<Read>) -> Outcome<Vec<Found>> {
         Ok(self.step(Step::reading(reads)).await?.found)
     }
 
-    /// Reads, and tells of the next change of what was there.
+    /// Reads a node and watches it for its next change.
     pub(super) async fn watch(&self, what: Read) -> Outcome<(Found, Changed)> {
-        self.ask(|done| Ask::Watch(what, done)).await
+        self.request(|done| Request::Watch(what, done)).await
     }
 }
 
-/// Flights of writes that are under way at once. While they are, the next one fills. The server writes to its disk all
-/// that has come meanwhile: with fewer, what is asked just after a flight has left waits for two writes.
-const FLIGHTS: usize = 4;
-/// The most steps in a flight, and about how many bytes: the server takes a megabyte.
+/// Batches of writes in flight at once; meanwhile the next one fills. The server syncs all pending writes to disk together: with
+/// fewer batches, a request that arrives just after a batch was sent waits for two syncs.
+const MOST_IN_FLIGHT: usize = 4;
+/// The most steps in a batch, and about how many bytes: the server accepts a megabyte.
 const MOST_STEPS: usize = 128;
 const MOST_BYTES: usize = 256 << 10;
-/// Nothing more is put on the wire before the server has taken this much.
+/// Queued requests are not encoded while the output buffer holds this much.
 const FULL: usize = 1 << 20;
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 const GOODBYE: Duration = Duration::from_millis(200);
 
-/// A step, and who wants to know.
+/// A step, and the channel for its reply.
 struct Member {
     step: Step,
-    done: Done<Landed>,
+    done: Done<StepResult>,
 }
 
-/// What is on the wire, in the order in which it will be answered.
+/// A request in flight. Replies arrive in the order of the requests.
 enum Sent {
-    /// A sign of life.
+    /// A ping or a sync, whose reply has no receiver.
     Nothing,
-    /// `flight`: one of those that are counted.
+    /// `counted`: whether the batch counts towards `MOST_IN_FLIGHT`.
     Writes {
         members: Vec<Member>,
-        flight: bool,
+        counted: bool,
     },
-    /// Those whose writes are done, or who wrote nothing.
-    Reads(Vec<(Member, Landed)>),
+    /// Members whose writes are done, or that have none.
+    Reads(Vec<(Member, StepResult)>),
     Watch(Read, Done<(Found, Changed)>),
 }
 
 enum End {
-    /// Nobody wants the session any more.
+    /// The session was dropped.
     Left,
     Broken(Error),
 }
@@ -481,21 +483,21 @@ enum End {
 struct Actor {
     site: Arc<Site>,
     shared: Arc<Shared>,
-    life: Life,
+    params: Params,
     tick: Duration,
-    asks: mpsc::UnboundedReceiver<Ask>,
-    /// What was not sent yet, and since when it waits.
-    queue: VecDeque<(Moment, Ask)>,
+    requests: mpsc::UnboundedReceiver<Request>,
+    /// Requests not yet sent, with the time at which each was queued.
+    queue: VecDeque<(Moment, Request)>,
     out: Encoder,
     sent: VecDeque<(i32, Moment, Sent)>,
     last_sent: Moment,
     number: i32,
-    flights: usize,
+    in_flight: usize,
     watches: HashMap<String, Vec<oneshot::Sender<()>>>,
 }
 
 impl Actor {
-    /// Runs until nobody wants the session, or the server has let it go.
+    /// Runs until the session is dropped or expires.
     async fn run(mut self, first: Stream, on_end: OnEnd) {
         let (mut next, mut over) = (Some(first), Trouble::Over);
         while let Some(stream) = next {
@@ -503,7 +505,7 @@ impl Actor {
                 End::Left => break,
                 End::Broken(error) => error,
             };
-            tracing::debug!(session = self.life.id, %error, "a connection to zookeeper broke");
+            tracing::debug!(session = self.params.id, %error, "a connection to zookeeper broke");
             self.give_up_sent(&error);
             if error.kind() == ErrorKind::Denied {
                 over = Trouble::Broken(error);
@@ -512,13 +514,14 @@ impl Actor {
             next = self.reconnect(error).await;
         }
         self.shared.over.store(true, Ordering::Release);
-        self.asks.close();
-        while let Some(ask) = self.queue.pop_front().map(|(_, ask)| ask).or_else(|| self.asks.try_recv().ok())
+        self.requests.close();
+        while let Some(request) =
+            self.queue.pop_front().map(|(_, request)| request).or_else(|| self.requests.try_recv().ok())
         {
-            refuse(ask, over.clone());
+            refuse(request, over.clone());
         }
         self.watches.clear();
-        on_end(self.life.id);
+        on_end(self.params.id);
     }
 
     async fn serve(&mut self, stream: Stream) -> End {
@@ -534,17 +537,17 @@ impl Actor {
         }
     }
 
-    /// `keeps`: the way may keep back what was written until it is flushed.
+    /// `buffers`: the stream may buffer writes until it is flushed.
     async fn talk(
         &mut self,
         mut reader: impl AsyncRead + Unpin,
         mut writer: impl AsyncWrite + Unpin,
-        keeps: bool,
+        buffers: bool,
     ) -> End {
-        let (mut heard, background) = (Vec::new(), self.site.background.clone());
-        let mut is_kept = false;
+        let (mut received, background) = (Vec::new(), self.site.background.clone());
+        let mut is_buffered = false;
         self.out.0.clear();
-        // What is read from now on is not older than what was read over the last connection.
+        // Reads on this connection must not return older data than reads on the previous one.
         let number = self.next_number();
         self.out.sync(number);
         self.push(number, Sent::Nothing);
@@ -554,25 +557,25 @@ impl Actor {
             let due = self.due();
             tokio::select! {
                 biased;
-                read = reader.read_buf(&mut heard) => match read {
+                read = reader.read_buf(&mut received) => match read {
                     Ok(0) => return End::Broken(cut("the server closed it")),
                     Ok(_) => {
-                        if let Err(end) = self.hear(&mut heard) {
+                        if let Err(end) = self.receive(&mut received) {
                             return end;
                         }
                         self.fill();
                     }
                     Err(error) => return broken(error),
                 },
-                wrote = write_or_flush(&mut writer, &self.out.0), if is_kept || !self.out.0.is_empty() => match wrote {
+                wrote = write_or_flush(&mut writer, &self.out.0), if is_buffered || !self.out.0.is_empty() => match wrote {
                     Ok(length) => {
                         drop(self.out.0.drain(..length));
-                        is_kept = keeps && length > 0;
+                        is_buffered = buffers && length > 0;
                     }
                     Err(error) => return broken(error),
                 },
-                ask = self.asks.recv() => {
-                    let Some(ask) = ask else {
+                request = self.requests.recv() => {
+                    let Some(request) = request else {
                         let number = self.next_number();
                         self.out.close(number);
                         let goodbye = async {
@@ -582,11 +585,11 @@ impl Actor {
                         let _ = tokio::time::timeout(GOODBYE, goodbye).await;
                         return End::Left;
                     };
-                    self.take_in(ask);
-                    // Whoever is ready asks now, and travels with it.
+                    self.accept(request);
+                    // Let other ready tasks add their requests to the same batch.
                     tokio::task::yield_now().await;
-                    while let Ok(ask) = self.asks.try_recv() {
-                        self.take_in(ask);
+                    while let Ok(request) = self.requests.try_recv() {
+                        self.accept(request);
                     }
                     self.fill();
                 }
@@ -609,10 +612,10 @@ impl Actor {
         self.sent.push_back((number, self.last_sent, sent));
     }
 
-    /// How often the server must hear of the session: the leader learns of it from a follower a little later, and
-    /// what lives with the session must not suffer from that.
+    /// How often to ping. The leader learns of a ping from a follower a little later, and that delay must not cost the session
+    /// its nodes.
     fn interval(&self) -> Duration {
-        let timeout = self.life.timeout();
+        let timeout = self.params.timeout();
         let is_carrying = self.shared.load.load(Ordering::Relaxed) > 0;
         if is_carrying { self.tick.min(timeout / 3) } else { timeout / 3 }
     }
@@ -621,12 +624,12 @@ impl Actor {
         let sign_of_life = self.last_sent + self.interval();
         self.sent
             .front()
-            .map_or(sign_of_life, |(_, at, _)| sign_of_life.min(*at + self.site.silence(&self.life)))
+            .map_or(sign_of_life, |(_, at, _)| sign_of_life.min(*at + self.site.silence(&self.params)))
     }
 
     fn check_time(&mut self) -> Result<(), End> {
         let now = self.site.background.now();
-        if self.sent.front().is_some_and(|(_, at, _)| *at + self.site.silence(&self.life) <= now) {
+        if self.sent.front().is_some_and(|(_, at, _)| *at + self.site.silence(&self.params) <= now) {
             return Err(End::Broken(cut("the server did not answer in time")));
         }
         if self.last_sent + self.interval() <= now {
@@ -636,63 +639,63 @@ impl Actor {
         Ok(())
     }
 
-    fn take_in(&mut self, ask: Ask) {
-        let at_once = match &ask {
-            Ask::Step(step, _) => step.way == Way::AtOnce,
-            Ask::Watch(..) => true,
+    fn accept(&mut self, request: Request) {
+        let at_once = match &request {
+            Request::Step(step, _) => step.dispatch == Dispatch::AtOnce,
+            Request::Watch(..) => true,
         };
         match at_once {
-            true => self.send(ask),
-            false => self.queue.push_back((self.site.background.now(), ask)),
+            true => self.send(request),
+            false => self.queue.push_back((self.site.background.now(), request)),
         }
     }
 
-    /// Puts on the wire what may be there by now, in order.
+    /// Sends as many queued requests as the limits allow, in order.
     fn fill(&mut self) {
         while self.out.0.len() < FULL {
-            let is_full = self.flights >= FLIGHTS;
-            let together = |ask: &Ask| matches!(ask, Ask::Step(step, _) if step.way == Way::Together);
+            let is_full = self.in_flight >= MOST_IN_FLIGHT;
+            let together = |request: &Request| matches!(request, Request::Step(step, _) if step.dispatch == Dispatch::Together);
             match self.queue.front() {
                 None => return,
-                Some((_, ask)) if !together(ask) => {
-                    let ask = self.queue.pop_front().map(|(_, ask)| ask);
-                    ask.into_iter().for_each(|ask| self.send(ask));
+                Some((_, request)) if !together(request) => {
+                    let request = self.queue.pop_front().map(|(_, request)| request);
+                    request.into_iter().for_each(|request| self.send(request));
                 }
                 Some(_) if is_full => return,
                 Some(_) => {
-                    let (members, counts) = self.next_flight();
-                    self.launch(members, counts);
+                    let (members, counts) = self.next_batch();
+                    self.send_batch(members, counts);
                 }
             }
         }
     }
 
-    /// Takes from the queue what travels in the next transaction, and whether it counts as a flight.
+    /// Takes the steps of the next transaction from the queue, and returns whether it counts towards `MOST_IN_FLIGHT`.
     ///
     /// The number of a transaction becomes the token of an entry that it makes. So a second entry of a queue goes in
     /// the next transaction, which follows at once: the server writes both with one commit to its disk.
-    fn next_flight(&mut self) -> (Vec<Member>, bool) {
+    fn next_batch(&mut self) -> (Vec<Member>, bool) {
         let (mut members, mut bytes, mut directories) = (Vec::new(), 0, HashSet::new());
         while members.len() < MOST_STEPS && bytes < MOST_BYTES {
-            let Some((_, Ask::Step(step, _))) = self.queue.front() else { break };
-            if step.way != Way::Together {
+            let Some((_, Request::Step(step, _))) = self.queue.front() else { break };
+            if step.dispatch != Dispatch::Together {
                 break;
             }
             if step.enters().is_some_and(|directory| !directories.insert(directory.to_owned())) {
                 return (members, false);
             }
             bytes += step.writes.iter().map(Write::size).sum::<usize>();
-            if let Some((_, Ask::Step(step, done))) = self.queue.pop_front() {
+            if let Some((_, Request::Step(step, done))) = self.queue.pop_front() {
                 members.push(Member { step, done });
             }
         }
         (members, true)
     }
 
-    fn send(&mut self, ask: Ask) {
-        match ask {
-            Ask::Step(step, done) => self.launch(vec![Member { step, done }], false),
-            Ask::Watch(what, done) => {
+    fn send(&mut self, request: Request) {
+        match request {
+            Request::Step(step, done) => self.send_batch(vec![Member { step, done }], false),
+            Request::Watch(what, done) => {
                 let number = self.next_number();
                 self.out.watch(number, &what);
                 self.push(number, Sent::Watch(what, done));
@@ -700,8 +703,8 @@ impl Actor {
         }
     }
 
-    fn launch(&mut self, mut members: Vec<Member>, flight: bool) {
-        // Who has gone away before it was sent wants nothing any more.
+    fn send_batch(&mut self, mut members: Vec<Member>, counted: bool) {
+        // Skip steps whose callers have gone away.
         members.retain(|member| !member.done.is_closed());
         let reads: Vec<&Read> = members.iter().flat_map(|member| &member.step.reads).collect();
         let writes: Vec<_> = members.iter().flat_map(|member| &member.step.writes).collect();
@@ -713,41 +716,41 @@ impl Actor {
         if let Some(number) = reads_as {
             self.out.reads(number, reads.into_iter());
         }
-        // Those who write come to the reads when that is done.
-        let mut landed = Vec::new();
+        // Members with writes are added to the reads when their writes are done.
+        let mut results = Vec::new();
         match writes_as {
             Some(number) => {
-                self.flights += usize::from(flight);
-                self.push(number, Sent::Writes { members, flight });
+                self.in_flight += usize::from(counted);
+                self.push(number, Sent::Writes { members, counted });
             }
-            None => landed = members.into_iter().map(|member| (member, Landed::default())).collect(),
+            None => results = members.into_iter().map(|member| (member, StepResult::default())).collect(),
         }
         if let Some(number) = reads_as {
-            self.push(number, Sent::Reads(landed));
+            self.push(number, Sent::Reads(results));
         }
     }
 
-    /// Takes in all messages that are there as a whole.
-    fn hear(&mut self, heard: &mut Vec<u8>) -> Result<(), End> {
+    /// Handles all complete messages in the buffer.
+    fn receive(&mut self, received: &mut Vec<u8>) -> Result<(), End> {
         let mut at = 0;
-        while let Some(head) = heard.get(at..at + 4) {
+        while let Some(head) = received.get(at..at + 4) {
             let length = usize::try_from(i32::from_be_bytes([head[0], head[1], head[2], head[3]]));
             let length = length.ok().filter(|length| *length <= LONGEST_MESSAGE);
             let length = length.ok_or_else(|| End::Broken(garbled(())))?;
-            let Some(message) = heard.get(at + 4..at + 4 + length) else { break };
-            self.answer(message)?;
+            let Some(message) = received.get(at + 4..at + 4 + length) else { break };
+            self.handle_message(message)?;
             at += 4 + length;
         }
-        heard.drain(..at);
+        received.drain(..at);
         Ok(())
     }
 
-    fn answer(&mut self, message: &[u8]) -> Result<(), End> {
+    fn handle_message(&mut self, message: &[u8]) -> Result<(), End> {
         let malformed = |_: Malformed| End::Broken(garbled(()));
         let mut body = Decoder(message);
         let (number, transaction, code) = body.header().map_err(malformed)?;
         if number == EVENT {
-            // Dropping the senders tells whoever watches.
+            // Dropping the senders wakes the watchers.
             self.watches.remove(&body.event().map_err(malformed)?);
             return Ok(());
         }
@@ -765,8 +768,8 @@ impl Actor {
         let refused = || Trouble::Refused { at: 0, code };
         match sent {
             Sent::Nothing => {}
-            Sent::Writes { members, flight } => {
-                self.flights -= usize::from(flight);
+            Sent::Writes { members, counted } => {
+                self.in_flight -= usize::from(counted);
                 if code == code::OK {
                     self.written(members, transaction, body).map_err(malformed)?;
                 } else {
@@ -775,9 +778,9 @@ impl Actor {
             }
             Sent::Reads(members) if code == code::OK => {
                 let mut found = body.found().map_err(malformed)?.into_iter();
-                for (member, mut landed) in members {
-                    landed.found = found.by_ref().take(member.step.reads.len()).collect();
-                    let _ = member.done.send(Ok(landed));
+                for (member, mut result) in members {
+                    result.found = found.by_ref().take(member.step.reads.len()).collect();
+                    let _ = member.done.send(Ok(result));
                 }
             }
             Sent::Reads(members) => {
@@ -786,23 +789,23 @@ impl Actor {
             Sent::Watch(_, done) if code != code::OK => drop(done.send(Err(refused()))),
             Sent::Watch(what, done) => {
                 let found = body.watched(&what).map_err(malformed)?;
-                let (tell, changed) = oneshot::channel();
+                let (notify, changed) = oneshot::channel();
                 let (Read::Data(path) | Read::Children(path)) = what;
                 let watchers = self.watches.entry(path).or_default();
                 watchers.retain(|watcher| !watcher.is_closed());
-                watchers.push(tell);
+                watchers.push(notify);
                 let _ = done.send(Ok((found, changed)));
             }
         }
         Ok(())
     }
 
-    /// Tells each member of a flight what came of its part. A flight that was refused as a whole changed nothing:
-    /// its members go alone.
+    /// Passes each member of a batch the result of its writes. A batch that was refused changed nothing: its members are retried
+    /// one by one.
     fn written(&mut self, members: Vec<Member>, number: i64, body: Decoder<'_>) -> Result<(), Malformed> {
         let written = body.written()?;
         let reads_follow = members.iter().any(|member| !member.step.reads.is_empty());
-        let mut landed = Vec::new();
+        let mut results = Vec::new();
         match blame(&written) {
             Some((at, code)) if members.len() == 1 => {
                 members
@@ -812,28 +815,29 @@ impl Actor {
             Some(_) => {
                 let now = self.site.background.now();
                 for Member { step, done } in members.into_iter().rev() {
-                    self.queue.push_front((now, Ask::Step(Step { way: Way::Alone, ..step }, done)));
+                    self.queue
+                        .push_front((now, Request::Step(Step { dispatch: Dispatch::Alone, ..step }, done)));
                 }
             }
             None => {
                 let mut written = written.into_iter();
                 for member in members {
                     let written = written.by_ref().take(member.step.writes.len()).collect();
-                    landed.push((member, Landed { number, written, found: Vec::new() }));
+                    results.push((member, StepResult { number, written, found: Vec::new() }));
                 }
             }
         }
         if !reads_follow {
-            landed.into_iter().for_each(|(member, landed)| drop(member.done.send(Ok(landed))));
+            results.into_iter().for_each(|(member, result)| drop(member.done.send(Ok(result))));
         } else if let Some((_, _, Sent::Reads(waiting))) = self.sent.front_mut() {
-            *waiting = landed;
+            *waiting = results;
         }
         Ok(())
     }
 
-    /// The connection broke: what was on it may have been carried out. Whatever is watched may have changed.
+    /// Fails the requests in flight on a broken connection; they may have taken effect. Watched nodes may have changed.
     fn give_up_sent(&mut self, error: &Error) {
-        self.flights = 0;
+        self.in_flight = 0;
         self.watches.clear();
         let broken = |member: Member| drop(member.done.send(Err(Trouble::Broken(error.clone()))));
         for (_, _, sent) in self.sent.drain(..) {
@@ -846,22 +850,22 @@ impl Actor {
         }
     }
 
-    /// Goes on with the session on another connection; `None` if it is over, or nobody wants it.
+    /// Resumes the session on a new connection; `None` if the session has expired or was dropped.
     async fn reconnect(&mut self, mut trouble: Error) -> Option<Stream> {
         let (site, mut pause) = (self.site.clone(), Duration::ZERO);
         loop {
-            let life = self.life.clone();
-            // Not all clients of a server that was restarted come in the same moment.
+            let params = self.params.clone();
+            // Jitter keeps the clients of a restarted server from all reconnecting at once.
             let from = site.background.now() + pause / 2;
             let begin =
                 if pause.is_zero() { from } else { from + site.background.jitter(Duration::ZERO..pause) };
             let dialling = async {
                 site.background.sleep_until(begin).await;
-                site.dial(&life, site.silence(&life)).await
+                site.dial(&params, site.silence(&params)).await
             };
             match self.meanwhile(dialling, &trouble).await? {
-                Ok(Dialled::Connected(stream, life)) => {
-                    self.life = life;
+                Ok(Dialled::Connected(stream, params)) => {
+                    self.params = params;
                     return Some(stream);
                 }
                 Ok(Dialled::Over) => return None,
@@ -871,7 +875,7 @@ impl Actor {
         }
     }
 
-    /// Does something without a connection, and tells those in time who wait for one.
+    /// Runs `work` while there is no connection, and fails queued requests at their time limit.
     async fn meanwhile<T>(&mut self, work: impl Future<Output = T>, trouble: &Error) -> Option<T> {
         let (background, limit) = (self.site.background.clone(), self.site.options.limit);
         tokio::pin!(work);
@@ -881,21 +885,21 @@ impl Actor {
             tokio::select! {
                 biased;
                 done = &mut work => return Some(done),
-                ask = self.asks.recv() => self.queue.push_back((background.now(), ask?)),
+                request = self.requests.recv() => self.queue.push_back((background.now(), request?)),
                 () = background.sleep_until(due) => {
-                    // It was never sent.
-                    let late = self.queue.pop_front().map(|(_, ask)| ask);
+                    // The request was never sent.
+                    let late = self.queue.pop_front().map(|(_, request)| request);
                     let error = trouble.clone().surely();
-                    late.into_iter().for_each(|ask| refuse(ask, Trouble::Broken(error.clone())));
+                    late.into_iter().for_each(|request| refuse(request, Trouble::Broken(error.clone())));
                 }
             }
         }
     }
 }
 
-fn refuse(ask: Ask, trouble: Trouble) {
-    match ask {
-        Ask::Step(_, done) => drop(done.send(Err(trouble))),
-        Ask::Watch(_, done) => drop(done.send(Err(trouble))),
+fn refuse(request: Request, trouble: Trouble) {
+    match request {
+        Request::Step(_, done) => drop(done.send(Err(trouble))),
+        Request::Watch(_, done) => drop(done.send(Err(trouble))),
     }
 }

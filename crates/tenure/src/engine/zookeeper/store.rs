@@ -1,6 +1,6 @@
 //! Keys on ZooKeeper: entering a queue, waiting, renewing and leaving; looking at keys, and records beside them.
 //!
-//! Whoever cannot enter watches those who keep it out, and nobody else.
+//! A waiter watches only the entries that block it.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt;
@@ -15,9 +15,9 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use super::attempt::Attempts;
 use super::client::{Found, Kind, Read, Site, Stat, Trouble, Write, Written, code, garbled, refused};
-use super::names::{self, Entry, LONGEST_ENTRY, Told, ancestors, find, is_entry, read_queue, stem};
+use super::names::{self, Content, Entry, LONGEST_ENTRY, ancestors, find, is_entry, read_queue, stem};
 use super::nodes::{Node, Nodes, State};
-use super::sessions::{Changed, Landed, Outcome, Room, Session, Sessions, Step, Way};
+use super::sessions::{Changed, Dispatch, Outcome, Reservation, Session, Sessions, Step, StepResult};
 use super::{LONGEST_QUEUE, Layout, Options};
 use crate::Token;
 use crate::background::Background;
@@ -30,21 +30,20 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 use crate::time::{Moment, pushed_term, refresh_interval};
 
-/// So many paths are remembered as made.
+/// The most paths that are cached as existing.
 const MOST_MADE: usize = 10_000;
-/// How soon to try again to delete what has come to its end.
+/// How soon to retry deleting an expired entry.
 const AGAIN: Duration = Duration::from_millis(100);
-/// How often a step is tried whose directory comes and goes: others make it, too, and the server removes it when it is empty.
+/// Tries of a step whose directory comes and goes: other clients create it too, and the server removes it when it is empty.
 const DIRECTORY_TRIES: usize = 50;
-/// Entries that are asked for in one request, and about how many bytes all paths in it have: the server takes a
-/// megabyte.
+/// The most entries in one read request, and about how many bytes of paths: the server accepts a megabyte.
 const MOST_READ: usize = 128;
 const MOST_BYTES: usize = 256 << 10;
-/// Of those who keep out one who waits, so many are looked at.
+/// The most blockers of a waiter that one renewal checks.
 const MOST_OTHERS: usize = 8;
-/// How long a place lasts whose wake nobody waits on any more, unless it is refreshed.
+/// How long a queue entry lasts after its wake was dropped, unless it is refreshed.
 const UNWANTED: Duration = Duration::from_millis(500);
-/// How often a look is worth repeating where nothing tells of a change.
+/// How often an observer polls when no watch can be set.
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
 /// Keys in one page of a listing.
 const PAGE: usize = 1000;
@@ -54,11 +53,11 @@ pub(super) struct Store {
     pub(super) nodes: Arc<Nodes>,
     pub(super) doubt: Arc<OnceLock<Doubt>>,
     pub(super) host: String,
-    /// Directories that were there, as far as is known.
+    /// Directories that are believed to exist.
     made: Mutex<HashSet<String>>,
-    /// At making a directory for several.
+    /// Attempts to create ancestors that several requests need.
     making: Attempts,
-    /// Held while entries that have come to their end are deleted.
+    /// Held while expired entries are deleted.
     ending: tokio::sync::Mutex<()>,
 }
 
@@ -91,7 +90,7 @@ impl Store {
         });
         // The caller's runtime may have no I/O, and may end.
         let meets = store.clone();
-        store.carry(async move { meets.sessions.meet().await }).await?;
+        store.run_detached(async move { meets.sessions.meet().await }).await?;
         background.renewals().spawn(keep_terms(Arc::downgrade(&store), background.clone()));
         Ok(store)
     }
@@ -108,13 +107,13 @@ impl Store {
         self.background().now()
     }
 
-    /// Carries something out to its end, whatever becomes of the caller.
-    pub(super) async fn carry<T: Send + 'static>(
+    /// Runs `work` to completion in the background, even if the caller is cancelled.
+    pub(super) async fn run_detached<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
         let (done, answer) = oneshot::channel();
-        // It is large, and would be moved from place to place.
+        // The future is large; boxing avoids copying it.
         let work = Box::pin(work);
         self.background().spawn(async move { drop(done.send(work.await)) });
         answer.await.unwrap_or_else(|_| {
@@ -138,8 +137,8 @@ impl Store {
         }
     }
 
-    /// Carries out a step in a directory, which is made if it is not there: in one go, where that is to be hoped.
-    async fn step_in(&self, session: &Session, directory: &str, step: Step) -> Outcome<Landed> {
+    /// Executes a step in a directory and creates the directory if it is missing, in one round trip if possible.
+    async fn step_in(&self, session: &Session, directory: &str, step: Step) -> Outcome<StepResult> {
         for _ in 0..DIRECTORY_TRIES {
             let missing = self.missing(directory);
             let (above, is_made) = match missing.split_last() {
@@ -154,9 +153,10 @@ impl Store {
             if !is_made {
                 step.writes.insert(0, self.container(directory));
             }
-            // What is above may be there already: that is refused, and as good.
-            let above =
-                above.iter().map(|path| session.step(Step::writing(Way::Alone, vec![self.container(path)])));
+            // The parent may exist already: that refusal is harmless.
+            let above = above
+                .iter()
+                .map(|path| session.step(Step::writing(Dispatch::Alone, vec![self.container(path)])));
             let (_, outcome) = tokio::join!(biased; join_all(above), session.step(step));
             match outcome {
                 Err(Trouble::Refused { at: 0, code: code::NODE_EXISTS }) if !is_made => {
@@ -165,12 +165,12 @@ impl Store {
                 // The server removes directories that are empty for a while.
                 Err(trouble) if trouble.is(code::NO_NODE) => self.lock_made().clear(),
                 Err(trouble) => return Err(trouble),
-                Ok(mut landed) => {
+                Ok(mut result) => {
                     if !is_made {
-                        landed.written.remove(0);
+                        result.written.remove(0);
                         self.note_made(directory);
                     }
-                    return Ok(landed);
+                    return Ok(result);
                 }
             }
         }
@@ -178,13 +178,13 @@ impl Store {
         Err(Trouble::Broken(Error::new(ErrorKind::Unavailable, what)))
     }
 
-    /// The directories down to this one that are not known to be there, from the top.
+    /// The directories down to this one that are not known to exist, from the top.
     fn missing<'a>(&self, directory: &'a str) -> Vec<&'a str> {
         let made = self.lock_made();
         ancestors(directory).filter(|path| !made.contains(*path)).collect()
     }
 
-    /// Makes what is above a directory.
+    /// Creates the ancestors of a directory.
     async fn make_above(&self, session: &Session, above: &[&str]) -> Result<()> {
         let Some(last) = above.last().filter(|last| !self.missing(last).is_empty()) else { return Ok(()) };
         self.sessions.make(session, last, Kind::Container, &[]).await?;
@@ -212,11 +212,11 @@ impl Store {
 
 // Entering and leaving.
 
-/// The turn of who claims for an owner.
+/// The guard of [`Node::turn`].
 type Turn = OwnedMutexGuard<()>;
 
 impl Store {
-    /// Enters the queue of a key, and answers whether that is holding it.
+    /// Joins the queue of a key, and returns whether the owner now holds the key.
     pub(super) async fn claim(
         self: Arc<Self>,
         claim: Claim,
@@ -226,7 +226,7 @@ impl Store {
         self.end_due().await;
         let _turn = match turn {
             Some(turn) => turn,
-            // It is here already, or was when it asked.
+            // The owner has an entry already, or had one when the claim began.
             None => {
                 let turn = node.turn.clone().lock_owned().await;
                 if let Some(answer) = self.claim_again(&claim, &node).await? {
@@ -239,8 +239,8 @@ impl Store {
         match &answer {
             Ok(Answer::Busy(busy)) if busy.ahead.is_none() => self.nodes.forget(claim.owner),
             Err(error) if !error.may_have_taken_effect() => self.nodes.forget(claim.owner),
-            // Whoever asked has to release it. Should it be forgotten, it ends all the same.
-            Err(_) => self.nodes.prolong(claim.owner, self.now() + claim.term),
+            // The caller must release the entry. If it does not, the entry still expires.
+            Err(_) => self.nodes.extend(claim.owner, self.now() + claim.term),
             Ok(_) => {}
         }
         answer
@@ -249,45 +249,45 @@ impl Store {
     async fn enter(self: &Arc<Self>, claim: &Claim, node: &Arc<Node>) -> Result<Answer> {
         let directory = self.options().names.directory(&claim.key);
         // Up to here nothing was written, whatever goes wrong.
-        let room = self.sessions.lasting(claim.term, directory.len() + LONGEST_ENTRY).await;
-        let session = room.map_err(Error::surely)?;
+        let reservation = self.sessions.reserve(claim.term, directory.len() + LONGEST_ENTRY).await;
+        let session = reservation.map_err(Error::surely)?;
         if !claim.join {
-            // A try writes nothing where somebody is.
+            // A try writes nothing if the key is busy.
             let queue = self.queue(&session, &directory).await.map_err(Error::surely)?;
             if !queue.admits(claim.mode)? {
                 return Ok(busy_outside(claim));
             }
         }
         let sent = self.now();
-        node.change(|state| state.asked = Some(session.clone()));
+        node.change(|state| state.pending = Some(session.clone()));
         let mut queue = match self.write_entry(&session, &directory, claim, node).await {
             Ok(queue) => queue,
-            Err(error) => return Err(self.take_back(node, error).await),
+            Err(error) => return Err(self.undo(node, error).await),
         };
         loop {
-            let at = match place_in_queue(&queue, claim) {
+            let at = match waiting_index(&queue, claim) {
                 Ok(Some(at)) => at,
                 Ok(None) => return Ok(Answer::Granted(self.granted(node, &session, sent))),
-                Err(error) => return Err(self.take_back(node, error).await),
+                Err(error) => return Err(self.undo(node, error).await),
             };
             if !claim.join {
-                // Should that fail, the entry is still there, whatever became of the request.
+                // If this fails, the entry may remain, however the delete request failed.
                 self.delete(node).await.map_err(Error::maybe)?;
                 return Ok(busy_outside(claim));
             }
-            self.nodes.prolong(claim.owner, self.now() + pushed_term(claim.term));
+            self.nodes.extend(claim.owner, self.now() + pushed_term(claim.term));
             match self.watch(&session, &directory, node, (&queue, at)).await.map_err(Error::maybe)? {
                 Some(changed) => return Ok(Answer::Busy(self.busy(node, self.wake(node, changed, true)))),
-                // Somebody left in between.
+                // A blocker left in between.
                 None => queue = self.queue(&session, &directory).await.map_err(Error::maybe)?,
             }
         }
     }
 
-    /// Writes the entry and reads the queue it is in now, in one round trip.
+    /// Creates the entry and reads its queue, in one round trip.
     async fn write_entry(
         &self,
-        session: &Arc<Room>,
+        session: &Arc<Reservation>,
         directory: &str,
         claim: &Claim,
         node: &Node,
@@ -295,31 +295,31 @@ impl Store {
         let options = self.options();
         let path = format!("{directory}/{}", stem(claim.owner, claim.mode, options.layout));
         let data = self.content(claim, claim.term, None);
-        let write = Write::Create { path, data, kind: Kind::OursNumbered, acl: options.acl };
+        let write = Write::Create { path, data, kind: Kind::EphemeralSequential, acl: options.acl };
         let reads = vec![Read::Children(directory.to_owned())];
-        let step = Step { way: Way::Together, writes: vec![write], reads };
-        let (landed, counts_from) =
+        let step = Step { dispatch: Dispatch::Together, writes: vec![write], reads };
+        let (result, counts_from) =
             tokio::join!(biased; self.step_in(session, directory, step), self.sessions.counts_from(session));
-        let landed = landed?;
-        let Some(Written::Created(path)) = landed.written.into_iter().next() else { return Err(garbled(())) };
+        let result = result?;
+        let Some(Written::Created(path)) = result.written.into_iter().next() else { return Err(garbled(())) };
         node.lives(session, path);
-        let raw = u64::try_from(landed.number).unwrap_or_default().saturating_add(counts_from?);
+        let raw = u64::try_from(result.number).unwrap_or_default().saturating_add(counts_from?);
         node.change(|state| state.raw = raw);
         if raw >= Token::RAW_END {
             let what = "the server's transactions have come to numbers that no token can carry";
             return Err(Error::new(ErrorKind::Full, what));
         }
-        self.read_queue(landed.found)
+        self.read_queue(result.found)
     }
 
-    /// What the entry of a claim holds.
+    /// The data of a claim's entry.
     fn content(&self, claim: &Claim, term: Duration, raw: Option<u64>) -> Vec<u8> {
         let (host, value) = (self.host.clone(), claim.value.clone());
-        Told { host, term, raw, since_ms: None, value }.write(self.options().layout)
+        Content { host, term, raw, since_ms: None, value }.write(self.options().layout)
     }
 
-    /// An entry that was written and is not wanted: after this the error is definite, if that worked.
-    async fn take_back(&self, node: &Node, error: Error) -> Error {
+    /// Deletes an entry whose claim failed. If that succeeds, the error is definite.
+    async fn undo(&self, node: &Node, error: Error) -> Error {
         if node.state().session.is_none() {
             return error;
         }
@@ -329,26 +329,25 @@ impl Store {
         }
     }
 
-    fn granted(&self, node: &Node, session: &Room, sent: Moment) -> Grant {
+    fn granted(&self, node: &Node, session: &Reservation, sent: Moment) -> Grant {
         let (raw, term) = node.change(|state| {
             state.holds = true;
             (state.raw, state.term)
         });
-        // It lives with a session for this term, and with no other yet.
+        // The node's session lasts for this term, and no move has begun yet.
         node.promise(session, sent, term, |_| true);
-        self.nodes.prolong(node.owner, self.now() + term);
+        self.nodes.extend(node.owner, self.now() + term);
         Grant { raw, term, made: true }
     }
 
-    /// What a waiter is told.
     fn busy(&self, node: &Node, wake: Wake) -> Busy {
         let state = node.state();
         let ask_within = refresh_interval(state.term);
         Busy { ahead: Some(state.ahead), wake, ask_within, holder: state.holder }
     }
 
-    /// Asked by one who is here: its value changes, and its number stays, since that belongs to its place. `None` if
-    /// it is here no more.
+    /// A claim by an owner that has an entry: the value changes, and the number stays, since it belongs to the entry. Returns
+    /// `None` if the entry is gone.
     async fn claim_again(self: &Arc<Self>, claim: &Claim, node: &Arc<Node>) -> Result<Option<Answer>> {
         let state = node.state();
         let known = self.nodes.get(claim.owner).is_some_and(|known| Arc::ptr_eq(&known, node));
@@ -360,7 +359,7 @@ impl Store {
         if claim.value != state.value {
             let data = self.content(claim, state.term, Some(state.raw));
             let write = Write::SetData { path: state.path.clone(), data };
-            match session.step(Step::writing(Way::Together, vec![write])).await {
+            match session.step(Step::writing(Dispatch::Together, vec![write])).await {
                 Err(trouble) if trouble.is(code::NO_NODE) => {
                     self.nodes.forget(claim.owner);
                     return Ok(None);
@@ -382,7 +381,7 @@ impl Store {
         }
     }
 
-    /// Leaves a queue, whoever made the entry.
+    /// Deletes an owner's entry, even one that another client created.
     pub(super) async fn release(self: Arc<Self>, stake: Stake) -> Result<Released> {
         self.end_due().await;
         let mut known = self.nodes.get(stake.owner);
@@ -391,7 +390,7 @@ impl Store {
                 break self.remove(&*self.sessions.any().await?, &stake.key, stake.owner).await?;
             };
             let _turn = node.turn.lock().await;
-            // It may have ended while we waited for our turn.
+            // The entry may have expired while we waited for the lock.
             known = self.nodes.get(stake.owner).filter(|known| Arc::ptr_eq(known, &node));
             if known.is_some() {
                 break self.delete(&node).await?;
@@ -400,14 +399,14 @@ impl Store {
         Ok(if was_there { Released::Released } else { Released::WasLost })
     }
 
-    /// Deletes an entry and forgets it. Whether it was there. To be called in its turn.
+    /// Deletes an entry and forgets it; returns whether it existed. The caller holds `node.turn`.
     async fn delete(&self, node: &Node) -> Result<bool> {
         let state = node.state();
-        let was_there = match (state.session, state.asked) {
+        let was_there = match (state.session, state.pending) {
             (Some(session), _) => self.delete_at(&session, state.path).await?,
-            // Whether it was made is unclear: whatever has the owner's name goes.
-            (None, Some(asked)) => match self.remove(&asked, &node.key, node.owner).await {
-                Err(_) if asked.is_over() => false,
+            // The node may or may not have been created: delete any entry with the owner's name.
+            (None, Some(pending)) => match self.remove(&pending, &node.key, node.owner).await {
+                Err(_) if pending.is_over() => false,
                 removed => removed?,
             },
             (None, None) => false,
@@ -417,9 +416,9 @@ impl Store {
     }
 
     async fn delete_at(&self, session: &Session, path: String) -> Result<bool> {
-        match session.step(Step::writing(Way::Together, vec![Write::Delete { path }])).await {
+        match session.step(Step::writing(Dispatch::Together, vec![Write::Delete { path }])).await {
             Ok(_) => Ok(true),
-            // It went with its session.
+            // The node was deleted with its session.
             Err(Trouble::Over) => Ok(false),
             Err(trouble) if trouble.is(code::NO_NODE) => Ok(false),
             Err(trouble) => Err(trouble.into()),
@@ -433,8 +432,8 @@ impl Store {
         // A write comes first, so that what is read is not older than now, whatever server we are connected to.
         let check = Write::Check { path: names.home() };
         let reads = vec![Read::Children(directory.clone())];
-        let landed = session.step(Step { way: Way::Together, writes: vec![check], reads }).await?;
-        let Some(Found::Children(children)) = landed.found.into_iter().next() else { return Ok(false) };
+        let result = session.step(Step { dispatch: Dispatch::Together, writes: vec![check], reads }).await?;
+        let Some(Found::Children(children)) = result.found.into_iter().next() else { return Ok(false) };
         let head = names::head(owner);
         match children.into_iter().find(|name| name.starts_with(&head)) {
             Some(name) => self.delete_at(session, format!("{directory}/{name}")).await,
@@ -442,8 +441,8 @@ impl Store {
         }
     }
 
-    /// Deletes what has come to its end, and waits for whoever does that already: so a request finds what a store
-    /// with expiring holds would show.
+    /// Deletes expired entries, or waits for the task that is deleting them, so that a request sees what a store with expiring
+    /// holds would show.
     async fn end_due(&self) {
         let is_due = self.nodes.next_end().is_some_and(|end| end <= self.now());
         if !is_due && self.ending.try_lock().is_ok() {
@@ -454,24 +453,24 @@ impl Store {
         join_all(due.iter().map(|node| self.end(node))).await;
     }
 
-    /// Deletes an entry whose end has come, now or later.
+    /// Deletes an expired entry, or schedules a retry.
     async fn end(&self, node: &Node) {
         let _turn = node.turn.lock().await;
         if self.nodes.get(node.owner).is_none() {
             return;
         }
         if let Err(error) = self.delete(node).await {
-            tracing::debug!(key = %node.key, %error, "a hold that has run out is still there");
+            tracing::debug!(key = %node.key, %error, "an expired hold could not be deleted");
             self.nodes.end_again(node.owner, self.now() + AGAIN);
         }
     }
 }
 
-/// Ends what nobody renews, as long as the client lives.
+/// Deletes entries as they expire, for as long as the client lives.
 async fn keep_terms(store: Weak<Store>, background: Background) {
     loop {
         let Some(nodes) = store.upgrade().map(|store| store.nodes.clone()) else { return };
-        let next = nodes.look_at(background.now() + Duration::from_secs(1));
+        let next = nodes.schedule_check(background.now() + Duration::from_secs(1));
         tokio::select! {
             biased;
             () = nodes.changed.notified() => {}
@@ -484,7 +483,7 @@ async fn keep_terms(store: Weak<Store>, background: Background) {
 }
 
 /// At which index a new entry waits; `None` if it holds the key.
-fn place_in_queue(queue: &Ordered<Entry>, claim: &Claim) -> Result<Option<usize>> {
+fn waiting_index(queue: &Ordered<Entry>, claim: &Claim) -> Result<Option<usize>> {
     let Some(at) = find(queue, claim.owner) else {
         let what = "the entry was deleted as soon as it was made";
         return Err(Error::new(ErrorKind::Unavailable, what));
@@ -500,7 +499,7 @@ fn place_in_queue(queue: &Ordered<Entry>, claim: &Claim) -> Result<Option<usize>
     }
 }
 
-/// Somebody is in the way of a try, which has left nothing.
+/// The reply to a blocked try, which has left no entry.
 fn busy_outside(claim: &Claim) -> Answer {
     let ask_within = refresh_interval(claim.term);
     Answer::Busy(Busy { ahead: None, wake: Wake::never(), ask_within, holder: None })
@@ -508,7 +507,7 @@ fn busy_outside(claim: &Claim) -> Answer {
 
 // Waiting.
 
-/// Where an entry stands now.
+/// The current state of an entry.
 enum Standing {
     Holds,
     /// Until one of these has changed.
@@ -517,7 +516,7 @@ enum Standing {
 }
 
 impl Store {
-    /// Watches those who are in the way of the entry at an index. `None` if one of them has gone already.
+    /// Watches the blockers of the entry at an index. Returns `None` if one of them is already gone.
     async fn watch(
         &self,
         session: &Session,
@@ -526,8 +525,8 @@ impl Store {
         (queue, at): (&Ordered<Entry>, usize),
     ) -> Result<Option<Vec<Changed>>> {
         let ahead = at - queue.holders().len();
-        let in_the_way = queue.in_the_way(at);
-        let paths: Vec<_> = in_the_way.iter().map(|entry| format!("{directory}/{}", entry.name)).collect();
+        let blockers = queue.blockers(at);
+        let paths: Vec<_> = blockers.iter().map(|entry| format!("{directory}/{}", entry.name)).collect();
         let watches = join_all(paths.iter().map(|path| session.watch(Read::Data(path.clone())))).await;
         let (mut changed, mut holder) = (Vec::with_capacity(paths.len()), None);
         for watch in watches {
@@ -535,7 +534,7 @@ impl Store {
                 Ok((found, change)) => {
                     changed.push(change);
                     if let Found::Data(data, _) = found {
-                        holder = Told::read(&data).map(|told| told.host);
+                        holder = Content::read(&data).map(|parsed| parsed.host);
                     }
                 }
                 Err(trouble) if trouble.is(code::NO_NODE) => return Ok(None),
@@ -543,15 +542,15 @@ impl Store {
             }
         }
         node.change(|state| {
-            state.in_the_way = paths;
+            state.blockers = paths;
             state.ahead = ahead;
-            // Somebody who waits himself is none who holds it.
+            // Behind other waiters, the nearest blocker may not be a holder.
             state.holder = holder.filter(|_| ahead == 0);
         });
         Ok(Some(changed))
     }
 
-    /// Reads the queue anew. One who has come to hold does so for a short term, until that is prolonged.
+    /// Reads the queue again. A waiter that now holds the key gets a short term, until it is renewed.
     async fn look_again(&self, node: &Node) -> Result<Standing> {
         let state = node.state();
         let Some(session) = state.session else { return Ok(Standing::Gone) };
@@ -563,7 +562,7 @@ impl Store {
             if queue.place(Some(at)) == Place::In {
                 let entered = node.change(|state| !std::mem::replace(&mut state.holds, true));
                 if entered {
-                    self.nodes.prolong(node.owner, self.now() + pushed_term(state.term));
+                    self.nodes.extend(node.owner, self.now() + pushed_term(state.term));
                 }
                 return Ok(Standing::Holds);
             }
@@ -573,7 +572,7 @@ impl Store {
         }
     }
 
-    /// What a waiter waits on. `closes`: whether its place is given up with it.
+    /// The wake of a waiter. `closes`: whether dropping the wake gives up the queue entry.
     fn wake(self: &Arc<Self>, node: &Arc<Node>, changed: Vec<Changed>, closes: bool) -> Wake {
         let (store, waiting) = (self.clone(), node.clone());
         let admitted = Box::pin(async move { store.admitted(&waiting, changed).await });
@@ -582,7 +581,7 @@ impl Store {
 
     async fn admitted(&self, node: &Node, mut changed: Vec<Changed>) -> Woken {
         loop {
-            // That one of them was deleted proves nothing: a hold that gets a longer term is deleted and made again.
+            // That a blocker was deleted proves nothing: a hold that gets a longer term is deleted and recreated.
             if !changed.is_empty() {
                 let _ = select_all(changed).await;
             }
@@ -592,14 +591,14 @@ impl Store {
                     return Woken::Granted(Grant { raw, term, made: false });
                 }
                 Ok(Standing::Waits(others)) => changed = others,
-                // Refreshing the place tells what has become of it.
+                // A refresh will find out what happened to the entry.
                 Ok(Standing::Gone) | Err(_) => return Woken::Ask,
             }
         }
     }
 }
 
-/// The future of a place's wake.
+/// The future behind a waiter's wake.
 struct Waiting {
     store: Arc<Store>,
     node: Arc<Node>,
@@ -622,25 +621,25 @@ impl Future for Waiting {
 impl Drop for Waiting {
     fn drop(&mut self) {
         if self.closes && !self.node.change(|state| state.holds) {
-            // Should it come to hold, nobody here would know.
+            // If the entry were admitted now, no task would notice.
             self.store.nodes.shorten(self.node.owner, self.store.now() + UNWANTED);
         }
     }
 }
 
-// Renewing: proof that sessions live, and that what lived with them is still there.
+// Renewing: proof that sessions are alive, and that their nodes still exist.
 
-/// One stake of a renewal: where it stands in the list, and its entry.
-struct Asked<'a> {
+/// One stake of a renewal: its index in the request, and its entry.
+struct Renewal<'a> {
     at: usize,
     stake: &'a Stake,
     node: Arc<Node>,
     state: State,
-    /// The paths of some who keep it out. Watches tell when one of them goes; this finds a message that was lost.
+    /// The paths of some blockers. Watches report when one is deleted; checking them here covers a lost notification.
     others: Vec<String>,
 }
 
-impl Asked<'_> {
+impl Renewal<'_> {
     fn paths(&self) -> impl Iterator<Item = &String> {
         std::iter::once(&self.state.path).chain(&self.others)
     }
@@ -651,7 +650,7 @@ impl Store {
     pub(super) async fn renew(self: &Arc<Self>, stakes: &[Stake]) -> Vec<Renewed> {
         let sent = self.now();
         let mut answers: Vec<Option<Renewed>> = stakes.iter().map(|_| None).collect();
-        let mut groups: HashMap<i64, (Arc<Room>, Vec<Asked<'_>>)> = HashMap::new();
+        let mut groups: HashMap<i64, (Arc<Reservation>, Vec<Renewal<'_>>)> = HashMap::new();
         let mut is_over = false;
         for (at, stake) in stakes.iter().enumerate() {
             let node = self.nodes.get(stake.owner).filter(|node| node.key == stake.key);
@@ -663,14 +662,14 @@ impl Store {
             };
             let state = node.state();
             if !state.holds {
-                // That it is wanted is enough for a place: it must not be given up because no server answers.
-                self.nodes.prolong(stake.owner, sent + pushed_term(stake.term));
+                // A queue entry is extended before the reply: it must not be given up just because no server replies.
+                self.nodes.extend(stake.owner, sent + pushed_term(stake.term));
             }
             match state.session.clone() {
                 Some(session) => {
                     let group = groups.entry(session.id).or_insert_with(|| (session, Vec::new()));
-                    let others = some_of(&state.in_the_way, sent);
-                    group.1.push(Asked { at, stake, node, state, others });
+                    let others = some_of(&state.blockers, sent);
+                    group.1.push(Renewal { at, stake, node, state, others });
                 }
                 None => answers[at] = Some(Renewed::Unknown(unclear())),
             }
@@ -678,9 +677,9 @@ impl Store {
         let mut parts = Vec::new();
         for (session, group) in groups.into_values() {
             let (mut part, mut bytes) = (Vec::new(), 0);
-            for asked in group {
-                bytes += asked.paths().map(String::len).sum::<usize>();
-                part.push(asked);
+            for renewal in group {
+                bytes += renewal.paths().map(String::len).sum::<usize>();
+                part.push(renewal);
                 if part.len() == MOST_READ || bytes >= MOST_BYTES {
                     parts.push(self.renew_with(session.clone(), std::mem::take(&mut part), sent));
                     bytes = 0;
@@ -694,7 +693,7 @@ impl Store {
             answers[at] = Some(answer);
         }
         if is_over {
-            // What has run out is not there any more when that is told.
+            // Delete expired entries before reporting them lost.
             let until = self.now() + self.options().limit / 4;
             tokio::select! {
                 biased;
@@ -705,34 +704,39 @@ impl Store {
         answers.into_iter().map(|answer| answer.unwrap_or_else(|| Renewed::Unknown(unclear()))).collect()
     }
 
-    /// Those that live with one session: one write, which only a leader with a quorum carries out, proves that it
-    /// lives; what is read after it is not older.
+    /// Renews the stakes of one session. One write, which only a leader with a quorum executes, proves that the session is alive;
+    /// the reads that follow are at least as recent.
     async fn renew_with(
         self: &Arc<Self>,
-        session: Arc<Room>,
-        group: Vec<Asked<'_>>,
+        session: Arc<Reservation>,
+        group: Vec<Renewal<'_>>,
         sent: Moment,
     ) -> Vec<(usize, Renewed)> {
-        // An entry has no children: this is the shortest way to ask whether it is there.
-        let reads = group.iter().flat_map(Asked::paths).map(|path| Read::Children(path.clone())).collect();
+        // An entry has no children: this is the cheapest way to check that it exists.
+        let reads = group.iter().flat_map(Renewal::paths).map(|path| Read::Children(path.clone())).collect();
         let check = Write::Check { path: self.options().names.home() };
-        let step = Step { way: Way::AtOnce, writes: vec![check], reads };
+        let step = Step { dispatch: Dispatch::AtOnce, writes: vec![check], reads };
         let mut found = match session.step(step).await {
-            Ok(Landed { found, .. }) => found.into_iter(),
-            Err(Trouble::Over) => return group.into_iter().map(|asked| (asked.at, Renewed::Lost)).collect(),
+            Ok(StepResult { found, .. }) => found.into_iter(),
+            Err(Trouble::Over) => {
+                return group.into_iter().map(|renewal| (renewal.at, Renewed::Lost)).collect();
+            }
             Err(trouble) => {
                 let error = Error::from(trouble);
-                return group.into_iter().map(|asked| (asked.at, Renewed::Unknown(error.clone()))).collect();
+                return group
+                    .into_iter()
+                    .map(|renewal| (renewal.at, Renewed::Unknown(error.clone())))
+                    .collect();
             }
         };
         let limit = self.options().limit;
         let patience = if group.len() == 1 { limit * 3 } else { limit / 4 };
-        let answers = group.into_iter().map(|asked| {
+        let answers = group.into_iter().map(|renewal| {
             let mine = found.next();
-            let others: Vec<Found> = found.by_ref().take(asked.others.len()).collect();
+            let others: Vec<Found> = found.by_ref().take(renewal.others.len()).collect();
             async move {
-                let at = asked.at;
-                let answer = self.renew_one(asked, mine, &others, sent, patience).await;
+                let at = renewal.at;
+                let answer = self.renew_one(renewal, mine, &others, sent, patience).await;
                 (at, answer.unwrap_or_else(Renewed::Unknown))
             }
         });
@@ -741,13 +745,13 @@ impl Store {
 
     async fn renew_one(
         self: &Arc<Self>,
-        asked: Asked<'_>,
+        renewal: Renewal<'_>,
         mine: Option<Found>,
         others: &[Found],
         sent: Moment,
         patience: Duration,
     ) -> Result<Renewed> {
-        let Asked { stake, node, state, .. } = asked;
+        let Renewal { stake, node, state, .. } = renewal;
         match mine {
             Some(Found::Children(_)) => {}
             Some(Found::Failed(code::NO_NODE)) => {
@@ -757,7 +761,7 @@ impl Store {
             Some(Found::Failed(code)) => return Err(refused(code)),
             _ => return Err(garbled(())),
         }
-        let is_moving = node.state().asked.is_some();
+        let is_moving = node.state().pending.is_some();
         if is_moving {
             let (store, node) = (self.clone(), node.clone());
             self.background().spawn(async move { store.settle(&node).await });
@@ -775,40 +779,40 @@ impl Store {
         Ok(Renewed::Waiting(self.busy(&node, self.wake(&node, Vec::new(), false))))
     }
 
-    /// A hold, which a session has proved by a request that was sent at this moment. It lasts for the term of the stake
-    /// from now on.
+    /// Renews a hold that a request over `session`, sent at `sent`, has proved. The hold then lasts for the stake's term from
+    /// now.
     async fn keep(
         self: &Arc<Self>,
         stake: &Stake,
         node: &Arc<Node>,
-        (session, sent): (&Room, Moment),
+        (session, sent): (&Reservation, Moment),
         patience: Duration,
     ) -> Result<Renewed> {
-        let lasts = |session: &Room| self.sessions.lasts(session, stake.term);
+        let lasts = |session: &Reservation| self.sessions.lasts(session, stake.term);
         let promised = match node.promise(session, sent, stake.term, lasts) {
             Some(until) => until,
-            // It is being moved, or was while this was asked.
+            // The node is being moved, or was moved during this request.
             None if !node.stays_with(session) => return Err(unclear()),
             None => {
                 let (store, moved, term) = (self.clone(), node.clone(), stake.term);
-                let moving = self.carry(async move { store.move_to(&moved, sent, term).await });
+                let moving = self.run_detached(async move { store.move_to(&moved, sent, term).await });
                 let until = self.now() + patience;
                 let moved = tokio::select! {
                     biased;
                     moved = moving => moved?,
-                    // It goes on; others that are renewed with it must not wait.
+                    // The move continues in the background; the other stakes of this renewal must not wait for it.
                     () = self.background().sleep_until(until) => return Err(unclear()),
                 };
                 let Some(until) = moved else { return Ok(Renewed::Lost) };
                 until
             }
         };
-        self.nodes.prolong(stake.owner, self.now() + stake.term);
-        // A longer term that was granted before goes on.
+        self.nodes.extend(stake.owner, self.now() + stake.term);
+        // A longer term that was granted earlier still applies.
         Ok(Renewed::Kept(promised.since(sent)))
     }
 
-    /// A place need not live as long as the term after its client has died: whoever is behind would wait for it.
+    /// Moves a queue entry to a shorter session: if its client died, the waiters behind it would otherwise wait a whole term.
     fn shorten(self: &Arc<Self>, node: &Arc<Node>, state: &State) {
         let term = pushed_term(state.term);
         let lingers = state.session.as_ref().is_some_and(|session| self.sessions.lingers(session, term));
@@ -816,79 +820,79 @@ impl Store {
             let (store, node) = (self.clone(), node.clone());
             self.background().spawn(async move {
                 if let Err(error) = store.move_to(&node, store.now(), term).await {
-                    tracing::debug!(key = %node.key, %error, "a place stays with its first session");
+                    tracing::debug!(key = %node.key, %error, "a queue entry stays with its first session");
                 }
             });
         }
     }
 
-    /// Lets an entry live with a session for another term, and tells until when it is there: for that term from a
-    /// moment on, at least. In one transaction it is deleted and made again, under its name, so that it keeps its place
-    /// and nobody gets in between. `None` if it is gone.
+    /// Moves an entry to a session for another term, and returns until when it is sure to exist: at least `term` after `since`.
+    /// One transaction deletes and recreates the node under the same name, so that it keeps its position and no other client gets
+    /// in between. Returns `None` if the entry is gone.
     async fn move_to(&self, node: &Arc<Node>, since: Moment, term: Duration) -> Result<Option<Moment>> {
         let bytes = node.state().path.len();
-        let session = self.sessions.lasting(term, bytes).await?;
+        let session = self.sessions.reserve(term, bytes).await?;
         let _turn = node.turn.lock().await;
         let State { path, session: Some(from), raw, .. } = node.state() else { return Ok(None) };
-        // Another request may have moved it while this one waited. On a slow server, where many are sent before the first is
-        // answered, it would else be moved again and again: that it is there has only to be proved.
+        // Another request may have moved the node while this one waited. Then it is only checked: on a slow server, where many
+        // requests are sent before the first reply, it would otherwise be moved again and again.
         let has_moved = from.id == session.id;
         let (data, stat) = match from.read(vec![Read::Data(path.clone())]).await.map_err(Error::from)?.pop() {
             Some(Found::Data(data, stat)) => (data, stat),
             Some(Found::Failed(code::NO_NODE)) => return Ok(None),
             _ => return Err(garbled(())),
         };
-        let data = told_anew(&data, stat, raw, term);
+        let data = recreated_data(&data, stat, raw, term);
         let acl = self.options().acl;
         let writes = if has_moved {
             vec![Write::Check { path: path.clone() }]
         } else {
-            let made_anew = Write::Create { path: path.clone(), data, kind: Kind::Ours, acl };
+            let made_anew = Write::Create { path: path.clone(), data, kind: Kind::Ephemeral, acl };
             vec![Write::Delete { path: path.clone() }, made_anew]
         };
-        if !has_moved && !node.leaves_for(&session, self.now() + self.sessions.life(&session)) {
-            // More was promised since this was wanted.
+        if !has_moved && !node.leaves_for(&session, self.now() + self.sessions.guaranteed(&session)) {
+            // A longer term was promised since this move began.
             return Err(unclear());
         }
-        match session.step(Step::writing(Way::Together, writes)).await {
+        match session.step(Step::writing(Dispatch::Together, writes)).await {
             Ok(_) => {
                 node.lives(&session, path);
                 Ok(node.promise(&session, since, term, |_| true))
             }
             Err(trouble) if trouble.is(code::NO_NODE) => Ok(None),
-            // The renewal that comes next finds out.
+            // The next renewal finds out whether the node moved.
             Err(trouble) => Err(trouble.into()),
         }
     }
 
-    /// Finds out with which of two sessions an entry lives, after an answer was lost. The one that was asked says it:
-    /// what it answers now comes after all that it was asked before, also over another connection.
+    /// Finds out which of two sessions owns an entry after a reply was lost. The read goes over the pending session, whose
+    /// replies are ordered after all its earlier requests, even across connections.
     async fn settle(&self, node: &Node) {
-        // While it is being moved, that says what comes of it.
+        // A move in progress will record its own outcome.
         let Ok(_turn) = node.turn.try_lock() else { return };
-        let State { path, asked: Some(asked), .. } = node.state() else { return };
-        match asked.read(vec![Read::Data(path.clone())]).await.map(|mut found| found.pop()) {
-            Ok(Some(Found::Data(_, stat))) if stat.session == asked.id => node.lives(&asked, path),
-            Ok(_) | Err(Trouble::Over) => node.change(|state| state.asked = None),
+        let State { path, pending: Some(pending), .. } = node.state() else { return };
+        match pending.read(vec![Read::Data(path.clone())]).await.map(|mut found| found.pop()) {
+            Ok(Some(Found::Data(_, stat))) if stat.session == pending.id => node.lives(&pending, path),
+            Ok(_) | Err(Trouble::Over) => node.change(|state| state.pending = None),
             Err(_) => {}
         }
     }
 }
 
-/// A few of many, and others a second later.
+/// A subset of `paths` that changes every second.
 fn some_of(paths: &[String], now: Moment) -> Vec<String> {
     let rounds = paths.len().div_ceil(MOST_OTHERS).max(1);
     let round = usize::try_from(now.since(Moment::default()).as_secs()).unwrap_or_default() % rounds;
     paths.iter().skip(round).step_by(rounds).cloned().collect()
 }
 
-/// The number and the time of the first node go on in the next one.
-fn told_anew(data: &[u8], stat: Stat, raw: u64, term: Duration) -> Vec<u8> {
-    let Some(mut told) = Told::read(data) else { return data.to_vec() };
-    told.since_ms = told.since_ms.or_else(|| u64::try_from(stat.made_at).ok());
-    told.raw = Some(raw);
-    told.term = term;
-    told.write(Layout::Lock)
+/// The data of a recreated node, which keeps the number and creation time of the original.
+fn recreated_data(data: &[u8], stat: Stat, raw: u64, term: Duration) -> Vec<u8> {
+    let Some(mut parsed) = Content::read(data) else { return data.to_vec() };
+    parsed.since_ms = parsed.since_ms.or_else(|| u64::try_from(stat.made_at).ok());
+    parsed.raw = Some(raw);
+    parsed.term = term;
+    parsed.write(Layout::Lock)
 }
 
 fn unclear() -> Error {
@@ -911,7 +915,7 @@ impl Store {
         for some in queue.holders().chunks(MOST_READ) {
             let reads = some.iter().map(|entry| Read::Data(format!("{directory}/{}", entry.name))).collect();
             for (entry, found) in some.iter().zip(session.read(reads).await?) {
-                // One that has gone since is none.
+                // Skip holders that have left since.
                 if let Found::Data(data, stat) = found {
                     holders.push(holder(entry, data, stat, counts_from));
                 }
@@ -928,7 +932,7 @@ impl Store {
         Ok(View { holders, waiters, note, physical, wake: self.next_change(session, directory) })
     }
 
-    /// Resolves when somebody has entered a queue or left it.
+    /// Resolves when an entry is added to a queue or removed from it.
     fn next_change(&self, session: Arc<Session>, directory: String) -> Wake {
         let runtime = self.background().requests().clone();
         Wake::new(async move {
@@ -954,7 +958,7 @@ impl Store {
             let some = open.split_off(open.len().saturating_sub(MOST_READ));
             let reads = some.iter().map(|path| Read::Children(path.clone())).collect();
             for (path, found) in some.iter().zip(session.read(reads).await?) {
-                // One that has gone since holds nothing.
+                // Skip directories that were deleted since.
                 let Found::Children(children) = found else { continue };
                 if let Some(key) = names.key(path)
                     && key.as_str() > after.as_str()
@@ -962,7 +966,7 @@ impl Store {
                     && children.iter().any(|name| is_entry(name))
                 {
                     keys.insert(key);
-                    // One more than a page tells that there is another.
+                    // One key more than a page shows that there is another page.
                     if keys.len() > PAGE + 1 {
                         keys.pop_last();
                     }
@@ -983,15 +987,15 @@ impl Store {
         Ok(Page { keys, next })
     }
 
-    /// How long ago 1970 began.
+    /// The time since 1970, by the server's clock.
     pub(super) async fn time(self: Arc<Self>) -> Result<Duration> {
         let session = self.sessions.any().await?;
-        // What is written to, to learn the time, is there after this.
+        // This creates the node that `age` writes to in order to read the clock.
         self.sessions.counts_from(&session).await?;
         self.sessions.age(&session, 0).await
     }
 
-    /// Writes a record in one transaction with the proof that the entry is there.
+    /// Writes a record in one transaction with a check that the entry exists.
     pub(super) async fn note(self: Arc<Self>, stake: Stake, record: Record) -> Result<()> {
         let lost = crate::engine::driver::not_held;
         let node = self.nodes.get(stake.owner).ok_or_else(lost)?;
@@ -1001,21 +1005,21 @@ impl Store {
         let (note, check) = (names.note(&stake.key), Write::Check { path: state.path });
         for _ in 0..3 {
             let set = Write::SetData { path: note.clone(), data: record.0.clone() };
-            match session.step(Step::writing(Way::Alone, vec![check.clone(), set])).await {
-                Ok(landed) => {
-                    let Some(Written::Set(stat)) = landed.written.last() else { return Err(garbled(())) };
-                    self.sessions.told_time(*stat);
+            match session.step(Step::writing(Dispatch::Alone, vec![check.clone(), set])).await {
+                Ok(result) => {
+                    let Some(Written::Set(stat)) = result.written.last() else { return Err(garbled(())) };
+                    self.sessions.record_time(*stat);
                     return Ok(());
                 }
                 Err(Trouble::Refused { at: 0, code: code::NO_NODE }) => return Err(lost()),
                 Err(trouble) if trouble.is(code::NO_NODE) => {}
                 Err(trouble) => return Err(trouble.into()),
             }
-            self.sessions.make(&session, &names.notes(), Kind::Lasting, &[]).await?;
-            // Its time is that of the first writing; should somebody else make it first, it is written over.
+            self.sessions.make(&session, &names.notes(), Kind::Persistent, &[]).await?;
+            // The record is dated by its creation; if another client creates it first, the next round overwrites it.
             let create =
-                Write::Create { path: note.clone(), data: record.0.clone(), kind: Kind::Lasting, acl };
-            match session.step(Step::writing(Way::Alone, vec![check.clone(), create])).await {
+                Write::Create { path: note.clone(), data: record.0.clone(), kind: Kind::Persistent, acl };
+            match session.step(Step::writing(Dispatch::Alone, vec![check.clone(), create])).await {
                 Ok(_) => return Ok(()),
                 Err(Trouble::Refused { at: 0, code: code::NO_NODE }) => return Err(lost()),
                 Err(trouble) if trouble.is(code::NODE_EXISTS) || trouble.is(code::NO_NODE) => {}
@@ -1026,21 +1030,21 @@ impl Store {
     }
 }
 
-/// A holder as its node tells of it. Of one that says nothing but its value little is known.
+/// Reads a holder from its node. Little is known of a node that contains only a value.
 fn holder(entry: &Entry, data: Vec<u8>, stat: Stat, counts_from: u64) -> Holder {
     let made_by = u64::try_from(stat.made_by).unwrap_or_default().saturating_add(counts_from);
     let (owner, mode, since_unix_ms) = (entry.owner(), entry.mode, u64::try_from(stat.made_at).ok());
-    match Told::read(&data) {
-        Some(told) => Holder {
+    match Content::read(&data) {
+        Some(parsed) => Holder {
             owner,
             mode,
-            remaining: told.term,
-            raw: told.raw.or(Some(made_by)),
-            host: Some(told.host),
-            since_unix_ms: told.since_ms.or(since_unix_ms),
-            value: told.value,
+            remaining: parsed.term,
+            raw: parsed.raw.or(Some(made_by)),
+            host: Some(parsed.host),
+            since_unix_ms: parsed.since_ms.or(since_unix_ms),
+            value: parsed.value,
         },
-        // One of ours may have been made anew, with its old number.
+        // One of our nodes may have been recreated, and then its number is not its czxid.
         None => Holder {
             owner,
             mode,

@@ -7,7 +7,7 @@ use crate::fence::sql::Dialect;
 use crate::fence::stamp::check_name;
 use crate::fence::{FenceError, Stamp};
 
-/// Columns of a row that keep the mark of that very row, for those who want no second table.
+/// Columns of a row that keep the mark of that very row, as an alternative to a second table.
 ///
 /// The columns are `bigint not null default 0`. One is enough where all holders are exclusive.
 ///

@@ -1,4 +1,4 @@
-//! What a guard asks of a database, over sqlx.
+//! The database operations that a guard needs, over sqlx.
 
 use std::sync::Arc;
 
@@ -16,10 +16,10 @@ pub enum Value<'a> {
     Number(i64),
 }
 
-/// A database of sqlx that can keep marks. Nobody else can be one.
+/// A database of sqlx that can keep marks. This trait is sealed.
 #[async_trait]
 pub trait Database: sqlx::Database + private::Sealed {
-    /// Its language.
+    /// The database's SQL dialect.
     const DIALECT: Dialect;
 
     /// Whether sqlx has begun a transaction on it.
@@ -92,7 +92,7 @@ macro_rules! database {
                 text: &Arc<str>,
                 values: &[Value<'_>],
             ) -> sqlx::Result<Vec<Shown>> {
-                // It is asked once, and behind a pooler others would meet its name.
+                // Not cached: the query runs once, and behind a pooler the prepared statement's name would clash.
                 let mut query = sqlx::query(AssertSqlSafe(text.clone())).persistent(false);
                 for value in values {
                     query = match value {
@@ -104,7 +104,7 @@ macro_rules! database {
                 let name =
                     |row: &<Self as sqlx::Database>::Row, at: usize| row.try_get::<$text, _>(at).map($read);
                 let number = |row: &<Self as sqlx::Database>::Row, at: usize| {
-                    // A token is below 2^63; a number below 0 is none of ours, and bars nobody.
+                    // A token is below 2^63; a negative number is not ours, and refuses no holder.
                     row.try_get::<i64, _>(at).map(|number| u64::try_from(number).unwrap_or(0))
                 };
                 rows.iter()

@@ -27,41 +27,41 @@ fn case(code: &str, message: &str) -> Option<Case> {
     })
 }
 
-/// Says what the database answered. Whatever it was, nothing is stored: the transaction has not committed.
+/// Explains a database error. Whatever it was, nothing is stored: the transaction has not committed.
 pub(super) fn failure(operation: &'static str, table: &str, error: sqlx::Error) -> FenceError {
     let code = error.as_database_error().and_then(code_of);
     let message = error.as_database_error().map_or(String::new(), |error| error.message().to_owned());
-    let told = |kind, what: String, advice: &str| Error::new(kind, what).advice(advice);
+    let advised = |kind, what: String, advice: &str| Error::new(kind, what).advice(advice);
     let failure = match code.and_then(|code| case(&code, &message)) {
-        Some(Case::Aborted) => told(
+        Some(Case::Aborted) => advised(
             ErrorKind::Invalid,
             "the transaction was aborted by an earlier error".to_owned(),
             "roll back and begin anew; look for the error before this one",
         ),
-        Some(Case::Contended) => told(
+        Some(Case::Contended) => advised(
             ErrorKind::Unavailable,
             format!("another transaction was in the way: {message}"),
             "roll back and run the whole transaction again",
         ),
-        Some(Case::Missing) => told(
+        Some(Case::Missing) => advised(
             ErrorKind::Invalid,
             format!("there is no table {table}: {message}"),
             "run: tenure init URL --only fence, or Fence::create once",
         ),
-        Some(Case::Denied) => told(
+        Some(Case::Denied) => advised(
             ErrorKind::Denied,
             format!("a right on {table} is missing: {message}"),
             "a guard needs usage on the schema, and select, insert and update on the table",
         ),
-        Some(Case::ReadOnly) => told(
+        Some(Case::ReadOnly) => advised(
             ErrorKind::Denied,
             format!("the database is read-only: {message}"),
             "connect to the primary, not to a replica",
         ),
         None if message.is_empty() => {
-            told(ErrorKind::Unavailable, error.to_string(), "roll back; the mark was not raised")
+            advised(ErrorKind::Unavailable, error.to_string(), "roll back; the mark was not raised")
         }
-        None => told(
+        None => advised(
             ErrorKind::Internal,
             format!("the database answered: {message}"),
             "roll back; the mark was not raised",
@@ -72,7 +72,7 @@ pub(super) fn failure(operation: &'static str, table: &str, error: sqlx::Error) 
     if contended { FenceError::Contended(failure) } else { FenceError::Store(failure) }
 }
 
-/// Whether a transaction may simply be run again: it met another one.
+/// Whether the transaction conflicted with another one, and may simply be run again.
 pub(crate) fn is_contention(error: &sqlx::Error) -> bool {
     let Some(error) = error.as_database_error() else { return false };
     matches!(code_of(error).and_then(|code| case(&code, error.message())), Some(Case::Contended))

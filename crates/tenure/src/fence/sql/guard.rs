@@ -117,7 +117,7 @@ impl<DB: Database> Fence<DB> {
     /// them, roll back: what goes on is not fenced.
     ///
     /// # Cancel safety
-    /// Dropping it leaves open whether the mark was raised in this transaction. Roll back.
+    /// If the future is dropped, the mark may or may not have been raised in this transaction. Roll back.
     pub async fn enter(
         &self,
         transaction: &mut DB::Connection,
@@ -165,7 +165,7 @@ impl<DB: Database> Fence<DB> {
         }
     }
 
-    /// Why it was refused. The refusing statement has locked the row, so it is still the same.
+    /// Finds out why the stamp was refused. The refusing statement has locked the row, so the row is unchanged.
     async fn reason(&self, transaction: &mut DB::Connection, name: &Key, stamp: &Stamp) -> FenceError {
         let found = DB::marks(transaction, &self.texts.explain, &[Value::Text(name.as_str())]).await;
         let shown = match found {
@@ -197,8 +197,7 @@ impl<DB: Database> Fence<DB> {
                 .advice("create it before")
                 .into());
         }
-        // Where it is there already, no right to create anything is needed. In a transaction a question that
-        // fails would abort it.
+        // If the table exists, no right to create anything is needed. Not in a transaction, which a failing query would abort.
         if !DB::is_in_transaction(connection) && self.list(connection, "", None, 0).await.is_ok() {
             return Ok(());
         }
@@ -206,7 +205,7 @@ impl<DB: Database> Fence<DB> {
         created.map_err(|error| failure(CREATE, &self.texts.table, error))
     }
 
-    /// The mark of a name, if somebody has entered it.
+    /// The mark of a name, if a holder has entered it.
     ///
     /// # Errors
     /// `Store`.
@@ -243,14 +242,13 @@ impl<DB: Database> Fence<DB> {
             [Value::Text(starts_with), Value::Text(after.unwrap_or_default()), Value::Number(most.into())];
         let found = DB::marks(connection, &self.texts.list, &values).await;
         let mut found = found.map_err(|error| failure("fence show", &self.texts.table, error))?;
-        // Those that start with it stand together.
+        // Names with the prefix are adjacent in this order.
         let end = found.iter().position(|shown| !shown.name.starts_with(starts_with));
         found.truncate(end.unwrap_or(found.len()));
         Ok(found)
     }
 
-    /// Forgets the mark of a name, and answers what it was: the next holder sets a new one, whatever its
-    /// token, engine and key.
+    /// Removes the mark of a name and returns it: the next holder sets a new one, whatever its token, engine and key.
     ///
     /// For after the lock's store was restored from a backup, so that its tokens begin before the mark, and
     /// for a lock that has moved to another engine or key. **Until the next holder enters, a stale one is

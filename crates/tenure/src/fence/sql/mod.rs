@@ -17,14 +17,14 @@
 //! ```
 //!
 //! The mark is a row of the table `tenure.marks` (PostgreSQL) or `tenure_marks` (MySQL, MariaDB, SQLite).
-//! Entering is one statement, which locks that row until the transaction ends: whoever enters meanwhile waits,
-//! and is judged by what was committed. So check and write are one step, at every isolation level.
+//! Entering is one statement, which locks that row until the transaction ends: a holder that enters meanwhile waits, and is
+//! checked against what was committed. So check and write are one step, at every isolation level.
 //!
 //! - **Enter first**, before anything is read that the write relies on.
 //! - **Enter in each transaction**, also after a rollback to a savepoint that was set before.
 //! - **After an error roll back.** A transaction that goes on is not fenced.
 //!
-//! A rollback takes the raised mark back. That is sound: with the mark went all that was written behind it.
+//! A rollback undoes the raised mark. That is sound: it also undoes every write that the mark protected.
 
 mod column;
 #[cfg(any(feature = "sqlx-postgres", feature = "sqlx-mysql", feature = "sqlx-sqlite"))]

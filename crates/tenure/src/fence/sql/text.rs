@@ -4,7 +4,7 @@ use crate::error::Result;
 use crate::fence::sql::Dialect;
 use crate::fence::stamp::check_name;
 
-/// The statements that create the table of marks, to be run once by somebody who may. Idempotent.
+/// The statements that create the table of marks, to be run once by a user with the right to do so. Idempotent.
 ///
 /// `schema` is that of PostgreSQL (`tenure` if `None`, created too), a database of MySQL, or an attached
 /// database of SQLite. `tenure init` runs the same for PostgreSQL and MySQL, `Fence::create` for all.
@@ -69,7 +69,7 @@ fn table(dialect: Dialect, schema: Option<&str>) -> Result<String> {
     Ok(schema.map_or(name.clone(), |schema| format!("{}.{name}", dialect.quoted(schema))))
 }
 
-/// What a statement that enters must have answered where it has no count of rows to tell by.
+/// The `LAST_INSERT_ID` that means "admitted" on MySQL, whose row counts cannot tell.
 #[cfg(feature = "sqlx-mysql")]
 pub(super) const PASSED: u64 = 1;
 
@@ -101,7 +101,7 @@ impl Texts {
         let explain = if dialect == Dialect::MySql { format!("{show} for update") } else { show.clone() };
         let create = script(dialect, schema)?;
         let create = match dialect {
-            // Two who create at once must not meet: `if not exists` does not keep them apart.
+            // Concurrent creators must be serialised: `if not exists` does not do that.
             Dialect::Postgres => {
                 format!("select pg_advisory_xact_lock(hashtextextended('{}', 0));\n{create}", "tenure.marks")
             }

@@ -15,6 +15,15 @@ use crate::time::Moment;
 
 /// Nothing ends or is renewed by itself, however slow the machine is.
 const LONG: Duration = Duration::from_secs(3600);
+/// Ends a test that hangs.
+const HANG: Duration = Duration::from_secs(60);
+
+/// Keeps the time limits of requests from ending while the result lives: a paused clock does not move while a task blocks.
+fn without_time_limits() -> mpsc::Sender<()> {
+    let (guard, dropped) = mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || dropped.recv_timeout(HANG));
+    guard
+}
 
 /// The machine's clock, plus the simulated time in suspend.
 #[derive(Debug, Default)]
@@ -110,8 +119,9 @@ fn leave_behind(fixture: &Fixture, key: &str, client: u128) {
     database.execute(hold, (key, &owner[..], &client[..])).unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_was_held_in_another_boot_is_over() {
+    let _guard = without_time_limits();
     let fixture = Fixture::new();
     let before = fixture.open_in("before").await;
     let first = granted(&before, &fixture.claim()).await;
@@ -124,8 +134,9 @@ async fn what_was_held_in_another_boot_is_over() {
 }
 
 /// A file that cannot be opened may belong to a live client: in a container, or of another user.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn whoever_cannot_be_asked_keeps_what_he_has() {
+    let _guard = without_time_limits();
     let fixture = Fixture::new();
     drop(fixture.open_in("before").await);
     leave_behind(&fixture, "a/key", 7);
@@ -136,8 +147,9 @@ async fn whoever_cannot_be_asked_keeps_what_he_has() {
 }
 
 /// Containers on one kernel may have a boot id each. They exclude each other, in whatever order they come and go.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn containers_with_boot_ids_of_their_own_share_a_file() {
+    let _guard = without_time_limits();
     let fixture = Fixture::new();
     let mut engine = fixture.open_in("0").await;
     for round in 1..20 {
@@ -151,8 +163,9 @@ async fn containers_with_boot_ids_of_their_own_share_a_file() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn r6_numbers_grow_whatever_becomes_of_the_file() {
+    let _guard = without_time_limits();
     let fixture = Fixture::new();
     let (mut last, mut engine) = (0, fixture.open().await);
     for round in 0..12 {
@@ -177,8 +190,9 @@ async fn r6_numbers_grow_whatever_becomes_of_the_file() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_file_that_goes_under_its_clients_is_told_and_made_anew() {
+    let _guard = without_time_limits();
     let fixture = Fixture::new();
     let (one, two) = (fixture.open().await, fixture.open().await);
     let held = fixture.claim();
@@ -192,8 +206,9 @@ async fn a_file_that_goes_under_its_clients_is_told_and_made_anew() {
     assert_eq!(one.release(&next.stake()).await.unwrap(), Released::Released);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_file_that_cannot_be_made_anew_is_an_error_until_it_can() {
+    let _guard = without_time_limits();
     let fixture = Fixture::new();
     let engine = fixture.open().await;
     let away = fixture.folder.path().with_extension("away");
@@ -208,9 +223,7 @@ async fn a_file_that_cannot_be_made_anew_is_an_error_until_it_can() {
 /// The claims are queued before the renewal, while another connection writes, and fill more than one batch.
 #[tokio::test(start_paused = true)]
 async fn r16_a_renewal_passes_claims_that_wait() {
-    // A paused clock does not move while a task blocks: no time limit ends.
-    let (_until_the_end, end) = std::sync::mpsc::channel::<()>();
-    tokio::task::spawn_blocking(move || end.recv());
+    let _guard = without_time_limits();
     let fixture = Fixture::new();
     let engine = Arc::new(fixture.open().await);
     let held = fixture.claim();
@@ -289,8 +302,9 @@ async fn r16_a_flight_that_fails_changes_nothing_and_its_members_go_alone() {
 
 /// The clients' files are gone: deaths are not detected and waiters are not notified, so terms and refreshes decide, as on a
 /// store without liveness checks.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn without_the_clients_files_terms_and_refreshes_decide() {
+    let _guard = without_time_limits();
     let fixture = Fixture::new();
     let (one, two) = (fixture.open().await, fixture.open().await);
     let (held, waits) = (fixture.claim(), Claim { join: true, ..fixture.claim() });
@@ -305,8 +319,9 @@ async fn without_the_clients_files_terms_and_refreshes_decide() {
     assert!(is_busy(&fixture.open().await, &fixture.claim()).await);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_client_with_nothing_left_removes_its_files_though_a_copy_of_its_liveness_is_open() {
+    let _guard = without_time_limits();
     let fixture = Fixture::new();
     let engine = fixture.open().await;
     let claim = Claim { join: true, ..fixture.claim() };
@@ -320,7 +335,12 @@ async fn a_client_with_nothing_left_removes_its_files_though_a_copy_of_its_liven
     }
     assert_eq!(engine.release(&claim.stake()).await.unwrap(), Released::Released);
     drop(engine);
-    assert_eq!(std::fs::read_dir(&folder).unwrap().count(), 0);
+    // Dropping waits only briefly for the worker thread, which removes the files.
+    let until = Moment::now() + HANG;
+    while std::fs::read_dir(&folder).unwrap().count() > 0 {
+        assert!(Moment::now() < until, "the client's files are still there");
+        std::thread::sleep(Duration::from_millis(5));
+    }
     drop(copy);
 }
 
@@ -349,8 +369,9 @@ async fn a_claim_that_is_queued_when_the_client_ends_is_not_made() {
     assert_eq!(holds, 0, "nobody could tell that it is dead");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_pipe_that_was_made_before_something_failed_is_taken_again() {
+    let _guard = without_time_limits();
     let fixture = Fixture::new();
     let engine = fixture.open().await;
     let (folder, id) = (Folder::of(engine.path()).unwrap(), engine.wakes.me().id);
@@ -360,8 +381,9 @@ async fn a_pipe_that_was_made_before_something_failed_is_taken_again() {
     assert!(is_busy(&engine, &waits).await);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_client_that_is_being_made_is_not_taken_for_dead() {
+    let _guard = without_time_limits();
     let fixture = Fixture::new();
     let engine = fixture.open().await;
     let folder = Folder::of(engine.path()).unwrap();

@@ -1,10 +1,9 @@
-//! A connection to a Redis server, for many requests at a time: answers in order, a new socket when one breaks.
+//! A pipelined connection to a Redis server: replies arrive in order, and a broken socket is replaced.
 //!
-//! If nothing is in flight, the caller writes to the socket itself: a lone request waits for nobody. So does who completes
-//! a flight: the server works on that while the next one is made. The connection's task writes whatever is left, reads, and
-//! keeps the time limits. It waits one `yield_now()` before it writes, so that all tasks that are ready have asked; that
-//! makes the flights. At its limit a caller is told, while the place of the answer stays, so that later answers still find
-//! their requests.
+//! If nothing is in flight, the caller writes to the socket itself. So does a caller that completes a batch: the server works on
+//! it while the next one fills. The connection's task writes the rest, reads, and enforces the time limits. It yields once before
+//! it writes, so that all ready tasks can add their requests to the batch. A request that times out fails for its caller but
+//! stays in the queue, so that later replies still match their requests.
 
 use std::collections::{HashSet, VecDeque};
 use std::future::poll_fn;
@@ -21,36 +20,34 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep};
 
 use super::ENGINE;
+use super::handshake::{Established, Reader, Server, Writer, establish};
 use super::lock::Script;
 use super::options::Options;
-use super::resp::{
-    Elsewhere, Established, Reader, Server, Value, Writer, command, establish, is_demoted, is_no_script,
-    refusal,
-};
+use super::resp::{Elsewhere, Value, command, is_demoted, is_no_script, refusal};
 use crate::engine::mailboxes::Mailboxes;
 use crate::error::{Error, ErrorKind, Result};
 use crate::observe::{Counter, Histogram};
 
 /// Requests that one connection keeps at most, written or not (R14).
 pub(super) const MOST_OUTSTANDING: usize = if cfg!(test) { 4096 } else { 65_536 };
-/// Bytes that may wait for a socket that takes no more. What is beyond stays unsent, and is told so.
+/// Bytes that may be buffered for a socket that is full. Further requests stay queued, and time out as not sent.
 const MOST_UNSENT: usize = 1 << 20;
-/// The most requests in one write: the server works on these while the next are written. Measured;
-/// without a bound, client and server take turns.
-const FLIGHT: usize = 32;
-/// The same where callers and the connection's task share a thread. They cannot work side by side, so
-/// the callers complete flights themselves, and small ones.
-const FLIGHT_ON_ONE_THREAD: usize = 16;
-/// How long it is believed that a node has the reign that it named. One that was demoted and promoted again behind
-/// an open socket has another one, and may lack numbers that were given elsewhere meanwhile.
-const REIGN_HOLDS: Duration = Duration::from_secs(10);
+/// The most requests in one write: the server works on these while the next are written. Measured; without a bound, client and
+/// server wait for each other.
+const BATCH: usize = 32;
+/// The same if callers and the connection's task share a thread. They cannot run in parallel, so the callers write the batches
+/// themselves, and smaller ones.
+const BATCH_ON_ONE_THREAD: usize = 16;
+/// How long a server's run id or replication id is trusted. A node that was demoted and promoted again behind an open socket has
+/// a new replication id, and may lack numbers that another node issued meanwhile.
+const IDENTITY_CHECK_EVERY: Duration = Duration::from_secs(10);
 /// The pauses between attempts to connect.
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// How long a socket may be silent while somebody waits for a message on it.
+/// How long a socket may be silent, while a waiter expects a notification on it, before a PING is sent.
 const SILENCE: Duration = Duration::from_secs(1);
 
-/// Commands that travel together and are answered together.
+/// Commands that are sent together and whose replies are returned together.
 #[derive(Default)]
 pub(super) struct Request {
     pub(super) bytes: Vec<u8>,
@@ -58,17 +55,16 @@ pub(super) struct Request {
     pub(super) replies: usize,
     /// The script that it calls by hash, as its only command.
     pub(super) script: Option<&'static Script>,
-    /// Whether it is to be carried out even if nobody waits for its answer.
+    /// Whether it is sent even if the caller no longer waits for the reply.
     pub(super) must: bool,
-    /// In the name of which reign it asks for numbers, on a cluster: see [`Counter`](super::lock::Counter).
-    pub(super) reign: Option<u64>,
+    /// On a cluster, the replication id under which it requests numbers: see [`Counter`](super::lock::Counter).
+    pub(super) repl_id: Option<u64>,
     pub(super) answer: Option<oneshot::Sender<Result<Vec<Value>>>>,
-    /// When the caller is told that it took too long. Set when the connection takes it in.
+    /// When the request times out. Set when it is enqueued.
     pub(super) deadline: Option<Instant>,
 }
 
 impl Request {
-    /// Plain commands.
     pub(super) fn plain(bytes: Vec<u8>, replies: usize) -> Request {
         Request { bytes, replies, ..Request::default() }
     }
@@ -79,7 +75,7 @@ impl Request {
     }
 }
 
-/// A connection. Once it is dropped, it ends when all that was asked is done.
+/// A connection. After a drop, its task ends once all pending requests are done.
 pub(super) struct Connection(Arc<Shared>);
 
 impl Deref for Connection {
@@ -101,23 +97,23 @@ impl Drop for Connection {
 }
 
 impl Connection {
-    /// Takes requests in, which are sent once it has [started](Connection::start).
+    /// Accepts requests at once, and sends them after [`start`](Connection::start).
     pub(super) fn new(options: &Options, one_thread: bool) -> Connection {
-        // What comes a little too late shows that the socket is there, and is of use to whoever asked later.
+        // A slightly late reply shows that the socket is alive, which benefits later requests.
         Connection::with(options.limit, options.limit / 2, one_thread)
     }
 
-    /// One whose socket is given up with its first late answer.
+    /// A connection that abandons its socket at the first timeout.
     pub(super) fn for_renewals(options: &Options) -> Connection {
         Connection::with(options.limit, Duration::ZERO, false)
     }
 
     fn with(limit: Duration, grace: Duration, one_thread: bool) -> Connection {
         let pipeline = Pipeline { limit, grace, one_thread, ..Pipeline::default() };
-        Connection(Arc::new(Shared { pipeline: Mutex::new(pipeline), floor: AtomicU64::new(0) }))
+        Connection(Arc::new(Shared { pipeline: Mutex::new(pipeline), minimum: AtomicU64::new(0) }))
     }
 
-    /// Runs its task. `first`: a socket that was made already.
+    /// Spawns the connection's task. `first`: a socket that is already established.
     pub(super) fn start(
         &self,
         runtime: &Handle,
@@ -128,9 +124,9 @@ impl Connection {
     ) {
         if let Some(first) = &first {
             // The first request may be made before the task begins.
-            self.set_floor(first.floor);
+            self.raise_minimum(first.minimum);
         }
-        // Made here: if the runtime ends before it runs, whoever asks must still be told.
+        // Built outside the task: if the runtime ends before the task runs, the drop must still fail the requests.
         let actor = {
             let _runtime = runtime.enter();
             Actor {
@@ -141,8 +137,8 @@ impl Connection {
                 write_all: false,
                 was_alone: false,
                 replies: Vec::new(),
-                told: Vec::new(),
-                heard: Instant::now(),
+                completions: Vec::new(),
+                last_read: Instant::now(),
                 tick: Box::pin(tokio::time::sleep(Duration::ZERO)),
                 trouble: None,
             }
@@ -151,7 +147,7 @@ impl Connection {
     }
 }
 
-/// Makes the first socket of a connection on a runtime of the client; tries again while the server still loads its data.
+/// Opens a connection's first socket on a runtime of the client. Retries while the server is loading its data.
 pub(super) async fn connect(
     runtime: &Handle,
     options: &Arc<Options>,
@@ -175,26 +171,26 @@ pub(super) async fn connect(
 /// What the callers of a connection share with its task.
 pub(super) struct Shared {
     pipeline: Mutex<Pipeline>,
-    /// The counter of tokens when the socket was made: a grant's number must be above it.
-    floor: AtomicU64,
+    /// The token counter at the handshake: a grant's number must be above it.
+    minimum: AtomicU64,
 }
 
 impl Shared {
-    /// Held for short, and never while something of ours is called that may ask again.
+    /// Held briefly, and never across a call that may send another request.
     pub(super) fn lock(&self) -> MutexGuard<'_, Pipeline> {
         self.pipeline.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn floor(&self) -> u64 {
-        self.floor.load(Ordering::Acquire)
+    pub(super) fn minimum(&self) -> u64 {
+        self.minimum.load(Ordering::Acquire)
     }
 
-    fn set_floor(&self, floor: u64) {
-        self.floor.fetch_max(floor, Ordering::AcqRel);
+    fn raise_minimum(&self, minimum: u64) {
+        self.minimum.fetch_max(minimum, Ordering::AcqRel);
     }
 
-    /// Hands a request over at once; the returned future only waits for the answer.
-    pub(super) fn ask(
+    /// Enqueues a request at once; the returned future only waits for the replies.
+    pub(super) fn request(
         &self,
         mut request: Request,
     ) -> impl Future<Output = Result<Vec<Value>>> + Send + use<> {
@@ -207,29 +203,28 @@ impl Shared {
         }
     }
 
-    /// Asks what has one answer.
-    pub(super) async fn ask_one(&self, request: Request) -> Result<Value> {
-        Ok(self.ask(request).await?.pop().unwrap_or(Value::Nil))
+    /// Sends a request that has a single reply.
+    pub(super) async fn request_one(&self, request: Request) -> Result<Value> {
+        Ok(self.request(request).await?.pop().unwrap_or(Value::Nil))
     }
 
-    /// What the server says of itself now.
     pub(super) async fn info(&self, section: &str) -> Result<String> {
-        match self.ask_one(Request::plain(command(&[b"INFO", section.as_bytes()]), 1)).await? {
+        match self.request_one(Request::plain(command(&[b"INFO", section.as_bytes()]), 1)).await? {
             Value::Error(text) => Err(refusal(&text)),
             answer => Ok(answer.lossy()),
         }
     }
 
-    /// Takes a request in, and writes it if it need not wait.
+    /// Enqueues a request, and writes it if it need not wait.
     pub(super) fn send(&self, request: Request) -> Result<()> {
         let mut pipeline = self.lock();
-        pipeline.take_in(request)?;
+        pipeline.enqueue(request)?;
         while let Some(mut socket) = pipeline.socket_to_write_now() {
             pipeline.fill(&mut socket);
             drop(pipeline);
             let written = socket.write_now();
             pipeline = self.lock();
-            pipeline.give_back(socket, written);
+            pipeline.put_back(socket, written);
         }
         let task = pipeline.task_if_needed();
         drop(pipeline);
@@ -237,13 +232,13 @@ impl Shared {
         Ok(())
     }
 
-    /// For the task: writes what the socket takes; with `all`, also what waits, flight by flight. Where
-    /// a caller writes at this moment, that one goes on or wakes the task.
+    /// For the task: writes the buffered bytes; with `all`, also the queued requests, batch by batch. If a caller is writing at
+    /// this moment, that caller continues or wakes the task.
     pub(super) fn poll_write(&self, all: bool, cx: &mut Context<'_>) -> io::Result<()> {
         let mut pipeline = self.lock();
         loop {
             if let Some(error) = &mut pipeline.broken {
-                // It stays broken, so that nobody writes on it before the task has taken it away.
+                // The socket stays marked as broken, so that no caller writes to it before the task has removed it.
                 return Err(std::mem::replace(error, io::ErrorKind::NotConnected.into()));
             }
             let Some(mut socket) = pipeline.socket.take() else { return Ok(()) };
@@ -257,55 +252,55 @@ impl Shared {
             drop(pipeline);
             let written = socket.poll_write(cx);
             pipeline = self.lock();
-            // A socket that took it all, but still has to be flushed (TLS), has told the task to wait.
+            // A socket that accepted everything but is not flushed yet (TLS) has registered the task's waker.
             let more = all && socket.is_done();
-            pipeline.give_back(socket, written);
+            pipeline.put_back(socket, written);
             if !more && pipeline.broken.is_none() {
                 return Ok(());
             }
         }
     }
 
-    /// Another server has taken the place of this one: all who wait are told to look for it.
+    /// Closes the connection because another server replaced this one. Pending requests fail with a hint to retry.
     pub(super) fn leave(&self) {
         let error = soon();
         let mut pipeline = self.lock();
-        let mut told = pipeline.socket_broke(&error);
-        told.extend(pipeline.refuse_waiting(&error));
+        let mut completions = pipeline.socket_broke(&error);
+        completions.extend(pipeline.refuse_waiting(&error));
         (pipeline.closed, pipeline.left) = (true, true);
         let task = pipeline.task.take();
         drop(pipeline);
-        tell(told);
+        notify(completions);
         task.into_iter().for_each(Waker::wake);
     }
 }
 
-/// The figures of one connection. Made where the caller connects, with the recorder there is then.
+/// The metrics of one connection. Created in the caller's `connect`, with the recorder installed at that time.
 struct Meters {
-    flights: Counter,
-    flight_size: Histogram,
+    batches: Counter,
+    batch_size: Histogram,
     roundtrip: Histogram,
 }
 
 impl Default for Meters {
     fn default() -> Meters {
         Meters {
-            flights: Counter::new("tenure_flights_total", &[("engine", ENGINE)]),
-            flight_size: Histogram::new("tenure_flight_size", &[("engine", ENGINE)]),
+            batches: Counter::new("tenure_flights_total", &[("engine", ENGINE)]),
+            batch_size: Histogram::new("tenure_flight_size", &[("engine", ENGINE)]),
             roundtrip: Histogram::new("tenure_engine_roundtrip_seconds", &[("engine", ENGINE)]),
         }
     }
 }
 
-/// The side of a socket that is written, and what is on its way to it. Whoever writes takes it out of the pipeline meanwhile, so
-/// that nobody waits for a system call.
+/// The write half of a socket, with its buffer. A writer takes it out of the pipeline, so that the mutex is not held during a
+/// system call.
 struct Socket {
     writer: Writer,
     /// Which of the connection's sockets it is.
     number: u64,
     bytes: Vec<u8>,
     sent: usize,
-    /// All bytes that it ever took, and ever was given.
+    /// Total bytes written to the socket, and total bytes buffered for it.
     taken: u64,
     given: u64,
     unflushed: bool,
@@ -320,7 +315,6 @@ impl Socket {
         self.bytes.len() - self.sent
     }
 
-    /// Whether nothing is left to do for it.
     fn is_done(&self) -> bool {
         self.unsent() == 0 && !self.unflushed
     }
@@ -330,7 +324,7 @@ impl Socket {
         self.given += bytes.len() as u64;
     }
 
-    /// Writes what it takes; the task is woken when it takes more.
+    /// Writes what the socket accepts; the task is woken when it accepts more.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let before = self.taken;
         self.write(|writer, bytes| writer.stream().poll_write(cx, bytes))?;
@@ -344,7 +338,7 @@ impl Socket {
         Ok(())
     }
 
-    /// Writes what it takes at once, from whatever thread.
+    /// Writes what the socket accepts without waiting, from any thread.
     fn write_now(&mut self) -> io::Result<()> {
         self.write(|writer, bytes| match writer.write_now(bytes) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Poll::Pending,
@@ -376,24 +370,24 @@ impl Socket {
     }
 }
 
-struct Flying {
+struct InFlight {
     request: Request,
-    /// Where it starts in all that was given to this socket.
+    /// The request's offset in the socket's byte stream.
     start: u64,
     got: Vec<Value>,
 }
 
-/// Somebody to be told, once the pipeline is not locked any more.
-type Told = (oneshot::Sender<Result<Vec<Value>>>, Result<Vec<Value>>);
+/// A result to send to its caller after the pipeline is unlocked.
+type Completion = (oneshot::Sender<Result<Vec<Value>>>, Result<Vec<Value>>);
 
-/// Whoever does not wait any more has no use for an answer.
-fn tell(told: impl IntoIterator<Item = Told>) {
-    for (answer, result) in told {
+/// A caller that stopped waiting needs no result.
+fn notify(completions: impl IntoIterator<Item = Completion>) {
+    for (answer, result) in completions {
         let _ = answer.send(result);
     }
 }
 
-/// A node of a cluster cannot be asked at the moment.
+/// The error for a cluster node that cannot serve requests at the moment.
 pub(super) fn soon() -> Error {
     let what = "the connection to a node was lost, or another one has taken its place";
     Error::new(ErrorKind::Unavailable, what).source_error(Elsewhere::Soon)
@@ -403,52 +397,52 @@ pub(super) fn closed() -> Error {
     Error::new(ErrorKind::Closed, "the client was closed")
 }
 
-/// The requests on their way to the socket.
+/// The queued and in-flight requests of a connection.
 #[derive(Default)]
 pub(super) struct Pipeline {
-    /// Taken in, not yet given to the socket.
+    /// Enqueued, not yet buffered for the socket.
     waiting: VecDeque<Request>,
-    /// Given to the socket, unanswered, in order.
-    flying: VecDeque<Flying>,
-    /// How many of these, from the front, were told that it took too long.
-    told: usize,
-    /// While there is one, and nobody writes on it.
+    /// Buffered or written, and without a reply, in order.
+    in_flight: VecDeque<InFlight>,
+    /// How many of these, from the front, have timed out.
+    timed_out: usize,
+    /// `None` while disconnected, or while a writer has taken it.
     socket: Option<Socket>,
-    /// How many sockets began and ended.
+    /// Incremented when a socket begins and when it ends.
     pub(super) sockets: u64,
-    /// When the last one began.
+    /// When the latest socket began.
     begun: Option<Instant>,
-    /// Why a write failed, or why it was given up.
+    /// Why a write failed, or why the socket was abandoned.
     broken: Option<io::Error>,
-    /// The connection's task, asleep.
+    /// The waker of the connection's task, while it sleeps.
     task: Option<Waker>,
-    /// Whether it was needed while it was awake.
+    /// Whether the task was needed while it was awake.
     wanted: bool,
-    /// Whether it wakes by itself in time to look at the limits.
+    /// Whether the task's timer runs, so that it checks the time limits without being woken.
     ticks: bool,
     closed: bool,
-    /// Whether it was closed because another server has taken the place of this one.
+    /// Whether the connection was closed because another server replaced this one.
     left: bool,
-    /// In the name of which reign numbers may be asked for on this socket: see [`Counter`](super::lock::Counter).
-    pub(super) reign: Option<u64>,
-    /// When it was last asked for.
-    reign_asked: Option<Instant>,
-    /// The channels in slots of a cluster that this socket listens to.
-    pub(super) heard: HashSet<Vec<u8>>,
+    /// The replication id under which this socket may request numbers: see [`Counter`](super::lock::Counter).
+    pub(super) repl_id: Option<u64>,
+    /// When the server's identity was last requested.
+    identity_checked: Option<Instant>,
+    /// The shard channels to which this socket is subscribed, on a cluster.
+    pub(super) subscribed: HashSet<Vec<u8>>,
     one_thread: bool,
     limit: Duration,
-    /// How long after a request's limit its answer is still waited for, before the socket is given up.
+    /// How long a reply may be overdue before the socket is abandoned.
     grace: Duration,
     meters: Meters,
 }
 
 impl Pipeline {
-    pub(super) fn take_in(&mut self, mut request: Request) -> Result<()> {
-        if self.waiting.len() + self.flying.len() >= MOST_OUTSTANDING {
+    pub(super) fn enqueue(&mut self, mut request: Request) -> Result<()> {
+        if self.waiting.len() + self.in_flight.len() >= MOST_OUTSTANDING {
             let what = format!("{MOST_OUTSTANDING} requests are outstanding on the connection");
             return Err(Error::new(ErrorKind::Full, what));
         }
-        if self.left || (request.reign.is_some() && request.reign != self.reign) {
+        if self.left || (request.repl_id.is_some() && request.repl_id != self.repl_id) {
             return Err(soon());
         }
         if self.closed {
@@ -459,54 +453,54 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Whether the caller has to ask who answers here, by its reign on a cluster, else by its run id: that was told long ago. One
-    /// asks for all.
-    pub(super) fn is_reign_due(&mut self) -> bool {
+    /// Whether the caller must check the server's identity again: the replication id on a cluster, else the run id. Returns true
+    /// to one caller per interval.
+    pub(super) fn is_identity_check_due(&mut self) -> bool {
         let now = Instant::now();
-        let is_due = self.reign_asked.is_none_or(|asked| now.duration_since(asked) >= REIGN_HOLDS);
+        let is_due = self.identity_checked.is_none_or(|at| now.duration_since(at) >= IDENTITY_CHECK_EVERY);
         if is_due {
-            self.reign_asked = Some(now);
+            self.identity_checked = Some(now);
         }
         is_due
     }
 
-    /// Notes the reign that the server named, unless the socket is another one than when it was asked.
-    pub(super) fn begin_reign(&mut self, reign: u64, sockets: u64) {
+    /// Stores the replication id that the server reported, unless the socket has changed since the request.
+    pub(super) fn set_repl_id(&mut self, repl_id: u64, sockets: u64) {
         if self.sockets == sockets {
-            self.reign = Some(reign);
+            self.repl_id = Some(repl_id);
         }
     }
 
-    /// The socket, if nothing is under way or a flight is complete: then the caller writes.
+    /// Takes the socket for the caller to write, if nothing is in flight or a batch is full.
     fn socket_to_write_now(&mut self) -> Option<Socket> {
-        let complete = (self.one_thread && self.waiting.len() >= self.flight())
-            || (self.flying.is_empty() && !self.waiting.is_empty());
+        let complete = (self.one_thread && self.waiting.len() >= self.batch_limit())
+            || (self.in_flight.is_empty() && !self.waiting.is_empty());
         let sound = complete && self.broken.is_none();
         self.socket.take_if(|socket| sound && socket.writer.takes_at_once() && socket.unsent() == 0)
     }
 
-    fn flight(&self) -> usize {
-        if self.one_thread { FLIGHT_ON_ONE_THREAD } else { FLIGHT }
+    fn batch_limit(&self) -> usize {
+        if self.one_thread { BATCH_ON_ONE_THREAD } else { BATCH }
     }
 
-    fn give_back(&mut self, socket: Socket, written: io::Result<()>) {
-        // It may have been found broken meanwhile.
+    fn put_back(&mut self, socket: Socket, written: io::Result<()>) {
+        // The socket may have been found broken meanwhile.
         if socket.number == self.sockets {
             self.socket = Some(socket);
-            // It may have been given up meanwhile.
+            // The socket may have been abandoned meanwhile.
             self.broken = self.broken.take().or(written.err());
         }
     }
 
-    /// Nothing more is written on this socket: the task is to make a new one when it is needed.
+    /// Stops writes to this socket; the task opens a new one when needed.
     fn give_up(&mut self, why: io::Error) -> Option<Waker> {
         self.broken = Some(why);
         self.task_if_needed()
     }
 
-    /// The task, if it has to write the rest, to keep the time, or to see that the socket is broken.
+    /// The task's waker, if the task must write the rest, start its timer, or handle a broken socket.
     fn task_if_needed(&mut self) -> Option<Waker> {
-        // While somebody writes, that one asks this when it has written.
+        // If a writer has the socket, that writer calls this again after its write.
         let unsent =
             self.socket.as_ref().is_some_and(|socket| socket.unsent() > 0 || !self.waiting.is_empty());
         let needed = !self.ticks || unsent || self.broken.is_some();
@@ -526,65 +520,65 @@ impl Pipeline {
     }
 
     fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.flying.is_empty()
+        self.waiting.is_empty() && self.in_flight.is_empty()
     }
 
     fn waits(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    pub(super) fn flies(&self) -> bool {
-        !self.flying.is_empty()
+    pub(super) fn has_in_flight(&self) -> bool {
+        !self.in_flight.is_empty()
     }
 
-    /// A new socket, to a server of this reign.
-    pub(super) fn begin(&mut self, writer: Writer, reign: Option<u64>) {
+    /// Installs a new socket, to a server with this replication id.
+    pub(super) fn begin(&mut self, writer: Writer, repl_id: Option<u64>) {
         self.broken = None;
         self.begun = Some(Instant::now());
-        (self.reign, self.reign_asked) = (reign, self.begun);
+        (self.repl_id, self.identity_checked) = (repl_id, self.begun);
         self.sockets += 1;
         self.socket = Some(Socket::new(writer, self.sockets));
     }
 
-    /// Gives what waits to the socket: one flight.
+    /// Moves one batch of queued requests into the socket's buffer.
     fn fill(&mut self, socket: &mut Socket) {
         let mut size: u16 = 0;
-        while socket.unsent() < MOST_UNSENT && usize::from(size) < self.flight() {
+        while socket.unsent() < MOST_UNSENT && usize::from(size) < self.batch_limit() {
             let Some(request) = self.waiting.pop_front() else { break };
             if !request.must && request.answer.as_ref().is_some_and(|answer| answer.is_closed()) {
-                // Its caller went away before it was sent: nobody would undo it.
+                // The caller cancelled before the request was sent, so nothing would undo it.
                 continue;
             }
             let start = socket.given;
             socket.give(&request.bytes);
-            self.flying.push_back(Flying { request, start, got: Vec::new() });
+            self.in_flight.push_back(InFlight { request, start, got: Vec::new() });
             size += 1;
         }
         if size > 0 {
-            self.meters.flights.increment(1);
-            self.meters.flight_size.record(f64::from(size));
+            self.meters.batches.increment(1);
+            self.meters.batch_size.record(f64::from(size));
         }
     }
 
-    /// The next answer of the server. Who is to be told of it, if it is complete.
-    fn complete(&mut self, reply: Value, now: Instant) -> Result<Option<Told>> {
-        let Some(front) = self.flying.front_mut() else {
+    /// Matches a reply to the oldest request. Returns the completion once that request has all its replies.
+    fn complete(&mut self, reply: Value, now: Instant) -> Result<Option<Completion>> {
+        let Some(front) = self.in_flight.front_mut() else {
             return Err(Error::new(ErrorKind::Internal, "the server answered what was not asked"));
         };
         front.got.push(reply);
         if front.got.len() < front.request.replies {
             return Ok(None);
         }
-        let Some(Flying { mut request, got, .. }) = self.flying.pop_front() else { return Ok(None) };
-        let told = self.told > 0;
-        self.told = self.told.saturating_sub(1);
+        let Some(InFlight { mut request, got, .. }) = self.in_flight.pop_front() else { return Ok(None) };
+        let timed_out = self.timed_out > 0;
+        self.timed_out = self.timed_out.saturating_sub(1);
         if let Some(deadline) = request.deadline {
             self.meters.roundtrip.record((now + self.limit - deadline).as_secs_f64());
         }
         if let (Some(script), [reply]) = (request.script, &got[..]) {
-            // Nothing was run. Whoever was told, or went away, may have undone it: then it must not run late.
+            // The script did not run. A caller that timed out or cancelled may have undone it, so it must not run late.
             let wanted = request.must || request.answer.as_ref().is_some_and(|answer| !answer.is_closed());
-            if is_no_script(reply) && !told && wanted {
+            if is_no_script(reply) && !timed_out && wanted {
                 tracing::debug!(script = script.name, "the server did not know a script");
                 request.bytes = script.in_full(&request.bytes);
                 request.script = None;
@@ -595,21 +589,21 @@ impl Pipeline {
         Ok(request.answer.map(|answer| (answer, Ok(got))))
     }
 
-    /// Those whose time is up; an error if the socket is to be given up.
-    pub(super) fn check_limits(&mut self, now: Instant) -> (Vec<Told>, Result<()>) {
+    /// Returns the requests that timed out, and an error if the socket must be abandoned.
+    pub(super) fn check_limits(&mut self, now: Instant) -> (Vec<Completion>, Result<()>) {
         let mut late = self.expire_waiting(now, None);
-        while let Some(flying) = self.flying.get_mut(self.told) {
-            if flying.request.deadline.is_none_or(|deadline| deadline > now) {
+        while let Some(in_flight) = self.in_flight.get_mut(self.timed_out) {
+            if in_flight.request.deadline.is_none_or(|deadline| deadline > now) {
                 break;
             }
-            self.told += 1;
-            if let Some(answer) = flying.request.answer.take() {
+            self.timed_out += 1;
+            if let Some(answer) = in_flight.request.answer.take() {
                 let what = format!("no answer within {:?}", self.limit);
                 late.push((answer, Err(Error::new(ErrorKind::Unavailable, what).maybe())));
             }
         }
-        let oldest = self.flying.front().and_then(|flying| flying.request.deadline);
-        // What was asked before there was this socket says nothing against it: it has had no time to answer yet.
+        let oldest = self.in_flight.front().and_then(|in_flight| in_flight.request.deadline);
+        // A request older than the socket does not count against it: the socket has had no time for a reply yet.
         let is_new = self.begun.is_some_and(|begun| begun + self.limit > now);
         let dead = !is_new && oldest.is_some_and(|deadline| deadline + self.grace <= now);
         let socket = match dead {
@@ -619,8 +613,8 @@ impl Pipeline {
         (late, socket)
     }
 
-    /// Those who waited too long for a socket, told of the trouble with it.
-    fn expire_waiting(&mut self, now: Instant, trouble: Option<&Error>) -> Vec<Told> {
+    /// Fails the queued requests that timed out, with the last connection error as the cause.
+    fn expire_waiting(&mut self, now: Instant, trouble: Option<&Error>) -> Vec<Completion> {
         let mut late = Vec::new();
         while self.waiting.front().is_some_and(|front| front.deadline.is_none_or(|deadline| deadline <= now))
         {
@@ -638,59 +632,61 @@ impl Pipeline {
         late
     }
 
-    /// Those who wait, when no socket can be had.
-    fn refuse_waiting(&mut self, error: &Error) -> Vec<Told> {
+    /// Fails all queued requests, when no socket can be opened.
+    fn refuse_waiting(&mut self, error: &Error) -> Vec<Completion> {
         let waiting = std::mem::take(&mut self.waiting);
         waiting.into_iter().filter_map(|request| Some((request.answer?, Err(error.clone())))).collect()
     }
 
-    /// The socket is no more. What was under way may have been carried out, and its callers are to be
-    /// told; what was not sent goes with the next socket.
-    fn socket_broke(&mut self, error: &Error) -> Vec<Told> {
-        // If somebody writes on it at this moment, everything may get through.
+    /// Handles the loss of the socket. Written requests fail and may have taken effect; unsent requests are kept for the next
+    /// socket.
+    fn socket_broke(&mut self, error: &Error) -> Vec<Completion> {
+        // If a caller is writing at this moment, all bytes may get through.
         let taken = self.socket.take().map_or(u64::MAX, |socket| socket.taken);
         self.broken = None;
         self.sockets += 1;
         let mut cut = Vec::new();
-        let told = std::mem::take(&mut self.told);
-        let flying = std::mem::take(&mut self.flying);
+        let timed_out = std::mem::take(&mut self.timed_out);
+        let in_flight = std::mem::take(&mut self.in_flight);
         let mut carried = VecDeque::new();
-        for (place, Flying { request, start, .. }) in flying.into_iter().enumerate() {
+        for (position, InFlight { request, start, .. }) in in_flight.into_iter().enumerate() {
             let unsent = start >= taken;
-            // A hand-back is of no caller and idempotent.
+            // The release of an undeliverable grant has no caller and is idempotent.
             let again = request.must && request.answer.is_none();
-            if place >= told && (unsent || again) {
+            if position >= timed_out && (unsent || again) {
                 carried.push_back(request);
             } else if let Some(answer) = request.answer {
                 cut.push((answer, Err(error.clone().maybe())));
             }
         }
         carried.append(&mut self.waiting);
-        // A server that was started again may have lost the last numbers of its reign.
-        self.reign = None;
-        let (waiting, stale) = carried.into_iter().partition(|request| request.reign.is_none());
+        // A restarted server may have lost the last numbers issued under its replication id.
+        self.repl_id = None;
+        let (waiting, stale) = carried.into_iter().partition(|request| request.repl_id.is_none());
         self.waiting = stale;
         cut.extend(self.refuse_waiting(&soon()));
         self.waiting = waiting;
         cut
     }
 
-    /// The task has ended: nothing will be written or answered any more. What is returned is to be
-    /// dropped once the pipeline is not locked any more: that tells those who wait.
+    /// Called when the task ends. Drop the result after unlocking the pipeline: that fails the pending requests.
     #[must_use]
     fn end(&mut self) -> impl Drop + use<> {
         self.closed = true;
         self.socket = None;
         self.sockets += 1;
         let waiting = std::mem::take(&mut self.waiting);
-        let flying = std::mem::take(&mut self.flying);
-        waiting.into_iter().chain(flying.into_iter().map(|flying| flying.request)).collect::<Vec<_>>()
+        let in_flight = std::mem::take(&mut self.in_flight);
+        waiting
+            .into_iter()
+            .chain(in_flight.into_iter().map(|in_flight| in_flight.request))
+            .collect::<Vec<_>>()
     }
 }
 
-/// Who listens on a connection.
+/// The receiver of a connection's notifications.
 pub(super) struct Subscriber {
-    /// What is listened to from the beginning; nothing on a cluster.
+    /// The channel that the handshake subscribes to; `None` on a cluster.
     pub(super) channel: Option<Vec<u8>>,
     pub(super) mailboxes: Arc<Mailboxes>,
 }
@@ -701,27 +697,27 @@ struct Actor {
     sockets: Arc<Sockets>,
     options: Arc<Options>,
     subscriber: Option<Subscriber>,
-    /// Whether all that waits may be written now: whoever was ready has asked.
+    /// Whether all queued requests may be written now: the ready tasks have had their turn to add theirs.
     write_all: bool,
-    /// Whether the last answer was to a lone request: who asks next writes itself.
+    /// Whether the last reply was to a lone request, so that the next caller writes to the socket itself.
     was_alone: bool,
     replies: Vec<Value>,
-    told: Vec<Told>,
-    heard: Instant,
+    completions: Vec<Completion>,
+    last_read: Instant,
     tick: Pin<Box<Sleep>>,
     /// Why the last attempt to connect failed.
     trouble: Option<Error>,
 }
 
 enum Event {
-    Asked,
-    Heard,
+    Queued,
+    Received,
     Tick,
     Closed,
 }
 
 impl Actor {
-    /// Runs until all handles are gone and what they asked is done.
+    /// Runs until all handles are dropped and their requests are done.
     async fn run(mut self, first: Option<Established>) {
         let mut next = match first {
             None => self.reconnect().await,
@@ -731,7 +727,7 @@ impl Actor {
             let Err(error) = self.serve(established).await else { return };
             tracing::debug!(%error, "a connection to redis broke");
             let cut = self.shared.lock().socket_broke(&error);
-            tell(cut);
+            notify(cut);
             self.trouble = Some(error);
             next = self.reconnect().await;
             if next.is_some() {
@@ -742,17 +738,17 @@ impl Actor {
 
     /// Uses a socket until nothing is left to do, or until it breaks.
     async fn serve(&mut self, established: Established) -> Result<()> {
-        let Established { mut reader, writer, floor, server, early } = established;
-        self.shared.set_floor(floor);
+        let Established { mut reader, writer, minimum, server, early } = established;
+        self.shared.raise_minimum(minimum);
         self.trouble = None;
-        self.heard = Instant::now();
+        self.last_read = Instant::now();
         early.into_iter().for_each(|push| self.deliver(push));
         self.sockets.begin(&self.shared, writer, server);
         self.write_all = true;
         loop {
             match poll_fn(|cx| self.poll_event(&mut reader, cx)).await? {
-                Event::Asked => {}
-                Event::Heard => {
+                Event::Queued => {}
+                Event::Received => {
                     self.read(&mut reader)?;
                     if self.was_alone {
                         continue;
@@ -764,7 +760,7 @@ impl Actor {
                 }
                 Event::Closed => return Ok(()),
             }
-            // Whoever is ready, or was just answered, asks before the next write.
+            // Lets ready tasks, and those that just got a reply, enqueue requests before the next write.
             tokio::task::yield_now().await;
             self.write_all = true;
         }
@@ -774,7 +770,7 @@ impl Actor {
         let mut pipeline = loop {
             self.shared.poll_write(self.write_all, cx).map_err(cut)?;
             let mut pipeline = self.shared.lock();
-            // A caller may have left something to us just before this: nobody was asleep to be woken.
+            // A caller may have left work just before this, when there was no waker to wake.
             if !std::mem::take(&mut pipeline.wanted) {
                 break pipeline;
             }
@@ -783,17 +779,17 @@ impl Actor {
         if pipeline.closed && pipeline.is_empty() {
             return Poll::Ready(Ok(Event::Closed));
         }
-        let asked = pipeline.waits() && !self.write_all;
-        // Once it ticks, it does until a tick finds nothing to do: else each lone request had to wake this task.
+        let queued = pipeline.waits() && !self.write_all;
+        // The timer runs until a tick finds nothing to do; otherwise each lone request would have to wake this task.
         pipeline.ticks |= !pipeline.is_empty() || self.mailboxes() > 0;
         let ticks = pipeline.ticks;
         pipeline.sleep(cx);
         drop(pipeline);
         if reader.poll_read(cx).map_err(cut)?.is_ready() {
-            return Poll::Ready(Ok(Event::Heard));
+            return Poll::Ready(Ok(Event::Received));
         }
-        if asked {
-            return Poll::Ready(Ok(Event::Asked));
+        if queued {
+            return Poll::Ready(Ok(Event::Queued));
         }
         if ticks && self.tick.as_mut().poll(cx).is_ready() {
             self.restart_tick();
@@ -812,18 +808,18 @@ impl Actor {
     }
 
     fn read(&mut self, reader: &mut Reader) -> Result<()> {
-        self.heard = Instant::now();
+        self.last_read = Instant::now();
         loop {
             match reader.incoming.next() {
                 Ok(None) => return self.complete(),
-                Ok(Some(push @ Value::Push(_))) if !self.is_answer(&push) => {
+                Ok(Some(push @ Value::Push(_))) if !self.is_reply(&push) => {
                     // In the server's order.
                     self.complete()?;
                     self.deliver(push);
                 }
                 Ok(Some(reply)) => self.replies.push(reply),
                 Err(nonsense) => {
-                    // What came before it is sound, and must not be taken for answers on the next socket.
+                    // The replies before it are valid, and must not be matched to requests on the next socket.
                     self.complete()?;
                     return Err(Error::new(ErrorKind::Internal, nonsense));
                 }
@@ -831,92 +827,94 @@ impl Actor {
         }
     }
 
-    /// A subscription that was asked for is answered by a message.
-    fn is_answer(&self, push: &Value) -> bool {
+    /// The reply to SSUBSCRIBE is a push.
+    fn is_reply(&self, push: &Value) -> bool {
         let Value::Push(items) = push else { return false };
         let [kind, channel, ..] = &items[..] else { return false };
-        let is_answer = kind.text() == Some(b"ssubscribe");
-        if is_answer {
-            self.shared.lock().heard.extend(channel.text().map(<[u8]>::to_vec));
+        let is_reply = kind.text() == Some(b"ssubscribe");
+        if is_reply {
+            self.shared.lock().subscribed.extend(channel.text().map(<[u8]>::to_vec));
         }
-        is_answer
+        is_reply
     }
 
     fn deliver(&self, push: Value) {
         let (Some(subscriber), Value::Push(items)) = (&self.subscriber, push) else { return };
         let [kind, channel, payload] = &items[..] else { return };
         let payload = payload.text().unwrap_or_default();
-        // Where replicas may not have heard of it, who is told that it got the key has to ask.
-        let floor = if self.options.min_replicas > 0 { u64::MAX } else { self.shared.floor() };
+        // Replicas may not have the grant yet, so a notified waiter has to confirm it by a request.
+        let minimum = if self.options.min_replicas > 0 { u64::MAX } else { self.shared.minimum() };
         match kind.text() {
             Some(b"message") if channel.text() == subscriber.channel.as_deref() => {
-                subscriber.mailboxes.deliver(payload, floor);
+                subscriber.mailboxes.deliver(payload, minimum);
             }
             Some(b"smessage") => {
-                if let Some(message) = self.of_this_reign(payload) {
-                    subscriber.mailboxes.deliver(message, floor);
+                if let Some(message) = self.published_here(payload) {
+                    subscriber.mailboxes.deliver(message, minimum);
                 }
             }
-            // The slot has left this node, and with it those who wait there.
+            // The slot has left this node, and its queues with it.
             Some(b"sunsubscribe") => {
-                self.shared.lock().heard.remove(channel.text().unwrap_or_default());
+                self.shared.lock().subscribed.remove(channel.text().unwrap_or_default());
                 subscriber.mailboxes.ask_all();
             }
             _ => {}
         }
     }
 
-    /// What a node of a cluster says itself. One that has become a replica passes on what its primary says to those who
-    /// listen there: they may be here by two sockets, or may have been passed over.
-    fn of_this_reign<'a>(&self, payload: &'a [u8]) -> Option<&'a [u8]> {
-        let (reign, message) = payload.split_at_checked(17)?;
-        let reign = u64::from_str_radix(std::str::from_utf8(&reign[..16]).ok()?, 16).ok()?;
-        (self.shared.lock().reign == Some(reign)).then_some(message)
+    /// The message, if this node published it itself. A node that has become a replica forwards its primary's messages: the
+    /// waiter may get those on two sockets, or may have been skipped.
+    fn published_here<'a>(&self, payload: &'a [u8]) -> Option<&'a [u8]> {
+        let (repl_id, message) = payload.split_at_checked(17)?;
+        let repl_id = u64::from_str_radix(std::str::from_utf8(&repl_id[..16]).ok()?, 16).ok()?;
+        (self.shared.lock().repl_id == Some(repl_id)).then_some(message)
     }
 
-    /// Gives the replies that were read to those who asked.
+    /// Passes the replies that were read to their callers.
     fn complete(&mut self) -> Result<()> {
         let mut sound = Ok(());
         let mut pipeline = self.shared.lock();
         for reply in self.replies.drain(..) {
             if is_demoted(&reply) {
-                // A new socket may lead to the one that took its place. From now on nothing is written on this one.
+                // A new socket may reach the new primary. Nothing more is written to this one.
                 let _ = pipeline.give_up(io::Error::other("the server is a replica now"));
             }
-            match pipeline.complete(reply, self.heard) {
-                Ok(told) => self.told.extend(told),
+            match pipeline.complete(reply, self.last_read) {
+                Ok(completion) => self.completions.extend(completion),
                 Err(error) => sound = Err(error),
             }
         }
-        self.was_alone = pipeline.is_empty() && self.told.len() < 2;
+        self.was_alone = pipeline.is_empty() && self.completions.len() < 2;
         drop(pipeline);
-        tell(self.told.drain(..));
+        notify(self.completions.drain(..));
         sound
     }
 
-    /// Tells those whose time is up; an error if the socket is to be given up.
+    /// Fails the requests that timed out. Returns an error if the socket must be abandoned.
     fn check_limits(&mut self) -> Result<()> {
         let now = Instant::now();
         let mut pipeline = self.shared.lock();
         let (late, socket) = pipeline.check_limits(now);
         pipeline.ticks = !pipeline.is_empty();
-        let silent = !pipeline.flies() && self.mailboxes() > 0 && now.duration_since(self.heard) >= SILENCE;
+        let silent = !pipeline.has_in_flight()
+            && self.mailboxes() > 0
+            && now.duration_since(self.last_read) >= SILENCE;
         if socket.is_ok() && silent {
             let mut ping = Request::plain(command(&[b"PING"]), 1);
-            // A check of the socket, and no question: a silent one is not waited for as long.
+            // A liveness check has a shorter time limit than a request.
             ping.deadline = Some(now + self.options.limit / 4);
             // A socket that is full of requests is not silent for long.
-            let _ = pipeline.take_in(ping);
+            let _ = pipeline.enqueue(ping);
         }
         drop(pipeline);
-        tell(late);
+        notify(late);
         socket
     }
 
-    /// Makes a new socket once one is needed; `None` when none will be any more.
+    /// Opens a new socket once one is needed; `None` if the connection is closed.
     async fn reconnect(&mut self) -> Option<Established> {
         let mut pause = FIRST_PAUSE;
-        // A dead path is given up early, and another tried; a distant server gets the time it takes.
+        // A dead route is abandoned early; the limit then grows, so that a distant server has enough time.
         let mut within = self.options.limit;
         loop {
             if self.until_needed().await? {
@@ -924,11 +922,11 @@ impl Actor {
             }
             match self.attempt(within).await {
                 Ok(established) => {
-                    // With a socket before this one messages may have been lost, and nothing is listened to any more: whoever
-                    // asks from here on has to say so first.
+                    // After a reconnect, notifications may have been lost and the subscriptions are gone: later claims must
+                    // subscribe again first.
                     let is_first = {
                         let mut pipeline = self.shared.lock();
-                        pipeline.heard.clear();
+                        pipeline.subscribed.clear();
                         pipeline.sockets == 0
                     };
                     if let Some(subscriber) = self.subscriber.as_ref().filter(|_| !is_first) {
@@ -943,7 +941,7 @@ impl Actor {
                 // A wrong password does not become right by waiting.
                 Err(error) => {
                     let refused = self.shared.lock().refuse_waiting(&error);
-                    tell(refused);
+                    notify(refused);
                 }
             }
             let over = Instant::now() + pause;
@@ -957,12 +955,12 @@ impl Actor {
         }
     }
 
-    /// Waits until somebody needs a socket: whether that took time. `None`: nobody will.
+    /// Waits until a socket is needed, and returns whether it had to wait; `None` if the connection is closed.
     async fn until_needed(&self) -> Option<bool> {
         let mut slept = false;
         poll_fn(|cx| {
             let mut pipeline = self.shared.lock();
-            // With a socket gone, what flies is none.
+            // Without a socket nothing is in flight.
             match pipeline.waits() || (!pipeline.closed && self.mailboxes() > 0) {
                 true => Poll::Ready(Some(slept)),
                 false if pipeline.closed => Poll::Ready(None),
@@ -990,12 +988,12 @@ impl Actor {
         }
     }
 
-    /// Tells those whose time is up, while there is no socket.
+    /// Fails the requests that time out while there is no socket.
     async fn meanwhile(&mut self) {
         self.tick.as_mut().await;
         self.restart_tick();
         let late = self.shared.lock().expire_waiting(Instant::now(), self.trouble.as_ref());
-        tell(late);
+        notify(late);
     }
 }
 
@@ -1014,10 +1012,10 @@ fn cut(error: io::Error) -> Error {
     Error::new(ErrorKind::Unavailable, what).source_error(error)
 }
 
-/// What the connections of one client have in common: all lead to one server.
+/// Keeps all connections of one client on the same server.
 ///
-/// Where the server is asked for by a name, or by its sentinels, a new socket may lead to another one than those that are
-/// open. Claims would go there then and renewals elsewhere.
+/// If the server is found by a host name or by sentinels, a new socket may reach another server than the open ones. Claims and
+/// renewals would then go to different servers.
 #[derive(Default)]
 pub(super) struct Sockets {
     known: Mutex<Known>,
@@ -1035,14 +1033,14 @@ impl Sockets {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How often they came to lead to another server. What was asked between two equal answers was asked of one.
+    /// How often the server has changed. Requests sent between two equal readings went to the same server.
     pub(super) fn changes(&self) -> u64 {
         self.changes.load(Ordering::SeqCst)
     }
 
-    /// Begins a socket. Those that lead elsewhere are given up before.
+    /// Installs a new socket, after abandoning those to another server.
     fn begin(&self, shared: &Arc<Shared>, writer: Writer, server: Server) {
-        let (mut known, reign) = (self.lock(), server.reign);
+        let (mut known, repl_id) = (self.lock(), server.repl_id);
         if !known.connections.iter().any(|other| Arc::ptr_eq(other, shared)) {
             known.connections.push(shared.clone());
         }
@@ -1053,20 +1051,20 @@ impl Sockets {
             }
             wakers = known.give_up("another connection found another server");
         }
-        shared.lock().begin(writer, reign);
+        shared.lock().begin(writer, repl_id);
         drop(known);
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// A server answered on an open socket. Where it is another one than at the beginning, a proxy has failed over behind the
-    /// socket: all sockets are given up, and new ones raise the counter of tokens.
+    /// Whether a run id read on an open socket is that of the handshake. If not, a proxy has failed over behind the socket: all
+    /// sockets are abandoned, and the new ones raise the token counter.
     pub(super) fn is_led_to(&self, run_id: &str) -> bool {
         let why = "another server answers behind the open connection";
         !self.give_up_if(|server| server.run_id != run_id, why)
     }
 
-    /// A sentinel says which configuration counts. Sockets that were made by an older one are given up, also those to a
-    /// server that still answers.
+    /// Takes the current epoch from a sentinel. Sockets opened under an older epoch are abandoned, even if their server still
+    /// replies.
     pub(super) fn epoch_is(&self, epoch: u64) {
         self.give_up_if(|server| server.epoch < Some(epoch), "the sentinels name another primary");
     }

@@ -1,4 +1,4 @@
-//! A lock on a server: its names, its value, the scripts that decide on it, and what is asked and answered, byte for byte.
+//! A lock on a server: its names, its value, its scripts, and the encoding of requests and replies.
 
 use std::borrow::Cow;
 use std::sync::OnceLock;
@@ -26,8 +26,7 @@ const MAIL: &str = "tenure:mail:";
 /// How many slots a cluster has.
 pub(super) const SLOTS: u16 = 16384;
 
-/// Checks a prefix: a brace in it must belong to a whole hash tag, or the slots of helpers could
-/// not be told.
+/// Checks a prefix: a brace in it must belong to a whole hash tag, or the slots of helper keys could not be determined.
 pub(super) fn check_prefix(prefix: &str) -> Result<()> {
     if prefix.chars().any(char::is_control) || prefix.len() > 256 {
         return Err(Error::new(
@@ -50,8 +49,8 @@ pub(super) fn check_prefix(prefix: &str) -> Result<()> {
 pub(super) struct Names<'a> {
     prefix: &'a str,
     key: &'a str,
-    /// What stands between the braces of helpers: the lock's own hash tag, or a number that lies in its slot if its name
-    /// cannot stand there; `None`: the whole name.
+    /// The hash tag of helper keys: the lock's own tag, or a number in the lock's slot if the name cannot serve as a tag; `None`:
+    /// the whole name.
     tag: Option<&'a str>,
 }
 
@@ -82,22 +81,22 @@ impl<'a> Names<'a> {
         [self.prefix.as_bytes(), self.key.as_bytes(), b"", b"", b"", b""]
     }
 
-    /// The order of those who wait: a sorted set of owners by arrival.
+    /// The order of the waiters: a sorted set of owners by arrival.
     pub(super) fn queue(&self) -> Parts<'a> {
         self.helper(b"}:queue", b"}:queue:")
     }
 
-    /// What is known of those who wait: a hash by owner.
+    /// The queue entries: a hash by owner.
     pub(super) fn entries(&self) -> Parts<'a> {
         self.helper(b"}:entries", b"}:entries:")
     }
 
-    /// Those who share the lock: a sorted set of owners by when each ends.
+    /// The shared holders: a sorted set of owners by expiry.
     pub(super) fn holders(&self) -> Parts<'a> {
         self.helper(b"}:holders", b"}:holders:")
     }
 
-    /// What is known of those who share the lock: a hash by owner.
+    /// The details of the shared holders: a hash by owner.
     pub(super) fn holds(&self) -> Parts<'a> {
         self.helper(b"}:holds", b"}:holds:")
     }
@@ -120,7 +119,7 @@ impl<'a> Names<'a> {
         }
     }
 
-    /// All of them, for people: the lock first.
+    /// All names, for display: the lock first.
     pub(super) fn all(&self) -> Vec<String> {
         let all = [self.lock(), self.queue(), self.entries(), self.holders(), self.holds(), self.note()];
         all.iter().map(|parts| String::from_utf8_lossy(&parts.concat()).into_owned()).collect()
@@ -140,27 +139,27 @@ pub(super) fn counter(prefix: &str) -> Vec<u8> {
     [prefix.as_bytes(), COUNTER.as_bytes()].concat()
 }
 
-/// The counter of tokens of one slot of a cluster: a hash of numbers by [reign](reign_name).
+/// The token counter of one cluster slot: a hash of numbers by [replication id](repl_id_name).
 pub(super) fn slot_counter(prefix: &str, slot: u16) -> Vec<u8> {
     in_slot(prefix, slot, "token")
 }
 
-/// A name that ends with the reign whose numbers are asked for; nothing is kept under it.
-pub(super) fn reign_name(prefix: &str, slot: u16, reign: u64) -> Vec<u8> {
-    in_slot(prefix, slot, &format!("token:{reign:016x}"))
+/// A name that passes the replication id to scripts, as its suffix; nothing is stored under it.
+pub(super) fn repl_id_name(prefix: &str, slot: u16, repl_id: u64) -> Vec<u8> {
+    in_slot(prefix, slot, &format!("token:{repl_id:016x}"))
 }
 
-/// The channel of one client for those who wait in a slot.
+/// The channel for one client's waiters in a slot.
 pub(super) fn slot_channel(prefix: &str, slot: u16, client: Owner) -> Vec<u8> {
     in_slot(prefix, slot, &format!("mail:{client}"))
 }
 
-/// The slot of the names with which rights are tried.
+/// The slot of the names that the probe uses.
 pub(super) fn slot_of_probe(prefix: &str) -> u16 {
     crc16(0, tag_of(prefix).unwrap_or("probe").as_bytes()) % SLOTS
 }
 
-/// A prefix with a hash tag has all its names in the slot of that, and no others are asked for.
+/// A prefix with a hash tag has all its names in that tag's slot, so no other slot is passed with it.
 fn in_slot(prefix: &str, slot: u16, what: &str) -> Vec<u8> {
     format!("{prefix}{HELPER}{}}}:{what}", number_in_slot(slot)).into_bytes()
 }
@@ -170,7 +169,7 @@ pub(super) fn counter_run(prefix: &str) -> Vec<u8> {
     [prefix.as_bytes(), COUNTER_RUN.as_bytes()].concat()
 }
 
-/// What a server that votes knows of itself.
+/// The key with a voter's own state.
 pub(super) fn voter(prefix: &str) -> Vec<u8> {
     [prefix.as_bytes(), VOTER.as_bytes()].concat()
 }
@@ -196,11 +195,10 @@ fn crc16(start: u16, bytes: &[u8]) -> u16 {
     bytes.iter().fold(start, |crc, byte| (crc << 8) ^ CRC16[usize::from((crc >> 8) ^ u16::from(*byte))])
 }
 
-/// What each byte adds.
 const CRC16: [u16; 256] = {
     let (mut table, mut byte) = ([0; 256], 0);
     while byte < 256 {
-        // As many as there are bytes.
+        // `byte` is below 256.
         #[allow(clippy::cast_possible_truncation)]
         let (mut crc, mut bit) = ((byte as u16) << 8, 0);
         while bit < 8 {
@@ -222,9 +220,9 @@ fn number_in_slot(slot: u16) -> &'static str {
         for number in 0.. {
             let mut space = [0; 20];
             let digits = decimal(number, &mut space);
-            let place = &mut numbers[usize::from(crc16(0, digits) % SLOTS)];
-            if place.is_empty() {
-                *place = String::from_utf8_lossy(digits).into_owned();
+            let entry = &mut numbers[usize::from(crc16(0, digits) % SLOTS)];
+            if entry.is_empty() {
+                *entry = String::from_utf8_lossy(digits).into_owned();
                 missing -= 1;
                 if missing == 0 {
                     break;
@@ -241,19 +239,19 @@ const PREFIX_BYTES: usize = 36;
 /// What a marker of shared or permit holders starts with.
 const SHARED: &[u8] = b"t1:shared:";
 
-/// What every value of an owner starts with, and nobody else's: `t1:<32 hex>:`.
+/// The prefix that identifies an owner's values: `t1:<32 hex>:`.
 pub(super) fn owner_prefix(owner: Owner) -> [u8; PREFIX_BYTES] {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let mut prefix = *b"t1:00000000000000000000000000000000:";
     let mut id = owner.id();
-    for place in prefix[3..35].iter_mut().rev() {
-        *place = DIGITS[(id & 15) as usize];
+    for digit in prefix[3..35].iter_mut().rev() {
+        *digit = DIGITS[(id & 15) as usize];
         id >>= 4;
     }
     prefix
 }
 
-/// `<pid>@<host>` of this process, of letters that separate nothing.
+/// `<pid>@<host>` of this process, without separator characters.
 pub(super) fn identity() -> String {
     let name = rustix::system::uname();
     let host: String = name
@@ -265,7 +263,7 @@ pub(super) fn identity() -> String {
     format!("{}@{}", std::process::id(), host)
 }
 
-/// Milliseconds since 1970, for people only.
+/// Milliseconds since 1970, for display only.
 pub(super) fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(0)
@@ -285,7 +283,7 @@ pub(super) fn encode(owner: Owner, identity: &str, unix_ms: u64, value: &[u8]) -
     out
 }
 
-/// What a value says.
+/// The fields of a decoded value.
 pub(super) struct Written {
     pub(super) owner: Owner,
     pub(super) host: Option<String>,
@@ -293,7 +291,7 @@ pub(super) struct Written {
     pub(super) value: Vec<u8>,
 }
 
-/// Reads a value; `None` if it is not one of an exclusive holder of ours.
+/// Decodes a value; `None` unless an exclusive Tenure holder wrote it.
 pub(super) fn decode(raw: &[u8]) -> Option<Written> {
     let text = std::str::from_utf8(raw).ok()?;
     let (owner, rest) = text.strip_prefix("t1:")?.split_once(':')?;
@@ -306,20 +304,20 @@ pub(super) fn decode(raw: &[u8]) -> Option<Written> {
     })
 }
 
-/// Whether a value stands for all who share the key.
+/// Whether a value is the marker of shared holders.
 fn is_marker(raw: &[u8]) -> bool {
     raw.starts_with(SHARED)
 }
 
-/// Whether a value was written by Tenure, so that its end will be told.
+/// Whether Tenure wrote a value, so that its release will notify the waiters.
 fn is_ours(raw: &[u8]) -> bool {
     is_marker(raw) || decode(raw).is_some()
 }
 
-/// The holder, for people. A foreign value may be the secret that proves ownership: never shown.
+/// The holder, for display. A foreign value may be the secret that proves ownership, so it is never shown.
 pub(super) fn describe(raw: &[u8]) -> Option<String> {
     match decode(raw) {
-        Some(said) => said.host,
+        Some(written) => written.host,
         None if is_marker(raw) => Some("shared holders".to_owned()),
         None => Some("a program other than Tenure".to_owned()),
     }
@@ -327,37 +325,36 @@ pub(super) fn describe(raw: &[u8]) -> Option<String> {
 
 /// Which counter gives a key its tokens (R6): the server's, or on a cluster that of the key's slot.
 ///
-/// The counter of a slot moves with it, and a node that is promoted may lack the last numbers. So each number is
-/// asked for in the name of a *reign*: the time for which one node gives numbers, from a start or a promotion on.
-/// Who finds a counter of another reign raises it, in the same step.
+/// A slot's counter moves with the slot, and a promoted node may lack the last numbers. So each number is requested under the
+/// node's *replication id*, which changes with each start and promotion. A request that finds the counter under another id raises
+/// it in the same step.
 pub(super) struct Counter<'a> {
     name: Cow<'a, [u8]>,
-    /// On a cluster: the reign, and the name that tells it to scripts.
-    reign: Option<(u64, Vec<u8>)>,
+    /// On a cluster: the replication id, and the name that passes it to scripts.
+    repl_id: Option<(u64, Vec<u8>)>,
 }
 
 impl Counter<'_> {
     pub(super) fn of_server(name: &[u8]) -> Counter<'_> {
-        Counter { name: Cow::Borrowed(name), reign: None }
+        Counter { name: Cow::Borrowed(name), repl_id: None }
     }
 
-    /// While the reign is not known the connection takes no such request, so that any number will do here.
-    pub(super) fn of_slot(prefix: &str, slot: u16, reign: Option<u64>) -> Counter<'static> {
-        let reign = reign.unwrap_or(0);
+    /// While the replication id is unknown the connection refuses such a request, so any number will do here.
+    pub(super) fn of_slot(prefix: &str, slot: u16, repl_id: Option<u64>) -> Counter<'static> {
+        let repl_id = repl_id.unwrap_or(0);
         Counter {
             name: Cow::Owned(slot_counter(prefix, slot)),
-            reign: Some((reign, reign_name(prefix, slot, reign))),
+            repl_id: Some((repl_id, repl_id_name(prefix, slot, repl_id))),
         }
     }
 
-    /// The reign in whose name it is asked.
-    pub(super) fn reign(&self) -> Option<u64> {
-        self.reign.as_ref().map(|(reign, _)| *reign)
+    pub(super) fn repl_id(&self) -> Option<u64> {
+        self.repl_id.as_ref().map(|(repl_id, _)| *repl_id)
     }
 
     /// How many keys it adds to those of a script.
     pub(super) fn keys(&self) -> usize {
-        1 + usize::from(self.reign.is_some())
+        1 + usize::from(self.repl_id.is_some())
     }
 
     pub(super) fn name(&self) -> &[u8] {
@@ -365,21 +362,21 @@ impl Counter<'_> {
     }
 
     /// The last key of a script, on a cluster.
-    pub(super) fn tell_reign(&self, out: &mut Encoder) {
-        if let Some((_, name)) = &self.reign {
+    pub(super) fn write_repl_id(&self, out: &mut Encoder) {
+        if let Some((_, name)) = &self.repl_id {
             out.word(name);
         }
     }
 
-    /// Asks for a number.
+    /// Adds the command that returns the next number.
     pub(super) fn next(&self, out: &mut Encoder) {
-        match &self.reign {
+        match &self.repl_id {
             None => out.command(2).word(b"INCR").word(&self.name),
-            Some((reign, _)) => out
+            Some((repl_id, _)) => out
                 .command(4)
                 .word(b"HINCRBY")
                 .word(&self.name)
-                .word(format!("{reign:016x}").as_bytes())
+                .word(format!("{repl_id:016x}").as_bytes())
                 .word(b"1"),
         };
     }
@@ -449,7 +446,7 @@ script!(VOTE_LOOK, "vote_look", "lua/vote_look.lua");
 script!(VOTE_FORGOT, "vote_forgot", "lua/voter.lua", "lua/vote_forgot.lua");
 
 impl Script {
-    /// Begins a call by hash with so many keys and arguments, which follow.
+    /// Begins a call by hash; the caller appends the keys and arguments.
     pub(super) fn call<'a>(&self, out: &'a mut Encoder, keys: usize, arguments: usize) -> &'a mut Encoder {
         out.command(3 + keys + arguments).word(b"EVALSHA").word(self.hash().as_bytes()).number(keys as u64)
     }
@@ -464,7 +461,7 @@ impl Script {
         out.command(3 + keys + arguments).word(b"EVAL").word(self.text.as_bytes()).number(keys as u64)
     }
 
-    /// Makes the call with the text of an encoded call by hash.
+    /// Converts an encoded call by hash into a call with the text.
     pub(super) fn in_full(&self, by_hash: &[u8]) -> Vec<u8> {
         // `*<words>\r\n`, then `$7 EVALSHA` and `$40 <hash>` of known length.
         let head = by_hash.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1);
@@ -479,44 +476,44 @@ impl Script {
     }
 }
 
-/// How long a place lasts without being refreshed.
+/// How long a queue entry lasts without a refresh.
 fn patience(term: Duration) -> u64 {
     millis(refresh_interval(term) * 3)
 }
 
-/// The free case: take the key, a number for it, and a look whether that passed a queue.
+/// The fast path for a free key: sets it, gets a number, and checks whether that bypassed a queue.
 pub(super) fn enter(names: Names<'_>, claim: &Claim, value: &[u8], counter: &Counter<'_>) -> Request {
     let mut out = Encoder::with_capacity(320 + value.len());
     out.command(6).word(b"SET").parts(&names.lock()).word(value);
     out.word(b"NX").word(b"PX").number(millis(claim.term));
     counter.next(&mut out);
     out.command(2).word(b"EXISTS").parts(&names.queue());
-    Request { reign: counter.reign(), ..Request::plain(out.into_bytes(), 3) }
+    Request { repl_id: counter.repl_id(), ..Request::plain(out.into_bytes(), 3) }
 }
 
-/// The other cases. `fresh`: [`enter`] made a hold that may not stand.
+/// All other claims. `fresh`: [`enter`] made a hold that may have to be undone.
 pub(super) fn claim(
     names: Names<'_>,
     claim: &Claim,
     value: &[u8],
     counter: &Counter<'_>,
     channel: &[u8],
-    floor: u64,
+    minimum: u64,
     fresh: bool,
 ) -> Request {
     let mut out = Encoder::with_capacity(640 + value.len());
     call(&CLAIM, &mut out, 10, names, counter);
     out.word(&owner_prefix(claim.owner)).number(millis(claim.term)).word(value);
     out.number(millis(pushed_term(claim.term))).number(patience(claim.term)).word(channel);
-    out.word(flag(claim.join)).number(floor).word(flag(fresh)).word(mode(claim.mode).as_bytes());
-    Request { reign: counter.reign(), ..Request::script(&CLAIM, out.into_bytes()) }
+    out.word(flag(claim.join)).number(minimum).word(flag(fresh)).word(mode(claim.mode).as_bytes());
+    Request { repl_id: counter.repl_id(), ..Request::script(&CLAIM, out.into_bytes()) }
 }
 
-/// Gives back. Carried out even if nobody waits for its answer.
+/// A release. It is sent even if the caller no longer waits for the reply.
 pub(super) fn release(names: Names<'_>, owner: Owner, counter: &Counter<'_>) -> Request {
     let mut out = Encoder::with_capacity(512);
     call(&RELEASE, &mut out, 1, names, counter).word(&owner_prefix(owner));
-    Request { must: true, reign: counter.reign(), ..Request::script(&RELEASE, out.into_bytes()) }
+    Request { must: true, repl_id: counter.repl_id(), ..Request::script(&RELEASE, out.into_bytes()) }
 }
 
 /// Adds the renewal of a stake. `in_full`: with the text of the script.
@@ -562,7 +559,7 @@ pub(super) fn look(names: Names<'_>) -> Request {
     Request::script(&LOOK, out.into_bytes())
 }
 
-/// One step through all names that start with a text.
+/// One page of the scan for names that start with a text.
 pub(super) fn scan(after: Option<&str>, prefix: &str, starts_with: &str) -> Result<Request> {
     let cursor = after.unwrap_or("0");
     if cursor.is_empty() || !cursor.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -581,7 +578,7 @@ pub(super) fn scan(after: Option<&str>, prefix: &str, starts_with: &str) -> Resu
     Ok(Request::plain(out.into_bytes(), 1))
 }
 
-/// What that brought: names, and where the next step begins.
+/// Parses a scan reply: the names, and the next cursor.
 pub(super) fn scanned(reply: &Value) -> Result<(Vec<&[u8]>, Option<Cursor>)> {
     let [next, Value::List(names)] = reply.list()? else { return Err(unexpected(reply.list()?)) };
     let next = next.lossy();
@@ -594,7 +591,7 @@ pub(super) fn key_of(name: &[u8], prefix: &str) -> Option<Key> {
     Key::new(std::str::from_utf8(name).ok()?.strip_prefix(prefix)?).ok()
 }
 
-/// The beginnings of values, to tell locks from other strings without fetching these.
+/// Reads the first bytes of values, to distinguish locks from other strings without fetching them whole.
 pub(super) fn beginnings(names: &[&[u8]]) -> Request {
     let mut out = Encoder::default();
     for name in names {
@@ -603,7 +600,7 @@ pub(super) fn beginnings(names: &[&[u8]]) -> Request {
     Request::plain(out.into_bytes(), names.len())
 }
 
-/// Tries all that the scripts use. `counters`: the names by which they are told of the counter of tokens.
+/// Tries every command that the scripts use. `counters`: the keys that scripts get for the token counter.
 pub(super) fn probe(prefix: &str, counters: &[&[u8]], channel: &[u8]) -> Vec<u8> {
     let mut out = Encoder::default();
     PROBE.call_in_full(&mut out, 3 + counters.len(), 1);
@@ -617,11 +614,11 @@ pub(super) fn probe(prefix: &str, counters: &[&[u8]], channel: &[u8]) -> Vec<u8>
     out.into_bytes()
 }
 
-/// The smallest write that the counter of a key takes.
+/// The smallest write to a key's counter.
 pub(super) fn step(counter: &Counter<'_>) -> Vec<u8> {
     let mut out = Encoder::default();
     STEP.call_in_full(&mut out, counter.keys(), 0).word(counter.name());
-    counter.tell_reign(&mut out);
+    counter.write_repl_id(&mut out);
     out.into_bytes()
 }
 
@@ -636,11 +633,11 @@ fn call<'a>(
     script.call(out, 5 + counter.keys(), arguments);
     out.parts(&names.lock()).parts(&names.queue()).parts(&names.entries()).word(counter.name());
     out.parts(&names.holders()).parts(&names.holds());
-    counter.tell_reign(out);
+    counter.write_repl_id(out);
     out
 }
 
-/// How the scripts and the entries of those who wait name a mode.
+/// How scripts and queue entries encode a mode.
 fn mode(mode: Mode) -> Cow<'static, str> {
     match mode {
         Mode::Exclusive => "x".into(),
@@ -655,16 +652,16 @@ fn flag(flag: bool) -> &'static [u8] {
 
 /// Time after a remaining term when the key is surely free: the server counts whole milliseconds.
 const SURELY_OVER: Duration = Duration::from_millis(2);
-/// How often the head looks again after a holder that tells nobody.
+/// How often the head of the queue polls behind a foreign holder, which sends no notification.
 pub(super) const FOREIGN_POLL: std::ops::Range<Duration> =
     Duration::from_millis(50)..Duration::from_millis(200);
 
-/// What the first flight of a claim brought.
+/// The result of [`enter`].
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Entered {
-    /// It is held, with a number.
+    /// The key was taken, with this number.
     Yes { raw: u64, passed_queue: bool },
-    /// Somebody holds it, or something else stands there.
+    /// The key is held, or contains something else.
     No,
 }
 
@@ -672,7 +669,7 @@ pub(super) fn entered(replies: &[Value]) -> Result<Entered> {
     match replies {
         [Value::Nil, ..] => Ok(Entered::No),
         [Value::Ok, Value::Int(raw), Value::Int(queue)] => {
-            // A number below zero is below every floor.
+            // A negative number is below every minimum.
             let raw = u64::try_from(*raw).unwrap_or(0);
             if raw >= Token::RAW_END {
                 Err(used_up())
@@ -687,27 +684,27 @@ pub(super) fn entered(replies: &[Value]) -> Result<Entered> {
     }
 }
 
-/// Somebody is in the way.
+/// What blocks a claim.
 #[derive(Debug)]
-pub(super) struct InTheWay {
+pub(super) struct Blocker {
     pub(super) ahead: Option<usize>,
     remaining: Duration,
     ours: bool,
     pub(super) holder: Option<String>,
 }
 
-/// What a script about a claim or a renewal said.
+/// The reply of the claim or the renewal script.
 #[derive(Debug)]
-pub(super) enum Said {
+pub(super) enum Reply {
     Granted(Grant),
     Kept(Duration),
-    Busy(InTheWay),
+    Busy(Blocker),
     Lost,
-    /// Others use the key in a way that cannot be compared with the one asked for.
+    /// The key is in use in a mode that is incompatible with the requested one.
     Used(Mode),
 }
 
-pub(super) fn said(value: &Value) -> Result<Said> {
+pub(super) fn parse_reply(value: &Value) -> Result<Reply> {
     let items = value.list()?;
     let kind = items.first().and_then(Value::text).unwrap_or_default();
     match (kind, &items[1.min(items.len())..]) {
@@ -716,20 +713,20 @@ pub(super) fn said(value: &Value) -> Result<Said> {
             if raw >= Token::RAW_END {
                 return Err(used_up());
             }
-            Ok(Said::Granted(Grant { raw, term: Duration::from_millis(term), made: *made == Value::Int(1) }))
+            Ok(Reply::Granted(Grant { raw, term: Duration::from_millis(term), made: *made == Value::Int(1) }))
         }
-        (b"k", [term]) => Ok(Said::Kept(Duration::from_millis(term.count().unwrap_or(0)))),
+        (b"k", [term]) => Ok(Reply::Kept(Duration::from_millis(term.count().unwrap_or(0)))),
         (b"b", [ahead, remaining, holder]) => {
             let raw = holder.text();
-            Ok(Said::Busy(InTheWay {
+            Ok(Reply::Busy(Blocker {
                 ahead: ahead.count().and_then(|ahead| usize::try_from(ahead).ok()),
                 remaining: Duration::from_millis(remaining.count().unwrap_or(0)),
                 ours: raw.is_none_or(is_ours),
                 holder: raw.and_then(describe),
             }))
         }
-        (b"l", []) => Ok(Said::Lost),
-        (b"u", [permits]) => Ok(Said::Used(match permits.count().and_then(|of| u32::try_from(of).ok()) {
+        (b"l", []) => Ok(Reply::Lost),
+        (b"u", [permits]) => Ok(Reply::Used(match permits.count().and_then(|of| u32::try_from(of).ok()) {
             None | Some(0) => Mode::Exclusive,
             Some(of) => Mode::Permits { take: 1, of },
         })),
@@ -740,8 +737,8 @@ pub(super) fn said(value: &Value) -> Result<Said> {
     }
 }
 
-impl InTheWay {
-    /// The latest time to ask again. `jitter` is drawn for a holder that tells nobody.
+impl Blocker {
+    /// The longest wait before the next request. `jitter` applies behind a foreign holder, which sends no notification.
     pub(super) fn ask_within(&self, term: Duration, jitter: impl FnOnce() -> Duration) -> Duration {
         let interval = refresh_interval(term);
         if self.ahead != Some(0) {
@@ -755,7 +752,7 @@ impl InTheWay {
 fn used_up() -> Error {
     Error::new(ErrorKind::Internal, "the counter of tokens has reached 2^53")
         .maybe()
-        .advice("somebody set it: see R6 in DESIGN.md")
+        .advice("another program set it: see R6 in DESIGN.md")
 }
 
 pub(super) fn not_a_lock(kind: &Value) -> Error {
@@ -764,7 +761,7 @@ pub(super) fn not_a_lock(kind: &Value) -> Error {
         .advice("choose another key, or set a prefix")
 }
 
-/// What a look brought: the holders, those who wait, the record and its age.
+/// The result of a look: the holders, the waiters, the record and its age.
 pub(super) type Seen = (Vec<Holder>, Vec<Owner>, Option<(Record, Duration)>);
 
 pub(super) fn seen(value: &Value) -> Result<Seen> {
@@ -776,7 +773,7 @@ pub(super) fn seen(value: &Value) -> Result<Seen> {
                 Some(of) => {
                     let mut sharers: Vec<_> =
                         sharers.chunks_exact(4).filter_map(|sharer| sharer_of(sharer, of)).collect();
-                    // As they came in.
+                    // In order of admission.
                     sharers.sort_by_key(|sharer| sharer.raw);
                     sharers
                 }
@@ -812,7 +809,7 @@ pub(super) fn holder_of(raw: &[u8], remaining: Duration) -> Holder {
     }
 }
 
-/// One of those who share a key: owner, remaining term, `<permits taken>|<number>`, value; `of` 0: a reader.
+/// Parses a shared holder: owner, remaining term, `<permits taken>|<number>`, value. `of` is 0 for a reader.
 fn sharer_of(sharer: &[Value], of: u64) -> Option<Holder> {
     let [owner, remaining, hold, value] = sharer else { return None };
     let (take, raw) = std::str::from_utf8(hold.text()?).ok()?.split_once('|')?;
@@ -878,7 +875,7 @@ mod tests {
         // `redis-cli CLUSTER KEYSLOT app:orders/42`
         assert_eq!(slot, 12454);
         assert_eq!(slot_counter("app:", slot), b"app:tenure:{48425}:token");
-        assert_eq!(reign_name("app:", slot, 0xab), b"app:tenure:{48425}:token:00000000000000ab");
+        assert_eq!(repl_id_name("app:", slot, 0xab), b"app:tenure:{48425}:token:00000000000000ab");
         assert_eq!(
             slot_channel("app:", slot, Owner::from_id(1)),
             b"app:tenure:{48425}:mail:00000000000000000000000000000001"
@@ -909,7 +906,7 @@ mod tests {
                 let lock = slot(&joined(names.lock()));
                 let (client, mut all) = (Owner::from_id(1), names.all());
                 prop_assert_eq!(names.slot(), lock);
-                for helper in [slot_counter(&prefix, lock), reign_name(&prefix, lock, 1), slot_channel(&prefix, lock, client)] {
+                for helper in [slot_counter(&prefix, lock), repl_id_name(&prefix, lock, 1), slot_channel(&prefix, lock, client)] {
                     all.push(String::from_utf8(helper).unwrap());
                 }
                 for helper in all {
@@ -936,11 +933,11 @@ mod tests {
         assert!(plain.starts_with(&owner_prefix(owner)));
         let with = encode(owner, "77@web-1", 1_764_500_000_123, b"hi\n");
         assert_eq!(with, b"t1:0123456789abcdef00000000000000ff:77@web-1:1764500000123:aGkK");
-        let said = decode(&with).unwrap();
-        assert_eq!(said.owner, owner);
-        assert_eq!(said.host.as_deref(), Some("77@web-1"));
-        assert_eq!(said.since_unix_ms, Some(1_764_500_000_123));
-        assert_eq!(said.value, b"hi\n");
+        let written = decode(&with).unwrap();
+        assert_eq!(written.owner, owner);
+        assert_eq!(written.host.as_deref(), Some("77@web-1"));
+        assert_eq!(written.since_unix_ms, Some(1_764_500_000_123));
+        assert_eq!(written.value, b"hi\n");
     }
 
     #[test]
@@ -996,7 +993,7 @@ mod tests {
             *2\r\n$4\r\nINCR\r\n$12\r\ntenure:token\r\n*2\r\n$6\r\nEXISTS\r\n$16\r\ntenure:{a}:queue\r\n";
         assert_eq!(String::from_utf8(request.bytes).unwrap(), expected);
         assert_eq!(request.replies, 3);
-        // On a cluster, only the number is asked for in another way.
+        // On a cluster, only the command for the number differs.
         let request = enter(names, &claim, b"v", &Counter::of_slot("", names.slot(), Some(0xab)));
         let expected = expected.replace(
             "*2\r\n$4\r\nINCR\r\n$12\r\ntenure:token\r\n",
@@ -1026,17 +1023,17 @@ mod tests {
     fn only_the_head_asks_early() {
         let term = Duration::from_secs(30);
         let jitter = || Duration::from_millis(70);
-        let way = |ahead, remaining, ours| InTheWay {
+        let blocker = |ahead, remaining, ours| Blocker {
             ahead,
             remaining: Duration::from_millis(remaining),
             ours,
             holder: None,
         };
-        assert_eq!(way(Some(0), 40, true).ask_within(term, jitter), Duration::from_millis(42));
-        assert_eq!(way(Some(0), 9000, true).ask_within(term, jitter), Duration::from_secs(1));
-        assert_eq!(way(Some(1), 40, true).ask_within(term, jitter), Duration::from_secs(1));
-        assert_eq!(way(Some(0), 9000, false).ask_within(term, jitter), Duration::from_millis(70));
-        assert_eq!(way(Some(0), 9, false).ask_within(term, jitter), Duration::from_millis(11));
-        assert_eq!(way(Some(3), 9000, false).ask_within(term, jitter), Duration::from_secs(1));
+        assert_eq!(blocker(Some(0), 40, true).ask_within(term, jitter), Duration::from_millis(42));
+        assert_eq!(blocker(Some(0), 9000, true).ask_within(term, jitter), Duration::from_secs(1));
+        assert_eq!(blocker(Some(1), 40, true).ask_within(term, jitter), Duration::from_secs(1));
+        assert_eq!(blocker(Some(0), 9000, false).ask_within(term, jitter), Duration::from_millis(70));
+        assert_eq!(blocker(Some(0), 9, false).ask_within(term, jitter), Duration::from_millis(11));
+        assert_eq!(blocker(Some(3), 9000, false).ask_within(term, jitter), Duration::from_secs(1));
     }
 }

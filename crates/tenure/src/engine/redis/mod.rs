@@ -1,12 +1,13 @@
 //! One Redis server.
 //!
-//! A lock is one string key under its plain name, `SET … NX PX`, so that programs in other
-//! languages that use this convention exclude each other with Tenure. Who waits is queued beside
-//! it; a release hands the key to the head of the queue and tells it by one message. Two connections:
-//! one for claims, releases and messages, one for renewals. See `docs/engines/redis.md`.
+//! A lock is one string key under its plain name, `SET … NX PX`, so that Tenure and programs in other languages that use this
+//! convention exclude each other. Waiters are queued beside it; a release hands the key to the head of the queue and notifies it
+//! with one message. There are two connections: one for claims, releases and notifications, one for renewals. See
+//! `docs/engines/redis.md`.
 
 mod client;
 pub mod cluster;
+mod handshake;
 mod lock;
 mod options;
 pub mod redlock;
@@ -25,10 +26,11 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use self::client::{Connection, Request, Sockets, Subscriber, connect};
-use self::lock::{Counter, Entered, FOREIGN_POLL, InTheWay, Names, Said, entered, said, seen};
+use self::handshake::{Established, run_id_in};
+use self::lock::{Blocker, Counter, Entered, FOREIGN_POLL, Names, Reply, entered, parse_reply, seen};
 pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
-use self::replicas::Asker;
-use self::resp::{Encoder, Established, Value, command, is_no_script, refusal, run_id_in, unexpected};
+use self::replicas::AckWaiter;
+use self::resp::{Encoder, Value, command, is_no_script, refusal, unexpected};
 pub use super::Credentials;
 use super::admission;
 use super::mailboxes::{self, Mailboxes};
@@ -43,17 +45,18 @@ use crate::promises::{Ends, Promises, Wakes};
 use crate::time::drift;
 
 const ENGINE: &str = "redis";
-/// Clients that may wait for one key. The scripts say the same.
+/// Clients that may wait for one key. The scripts use the same number.
 const LONGEST_QUEUE: usize = 4096;
-/// Renewals in one request, and such requests on the way at a time.
+/// Renewals in one request, and such requests in flight at a time.
 const RENEWALS_TOGETHER: usize = 256;
 const RENEWAL_REQUESTS: usize = 16;
 /// How often a claim is repeated whose number was too small.
 const NUMBER_TRIES: usize = 3;
 
 /// Connects to the server of a URL: `redis://` or `rediss://[user:password@]host[:port][/database]`,
-/// `redis+unix://[user:password@]/path?db=…`, or the primary that `redis+sentinel://[user:password@]host[:port],host[:port]…?master=…` names, with `?prefix=…`, `max_ttl=…` and, for a private certificate authority, `ca=PATH`. `ttl=…` is left
-/// to [`connect`](crate::connect): it is a client's default, not an engine's.
+/// `redis+unix://[user:password@]/path?db=…`, or the primary named by
+/// `redis+sentinel://[user:password@]host[:port],host[:port]…?master=…`, with `?prefix=…`, `max_ttl=…` and, for a private
+/// certificate authority, `ca=PATH`. `ttl=…` is left to [`connect`](crate::connect): it is a client's default, not an engine's.
 ///
 /// # Errors
 /// `Invalid` for a bad URL; `Denied` for a wrong password or a missing right, which is named;
@@ -68,21 +71,21 @@ pub struct Redis {
     scope: Scope,
     identity: String,
     longest_term: Duration,
-    /// For claims and releases; messages come down it too, so their order is the server's.
+    /// For claims and releases. It also carries notifications, so they arrive in the server's order.
     commands: Connection,
     renewals: Connection,
     sockets: Arc<Sockets>,
     mailboxes: Arc<Mailboxes>,
-    /// Where grants count only when replicas have them.
-    acks: Option<mpsc::Sender<Asker>>,
+    /// Set if replicas must acknowledge grants.
+    acks: Option<mpsc::Sender<AckWaiter>>,
     background: Background,
 }
 
-/// Where tokens are counted, and where a client is told that a key was handed to it.
+/// Where tokens are counted, and where a client is notified of a hand-over.
 enum Scope {
-    /// One counter, and one channel that is listened to from the beginning of each socket.
+    /// One counter, and one channel to which each socket subscribes in its handshake.
     Server { counter: Vec<u8>, channel: Vec<u8> },
-    /// On a cluster one of each in every slot. A channel is listened to from its first use on.
+    /// On a cluster, one of each per slot. A channel is subscribed to at its first use.
     Slots { client: Owner },
 }
 
@@ -121,7 +124,7 @@ impl Options {
     }
 }
 
-/// How a hold that nobody waits for is given back: down the command connection, which it came from.
+/// Releases a grant that has no waiter, on the command connection that delivered it.
 fn hand_back(commands: &Connection, prefix: &str, counter: &[u8]) -> mailboxes::HandBack {
     let (commands, prefix, counter) = (Arc::clone(commands), prefix.to_owned(), counter.to_vec());
     Box::new(move |(key, owner)| {
@@ -142,8 +145,8 @@ impl Redis {
         Options::from_url(url).map_err(|error| error.operation("connect").engine(ENGINE))
     }
 
-    /// Starts its connections. `first`: sockets that were made already, for commands, for renewals and to ask replicas; others
-    /// are made when they are needed.
+    /// Starts the connections. `first`: established sockets for commands, renewals and acknowledgements; missing ones are opened
+    /// on demand.
     fn start(
         options: &Arc<Options>,
         scope: Scope,
@@ -177,28 +180,28 @@ impl Redis {
         }
     }
 
-    /// Where a request on a connection gets a key's numbers.
+    /// The counter that a request on this connection uses for a key.
     fn counter(&self, names: &Names<'_>, connection: &Connection) -> Counter<'_> {
         match &self.scope {
             Scope::Server { counter, .. } => Counter::of_server(counter),
             Scope::Slots { .. } => {
-                let reign = connection.lock().reign;
-                Counter::of_slot(&self.prefix, names.slot(), reign)
+                let repl_id = connection.lock().repl_id;
+                Counter::of_slot(&self.prefix, names.slot(), repl_id)
             }
         }
     }
 
-    /// The channel on which this client is told of keys in a slot, once it is listened to.
+    /// This client's channel for a slot. Subscribes first if necessary.
     async fn listen(&self, slot: u16) -> Result<Cow<'_, [u8]>> {
         let client = match &self.scope {
             Scope::Server { channel, .. } => return Ok(Cow::Borrowed(channel)),
             Scope::Slots { client } => *client,
         };
         let channel = lock::slot_channel(&self.prefix, slot, client);
-        let is_heard = self.commands.lock().heard.contains(&channel);
-        if !is_heard {
+        let is_subscribed = self.commands.lock().subscribed.contains(&channel);
+        if !is_subscribed {
             let subscribe = command(&[b"SSUBSCRIBE", &channel]);
-            match self.commands.ask_one(Request::plain(subscribe, 1)).await? {
+            match self.commands.request_one(Request::plain(subscribe, 1)).await? {
                 Value::Push(_) => {}
                 Value::Error(text) => return Err(refusal(&text)),
                 other => return Err(unexpected(&[other])),
@@ -215,16 +218,15 @@ impl Redis {
         }
         let sent = self.background.now();
         let request = lock::enter(names, claim, &value, &self.counter(&names, &self.commands));
-        let replies = self.commands.ask(request).await?;
+        let replies = self.commands.request(request).await?;
         let fresh = match entered(&replies)? {
-            Entered::Yes { raw, passed_queue: false } if raw > self.commands.floor() => {
+            Entered::Yes { raw, passed_queue: false } if raw > self.commands.minimum() => {
                 // Only then did INCR run while the key was held, so that a later holder's is larger.
                 if self.background.now().since(sent) + drift(claim.term) >= claim.term {
                     let what = "the answer came after the term that was asked for";
                     return Err(Error::new(ErrorKind::Unavailable, what).maybe());
                 }
-                // A message about an earlier hold of this owner is out of date: unread, it must not
-                // hand this one back.
+                // An unread notification about an earlier hold of this owner is stale, and must not release this hold.
                 self.mailboxes.granted(claim.owner);
                 return Ok(Answer::Granted(Grant { raw, term: claim.term, made: true }));
             }
@@ -233,11 +235,11 @@ impl Redis {
         };
         // Boxed, so that the free case stays small.
         let answer = Box::pin(self.settle(claim, names, &value, fresh)).await;
-        // Whatever became of the script, the first flight made a hold.
+        // Whatever the script did, the first request made a hold.
         if fresh { answer.map_err(Error::maybe) } else { answer }
     }
 
-    /// Asks by script: to share a key, and where the free case did not do.
+    /// Claims by script: for shared modes, and when the fast path did not suffice.
     async fn settle(&self, claim: &Claim, names: Names<'_>, value: &[u8], fresh: bool) -> Result<Answer> {
         let mailbox = claim.join.then(|| self.mailboxes.register(&claim.key, claim.owner));
         let channel = match claim.join {
@@ -245,32 +247,32 @@ impl Redis {
             false => Cow::default(),
         };
         for attempt in 0..NUMBER_TRIES {
-            let floor = self.commands.floor();
+            let minimum = self.commands.minimum();
             let fresh = fresh && attempt == 0;
             let counter = self.counter(&names, &self.commands);
-            let request = lock::claim(names, claim, value, &counter, &channel, floor, fresh);
-            match said(&self.commands.ask_one(request).await?)? {
-                // The counter was lost between two requests: ask for a number again, while holding.
-                Said::Granted(grant) if grant.raw <= self.commands.floor() => {}
-                Said::Granted(grant) => {
+            let request = lock::claim(names, claim, value, &counter, &channel, minimum, fresh);
+            match parse_reply(&self.commands.request_one(request).await?)? {
+                // The counter was lost between two requests: request a new number while holding.
+                Reply::Granted(grant) if grant.raw <= self.commands.minimum() => {}
+                Reply::Granted(grant) => {
                     self.mailboxes.granted(claim.owner);
                     return Ok(Answer::Granted(grant));
                 }
-                Said::Busy(way) => {
+                Reply::Busy(blocker) => {
                     let wake = mailbox.map_or_else(Wake::never, mailboxes::Registration::into_wake);
-                    return Ok(Answer::Busy(self.busy(way, claim.term, wake)));
+                    return Ok(Answer::Busy(self.busy(blocker, claim.term, wake)));
                 }
-                Said::Used(mode) => admission::check(claim.mode, Some(mode))?,
-                Said::Kept(_) | Said::Lost => return Err(unexpected(&[])),
+                Reply::Used(mode) => admission::check(claim.mode, Some(mode))?,
+                Reply::Kept(_) | Reply::Lost => return Err(unexpected(&[])),
             }
         }
         let what = "the server gives numbers that are too small: its counter and clock are behind";
         Err(Error::new(ErrorKind::Internal, what).maybe().advice("check the server's clock"))
     }
 
-    fn busy(&self, way: InTheWay, term: Duration, wake: Wake) -> Busy {
-        let ask_within = way.ask_within(term, || self.background.jitter(FOREIGN_POLL));
-        Busy { ahead: way.ahead, wake, ask_within, holder: way.holder }
+    fn busy(&self, blocker: Blocker, term: Duration, wake: Wake) -> Busy {
+        let ask_within = blocker.ask_within(term, || self.background.jitter(FOREIGN_POLL));
+        Busy { ahead: blocker.ahead, wake, ask_within, holder: blocker.holder }
     }
 
     /// Sends renewals as one request.
@@ -279,30 +281,30 @@ impl Redis {
         stakes: &[&Stake],
         in_full: bool,
     ) -> impl Future<Output = Result<Vec<Value>>> + use<> {
-        let (mut out, mut reign) = (Encoder::with_capacity(stakes.len() * 400), None);
-        for (place, stake) in stakes.iter().enumerate() {
+        let (mut out, mut repl_id) = (Encoder::with_capacity(stakes.len() * 400), None);
+        for (index, stake) in stakes.iter().enumerate() {
             // Names were checked before.
             if let Ok(names) = Names::new(&self.prefix, &stake.key) {
                 let counter = self.counter(&names, &self.renewals);
-                reign = counter.reign();
-                lock::renew(&mut out, names, stake, &counter, in_full && place == 0);
+                repl_id = counter.repl_id();
+                lock::renew(&mut out, names, stake, &counter, in_full && index == 0);
             }
         }
-        self.renewals.ask(Request { reign, ..Request::plain(out.into_bytes(), stakes.len()) })
+        self.renewals.request(Request { repl_id, ..Request::plain(out.into_bytes(), stakes.len()) })
     }
 
-    fn renewed(&self, stake: &Stake, answer: Result<Said>) -> Renewed {
+    fn renewed(&self, stake: &Stake, answer: Result<Reply>) -> Renewed {
         match answer {
-            Ok(Said::Kept(term)) => Renewed::Kept(term),
-            Ok(Said::Busy(way)) => {
+            Ok(Reply::Kept(term)) => Renewed::Kept(term),
+            Ok(Reply::Busy(blocker)) => {
                 let wake = self.mailboxes.listen_again(stake.owner);
-                Renewed::Waiting(self.busy(way, stake.term, wake))
+                Renewed::Waiting(self.busy(blocker, stake.term, wake))
             }
-            Ok(Said::Lost) => {
+            Ok(Reply::Lost) => {
                 self.mailboxes.forget(stake.owner);
                 Renewed::Lost
             }
-            Ok(Said::Granted(_) | Said::Used(_)) => self.renewed(stake, Err(unexpected(&[]))),
+            Ok(Reply::Granted(_) | Reply::Used(_)) => self.renewed(stake, Err(unexpected(&[]))),
             Err(error) => Renewed::Unknown(error),
         }
     }
@@ -313,17 +315,17 @@ impl Redis {
         let mut renewed = Vec::with_capacity(sound.len());
         for round in sound.chunks(RENEWALS_TOGETHER * RENEWAL_REQUESTS) {
             let chunks = round.chunks(RENEWALS_TOGETHER);
-            let flights: Vec<_> = chunks.map(|some| (some, self.send_renewals(some, false))).collect();
-            for (some, flight) in flights {
-                let mut replies = flight.await;
+            let batches: Vec<_> = chunks.map(|some| (some, self.send_renewals(some, false))).collect();
+            for (some, batch) in batches {
+                let mut replies = batch.await;
                 if matches!(&replies, Ok(replies) if replies.iter().any(is_no_script)) {
-                    // Renewing twice is renewing once, so all go again.
+                    // Renewal is idempotent, so the whole batch is sent again.
                     replies = self.send_renewals(some, true).await;
                 }
                 match replies {
                     Ok(replies) => {
-                        let answered = some.iter().zip(&replies);
-                        renewed.extend(answered.map(|(stake, reply)| self.renewed(stake, said(reply))));
+                        let answered = some.iter().zip(replies.iter().map(parse_reply));
+                        renewed.extend(answered.map(|(stake, reply)| self.renewed(stake, reply)));
                     }
                     Err(error) => {
                         renewed.extend(some.iter().map(|stake| self.renewed(stake, Err(error.clone()))));
@@ -347,7 +349,7 @@ fn number(reply: &Value) -> Result<u64> {
     }
 }
 
-/// How its URLs are written.
+/// The engine's URL forms.
 pub(super) const URLS: &[&str] = &[
     "redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE]",
     "rediss://… (over TLS)",
@@ -356,7 +358,7 @@ pub(super) const URLS: &[&str] = &[
     "rediss+sentinel://… (over TLS)",
 ];
 
-/// What it promises, unless `max_ttl` makes the longest term shorter.
+/// The engine's promises; `max_ttl` may shorten the longest term.
 pub(super) fn promises() -> Promises {
     Promises {
         engine: ENGINE,
@@ -387,13 +389,13 @@ impl driver::Driver for Redis {
         Promises { longest_term: self.longest_term, ..promises() }
     }
 
-    /// Claims. A number is worth nothing if it came from another server than the one whose counter was raised, and where
-    /// replicas have to acknowledge it, a grant counts only then.
+    /// A number is valid only if it came from the server whose counter was raised. If replicas must acknowledge a grant, it
+    /// counts only after they have.
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
         let changes = self.sockets.changes();
         let answer = self.claim_here(claim).await?;
         let Answer::Granted(Grant { made, .. }) = answer else { return Ok(answer) };
-        if matches!(self.scope, Scope::Server { .. }) && self.commands.lock().is_reign_due() {
+        if matches!(self.scope, Scope::Server { .. }) && self.commands.lock().is_identity_check_due() {
             let info = self.commands.info("server").await.map_err(Error::maybe)?;
             if !self.sockets.is_led_to(&run_id_in(&info)) {
                 let what = "another server answers behind the open connection";
@@ -411,7 +413,7 @@ impl driver::Driver for Redis {
         let changes = self.sockets.changes();
         let mut renewed = self.renew_here(stakes).await;
         let is_kept = |renewed: &Renewed| matches!(renewed, Renewed::Kept(_));
-        // What replicas do not have in time is not known to be renewed: the holder's clock runs on.
+        // A renewal that replicas do not acknowledge in time is unknown: the lease's validity is not extended.
         let kept = renewed.iter().position(is_kept);
         if let Some(at) = kept
             && let Err(error) = self.acknowledged(changes, &stakes[at].key).await
@@ -426,9 +428,9 @@ impl driver::Driver for Redis {
     async fn release(&self, stake: &Stake) -> Result<Released> {
         let names = Names::new(&self.prefix, &stake.key)?;
         let request = lock::release(names, stake.owner, &self.counter(&names, &self.commands));
-        let answered = self.commands.ask(request);
-        // Only now: a grant that is pushed to nobody is handed back, and that must not come first, for
-        // then it would seem that there was nothing left to release.
+        let answered = self.commands.request(request);
+        // Only after the release is enqueued: a pushed grant without a mailbox is released automatically, and if that came first,
+        // this release would find nothing.
         self.mailboxes.forget(stake.owner);
         match number(&answered.await?.pop().unwrap_or(Value::Nil))? {
             0 => Ok(Released::WasLost),
@@ -438,7 +440,7 @@ impl driver::Driver for Redis {
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
         let (names, changes) = (Names::new(&self.prefix, &stake.key)?, self.sockets.changes());
-        match number(&self.commands.ask_one(lock::note(names, stake.owner, &record.0)).await?)? {
+        match number(&self.commands.request_one(lock::note(names, stake.owner, &record.0)).await?)? {
             0 => Err(driver::not_held()),
             _ => self.acknowledged(changes, &stake.key).await.map_err(Error::maybe),
         }
@@ -446,19 +448,19 @@ impl driver::Driver for Redis {
 
     async fn look(&self, key: &Key) -> Result<View> {
         let names = Names::new(&self.prefix, key)?;
-        let (holders, waiters, note) = seen(&self.commands.ask_one(lock::look(names)).await?)?;
+        let (holders, waiters, note) = seen(&self.commands.request_one(lock::look(names)).await?)?;
         Ok(View { holders, waiters, note, physical: names.all(), wake: super::look_again(&self.background) })
     }
 
-    /// Names, of which those of locks are told.
+    /// Scans names, and returns those that are locks.
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
         let after = after.as_ref().map(|cursor| &*cursor.0);
-        let reply = self.commands.ask_one(lock::scan(after, &self.prefix, starts_with)?).await?;
+        let reply = self.commands.request_one(lock::scan(after, &self.prefix, starts_with)?).await?;
         let (names, next) = lock::scanned(&reply)?;
         let mut keys = Vec::new();
         if !names.is_empty() {
-            let beginnings = self.commands.ask(lock::beginnings(&names)).await?;
-            // A name that this user may not see is left out; a command that it may not use is told.
+            let beginnings = self.commands.request(lock::beginnings(&names)).await?;
+            // A name that this user may not see is skipped; a command that the user may not run is an error.
             let refused = |it: &&Value| matches!(it, Value::Error(text) if text.starts_with("NOPERM") && text.contains("command"));
             if let Some(Value::Error(text)) = beginnings.iter().find(refused) {
                 return Err(refusal(text));
@@ -472,7 +474,7 @@ impl driver::Driver for Redis {
     }
 
     async fn time(&self, _key: &Key) -> Result<Duration> {
-        match self.commands.ask_one(Request::plain(command(&[b"TIME"]), 1)).await? {
+        match self.commands.request_one(Request::plain(command(&[b"TIME"]), 1)).await? {
             Value::Error(text) => Err(refusal(&text)),
             Value::List(parts) => {
                 let numbers: Vec<u64> = parts.iter().filter_map(|part| part.lossy().parse().ok()).collect();

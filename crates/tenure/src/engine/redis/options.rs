@@ -10,8 +10,8 @@ use std::time::Duration;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 
+use super::handshake::Dial;
 use super::lock;
-use super::resp::Dial;
 use super::sentinel::{Primary, Sentinels};
 use crate::engine::credentials::{Ask, Credentials};
 #[cfg(feature = "redis")]
@@ -36,27 +36,25 @@ fn tls_settings(url: &Url) -> Result<Option<Tls>> {
     if url.is_secure()? { Err(invalid("this build speaks no TLS").advice(advice)) } else { Ok(None) }
 }
 
-/// How long a request may take, unless said otherwise.
+/// How long a request may take by default.
 pub const DEFAULT_REQUEST_LIMIT: Duration = Duration::from_secs(2);
 
-/// How long replicas have to acknowledge a grant, unless said otherwise.
+/// How long replicas have to acknowledge a grant by default.
 const DEFAULT_ACK_TIMEOUT: Duration = Duration::from_millis(500);
-/// The port of a server, unless said otherwise.
 const PORT: u16 = 6379;
 
-/// The shortest term.
 pub(super) const SHORTEST_TERM: Duration = Duration::from_millis(100);
 /// The longest term that may be promised.
 pub(super) const LONGEST_TERM: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// What a new connection begins with.
+/// The last step of the handshake.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Opening {
-    /// It raises the counter of tokens (R6).
+    /// Raises the token counter (R6).
     Count,
     /// Nothing: on a cluster the counters are in slots. See [`Counter`](lock::Counter).
     Slots,
-    /// It tells a server that votes which one it is: see `redlock`.
+    /// Sends a voter its run id: see `redlock`.
     Vote { silence: Duration, ahead: Duration },
 }
 
@@ -64,16 +62,16 @@ pub(super) enum Opening {
 #[derive(Clone)]
 #[must_use]
 pub struct Options {
-    /// Where the server listens on this machine; host and port count where there is none.
+    /// The path of a Unix socket; without one, host and port apply.
     pub(super) socket: Option<PathBuf>,
     pub(super) host: String,
     pub(super) port: u16,
-    /// Other names that its certificate may be for.
+    /// Other names for which the server's certificate may be issued.
     #[cfg_attr(not(feature = "redis"), allow(dead_code))]
     pub(super) aliases: Vec<String>,
-    /// Who knows host and port, if the URL does not.
+    /// The sentinels that supply host and port, if the URL does not.
     pub(super) sentinels: Option<Arc<Sentinels>>,
-    /// By which configuration of the sentinels this is the primary.
+    /// The epoch of the Sentinel configuration that names this server as the primary.
     pub(super) epoch: Option<u64>,
     pub(super) database: u32,
     pub(super) tls: Option<Tls>,
@@ -93,7 +91,7 @@ pub struct Options {
 impl fmt::Debug for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Options")
-            .field("place", &self.place())
+            .field("place", &self.address())
             .field("database", &self.database)
             .field("tls", &self.tls.is_some())
             .field("prefix", &self.prefix)
@@ -103,13 +101,13 @@ impl fmt::Debug for Options {
 }
 
 impl Options {
-    /// For the socket of renewals: half of the time limit. A renewal can be repeated at any time, so
-    /// a silent socket is given up early, before it costs the leases; but not before a slow server has answered.
+    /// For the renewal connection: half the time limit. A renewal can be repeated at any time, so a silent socket is abandoned
+    /// early, before leases are lost, but not before a slow server has replied.
     pub(super) fn for_renewals(&self) -> Options {
         Options { limit: self.limit / 2, ..self.clone() }
     }
 
-    /// For the socket on which replicas are asked: an answer takes as long as they may take.
+    /// For the connection that runs WAIT: a reply may take as long as the replicas may.
     pub(super) fn for_acks(&self) -> Options {
         let ack_timeout = self.ack_timeout.min(self.limit);
         Options { limit: ack_timeout + self.limit / 4, ack_timeout, ..self.clone() }
@@ -118,14 +116,14 @@ impl Options {
     /// For the server that the sentinels named.
     pub(super) fn at(&self, primary: Primary) -> Options {
         let Primary { host, port, epoch } = primary;
-        // They name it by its address, and its certificate may be for their common name.
-        let sentinels = self.sentinels.iter().flat_map(|sentinels| &sentinels.places);
+        // Sentinels name the primary by its address, and its certificate may be for their common name.
+        let sentinels = self.sentinels.iter().flat_map(|sentinels| &sentinels.addresses);
         let aliases = sentinels.map(|(host, _)| host.clone()).collect();
         Options { host, port, aliases, epoch: Some(epoch), sentinels: None, ..self.clone() }
     }
 
-    /// Where the server is, for people.
-    pub(super) fn place(&self) -> String {
+    /// The server's address, for display.
+    pub(super) fn address(&self) -> String {
         match (&self.socket, &self.sentinels) {
             (Some(path), _) => path.display().to_string(),
             (None, Some(sentinels)) => format!("the primary \"{}\"", sentinels.master),
@@ -170,7 +168,7 @@ impl Options {
         Ok(servers.into_iter().map(|(host, port)| Options { host, port, ..all.clone() }).collect())
     }
 
-    /// All that a URL says but where the server is.
+    /// Reads everything in a URL except the server's address.
     fn of(url: &Url, path: &str) -> Result<Options> {
         let (credentials, limit) = (url_credentials(url)?, url.limit()?);
         let min_replicas = url.parameter("min_replicas").unwrap_or("0").parse();
@@ -197,17 +195,17 @@ impl Options {
         options.prefix(url.prefix())?.ack_timeout(ack_timeout.unwrap_or(Ok(DEFAULT_ACK_TIMEOUT))?)
     }
 
-    /// Speaks TLS with these settings.
+    /// Uses TLS with these settings.
     #[cfg(feature = "redis")]
     pub fn tls(mut self, config: Arc<rustls::ClientConfig>) -> Options {
         self.tls = Some(config);
         self
     }
 
-    /// Opens each socket as `dial` does, given the host and port of a server: through a tunnel or a proxy, or to where the
-    /// address that a sentinel or a cluster names can be reached from here. Its time counts as that of a connect, and its error
-    /// as that of a server that is away. It is called on the client's threads, and must not block. TLS asks for the
-    /// certificate of that host, whatever is behind the socket. A Unix socket is opened without it.
+    /// Opens each socket with `dial`, which gets the host and port of a server: for a tunnel or a proxy, or to translate an
+    /// address that a sentinel or a cluster reports. Its time counts towards the connect limit, and its error means that the
+    /// server is unavailable. It is called on the client's threads, and must not block. TLS verifies the certificate against that
+    /// host, whatever is behind the socket. Unix sockets do not use it.
     pub fn dialer<F>(mut self, dial: impl Fn(String, u16) -> F + Send + Sync + 'static) -> Options
     where
         F: Future<Output = io::Result<TcpStream>> + Send + 'static,
@@ -216,7 +214,7 @@ impl Options {
         self
     }
 
-    /// Asks for user and password at each connect, so that they may change.
+    /// Calls `ask` for user and password at each connect, so that they may change.
     pub fn credentials(mut self, ask: impl Fn() -> Option<Credentials> + Send + Sync + 'static) -> Options {
         self.credentials = Arc::new(ask);
         self
@@ -232,21 +230,21 @@ impl Options {
         Ok(self)
     }
 
-    /// How long a request, or a connect, may take: two seconds unless said. At least 10 ms.
+    /// How long a request or a connect may take: two seconds by default, at least 10 ms.
     pub fn request_limit(mut self, limit: Duration) -> Options {
         self.limit = url::request_limit(limit);
         self.connect_limit = self.limit;
         self
     }
 
-    /// How many replicas must have received a grant or a renewal before it counts: none unless said. A grant that they do
-    /// not acknowledge in time is undone.
+    /// How many replicas must have received a grant or a renewal before it counts: none by default. A grant that they do not
+    /// acknowledge in time is undone.
     pub fn min_replicas(mut self, count: u32) -> Options {
         self.min_replicas = count;
         self
     }
 
-    /// How long replicas have for that: 500 ms unless said, and never longer than a request.
+    /// How long replicas have to acknowledge: 500 ms by default, and never longer than a request.
     ///
     /// # Errors
     /// `Invalid` if it is zero.
@@ -258,7 +256,7 @@ impl Options {
         Ok(self)
     }
 
-    /// The names that its certificate may be for, one of which is enough.
+    /// The names against which the server's certificate is verified; one match is enough.
     #[cfg(feature = "redis")]
     pub(super) fn server_names(&self) -> Result<Vec<ServerName<'static>>> {
         let first = ServerName::try_from(self.host.clone()).map_err(|error| {
@@ -324,7 +322,7 @@ mod tests {
         ] {
             let options = Options::from_url(url).unwrap();
             assert_eq!(options.socket.as_deref(), Some(Path::new(path)), "{url}");
-            assert_eq!((options.place().as_str(), options.database), (path, database), "{url}");
+            assert_eq!((options.address().as_str(), options.database), (path, database), "{url}");
             let credentials = (options.credentials)();
             assert_eq!(credentials.as_ref().and_then(|it| it.user.as_deref()), user, "{url}");
             assert_eq!(credentials.map(|it| it.password).as_deref(), user.map(|_| "p/w"), "{url}");
@@ -336,16 +334,19 @@ mod tests {
         let url = "redis+sentinel://u:p%2Cw@a,b:7000,[::1]/2?master=main&prefix=app:&min_replicas=1&sentinel_password=s%26w";
         let options = Options::from_url(url).unwrap();
         let sentinels = options.sentinels.clone().unwrap();
-        let places = [("a", 26379), ("b", 7000), ("::1", 26379)];
-        assert_eq!(sentinels.places, places.map(|(host, port)| (host.to_owned(), port)));
+        let addresses = [("a", 26379), ("b", 7000), ("::1", 26379)];
+        assert_eq!(sentinels.addresses, addresses.map(|(host, port)| (host.to_owned(), port)));
         assert_eq!((sentinels.master.as_str(), options.database, options.min_replicas), ("main", 2, 1));
         assert_eq!((options.credentials)().unwrap().password, "p,w");
         let credentials = sentinels.login().unwrap();
         assert_eq!((credentials.user, credentials.password.as_str()), (None, "s&w"));
         assert!(options.tls.is_none() && !format!("{options:?}").contains("s&w"));
-        assert_eq!(options.place(), "the primary \"main\"");
+        assert_eq!(options.address(), "the primary \"main\"");
         let primary = Primary { host: "h".to_owned(), port: 1, epoch: 7 };
-        assert_eq!((options.at(primary).place().as_str(), options.ack_timeout), ("h:1", DEFAULT_ACK_TIMEOUT));
+        assert_eq!(
+            (options.at(primary).address().as_str(), options.ack_timeout),
+            ("h:1", DEFAULT_ACK_TIMEOUT)
+        );
         assert!(Options::from_url("rediss+sentinel://a?master=main").unwrap().tls.is_some());
     }
 

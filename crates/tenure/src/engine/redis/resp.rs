@@ -1,31 +1,11 @@
-//! How one speaks with a Redis server: the protocol RESP3, the socket it travels over, and the checks after connecting.
+//! The RESP3 codec, and the errors for a server's refusals.
 //!
-//! Own code, because the stock client's pipelines cost half of the reachable speed; RESP3 (`HELLO 3`),
-//! so that pushes and replies share a connection and their order is the server's.
+//! Not the stock client, whose pipelines cost half of the reachable speed. RESP3 (`HELLO 3`), so that pushes and replies share a
+//! connection and arrive in the server's order.
 
 use std::error::Error as _;
 use std::fmt;
-use std::future::poll_fn;
-use std::io;
-use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::FileTypeExt;
-use std::path::Path;
-use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::net::{TcpStream, UnixStream, tcp, unix};
-#[cfg(feature = "redis")]
-use tokio_rustls::client::TlsStream;
-
-use super::lock::{self, RAISE, Script, VOTE_OPEN, VOTE_RELEASE, VOTE_RENEW};
-use super::options::{Opening, Options};
-use super::{Credentials, ENGINE};
-use crate::engine::dial::dial;
-#[cfg(feature = "redis")]
-use crate::engine::tls;
 use crate::error::{Error, ErrorKind, Result};
 
 /// Larger lengths in a reply are refused as nonsense.
@@ -34,13 +14,6 @@ const LONGEST_TEXT: usize = 256 << 20;
 const MOST_ELEMENTS: usize = 1 << 20;
 /// Deeper nesting is refused as nonsense.
 const DEEPEST: usize = 8;
-/// The oldest server that has all that is needed: for one alone, for one that votes, for a node of a cluster.
-const OLDEST_SERVER: (u32, u32) = (6, 0);
-const OLDEST_VOTER: (u32, u32) = (6, 2);
-const OLDEST_NODE: (u32, u32) = (7, 0);
-
-/// A counter that was raised to a server's clock is above this since 2001. The scripts say the same.
-const LOWEST_NUMBER: u64 = 1_000_000_000_000_000;
 
 /// A value in a reply.
 #[derive(Clone, PartialEq, Eq)]
@@ -53,7 +26,7 @@ pub(super) enum Value {
     Text(Vec<u8>),
     /// An array, a set, or a map as keys and values in turn.
     List(Vec<Value>),
-    /// What the server refused, starting with its code.
+    /// An error reply, starting with its code.
     Error(String),
     /// A message that is no reply.
     Push(Vec<Value>),
@@ -83,12 +56,12 @@ impl Value {
         }
     }
 
-    /// The string, if it is one, for people.
+    /// The string as lossy UTF-8; empty for other values.
     pub(super) fn lossy(&self) -> String {
         String::from_utf8_lossy(self.text().unwrap_or_default()).into_owned()
     }
 
-    /// The parts of an answer that must have some.
+    /// The elements of a reply that must be a list.
     pub(super) fn list(&self) -> Result<&[Value]> {
         match self {
             Value::List(items) => Ok(items),
@@ -106,7 +79,7 @@ impl Value {
     }
 }
 
-/// A command.
+/// Encodes one command.
 pub(super) fn command(words: &[&[u8]]) -> Vec<u8> {
     let mut out = Encoder::default();
     out.command(words.len());
@@ -116,7 +89,7 @@ pub(super) fn command(words: &[&[u8]]) -> Vec<u8> {
     out.into_bytes()
 }
 
-/// Writes commands one behind the other.
+/// Encodes consecutive commands into one buffer.
 #[derive(Default)]
 pub(super) struct Encoder(Vec<u8>);
 
@@ -125,7 +98,7 @@ impl Encoder {
         Encoder(Vec::with_capacity(bytes))
     }
 
-    /// Begins a command of so many words, its name included.
+    /// Begins a command; `words` includes its name.
     pub(super) fn command(&mut self, words: usize) -> &mut Encoder {
         self.head(b'*', words as u64)
     }
@@ -190,7 +163,7 @@ pub(super) fn decimal(mut number: u64, space: &mut [u8; 20]) -> &[u8] {
     }
 }
 
-/// Bytes that arrived and were not understood yet.
+/// Received bytes that are not parsed yet.
 pub(super) struct Incoming {
     bytes: Vec<u8>,
     start: usize,
@@ -204,12 +177,12 @@ impl Incoming {
         Incoming { bytes: vec![0; Incoming::SPACE], start: 0, end: 0 }
     }
 
-    /// Where the next bytes are to be put. Never empty.
+    /// The buffer for the next read. Never empty.
     pub(super) fn space(&mut self) -> &mut [u8] {
         if self.start == self.end {
             self.start = 0;
             self.end = 0;
-            // A large answer must not keep its memory for ever.
+            // A large reply must not keep its memory for ever.
             if self.bytes.len() > 16 * Incoming::SPACE {
                 self.bytes = vec![0; Incoming::SPACE];
             }
@@ -226,7 +199,7 @@ impl Incoming {
         &mut self.bytes[self.end..]
     }
 
-    /// So many bytes were put there.
+    /// Marks `count` bytes of that buffer as received.
     pub(super) fn filled(&mut self, count: usize) {
         self.end += count;
     }
@@ -282,7 +255,7 @@ impl<'a> Parser<'a> {
             b'%' => self.list(line, 2, depth)?.map_or(Value::Nil, Value::List),
             b'>' => self.list(line, 1, depth)?.map_or(Value::Nil, Value::Push),
             b'|' => {
-                // Attributes say something about the value that follows; none matters here.
+                // Attributes annotate the next value; none matters here.
                 self.list(line, 2, depth)?;
                 self.value(depth)?
             }
@@ -341,9 +314,9 @@ fn length(line: &[u8], most: usize) -> Result<Option<usize>, Stop> {
     }
 }
 
-/// An error for an answer that has another shape than what was asked for.
+/// The error for a reply of an unexpected shape.
 pub(super) fn unexpected(replies: &[Value]) -> Error {
-    // Replies may hold others' values: only their shape is told.
+    // Replies may contain other holders' values, so only their shape is reported.
     let shape: Vec<&str> = replies
         .iter()
         .map(|reply| match reply {
@@ -359,12 +332,12 @@ pub(super) fn unexpected(replies: &[Value]) -> Error {
     Error::new(ErrorKind::Internal, format!("the server answered {}", shape.join(", "))).maybe()
 }
 
-/// What a node of a cluster says when it is not the one to ask now: the source of an error.
+/// A cluster node's reply that it does not serve the slot now. Attached to an error as its source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Elsewhere {
-    /// Another one has the slot. Without a host it is that of the node which said so.
+    /// Another node has the slot. An empty host means the host of the replying node.
     Moved { host: String, port: u16 },
-    /// It will turn out soon: the slot is on its way, the node starts, or another one takes its place.
+    /// Retry shortly: the slot is migrating, the node is starting, or a failover is in progress.
     Soon,
 }
 
@@ -380,8 +353,8 @@ impl fmt::Display for Elsewhere {
 impl std::error::Error for Elsewhere {}
 
 impl Elsewhere {
-    /// Whether an error says this.
-    pub(super) fn told_by(error: &Error) -> Option<&Elsewhere> {
+    /// The redirection that caused an error, if any.
+    pub(super) fn cause_of(error: &Error) -> Option<&Elsewhere> {
         error.source()?.downcast_ref()
     }
 
@@ -400,8 +373,7 @@ impl Elsewhere {
     }
 }
 
-/// An error for a refusal of the server. In a refusal nothing took effect, except where a script
-/// stopped for a reason that is not known here.
+/// Converts an error reply. A refused request had no effect, unless a script stopped for an unknown reason.
 pub(super) fn refusal(text: &str) -> Error {
     let error = refused(text);
     match Elsewhere::read(text) {
@@ -416,7 +388,7 @@ fn refused(text: &str) -> Error {
         return Error::new(ErrorKind::Unavailable, what).maybe().advice("try again shortly");
     }
     if let Some((_, command)) = text.split_once("unknown command ") {
-        // Up to 6.2 in other quotes.
+        // Servers up to 6.2 use other quotes.
         let command = command.split(['\'', '`']).nth(1).unwrap_or_default().escape_debug();
         return Error::new(ErrorKind::Unsupported, format!("the server has no command {command}"))
             .advice("locks need it: let it be used (rename-command in the server's settings)");
@@ -441,10 +413,6 @@ fn refused(text: &str) -> Error {
     if advice.is_empty() { error } else { error.advice(advice) }
 }
 
-const NO_TLS: &str =
-    "check host and port; if it is not for TLS, write redis://, redis+cluster:// or redlock://";
-const PERHAPS_TLS: &str =
-    "check host and port; if it is for TLS, write rediss://, rediss+cluster:// or redlocks://";
 const GRANT: &str = "give the user the rights named in docs/engines/redis.md, cluster.md or redlock.md";
 
 fn known(code: &str) -> Option<(ErrorKind, &'static str)> {
@@ -471,7 +439,7 @@ fn known(code: &str) -> Option<(ErrorKind, &'static str)> {
     })
 }
 
-/// Whether a server that took writes when the socket was made takes none any more: it was made a replica.
+/// Whether the server has become a replica since the socket was opened.
 pub(super) fn is_demoted(reply: &Value) -> bool {
     matches!(reply, Value::Error(text) if text.contains("READONLY"))
 }
@@ -479,554 +447,6 @@ pub(super) fn is_demoted(reply: &Value) -> bool {
 /// Whether the server does not know a script by its hash, so that nothing was run.
 pub(super) fn is_no_script(reply: &Value) -> bool {
     matches!(reply, Value::Error(text) if text.starts_with("NOSCRIPT"))
-}
-
-/// Opens a socket to a host and port, in the way of whoever uses this library.
-pub(super) type Dial = Arc<dyn Fn(String, u16) -> Dialing + Send + Sync>;
-pub(super) type Dialing = Pin<Box<dyn Future<Output = io::Result<TcpStream>> + Send>>;
-
-/// The side of a socket that is read, with what arrived on it and was not taken yet.
-pub(super) struct Reader {
-    stream: Box<dyn AsyncRead + Unpin + Send>,
-    pub(super) incoming: Incoming,
-    /// To shut it down: a caller may be writing when the socket is given up.
-    socket: Option<OwnedFd>,
-}
-
-/// From now on nothing more gets through, not even from a caller that was stopped before its write: its
-/// request is being undone.
-impl Drop for Reader {
-    fn drop(&mut self) {
-        if let Some(socket) = &self.socket {
-            let _ = rustix::net::shutdown(socket, rustix::net::Shutdown::Both);
-        }
-    }
-}
-
-impl Reader {
-    fn new(stream: impl AsyncRead + Unpin + Send + 'static, socket: Option<OwnedFd>) -> Reader {
-        Reader { stream: Box::new(stream), incoming: Incoming::new(), socket }
-    }
-
-    /// Reads what there is; an error at the end of the socket.
-    pub(super) fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut space = ReadBuf::new(self.incoming.space());
-        ready!(Pin::new(&mut *self.stream).poll_read(cx, &mut space))?;
-        let count = space.filled().len();
-        self.incoming.filled(count);
-        Poll::Ready(if count == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) })
-    }
-}
-
-/// The side of a socket that is written.
-pub(super) enum Writer {
-    Plain(tcp::OwnedWriteHalf),
-    Local(unix::OwnedWriteHalf),
-    #[cfg(feature = "redis")]
-    Tls(Box<tokio::io::WriteHalf<TlsStream<TcpStream>>>),
-}
-
-impl Writer {
-    /// Whether [`write_now`](Writer::write_now) may do.
-    pub(super) fn takes_at_once(&self) -> bool {
-        matches!(self, Writer::Plain(_) | Writer::Local(_))
-    }
-
-    /// Writes without waiting, on any thread.
-    pub(super) fn write_now(&self, bytes: &[u8]) -> io::Result<usize> {
-        match self {
-            Writer::Plain(stream) => stream.try_write(bytes),
-            Writer::Local(stream) => stream.try_write(bytes),
-            #[cfg(feature = "redis")]
-            Writer::Tls(_) => Err(io::ErrorKind::WouldBlock.into()),
-        }
-    }
-
-    pub(super) fn stream(&mut self) -> Pin<&mut (dyn AsyncWrite + Unpin + Send)> {
-        match self {
-            Writer::Plain(stream) => Pin::new(stream),
-            Writer::Local(stream) => Pin::new(stream),
-            #[cfg(feature = "redis")]
-            Writer::Tls(stream) => Pin::new(stream),
-        }
-    }
-}
-
-fn broken(options: &Options) -> impl FnOnce(io::Error) -> Error {
-    let what = format!("{} cannot be reached: ", options.place());
-    let where_it_is = if options.socket.is_some() { "the path" } else { "host and port" };
-    move |error| {
-        #[cfg(feature = "redis")]
-        if let Some(refused) = tls::refused(&error.to_string()) {
-            return refused.prefixed(&what);
-        }
-        Error::new(ErrorKind::Unavailable, format!("{what}{error}"))
-            .advice(format!("check {where_it_is}, and that the server runs"))
-            .source_error(error)
-    }
-}
-
-/// A socket to the server. Nothing was said on it yet.
-pub(super) async fn open(options: &Options) -> Result<(Reader, Writer)> {
-    if let Some(path) = &options.socket {
-        return open_local(options, path).await;
-    }
-    #[cfg(feature = "redis")]
-    if let Some(config) = &options.tls {
-        return open_secure(options, config.clone().into()).await;
-    }
-    let stream = dialled(options).await?;
-    let socket = stream.as_fd().try_clone_to_owned().map_err(broken(options))?;
-    let (reader, writer) = stream.into_split();
-    Ok((Reader::new(reader, Some(socket)), Writer::Plain(writer)))
-}
-
-#[cfg(feature = "redis")]
-async fn open_secure(options: &Options, connector: tokio_rustls::TlsConnector) -> Result<(Reader, Writer)> {
-    let mut names = options.server_names()?.into_iter().peekable();
-    let stream = loop {
-        let Some(name) = names.next() else {
-            return Err(Error::new(ErrorKind::Internal, "no name is left to verify"));
-        };
-        match connector.connect(name, dialled(options).await?).await {
-            Ok(stream) => break stream,
-            Err(error) if tls::is_of_another_name(&error) && names.peek().is_some() => {}
-            Err(error) => {
-                return Err(match broken(options)(error) {
-                    refused if refused.kind() == ErrorKind::Denied => refused,
-                    error => error.advice(NO_TLS),
-                });
-            }
-        }
-    };
-    let (reader, writer) = tokio::io::split(stream);
-    // There only the connection's task writes.
-    Ok((Reader::new(reader, None), Writer::Tls(Box::new(writer))))
-}
-
-async fn dialled(options: &Options) -> Result<TcpStream> {
-    let stream = match &options.dial {
-        Some(dial) => dial(options.host.clone(), options.port).await,
-        None => dial(&options.host, options.port).await,
-    };
-    let stream = stream.map_err(broken(options))?;
-    stream.set_nodelay(true).map_err(broken(options))?;
-    Ok(stream)
-}
-
-/// A socket to a server of this machine.
-async fn open_local(options: &Options, path: &Path) -> Result<(Reader, Writer)> {
-    if options.tls.is_some() {
-        return Err(Error::new(ErrorKind::Invalid, "a socket on this machine has no TLS"));
-    }
-    let stream = UnixStream::connect(path).await.map_err(|error| no_socket(options, path, error))?;
-    let socket = stream.as_fd().try_clone_to_owned().map_err(broken(options))?;
-    let (reader, writer) = stream.into_split();
-    Ok((Reader::new(reader, Some(socket)), Writer::Local(writer)))
-}
-
-fn no_socket(options: &Options, path: &Path, error: io::Error) -> Error {
-    let shown = path.display();
-    let (kind, what, advice) = match error.kind() {
-        io::ErrorKind::PermissionDenied => (
-            ErrorKind::Denied,
-            format!("{shown} may not be opened: {error}"),
-            "let this user enter its folder and write to it (unixsocketperm)",
-        ),
-        io::ErrorKind::InvalidInput => (
-            ErrorKind::Invalid,
-            format!("{shown} cannot be a socket's path: {error}"),
-            "choose a shorter path",
-        ),
-        // The system says of a file what it says of a socket that nobody listens on.
-        io::ErrorKind::ConnectionRefused if !is_socket(path) => {
-            (ErrorKind::Invalid, format!("{shown} is not a socket"), "name the server's unixsocket")
-        }
-        _ => return broken(options)(error),
-    };
-    Error::new(kind, what).advice(advice).source_error(error)
-}
-
-fn is_socket(path: &Path) -> bool {
-    std::fs::metadata(path).is_ok_and(|about| about.file_type().is_socket())
-}
-
-/// A socket that passed its checks.
-pub(super) struct Established {
-    pub(super) reader: Reader,
-    pub(super) writer: Writer,
-    /// The counter of tokens at its beginning: a number not above it is no grant (R6).
-    pub(super) floor: u64,
-    /// Which server it leads to.
-    pub(super) server: Server,
-    /// Messages that came during the checks.
-    pub(super) early: Vec<Value>,
-}
-
-/// Which server a socket leads to.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Server {
-    /// Another one after each start.
-    pub(super) run_id: String,
-    /// The configuration by which sentinels named it. They count them: one more for each fail-over.
-    pub(super) epoch: Option<u64>,
-    /// Its reign, on a cluster: see [`reign_in`].
-    pub(super) reign: Option<u64>,
-}
-
-/// As it stands beside the counter of tokens. One that is promoted a second time may have missed what the one between
-/// gave out, while its run id is the same.
-impl fmt::Display for Server {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.run_id)?;
-        self.epoch.map_or(Ok(()), |epoch| write!(f, ":{epoch}"))
-    }
-}
-
-/// Connects `within` that time, logs in, subscribes to `channel` if there is one, checks rights.
-pub(super) async fn establish(
-    options: &Options,
-    channel: Option<&[u8]>,
-    within: Duration,
-) -> Result<Established> {
-    let late = || {
-        let what = format!("{} did not answer within {within:?}", options.place());
-        let check = match (&options.socket, &options.tls) {
-            (Some(_), _) => "check the path, and that the server runs",
-            (None, Some(_)) => NO_TLS,
-            (None, None) => PERHAPS_TLS,
-        };
-        Error::new(ErrorKind::Unavailable, what).advice(check)
-    };
-    let result = tokio::time::timeout(within, async {
-        let named = match &options.sentinels {
-            Some(sentinels) => Some(sentinels.primary(options, within / 2).await?),
-            None => None,
-        };
-        let at = named.map(|primary| options.at(primary));
-        Dialog::open(at.as_ref().unwrap_or(options)).await?.check(channel).await
-    });
-    result.await.unwrap_or_else(|_| Err(late())).map_err(|error| error.engine(ENGINE).operation("connect"))
-}
-
-/// A socket that is logged in, where one question is asked at a time.
-pub(super) struct Dialog<'a> {
-    pub(super) options: &'a Options,
-    reader: Reader,
-    writer: Writer,
-    /// Messages that came meanwhile.
-    pub(super) early: Vec<Value>,
-}
-
-impl Dialog<'_> {
-    pub(super) async fn open(options: &Options) -> Result<Dialog<'_>> {
-        let (reader, writer) = open(options).await?;
-        let mut dialog = Dialog { options, reader, writer, early: Vec::new() };
-        dialog.hello().await?;
-        Ok(dialog)
-    }
-
-    async fn check(mut self, channel: Option<&[u8]>) -> Result<Established> {
-        let options = self.options;
-        let info = self.info().await?;
-        if options.database != 0 {
-            let number = options.database.to_string();
-            self.must("SELECT", &command(&[b"SELECT", number.as_bytes()])).await?;
-        }
-        let reign = match options.opening {
-            Opening::Slots => Some(reign_in(&info)?),
-            Opening::Count | Opening::Vote { .. } => None,
-        };
-        let server = Server { run_id: run_id_in(&info), epoch: options.epoch, reign };
-        // Its names would be in several slots.
-        if reign.is_none() && mode_in(&info) == Some("cluster") && !options.prefix.contains('{') {
-            let what = format!("{} is a node of a cluster", options.place());
-            return Err(Error::new(ErrorKind::Unsupported, what).advice("connect by redis+cluster://"));
-        }
-        if server.run_id.is_empty() && matches!(options.opening, Opening::Vote { .. }) {
-            let what = "INFO does not tell the server's run id, by which it is known whether a server has forgotten something";
-            return Err(Error::new(ErrorKind::Unsupported, what).advice("let servers of another make vote"));
-        }
-        // A sentinel may be behind: what it names must say of itself that it is the primary.
-        if server.epoch.is_some() && !info.lines().any(|line| line == "role:master") {
-            let what = format!("{}, which the sentinels name as the primary, is a replica", options.place());
-            return Err(Error::new(ErrorKind::Unavailable, what).advice("try again shortly"));
-        }
-        warn_of_eviction(options, &info);
-        if let Some(channel) = channel {
-            self.subscribe(channel).await?;
-            // All that the scripts use is tried, so that a missing right is named now and not under a lock.
-            let probe = lock::probe(&options.prefix, &[&lock::counter(&options.prefix)], channel);
-            probed(options, self.ask(&probe).await?)?;
-            if options.min_replicas > 0 {
-                self.may_wait().await?;
-            }
-        }
-        let floor = match options.opening {
-            Opening::Count => self.raise(&server).await?,
-            Opening::Slots => LOWEST_NUMBER,
-            Opening::Vote { silence, ahead } => self.open_vote(&server.run_id, silence, ahead).await?,
-        };
-        Ok(Established { reader: self.reader, writer: self.writer, floor, server, early: self.early })
-    }
-
-    async fn send(&mut self, command: &[u8]) -> Result<()> {
-        let mut stream = self.writer.stream();
-        let sending = async {
-            stream.write_all(command).await?;
-            stream.flush().await
-        };
-        sending.await.map_err(broken(self.options))
-    }
-
-    /// The next answer or message. Nothing is lost if the future is dropped.
-    pub(super) async fn receive(&mut self) -> Result<Value> {
-        loop {
-            // A port for TLS answers with an alert.
-            let next = self.reader.incoming.next().map_err(|_| {
-                let what = format!("{} does not speak as Redis does", self.options.place());
-                Error::new(ErrorKind::Invalid, what).advice(PERHAPS_TLS)
-            })?;
-            if let Some(value) = next {
-                return Ok(value);
-            }
-            poll_fn(|cx| self.reader.poll_read(cx)).await.map_err(|error| {
-                let error = broken(self.options)(error);
-                match self.options.tls {
-                    None if error.kind() == ErrorKind::Unavailable => error.advice(PERHAPS_TLS),
-                    _ => error,
-                }
-            })?;
-        }
-    }
-
-    pub(super) async fn ask(&mut self, command: &[u8]) -> Result<Value> {
-        self.send(command).await?;
-        loop {
-            match self.receive().await? {
-                push @ Value::Push(_) => self.early.push(push),
-                reply => return Ok(reply),
-            }
-        }
-    }
-
-    /// Asks what the user must be allowed to ask.
-    pub(super) async fn must(&mut self, name: &str, command: &[u8]) -> Result<Value> {
-        let answer = self.ask(command).await?;
-        needs(self.options, answer, name)
-    }
-
-    async fn hello(&mut self) -> Result<()> {
-        let credentials = (self.options.credentials)();
-        let mut hello: Vec<&[u8]> = vec![b"HELLO", b"3"];
-        if let Some(it) = &credentials {
-            let user = it.user.as_deref().unwrap_or("default");
-            hello.extend([b"AUTH", user.as_bytes(), it.password.as_bytes()]);
-        }
-        hello.extend([&b"SETNAME"[..], b"tenure"]);
-        match self.ask(&command(&hello)).await? {
-            Value::Error(text) if text.starts_with("NOPROTO") || text.contains("unknown command") => {
-                Err(Error::new(ErrorKind::Unsupported, "the server does not speak RESP3").advice(
-                    "Redis 6.0 or newer is needed; a service may have it switched off for this database",
-                ))
-            }
-            // Before the login the server says NOAUTH to a HELLO without one.
-            Value::Error(text) if text.starts_with("NOAUTH") => {
-                Err(Error::new(ErrorKind::Denied, "the server wants a password")
-                    .advice("write it into the URL"))
-            }
-            Value::Error(text) if text.contains("max number of clients") => {
-                Err(Error::new(ErrorKind::Unavailable, "the server has no connection left"))
-            }
-            // Some servers and proxies repeat the words of what they refuse.
-            Value::Error(text) => Err(refusal(&hide(&text, credentials.as_ref()))),
-            _ => Ok(()),
-        }
-    }
-
-    /// What the server at the other end of this very socket says of itself, if it is no old one.
-    async fn info(&mut self) -> Result<String> {
-        let text = self.must("INFO", &command(&[b"INFO"])).await?.lossy();
-        let version = field(&text, "redis_version").unwrap_or_default();
-        let mut numbers = version.split('.').map(|part| part.parse::<u32>().unwrap_or(0));
-        let (major, minor) = match self.options.opening {
-            Opening::Count => OLDEST_SERVER,
-            Opening::Vote { .. } => OLDEST_VOTER,
-            Opening::Slots => OLDEST_NODE,
-        };
-        if (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) < (major, minor) {
-            let what = format!("the server's version is \"{}\"", version.escape_debug());
-            return Err(Error::new(ErrorKind::Unsupported, what)
-                .advice(format!("Redis {major}.{minor} or newer is needed")));
-        }
-        if mode_in(&text) == Some("sentinel") {
-            let what = format!("{} is a Sentinel, which keeps no locks", self.options.place());
-            return Err(
-                Error::new(ErrorKind::Invalid, what).advice("connect by redis+sentinel://HOST?master=NAME")
-            );
-        }
-        Ok(text)
-    }
-
-    pub(super) async fn subscribe(&mut self, channel: &[u8]) -> Result<()> {
-        self.send(&command(&[b"SUBSCRIBE", channel])).await?;
-        loop {
-            match self.receive().await? {
-                Value::Push(items) if items.first().and_then(Value::text) == Some(b"subscribe") => {
-                    return Ok(());
-                }
-                push @ Value::Push(_) => self.early.push(push),
-                reply => {
-                    needs(self.options, reply, "SUBSCRIBE")?;
-                    return Err(Error::new(ErrorKind::Internal, "SUBSCRIBE was answered by something else"));
-                }
-            }
-        }
-    }
-
-    /// That replicas can be asked: not all servers have WAIT.
-    async fn may_wait(&mut self) -> Result<()> {
-        match self.ask(&command(&[b"WAIT", b"0", b"1"])).await? {
-            Value::Error(text) if text.contains("unknown command") => Err(Error::new(
-                ErrorKind::Unsupported,
-                "the server has no WAIT, by which replicas acknowledge",
-            )
-            .advice("leave min_replicas out")),
-            answer => needs(self.options, answer, "WAIT").map(drop),
-        }
-    }
-
-    /// Raises the counter of tokens, and answers it.
-    async fn raise(&mut self, server: &Server) -> Result<u64> {
-        let (prefix, mut call) = (&self.options.prefix, Encoder::default());
-        RAISE.call(&mut call, 2, 1).word(&lock::counter(prefix)).word(&lock::counter_run(prefix));
-        call.word(server.to_string().as_bytes());
-        self.number(&RAISE, &call.into_bytes()).await
-    }
-
-    /// Tells a server that votes which one it is: after a start it may have forgotten what it granted.
-    async fn open_vote(&mut self, run_id: &str, silence: Duration, ahead: Duration) -> Result<u64> {
-        let (voter, mut call) = (lock::voter(&self.options.prefix), Encoder::default());
-        VOTE_OPEN.call(&mut call, 1, 3).word(&voter).word(run_id.as_bytes());
-        call.number(micros(silence)).number(micros(ahead));
-        let clock = self.number(&VOTE_OPEN, &call.into_bytes()).await?;
-        // So that it knows these scripts: what a server finds in its socket after it stood still must not lack the releases,
-        // and there may be no time for the first renewal to go twice.
-        let mut calls = Encoder::default();
-        VOTE_RELEASE.call_in_full(&mut calls, 1, 2).word(&voter).number(micros(ahead)).number(1);
-        VOTE_RENEW.call_in_full(&mut calls, 1, 0).word(&voter);
-        self.must("EVAL", &calls.into_bytes()).await?;
-        needs(self.options, self.receive().await?, "EVAL")?;
-        Ok(clock)
-    }
-
-    /// Calls a script that answers a number.
-    async fn number(&mut self, script: &Script, call: &[u8]) -> Result<u64> {
-        let mut answer = self.ask(call).await?;
-        if is_no_script(&answer) {
-            answer = self.ask(&script.in_full(call)).await?;
-        }
-        let answer = needs(self.options, answer, "EVALSHA")?;
-        answer
-            .text()
-            .and_then(|text| std::str::from_utf8(text).ok()?.parse().ok())
-            .filter(|floor| *floor < crate::Token::RAW_END)
-            .ok_or_else(|| {
-                Error::new(ErrorKind::Internal, format!("the script {} answered {answer:?}", script.name))
-            })
-    }
-}
-
-pub(super) fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
-    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
-}
-
-/// What a server is: `standalone`, `sentinel` or `cluster`. Valkey has another word for it.
-fn mode_in(info: &str) -> Option<&str> {
-    field(info, "redis_mode").or_else(|| field(info, "server_mode"))
-}
-
-/// The run id of a server, from what `INFO` answers: another one after each start. Some services do not tell it.
-pub(super) fn run_id_in(info: &str) -> String {
-    field(info, "run_id").unwrap_or_default().to_owned()
-}
-
-/// The reign of a server, from what `INFO replication` answers: another one after each start and each promotion.
-pub(super) fn reign_in(info: &str) -> Result<u64> {
-    let id = info.lines().find_map(|line| line.strip_prefix("master_replid:")?.get(..16));
-    let Some(id) = id.and_then(|id| u64::from_str_radix(id, 16).ok()) else {
-        let what = "INFO does not tell the id of the server's replication, on which tokens rest";
-        return Err(Error::new(ErrorKind::Unsupported, what));
-    };
-    // A replica names that of its primary, and has none itself.
-    Ok(if info.contains("role:master") { id } else { !id })
-}
-
-/// A server that throws keys away when it is full forgets who holds what, and nothing tells.
-fn warn_of_eviction(options: &Options, info: &str) {
-    let policy = field(info, "maxmemory_policy").unwrap_or("noeviction");
-    if policy != "noeviction" && field(info, "maxmemory").is_some_and(|limit| limit != "0") {
-        let server = options.place();
-        tracing::warn!(
-            server,
-            policy,
-            "it evicts held locks when it is full: set maxmemory-policy to noeviction"
-        );
-    }
-}
-
-fn hide(text: &str, credentials: Option<&Credentials>) -> String {
-    match credentials {
-        Some(it) if !it.password.is_empty() => text.replace(&it.password, "(hidden)"),
-        _ => text.to_owned(),
-    }
-}
-
-fn missing(what: &str, right: &str, refused: &str) -> Error {
-    Error::new(ErrorKind::Denied, format!("the user may not use {what}: {}", refused.escape_debug()))
-        .advice(format!("run ACL SETUSER <name> {right}"))
-}
-
-/// The right that a refusal is about: a pattern of keys or channels, or else the command itself.
-fn right(options: &Options, command: &str, refused: &str) -> String {
-    // A user's name may hold these words, too.
-    let about = ["access ", "publish to "].iter().find_map(|sign| refused.split_once(sign));
-    let refused = about.map_or("", |(_, about)| about);
-    if refused.contains("key") {
-        format!("~{}tenure:*", options.prefix)
-    } else if refused.contains("channel") {
-        format!("&{}tenure:*", options.prefix)
-    } else {
-        format!("+{}", command.to_lowercase())
-    }
-}
-
-/// What the script that tries all commands said.
-pub(super) fn probed(options: &Options, answer: Value) -> Result<()> {
-    let answer = needs(options, answer, "EVAL")?;
-    let said = answer.lossy();
-    let Some((command, refused)) = said.split_once(' ') else { return Ok(()) };
-    // What passes (memory, a replica, a server that cannot save) is no missing right.
-    let error = refusal(refused);
-    if error.kind() != ErrorKind::Denied {
-        return Err(error);
-    }
-    Err(missing(command, &right(options, command, refused), refused))
-}
-
-/// The answer to a command that the user must be allowed to use.
-pub(super) fn needs(options: &Options, answer: Value, command: &str) -> Result<Value> {
-    match answer {
-        Value::Error(text) if text.starts_with("NOPERM") => {
-            Err(missing(command, &right(options, command, &text), &text))
-        }
-        Value::Error(text) => Err(refusal(&text)),
-        answer => Ok(answer),
-    }
-}
-
-pub(super) fn micros(span: Duration) -> u64 {
-    u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
@@ -1124,28 +544,14 @@ mod tests {
         }
         let error = refusal("MOVED 3999 ::1:6381");
         assert_eq!(
-            Elsewhere::told_by(&error),
+            Elsewhere::cause_of(&error),
             Some(&Elsewhere::Moved { host: "::1".to_owned(), port: 6381 })
         );
         let error = refusal("TRYAGAIN Multiple keys request during rehashing of slot");
-        assert_eq!(Elsewhere::told_by(&error), Some(&Elsewhere::Soon));
-        assert_eq!(Elsewhere::told_by(&refusal("OOM command not allowed")), None);
+        assert_eq!(Elsewhere::cause_of(&error), Some(&Elsewhere::Soon));
+        assert_eq!(Elsewhere::cause_of(&refusal("OOM command not allowed")), None);
         let unknown = refusal("ERR something new");
         assert_eq!(unknown.kind(), ErrorKind::Internal);
         assert!(unknown.may_have_taken_effect());
-    }
-
-    /// The superuser, as whom tests may run, is never refused: so the system's answer is given.
-    #[test]
-    fn a_socket_that_may_not_be_opened_is_denied() {
-        let options = Options::from_url("redis+unix:///run/redis.sock").unwrap();
-        let path = Path::new("/run/redis.sock");
-        let error = no_socket(&options, path, io::Error::from(io::ErrorKind::PermissionDenied));
-        assert_eq!(error.kind(), ErrorKind::Denied);
-        assert_eq!(
-            error.to_string(),
-            "/run/redis.sock may not be opened: permission denied; \
-             let this user enter its folder and write to it (unixsocketperm)"
-        );
     }
 }

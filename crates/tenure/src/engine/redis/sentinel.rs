@@ -1,8 +1,8 @@
-//! Sentinels: who knows which server is the primary.
+//! Finding the primary through sentinels.
 //!
-//! All of them are asked at each connect, and the newest configuration counts: one that was cut off may still name a
-//! server that was replaced. Between connects each is listened to, so that a primary that was replaced is left though it
-//! still answers.
+//! Each connect queries all sentinels, and the newest configuration wins: a partitioned sentinel may still name a replaced
+//! server. Between connects the client subscribes to each sentinel, so that it leaves a replaced primary even if that still
+//! replies.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -12,21 +12,22 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::timeout;
 
 use super::client::Sockets;
+use super::handshake::{Dialog, needs};
 use super::options::Options;
-use super::resp::{Dialog, Value, command, needs};
+use super::resp::{Value, command};
 use crate::engine::credentials::{Ask, Credentials};
 use crate::engine::url::Url;
 use crate::error::{Error, ErrorKind, Result};
 
-/// How often a sentinel is asked that says nothing by itself: its message may be lost with the socket.
+/// How often a sentinel is polled while it sends nothing: a notification may be lost with the socket.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// Host and port.
-pub(super) type Place = (String, u16);
+pub(super) type Address = (String, u16);
 
-/// The sentinels of a URL, and how they call the primary.
+/// The sentinels of a URL, and their name for the primary.
 pub(super) struct Sentinels {
-    pub(super) places: Vec<Place>,
+    pub(super) addresses: Vec<Address>,
     pub(super) master: String,
     /// Their own login, not that of the servers.
     user: Option<String>,
@@ -38,16 +39,15 @@ pub(super) struct Sentinels {
 pub(super) struct Primary {
     pub(super) host: String,
     pub(super) port: u16,
-    /// The configuration that says so.
+    /// The epoch of the configuration that names it.
     pub(super) epoch: u64,
 }
 
 impl Sentinels {
-    /// Those that a URL names.
     pub(super) fn of(url: &Url) -> Result<Arc<Sentinels>> {
-        let said = |name| url.parameter(name).map(str::to_owned);
-        let (user, password) = (said("sentinel_user"), said("sentinel_password"));
-        let Some(master) = said("master").filter(|master| !master.is_empty()) else {
+        let parameter = |name| url.parameter(name).map(str::to_owned);
+        let (user, password) = (parameter("sentinel_user"), parameter("sentinel_password"));
+        let Some(master) = parameter("master").filter(|master| !master.is_empty()) else {
             let what = "the URL does not say which primary of the sentinels is meant";
             return Err(Error::new(ErrorKind::Invalid, what).advice("add master=NAME"));
         };
@@ -55,31 +55,31 @@ impl Sentinels {
             let what = "the URL names a user for the sentinels without a password";
             return Err(Error::new(ErrorKind::Invalid, what).advice("add sentinel_password=…"));
         }
-        Ok(Arc::new(Sentinels { places: url.servers(26379)?, master, user, password }))
+        Ok(Arc::new(Sentinels { addresses: url.servers(26379)?, master, user, password }))
     }
 
     pub(super) fn login(&self) -> Option<Credentials> {
         self.password.clone().map(|password| Credentials { user: self.user.clone(), password })
     }
 
-    /// How each is reached.
+    /// The options for connecting to each sentinel.
     fn each(&self, options: &Options) -> Vec<Options> {
         let login = self.login();
         let credentials: Ask = Arc::new(move || login.clone());
-        let at = |(host, port): &Place| Options {
+        let at = |(host, port): &Address| Options {
             host: host.clone(),
             port: *port,
             sentinels: None,
             credentials: credentials.clone(),
             ..options.clone()
         };
-        self.places.iter().map(at).collect()
+        self.addresses.iter().map(at).collect()
     }
 
-    /// Asks all, until most have named a primary or the time is over.
+    /// Queries all sentinels, until a majority has named a primary or the time is up.
     pub(super) async fn primary(&self, options: &Options, within: Duration) -> Result<Primary> {
         let sentinels = self.each(options);
-        let mut asked: FuturesUnordered<_> = sentinels.iter().map(|at| self.ask_anew(at)).collect();
+        let mut asked: FuturesUnordered<_> = sentinels.iter().map(|at| self.connect_and_query(at)).collect();
         let (mut named, mut trouble) = (Vec::new(), Vec::new());
         let asking = async {
             while named.len() <= sentinels.len() / 2
@@ -97,22 +97,22 @@ impl Sentinels {
         }
         let votes = |primary: &Primary| named.iter().filter(|other| *other == primary).count();
         let newest = named.iter().max_by_key(|primary| (primary.epoch, votes(primary)));
-        newest.cloned().ok_or_else(|| self.nobody_knows(&trouble))
+        newest.cloned().ok_or_else(|| self.no_primary(&trouble))
     }
 
-    fn nobody_knows(&self, trouble: &[Error]) -> Error {
+    fn no_primary(&self, trouble: &[Error]) -> Error {
         let passes = |error: &&Error| error.kind() == ErrorKind::Unavailable;
         let kind = match trouble.iter().find(passes).or(trouble.first()) {
             Some(error) => error.kind(),
             None => ErrorKind::Unavailable,
         };
-        let said: Vec<&str> = trouble.iter().map(Error::what).collect();
-        let what = format!("no sentinel names the primary \"{}\": {}", self.master, said.join(", "));
+        let messages: Vec<&str> = trouble.iter().map(Error::what).collect();
+        let what = format!("no sentinel names the primary \"{}\": {}", self.master, messages.join(", "));
         Error::new(kind, what).advice(match kind {
-            ErrorKind::Invalid if said.iter().any(|what| what.contains("does not speak as Redis")) => {
+            ErrorKind::Invalid if messages.iter().any(|what| what.contains("does not speak as Redis")) => {
                 "check hosts and ports, and whether the sentinels speak TLS"
             }
-            ErrorKind::Invalid if said.iter().any(|what| what.contains("is no sentinel")) => {
+            ErrorKind::Invalid if messages.iter().any(|what| what.contains("is no sentinel")) => {
                 "name the sentinels' ports, or write redis://"
             }
             ErrorKind::Invalid => "say master=NAME as the sentinels call it",
@@ -121,18 +121,18 @@ impl Sentinels {
         })
     }
 
-    async fn ask_anew(&self, at: &Options) -> Result<Primary> {
-        let asking = async { self.ask(&mut Dialog::open(at).await?).await };
-        // Not all messages say whose they are.
-        asking.await.map_err(|error| match error.what().contains(&at.place()) {
+    async fn connect_and_query(&self, at: &Options) -> Result<Primary> {
+        let asking = async { self.query(&mut Dialog::open(at).await?).await };
+        // Not every error names its sentinel.
+        asking.await.map_err(|error| match error.what().contains(&at.address()) {
             true => error,
-            false => error.prefixed(&format!("{}: ", at.place())),
+            false => error.prefixed(&format!("{}: ", at.address())),
         })
     }
 
-    /// The configuration is asked for first: an address that is newer than it does no harm.
-    async fn ask(&self, dialog: &mut Dialog<'_>) -> Result<Primary> {
-        let about = match dialog.ask(&command(&[b"SENTINEL", b"MASTER", self.master.as_bytes()])).await? {
+    /// The epoch is read first: an address that is newer than the epoch does no harm.
+    async fn query(&self, dialog: &mut Dialog<'_>) -> Result<Primary> {
+        let about = match dialog.request(&command(&[b"SENTINEL", b"MASTER", self.master.as_bytes()])).await? {
             Value::Error(text) if text.contains("No such master") => return self.unknown(dialog).await,
             Value::Error(text) if text.contains("unknown command") => {
                 return Err(Error::new(ErrorKind::Invalid, "this is no sentinel"));
@@ -154,9 +154,9 @@ impl Sentinels {
         }
     }
 
-    /// Nobody of that name: those that there are.
+    /// The error for an unknown primary, which lists the known ones.
     async fn unknown(&self, dialog: &mut Dialog<'_>) -> Result<Primary> {
-        let known = match dialog.ask(&command(&[b"SENTINEL", b"MASTERS"])).await? {
+        let known = match dialog.request(&command(&[b"SENTINEL", b"MASTERS"])).await? {
             Value::List(all) => all.iter().filter_map(|about| field(about, b"name")).collect(),
             _ => Vec::new(),
         };
@@ -167,7 +167,7 @@ impl Sentinels {
         Err(Error::new(ErrorKind::Invalid, what))
     }
 
-    /// Listens to each sentinel, until there are no sockets any more that could lead to a server.
+    /// Listens to each sentinel until the client's sockets are dropped.
     pub(super) async fn follow(self: Arc<Self>, options: Arc<Options>, sockets: Weak<Sockets>) {
         join_all(self.each(&options).iter().map(|at| self.listen(at, &sockets))).await;
     }
@@ -175,14 +175,14 @@ impl Sentinels {
     async fn listen(&self, at: &Options, sockets: &Weak<Sockets>) {
         while sockets.strong_count() > 0 {
             if let Err(error) = self.attend(at, sockets).await {
-                tracing::debug!(%error, "a sentinel is not heard");
+                tracing::debug!(%error, "listening to a sentinel failed");
             }
             tokio::time::sleep(LOOK_AGAIN).await;
         }
     }
 
     async fn attend(&self, at: &Options, sockets: &Weak<Sockets>) -> Result<()> {
-        let silent = |_| Error::new(ErrorKind::Unavailable, format!("{} is silent", at.place()));
+        let silent = |_| Error::new(ErrorKind::Unavailable, format!("{} is silent", at.address()));
         let opening = async {
             let mut dialog = Dialog::open(at).await?;
             dialog.subscribe(b"+switch-master").await?;
@@ -190,15 +190,15 @@ impl Sentinels {
         };
         let mut dialog = timeout(at.connect_limit, opening).await.map_err(silent)??;
         loop {
-            let primary = timeout(at.connect_limit, self.ask(&mut dialog)).await.map_err(silent)??;
+            let primary = timeout(at.connect_limit, self.query(&mut dialog)).await.map_err(silent)??;
             let Some(sockets) = sockets.upgrade() else { return Ok(()) };
             sockets.epoch_is(primary.epoch);
             drop(sockets);
-            // A message may be about another primary: whatever it says, it is asked.
+            // A notification may be about another primary, so it only triggers the next query.
             if dialog.early.drain(..).next().is_none()
-                && let Ok(heard) = timeout(LOOK_AGAIN, dialog.receive()).await
+                && let Ok(received) = timeout(LOOK_AGAIN, dialog.receive()).await
             {
-                heard?;
+                received?;
             }
         }
     }
@@ -208,7 +208,7 @@ fn text(value: &Value) -> Option<String> {
     value.text().map(|text| String::from_utf8_lossy(text).into_owned())
 }
 
-/// What stands behind a name.
+/// The value of a field in a map reply.
 fn field(about: &Value, name: &[u8]) -> Option<String> {
     let Value::List(items) = about else { return None };
     items.chunks_exact(2).find(|pair| pair[0].text() == Some(name)).and_then(|pair| text(&pair[1]))

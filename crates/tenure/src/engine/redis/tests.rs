@@ -16,7 +16,7 @@ use super::*;
 use crate::engine::Woken;
 
 const TERM: Duration = Duration::from_secs(30);
-/// After so long something hangs: no test is judged by a stopwatch.
+/// A test that waits this long hangs: no test is judged by a stopwatch.
 const HANG: Duration = Duration::from_secs(60);
 
 async fn client(server: &Server) -> Redis {
@@ -82,7 +82,7 @@ async fn a_free_key_is_taken_with_a_number_and_given_back() {
     let key = key("orders/42");
     let first = claim(&key, 1, true);
     let grant = granted(redis.claim(&first).await.unwrap());
-    assert!(grant.made && grant.term == TERM && grant.raw > redis.commands.floor());
+    assert!(grant.made && grant.term == TERM && grant.raw > redis.commands.minimum());
 
     let mut raw = server.raw();
     let value = raw.text(&["GET", "orders/42"]);

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::net::TcpStream;
 
-use self::nodes::{Node, Nodes, Place};
+use self::nodes::{Address, Node, Nodes};
 use super::options::{Opening, Options as ServerOptions, invalid};
 use super::resp::Elsewhere;
 use crate::background::Background;
@@ -23,15 +23,15 @@ use crate::key::Key;
 use crate::promises::Promises;
 
 const ENGINE: &str = "cluster";
-/// How often a renewal follows a slot to another node. The renewer asks again in any case.
+/// How often a renewal follows a slot to another node. The renewer retries in any case.
 const RENEWAL_ROUNDS: usize = 3;
 
-/// How its URLs are written.
+/// The engine's URL forms.
 pub(in crate::engine) const URLS: &[&str] =
     &["redis+cluster://[USER:PASSWORD@]HOST[:PORT][,HOST[:PORT]…]", "rediss+cluster://… (over TLS)"];
 
-/// Connects to the cluster of a URL: `redis+cluster://` or `rediss+cluster://[user:password@]host[:port][,host[:port]…]`, where one node that
-/// answers is enough, with `?prefix=…`, `max_ttl=…` and, for a private certificate authority, `ca=PATH`.
+/// Connects to the cluster of a URL: `redis+cluster://` or `rediss+cluster://[user:password@]host[:port][,host[:port]…]`, with
+/// `?prefix=…`, `max_ttl=…` and, for a private certificate authority, `ca=PATH`. One reachable node is enough.
 ///
 /// # Errors
 /// `Invalid` for a bad URL, or for a server that is no node of a cluster; `Denied` for a wrong password or a missing right, which
@@ -57,7 +57,7 @@ pub(in crate::engine) fn promises() -> Promises {
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Options {
-    seeds: Vec<Place>,
+    seeds: Vec<Address>,
     /// The same for all nodes, but for host and port.
     node: ServerOptions,
 }
@@ -67,7 +67,7 @@ impl Options {
     /// `rediss+cluster:` and `ca=…`.
     fn from_url(text: &str) -> Result<Options> {
         let nodes = ServerOptions::each(&ServerOptions::url(text, &["redis+cluster", "rediss+cluster"])?)?;
-        let seeds = nodes.iter().map(|node| Place { host: node.host.clone(), port: node.port }).collect();
+        let seeds = nodes.iter().map(|node| Address { host: node.host.clone(), port: node.port }).collect();
         let node = ServerOptions { opening: Opening::Slots, ..nodes[0].clone() };
         if node.database != 0 {
             return Err(invalid("a cluster has no databases").advice("take the number out of the URL"));
@@ -75,14 +75,14 @@ impl Options {
         Ok(Options { seeds, node })
     }
 
-    /// Asks for user and password at each connect, so that they may change.
+    /// Calls `ask` for user and password at each connect, so that they may change.
     pub fn credentials(mut self, ask: impl Fn() -> Option<Credentials> + Send + Sync + 'static) -> Options {
         self.node = self.node.credentials(ask);
         self
     }
 
-    /// Opens each socket as `dial` does, given the host and port that the URL or the cluster names: for a cluster that tells
-    /// addresses which cannot be reached from here. As [`dialer`](ServerOptions::dialer) of one server.
+    /// Opens each socket with `dial`, which gets the host and port that the URL or the cluster names: for a cluster that reports
+    /// addresses which cannot be reached from here. See [`dialer`](ServerOptions::dialer) of one server.
     pub fn dialer<F>(mut self, dial: impl Fn(String, u16) -> F + Send + Sync + 'static) -> Options
     where
         F: Future<Output = io::Result<TcpStream>> + Send + 'static,
@@ -100,7 +100,7 @@ impl Options {
         Ok(self)
     }
 
-    /// How long a request may take, with all redirections, or a connect: two seconds unless said.
+    /// How long a request, with all redirections, or a connect may take: two seconds by default.
     pub fn request_limit(mut self, limit: Duration) -> Options {
         self.node = self.node.request_limit(limit);
         self
@@ -115,7 +115,7 @@ impl Options {
         let asking = nodes.clone();
         // On the client's thread: timers and connections belong there.
         let connecting = background.requests().spawn(async move {
-            asking.learn(asking.ask_for_map().await?);
+            asking.learn(asking.fetch_map().await?);
             asking.probe().await
         });
         let connected = connecting.await.unwrap_or_else(|_| Err(super::client::closed()));
@@ -144,23 +144,23 @@ impl Cluster {
         Options::from_url(url).map_err(|error| error.operation("connect").engine(ENGINE))
     }
 
-    /// Asks about a key at the node that has it.
-    async fn ask<'a, T, F>(&'a self, key: &Key, ask: impl Fn(Arc<Node>) -> F) -> Result<T>
+    /// Sends a request to the node that has the key.
+    async fn request<'a, T, F>(&'a self, key: &Key, request: impl Fn(Arc<Node>) -> F) -> Result<T>
     where
         F: Future<Output = Result<T>> + 'a,
     {
-        self.nodes.ask(self.nodes.slot(key)?, ask).await
+        self.nodes.request(self.nodes.slot(key)?, request).await
     }
 
-    /// Renews at each node what it has. A node that is silent must not cost the leases of the others: it is waited for
-    /// no longer than the shortest of them can bear.
+    /// Renews each stake on its node. A silent node must not cost the leases on other nodes, so the wait is limited by the
+    /// shortest term.
     async fn renew_round(&self, stakes: &[Stake], which: &[usize], answers: &mut [Option<Renewed>]) {
         let mut groups: Vec<(Arc<Node>, Vec<usize>)> = Vec::new();
         for &at in which {
             let node = self.nodes.slot(&stakes[at].key).and_then(|slot| self.nodes.of_slot(slot));
             match node {
                 Err(error) => answers[at] = Some(Renewed::Unknown(error)),
-                Ok(node) => match groups.iter_mut().find(|(other, _)| other.place == node.place) {
+                Ok(node) => match groups.iter_mut().find(|(other, _)| other.address == node.address) {
                     Some((_, group)) => group.push(at),
                     None => groups.push((node, vec![at])),
                 },
@@ -175,7 +175,7 @@ impl Cluster {
             let renewed = tokio::select! {
                 biased;
                 renewed = node.renew(&some) => renewed,
-                () = background.sleep_until(over) => some.iter().map(|_| Renewed::Unknown(silent(&node.place))).collect(),
+                () = background.sleep_until(over) => some.iter().map(|_| Renewed::Unknown(silent(&node.address))).collect(),
             };
             (group, renewed)
         });
@@ -186,13 +186,13 @@ impl Cluster {
         }
     }
 
-    /// Those of a round that have to be asked elsewhere.
+    /// The stakes of a round that were redirected to another node.
     fn moved(&self, stakes: &[Stake], which: &[usize], answers: &[Option<Renewed>]) -> Vec<usize> {
         let (mut moved, mut is_sound) = (Vec::new(), true);
         for &at in which {
             let Some(Renewed::Unknown(error)) = &answers[at] else { continue };
             is_sound = false;
-            if let Some(Elsewhere::Moved { host, port }) = Elsewhere::told_by(error)
+            if let Some(Elsewhere::Moved { host, port }) = Elsewhere::cause_of(error)
                 && let Ok(slot) = self.nodes.slot(&stakes[at].key)
             {
                 self.nodes.follow(slot, host, *port);
@@ -210,8 +210,8 @@ fn no_cursor() -> Error {
     Error::new(ErrorKind::Invalid, "this cursor is not one of this engine")
 }
 
-fn silent(place: &Place) -> Error {
-    Error::new(ErrorKind::Unavailable, format!("{place} does not answer")).maybe()
+fn silent(address: &Address) -> Error {
+    Error::new(ErrorKind::Unavailable, format!("{address} does not answer")).maybe()
 }
 
 impl driver::Driver for Cluster {
@@ -220,7 +220,7 @@ impl driver::Driver for Cluster {
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        self.ask(&claim.key, |node| async move {
+        self.request(&claim.key, |node| async move {
             node.ready().await?;
             node.redis.claim(claim).await
         })
@@ -246,40 +246,40 @@ impl driver::Driver for Cluster {
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        self.ask(&stake.key, |node| async move { node.redis.note(stake, record).await }).await
+        self.request(&stake.key, |node| async move { node.redis.note(stake, record).await }).await
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        self.ask(key, |node| async move { node.redis.look(key).await }).await
+        self.request(key, |node| async move { node.redis.look(key).await }).await
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        let places = self.nodes.places();
-        // `<place>/<cursor there>`: all nodes in one order.
+        let addresses = self.nodes.addresses();
+        // `<address>/<that node's cursor>`: the nodes are scanned in sorted order.
         let (at, cursor) = match &after {
             None => (0, "0"),
             Some(Cursor(text)) => {
-                let (place, cursor) = text.rsplit_once('/').ok_or_else(no_cursor)?;
-                let (host, port) = place.rsplit_once(':').ok_or_else(no_cursor)?;
-                let place = Place { host: host.to_owned(), port: port.parse().map_err(|_| no_cursor())? };
-                // One that has left is over.
-                match places.binary_search(&place) {
+                let (address, cursor) = text.rsplit_once('/').ok_or_else(no_cursor)?;
+                let (host, port) = address.rsplit_once(':').ok_or_else(no_cursor)?;
+                let address = Address { host: host.to_owned(), port: port.parse().map_err(|_| no_cursor())? };
+                // A node that has left is skipped.
+                match addresses.binary_search(&address) {
                     Ok(at) => (at, cursor),
                     Err(next) => (next, "0"),
                 }
             }
         };
-        let Some(place) = places.get(at) else { return Ok(Page { keys: Vec::new(), next: None }) };
-        let page = self.nodes.at(place).redis.list(starts_with, Some(Cursor(cursor.to_owned()))).await?;
+        let Some(address) = addresses.get(at) else { return Ok(Page { keys: Vec::new(), next: None }) };
+        let page = self.nodes.at(address).redis.list(starts_with, Some(Cursor(cursor.to_owned()))).await?;
         let next = match page.next {
-            Some(Cursor(cursor)) => Some(Cursor(format!("{place}/{cursor}"))),
-            None => places.get(at + 1).map(|next| Cursor(format!("{next}/0"))),
+            Some(Cursor(cursor)) => Some(Cursor(format!("{address}/{cursor}"))),
+            None => addresses.get(at + 1).map(|next| Cursor(format!("{next}/0"))),
         };
         Ok(Page { keys: page.keys, next })
     }
 
     async fn time(&self, key: &Key) -> Result<Duration> {
-        self.ask(key, |node| async move { node.redis.time(key).await }).await
+        self.request(key, |node| async move { node.redis.time(key).await }).await
     }
 }
 
@@ -293,7 +293,7 @@ mod tests {
             "redis+cluster://u:p%2Cw@a,b:7000,[::1]:7001?prefix=app:&max_ttl=1h&min_replicas=1",
         )
         .unwrap();
-        let seeds: Vec<String> = options.seeds.iter().map(Place::to_string).collect();
+        let seeds: Vec<String> = options.seeds.iter().map(Address::to_string).collect();
         assert_eq!(seeds, ["a:6379", "b:7000", "::1:7001"]);
         assert_eq!((options.node.prefix.as_str(), options.node.min_replicas), ("app:", 1));
         assert_eq!(options.node.longest_term, Duration::from_secs(3600));

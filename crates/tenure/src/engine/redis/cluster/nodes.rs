@@ -1,7 +1,7 @@
 //! Finding the node that has a key, while slots move and nodes fail.
 //!
-//! A slot that is on its way to another node takes no requests about several names of which some do not exist, as ours
-//! are: the servers answer `ASK` or `TRYAGAIN` until it has arrived. So whoever meets that waits a little and asks again.
+//! A migrating slot refuses requests with several keys of which some do not exist, as ours are: the servers reply `ASK` or
+//! `TRYAGAIN` until the migration ends. The client then pauses and retries.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -16,36 +16,37 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use crate::background::Background;
 use crate::engine::mailboxes::{self, Mailboxes};
 use crate::engine::redis::client::{Connection, Request};
+use crate::engine::redis::handshake::{probed, repl_id_in};
 use crate::engine::redis::lock::{self, Names, SLOTS};
 use crate::engine::redis::options::Options;
-use crate::engine::redis::resp::{Elsewhere, Value, command, probed, refusal, reign_in, unexpected};
+use crate::engine::redis::resp::{Elsewhere, Value, command, refusal, unexpected};
 use crate::engine::redis::{Redis, Scope};
 use crate::engine::{Engine as _, Mode, Released, Renewed, Stake};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 use crate::time::Moment;
 
-/// How long to wait before asking again, first and at most.
+/// The first and the longest pause before a retry.
 const PAUSES: std::ops::Range<Duration> = Duration::from_millis(10)..Duration::from_millis(200);
-/// After how long without an answer it is looked up whether another node has taken the place of the one that was asked.
+/// How long a request waits for its reply before the client checks whether the node was replaced.
 const SILENCE: Duration = Duration::from_millis(200);
-/// How often the map is asked for at most.
+/// The shortest interval between requests for the map.
 const MAP_EVERY: Duration = Duration::from_millis(100);
-/// How much later the next node is asked for the map, where one does not answer.
+/// The delay before the next node is asked for the map, if one does not reply.
 const NEXT_NODE: Duration = Duration::from_millis(50);
-/// How long a map counts against one with a smaller epoch.
+/// How long a map takes precedence over one with a smaller epoch.
 const EPOCH_HOLDS: Duration = Duration::from_secs(10);
 
 /// The nodes of a cluster.
 pub(super) struct Nodes {
     pub(super) options: Options,
     pub(super) background: Background,
-    seeds: Vec<Place>,
-    /// Whose channels they are on which this client is told of its keys.
+    seeds: Vec<Address>,
+    /// The id in the names of this client's notification channels.
     client: Owner,
     pub(super) mailboxes: Arc<Mailboxes>,
     known: Mutex<Known>,
-    /// When the map was last asked for; locked while it is.
+    /// When the map was last requested; locked during that request.
     asked: tokio::sync::Mutex<Moment>,
     /// Which node is asked first the next time.
     turn: AtomicUsize,
@@ -55,11 +56,11 @@ pub(super) struct Nodes {
 struct Known {
     map: Map,
     learned: Moment,
-    nodes: HashMap<Place, Arc<Node>>,
+    nodes: HashMap<Address, Arc<Node>>,
 }
 
 impl Nodes {
-    pub(super) fn new(seeds: Vec<Place>, options: Options, background: &Background) -> Arc<Nodes> {
+    pub(super) fn new(seeds: Vec<Address>, options: Options, background: &Background) -> Arc<Nodes> {
         Arc::new_cyclic(|nodes| Nodes {
             mailboxes: Arc::new(Mailboxes::new(&options.prefix, hand_back(nodes.clone(), background))),
             options,
@@ -80,40 +81,46 @@ impl Nodes {
         Ok(Names::new(&self.options.prefix, key)?.slot())
     }
 
-    /// The node at a place, with connections from now on if there were none.
-    pub(super) fn at(&self, place: &Place) -> Arc<Node> {
-        self.node(&mut self.lock(), place)
+    /// The node at an address; created if it is new.
+    pub(super) fn at(&self, address: &Address) -> Arc<Node> {
+        self.node(&mut self.lock(), address)
     }
 
-    fn node(&self, known: &mut Known, place: &Place) -> Arc<Node> {
-        if let Some(node) = known.nodes.get(place) {
+    fn node(&self, known: &mut Known, address: &Address) -> Arc<Node> {
+        if let Some(node) = known.nodes.get(address) {
             return node.clone();
         }
         // Nodes name each other by addresses, and may show a certificate for their own name, or for that of the cluster.
-        let aliases = known.map.names.get(place).into_iter().chain(self.seeds.iter().map(|seed| &seed.host));
+        let aliases =
+            known.map.names.get(address).into_iter().chain(self.seeds.iter().map(|seed| &seed.host));
         let options = Options { aliases: aliases.cloned().collect(), ..self.options.clone() };
-        let node = Arc::new(Node::new(place, &options, self.client, &self.mailboxes, &self.background));
-        known.nodes.insert(place.clone(), node.clone());
+        let node = Arc::new(Node::new(address, &options, self.client, &self.mailboxes, &self.background));
+        known.nodes.insert(address.clone(), node.clone());
         node
     }
 
     /// The node that has a slot, as far as is known.
     pub(super) fn of_slot(&self, slot: u16) -> Result<Arc<Node>> {
         let known = &mut *self.lock();
-        let Some(place) = known.map.place_of(slot).cloned() else {
+        let Some(address) = known.map.address_of(slot).cloned() else {
             let what = format!("no node has slot {slot}");
             return Err(Error::new(ErrorKind::Unavailable, what).source_error(Elsewhere::Soon));
         };
-        Ok(self.node(known, &place))
+        Ok(self.node(known, &address))
     }
 
     /// All nodes that have slots.
-    pub(super) fn places(&self) -> Vec<Place> {
-        self.lock().map.places()
+    pub(super) fn addresses(&self) -> Vec<Address> {
+        self.lock().map.addresses()
     }
 
-    /// Asks the node that has a slot, and goes where it says. What may have taken effect is asked again as the same owner.
-    pub(super) async fn ask<T, F>(self: &Arc<Self>, slot: u16, ask: impl Fn(Arc<Node>) -> F) -> Result<T>
+    /// Sends a request to the slot's node and follows redirections. A request that may have taken effect is retried as the same
+    /// owner.
+    pub(super) async fn request<T, F>(
+        self: &Arc<Self>,
+        slot: u16,
+        request: impl Fn(Arc<Node>) -> F,
+    ) -> Result<T>
     where
         F: Future<Output = Result<T>>,
     {
@@ -121,7 +128,7 @@ impl Nodes {
         let (mut pause, mut maybe, mut moved) = (PAUSES.start, false, false);
         loop {
             let answer = match self.of_slot(slot) {
-                Ok(node) => self.watch(slot, ask(node)).await,
+                Ok(node) => self.watch(slot, request(node)).await,
                 Err(error) => Err(error),
             };
             let error = match answer {
@@ -130,15 +137,15 @@ impl Nodes {
             };
             maybe |= error.may_have_taken_effect();
             let error = if maybe { error.maybe() } else { error };
-            let follows = match Elsewhere::told_by(&error) {
+            let follows = match Elsewhere::cause_of(&error) {
                 None => return Err(error),
                 Some(Elsewhere::Soon) => false,
                 Some(Elsewhere::Moved { host, port }) => self.follow(slot, host, *port) && !moved,
             };
-            // It is rarely alone.
+            // A slot rarely moves alone.
             self.look_up_meanwhile();
             if follows {
-                // Once. If that one knows better, they do not agree yet.
+                // Only once without a pause: a second redirection means that the nodes do not agree yet.
                 moved = true;
                 continue;
             }
@@ -157,23 +164,23 @@ impl Nodes {
             node.ready().await?;
             node.redis.release(stake).await
         };
-        self.ask(self.slot(&stake.key)?, release).await
+        self.request(self.slot(&stake.key)?, release).await
     }
 
-    /// Tries all that is needed, at one node: the users of the others should have the same rights.
+    /// Checks the user's rights on one node: they should be the same on the others.
     pub(super) async fn probe(self: &Arc<Self>) -> Result<()> {
         let slot = lock::slot_of_probe(&self.options.prefix);
-        self.ask(slot, |node| async move { node.probe().await }).await
+        self.request(slot, |node| async move { node.probe().await }).await
     }
 
-    /// Notes where a slot is said to be. Whether that is news.
+    /// Records a redirection. Returns whether the slot's address changed.
     pub(super) fn follow(&self, slot: u16, host: &str, port: u16) -> bool {
         let mut known = self.lock();
-        let before = known.map.place_of(slot).filter(|_| host != "?").cloned();
+        let before = known.map.address_of(slot).filter(|_| host != "?").cloned();
         let Some(before) = before else { return false };
-        let place = before.named_by(host, port);
-        known.map.learn(slot, &place);
-        place != before
+        let address = before.named_by(host, port);
+        known.map.learn(slot, &address);
+        address != before
     }
 
     pub(super) fn look_up_meanwhile(self: &Arc<Self>) {
@@ -181,7 +188,7 @@ impl Nodes {
         self.background.requests().spawn(async move { nodes.look_up().await });
     }
 
-    /// Waits for an answer, and looks now and then whether it can still come: a node that left lets its callers go.
+    /// Waits for a reply and refreshes the map meanwhile: requests to a node that has left the map fail.
     async fn watch<T>(&self, slot: u16, answer: impl Future<Output = Result<T>>) -> Result<T> {
         let mut answer = pin!(answer);
         loop {
@@ -199,7 +206,7 @@ impl Nodes {
         }
     }
 
-    /// Asks for the map, unless that is done already or was just done.
+    /// Refreshes the map, unless a refresh is running or has just run.
     pub(super) async fn look_up(&self) {
         let now = self.background.now();
         let Ok(mut asked) = self.asked.try_lock() else { return };
@@ -207,31 +214,32 @@ impl Nodes {
             return;
         }
         *asked = now;
-        match self.ask_for_map().await {
+        match self.fetch_map().await {
             Ok(map) => self.learn(map),
             Err(error) => tracing::debug!(%error, "no node tells who has which slot"),
         }
     }
 
     /// Asks one node after another for the map, without waiting long for any.
-    pub(super) async fn ask_for_map(&self) -> Result<Map> {
-        let mut places = self.places();
-        let others: Vec<Place> = self.seeds.iter().filter(|seed| !places.contains(seed)).cloned().collect();
-        let first = self.turn.fetch_add(1, Ordering::Relaxed) % places.len().max(1);
-        places.rotate_left(first);
-        places.extend(others);
+    pub(super) async fn fetch_map(&self) -> Result<Map> {
+        let mut addresses = self.addresses();
+        let others: Vec<Address> =
+            self.seeds.iter().filter(|seed| !addresses.contains(seed)).cloned().collect();
+        let first = self.turn.fetch_add(1, Ordering::Relaxed) % addresses.len().max(1);
+        addresses.rotate_left(first);
+        addresses.extend(others);
         let mut asked: FuturesUnordered<_> = (0..)
-            .zip(places)
-            .map(|(number, place)| async move {
+            .zip(addresses)
+            .map(|(number, address)| async move {
                 self.background.sleep_until(self.background.now() + NEXT_NODE * number).await;
-                self.at(&place).map().await
+                self.at(&address).map().await
             })
             .collect();
         let mut trouble: Option<Error> = None;
         while let Some(answer) = asked.next().await {
             match answer {
                 Ok(map) => return Ok(map),
-                // A wrong password says more than a node that is away.
+                // A wrong password is more informative than an unreachable node.
                 Err(error) if error.kind() != ErrorKind::Unavailable => trouble = Some(error),
                 Err(error) => trouble = trouble.or(Some(error)),
             }
@@ -246,14 +254,14 @@ impl Nodes {
             if map.epoch < known.map.epoch && now.since(known.learned) < EPOCH_HOLDS {
                 return;
             }
-            let places: HashSet<Place> = map.places().into_iter().collect();
+            let addresses: HashSet<Address> = map.addresses().into_iter().collect();
             (known.map, known.learned) = (map, now);
-            let left: Vec<Place> =
-                known.nodes.keys().filter(|place| !places.contains(place)).cloned().collect();
-            left.iter().filter_map(|place| known.nodes.remove(place)).collect()
+            let left: Vec<Address> =
+                known.nodes.keys().filter(|address| !addresses.contains(address)).cloned().collect();
+            left.iter().filter_map(|address| known.nodes.remove(address)).collect()
         };
         if left.iter().filter(|node| node.leave()).count() > 0 {
-            // Those who wait there find their places at another node.
+            // The waiters of those nodes find their queue entries on another node.
             self.mailboxes.ask_all();
         }
     }
@@ -267,7 +275,7 @@ fn given_up(slot: u16, error: &Error, limit: Duration) -> Error {
     if error.may_have_taken_effect() { given_up.maybe() } else { given_up }
 }
 
-/// How a hold that nobody waits for is given back: at the node that has it by now.
+/// Releases a grant that has no waiter, on the node that has the key by now.
 fn hand_back(nodes: Weak<Nodes>, background: &Background) -> mailboxes::HandBack {
     let runtime = background.requests().clone();
     Box::new(move |(key, owner)| {
@@ -282,62 +290,62 @@ fn hand_back(nodes: Weak<Nodes>, background: &Background) -> mailboxes::HandBack
     })
 }
 
-/// A node. Its connections are made when something is asked.
+/// A node. Its connections are opened at the first request.
 pub(super) struct Node {
-    pub(super) place: Place,
+    pub(super) address: Address,
     pub(super) redis: Redis,
     options: Arc<Options>,
 }
 
 impl Node {
     pub(super) fn new(
-        place: &Place,
+        address: &Address,
         options: &Options,
         client: Owner,
         mailboxes: &Arc<Mailboxes>,
         background: &Background,
     ) -> Node {
-        let options = Arc::new(Options { host: place.host.clone(), port: place.port, ..options.clone() });
+        let options = Arc::new(Options { host: address.host.clone(), port: address.port, ..options.clone() });
         let commands = Connection::new(&options, background.is_on_the_callers_thread());
         let (scope, first) = (Scope::Slots { client }, [None, None, None]);
         let redis = Redis::start(&options, scope, commands, mailboxes.clone(), background, first);
-        Node { place: place.clone(), redis, options }
+        Node { address: address.clone(), redis, options }
     }
 
-    /// Another node has taken its place: whoever waits for an answer is told. Whether somebody may wait for a message.
+    /// Fails pending requests because another node replaced this one. Returns whether a waiter may expect a notification here.
     pub(super) fn leave(&self) -> bool {
         self.redis.commands.leave();
         self.redis.renewals.leave();
-        !self.redis.commands.lock().heard.is_empty()
+        !self.redis.commands.lock().subscribed.is_empty()
     }
 
-    /// Who has which slot, as far as this node knows.
+    /// The slot map, as far as this node knows it.
     pub(super) async fn map(&self) -> Result<Map> {
-        let questions = [command(&[b"CLUSTER", b"INFO"]), command(&[b"CLUSTER", b"SLOTS"])].concat();
-        Map::read(&self.redis.commands.ask(Request::plain(questions, 2)).await?, &self.place)
+        let commands = [command(&[b"CLUSTER", b"INFO"]), command(&[b"CLUSTER", b"SLOTS"])].concat();
+        Map::read(&self.redis.commands.request(Request::plain(commands, 2)).await?, &self.address)
     }
 
-    /// Ready for claims: there is a socket, and its reign is known.
+    /// Prepares for claims: opens a socket and gets the replication id.
     pub(super) async fn ready(&self) -> Result<()> {
-        let is_new = self.redis.renewals.lock().reign.is_none();
+        let is_new = self.redis.renewals.lock().repl_id.is_none();
         if is_new {
-            // So that it is there when the first renewal is due.
+            // Opens the renewal socket before the first renewal is due.
             self.redis.renewals.send(ping())?;
         }
-        know_reign(&self.redis.commands).await
+        ensure_repl_id(&self.redis.commands).await
     }
 
-    /// Renews, and refreshes places.
+    /// Renews holds and refreshes queue entries.
     pub(super) async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
         self.listen_for(stakes).await;
-        match know_reign(&self.redis.renewals).await {
+        match ensure_repl_id(&self.redis.renewals).await {
             Ok(()) => self.redis.renew(stakes).await,
             Err(error) => stakes.iter().map(|_| Renewed::Unknown(error.clone())).collect(),
         }
     }
 
-    /// Listens for those who wait, before their places are refreshed here: the slot may have come from another node. Holds
-    /// are not kept waiting for long by that; a place that nobody can be told at is passed over, and claims anew.
+    /// Subscribes for waiters before their entries are refreshed here: the slot may have come from another node. The wait is
+    /// short, so as not to delay renewals; a waiter that cannot be notified is skipped, and claims again.
     async fn listen_for(&self, stakes: &[Stake]) {
         let Scope::Slots { client } = self.redis.scope else { return };
         let (prefix, commands) = (&self.redis.prefix, &self.redis.commands);
@@ -347,7 +355,7 @@ impl Node {
             .filter_map(|stake| Some(Names::new(prefix, &stake.key).ok()?.slot()))
             .filter(|slot| {
                 let channel = lock::slot_channel(prefix, *slot, client);
-                !commands.lock().heard.contains(&channel)
+                !commands.lock().subscribed.contains(&channel)
             })
             .collect();
         if slots.is_empty() {
@@ -364,15 +372,15 @@ impl Node {
         }
     }
 
-    /// Tries all that is needed, so that a missing right is named when the client connects.
+    /// Tries every command that is needed, so that a missing right is reported at connect.
     pub(super) async fn probe(&self) -> Result<()> {
         let Scope::Slots { client } = self.redis.scope else { return Ok(()) };
         let prefix = &self.redis.prefix;
         let slot = lock::slot_of_probe(prefix);
         // Nothing is kept under this name.
-        let nothing = lock::reign_name(prefix, slot, 0);
+        let nothing = lock::repl_id_name(prefix, slot, 0);
         let probe = lock::probe(prefix, &[&nothing, &nothing], &lock::slot_channel(prefix, slot, client));
-        probed(&self.options, self.redis.commands.ask_one(Request::plain(probe, 1)).await?)?;
+        probed(&self.options, self.redis.commands.request_one(Request::plain(probe, 1)).await?)?;
         self.redis.listen(slot).await.map(drop)
     }
 }
@@ -381,60 +389,60 @@ fn ping() -> Request {
     Request::plain(command(&[b"PING"]), 1)
 }
 
-async fn know_reign(connection: &Connection) -> Result<()> {
+async fn ensure_repl_id(connection: &Connection) -> Result<()> {
     let (is_new, sockets) = {
         let pipeline = connection.lock();
-        (pipeline.reign.is_none(), pipeline.sockets)
+        (pipeline.repl_id.is_none(), pipeline.sockets)
     };
     if is_new {
-        // A new socket knows it from the beginning.
-        return connection.ask_one(ping()).await.map(drop);
+        // A new socket gets the replication id in its handshake.
+        return connection.request_one(ping()).await.map(drop);
     }
-    let is_due = connection.lock().is_reign_due();
+    let is_due = connection.lock().is_identity_check_due();
     if is_due {
         let info = connection.info("replication").await?;
-        let reign = reign_in(&info)?;
-        connection.lock().begin_reign(reign, sockets);
+        let repl_id = repl_id_in(&info)?;
+        connection.lock().set_repl_id(repl_id, sockets);
     }
     Ok(())
 }
 
 /// Where a node listens.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct Place {
+pub(super) struct Address {
     pub(super) host: String,
     pub(super) port: u16,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.host, self.port)
     }
 }
 
-impl Place {
-    /// The place that a node names. Where it leaves out the host, that is its own.
-    pub(super) fn named_by(&self, host: &str, port: u16) -> Place {
+impl Address {
+    /// An address that the node at this address reports. An empty host means the node's own.
+    pub(super) fn named_by(&self, host: &str, port: u16) -> Address {
         let host = if host.is_empty() { &self.host } else { host };
-        Place { host: host.to_owned(), port }
+        Address { host: host.to_owned(), port }
     }
 }
 
-/// Who has the slots.
+/// Which node has each slot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Map {
-    /// Grows with each election: what a node says that was cut off has a smaller one.
+    /// Grows with each election, so a partitioned node reports a smaller one.
     pub(super) epoch: u64,
-    places: Vec<Place>,
-    /// How nodes are called beside that.
-    names: HashMap<Place, String>,
-    /// For each slot the number of its place, counted from one; 0 where nobody has it.
+    addresses: Vec<Address>,
+    /// The host names of the nodes that have one.
+    names: HashMap<Address, String>,
+    /// For each slot the index of its address, counted from one; 0 if it is unassigned.
     slots: Vec<u16>,
 }
 
 impl Map {
-    /// Reads what a node said to `CLUSTER INFO` and `CLUSTER SLOTS`.
-    fn read(replies: &[Value], asked: &Place) -> Result<Map> {
+    /// Parses the replies to `CLUSTER INFO` and `CLUSTER SLOTS`.
+    fn read(replies: &[Value], asked: &Address) -> Result<Map> {
         let (info, ranges) = match replies {
             [Value::Error(text), ..] | [_, Value::Error(text)]
                 if text.contains("cluster support disabled") =>
@@ -464,43 +472,44 @@ impl Map {
             let (Some(first), Some(last), Some(port)) = (number(first), number(last), number(port)) else {
                 return Err(unexpected(replies));
             };
-            // One that has no name where names are preferred.
+            // `?` is a node without a host name in a cluster that prefers host names.
             let host = if host.text() == Some(b"?") { more(b"ip").unwrap_or_default() } else { host.lossy() };
-            let place = asked.named_by(&host, port);
+            let address = asked.named_by(&host, port);
             if let Some(name) = more(b"hostname").filter(|name| !name.is_empty()) {
-                map.names.insert(place.clone(), name);
+                map.names.insert(address.clone(), name);
             }
-            (first..=last.min(SLOTS - 1)).for_each(|slot| map.learn(slot, &place));
+            (first..=last.min(SLOTS - 1)).for_each(|slot| map.learn(slot, &address));
         }
-        if map.places.is_empty() {
+        if map.addresses.is_empty() {
             return Err(Error::new(ErrorKind::Unavailable, format!("{asked} knows no node that has slots")));
         }
         Ok(map)
     }
 
-    /// Notes who has a slot.
-    fn learn(&mut self, slot: u16, place: &Place) {
-        let known = self.places.iter().position(|known| known == place);
+    fn learn(&mut self, slot: u16, address: &Address) {
+        let known = self.addresses.iter().position(|known| known == address);
         let at = known.unwrap_or_else(|| {
-            self.places.push(place.clone());
-            self.places.len() - 1
+            self.addresses.push(address.clone());
+            self.addresses.len() - 1
         });
         self.slots.resize(usize::from(SLOTS), 0);
         self.slots[usize::from(slot)] = u16::try_from(at + 1).unwrap_or(0);
     }
 
-    fn place_of(&self, slot: u16) -> Option<&Place> {
+    fn address_of(&self, slot: u16) -> Option<&Address> {
         let number = usize::from(*self.slots.get(usize::from(slot))?);
-        self.places.get(number.checked_sub(1)?)
+        self.addresses.get(number.checked_sub(1)?)
     }
 
     /// All nodes that have slots, in one order.
-    pub(super) fn places(&self) -> Vec<Place> {
+    pub(super) fn addresses(&self) -> Vec<Address> {
         let has_slots = |at: usize| self.slots.iter().any(|number| usize::from(*number) == at + 1);
-        let mut places: Vec<Place> =
-            (0..self.places.len()).filter(|at| has_slots(*at)).map(|at| self.places[at].clone()).collect();
-        places.sort();
-        places
+        let mut addresses: Vec<Address> = (0..self.addresses.len())
+            .filter(|at| has_slots(*at))
+            .map(|at| self.addresses[at].clone())
+            .collect();
+        addresses.sort();
+        addresses
     }
 }
 
@@ -520,16 +529,16 @@ mod tests {
     #[test]
     fn what_a_node_says_is_read() {
         let info = text("cluster_state:ok\r\ncluster_current_epoch:7\r\n");
-        let asked = Place { host: "seed".to_owned(), port: 1 };
+        let asked = Address { host: "seed".to_owned(), port: 1 };
         let slots = vec![range(0, 99, text("a"), 7000), range(100, 16383, Value::Nil, 7002)];
         let mut map = Map::read(&[info.clone(), Value::List(slots)], &asked).unwrap();
         assert_eq!(map.epoch, 7);
-        let place = |host: &str, port| Place { host: host.to_owned(), port };
-        assert_eq!(map.place_of(99), Some(&place("a", 7000)));
-        assert_eq!(map.place_of(100), Some(&place("seed", 7002)));
-        assert_eq!(map.places(), [place("a", 7000), place("seed", 7002)]);
-        (0..100).for_each(|slot| map.learn(slot, &place("b", 1)));
-        assert_eq!(map.places(), [place("b", 1), place("seed", 7002)]);
+        let address = |host: &str, port| Address { host: host.to_owned(), port };
+        assert_eq!(map.address_of(99), Some(&address("a", 7000)));
+        assert_eq!(map.address_of(100), Some(&address("seed", 7002)));
+        assert_eq!(map.addresses(), [address("a", 7000), address("seed", 7002)]);
+        (0..100).for_each(|slot| map.learn(slot, &address("b", 1)));
+        assert_eq!(map.addresses(), [address("b", 1), address("seed", 7002)]);
 
         // Without a name where names are preferred; and with one that is shown beside its address.
         let node = |host: &str, name: &str, value: &str| {
@@ -542,8 +551,8 @@ mod tests {
             .zip([0, 9])
             .map(|(node, slot)| Value::List(vec![Value::Int(slot), Value::Int(slot), node]));
         let map = Map::read(&[info.clone(), Value::List(slots.collect())], &asked).unwrap();
-        assert_eq!(map.places(), [place("10.0.0.1", 7), place("10.0.0.2", 7)]);
-        assert_eq!(map.names, HashMap::from([(place("10.0.0.2", 7), "b.example".to_owned())]));
+        assert_eq!(map.addresses(), [address("10.0.0.1", 7), address("10.0.0.2", 7)]);
+        assert_eq!(map.names, HashMap::from([(address("10.0.0.2", 7), "b.example".to_owned())]));
 
         let error = Map::read(&[info, Value::List(vec![])], &asked).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable);

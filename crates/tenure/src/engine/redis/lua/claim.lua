@@ -1,5 +1,5 @@
--- Asks to enter, where the key was not simply free: it is held, or shared, or the fresh hold that SET NX made
--- passed a queue or got a number that is too small.
+-- Claims a key that was not simply free: it is held, or shared, or the fresh hold that SET NX made bypassed a queue or got a
+-- number that is too small.
 -- ARGV: 1 `t1:<owner>:`, 2 term, 3 value, 4 pushed term, 5 patience, 6 channel, 7 join, 8 floor,
 -- 9 whether a hold of this owner was made by this very request, 10 mode
 -- Answers {'g', number, term, made} | {'b', ahead, remaining, holder} | {'n', type} | {'u', permits} | {'f', what}
@@ -11,13 +11,13 @@ local other = survey()
 if other then return {'n', other} end
 local alone = starts_with(holder, mine)
 if alone and ARGV[9] == '1' then
-  -- Those who wait come before a hold that passed them.
+  -- Waiters come before a hold that bypassed them.
   taken, alone = 0, false
 end
 local reached, nobody_waits = admit(owner)
 if stale then mark() end
 
--- Of how many permits others use the key, 0 if they use it as a lock. Who is the only one may change that.
+-- The total of permits with which others use the key, 0 for a lock. A sole holder may change that.
 local over = inside > 0 and redis.call('ZSCORE', holders, owner)
 local used = nil
 if taken > 0 then
@@ -31,8 +31,8 @@ end
 if used and used ~= (of < WHOLE and of or 0) then return {'u', used} end
 
 if alone or over then
-  -- It is in already: a new value and a new number, never a new term. In another mode it is a conversion, without
-  -- a gap or not at all.
+  -- The owner holds the key already: a new value and a new number, never a new term. In another mode this is a conversion,
+  -- without a gap or not at all.
   local had = alone and WHOLE or string.match(redis.call('HGET', holds, owner), '^%d+')
   if taken - had + take > of then return in_the_way(-1, mode) end
   local rest = math.max(1, alone and left or over - now)
@@ -60,7 +60,7 @@ local last = 0
 if ahead > 0 then
   live_head()
   if ahead >= 4096 then
-    -- Places of the dead behind a live head go only now: it is rare, and costs a walk.
+    -- Expired entries behind a live head are removed only now: a full queue is rare, and this costs a walk.
     for _, waiter in ipairs(redis.call('ZRANGE', KEYS[2], '0', '-1')) do
       if not read_entry(waiter) then leave(waiter) end
     end

@@ -1,22 +1,22 @@
--- What every script about a key starts with, unless it was done before.
--- KEYS: 1 the lock, 2 its queue, 3 the entries of those who wait, 4 the counter of tokens,
--- 5 those who share the key by when each ends, 6 what is known of them; on a cluster 7: its last 16 digits are the
--- reign in whose name numbers are asked for. There the counter is a hash, and of one reign.
+-- The common start of the scripts about a key, after their fast paths.
+-- KEYS: 1 the lock, 2 its queue, 3 the queue entries, 4 the token counter, 5 the shared holders by expiry, 6 their details. On a
+-- cluster 7: its last 16 digits are the replication id under which numbers are requested. There the counter is a hash, for one
+-- replication id.
 --
--- One who is alone stands in the lock itself. While others share the key, the lock holds a marker, and the set
--- of them belongs to that marker: under any other value it is void.
+-- An exclusive holder is stored in the lock itself. While the key is shared, the lock holds a marker, and the set of holders
+-- belongs to that marker: under any other value it is void.
 --
--- To make a function costs the server about as much as a small command: there are few, and those that a common
--- way does not need come after it, in `shared.lua`.
+-- Creating a function costs the server about as much as a small command, so there are few, and those that the common path does
+-- not need come after it, in `shared.lua`.
 local lock, holders, holds = KEYS[1], KEYS[5], KEYS[6]
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 
--- All of a key that is used as a lock, and the most who share a key.
+-- The capacity of a key that is used as a lock, and the most shared holders.
 local WHOLE, MOST = 2 ^ 52, 4096
 
--- Who is in: what the lock holds and for how long, how much of the key is taken, how many share it, of how many
--- permits it is (0: it is a lock; nil: nobody says), and whether the marker is out of date.
+-- The state of the key: the value of the lock and its remaining time, how much is taken, the number of shared holders, the total
+-- of permits (0: a lock, nil: unknown), and whether the marker is out of date.
 local holder, left, taken, inside, permits, stale = false, -2, 0, 0, nil, false
 
 -- How much a mode takes, and of how much: `x` is alone, `s` shares, `3/10` takes three permits of ten.
@@ -27,8 +27,8 @@ local function weight(mode)
   return tonumber(take), tonumber(of)
 end
 
--- A number for a grant, above the floor: the counter is raised first if it was lost. Without a floor of the one who
--- gets it, any number will do that a raised counter can give: it is beyond 10^15 since 2001.
+-- A number for a grant, above `floor`: the counter is raised first if it was lost. If the minimum of the receiver is unknown, any
+-- number from a raised counter will do: those have been above 10^15 since 2001.
 local function mint(floor)
   local reign = KEYS[7] and string.sub(KEYS[7], -16)
   local number = reign and redis.call('HINCRBY', KEYS[4], reign, '1') or redis.call('INCR', KEYS[4])
@@ -39,7 +39,7 @@ local function mint(floor)
     return redis.call('INCR', KEYS[4])
   end
   for _, other in ipairs(redis.call('HVALS', KEYS[4])) do last = math.max(last, other) end
-  -- From now on who asks in the name of another reign has to raise it, too.
+  -- From now on a request under another replication id has to raise the counter too.
   redis.call('DEL', KEYS[4])
   return redis.call('HINCRBY', KEYS[4], reign, string.format('%.0f', last + 1))
 end
@@ -53,7 +53,7 @@ local function read_entry(owner)
   return term, mode, value, channel
 end
 
--- Puts somebody in. The marker is written when all are in: see `mark`.
+-- Adds a holder. The marker is written after all are added: see `mark`.
 local function enter(owner, mode, term, value, number)
   if mode == 'x' then
     if inside > 0 or stale then redis.call('DEL', holders, holds) end
@@ -72,16 +72,16 @@ local function enter(owner, mode, term, value, number)
   left, taken, inside, stale = math.max(left, term), taken + take, inside + 1, true
 end
 
--- Lets the longest first part of the queue in that fits beside those who are in.
--- Publishes before it sets: who cannot be told is skipped, and claims anew when it asks. The number of
--- one who is skipped is not used. As few calls as it takes: this is the way of every hand-over.
--- Answers whether it came to `me`, who is only taken out of the queue; and whether nobody waits now.
+-- Admits the longest prefix of the queue that fits beside the holders.
+-- Publishes before it sets: a waiter that cannot be notified is skipped, its number stays unused, and it claims again at its next
+-- request. Makes as few calls as possible, since every hand-over runs this.
+-- Returns whether it reached `me`, which is only removed from the queue, and whether the queue is now empty.
 local function admit(me)
   for _ = 1, 4100 do
     if taken >= WHOLE then return false, false end
     if inside >= MOST then return false, redis.call('EXISTS', KEYS[2]) == 0 end
-    -- Where nobody is in, the first one fits, and need not be looked at before. A claim looks nevertheless: once a
-    -- script has written, be it for nothing, the server lets it go on without memory.
+    -- Without holders the head always fits, so it is popped unread. A claim reads it first nevertheless: once a script has
+    -- written, even without effect, the server lets it continue when out of memory.
     local free, head = taken == 0 and not me, nil
     if free then
       head = redis.call('ZPOPMIN', KEYS[2])[1]
@@ -104,7 +104,7 @@ local function admit(me)
       local message = string.format('g1:%s:%.0f:%s:%s', head, number, term, lock)
       local heard
       if KEYS[7] then
-        -- Replicas pass it on, too, and who hears it there was not counted: so it says whose it is.
+        -- Replicas forward the message to subscribers that were not counted, so it carries the replication id.
         heard = redis.pcall('SPUBLISH', channel, string.sub(KEYS[7], -16) .. ':' .. message)
       else
         heard = redis.pcall('PUBLISH', channel, message)
@@ -122,7 +122,7 @@ local function outlive(term)
   redis.call('PEXPIRE', holds, term * 2 + 1000)
 end
 
--- The marker lasts as long as the longest of those who share, and goes with the last of them.
+-- The marker lasts as long as the longest shared hold, and is deleted with the last one.
 local function mark()
   stale = false
   if inside > 0 then

@@ -1,7 +1,7 @@
--- Who holds the key, who waits, and the record beside it.
--- KEYS: 1 the lock, 2 its queue, 3 the entries, 4 the record, 5 those who share the key, 6 what is known of them
--- Answers {'v', holder, remaining, waiters, record, its age, permits, those who share} | {'n', type}, where each who
--- shares is four in a row: owner, remaining, '<permits taken>|<number>', value.
+-- Reads the holders, the waiters and the record of a key.
+-- KEYS: 1 the lock, 2 its queue, 3 the entries, 4 the record, 5 the shared holders, 6 their details
+-- Returns {`v`, holder, remaining, waiters, record, its age, permits, shared holders} | {`n`, type}, where each shared holder is
+-- four elements: owner, remaining, `<permits taken>|<number>`, value.
 local kind = redis.call('TYPE', KEYS[1]).ok
 if kind ~= 'string' and kind ~= 'none' then return {'n', kind} end
 local holder = redis.call('GET', KEYS[1])

@@ -1,5 +1,5 @@
--- Stores a record beside the key, if the owner is in.
--- KEYS: 1 the lock, 2 the record, 3 those who share the key, 4 what is known of them.
+-- Stores a record beside the key, if the owner holds it.
+-- KEYS: 1 the lock, 2 the record, 3 the shared holders, 4 their details.
 -- ARGV: 1 `t1:<owner>:`, 2 the record
 -- Answers 1, or 0 if the owner does not hold the key.
 local holder = redis.pcall('GET', KEYS[1])

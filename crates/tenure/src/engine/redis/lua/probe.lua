@@ -1,4 +1,4 @@
--- Tries every command that the other scripts use, on names that nobody uses, without leaving anything.
+-- Tries every command that the other scripts use, on unused names, and leaves nothing behind.
 -- KEYS: 1 a lock, 2 its queue, 3 its entries, 4 the counter; on a cluster 5, which nothing is kept under.
 -- ARGV: 1 this client's channel
 -- Answers the first command that was refused, or an empty string.

@@ -1,4 +1,4 @@
--- Raises the counter of tokens when a connection is made (R6), and answers it: the connection's floor.
+-- Raises the token counter in the handshake (R6), and returns it: the minimum of the connection.
 -- KEYS: 1 the counter, 2 the run id of the server that last raised it. ARGV: 1 this server's run id; none: each
 -- connection may lead to another server
 local time = redis.call('TIME')

@@ -1,4 +1,4 @@
--- The rest of a release: of one who shares the key, or waits.
+-- The rest of a release: for a shared holder or a waiter.
 local owner = string.sub(ARGV[1], 4, 35)
 survey()
 local given = take_out(owner) or leave(owner)

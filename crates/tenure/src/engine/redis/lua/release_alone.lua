@@ -1,4 +1,4 @@
--- One who was alone hands the key over. It does not wait itself.
+-- An exclusive holder hands the key over. It has no queue entry itself.
 if is_mine then
   admit()
   if stale then mark() end

@@ -1,7 +1,7 @@
--- Gives back a hold, or a place in the queue, or both.
+-- Releases a hold, a queue entry, or both.
 -- KEYS: as in all scripts about a key. ARGV: 1 `t1:<owner>:`
--- Answers 1 if there was something to give back, else 0.
--- This part comes before all else, because nobody waits for most keys and every step counts there.
+-- Returns 1 if there was something to release, else 0.
+-- This part comes first, because most keys have no waiters and every step counts there.
 local found = redis.pcall('GET', KEYS[1])
 local is_mine = type(found) == 'string' and string.sub(found, 1, 36) == ARGV[1]
 if redis.call('EXISTS', KEYS[2]) == 0 then

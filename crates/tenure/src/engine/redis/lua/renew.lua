@@ -1,9 +1,9 @@
--- The rest of a renewal: of one who shares the key, or waits.
+-- The rest of a renewal: for a shared holder or a waiter.
 local owner = string.sub(ARGV[1], 4, 35)
 local is_marker = type(found) == 'string' and starts_with(found, 't1:shared:')
 local over = is_marker and redis.call('HGET', holds, found) and redis.call('ZSCORE', holders, owner)
 if over and tonumber(over) > now then
-  -- Who else is in does not matter here: thousands may share a key.
+  -- The other holders are not read: thousands may share a key.
   local term = tonumber(ARGV[2])
   if now + term > tonumber(over) then
     over = now + term
@@ -29,7 +29,7 @@ admit()
 if stale then mark() end
 if taken >= WHOLE then live_head() end
 local ahead = redis.call('ZRANK', KEYS[2], owner)
--- Handed to this very owner: the message is on its way.
+-- The key was just handed to this owner: the notification is in flight.
 if not ahead and (starts_with(holder, ARGV[1]) or inside > 0 and redis.call('ZSCORE', holders, owner)) then ahead = 0 end
 if not ahead then return {'l'} end
 return in_the_way(ahead, string.match(rest, '^%d+|([^|]*)'))

@@ -1,7 +1,7 @@
--- Prolongs a hold or refreshes a place. Never creates a hold, never shortens one.
+-- Extends a hold or refreshes a queue entry. Never creates a hold, never shortens one.
 -- KEYS: as in all scripts about a key. ARGV: 1 `t1:<owner>:`, 2 term, 3 patience
 -- Answers {'k', term} | {'b', ahead, remaining, holder} | {'l'} | {'n', type}
--- This part comes before all else, because most renewals are of one who is alone.
+-- This part comes first, because most renewals are for an exclusive holder.
 local found = redis.pcall('GET', KEYS[1])
 if type(found) == 'string' and string.find(found, ARGV[1], 1, true) == 1 then
   local left, term = redis.call('PTTL', KEYS[1]), tonumber(ARGV[2])

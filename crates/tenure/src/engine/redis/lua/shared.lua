@@ -1,4 +1,4 @@
--- What scripts need that find out who is in, beside `common.lua`.
+-- Functions for scripts that read the holders, after `common.lua`.
 
 local function starts_with(value, prefix)
   return value and string.sub(value, 1, #prefix) == prefix
@@ -18,7 +18,7 @@ local function takes()
   return owners, all
 end
 
--- Those whose time is over, 1000 at most. Redis 6.0 cannot be asked for them by score with the right to ZRANGE.
+-- The expired holders, 1000 at most. On Redis 6.0 the right to ZRANGE does not allow a query by score.
 local function ended()
   local over, found = {}, redis.call('ZRANGE', holders, '0', '0', 'WITHSCORES')
   if not found[1] or tonumber(found[2]) > now then return over end
@@ -29,8 +29,8 @@ local function ended()
   return over
 end
 
--- Finds out who is in. Those whose time is over are forgotten: each costs that once.
--- Answers what the key is instead, if it is no lock.
+-- Reads the holders, and removes the expired ones, so each costs only once.
+-- Returns the type of the key if it is not a lock.
 local function survey()
   holder = redis.pcall('GET', lock)
   if type(holder) == 'table' then
@@ -46,7 +46,7 @@ local function survey()
   local is_marker = starts_with(holder, 't1:shared:')
   permits = is_marker and tonumber(redis.call('HGET', holds, holder)) or nil
   if not permits then
-    -- One who is alone; or a marker whose set is lost, which is waited for, since some may believe in it.
+    -- An exclusive holder, or a marker whose set is lost. That marker still blocks, since holders may rely on it.
     if not is_marker then permits = 0 end
     taken = WHOLE
     return nil
@@ -68,14 +68,14 @@ local function survey()
   return nil
 end
 
--- Takes somebody out of those who share; whether it was in.
+-- Removes a shared holder. Returns whether it was one.
 local function take_out(owner)
   if inside == 0 or redis.call('ZREM', holders, owner) == 0 then return false end
   local take = permits == 0 and 1 or string.match(redis.call('HGET', holds, owner), '^%d+')
   taken, inside, stale = taken - take, inside - 1, true
   if inside > 0 then
     redis.call('HDEL', holds, owner, '=' .. owner)
-    -- It may have been the longest.
+    -- That hold may have been the longest.
     left = redis.call('ZRANGE', holders, '-1', '-1', 'WITHSCORES')[2] - now
   end
   return true

@@ -3,11 +3,11 @@
 -- stays), value, which begins with `t1:<owner>:`
 -- Answers {clock, …}: for each 1, which is a yes, or {why not, …}
 local ahead, remembered = number_of(ARGV[1]), ARGV[2]
--- It was emptied. Whoever connects next must find the run that this is, or it would be silent once more.
+-- The server was flushed. The mark needs this run id, or the next connection would start another silence.
 if not run then begin(string.match(call('INFO', 'server'), 'run_id:(%w+)') or '', ahead, ARGV[3]) end
 local seen, last_allowed = oldest(ahead, remembered), now + ahead
 
--- Where somebody may hold the lock, or the ballot may be no good.
+-- The slow path: the lock may be held, or the ballot may be invalid.
 local function look_and_vote(lock, record, ballot, term, value)
   local held, last = unpack(call('MGET', lock, record))
   local mine, again = is_of(held, sub(value, 1, 36)), term == '0'
@@ -35,7 +35,7 @@ local function look_and_vote(lock, record, ballot, term, value)
   return 1
 end
 
--- Most locks are free and most ballots new: that is written without looking, and taken back where it was wrong.
+-- Most locks are free and most ballots new, so this writes without reading, and reverts if that was wrong.
 local function vote(lock, record, ballot, term, value)
   local number = number_of(ballot)
   local is_new = term ~= '0' and number > seen and number <= last_allowed

@@ -1,8 +1,8 @@
--- Gives back, and takes no ballot up to the last one any more: a bid may still be on its way.
+-- Releases holds, and refuses later bids up to the last ballot: a bid may still be in flight.
 -- KEYS: 1 itself, then for each the lock and the record of its ballots
 -- ARGV: 1 ahead, 2 remembered, then for each `t1:<owner>:`, ballot (0: any), the last ballot
 -- Answers for each whether it was there
--- Called with none when a line is opened, so that the server knows it.
+-- Called without holds in the handshake, to load the script.
 if #KEYS == 1 then return {} end
 local ahead, remembered = number_of(ARGV[1]), ARGV[2]
 local seen, last_allowed = oldest(ahead, remembered), now + ahead
@@ -24,7 +24,7 @@ first = 5
 for place = 3, #KEYS, 2 do
   local record, last = KEYS[place], ARGV[first]
   local recorded = raised[record] or found[place - 1]
-  -- One that is too far ahead is refused anyway, and would keep everybody else out.
+  -- A ballot that is too far ahead is refused anyway, and recording it would block all other owners.
   if recorded ~= last then
     local number = number_of(last)
     if number <= last_allowed and number > seen and number > number_of(recorded or 0) then

@@ -1,6 +1,6 @@
--- Prolongs holds, and makes none. KEYS: 1 itself, then the locks. ARGV: for each `t1:<owner>:`, its ballot (0: any), the term
+-- Extends holds, and creates none. KEYS: 1 itself, then the locks. ARGV: for each `t1:<owner>:`, its ballot (0: any), the term
 -- Answers for each how long it lasts now, or 0; nothing while it does not vote
--- Called with none when a line is opened, so that the server knows it.
+-- Called without holds in the handshake, to load the script.
 if #KEYS == 1 or not run or now < ready then return {} end
 local there, found = {}, call('MGET', unpack(KEYS, 2))
 for place = 2, #KEYS do

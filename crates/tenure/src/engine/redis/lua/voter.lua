@@ -8,7 +8,7 @@ local now = time[1] * 1000000 + time[2]
 local run, floor, ready = string.match(call('GET', KEYS[1]) or '', '^(.*):(%d+):(%d+)$')
 floor, ready = number_of(floor or 0), number_of(ready or 0)
 
--- It may have forgotten what it granted: it takes no ballot that it may have seen, and does not vote for a while.
+-- The server may have forgotten its grants: it refuses every ballot that it may have seen, and is silent for a while.
 local function begin(run, ahead, silence)
   floor, ready = now + ahead, now + silence
   call('SET', KEYS[1], run .. ':' .. string.format('%.0f:%.0f', floor, ready))
@@ -19,7 +19,7 @@ local function ballot_of(value)
   return number_of(string.match(value, ':(%d+)$', -20) or 0)
 end
 
--- What is no string is nobody's.
+-- A value that is not a string has no owner.
 local function is_of(value, owner)
   return type(value) == 'string' and sub(value, 1, #owner) == owner
 end

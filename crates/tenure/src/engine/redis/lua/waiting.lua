@@ -1,4 +1,4 @@
--- What scripts need that let somebody wait, beside `shared.lua`.
+-- Functions for scripts that queue a waiter, after `shared.lua`.
 
 local function write_entry(owner, patience, rest)
   -- Deadlines are three seconds ahead at most. These come first: once a script wrote something that needs no
@@ -8,8 +8,8 @@ local function write_entry(owner, patience, rest)
   redis.call('HSET', KEYS[3], owner, now + patience .. '|' .. rest)
 end
 
--- Removes those at the head that stopped refreshing their place; the head that is left, if any.
--- The queue has 4096 places at most, so this ends.
+-- Removes expired entries from the head of the queue, and returns the remaining head, if any.
+-- The queue has 4096 entries at most, so the loop ends.
 local function live_head()
   for _ = 1, 4100 do
     local head = redis.call('ZRANGE', KEYS[2], '0', '0')[1]
@@ -21,8 +21,8 @@ local function live_head()
   return nil
 end
 
--- The answer to somebody whom others are in the way of, with `ahead` before it in the queue, -1 if it does not wait.
--- Who is next may ask again when enough of them have ended, if none of them prolongs or leaves.
+-- The reply to a blocked claim, with `ahead` waiters before it, or -1 if it does not wait.
+-- The head may retry when enough holds have expired, assuming that none is renewed or released.
 local function in_the_way(ahead, mode)
   if inside == 0 then return {'b', ahead, left, holder} end
   local remaining = left

@@ -1,6 +1,6 @@
 //! Several independent Redis servers that vote on who has a key: Redlock, with tokens that fence.
 //!
-//! See `protocol.rs` for what is asked, `docs/engines/redlock.md` for why it holds.
+//! See `protocol.rs` for the requests, and `docs/engines/redlock.md` for why the algorithm is safe.
 
 pub mod protocol;
 mod server;
@@ -35,25 +35,25 @@ use crate::time::Moment;
 const ENGINE: &str = "redlock";
 /// The shortest term: a vote among several servers takes longer than a request to one.
 const SHORTEST_TERM: Duration = Duration::from_millis(200);
-/// The longest term unless said: a server that lost its data is silent for as long.
+/// The default longest term: a server that lost its data is silent for as long.
 const LONGEST_TERM: Duration = Duration::from_secs(60);
-/// How often a waiter tries again. By chance, so that two of them do not outvote each other for long.
+/// The interval between a waiter's attempts. Random, so that two waiters do not keep splitting the vote.
 const TRY_AGAIN: std::ops::Range<Duration> = Duration::from_millis(30)..Duration::from_millis(120);
-/// How often it is asked whether servers that are silent vote again: others may have shortened that.
-const ASK_THE_SILENT: Duration = Duration::from_secs(1);
-/// How often a bid is made anew because its ballot was too old or too far ahead.
+/// How often a waiter polls silent servers: another client may have shortened the silence.
+const SILENCE_POLL: Duration = Duration::from_secs(1);
+/// How often a bid is repeated because its ballot was too old or too far ahead.
 const TRIES: usize = 8;
-/// The pause before, by chance: somebody else may be trying at this moment.
+/// The pause before such a repeat. Random, since another client may be bidding at the same moment.
 const PAUSE: std::ops::Range<Duration> = Duration::from_millis(0)..Duration::from_millis(4);
 /// How many servers may vote. With two, each would be needed; many cost more than they add.
 const VOTERS: std::ops::RangeInclusive<usize> = 3..=9;
 
-/// How its URLs are written.
+/// The engine's URL forms.
 pub(in crate::engine) const URLS: &[&str] =
     &["redlock://[user:password@]host[:port],host[:port],host[:port]", "redlocks://…"];
 
-/// Connects to the servers of a URL: `redlock://` or `redlocks://[user:password@]host[:port],host[:port],host[:port]…`, 3 to 9 of them, with
-/// `?prefix=…`, `max_ttl=…` and, for a private certificate authority, `ca=PATH`.
+/// Connects to the 3 to 9 servers of a URL: `redlock://` or `redlocks://[user:password@]host[:port],host[:port],host[:port]…`,
+/// with `?prefix=…`, `max_ttl=…` and, for a private certificate authority, `ca=PATH`.
 ///
 /// # Errors
 /// `Invalid` for a bad URL, or if two of the hosts are one server; `Denied` for a wrong password or a missing right; `Unavailable` if
@@ -89,8 +89,8 @@ pub struct Options {
 }
 
 impl Options {
-    /// Reads `redlock://[user:password@]host[:port],host[:port],host[:port]…[/database][?prefix=…&ttl=…&max_ttl=…]`, or the same with
-    /// `redlocks:` and `ca=…`.
+    /// Reads `redlock://[user:password@]host[:port],host[:port],host[:port]…[/database][?prefix=…&ttl=…&max_ttl=…]`, or the same
+    /// with `redlocks:` and `ca=…`.
     fn from_url(text: &str) -> Result<Options> {
         let url = ServerOptions::url(text, &["redlock", "redlocks"])?;
         let servers = ServerOptions::each(&url)?;
@@ -101,19 +101,19 @@ impl Options {
         if servers[0].min_replicas > 0 {
             return Err(invalid("servers that vote have no replicas: min_replicas is for redis:"));
         }
-        let mut places: Vec<String> = servers.iter().map(ServerOptions::place).collect();
-        places.sort_unstable();
-        if let Some(twice) = places.windows(2).find(|two| two[0] == two[1]) {
+        let mut addresses: Vec<String> = servers.iter().map(ServerOptions::address).collect();
+        addresses.sort_unstable();
+        if let Some(twice) = addresses.windows(2).find(|two| two[0] == two[1]) {
             return Err(invalid(format!("the URL names {} twice: it would vote twice", twice[0])));
         }
-        // A server's own longest term is far above what anybody would wait for a voter.
-        let said = url.parameter("max_ttl").is_some();
-        let longest_term = if said { servers[0].longest_term } else { LONGEST_TERM };
+        // A single server's longest term would be far too long a silence for a voter.
+        let is_set = url.parameter("max_ttl").is_some();
+        let longest_term = if is_set { servers[0].longest_term } else { LONGEST_TERM };
         Options { servers, longest_term }.longest_term(longest_term)
     }
 
-    /// The longest term that is accepted: 60 s unless said. A server that lost its data does not vote for as long. All who use
-    /// these servers must say the same.
+    /// The longest term that is accepted: 60 s by default. A server that lost its data does not vote for as long. All clients of
+    /// these servers must use the same value.
     ///
     /// # Errors
     /// `Invalid` if it is shorter than the shortest term.
@@ -125,7 +125,7 @@ impl Options {
         Ok(self)
     }
 
-    /// Asks for user and password at each connect, so that they may change.
+    /// Calls `ask` for user and password at each connect, so that they may change.
     pub fn credentials(
         mut self,
         ask: impl Fn() -> Option<Credentials> + Clone + Send + Sync + 'static,
@@ -134,7 +134,7 @@ impl Options {
         self
     }
 
-    /// Opens each socket as `dial` does, given the host and port of a server. As [`dialer`](ServerOptions::dialer) of one server.
+    /// Opens each socket with `dial`, given a server's host and port. See [`dialer`](ServerOptions::dialer) of one server.
     pub fn dialer<F>(mut self, dial: impl Fn(String, u16) -> F + Clone + Send + Sync + 'static) -> Options
     where
         F: Future<Output = io::Result<TcpStream>> + Send + 'static,
@@ -143,7 +143,7 @@ impl Options {
         self
     }
 
-    /// How long a request to one server, or a connect, may take: two seconds unless said.
+    /// How long a request to one server, or a connect, may take: two seconds by default.
     pub fn request_limit(mut self, limit: Duration) -> Options {
         self.servers = self.servers.into_iter().map(|server| server.request_limit(limit)).collect();
         self
@@ -154,21 +154,21 @@ impl Options {
     /// # Errors
     /// As [`open`].
     pub async fn connect(self, background: &Background) -> Result<Redlock> {
-        // A shorter limit is kept by each server's connection.
+        // Each server's connection enforces a shorter limit itself.
         let limit = self.servers.iter().map(|server| server.limit).fold(REQUEST_LIMIT, Duration::max);
         let servers = Server::connect_all(self.servers, self.longest_term, background).await?;
         let (servers, clocks): (Vec<Server>, Vec<_>) = servers.into_iter().unzip();
         let voters = servers.into_iter().map(|server| Arc::new(server) as Arc<dyn Voter>).collect();
         let redlock = Redlock::of(Voters::new(voters, limit, background), self.longest_term);
         for (voter, clock) in clocks.into_iter().enumerate() {
-            if let Some((clock, heard)) = clock {
-                redlock.voters.ballots.heard(voter, clock, heard, heard);
+            if let Some((clock, at)) = clock {
+                redlock.voters.ballots.observe(voter, clock, at, at);
             }
         }
         Ok(redlock)
     }
 
-    /// The servers one by one, to be asked without a vote: for tests of the rule that they follow.
+    /// The individual servers, to be called without a vote: for tests of the rule that they follow.
     ///
     /// # Errors
     /// As [`open`].
@@ -183,9 +183,9 @@ pub struct Redlock {
     voters: Arc<Voters>,
     longest_term: Duration,
     background: Background,
-    /// Whether it was said that the servers are silent.
+    /// Whether the warning about silent servers was logged.
     warned: AtomicBool,
-    /// What this client has asked for, as long as it may have it.
+    /// This client's bids, for as long as they may be held.
     sent: Mutex<HashMap<Owner, Sent>>,
 }
 
@@ -193,19 +193,18 @@ pub struct Redlock {
 #[derive(Clone, Copy)]
 struct Sent {
     ballot: u64,
-    /// When it is over at the latest.
+    /// When the hold expires at the latest.
     until: Moment,
-    /// Whether it was granted, and not given back.
+    /// Whether it was granted, and not released.
     held: bool,
 }
 
-/// What a bid came to.
 enum Outcome {
-    /// A majority said yes.
+    /// A majority voted yes.
     Elected { ballot: u64, asked: Moment },
-    /// Somebody else has the key, or is just asking for it.
+    /// Another owner holds the key, or is bidding for it.
     Taken { remaining: Duration, holder: Option<String> },
-    /// So many may have forgotten who has it that the others are no majority.
+    /// So many voters are silent that the others are no majority.
     Silent { remaining: Duration },
 }
 
@@ -235,8 +234,8 @@ impl Redlock {
         Redlock { voters, longest_term, background, warned: AtomicBool::new(false), sent: Mutex::default() }
     }
 
-    /// Says that nothing was ever locked on these servers: they vote at once, and not only when all that they may have forgotten has
-    /// ended. If something is held all the same, somebody else may get it, too. Where one of them votes already, nothing changes.
+    /// Declares that nothing was ever locked on these servers, so that they vote at once instead of waiting out their silence. If
+    /// a key is held all the same, a second owner may get it. If one of the servers votes already, nothing changes.
     ///
     /// # Errors
     /// `Unavailable` if no majority votes then: some do not answer, or only some are new.
@@ -263,7 +262,7 @@ impl Redlock {
         self.lock().get(&owner).filter(|sent| sent.held && sent.until > now).map(|sent| sent.ballot)
     }
 
-    /// The greatest ballot of an owner that may be on its way.
+    /// An owner's greatest ballot that may be in flight.
     fn sent(&self, owner: Owner) -> Option<u64> {
         self.lock().get(&owner).map(|sent| sent.ballot)
     }
@@ -271,7 +270,7 @@ impl Redlock {
     fn keep(&self, owner: Owner, sent: Sent) {
         let now = self.background.now();
         let mut all = self.lock();
-        // What is over goes when there is no room.
+        // Expired entries are removed when the map is full.
         if all.len() == all.capacity() {
             all.retain(|_, sent| sent.until > now);
         }
@@ -288,7 +287,7 @@ impl Redlock {
         Held { key: stake.key.clone(), owner: stake.owner, ballot, term: stake.term }
     }
 
-    /// Somebody may have the key whom the servers have forgotten.
+    /// The silent servers may have forgotten a holder of the key.
     fn wait_for_votes(&self, claim: &Claim, remaining: Duration) -> Result<Answer> {
         let error = silent(remaining);
         if !claim.join {
@@ -298,17 +297,17 @@ impl Redlock {
             tracing::warn!("waiting: {error}");
         }
         let holder = format!("somebody, maybe: the servers were started lately, and vote in {remaining:.0?}");
-        let ask_within = remaining.min(ASK_THE_SILENT);
+        let ask_within = remaining.min(SILENCE_POLL);
         Ok(Answer::Busy(Busy { ahead: None, wake: Wake::never(), ask_within, holder: Some(holder) }))
     }
 
-    /// Bids until a ballot is taken, or somebody is in the way. Nothing stays of what was not granted; after an error that
-    /// may have taken effect the caller gives it back.
+    /// Bids until a ballot is accepted or the key is blocked. A failed bid is undone here, except after an error that may have
+    /// taken effect: then the caller releases it.
     async fn bid(&self, claim: &Claim, again: bool) -> Result<Outcome> {
         // The greatest ballot that each voter has seen for this key.
         let mut last = vec![self.held_by(claim.owner); self.voters.all.len()];
         let mut before = self.sent(claim.owner).unwrap_or(0);
-        // What comes later than half of the term is not worth having.
+        // A grant that arrives after half of its term is not worth having.
         let until = self.background.now() + (claim.term / 2).min(self.voters.limit);
         for attempt in 0..TRIES {
             if attempt > 0 {
@@ -316,7 +315,7 @@ impl Redlock {
                 self.background.sleep_until(self.background.now() + pause).await;
             }
             let asked = self.background.now();
-            // Each one above the one before: taking that one back takes what is not above it, and renewals count what is.
+            // Ballots must grow: undoing a bid removes the ballots up to it, and renewals match those from it on.
             let ballot = self.voters.ballots.next(asked, &last).max(before + 1);
             before = ballot;
             let (key, owner, term) = (claim.key.clone(), claim.owner, claim.term);
@@ -330,22 +329,22 @@ impl Redlock {
                 return Ok(Outcome::Elected { ballot, asked });
             }
             tally.seen.iter().for_each(|(voter, seen)| last[*voter] = last[*voter].max(Some(*seen)));
-            // Where it is taken back, nothing up to it is taken any more.
+            // A voter on which the bid is undone refuses all ballots up to it.
             last.iter_mut().for_each(|last| *last = (*last).max(Some(ballot)));
-            // Whoever has the key already has lost it only if no majority has it any more.
+            // An owner that holds the key has lost it only if no majority can still have its hold.
             let taken = tally.taken.take().filter(|_| !again || tally.held > self.voters.minority());
             let is_mute = tally.mute > self.voters.minority();
-            // With those that are silent there would be a majority.
+            // With the silent voters there would be a majority.
             let is_silence = !again && is_mute && tally.mute - tally.silent.0 <= self.voters.minority();
             let unclear = !is_silence && (is_mute || (again && taken.is_none() && tally.mute > 0));
-            let unheard = unclear.then(|| self.unheard(&tally));
-            let caller_gives_back = unheard.as_ref().is_some_and(Error::may_have_taken_effect);
-            if !again && !caller_gives_back {
-                // Everywhere, also where nothing was answered. It is carried out without us.
+            let vote_error = unclear.then(|| self.vote_error(&tally));
+            let caller_releases = vote_error.as_ref().is_some_and(Error::may_have_taken_effect);
+            if !again && !caller_releases {
+                // On all voters, also those that did not reply. The release continues in the background.
                 let held = Held { key, owner, ballot: Some(ballot), term };
-                drop(self.voters.take_back([Return { held, last: ballot }].into()));
+                drop(self.voters.release_everywhere([Return { held, last: ballot }].into()));
             }
-            match (unheard, taken) {
+            match (vote_error, taken) {
                 (Some(error), _) => return Err(error),
                 (None, _) if is_silence => return Ok(Outcome::Silent { remaining: tally.silent.1 }),
                 (None, Some((remaining, holder))) => return Ok(Outcome::Taken { remaining, holder }),
@@ -356,24 +355,24 @@ impl Redlock {
         Err(Error::new(ErrorKind::Unavailable, what).advice("compare the clocks of the servers"))
     }
 
-    fn unheard(&self, tally: &Tally) -> Error {
+    fn vote_error(&self, tally: &Tally) -> Error {
         let error = match &tally.trouble {
             _ if tally.silent.0 > 0 => silent(tally.silent.1),
             Some(error) if error.kind() != ErrorKind::Unavailable => error.clone(),
             trouble => no_majority(tally.yes + tally.no, trouble.clone()),
         };
-        // Whoever was not heard before it was clear may have said yes as well.
-        let heard = tally.yes + tally.no + tally.mute == self.voters.all.len();
-        if tally.yes + tally.unknown > 0 || !heard { error.maybe() } else { error }
+        // A voter that had not replied when the vote was decided may have voted yes too.
+        let all_replied = tally.yes + tally.no + tally.mute == self.voters.all.len();
+        if tally.yes + tally.unknown > 0 || !all_replied { error.maybe() } else { error }
     }
 
-    /// One round of renewals: each hold is kept that a majority of all prolonged in this very round.
+    /// One round of renewals: a hold is kept if a majority of all voters extended it in this round.
     async fn renew_round(&self, holds: Arc<[Held]>) -> Vec<Renewed> {
         let shortest = holds.iter().map(|held| held.term).min().unwrap_or_default();
         let until = self.background.now() + (shortest / 2).min(self.voters.limit / 2);
-        // How long each lasts where it is there; and where it is not.
+        // For each hold: its remaining term on the voters that have it, and how many do not have it.
         let (mut yes, mut no, mut trouble) = (vec![Vec::new(); holds.len()], vec![0; holds.len()], None);
-        let mut answers = self.voters.ask_all(|voter| {
+        let mut answers = self.voters.broadcast(|voter| {
             let (voter, holds) = (voter.clone(), holds.clone());
             async move { voter.renew(&holds).await }
         });
@@ -396,7 +395,7 @@ impl Redlock {
         }
         yes.iter_mut().for_each(|left| left.sort_unstable_by(|one, other| other.cmp(one)));
         let judge = |hold: usize| match (yes[hold].len(), no[hold]) {
-            // As long as a majority lasts.
+            // The hold lasts as long as a majority has it.
             (yes_of_all, _) if yes_of_all >= majority => Renewed::Kept(yes[hold][majority - 1]),
             (_, no) if no > minority => Renewed::Lost,
             (yes, no) => Renewed::Unknown(no_majority(yes + no, trouble.clone())),
@@ -404,10 +403,10 @@ impl Redlock {
         (0..holds.len()).map(judge).collect()
     }
 
-    /// Whoever a majority of those who answer names.
+    /// The holder that a majority of the voters reports.
     async fn seen(&self, key: &Key) -> Result<Vec<Holder>> {
         let mut found: Vec<Holder> = Vec::new();
-        let answers = self.voters.ask_all(|voter| {
+        let answers = self.voters.broadcast(|voter| {
             let (voter, key) = (voter.clone(), key.clone());
             async move { voter.look(&key).await }
         });
@@ -418,8 +417,8 @@ impl Redlock {
     }
 }
 
-/// Whoever a majority names. One of them may still show an earlier ballot of the same owner, which was refused by others: the last one is
-/// that of the grant. It ends when a majority no longer names its holder.
+/// The holder that a majority reports. A voter may still show an earlier ballot of the same owner, which others refused: the
+/// greatest is that of the grant. The hold ends when no majority has it any more.
 fn holder_of(found: &[Holder], majority: usize) -> Option<Holder> {
     let count = |holder: &Holder| found.iter().filter(|other| other.owner == holder.owner).count();
     let mut named: Vec<Holder> = found.iter().filter(|holder| count(holder) >= majority).cloned().collect();
@@ -455,7 +454,7 @@ impl driver::Driver for Redlock {
         }
         match outcome {
             Outcome::Elected { ballot, asked } => {
-                // Asking again changes the ballot, and no term.
+                // A repeated claim changes the ballot, not the term.
                 if !again {
                     self.keep(claim.owner, Sent { ballot, until: asked + claim.term, held: true });
                 } else if let Some(sent) = self.lock().get_mut(&claim.owner) {
@@ -497,11 +496,11 @@ impl driver::Driver for Redlock {
         if let Some(sent) = self.lock().get_mut(&stake.owner) {
             sent.held = false;
         }
-        // With any ballot: it may have got another one since.
+        // Any ballot: the owner may have got a newer one since.
         let held = Held { key: stake.key.clone(), owner: stake.owner, ballot: None, term: stake.term };
         let last = self.sent(stake.owner).or(stake.raw).unwrap_or(0);
-        let released = self.voters.give_back(held, last).await?;
-        // After an error it is asked again.
+        let released = self.voters.release(held, last).await?;
+        // After an error the entry stays, because the release is retried.
         self.forget(stake.owner);
         Ok(released)
     }
@@ -522,8 +521,8 @@ impl driver::Driver for Redlock {
         Ok(View { holders, waiters: Vec::new(), note: None, physical, wake })
     }
 
-    /// Names are listed by one voter after another. A majority has what is held, so so many voters need be asked that
-    /// one of each majority is among them.
+    /// Lists the voters one after another. A held key is on a majority, so it suffices to list enough voters to include one of
+    /// every majority.
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
         let after = after.map(|cursor| cursor.0);
         let (mut number, mut cursor) = match after.as_deref().map(|after| after.split_once(':')) {
@@ -539,7 +538,7 @@ impl driver::Driver for Redlock {
             let Some(voter) = self.voters.all.get(number) else { return Err(no_majority(0, None)) };
             match voter.list(starts_with, cursor.as_deref()).await {
                 Ok(page) => break page,
-                // Another one has what a majority holds.
+                // A key that a majority holds is on another voter too.
                 Err(error) if number + 1 == self.voters.all.len() => return Err(error),
                 Err(_) => (number, cursor) = (number + 1, None),
             }
@@ -567,8 +566,8 @@ mod tests {
     fn urls_are_read() {
         let options =
             Options::from_url("redlock://u:p%2Cw@a,b:7000,[::1]:7001/2?prefix=app:&ttl=5s").unwrap();
-        let places: Vec<String> = options.servers.iter().map(ServerOptions::place).collect();
-        assert_eq!(places, ["a:6379", "b:7000", "::1:7001"]);
+        let addresses: Vec<String> = options.servers.iter().map(ServerOptions::address).collect();
+        assert_eq!(addresses, ["a:6379", "b:7000", "::1:7001"]);
         for server in &options.servers {
             assert_eq!((server.database, server.prefix.as_str()), (2, "app:"));
             assert_eq!((server.credentials)().unwrap().password, "p,w");

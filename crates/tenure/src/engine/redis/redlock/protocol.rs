@@ -1,8 +1,8 @@
-//! What voters are asked and what they say, apart from how it travels.
+//! The requests to voters and their replies, independent of the transport.
 //!
-//! A lock belongs to whom a majority of the voters gave it. Each bid carries a ballot, a time by the clocks of the
-//! voters, and a voter takes a bid only if its ballot is above all that it has seen for the key. So the ballot is the
-//! fencing token. The argument is in `docs/engines/redlock.md`.
+//! A lock belongs to the owner to which a majority of the voters granted it. Each bid carries a ballot, a time by the voters'
+//! clocks, and a voter accepts a bid only if its ballot is above all that it has seen for the key. So the ballot is the fencing
+//! token. The argument is in `docs/engines/redlock.md`.
 
 use std::fmt;
 use std::time::Duration;
@@ -18,8 +18,8 @@ pub const AHEAD: Duration = Duration::from_secs(10);
 /// For how long a voter remembers the last ballot of a key. Whatever it has forgotten is older than that.
 pub const REMEMBERED: Duration = Duration::from_secs(3600);
 
-/// The term that a voter keeps silent for after it may have forgotten what it granted: all that it may have
-/// forgotten has ended then, also by a clock that is a little slow.
+/// How long a voter is silent after it may have forgotten its grants: by then all of them have expired, even by a clock that is a
+/// little slow.
 #[must_use]
 pub fn silence(longest_term: Duration) -> Duration {
     longest_term + longest_term / 40
@@ -28,87 +28,87 @@ pub fn silence(longest_term: Duration) -> Duration {
 /// A request for a key, the same to all voters.
 #[derive(Clone, Debug)]
 pub struct Bid {
-    /// What is asked for.
+    /// The requested key.
     pub key: Key,
-    /// Who asks. Another bid of the same owner has a greater ballot.
+    /// The bidder. A later bid of the same owner has a greater ballot.
     pub owner: Owner,
     /// A time in microseconds since 1970, by the clocks of the voters.
     pub ballot: u64,
-    /// For how long, unless renewed.
+    /// How long the grant lasts unless renewed.
     pub term: Duration,
-    /// What others see beside the holder.
+    /// The value that other clients see with the holder.
     pub value: Vec<u8>,
-    /// When it asked, by its own clock, in milliseconds since 1970: others see that, too.
+    /// When the client bid, by its own clock, in milliseconds since 1970. Other clients see this too.
     pub since_unix_ms: u64,
     /// Whether the owner has the key already: then its ballot and value change, and its term does not.
     pub again: bool,
 }
 
-/// What a voter says to bids.
+/// A voter's reply to a batch of bids.
 #[derive(Clone, Debug)]
 pub struct Votes {
-    /// Its clock, in microseconds since 1970.
+    /// The voter's clock, in microseconds since 1970.
     pub clock: u64,
-    /// Its answers, one for each bid, in order.
+    /// One vote for each bid, in order.
     pub says: Vec<Says>,
 }
 
-/// The answer to a bid.
+/// A vote on one bid.
 #[derive(Clone, Debug)]
 pub enum Says {
     /// The owner has the key here.
     Yes,
-    /// Somebody else has it.
+    /// Another owner holds the key.
     Held {
-        /// For so long, unless it is renewed.
+        /// The remaining term of that hold.
         remaining: Duration,
-        /// For people.
+        /// The holder, for display.
         holder: Option<String>,
     },
-    /// It has seen this ballot, or a greater one.
+    /// The voter has seen this ballot, or a greater one.
     Old {
-        /// The greatest it has seen.
+        /// The greatest ballot that the voter has seen.
         last: u64,
     },
-    /// The ballot is too far ahead of its clock.
+    /// The ballot is too far ahead of the voter's clock.
     Far,
-    /// It may have forgotten what it granted, and does not vote before this is over.
+    /// The voter may have forgotten its grants, and does not vote until its silence ends.
     Silent {
-        /// For so long.
+        /// The rest of the silence.
         remaining: Duration,
     },
-    /// It cannot vote on this one, and nothing took effect.
+    /// The voter cannot vote on this bid, and nothing took effect.
     Refused(Error),
 }
 
-/// What a voter says of its silence.
+/// A voter's report of its silence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Silent {
-    /// Names this silence: another one has another mark.
+    /// Identifies this silence: a later one has another mark.
     pub mark: Vec<u8>,
-    /// For how long it has run without losing anything, at least; `None` if it cannot tell.
+    /// A lower bound on how long the voter has run without losing data; `None` if unknown.
     pub remembers: Option<Duration>,
 }
 
-/// A hold that is to be renewed, or given back.
+/// A hold to renew or release.
 #[derive(Clone, Debug)]
 pub struct Held {
-    /// What is held.
+    /// The held key.
     pub key: Key,
-    /// By whom.
+    /// The holder.
     pub owner: Owner,
-    /// With which ballot; `None`: any. A voter renews this one and later ones of the owner, and gives back this one and earlier ones.
+    /// The hold's ballot; `None`: any. A renewal matches the owner's ballots from this one on, a release those up to it.
     pub ballot: Option<u64>,
     /// The term that a renewal grants.
     pub term: Duration,
 }
 
-/// A hold that is given back.
+/// A hold to release.
 #[derive(Clone, Debug)]
 pub struct Return {
-    /// What, and up to which ballot.
+    /// The hold, and the ballot up to which it is released.
     pub held: Held,
-    /// The greatest ballot of the owner that may still be on its way.
+    /// The owner's greatest ballot that may still be in flight.
     pub last: u64,
 }
 
@@ -120,31 +120,31 @@ pub trait Voter: fmt::Debug + Send + Sync + 'static {
     /// Votes on bids, one after the other.
     async fn bid(&self, bids: &[Bid]) -> Result<Votes>;
 
-    /// Prolongs what is there, never shortens it, and makes nothing. One answer for each, in order: how long it lasts from now on;
-    /// `None` if it is not there.
+    /// Extends existing holds; never shortens or creates one. Returns each hold's remaining term, in order; `None` if the voter
+    /// does not have it.
     ///
     /// # Errors
-    /// Also while it is silent.
+    /// Also fails while the voter is silent.
     async fn renew(&self, holds: &[Held]) -> Result<Vec<Option<Duration>>>;
 
-    /// Removes holds, and takes no ballot up to the last one for the key any more, so that a bid of the owner which comes late
-    /// has no effect. One answer for each, in order: whether it was there; `None` if that was refused.
+    /// Removes holds, and from then on refuses the key's ballots up to `last`, so that a late bid of the owner has no effect.
+    /// Returns for each hold, in order, whether it existed; `None` if its release was refused.
     async fn release(&self, backs: &[Return]) -> Result<Vec<Option<bool>>>;
 
-    /// Why it is silent; `None` if it votes.
+    /// The voter's current silence; `None` if it votes.
     async fn silent(&self) -> Result<Option<Silent>> {
         Ok(None)
     }
 
-    /// Shortens the silence of that mark: whatever it may have forgotten is older than `age`.
+    /// Shortens the silence with that mark: any grant that the voter may have forgotten is older than `age`.
     async fn forgot(&self, mark: &[u8], age: Duration) -> Result<()> {
         let _ = (mark, age);
         Ok(())
     }
 
-    /// Who has the key here.
+    /// The key's holder on this voter.
     async fn look(&self, key: &Key) -> Result<Option<Holder>>;
 
-    /// A page of the keys that somebody has here.
+    /// A page of the keys that are held on this voter.
     async fn list(&self, starts_with: &str, after: Option<&str>) -> Result<Page>;
 }

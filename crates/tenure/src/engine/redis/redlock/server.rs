@@ -10,12 +10,13 @@ use super::protocol::{AHEAD, Bid, Held, REMEMBERED, Return, Says, Silent, Voter,
 use super::voters::no_majority;
 use crate::background::Background;
 use crate::engine::redis::client::{Connection, Request, connect};
+use crate::engine::redis::handshake::{field, micros};
 use crate::engine::redis::lock::{
     self, Names, VOTE, VOTE_FORGOT, VOTE_LOOK, VOTE_RELEASE, VOTE_RENEW, describe, holder_of, not_a_lock,
     span,
 };
 use crate::engine::redis::options::{Opening, Options};
-use crate::engine::redis::resp::{Encoder, Value, command, field, micros, refusal, unexpected};
+use crate::engine::redis::resp::{Encoder, Value, command, refusal, unexpected};
 use crate::engine::{Holder, Page};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Key;
@@ -25,24 +26,24 @@ use crate::time::{Moment, millis};
 const RENEWALS_TOGETHER: usize = 256;
 
 pub(super) struct Server {
-    place: String,
+    address: String,
     prefix: String,
     identity: String,
-    /// For how long it does not vote after it lost what it knew.
+    /// How long the server does not vote after it lost its data.
     silence: Duration,
     requests: Connection,
-    /// Apart, so that a stuck bid cannot hold renewals up.
+    /// Separate, so that a stuck bid cannot delay renewals.
     renewals: Connection,
 }
 
 impl fmt::Debug for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.place)
+        f.write_str(&self.address)
     }
 }
 
 impl Server {
-    /// Connects to all, and waits for a majority. With each, its clock and when it was read.
+    /// Connects to all servers; a majority must succeed. Returns each with its clock and when that was read.
     pub(super) async fn connect_all(
         servers: Vec<Options>,
         longest_term: Duration,
@@ -54,23 +55,23 @@ impl Server {
         let (mut connected, mut answered, mut trouble) = (Vec::new(), Vec::new(), None);
         let mut clocks = Vec::new();
         for (server, first) in futures_util::future::join_all(connecting).await {
-            let mut heard = None;
+            let mut reading = None;
             match first {
                 Ok((run_id, clock, at)) => {
-                    answered.push((run_id, server.place.clone()));
+                    answered.push((run_id, server.address.clone()));
                     clocks.push(clock);
-                    heard = Some((clock, at));
+                    reading = Some((clock, at));
                 }
-                // What is wrong there does not mend itself.
+                // Such an error is not transient.
                 Err(error) if error.kind() != ErrorKind::Unavailable => return Err(error),
                 Err(error) => trouble = Some(error),
             }
-            connected.push((server, heard));
+            connected.push((server, reading));
         }
         if let (Some(first), Some(last)) = (clocks.iter().min(), clocks.iter().max())
             && last - first > micros(AHEAD) / 2
         {
-            // All were asked at about the same time.
+            // All clocks were read at about the same time.
             let apart = Duration::from_micros(last - first);
             tracing::warn!(
                 ?apart,
@@ -102,7 +103,7 @@ impl Server {
         let options = Arc::new(Options { opening, ..options });
         let renewal_options = Arc::new(options.for_renewals());
         let server = Server {
-            place: options.place(),
+            address: options.address(),
             prefix: options.prefix.clone(),
             identity: lock::identity(),
             silence: silence(longest_term),
@@ -115,12 +116,14 @@ impl Server {
         )
         .await;
         let now = background.now();
-        let said =
-            first.as_ref().map(|first| (first.server.run_id.clone(), first.floor, now)).map_err(Error::clone);
+        let opened = first
+            .as_ref()
+            .map(|first| (first.server.run_id.clone(), first.minimum, now))
+            .map_err(Error::clone);
         let sockets = Arc::default();
         server.requests.start(background.requests(), &sockets, options, None, first.ok());
         server.renewals.start(background.renewals(), &sockets, renewal_options, None, second.ok());
-        (server, said)
+        (server, opened)
     }
 
     fn names<'a>(&'a self, key: &'a Key) -> Result<Names<'a>> {
@@ -139,7 +142,7 @@ impl Server {
             out.number(bid.ballot).number(if bid.again { 0 } else { millis(bid.term) });
             out.word(&written(bid, &self.identity));
         }
-        let items = self.ask(&self.requests, Request::script(&VOTE, out.into_bytes())).await?;
+        let items = self.request(&self.requests, Request::script(&VOTE, out.into_bytes())).await?;
         let [clock, answers @ ..] = &items[..] else { return Err(unexpected(&items)) };
         if answers.len() != bids.len() {
             return Err(unexpected(&items));
@@ -150,45 +153,47 @@ impl Server {
 
     fn says(&self, answer: &Value) -> Result<Says> {
         let unknown = || unexpected(std::slice::from_ref(answer));
-        let (said, rest) = match answer {
+        let (tag, rest) = match answer {
             Value::Int(1) => return Ok(Says::Yes),
             Value::List(items) => items.split_first().ok_or_else(unknown)?,
             _ => return Err(unknown()),
         };
-        Ok(match (said.text().unwrap_or_default(), rest) {
+        Ok(match (tag.text().unwrap_or_default(), rest) {
             (b"held", [remaining, holder]) => {
                 Says::Held { remaining: span(remaining), holder: holder.text().and_then(describe) }
             }
             (b"old", [last]) => Says::Old { last: last.count().unwrap_or(0) },
             (b"far", []) => Says::Far,
             (b"silent", [remaining]) => Says::Silent { remaining: span(remaining) },
-            (b"no lock", [kind]) => Says::Refused(not_a_lock(kind).prefixed(&format!("on {} ", self.place))),
+            (b"no lock", [kind]) => {
+                Says::Refused(not_a_lock(kind).prefixed(&format!("on {} ", self.address)))
+            }
             _ => return Err(unknown()),
         })
     }
 
-    async fn release_together(&self, backs: &[Return]) -> Result<Vec<Option<bool>>> {
-        let mut out = Encoder::with_capacity(backs.len() * 320);
+    async fn release_together(&self, releases: &[Return]) -> Result<Vec<Option<bool>>> {
+        let mut out = Encoder::with_capacity(releases.len() * 320);
         VOTE_RELEASE
-            .call(&mut out, backs.len() * 2 + 1, backs.len() * 3 + 2)
+            .call(&mut out, releases.len() * 2 + 1, releases.len() * 3 + 2)
             .word(&lock::voter(&self.prefix));
-        for Return { held, .. } in backs {
+        for Return { held, .. } in releases {
             let names = self.names(&held.key)?;
             out.parts(&names.lock()).parts(&names.ballot());
         }
         out.number(micros(AHEAD)).number(millis(REMEMBERED));
-        for Return { held, last } in backs {
+        for Return { held, last } in releases {
             out.word(&lock::owner_prefix(held.owner)).number(held.ballot.unwrap_or(0)).number(*last);
         }
-        let items = self.ask(&self.requests, Request::script(&VOTE_RELEASE, out.into_bytes())).await?;
-        match items.len() == backs.len() {
+        let items = self.request(&self.requests, Request::script(&VOTE_RELEASE, out.into_bytes())).await?;
+        match items.len() == releases.len() {
             true => Ok(items.iter().map(|there| Some(*there == Value::Int(1))).collect()),
             false => Err(unexpected(&items)),
         }
     }
 
-    async fn ask(&self, by: &Connection, request: Request) -> Result<Vec<Value>> {
-        match by.ask_one(request).await? {
+    async fn request(&self, by: &Connection, request: Request) -> Result<Vec<Value>> {
+        match by.request_one(request).await? {
             Value::List(items) => Ok(items),
             Value::Error(text) => Err(refusal(&text)),
             other => Err(unexpected(&[other])),
@@ -196,8 +201,8 @@ impl Server {
     }
 }
 
-/// For how long a server has run without losing anything, by what `INFO` says; `None` if a command was used that takes data away, or hides
-/// that one was.
+/// How long a server has run without losing data, according to `INFO`; `None` if a command was used that removes data, or that
+/// hides such a use.
 fn remembers(info: &str) -> Option<Duration> {
     const LOSES: [&str; 9] = [
         "flushall",
@@ -222,12 +227,12 @@ fn remembers(info: &str) -> Option<Duration> {
     is_sound.then_some(Duration::from_secs(up))
 }
 
-/// Whether a flight was refused for one of its members: then it changed nothing, and they go alone (R16).
+/// Whether a batch was refused because of one member: then it changed nothing, and the members are sent singly (R16).
 fn is_of_one(error: &Error) -> bool {
     error.kind() != ErrorKind::Unavailable && !error.may_have_taken_effect()
 }
 
-/// The end of a value says with which ballot it was written: `t1:<32 hex>:<pid>@<host>:<unix ms>:<base64 value>:<ballot>`.
+/// A value ends with its ballot: `t1:<32 hex>:<pid>@<host>:<unix ms>:<base64 value>:<ballot>`.
 fn written(bid: &Bid, identity: &str) -> Vec<u8> {
     let mut value = lock::encode(bid.owner, identity, bid.since_unix_ms, &bid.value);
     if bid.value.is_empty() {
@@ -266,7 +271,7 @@ impl Voter for Server {
     }
 
     async fn renew(&self, holds: &[Held]) -> Result<Vec<Option<Duration>>> {
-        let mut flights = Vec::new();
+        let mut batches = Vec::new();
         for some in holds.chunks(RENEWALS_TOGETHER) {
             let mut out = Encoder::with_capacity(some.len() * 160);
             VOTE_RENEW.call(&mut out, some.len() + 1, some.len() * 3).word(&lock::voter(&self.prefix));
@@ -277,39 +282,39 @@ impl Voter for Server {
                 out.word(&lock::owner_prefix(held.owner));
                 out.number(held.ballot.unwrap_or(0)).number(millis(held.term));
             }
-            flights.push(self.ask(&self.renewals, Request::script(&VOTE_RENEW, out.into_bytes())));
+            batches.push(self.request(&self.renewals, Request::script(&VOTE_RENEW, out.into_bytes())));
         }
         let mut there = Vec::with_capacity(holds.len());
-        for flight in futures_util::future::join_all(flights).await {
-            there.extend(flight?.iter().map(|reply| Some(span(reply)).filter(|left| !left.is_zero())));
+        for batch in futures_util::future::join_all(batches).await {
+            there.extend(batch?.iter().map(|reply| Some(span(reply)).filter(|left| !left.is_zero())));
         }
         if there.len() != holds.len() {
-            let what = format!("{} does not vote yet: it may have forgotten who holds what", self.place);
+            let what = format!("{} does not vote yet: it may have forgotten who holds what", self.address);
             return Err(Error::new(ErrorKind::Unavailable, what));
         }
         Ok(there)
     }
 
-    async fn release(&self, backs: &[Return]) -> Result<Vec<Option<bool>>> {
-        match self.release_together(backs).await {
-            Err(error) if backs.len() > 1 && is_of_one(&error) => {}
+    async fn release(&self, releases: &[Return]) -> Result<Vec<Option<bool>>> {
+        match self.release_together(releases).await {
+            Err(error) if releases.len() > 1 && is_of_one(&error) => {}
             there => return there,
         }
-        let alone = backs.iter().map(|back| self.release_together(std::slice::from_ref(back)));
+        let alone = releases.iter().map(|one| self.release_together(std::slice::from_ref(one)));
         let there = futures_util::future::join_all(alone).await;
         Ok(there.into_iter().map(|there| there.ok()?.pop()?).collect())
     }
 
     async fn silent(&self) -> Result<Option<Silent>> {
-        let mut asked = command(&[b"GET", &lock::voter(&self.prefix)]);
-        asked.extend([command(&[b"TIME"]), command(&[b"INFO", b"all"])].concat());
-        let answers = self.requests.ask(Request::plain(asked, 3)).await?;
+        let mut commands = command(&[b"GET", &lock::voter(&self.prefix)]);
+        commands.extend([command(&[b"TIME"]), command(&[b"INFO", b"all"])].concat());
+        let answers = self.requests.request(Request::plain(commands, 3)).await?;
         let [mark, time, info] = &answers[..] else { return Err(unexpected(&answers)) };
         let number = |text: &[u8]| std::str::from_utf8(text).ok()?.parse::<u64>().ok();
         let second = time.list()?.first().and_then(Value::text).and_then(number);
         let ready = mark.text().and_then(|mark| number(mark.rsplit(|byte| *byte == b':').next()?));
         Ok(match (mark.text(), ready, second) {
-            // For a second at least: it answers with whole ones.
+            // One second is added because only the whole seconds of TIME are read.
             (Some(mark), Some(ready), Some(second)) if ready > (second + 1) * 1_000_000 => {
                 Some(Silent { mark: mark.to_vec(), remembers: remembers(&info.lossy()) })
             }
@@ -321,7 +326,7 @@ impl Voter for Server {
         let mut out = Encoder::default();
         VOTE_FORGOT.call(&mut out, 1, 4).word(&lock::voter(&self.prefix)).word(mark);
         out.number(micros(age)).number(micros(self.silence)).number(micros(AHEAD));
-        match self.requests.ask_one(Request::script(&VOTE_FORGOT, out.into_bytes())).await? {
+        match self.requests.request_one(Request::script(&VOTE_FORGOT, out.into_bytes())).await? {
             Value::Error(text) => Err(refusal(&text)),
             _ => Ok(()),
         }
@@ -330,7 +335,7 @@ impl Voter for Server {
     async fn look(&self, key: &Key) -> Result<Option<Holder>> {
         let mut out = Encoder::with_capacity(160);
         VOTE_LOOK.call(&mut out, 1, 0).parts(&self.names(key)?.lock());
-        let items = self.ask(&self.requests, Request::script(&VOTE_LOOK, out.into_bytes())).await?;
+        let items = self.request(&self.requests, Request::script(&VOTE_LOOK, out.into_bytes())).await?;
         match &items[..] {
             [] => Ok(None),
             [value, remaining] => Ok(value.text().map(|value| read(value, span(remaining)))),
@@ -339,7 +344,7 @@ impl Voter for Server {
     }
 
     async fn list(&self, starts_with: &str, after: Option<&str>) -> Result<Page> {
-        let reply = self.requests.ask_one(lock::scan(after, &self.prefix, starts_with)?).await?;
+        let reply = self.requests.request_one(lock::scan(after, &self.prefix, starts_with)?).await?;
         let (names, next) = lock::scanned(&reply)?;
         let keys = names.iter().filter_map(|name| lock::key_of(name, &self.prefix));
         Ok(Page { keys: keys.filter(|key| self.names(key).is_ok()).collect(), next })

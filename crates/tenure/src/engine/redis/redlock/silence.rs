@@ -1,9 +1,9 @@
-//! When servers that may have forgotten something vote again, if nobody waits for the longest term.
+//! How servers that may have lost data can vote again before the longest term has passed.
 //!
-//! A server that finds no mark of its own, or that of an earlier run, is silent for the longest term (`lua/voter.lua`). New ones are, too.
-//! What `INFO` says of one server is not enough to spare that: it may stand in for another one, which was asked until a moment ago.
-//! But if all are silent at one moment, each of them that voted before has been started since, or has lost its mark
-//! since. So whatever was granted is older than the latest start, as long as one of each majority is the server that it was.
+//! A server that finds no mark of its own, or that of an earlier run, is silent for the longest term (`lua/voter.lua`). So is a
+//! new server. One server's `INFO` cannot shorten that: it may have just replaced another server at the same address. But if all
+//! are silent at one moment, each that voted before has since restarted or lost its mark. So every grant is older than the latest
+//! start, provided that one server of each majority is still the same server.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use super::voters::Voters;
 use crate::time::Moment;
 
 impl Voters {
-    /// Shortens the silence of all by what they know. Whether that was possible.
+    /// Shortens the silence of all voters by their shortest uptime. Returns whether that was possible.
     pub(super) async fn shorten_silence(&self) -> bool {
         let until = self.background.now() + self.limit;
         let Some(before) = self.all_silent(until).await else { return false };
-        // Asked after all have answered: between the two was a moment at which nobody could be granted anything.
+        // Sent after all have replied: between the two rounds was a moment at which nothing could be granted.
         let Some(silent) = self.all_silent(until).await else { return false };
         let same = before.iter().zip(&silent).all(|(before, now)| before.mark == now.mark);
         match silent.iter().map(|one| one.remembers).min().flatten() {
@@ -25,7 +25,7 @@ impl Voters {
         }
     }
 
-    /// Nothing was ever granted: whoever knows that says so.
+    /// Ends the silence, on the caller's word that nothing was ever granted.
     pub(super) async fn are_new(&self) -> bool {
         let until = self.background.now() + self.limit;
         match self.all_silent(until).await {
@@ -36,17 +36,17 @@ impl Voters {
 
     /// Whether a majority votes.
     pub(super) async fn votes(&self) -> bool {
-        let answers = self.ask_all(|voter| {
+        let answers = self.broadcast(|voter| {
             let voter = voter.clone();
             async move { voter.silent().await }
         });
-        let said = answers.all().await.unwrap_or_default();
-        said.iter().filter(|(_, silent)| silent.is_none()).count() >= self.majority()
+        let replies = answers.all().await.unwrap_or_default();
+        replies.iter().filter(|(_, silent)| silent.is_none()).count() >= self.majority()
     }
 
-    /// What all say of their silence; `None` if one of them votes, or does not answer.
+    /// The silence of each voter; `None` if one of them votes, or does not reply.
     async fn all_silent(&self, until: Moment) -> Option<Vec<Silent>> {
-        let mut answers = self.ask_all(|voter| {
+        let mut answers = self.broadcast(|voter| {
             let voter = voter.clone();
             async move { voter.silent().await }
         });
@@ -57,13 +57,13 @@ impl Voters {
         silent.into_iter().collect()
     }
 
-    /// Tells each that what it may have forgotten is so old at least.
+    /// Tells each voter that any grant it may have forgotten is at least `age` old.
     async fn forgot(&self, silent: Vec<Silent>, age: Duration) -> bool {
         let mut marks = silent.into_iter().map(|one| one.mark);
-        let told = self.ask_all(|voter| {
+        let replies = self.broadcast(|voter| {
             let (voter, mark) = (voter.clone(), marks.next().unwrap_or_default());
             async move { voter.forgot(&mark, age).await }
         });
-        told.all().await.is_ok()
+        replies.all().await.is_ok()
     }
 }

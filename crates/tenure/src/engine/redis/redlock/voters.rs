@@ -1,5 +1,5 @@
-//! The servers that vote: bids and returns that are ready together travel together (R16), one request to each voter, and one
-//! task counts the answers.
+//! The voters. Bids and releases that are ready together are sent as a batch (R16), in one request to each voter, and one task
+//! counts the replies.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,36 +14,36 @@ use super::protocol::{AHEAD, Bid, Held, Return, Says, Voter};
 use crate::background::Background;
 use crate::engine::Released;
 use crate::engine::redis::client::closed;
-use crate::engine::redis::resp::micros;
+use crate::engine::redis::handshake::micros;
 use crate::error::{Error, ErrorKind, Result};
 use crate::time::Moment;
 
-/// How long to wait for the last voters, once a majority has answered, where more answers tell more.
+/// How long to wait for the remaining voters after a majority has replied, if more replies are useful.
 const LAST_ANSWERS: Duration = Duration::from_millis(50);
 
-/// When a release is repeated that was not answered.
-const ASK_AGAIN: Duration = Duration::from_millis(250);
-/// The most that travel together: a server does nothing else meanwhile.
-const TOGETHER: usize = 64;
-/// Flights of a kind that may be under way. Whoever comes meanwhile gathers for the next one.
-const UNDER_WAY: usize = 2;
-/// For how long a flight that is not answered holds the next ones up.
+/// The pause before a failed release is retried.
+const RETRY_AFTER: Duration = Duration::from_millis(250);
+/// The largest batch: a server does nothing else while it runs one.
+const BATCH: usize = 64;
+/// Batches of one kind that may be in flight. Requests that arrive meanwhile wait for the next batch.
+const MOST_IN_FLIGHT: usize = 2;
+/// How long a batch without a reply delays the next one.
 const HOLDS_UP: Duration = Duration::from_millis(20);
-/// The most that may wait for a flight (R14).
+/// The most requests that may wait for a batch (R14).
 const MOST_WAITING: usize = 65_536;
 
-/// The servers, and who wants something of them.
+/// The servers, and the requests queued for them.
 pub(super) struct Voters {
     pub(super) all: Vec<Arc<dyn Voter>>,
     pub(super) ballots: Ballots,
     pub(super) background: Background,
     /// How long a round may take.
     pub(super) limit: Duration,
-    bidders: Gathering<Bidder>,
-    returners: Gathering<Returner>,
+    bidders: BatchQueue<Bidder>,
+    releasers: BatchQueue<Releaser>,
 }
 
-/// Answers under way, each with the number of the voter. Those that nobody waited for are still carried out.
+/// Pending replies, each with its voter's index. After a drop the requests still run to completion.
 pub(super) struct Answers<T: Send + 'static> {
     waiting: FuturesUnordered<BoxFuture<'static, (usize, Result<T>)>>,
     majority: usize,
@@ -61,20 +61,20 @@ impl<T: Send + 'static> Answers<T> {
         }
     }
 
-    /// What everybody says who answers soon: a majority at least.
+    /// The replies of all voters that reply soon: at least a majority.
     pub(super) async fn all(mut self) -> Result<Vec<(usize, T)>> {
-        let (mut said, mut trouble) = (Vec::new(), None);
+        let (mut replies, mut trouble) = (Vec::new(), None);
         let mut until = self.background.now() + self.limit;
         while let Some((voter, answer)) = self.next(until).await {
             match answer {
-                Ok(answer) => said.push((voter, answer)),
+                Ok(answer) => replies.push((voter, answer)),
                 Err(error) => trouble = Some(error),
             }
-            if said.len() == self.majority {
+            if replies.len() == self.majority {
                 until = self.background.now() + LAST_ANSWERS;
             }
         }
-        if said.len() < self.majority { Err(no_majority(said.len(), trouble)) } else { Ok(said) }
+        if replies.len() < self.majority { Err(no_majority(replies.len(), trouble)) } else { Ok(replies) }
     }
 
     /// Whether all have answered.
@@ -82,7 +82,7 @@ impl<T: Send + 'static> Answers<T> {
         self.waiting.is_empty()
     }
 
-    /// Nobody goes on with what is not answered yet. What was sent may still be carried out.
+    /// Drops the pending requests. Those already sent may still take effect.
     pub(super) fn abandon(mut self) {
         self.waiting.clear();
     }
@@ -124,8 +124,8 @@ impl Voters {
             ballots: Ballots::new(all.len()),
             all,
             background: background.clone(),
-            bidders: Gathering::default(),
-            returners: Gathering::default(),
+            bidders: BatchQueue::default(),
+            releasers: BatchQueue::default(),
         }
     }
 
@@ -138,32 +138,32 @@ impl Voters {
         self.all.len() - self.majority()
     }
 
-    /// Asks all voters at once.
-    pub(super) fn ask_all<T, F>(&self, mut ask: impl FnMut(&Arc<dyn Voter>) -> F) -> Answers<T>
+    /// Sends a request to all voters at once.
+    pub(super) fn broadcast<T, F>(&self, mut request: impl FnMut(&Arc<dyn Voter>) -> F) -> Answers<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
     {
         let waiting = FuturesUnordered::new();
         for (number, voter) in self.all.iter().enumerate() {
-            let answer = ask(voter);
+            let answer = request(voter);
             waiting.push(Box::pin(async move { (number, answer.await) }) as BoxFuture<'static, _>);
         }
         Answers { waiting, majority: self.majority(), limit: self.limit, background: self.background.clone() }
     }
 
-    /// Gives back everywhere, and tries again where nothing was answered, until the holds would have ended by themselves.
-    pub(super) fn take_back(&self, backs: Arc<[Return]>) -> Answers<Vec<Option<bool>>> {
+    /// Releases on all voters, and retries on those that fail until the holds would have expired.
+    pub(super) fn release_everywhere(&self, backs: Arc<[Return]>) -> Answers<Vec<Option<bool>>> {
         let longest = backs.iter().map(|back| back.held.term).max().unwrap_or_default();
         let over = self.background.now() + longest;
-        self.ask_all(|voter| {
+        self.broadcast(|voter| {
             let (voter, backs, background) = (voter.clone(), backs.clone(), self.background.clone());
             async move {
                 loop {
                     match voter.release(&backs).await {
                         Err(error) if background.now() >= over => return Err(error),
-                        // Soon, so that it is there when the socket is.
-                        Err(_) => background.sleep_until(background.now() + ASK_AGAIN).await,
+                        // A short pause, so that the release is queued when the socket is back.
+                        Err(_) => background.sleep_until(background.now() + RETRY_AFTER).await,
                         done => return done,
                     }
                 }
@@ -171,59 +171,59 @@ impl Voters {
         })
     }
 
-    /// Asks all voters for a key. Whoever goes away after that has to give it back.
+    /// Sends a bid to all voters. A caller that cancels afterwards must release it.
     pub(super) async fn vote(self: &Arc<Self>, bid: Bid, until: Moment) -> Result<Tally> {
-        let (told, tally) = oneshot::channel();
-        if self.bidders.add(Bidder { bid, until, told })? {
+        let (sender, tally) = oneshot::channel();
+        if self.bidders.add(Bidder { bid, until, sender })? {
             self.begin(|voters| &voters.bidders, Voters::count);
         }
         tally.await.map_err(|_| closed().maybe())
     }
 
-    /// Gives back everywhere; answers when a majority has. What is not answered then goes on without us; after an error
-    /// the caller asks again.
-    pub(super) async fn give_back(self: &Arc<Self>, held: Held, last: u64) -> Result<Released> {
-        let (told, released) = oneshot::channel();
-        if self.returners.add(Returner { back: Return { held, last }, told })? {
-            self.begin(|voters| &voters.returners, Voters::take_back_all);
+    /// Releases on all voters, and returns once a majority has. The other requests continue in the background; after an error the
+    /// caller retries.
+    pub(super) async fn release(self: &Arc<Self>, held: Held, last: u64) -> Result<Released> {
+        let (sender, released) = oneshot::channel();
+        if self.releasers.add(Releaser { back: Return { held, last }, sender })? {
+            self.begin(|voters| &voters.releasers, Voters::release_batch);
         }
         released.await.unwrap_or_else(|_| Err(closed().maybe()))
     }
 
     fn begin<T: Send + 'static, F: Future<Output = ()> + Send + 'static>(
         self: &Arc<Self>,
-        gathering: fn(&Voters) -> &Gathering<T>,
-        fly: fn(Arc<Voters>, Vec<T>) -> F,
+        queue: fn(&Voters) -> &BatchQueue<T>,
+        send: fn(Arc<Voters>, Vec<T>) -> F,
     ) {
         let voters = self.clone();
         self.background.requests().spawn(async move {
             loop {
-                // Whoever is ready asks before it begins.
+                // Lets ready tasks add their requests before the batch is taken.
                 tokio::task::yield_now().await;
-                let aboard = gathering(&voters).board();
-                if !aboard.is_empty() {
-                    let flight = tokio::spawn(fly(voters.clone(), aboard));
+                let batch = queue(&voters).take_batch();
+                if !batch.is_empty() {
+                    let sending = tokio::spawn(send(voters.clone(), batch));
                     tokio::select! {
-                        _ = flight => {}
+                        _ = sending => {}
                         () = voters.background.sleep_until(voters.background.now() + HOLDS_UP) => {}
                     }
                 }
-                if !gathering(&voters).goes_on() {
+                if !queue(&voters).goes_on() {
                     return;
                 }
             }
         });
     }
 
-    /// Collects votes until it is clear for each what they come to.
+    /// Collects votes until each bid is decided.
     async fn count(self: Arc<Self>, bidders: Vec<Bidder>) {
         let (sent, all) = (self.background.now(), self.all.len());
         let (mut bids, mut open) = (Vec::with_capacity(bidders.len()), Vec::with_capacity(bidders.len()));
-        for Bidder { bid, until, told } in bidders {
+        for Bidder { bid, until, sender } in bidders {
             if until <= sent {
-                let _ = told.send(Tally::of_nobody(all));
-            } else if !told.is_closed() {
-                open.push(Open { place: bids.len(), until, told, tally: Tally::default() });
+                let _ = sender.send(Tally::unsent(all));
+            } else if !sender.is_closed() {
+                open.push(Open { index: bids.len(), until, sender, tally: Tally::default() });
                 bids.push(bid);
             }
         }
@@ -231,7 +231,7 @@ impl Voters {
             return;
         }
         let bids: Arc<[Bid]> = bids.into();
-        let mut answers = self.ask_all(|voter| {
+        let mut answers = self.broadcast(|voter| {
             let (voter, bids) = (voter.clone(), bids.clone());
             async move { voter.bid(&bids).await }
         });
@@ -239,11 +239,11 @@ impl Voters {
             let answer = answers.next(until).await;
             let now = self.background.now();
             if let Some((voter, Ok(votes))) = &answer {
-                self.ballots.heard(*voter, votes.clock, sent, now);
+                self.ballots.observe(*voter, votes.clock, sent, now);
             }
-            for Open { place, until, tally, .. } in &mut open {
+            for Open { index, until, tally, .. } in &mut open {
                 match &answer {
-                    Some((voter, Ok(votes))) => tally.take_in(*voter, &votes.says[*place]),
+                    Some((voter, Ok(votes))) => tally.add_vote(*voter, &votes.says[*index]),
                     Some((_, Err(error))) => tally.take_error(error),
                     None if *until <= now || answers.is_over() => tally.give_up(all),
                     None => {}
@@ -251,27 +251,27 @@ impl Voters {
             }
             let clear: Vec<Open>;
             (clear, open) = open.into_iter().partition(|one| one.tally.is_clear(all));
-            for Open { told, tally, .. } in clear {
-                // Whoever went away gives back.
-                let _ = told.send(tally);
+            for Open { sender, tally, .. } in clear {
+                // A caller that cancelled releases its bid.
+                let _ = sender.send(tally);
             }
         }
     }
 
-    async fn take_back_all(self: Arc<Self>, returners: Vec<Returner>) {
-        // A socket that has died unnoticed is made anew meanwhile.
+    async fn release_batch(self: Arc<Self>, releasers: Vec<Releaser>) {
+        // Long enough to replace a socket that died unnoticed.
         let until = self.background.now() + self.limit * 2;
-        let (backs, told): (Vec<Return>, Vec<_>) =
-            returners.into_iter().map(|Returner { back, told }| (back, Some(told))).unzip();
-        // How many found it, how many did not, and who is to be told.
-        let mut open: Vec<_> = told.into_iter().map(|told| (0, 0, told)).collect();
-        let mut answers = self.take_back(backs.into());
+        let (backs, senders): (Vec<Return>, Vec<_>) =
+            releasers.into_iter().map(|Releaser { back, sender }| (back, Some(sender))).unzip();
+        // For each hold: how many voters had it, how many did not, and the caller to notify.
+        let mut open: Vec<_> = senders.into_iter().map(|sender| (0, 0, sender)).collect();
+        let mut answers = self.release_everywhere(backs.into());
         let (mut answered, mut trouble) = (0, None);
-        while open.iter().any(|(.., told)| told.is_some()) {
+        while open.iter().any(|(.., sender)| sender.is_some()) {
             match answers.next(until).await {
                 Some((_, Ok(found))) => {
                     answered += 1;
-                    for ((there, gone, told), found) in open.iter_mut().zip(found) {
+                    for ((there, gone, sender), found) in open.iter_mut().zip(found) {
                         *there += usize::from(found == Some(true));
                         *gone += usize::from(found == Some(false));
                         let released = if *there >= self.majority() {
@@ -281,90 +281,88 @@ impl Voters {
                         } else {
                             continue;
                         };
-                        told.take().into_iter().for_each(|told| drop(told.send(Ok(released))));
+                        sender.take().into_iter().for_each(|sender| drop(sender.send(Ok(released))));
                     }
                 }
                 Some((_, Err(error))) => trouble = Some(error),
                 None => break,
             }
         }
-        for told in open.into_iter().filter_map(|(.., told)| told) {
-            let _ = told.send(Err(no_majority(answered, trouble.clone()).maybe()));
+        for sender in open.into_iter().filter_map(|(.., sender)| sender) {
+            let _ = sender.send(Err(no_majority(answered, trouble.clone()).maybe()));
         }
         if answered < self.majority() {
-            // All of them ask again.
+            // All callers retry.
             answers.abandon();
         }
     }
 }
 
-/// Those who wait for a flight of one kind.
-struct Gathering<T>(Mutex<Waiting<T>>);
+/// The requests of one kind that wait for a batch.
+struct BatchQueue<T>(Mutex<Waiting<T>>);
 
 struct Waiting<T> {
     all: VecDeque<T>,
-    under_way: usize,
+    in_flight: usize,
 }
 
-impl<T> Default for Gathering<T> {
-    fn default() -> Gathering<T> {
-        Gathering(Mutex::new(Waiting { all: VecDeque::new(), under_way: 0 }))
+impl<T> Default for BatchQueue<T> {
+    fn default() -> BatchQueue<T> {
+        BatchQueue(Mutex::new(Waiting { all: VecDeque::new(), in_flight: 0 }))
     }
 }
 
-impl<T> Gathering<T> {
+impl<T> BatchQueue<T> {
     fn lock(&self) -> MutexGuard<'_, Waiting<T>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds one. Whether a flight is to begin.
+    /// Enqueues a request. Returns whether the caller must start a task that sends batches.
     fn add(&self, one: T) -> Result<bool> {
         let mut waiting = self.lock();
         if waiting.all.len() >= MOST_WAITING {
             return Err(Error::new(ErrorKind::Full, format!("{MOST_WAITING} requests wait for the servers")));
         }
         waiting.all.push_back(one);
-        let begins = waiting.under_way < UNDER_WAY;
-        waiting.under_way += usize::from(begins);
+        let begins = waiting.in_flight < MOST_IN_FLIGHT;
+        waiting.in_flight += usize::from(begins);
         Ok(begins)
     }
 
-    fn board(&self) -> Vec<T> {
+    fn take_batch(&self) -> Vec<T> {
         let mut waiting = self.lock();
-        let count = waiting.all.len().min(TOGETHER);
+        let count = waiting.all.len().min(BATCH);
         waiting.all.drain(..count).collect()
     }
 
-    /// A flight is over. Whether somebody waits for another one.
+    /// Called after a batch. Returns whether requests wait for another one.
     fn goes_on(&self) -> bool {
         let mut waiting = self.lock();
         let more = !waiting.all.is_empty();
-        waiting.under_way -= usize::from(!more);
+        waiting.in_flight -= usize::from(!more);
         more
     }
 }
 
-/// Somebody who bids.
 struct Bidder {
     bid: Bid,
-    /// What comes later is not worth having.
+    /// A later grant is not worth having.
     until: Moment,
-    told: oneshot::Sender<Tally>,
+    sender: oneshot::Sender<Tally>,
 }
 
-/// A bid that is under way.
+/// A bid in flight.
 struct Open {
-    /// Which of its flight it is.
-    place: usize,
+    /// The bid's index in its batch.
+    index: usize,
     until: Moment,
-    told: oneshot::Sender<Tally>,
+    sender: oneshot::Sender<Tally>,
     tally: Tally,
 }
 
-/// Somebody who gives back.
-struct Returner {
+struct Releaser {
     back: Return,
-    told: oneshot::Sender<Result<Released>>,
+    sender: oneshot::Sender<Result<Released>>,
 }
 
 /// The votes on one bid.
@@ -374,21 +372,21 @@ pub(super) struct Tally {
     pub(super) no: usize,
     /// The greatest ballots that voters have seen.
     pub(super) seen: Vec<(usize, u64)>,
-    /// Those of the noes that name somebody else.
+    /// How many of the noes name another holder.
     pub(super) held: usize,
     pub(super) taken: Option<(Duration, Option<String>)>,
     /// How many are silent, and until when the last of them is.
     pub(super) silent: (usize, Duration),
-    /// Those who said nothing that counts.
+    /// Voters that cast no vote.
     pub(super) mute: usize,
-    /// Those of them that may have said yes.
+    /// How many of those may have voted yes.
     pub(super) unknown: usize,
     pub(super) trouble: Option<Error>,
 }
 
 impl Tally {
-    /// Of a bid that was never sent.
-    fn of_nobody(voters: usize) -> Tally {
+    /// The tally of a bid that was never sent.
+    fn unsent(voters: usize) -> Tally {
         Tally { mute: voters, ..Tally::default() }
     }
 
@@ -398,13 +396,13 @@ impl Tally {
         self.yes >= majority || self.no + self.mute > voters - majority
     }
 
-    fn take_in(&mut self, voter: usize, says: &Says) {
+    fn add_vote(&mut self, voter: usize, says: &Says) {
         match says {
             Says::Yes => self.yes += 1,
             Says::Held { remaining, holder } => {
                 self.no += 1;
                 self.held += 1;
-                // Of several holders, the one who stays longest is in the way.
+                // Of several holders, report the one with the longest remaining term.
                 if self.taken.as_ref().is_none_or(|(longest, _)| remaining > longest) {
                     self.taken = Some((*remaining, holder.clone()));
                 }
@@ -428,14 +426,14 @@ impl Tally {
         self.trouble = Some(error.clone());
     }
 
-    /// Whoever has not answered by now may have said yes.
+    /// A voter that has not replied by now may have voted yes.
     fn give_up(&mut self, voters: usize) {
         self.unknown += voters - self.yes - self.no - self.mute;
         self.mute = voters - self.yes - self.no;
     }
 }
 
-/// What is known of the clocks of the voters. Those of clients count for nothing.
+/// Estimates of the voters' clocks. The clocks of clients do not count.
 ///
 /// How far each is ahead of ours, in microseconds; `None` before its first answer.
 #[derive(Debug)]
@@ -450,23 +448,23 @@ impl Ballots {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes in what a voter said was the time between those moments. An answer that comes late makes its clock look
-    /// slow, so of two the one that was faster counts more.
-    pub(super) fn heard(&self, voter: usize, clock: u64, asked: Moment, answered: Moment) {
+    /// Records a voter's clock, read between those moments. A late reply makes the clock look slow, so an earlier estimate is
+    /// kept if it fits.
+    pub(super) fn observe(&self, voter: usize, clock: u64, asked: Moment, answered: Moment) {
         let (least, most) = (i128::from(clock) - of_moment(answered), i128::from(clock) - of_moment(asked));
         let known = &mut self.lock()[voter];
         *known = Some(match *known {
-            // As before, as far as this answer can tell.
+            // This reply is consistent with the earlier estimate.
             Some(before) if (least..=most).contains(&before) => before,
             _ => least,
         });
     }
 
-    /// The ballot that most voters will take. `last`: the greatest that each has said it has seen.
+    /// The ballot that most voters will accept. `last`: the greatest ballot that each has reported.
     ///
-    /// Their own clocks give nearly always one that all take, and the later of two clients the greater one. What was seen
-    /// is passed only if that wins voters. A clock that is far from most gives none, and what it has seen neither: it would draw all ballots after it, up to
-    /// where the slower voters take none.
+    /// The voters' clocks nearly always give a ballot that all accept, and give the later of two clients the greater one. A
+    /// reported ballot is exceeded only if that wins voters. A voter whose clock is far from the median contributes neither its
+    /// clock nor its last ballot: it would pull all ballots ahead until the slower voters accept none.
     pub(super) fn next(&self, now: Moment, last: &[Option<u64>]) -> u64 {
         let clocks: Vec<Option<u64>> = self.lock().iter().map(|ahead| at(*ahead, now)).collect();
         let takes = |ballot: u64| {
@@ -485,7 +483,7 @@ impl Ballots {
         let seen = clocks.iter().zip(last).filter(|(clock, _)| clock.as_ref().is_some_and(is_right));
         let after_last = seen.filter_map(|(_, last)| Some((last.as_ref()? + 1, false)));
         let best = by_clock.chain(after_last).max_by_key(|(ballot, clock)| (takes(*ballot), *clock, *ballot));
-        // Before any answer: too old everywhere, but a ballot. 0 is none.
+        // Before any reply: too old for every voter, but valid. 0 is not a ballot.
         best.map_or(1, |(ballot, _)| ballot)
     }
 }
@@ -513,7 +511,7 @@ mod tests {
         let ballots = Ballots::new(clocks.len());
         let now = Moment::from_nanos(5_000_000_000);
         for (voter, clock) in clocks.iter().enumerate() {
-            ballots.heard(voter, *clock, now, now);
+            ballots.observe(voter, *clock, now, now);
         }
         (ballots, now)
     }
@@ -537,7 +535,7 @@ mod tests {
     fn what_was_seen_is_passed() {
         let (ballots, now) = ballots(&[NOW, NOW, NOW]);
         assert_eq!(ballots.next(now, &[Some(NOW + 5_000), None, None]), NOW + 5_001);
-        // One has seen what the others do not take yet.
+        // One voter has seen a ballot that the others do not accept yet.
         let far = NOW + HOUR;
         assert_eq!(ballots.next(now, &[Some(far), Some(NOW + 9_000), None]), NOW + 9_001);
     }
@@ -555,13 +553,13 @@ mod tests {
     fn a_late_answer_does_not_slow_a_clock() {
         let (ballots, now) = ballots(&[NOW, NOW, NOW]);
         let later = now + Duration::from_secs(2);
-        // The clock said this a second before the answer came.
-        ballots.heard(0, NOW + 1_000_000, now, later);
+        // The clock was read a second before the reply arrived.
+        ballots.observe(0, NOW + 1_000_000, now, later);
         assert_eq!(ballots.next(later, &[None; 3]), NOW + 2_000_000);
-        // One that was set back is followed.
-        ballots.heard(0, NOW - HOUR, later, later);
-        ballots.heard(1, NOW - HOUR, later, later);
-        ballots.heard(2, NOW - HOUR, later, later);
+        // A clock that was set back is followed.
+        ballots.observe(0, NOW - HOUR, later, later);
+        ballots.observe(1, NOW - HOUR, later, later);
+        ballots.observe(2, NOW - HOUR, later, later);
         assert_eq!(ballots.next(later, &[None; 3]), NOW - HOUR);
     }
 }

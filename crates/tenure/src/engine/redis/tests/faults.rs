@@ -1,4 +1,4 @@
-//! Lines that break, servers that freeze, forget and come back.
+//! Connections that break, and servers that freeze, lose data and restart.
 
 use std::time::Instant;
 
@@ -13,10 +13,10 @@ async fn forgotten_scripts_are_sent_again() {
         server.raw().text(&["SCRIPT", "FLUSH"]);
         let (first, second) = (claim(&key, 10 * round + 1, true), claim(&key, 10 * round + 2, true));
         granted(redis.claim(&first).await.unwrap());
-        let mut place = busy(redis.claim(&second).await.unwrap());
+        let mut waiting = busy(redis.claim(&second).await.unwrap());
         server.raw().text(&["SCRIPT", "FLUSH"]);
         let _ = redis.release(&first.stake()).await.unwrap();
-        pushed(&mut place).await;
+        pushed(&mut waiting).await;
         server.raw().text(&["SCRIPT", "FLUSH"]);
         assert!(matches!(redis.renew(&[second.stake()]).await[..], [Renewed::Kept(_)]));
         let _ = redis.release(&second.stake()).await.unwrap();
@@ -43,9 +43,9 @@ async fn numbers_grow_across_flushall_and_a_lost_counter() {
         assert!(grant.raw > last, "{} after {last}", grant.raw);
         last = grant.raw;
         server.raw().number(&["DEL", "tenure:token"]);
-        let mut place = busy(redis.claim(&claim(&key, 100 + n, true)).await.unwrap());
+        let mut waiting = busy(redis.claim(&claim(&key, 100 + n, true)).await.unwrap());
         let _ = redis.release(&claim(&key, n, true).stake()).await.unwrap();
-        let pushed = pushed(&mut place).await;
+        let pushed = pushed(&mut waiting).await;
         assert!(pushed.raw > last);
         last = pushed.raw;
         let _ = redis.release(&claim(&key, 100 + n, true).stake()).await.unwrap();
@@ -65,7 +65,7 @@ async fn a_restart_without_data_loses_the_hold_and_numbers_grow() {
     assert!(!later.may_have_taken_effect(), "{later}");
     assert!(matches!(redis.renew(&[claim(&key, 1, true).stake()]).await[..], [Renewed::Unknown(_)]));
     server.run();
-    // What waits when the server is back is carried over to the new line.
+    // A request that is queued when the server is back is sent on the new socket.
     let again = loop {
         match redis.claim(&claim(&key, 4, true)).await {
             Ok(answer) => break granted(answer),
@@ -85,15 +85,15 @@ async fn a_restart_with_data_keeps_hold_and_places() {
     let redis = client(&server).await;
     let key = key("a");
     let first = granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
-    let mut place = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
+    let mut waiting = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
     server.kill();
     server.run();
-    assert_eq!(woken(&mut place).await, Woken::Ask);
+    assert_eq!(woken(&mut waiting).await, Woken::Ask);
     let mut answer = redis.renew(&[claim(&key, 2, true).stake()]).await;
-    let Some(Renewed::Waiting(mut place)) = answer.pop() else { panic!("{answer:?}") };
+    let Some(Renewed::Waiting(mut waiting)) = answer.pop() else { panic!("{answer:?}") };
     assert!(matches!(redis.renew(&[claim(&key, 1, true).stake()]).await[..], [Renewed::Kept(_)]));
     let _ = redis.release(&claim(&key, 1, true).stake()).await.unwrap();
-    let grant = pushed(&mut place).await;
+    let grant = pushed(&mut waiting).await;
     assert!(grant.raw > first.raw);
 }
 
@@ -101,12 +101,12 @@ async fn a_restart_with_data_keeps_hold_and_places() {
 async fn a_lost_place_leaves_no_mailbox() {
     let (server, redis, key) = start().await;
     granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
-    let mut place = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
+    let mut waiting = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
     redis.mailboxes.ask_all();
-    assert_eq!((&mut place.wake).await, Woken::Ask);
+    assert_eq!((&mut waiting.wake).await, Woken::Ask);
     server.raw().text(&["FLUSHALL"]);
     assert!(matches!(redis.renew(&[claim(&key, 2, true).stake()]).await[..], [Renewed::Lost]));
-    drop(place);
+    drop(waiting);
     assert_eq!(redis.mailboxes.count(), 0);
 }
 
@@ -123,7 +123,7 @@ async fn more_requests_than_the_bound_are_refused() {
             Owner::from_id(n as u128),
             &Counter::of_server(b"c"),
         );
-        asked.push(redis.commands.ask(request));
+        asked.push(redis.commands.request(request));
     }
     let error = redis.release(&stake).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Full);
@@ -164,13 +164,13 @@ async fn a_server_frozen_for_long_gets_a_new_line() {
     tokio::time::sleep(LIMIT * 2).await;
     server.thaw();
     let mut raw = server.raw();
-    // The old line was closed by this end, so that only the line for renewals is left.
+    // The client closed the old socket, so only the renewal connection is left.
     let over = Instant::now() + HANG;
     while raw.text(&["CLIENT", "LIST", "TYPE", "pubsub"]).contains("name=tenure") {
         assert!(Instant::now() < over);
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    // The swallowed claim took effect, so it is undone down the new line.
+    // The claim that timed out took effect, so it is undone on the new socket.
     let _ = redis.release(&claim(&key, 1, true).stake()).await.unwrap();
     granted(redis.claim(&claim(&key, 2, true)).await.unwrap());
 }
@@ -181,26 +181,26 @@ async fn a_killed_connection_lets_waiters_ask_and_keeps_their_places() {
     let (holder, waiter) = (client(&server).await, client(&server).await);
     let key = key("a");
     granted(holder.claim(&claim(&key, 1, true)).await.unwrap());
-    let mut place = busy(waiter.claim(&claim(&key, 2, true)).await.unwrap());
+    let mut waiting = busy(waiter.claim(&claim(&key, 2, true)).await.unwrap());
     server.raw().number(&["CLIENT", "KILL", "TYPE", "pubsub"]);
-    assert_eq!(woken(&mut place).await, Woken::Ask);
+    assert_eq!(woken(&mut waiting).await, Woken::Ask);
     let mut answer = waiter.renew(&[claim(&key, 2, true).stake()]).await;
-    let Some(Renewed::Waiting(mut place)) = answer.pop() else { panic!("{answer:?}") };
-    assert_eq!(place.ahead, Some(0));
-    // The holder's line was killed too, and it may not have noticed yet.
+    let Some(Renewed::Waiting(mut waiting)) = answer.pop() else { panic!("{answer:?}") };
+    assert_eq!(waiting.ahead, Some(0));
+    // The holder's connection was killed too, and it may not have noticed yet.
     let _ = holder.look(&key).await;
     let _ = holder.release(&claim(&key, 1, true).stake()).await.unwrap();
-    pushed(&mut place).await;
+    pushed(&mut waiting).await;
 }
 
 #[tokio::test]
 async fn a_lost_push_shows_when_the_place_is_refreshed() {
     let (_server, redis, key) = start().await;
     granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
-    let place = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
+    let waiting = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
     redis.mailboxes.ask_all();
-    let mut wake = place.wake;
-    assert_eq!((&mut wake).await, Woken::Ask); // nobody listens now: as good as lost
+    let mut wake = waiting.wake;
+    assert_eq!((&mut wake).await, Woken::Ask); // no listener now: as good as lost
     let _ = redis.release(&claim(&key, 1, true).stake()).await.unwrap();
     let stake = claim(&key, 2, true).stake();
     assert!(matches!(redis.renew(std::slice::from_ref(&stake)).await[..], [Renewed::Kept(_)]));
@@ -214,14 +214,14 @@ async fn a_lost_push_shows_when_the_place_is_refreshed() {
 async fn a_full_memory_is_a_definite_refusal() {
     let (server, redis, key) = start().await;
     granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
-    let mut place = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
+    let mut waiting = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
     server.raw().text(&["CONFIG", "SET", "maxmemory", "1"]);
     let error = redis.claim(&claim(&super::key("b"), 3, true)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(error.to_string().contains("out of memory") && !error.may_have_taken_effect(), "{error}");
-    // What is held is still given back, to whoever waits.
+    // A release still works, and hands the key to the waiter.
     assert_eq!(redis.release(&claim(&key, 1, true).stake()).await.unwrap(), Released::Released);
-    pushed(&mut place).await;
+    pushed(&mut waiting).await;
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Lines that fall silent, swallow answers or are cut; and lines that speak TLS.
+//! Connections that fall silent, lose replies or are cut; and connections over TLS.
 
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::time::Instant;
@@ -11,7 +11,7 @@ use super::*;
 
 const LIMIT: Duration = DEFAULT_REQUEST_LIMIT;
 
-/// A line to the server that can fall silent, with both ends believing that it is there.
+/// A proxy that can fall silent while both ends believe that the connection is alive.
 struct Proxy {
     url: String,
     port: Arc<AtomicU16>,
@@ -30,7 +30,7 @@ impl Proxy {
             while let Ok((client, _)) = listener.accept().await {
                 let server = TcpStream::connect(("127.0.0.1", port.load(Ordering::Acquire))).await.unwrap();
                 let (silent, cut) = (silent.clone(), cut.clone());
-                // Those that are made later are sound.
+                // Connections opened after the silence began work.
                 let old = !silent.load(Ordering::Acquire);
                 tokio::spawn(async move {
                     tokio::select! {
@@ -48,12 +48,12 @@ impl Proxy {
         Redis::options(&self.url).unwrap().request_limit(LIMIT).connect(&background).await.unwrap()
     }
 
-    /// From now on nothing comes back on the lines there are; what is sent still arrives.
+    /// Drops all further replies on the existing connections; requests still arrive.
     fn swallow_answers(&self) {
         self.silent.store(true, Ordering::Release);
     }
 
-    /// New lines lead to another server.
+    /// Routes new connections to another server.
     fn lead_to(&self, server: &Server) {
         self.port.store(server.port(), Ordering::Release);
     }
@@ -102,10 +102,10 @@ async fn tokens_grow_across_a_fail_over_that_nobody_told() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("redis://{}", listener.local_addr().unwrap());
     let (moved, port) = (Arc::new(Notify::new()), second.port());
-    let (told, begin) = (moved.clone(), first.port());
+    let (failed_over, begin) = (moved.clone(), first.port());
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
-            let (moved, mut to) = (told.clone(), begin);
+            let (moved, mut to) = (failed_over.clone(), begin);
             tokio::spawn(async move {
                 loop {
                     let mut server = TcpStream::connect(("127.0.0.1", to)).await.unwrap();
@@ -127,7 +127,7 @@ async fn tokens_grow_across_a_fail_over_that_nobody_told() {
     let _ = redis.release(&claim(&key, 1, true).stake()).await.unwrap();
     second.raw().text(&["SET", "tenure:token", &(before - 1000).to_string()]);
     moved.notify_waiters();
-    // So long a line is believed to lead where it led before.
+    // The server's identity is trusted for almost this long.
     tokio::time::sleep(Duration::from_secs(11)).await;
     let mut tries = (2..).map(|owner| claim(&key, owner, true));
     let after = loop {
@@ -150,10 +150,10 @@ async fn a_silent_line_is_noticed_while_somebody_waits_for_a_message() {
     let (holder, waiter) = (client(&server).await, proxy.client().await);
     let key = key("a");
     granted(holder.claim(&claim(&key, 1, true)).await.unwrap());
-    let mut place = busy(waiter.claim(&claim(&key, 2, true)).await.unwrap());
+    let mut waiting = busy(waiter.claim(&claim(&key, 2, true)).await.unwrap());
     proxy.swallow_answers();
     let begin = Instant::now();
-    assert_eq!(woken(&mut place).await, Woken::Ask);
+    assert_eq!(woken(&mut waiting).await, Woken::Ask);
     assert!(begin.elapsed() < HANG, "{:?}", begin.elapsed());
 }
 
@@ -176,7 +176,7 @@ async fn a_swallowed_answer_is_unknown_and_can_be_undone() {
     assert_eq!(server.raw().number(&["EXISTS", "a"]), 0);
 }
 
-/// Right after an answer the connection's task still keeps the time; after a rest it has to be woken for that.
+/// Right after a reply the timer of the connection's task still runs; after an idle period the task must be woken to start it.
 #[tokio::test]
 async fn a_swallowed_answer_is_told_right_after_another_and_after_a_rest() {
     let server = Server::start();
@@ -200,19 +200,19 @@ async fn a_cut_line_makes_what_is_under_way_unknown_and_the_next_request_goes_on
     let key = key("a");
     proxy.swallow_answers();
     let first = claim(&key, 1, true);
-    let under_way = redis.claim(&first);
+    let in_flight = redis.claim(&first);
     let cutting = async {
         arrived(&server, "a").await;
         proxy.cut();
     };
-    let (answer, ()) = tokio::join!(under_way, cutting);
+    let (answer, ()) = tokio::join!(in_flight, cutting);
     let error = answer.unwrap_err();
     assert!(error.may_have_taken_effect() && error.to_string().contains("closed"), "{error}");
     assert_eq!(redis.release(&first.stake()).await.unwrap(), Released::Released);
     granted(redis.claim(&claim(&key, 2, true)).await.unwrap());
 }
 
-/// One line finds out, and both go to the server that took its place.
+/// One connection detects the demotion, and both move to the new primary.
 #[tokio::test]
 async fn a_server_that_was_made_a_replica_is_left() {
     let (old, new) = (Server::start(), Server::start());
@@ -244,7 +244,7 @@ async fn replicas_of_another_server_do_not_count() {
     let mut raw = new.raw();
     raw.text(&["SET", "b", "1"]);
     assert_eq!(raw.number(&["WAIT", "1", "60000"]), 1);
-    // The line that asks replicas is made anew first.
+    // The connection that runs WAIT reconnects first.
     proxy.lead_to(&new);
     let clients = old.raw().text(&["CLIENT", "LIST"]);
     let waiting = clients.lines().find(|line| line.contains("cmd=wait")).unwrap();
@@ -287,7 +287,7 @@ async fn a_dropped_claim_that_was_not_sent_never_is() {
     let redis = client(&server).await;
     let (gone, stays) = (key("gone"), key("stays"));
     server.kill();
-    // Makes the line known as broken.
+    // Makes the client notice the broken connection.
     let _ = tokio::time::timeout(DEFAULT_REQUEST_LIMIT, redis.release(&claim(&gone, 9, true).stake())).await;
     let first = claim(&gone, 1, true);
     let mut dropped = redis.claim(&first);
@@ -304,8 +304,8 @@ async fn a_dropped_claim_that_was_not_sent_never_is() {
     assert_eq!(server.raw().number(&["EXISTS", "gone"]), 0);
 }
 
-/// As Redis is set up unless said otherwise: it wants a certificate of the client. That of the server was made by its manual's
-/// recipe, with a name that no client uses.
+/// By default Redis requires a client certificate. The server's certificate follows the recipe in the Redis manual, with a name
+/// that no client uses.
 #[tokio::test]
 async fn a_server_that_wants_a_certificate_gets_one() {
     let certified = rcgen::generate_simple_self_signed(vec!["Generic-cert".to_owned()]).unwrap();
@@ -322,7 +322,7 @@ async fn a_server_that_wants_a_certificate_gets_one() {
     assert!(error.kind() == ErrorKind::Denied && error.to_string().contains("cert=PATH"), "{error}");
     let redis = open(&format!("{url}&cert={cert}&key={secret}&timeout=60s"), &background).await.unwrap();
     granted(redis.claim(&claim(&key("a"), 1, true)).await.unwrap());
-    // Nobody else's certificate is that one.
+    // Trusting another certificate does not admit this server.
     let other = rcgen::generate_simple_self_signed(vec!["other".to_owned()]).unwrap();
     std::fs::write(path("other.pem"), other.cert.pem()).unwrap();
     let error = open(&format!("rediss://127.0.0.1:{port}?ca={}", path("other.pem")), &background).await;
@@ -360,9 +360,9 @@ async fn tls_is_spoken_and_the_certificate_is_checked() {
     let redis = open(&format!("{url}?ca={cert}&timeout=60s"), &background).await.unwrap();
     let key = key("a");
     granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
-    let mut place = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
+    let mut waiting = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
     let _ = redis.release(&claim(&key, 1, true).stake()).await.unwrap();
-    pushed(&mut place).await;
+    pushed(&mut waiting).await;
 }
 
 /// A cluster and sentinels name a server by its address, where its certificate is for a name.
@@ -385,25 +385,25 @@ async fn a_certificate_may_be_for_another_name_of_the_server() {
     let _server =
         Server::start_with(&[&["--tls-port", &port, "--tls-auth-clients", "no"], &files[..]].concat());
     let mut options = Redis::options(&format!("rediss://127.0.0.1:{port}?ca={ca}")).unwrap();
-    let error = resp::open(&options).await.map(|_| ()).unwrap_err();
+    let error = handshake::open(&options).await.map(|_| ()).unwrap_err();
     assert!(error.kind() == ErrorKind::Denied && error.to_string().contains("connect by a name"), "{error}");
     options.aliases = vec!["other.example".to_owned(), "redis.example".to_owned()];
-    resp::open(&options).await.map(|_| ()).unwrap();
+    handshake::open(&options).await.map(|_| ()).unwrap();
 }
 
-/// A request that waited for a line until its time was over ends with an error, and the line, which had none yet, stays.
+/// A request whose time ran out while it waited for a socket fails, but the new socket is kept.
 #[tokio::test]
 async fn a_new_line_is_not_given_up_for_what_was_asked_before_it() {
     let server = Server::start();
     let options = Redis::options(&server.url()).unwrap().request_limit(LIMIT);
     let shared = Connection::for_renewals(&options);
-    shared.lock().take_in(Request::plain(b"PING\r\n".to_vec(), 1)).unwrap();
-    let (_link, writer) = resp::open(&options).await.unwrap();
+    shared.lock().enqueue(Request::plain(b"PING\r\n".to_vec(), 1)).unwrap();
+    let (_reader, writer) = handshake::open(&options).await.unwrap();
     tokio::time::sleep(LIMIT * 2).await;
     let before = tokio::time::Instant::now();
     shared.lock().begin(writer, None);
     std::future::poll_fn(|cx| std::task::Poll::Ready(shared.poll_write(true, cx))).await.unwrap();
-    assert!(shared.lock().flies());
+    assert!(shared.lock().has_in_flight());
     assert!(shared.lock().check_limits(before).1.is_ok());
     let now = tokio::time::Instant::now();
     assert!(shared.lock().check_limits(now + LIMIT * 4).1.is_err(), "one that stays silent is given up");

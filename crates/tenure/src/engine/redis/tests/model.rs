@@ -13,15 +13,15 @@ use super::*;
 /// How many seeds are tried; `TENURE_SIM_SEEDS` says another number.
 const ROUNDS: u64 = 60;
 const STEPS: usize = 50;
-/// A pushed hold lasts three seconds, and so does a place: a round that took longer says nothing.
+/// A pushed hold and a queue entry last three seconds: a round that took longer proves nothing.
 const LONGEST_ROUND: Duration = Duration::from_secs(2);
 
-/// What should be in the store: who is in, and who waits, with whether it can be told.
+/// The expected state of the store: the holders, and the waiters with whether each can be notified.
 #[derive(Default)]
 struct Model {
     inside: Vec<(Owner, Mode)>,
     waiting: Vec<(Owner, Mode, bool)>,
-    /// Who was let in by the last step without having asked in it.
+    /// The waiters that the last step admitted by notification.
     pushed: Vec<Owner>,
 }
 
@@ -36,8 +36,8 @@ impl Model {
             if enter == 0 {
                 return;
             }
-            for (owner, mode, hears) in self.waiting.drain(..enter) {
-                if hears {
+            for (owner, mode, listens) in self.waiting.drain(..enter) {
+                if listens {
                     self.inside.push((owner, mode));
                     self.pushed.push(owner);
                 }
@@ -45,7 +45,7 @@ impl Model {
         }
     }
 
-    /// What a claim should bring: a hold, or none.
+    /// Whether a claim should be granted.
     fn claim(&mut self, claim: &Claim) -> bool {
         let others = self.inside.iter().filter(|one| one.0 != claim.owner).map(|one| one.1);
         if let Some(at) = self.inside.iter().position(|one| one.0 == claim.owner) {
@@ -91,7 +91,7 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
-    /// What must be so, unless the machine stood still and holds ran out meanwhile.
+    /// Asserts, unless the machine stalled and holds expired meanwhile.
     fn must(&self, right: bool, what: impl FnOnce() -> String) {
         assert!(right || self.is_over(), "seed and step {:?}: {}", self.at, what());
     }
@@ -120,12 +120,12 @@ impl Round<'_> {
         format!("tenure:{{{}}}:{helper}", self.key.as_str())
     }
 
-    fn ask(&self, owner: Owner) -> Claim {
+    fn claim_of(&self, owner: Owner) -> Claim {
         Claim { owner, ..claim(&self.key, 1, true) }
     }
 
     async fn claim(&mut self, owner: Owner) {
-        let claim = Claim { mode: self.mode(), join: self.random.random_bool(0.8), ..self.ask(owner) };
+        let claim = Claim { mode: self.mode(), join: self.random.random_bool(0.8), ..self.claim_of(owner) };
         let enters = self.model.claim(&claim);
         let answer = self.redis.claim(&claim).await.unwrap();
         self.must(enters == matches!(answer, Answer::Granted(_)), || {
@@ -146,9 +146,9 @@ impl Round<'_> {
     }
 
     async fn renew(&mut self, owner: Owner) {
-        let renewed = self.redis.renew(&[self.ask(owner).stake()]).await.remove(0);
+        let renewed = self.redis.renew(&[self.claim_of(owner).stake()]).await.remove(0);
         let inside = self.model.inside.iter().any(|one| one.0 == owner);
-        // Who gets the key by its own refresh is told by the message that is on its way.
+        // A waiter that gets the key by its own refresh learns of it from the notification in flight.
         let waits = self.model.waiting.iter().any(|one| one.0 == owner) || self.model.pushed.contains(&owner);
         let right = match &renewed {
             Renewed::Kept(_) => inside,
@@ -177,7 +177,7 @@ impl Round<'_> {
         self.ask_again().await;
     }
 
-    /// A client dies that waits: its place ends, or nobody hears what is published to it.
+    /// A waiting client dies: its queue entry expires, or its channel has no subscriber.
     async fn lose_client(&mut self) {
         let Some(owner) = self.some_of(false) else { return };
         let (entries, field) = (self.name("entries"), owner.to_string());
@@ -195,7 +195,7 @@ impl Round<'_> {
         self.ask_again().await;
     }
 
-    /// Somebody who waits refreshes its place, as whoever is next does when a hold may have ended.
+    /// A waiter refreshes its entry, as the head of the queue does when a hold may have ended.
     async fn ask_again(&mut self) {
         if let Some(owner) = self.some_of(false) {
             self.model.settle();
@@ -221,14 +221,14 @@ impl Round<'_> {
                 self.wakes.remove(&owner);
                 let held = self.model.remove(owner);
                 self.model.settle();
-                let released = self.redis.release(&self.ask(owner).stake()).await.unwrap();
+                let released = self.redis.release(&self.claim_of(owner).stake()).await.unwrap();
                 self.must((released == Released::Released) == held, || format!("{owner}: {released:?}"));
             }
             82..87 => self.expire().await,
             87..91 => self.lose_client().await,
             91..95 => {
-                // A foreign program finds it free if nobody is in, and never otherwise.
-                let taken = self.raw.ask(&["SET", self.key.as_str(), "foreign", "NX", "PX", "20000"]);
+                // A foreign program finds the key free exactly if it has no holder.
+                let taken = self.raw.request(&["SET", self.key.as_str(), "foreign", "NX", "PX", "20000"]);
                 self.must((taken == Value::Ok) == self.model.inside.is_empty(), || {
                     format!("a foreign SET NX was answered {taken:?}")
                 });
@@ -253,7 +253,7 @@ impl Round<'_> {
         self.must(found == self.model.inside, || format!("{found:?} are in, not {:?}", self.model.inside));
         let waiting: Vec<Owner> = self.model.waiting.iter().map(|one| one.0).collect();
         self.must(view.waiters == waiting, || format!("{:?} wait, not {waiting:?}", view.waiters));
-        // Messages come down the line of the look, before its answer.
+        // Notifications arrive on the connection of the look, before its reply.
         let mut woken = Vec::new();
         let mut context = Context::from_waker(Waker::noop());
         for (owner, wake) in &mut self.wakes {

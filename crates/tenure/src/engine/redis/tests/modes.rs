@@ -1,4 +1,4 @@
-//! Those who share a key: what stands in the store, beside other programs and operators.
+//! Shared holders: what is stored, and how they interact with other programs and operators.
 
 use std::time::Instant;
 
@@ -18,18 +18,18 @@ async fn renewed(redis: &Redis, claim: &Claim) -> Renewed {
     redis.renew(&[claim.stake()]).await.remove(0)
 }
 
-async fn given_back(redis: &Redis, claim: &Claim) -> bool {
+async fn released(redis: &Redis, claim: &Claim) -> bool {
     redis.release(&claim.stake()).await.unwrap() == Released::Released
 }
 
-/// A wake that must not have come: whatever was sent came before the answer to a look.
+/// Whether the waiter was not woken: any notification would have arrived before the reply to a look.
 async fn sleeps(redis: &Redis, key: &Key, busy: &mut Busy) -> bool {
     redis.look(key).await.unwrap();
     let mut context = std::task::Context::from_waker(std::task::Waker::noop());
     std::pin::Pin::new(&mut busy.wake).poll(&mut context).is_pending()
 }
 
-/// Whether it asks when a hold of so many milliseconds ends, which was made after `begun`.
+/// Whether the waiter retries at the end of a hold of `millis` that was made after `begun`.
 fn asks_at(busy: &Busy, begun: Instant, millis: u64) -> bool {
     let end = Duration::from_millis(millis);
     (end.saturating_sub(begun.elapsed())..=end + Duration::from_millis(2)).contains(&busy.ask_within)
@@ -45,7 +45,7 @@ async fn golden_formats_of_those_who_share() {
     let (one, two) = (Owner::from_id(1).to_string(), Owner::from_id(2).to_string());
     let marker = format!("t1:shared:{one}");
     assert_eq!(raw.text(&["GET", "a"]), marker);
-    assert_eq!(raw.ask(&["SET", "a", "foreign", "NX", "PX", "1000"]), Value::Nil);
+    assert_eq!(raw.request(&["SET", "a", "foreign", "NX", "PX", "1000"]), Value::Nil);
     assert_eq!(raw.texts(&["ZRANGE", "tenure:{a}:holders", "0", "-1"]), [one.clone(), two.clone()]);
     let score: i64 = raw.text(&["ZSCORE", "tenure:{a}:holders", &two]).parse().unwrap();
     let now: i64 = raw.texts(&["TIME"])[0].parse().unwrap();
@@ -56,19 +56,19 @@ async fn golden_formats_of_those_who_share() {
     assert!(value.starts_with(&format!("t1:{two}:{}@", std::process::id())) && value.ends_with(":dg=="));
     assert_eq!(raw.number(&["HLEN", "tenure:{a}:holds"]), 5);
 
-    let mut place = busy(redis.claim(&of(&key, 3, Mode::Exclusive)).await.unwrap());
+    let mut waiting = busy(redis.claim(&of(&key, 3, Mode::Exclusive)).await.unwrap());
     let entry = raw.text(&["HGET", "tenure:{a}:entries", &Owner::from_id(3).to_string()]);
     assert!(entry.split('|').nth(2) == Some("x") && entry.contains("|3000|x|t1:"), "{entry}");
-    assert!(place.holder.as_deref().unwrap().contains('@'), "{place:?}");
-    assert!(given_back(&redis, &of(&key, 1, READER)).await && given_back(&redis, &of(&key, 2, READER)).await);
-    pushed(&mut place).await;
-    assert!(given_back(&redis, &of(&key, 3, Mode::Exclusive)).await);
+    assert!(waiting.holder.as_deref().unwrap().contains('@'), "{waiting:?}");
+    assert!(released(&redis, &of(&key, 1, READER)).await && released(&redis, &of(&key, 2, READER)).await);
+    pushed(&mut waiting).await;
+    assert!(released(&redis, &of(&key, 3, Mode::Exclusive)).await);
 
     granted(redis.claim(&of(&key, 4, three(2))).await.unwrap());
     let four = Owner::from_id(4).to_string();
     assert_eq!(raw.text(&["HGET", "tenure:{a}:holds", &format!("t1:shared:{four}")]), "3");
     assert!(raw.text(&["HGET", "tenure:{a}:holds", &four]).starts_with("2|"));
-    assert!(given_back(&redis, &of(&key, 4, three(2))).await);
+    assert!(released(&redis, &of(&key, 4, three(2))).await);
     let mut left = raw.texts(&["KEYS", "*"]);
     left.sort();
     assert_eq!(left, ["tenure:token", "tenure:token:run"]);
@@ -99,10 +99,10 @@ async fn the_marker_lasts_as_long_as_the_longest_of_them() {
     granted(redis.claim(&long).await.unwrap());
     granted(redis.claim(&of(&key, 3, READER)).await.unwrap());
     assert!(raw.number(&["PTTL", "a"]) > 200_000);
-    // It never shortens what one has, and its own term is what one is told.
+    // A renewal never shortens a hold, and returns the holder's own term.
     assert!(matches!(renewed(&redis, &of(&key, 2, READER)).await, Renewed::Kept(left) if left > TERM * 9));
     assert!(matches!(renewed(&redis, &of(&key, 1, READER)).await, Renewed::Kept(left) if left == TERM));
-    assert!(given_back(&redis, &long).await && !given_back(&redis, &long).await);
+    assert!(released(&redis, &long).await && !released(&redis, &long).await);
     assert!((20_000..=30_000).contains(&raw.number(&["PTTL", "a"])));
     assert!(matches!(
         renewed(&redis, &Claim { term: TERM * 2, ..of(&key, 3, READER) }).await,
@@ -134,9 +134,9 @@ async fn whoever_deletes_or_replaces_the_marker_ends_all_who_share() {
         assert_eq!(redis.look(&key).await.unwrap().holders.len(), 1);
         assert!(matches!(renewed(&redis, &two).await, Renewed::Lost));
         assert!(redis.note(&two.stake(), &Record(b"late".to_vec())).await.unwrap_err().is_lost());
-        assert!(!given_back(&redis, &two).await);
+        assert!(!released(&redis, &two).await);
         redis.note(&one.stake(), &Record(b"mine".to_vec())).await.unwrap();
-        assert!(given_back(&redis, &one).await);
+        assert!(released(&redis, &one).await);
         assert_eq!(raw.number(&["EXISTS", "a", "tenure:{a}:holders", "tenure:{a}:holds"]), 0);
     }
 }
@@ -147,8 +147,8 @@ async fn a_marker_whose_set_is_lost_is_waited_for() {
     let short = of(&key, 1, READER);
     granted(redis.claim(&short).await.unwrap());
     server.raw().number(&["DEL", "tenure:{a}:holds"]);
-    let place = busy(redis.claim(&of(&key, 2, READER)).await.unwrap());
-    assert_eq!((place.ahead, place.holder.as_deref()), (Some(0), Some("shared holders")));
+    let waiting = busy(redis.claim(&of(&key, 2, READER)).await.unwrap());
+    assert_eq!((waiting.ahead, waiting.holder.as_deref()), (Some(0), Some("shared holders")));
     assert!(matches!(renewed(&redis, &short).await, Renewed::Lost));
     assert_eq!(redis.look(&key).await.unwrap().holders[0].mode, READER);
     assert!(server.raw().number(&["PTTL", "a"]) > 0);
@@ -178,7 +178,7 @@ async fn a_hold_changes_its_mode_and_others_see_no_gap() {
     let other = std::thread::spawn(move || {
         let mut tries = 0;
         while !ends.load(std::sync::atomic::Ordering::Acquire) {
-            assert_eq!(raw.ask(&["SET", "a", "foreign", "NX", "PX", "1000"]), Value::Nil);
+            assert_eq!(raw.request(&["SET", "a", "foreign", "NX", "PX", "1000"]), Value::Nil);
             tries += 1;
         }
         tries
@@ -208,24 +208,24 @@ async fn a_writer_that_becomes_a_reader_lets_readers_in_and_no_writer() {
     let grants = [pushed(&mut second).await, pushed(&mut third).await];
     assert!(grants[0].raw < grants[1].raw && grants[0].term == crate::pushed_term(TERM));
     assert!(sleeps(&redis, &key, &mut writer).await && sleeps(&redis, &key, &mut behind).await);
-    // Others are in: no way back, and the old hold stays as it is.
+    // Other readers hold the key: the upgrade fails, and the old hold is unchanged.
     assert_eq!(busy(redis.claim(&writes).await.unwrap()).ahead, None);
-    // The stake may say what was true before: it is the owner that counts.
+    // The stake's mode may be stale: only the owner counts.
     assert!(matches!(renewed(&redis, &writes).await, Renewed::Kept(_)));
     redis.note(&writes.stake(), &Record(b"x".to_vec())).await.unwrap();
     for owner in [2, 3] {
-        assert!(given_back(&redis, &of(&key, owner, READER)).await);
+        assert!(released(&redis, &of(&key, owner, READER)).await);
     }
     assert!(sleeps(&redis, &key, &mut writer).await);
-    assert!(given_back(&redis, &writes).await);
+    assert!(released(&redis, &writes).await);
     pushed(&mut writer).await;
     // A writer that leaves the queue, or the key, makes room for those behind it.
-    assert!(given_back(&redis, &of(&key, 4, Mode::Exclusive)).await);
+    assert!(released(&redis, &of(&key, 4, Mode::Exclusive)).await);
     pushed(&mut behind).await;
     let mut next = busy(redis.claim(&of(&key, 6, Mode::Exclusive)).await.unwrap());
     let mut last = busy(redis.claim(&of(&key, 7, READER)).await.unwrap());
     assert!(sleeps(&redis, &key, &mut next).await);
-    assert!(given_back(&redis, &of(&key, 6, Mode::Exclusive)).await);
+    assert!(released(&redis, &of(&key, 6, Mode::Exclusive)).await);
     pushed(&mut last).await;
 }
 
@@ -244,11 +244,11 @@ async fn a_key_has_one_use_at_a_time_and_the_refusal_names_it() {
     assert!(refused(Mode::Permits { take: 1, of: 4 }).await.contains("total of 3 permits, not 4"));
     assert!(refused(READER).await.contains("permits of 3, not as a lock"));
     assert!(refused(Mode::Exclusive).await.contains("permits of 3, not as a lock"));
-    assert!(given_back(&redis, &of(&key, 1, three(2))).await);
+    assert!(released(&redis, &of(&key, 1, three(2))).await);
     for mode in [READER, Mode::Exclusive] {
         granted(redis.claim(&of(&key, 2, mode)).await.unwrap());
         assert!(refused(three(1)).await.contains("used as a lock"));
-        assert!(given_back(&redis, &of(&key, 2, mode)).await);
+        assert!(released(&redis, &of(&key, 2, mode)).await);
     }
     granted(redis.claim(&of(&key, 3, Mode::Permits { take: 1, of: 4 })).await.unwrap());
 }
@@ -275,7 +275,7 @@ async fn whoever_is_next_asks_when_enough_of_the_others_have_ended() {
     granted(redis.claim(&short(2, 700)).await.unwrap());
     let writer = busy(redis.claim(&of(&key, 3, Mode::Exclusive)).await.unwrap());
     assert!(asks_at(&writer, begun, 700), "{writer:?}");
-    // Nobody who waits is left, and nobody asks: the store forgets it all by itself.
+    // Without further requests, the store expires all of this by itself.
     drop((next, writer));
 }
 
@@ -324,7 +324,7 @@ async fn without_memory_readers_are_kept_and_let_go() {
     tokio::time::sleep(Duration::from_millis(5)).await;
     assert!(matches!(renewed(&redis, &one).await, Renewed::Kept(left) if left == TERM));
     assert!(matches!(renewed(&redis, &of(&key, 3, Mode::Exclusive)).await, Renewed::Waiting(_)));
-    assert!(given_back(&redis, &one).await && given_back(&redis, &two).await);
+    assert!(released(&redis, &one).await && released(&redis, &two).await);
     pushed(&mut writer).await;
 }
 

@@ -97,7 +97,7 @@ async fn each_stated_right_is_named_when_it_is_missing() {
     let mut raw = server.raw();
     let rights: Vec<_> = stated().collect();
     assert!(rights.len() > 30, "{rights:?}");
-    // Which locks a user may have is not for us to know. Everybody may say HELLO; to a PING a refusal is an answer too.
+    // The client cannot know which keys a user may lock. HELLO is always allowed; a refused PING is a reply too.
     let silent = ["~orders/*", "+hello", "+ping"];
     for taken in rights.iter().filter(|right| !silent.contains(right)) {
         let mut acl = vec!["ACL", "SETUSER", "bob", "reset", "resetchannels", "on", ">pw"];
@@ -147,7 +147,7 @@ async fn credentials_are_asked_at_each_connect() {
     raw.text(&["CONFIG", "SET", "requirepass", "second"]);
     raw.number(&["CLIENT", "KILL", "TYPE", "pubsub"]);
     let begin = std::time::Instant::now();
-    // The request may be written before the end of the line is seen; the next one finds the login refused.
+    // The request may be written before the closed socket is noticed; the next one finds the login refused.
     let errors = [
         redis.claim(&claim(&key("a"), 1, true)).await.unwrap_err(),
         redis.claim(&claim(&key("a"), 1, true)).await.unwrap_err(),
@@ -158,8 +158,8 @@ async fn credentials_are_asked_at_each_connect() {
     granted(redis.claim(&claim(&key("a"), 2, true)).await.unwrap());
 }
 
-/// A password is rotated as the page says, again and again: both lines are cut each time, no claim fails and no
-/// lease is lost.
+/// A password is rotated repeatedly, as the page describes: both connections are cut each time, no claim fails and no lease is
+/// lost.
 #[tokio::test]
 async fn a_rotated_password_costs_nothing() {
     let server = Server::start();
@@ -186,8 +186,8 @@ async fn a_rotated_password_costs_nothing() {
         let over = std::time::Instant::now() + HANG;
         while calls.load(Ordering::SeqCst) < before + 2 {
             assert!(std::time::Instant::now() < over, "both lines are made anew");
-            // The line of renewals is made anew by the next renewal, that of claims by the next claim; one that
-            // was written into the cut line may fail.
+            // The next renewal reopens the renewal connection, the next claim the other one; a claim written to the cut socket
+            // may fail.
             if let Ok(Some(other)) = tenure.mutex("other").try_acquire().await {
                 let _ = other.release().await.unwrap();
             }

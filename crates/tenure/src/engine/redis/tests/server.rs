@@ -1,4 +1,4 @@
-//! A server of a test's own, and a raw client to ask it the truth.
+//! A server for one test, and a raw client to inspect it.
 
 use super::HANG;
 use std::io::{Read, Write};
@@ -63,8 +63,8 @@ impl Server {
             assert!(Instant::now() < over, "the server does not start");
             std::thread::sleep(Duration::from_millis(5));
         }
-        // It opens its port for TLS and its socket after that one, and answers when it has them all.
-        self.raw().ask(&["TIME"]);
+        // The server opens its TLS port and its Unix socket after the plain port, and replies once all are open.
+        self.raw().request(&["TIME"]);
     }
 
     pub(super) fn port(&self) -> u16 {
@@ -99,7 +99,7 @@ impl Server {
     }
 }
 
-/// It does not listen: a child that is forked meanwhile would go on doing so.
+/// Binds without listening: a child forked meanwhile would keep listening.
 fn is_free(port: u16) -> bool {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();
@@ -118,7 +118,7 @@ pub(super) struct Raw {
 }
 
 impl Raw {
-    pub(super) fn ask(&mut self, words: &[&str]) -> Value {
+    pub(super) fn request(&mut self, words: &[&str]) -> Value {
         let mut command = Encoder::default();
         command.command(words.len());
         for word in words {
@@ -136,20 +136,20 @@ impl Raw {
     }
 
     pub(super) fn number(&mut self, words: &[&str]) -> i64 {
-        match self.ask(words) {
+        match self.request(words) {
             Value::Int(number) => number,
             other => panic!("{words:?} answered {other:?}"),
         }
     }
 
     pub(super) fn text(&mut self, words: &[&str]) -> String {
-        let answer = self.ask(words);
+        let answer = self.request(words);
         let text = answer.text().unwrap_or_else(|| panic!("{words:?} answered {answer:?}"));
         String::from_utf8(text.to_vec()).unwrap()
     }
 
     pub(super) fn texts(&mut self, words: &[&str]) -> Vec<String> {
-        match self.ask(words) {
+        match self.request(words) {
             Value::List(items) => {
                 items.iter().map(|item| String::from_utf8(item.text().unwrap().to_vec()).unwrap()).collect()
             }

@@ -1,4 +1,4 @@
-//! Queues, pushes, and those who do not come for what is theirs.
+//! Queues, notifications, and waiters that never take their grant.
 
 use std::time::Instant;
 
@@ -13,15 +13,15 @@ async fn a_release_hands_the_key_over_in_order_of_arrival() {
     let mut waiters = Vec::new();
     for n in 2..6 {
         let engine = if n % 2 == 0 { &one } else { &two };
-        let place = busy(engine.claim(&claim(&key, n, true)).await.unwrap());
-        assert_eq!(place.ahead, Some(usize::try_from(n).unwrap() - 2));
-        waiters.push((n, engine, place));
+        let waiting = busy(engine.claim(&claim(&key, n, true)).await.unwrap());
+        assert_eq!(waiting.ahead, Some(usize::try_from(n).unwrap() - 2));
+        waiters.push((n, engine, waiting));
     }
     assert_eq!(one.look(&key).await.unwrap().waiters, [2, 3, 4, 5].map(Owner::from_id));
     let mut holder: (u128, &Redis) = (1, &one);
-    for (n, engine, mut place) in waiters {
+    for (n, engine, mut waiting) in waiters {
         assert_eq!(holder.1.release(&claim(&key, holder.0, true).stake()).await.unwrap(), Released::Released);
-        let grant = pushed(&mut place).await;
+        let grant = pushed(&mut waiting).await;
         assert!(!grant.made && grant.raw > last.raw);
         assert_eq!(grant.term, crate::pushed_term(TERM));
         assert!(
@@ -69,15 +69,15 @@ async fn a_grant_for_nobody_is_handed_on() {
 async fn a_message_that_was_not_read_does_not_hand_back_a_later_hold() {
     let (server, redis, key) = start().await;
     granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
-    let place = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
+    let waiting = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
     let _ = redis.release(&claim(&key, 1, true).stake()).await.unwrap();
-    // A refresh says that it is held. Before the owner asks for a number the hold expires, as it does
-    // when the process stands still; the message lies unread.
+    // A refresh reports the hold. The hold expires before the owner requests a number, as when the process stalls; the
+    // notification stays unread.
     assert!(matches!(redis.renew(&[claim(&key, 2, true).stake()]).await[..], [Renewed::Kept(_)]));
     server.raw().number(&["DEL", "a"]);
     assert!(granted(redis.claim(&claim(&key, 2, false)).await.unwrap()).made);
-    drop(place);
-    // Down the same line, behind what may have been sent.
+    drop(waiting);
+    // On the same connection, after any release that was sent.
     assert_eq!(redis.look(&key).await.unwrap().holders.len(), 1);
     assert_eq!(server.raw().number(&["EXISTS", "a"]), 1);
 }
@@ -106,7 +106,7 @@ async fn a_place_that_is_not_refreshed_is_lost_and_one_that_is_stays() {
     granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
     let _lazy = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
     let mut eager = busy(redis.claim(&claim(&key, 3, true)).await.unwrap());
-    // A place lasts three seconds at most.
+    // A queue entry lasts three seconds at most.
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_millis(3500) {
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -159,10 +159,10 @@ async fn after_an_expiry_the_refresh_of_any_place_serves_the_head() {
         redis.claim(&Claim { term: Duration::from_millis(100), ..claim(&brief, 8, true) }).await.unwrap(),
     );
     match redis.claim(&claim(&brief, 9, true)).await.unwrap() {
-        Answer::Busy(place) => assert!(place.ask_within <= Duration::from_millis(102)),
+        Answer::Busy(waiting) => assert!(waiting.ask_within <= Duration::from_millis(102)),
         Answer::Granted(_) => assert!(begun.elapsed() >= Duration::from_millis(99)),
     }
-    // This one expires only when both have their places.
+    // This hold expires only after both waiters are queued.
     granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
     let mut second = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
     let _third = busy(redis.claim(&claim(&key, 3, true)).await.unwrap());
@@ -177,9 +177,9 @@ async fn after_an_expiry_the_refresh_of_any_place_serves_the_head() {
 async fn a_foreign_holder_excludes_and_is_asked_again_soon() {
     let (server, redis, key) = start().await;
     server.raw().text(&["SET", "a", "foreign-secret", "NX", "PX", "20000"]);
-    let place = busy(redis.claim(&claim(&key, 1, true)).await.unwrap());
-    assert!(!place.holder.unwrap().contains("secret"));
-    assert!((Duration::from_millis(50)..Duration::from_millis(200)).contains(&place.ask_within));
+    let waiting = busy(redis.claim(&claim(&key, 1, true)).await.unwrap());
+    assert!(!waiting.holder.unwrap().contains("secret"));
+    assert!((Duration::from_millis(50)..Duration::from_millis(200)).contains(&waiting.ask_within));
     assert_eq!(redis.release(&claim(&key, 2, true).stake()).await.unwrap(), Released::WasLost);
     let answer = redis.renew(&[claim(&key, 1, true).stake()]).await;
     assert!(matches!(&answer[..], [Renewed::Waiting(busy)] if busy.ask_within < Duration::from_millis(200)));
@@ -187,21 +187,21 @@ async fn a_foreign_holder_excludes_and_is_asked_again_soon() {
     assert_eq!((holder.owner, holder.value), (None, Vec::new()));
 }
 
-/// Enters as the core does: waits for the push, and refreshes the place where that is due.
+/// Acquires as the core does: waits for the notification, and refreshes the queue entry when that is due.
 async fn enter(redis: &Redis, key: &Key, owner: &mut u128) -> u64 {
-    'stay: loop {
+    'acquisition: loop {
         *owner += 1_000;
         let claim = claim(key, *owner, true);
-        let mut place = match redis.claim(&claim).await.unwrap() {
+        let mut waiting = match redis.claim(&claim).await.unwrap() {
             Answer::Granted(grant) => return grant.raw,
-            Answer::Busy(place) => place,
+            Answer::Busy(waiting) => waiting,
         };
-        let mut ask_within = place.ask_within;
+        let mut ask_within = waiting.ask_within;
         let mut asleep = true;
         loop {
             tokio::select! {
                 biased;
-                woken = &mut place.wake, if asleep => match woken {
+                woken = &mut waiting.wake, if asleep => match woken {
                     Woken::Granted(grant) => return grant.raw,
                     Woken::Ask => asleep = false,
                 },
@@ -210,7 +210,7 @@ async fn enter(redis: &Redis, key: &Key, owner: &mut u128) -> u64 {
             match redis.renew(&[claim.stake()]).await.remove(0) {
                 Renewed::Waiting(busy) => ask_within = busy.ask_within,
                 Renewed::Kept(_) => return granted(redis.claim(&claim).await.unwrap()).raw,
-                Renewed::Lost => continue 'stay,
+                Renewed::Lost => continue 'acquisition,
                 Renewed::Unknown(_) => {}
             }
         }
@@ -221,7 +221,7 @@ async fn enter(redis: &Redis, key: &Key, owner: &mut u128) -> u64 {
 async fn many_clients_hand_one_key_around_while_renewal_lines_break() {
     let server = Server::start();
     let key = key("a");
-    // Who is in, and the last number: what the lock protects.
+    // The holder and the last number: what the lock protects.
     let protected = Arc::new(std::sync::Mutex::new((None, 0)));
     let mut clients = Vec::new();
     for n in 1..=8_u128 {
@@ -242,8 +242,8 @@ async fn many_clients_hand_one_key_around_while_renewal_lines_break() {
     let mut raw = server.raw();
     while !clients.iter().all(tokio::task::JoinHandle::is_finished) {
         tokio::time::sleep(Duration::from_millis(50)).await;
-        // Lines for renewals break and scripts are forgotten; nobody may notice. The lines for claims are
-        // spared: an unknown claim is the core's to undo.
+        // Renewal connections break and scripts are flushed; no client may notice. Claim connections are spared: undoing an
+        // unknown claim is the core's job.
         let ids = raw.text(&["CLIENT", "LIST", "TYPE", "normal"]);
         let renewals = ids.lines().find(|line| line.contains("name=tenure"));
         if let Some(id) = renewals.and_then(|line| line.strip_prefix("id=")?.split(' ').next()) {

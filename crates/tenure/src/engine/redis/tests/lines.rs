@@ -317,15 +317,17 @@ async fn a_server_that_wants_a_certificate_gets_one() {
     let (cert, secret) = (path("cert.pem"), path("key.pem"));
     let files = ["--tls-cert-file", &cert, "--tls-key-file", &secret, "--tls-ca-cert-file", &cert];
     let _server = Server::start_with(&[&["--tls-port", &port], &files[..]].concat());
-    let (url, background) = (format!("rediss://127.0.0.1:{port}?ca={cert}"), Background::threads().unwrap());
+    let url = format!("rediss://127.0.0.1:{port}?timeout=60s&ca={cert}");
+    let background = Background::threads().unwrap();
     let error = open(&url, &background).await.map(|_| ()).unwrap_err();
     assert!(error.kind() == ErrorKind::Denied && error.to_string().contains("cert=PATH"), "{error}");
-    let redis = open(&format!("{url}&cert={cert}&key={secret}&timeout=60s"), &background).await.unwrap();
+    let redis = open(&format!("{url}&cert={cert}&key={secret}"), &background).await.unwrap();
     granted(redis.claim(&claim(&key("a"), 1, true)).await.unwrap());
     // Trusting another certificate does not admit this server.
     let other = rcgen::generate_simple_self_signed(vec!["other".to_owned()]).unwrap();
     std::fs::write(path("other.pem"), other.cert.pem()).unwrap();
-    let error = open(&format!("rediss://127.0.0.1:{port}?ca={}", path("other.pem")), &background).await;
+    let error =
+        open(&format!("rediss://127.0.0.1:{port}?timeout=60s&ca={}", path("other.pem")), &background).await;
     assert_eq!(error.map(|_| ()).unwrap_err().kind(), ErrorKind::Denied);
 }
 
@@ -350,14 +352,14 @@ async fn tls_is_spoken_and_the_certificate_is_checked() {
         "--tls-ca-cert-file",
         &cert,
     ]);
-    let url = format!("rediss://localhost:{tls_port}");
+    let url = format!("rediss://localhost:{tls_port}?timeout=60s");
     let background = Background::threads().unwrap();
     let error = open(&url, &background).await.map(|_| ()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
     assert!(error.to_string().contains("ca=PATH"), "{error}");
-    drop(open(&format!("{url}?verify=no"), &background).await.unwrap());
+    drop(open(&format!("{url}&verify=no"), &background).await.unwrap());
 
-    let redis = open(&format!("{url}?ca={cert}&timeout=60s"), &background).await.unwrap();
+    let redis = open(&format!("{url}&ca={cert}"), &background).await.unwrap();
     let key = key("a");
     granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
     let mut waiting = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());

@@ -1,5 +1,6 @@
 //! Shared holders: what is stored, and how they interact with other programs and operators.
 
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use super::*;
@@ -173,26 +174,27 @@ async fn behind_a_foreign_holder_only_the_first_reader_looks_often() {
 async fn a_hold_changes_its_mode_and_others_see_no_gap() {
     let (server, redis, key) = start().await;
     granted(redis.claim(&of(&key, 1, Mode::Exclusive)).await.unwrap());
-    let (mut raw, over) = (server.raw(), Arc::new(std::sync::atomic::AtomicBool::new(false)));
-    let ends = over.clone();
+    let (mut raw, over) = (server.raw(), Arc::new(AtomicBool::new(false)));
+    let tries = Arc::new(AtomicUsize::new(0));
+    let (ends, counted) = (over.clone(), tries.clone());
     let other = std::thread::spawn(move || {
-        let mut tries = 0;
-        while !ends.load(std::sync::atomic::Ordering::Acquire) {
+        while !ends.load(Ordering::Acquire) {
             assert_eq!(raw.request(&["SET", "a", "foreign", "NX", "PX", "1000"]), Value::Nil);
-            tries += 1;
+            counted.fetch_add(1, Ordering::Relaxed);
         }
-        tries
     });
-    let mut last = 0;
-    for _ in 0..500 {
+    let (mut last, mut rounds) = (0, 0);
+    // The other thread ends early only if it found a gap.
+    while rounds < 500 || (tries.load(Ordering::Relaxed) <= 100 && !other.is_finished()) {
+        rounds += 1;
         for mode in [READER, Mode::Exclusive] {
             let grant = granted(redis.claim(&of(&key, 1, mode)).await.unwrap());
             assert!(!grant.made && grant.raw > last && grant.term <= TERM);
             last = grant.raw;
         }
     }
-    over.store(true, std::sync::atomic::Ordering::Release);
-    assert!(other.join().unwrap() > 100);
+    over.store(true, Ordering::Release);
+    other.join().unwrap();
 }
 
 #[tokio::test]

@@ -6,7 +6,11 @@ use super::*;
 
 async fn refused(url: &str) -> Error {
     let background = Background::threads().unwrap();
-    open(url, &background).await.map(|_| ()).unwrap_err()
+    open(&patient(url), &background).await.map(|_| ()).unwrap_err()
+}
+
+fn patient(url: &str) -> String {
+    format!("{url}{}timeout=60s", if url.contains('?') { '&' } else { '?' })
 }
 
 #[tokio::test]
@@ -22,7 +26,7 @@ async fn a_wrong_password_is_told_at_once_and_never_shown() {
     }
     assert!(begin.elapsed() < HANG);
     let background = Background::threads().unwrap();
-    open(&server.url().replace("//", "//:right@"), &background).await.unwrap();
+    open(&patient(&server.url().replace("//", "//:right@")), &background).await.unwrap();
 }
 
 #[tokio::test]
@@ -49,7 +53,7 @@ async fn a_missing_right_is_named() {
         assert!(message.starts_with("connect on redis: ") && message.contains(named), "{taken}: {message}");
     }
     raw.text(&["ACL", "SETUSER", "bob", "reset", "on", ">pw", "~*", "&*", "+@all", "-wait"]);
-    open(&url, &Background::threads().unwrap()).await.unwrap();
+    open(&patient(&url), &Background::threads().unwrap()).await.unwrap();
     let message = refused(&format!("{url}?min_replicas=1")).await.to_string();
     assert!(message.contains("+wait"), "{message}");
     raw.text(&["ACL", "SETUSER", "bob", "reset", "on", ">pw", "~other:*", "&*", "+@all"]);

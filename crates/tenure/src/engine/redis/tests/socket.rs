@@ -6,7 +6,7 @@ use super::*;
 
 async fn refused(path: &Path) -> Error {
     let background = Background::threads().unwrap();
-    let url = format!("redis+unix://:s3cret@{}", path.display());
+    let url = format!("redis+unix://:s3cret@{}?timeout=60s", path.display());
     let error = open(&url, &background).await.map(|_| ()).unwrap_err();
     assert!(!format!("{error:?}").contains("s3cret"), "{error:?}");
     assert!(error.to_string().starts_with("connect on redis: "), "{error}");
@@ -45,13 +45,7 @@ async fn a_user_comes_in_and_comes_back_after_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("redis.sock");
     let mut server = Server::start_with(&["--unixsocket", path.to_str().unwrap(), "--requirepass", "right"]);
-    let mut error = refused(&path).await;
-    // Where the machine has much else to do, the answer may be late.
-    for _ in 0..10 {
-        if error.kind() == ErrorKind::Unavailable {
-            error = refused(&path).await;
-        }
-    }
+    let error = refused(&path).await;
     assert_eq!(error.kind(), ErrorKind::Denied, "a wrong password");
     let background = Background::threads().unwrap();
     let url = format!("redis+unix://default:right@{}?db=3", path.display());

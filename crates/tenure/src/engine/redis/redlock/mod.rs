@@ -56,8 +56,8 @@ pub(in crate::engine) const URLS: &[&str] =
 /// with `?prefix=…`, `max_ttl=…` and, for a private certificate authority, `ca=PATH`.
 ///
 /// # Errors
-/// `Invalid` for a bad URL, or if two of the hosts are one server; `Denied` for a wrong password or a missing right; `Unavailable` if
-/// no majority can be reached.
+/// `Invalid` for a bad URL, or if two of the hosts are one server; `Denied` for a wrong password or a missing right;
+/// `Unavailable` if no majority can be reached.
 pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
     Ok(Arc::new(Redlock::options(url)?.connect(background).await?))
 }

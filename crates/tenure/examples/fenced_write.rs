@@ -1,10 +1,10 @@
-//! A holder that stood still writes after its lock has passed on: lost without a guard, refused with one.
+//! A paused holder writes after its lock has passed on. Without a guard an update is lost; with one the write is refused.
 //!
 //! ```text
 //! cargo run --example fenced_write --all-features -- [ENGINE-URL]
 //! ```
 //!
-//! The lock is on the engine of the URL (`memory:` unless said), the account in a SQLite database.
+//! The lock is on the engine of the URL (`memory:` by default), the account in a SQLite database.
 
 use std::time::Duration;
 
@@ -24,19 +24,19 @@ async fn main() -> Outcome {
     let tenure = tenure::connect(&url).await?;
     for guarded in [false, true] {
         let database = database().await?;
-        // No renewal: as if the whole process stood still.
+        // No renewal, as if the whole process were paused.
         let lock = tenure.mutex(format!("account/7/{guarded}")).ttl(TERM).renewal(false);
 
         let slow = lock.acquire().await?;
         let seen = balance(&database).await?;
         tokio::time::sleep(TERM * 2).await;
 
-        // Meanwhile somebody else has the lock, and pays 30 in.
+        // Meanwhile another holder gets the lock and deposits 30.
         let quick = lock.acquire().await?;
         write(&database, guarded, &quick, balance(&database).await? + 30).await?;
         quick.release().await?.or_lost()?;
 
-        // The first one wakes up. It still believes what it saw, and takes 20 out of that.
+        // The first holder resumes, and withdraws 20 from the stale balance that it read.
         let late = write(&database, guarded, &slow, seen - 20).await;
         let how = if guarded { "with the guard" } else { "without a guard" };
         match late {

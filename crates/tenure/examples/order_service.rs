@@ -1,5 +1,5 @@
-//! A service that processes an order alone: waits up to 10 s for its turn, works, and gives the
-//! lock back whatever happens.
+//! A service that processes each order exclusively: it waits up to 10 s for the lock, works, and releases the lock whatever
+//! happens.
 //!
 //! `cargo run -p tenure --features redis --example order_service -- redis://127.0.0.1:6379`
 
@@ -16,7 +16,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     process(&tenure, 43, false).await;
     process(&tenure, 43, true).await;
 
-    // Somebody else works on an order for longer than we are willing to wait.
+    // Another holder works on an order for longer than this caller is willing to wait.
     let other = tenure.mutex("orders/44").acquire().await?;
     let lock = tenure.mutex("orders/44");
     match lock.acquire_within(Duration::from_millis(200)).await {
@@ -45,9 +45,9 @@ async fn try_to_process(
     let lock = tenure.mutex(format!("orders/{order}")).ttl(Duration::from_secs(30)).class("orders");
     let lease = lock.acquire_within(Duration::from_secs(10)).await?;
     // The first question mark is for a lease that was lost, the second for work that failed. In both
-    // cases the lease is dropped on the way out, which gives the lock back in the background.
+    // cases the lease is dropped on the way out, which releases the lock in the background.
     lease.run(charge(&lease, payable)).await??;
-    // The order is paid. That the lock may not be given back at once is no reason to answer with an error.
+    // The order is paid, so a failed release must not turn into an error.
     drop(lease);
     Ok(())
 }

@@ -4,9 +4,9 @@
 //! cargo run --example tick_scheduler --all-features -- [DATABASE-URL]
 //! ```
 //!
-//! The database is SQLite or PostgreSQL; a SQLite file in the temporary folder unless said. Five nodes look at
-//! the clock every few milliseconds. Who writes the next tick back first runs it; the others see a conflict, which is
-//! no error: somebody else has it. A tick that nobody was there for is skipped.
+//! The database is SQLite or PostgreSQL; by default a SQLite file in the temporary folder. Five nodes check the clock every few
+//! milliseconds. The first node to write the next tick runs it; the others get a conflict, which is not an error. A tick during
+//! which no node was running is skipped.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -67,7 +67,7 @@ async fn run_node(node: usize, database: &AnyPool) -> Result<Vec<i64>, VersionEr
                 ran.push(tick);
             }
             Ok(false) | Err(VersionError::Conflict) => {}
-            // SQLite lets one write at a time.
+            // SQLite allows one writer at a time.
             Err(error) if version::IsConflict::is_conflict(&error) => {}
             Err(error) => return Err(error),
         }
@@ -76,7 +76,7 @@ async fn run_node(node: usize, database: &AnyPool) -> Result<Vec<i64>, VersionEr
     Ok(ran)
 }
 
-/// Whether this tick is ours. `Conflict`: somebody wrote the row since we read it.
+/// Whether this node runs the tick. `Conflict`: another node wrote the row after this one read it.
 async fn take(database: &AnyPool, tick: i64) -> Result<bool, VersionError> {
     let read = "select last, version from ticks where name = 'report'";
     let (last, seen): (i64, i64) = sqlx::query_as(read).fetch_one(database).await?;

@@ -4,11 +4,10 @@
 //! cargo run --example transfer --all-features -- [LOCK-URL] [DATABASE-URL] [TRANSFERS]
 //! ```
 //!
-//! Locks and accounts are in SQLite files in the temporary folder unless said; the database is SQLite or
-//! PostgreSQL. Worker processes move money. Each transfer takes the locks of both accounts, and then one transaction
-//! enters the fence of both, writes both rows if their versions are those that were read, and adds one row of audit. Meanwhile workers
-//! are killed (SIGKILL), and paused (SIGSTOP) for longer than their locks' term. At the end everything is
-//! checked; the exit code is 1 if anything is wrong.
+//! By default, locks and accounts are in SQLite files in the temporary folder; the database is SQLite or PostgreSQL. Worker
+//! processes move money. Each transfer takes the locks of both accounts. Then one transaction enters both fences, writes both
+//! rows if their versions are unchanged, and adds one audit row. Meanwhile workers are killed (SIGKILL), and paused (SIGSTOP) for
+//! longer than their locks' term. At the end everything is checked; the exit code is 1 if anything is wrong.
 
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
@@ -26,12 +25,12 @@ const ACCOUNTS: i64 = 12;
 const EACH: i64 = 1_000;
 const WORKERS: usize = 4;
 const TERM: Duration = Duration::from_millis(500);
-/// It gives up when nothing has moved for so long.
+/// The run gives up after this long without progress.
 const PATIENCE: Duration = Duration::from_secs(100);
 /// How many transfers are made before the next worker is killed or paused.
 const BETWEEN: i64 = 10;
 
-/// What is done with the database, for each that can be it. Both number their placeholders.
+/// The database code, for each supported database. Both use numbered placeholders.
 macro_rules! bank {
     ($bank:ident, $connection:ty, $fence:expr, $audit:expr) => {
         mod $bank {
@@ -71,18 +70,18 @@ macro_rules! bank {
                     let (of_source, of_target) = both(&tenure, order).await?;
                     match transfer(&mut bank, order, (&of_source, &of_target)).await {
                         Ok(()) => *order = Order::new(),
-                        // A later holder was here: with another lease it may be tried again.
+                        // A later holder has written: retry with new leases.
                         Err(error) if error.downcast_ref().is_some_and(FenceError::is_stale) => {
                             println!("{error}")
                         }
                         Err(error) => return Err(error),
                     }
-                    // Where a lease was lost, nothing is to be given back.
+                    // A lost lease needs no release, so the results are ignored.
                     let _ = (of_source.release().await, of_target.release().await);
                 }
             }
 
-            /// One transfer, under both leases. One that has been made before is not made again.
+            /// One transfer, under both leases. A transfer that was already made is skipped.
             async fn transfer(
                 bank: &mut $connection,
                 order: &Order,
@@ -90,7 +89,7 @@ macro_rules! bank {
             ) -> Result<(), Failure> {
                 let Order { id, source, target, amount } = order;
                 let mut transaction = bank.begin().await?;
-                // First of all: from here on no earlier holder gets through.
+                // The fences come first: from here on no earlier holder gets through.
                 $fence.enter(&mut transaction, &format!("account/{source}"), of_source).await?;
                 $fence.enter(&mut transaction, &format!("account/{target}"), of_target).await?;
                 let done: i64 = sqlx::query_scalar("select count(*) from audit where id = $1")
@@ -223,7 +222,7 @@ async fn main() -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Lets workers work until there are so many transfers, and kills and pauses them.
+/// Runs workers until there are `wanted` transfers, and kills and pauses them meanwhile.
 async fn disturb(locks: &str, bank: &str, wanted: i64) -> Result<(usize, usize), Failure> {
     let start = || -> std::io::Result<Child> {
         let mut command = Command::new(std::env::current_exe()?);
@@ -274,14 +273,14 @@ async fn disturb(locks: &str, bank: &str, wanted: i64) -> Result<(usize, usize),
     Ok((killed, paused))
 }
 
-/// Moves money until it is killed.
+/// Moves money until the process is killed.
 async fn work(locks: &str, bank: &str) -> Result<ExitCode, Failure> {
-    // It ends with whoever started it.
+    // Exit when the parent does.
     std::thread::spawn(|| {
         let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
         std::process::exit(1);
     });
-    // A transfer whose end is not known is made again, under the same id.
+    // A transfer with an unknown outcome is retried under the same id.
     let mut open = Order::new();
     loop {
         let Err(error) = of_bank!(bank, shift, locks, bank, &mut open);
@@ -311,7 +310,7 @@ impl Order {
     }
 }
 
-/// The leases of both accounts; in one order, so that nobody waits for each other in a circle.
+/// Acquires the locks of both accounts, in a fixed order to avoid deadlock.
 async fn both(tenure: &tenure::Tenure, order: &Order) -> tenure::Result<(tenure::Lease, tenure::Lease)> {
     let (low, high) = (order.source.min(order.target), order.source.max(order.target));
     let wait = Duration::from_secs(5);

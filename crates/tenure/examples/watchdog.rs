@@ -1,5 +1,5 @@
-//! Work that takes longer than the term. The client prolongs the lease while the work runs; when
-//! that fails, the work is stopped before somebody else can hold the lock.
+//! Work that takes longer than the term. The client renews the lease while the work runs; if renewal fails, the work is stopped
+//! before another client can hold the lock.
 //!
 //! `cargo run -p tenure --features redis --example watchdog -- redis://127.0.0.1:6379`
 
@@ -20,7 +20,7 @@ async fn main() -> Result<()> {
     println!("wrote {pages} pages in three terms; still held: {}", lease.is_held());
     lease.release().await?.or_lost()?;
 
-    // Now somebody removes the lock while we work. The next renewal finds out.
+    // Now an operator removes the lock during the work. The next renewal detects that.
     let lease = lock.acquire().await?;
     let (outcome, ()) = tokio::join!(lease.run(write_report(30)), remove(&tenure, &lease));
     match outcome {
@@ -42,7 +42,7 @@ async fn write_report(pages: u32) -> u32 {
     pages
 }
 
-/// What an operator does who deletes the key: the engine forgets the hold, and nobody tells us.
+/// Acts as an operator who deletes the key: the engine forgets the hold without notifying the holder.
 async fn remove(tenure: &Tenure, lease: &Lease) {
     tokio::time::sleep(TERM / 2).await;
     let (key, owner) = (lease.key().clone(), lease.owner());

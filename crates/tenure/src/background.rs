@@ -1,4 +1,4 @@
-//! Where a client's own work runs, by which clock, and with which random numbers.
+//! The runtimes, clock and random numbers of a client.
 //!
 //! A client works on two threads of its own: one carries requests, one renews. So neither a blocked
 //! task nor the end of the caller's runtime can drop a request that is on the wire (R3), and a
@@ -19,18 +19,18 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::key::Owner;
 use crate::time::{Moment, since_1970};
 
-/// The threads of a client that works on nobody else's.
+/// The number of threads of a client that does not use the caller's runtime.
 const OWN_THREADS: usize = 2;
 
-/// How long ending a thread may take. It waits for nothing but the task that runs there at that moment.
+/// How long to wait for a thread to end. The thread only has to finish the poll in progress.
 const STOP_PATIENCE: Duration = Duration::from_millis(100);
 
 /// A clock that never steps back and runs on during suspend.
 pub trait Clock: fmt::Debug + Send + Sync + 'static {
-    /// Now.
+    /// The current time.
     fn now(&self) -> Moment;
 
-    /// How long ago 1970 began. In a simulation it begins with the clock.
+    /// The time since the Unix epoch. By default, as in a simulation, the epoch is the clock's origin.
     fn since_1970(&self) -> Duration {
         Duration::from_nanos(self.now().as_nanos())
     }
@@ -76,9 +76,9 @@ struct Inner {
 /// One of the client's own threads.
 struct Thread {
     id: std::thread::ThreadId,
-    /// Dropped, it ends the thread.
+    /// Dropping this sender ends the thread.
     stop: oneshot::Sender<()>,
-    /// Ends when the thread has: with it, all that ran there is dropped.
+    /// Disconnects once the thread has dropped all its tasks.
     ended: mpsc::Receiver<()>,
 }
 
@@ -89,7 +89,7 @@ impl fmt::Debug for Background {
 }
 
 impl Background {
-    /// Two threads of its own and the machine's clock: what a client uses.
+    /// Starts two threads and uses the machine's clock. This is a client's default.
     ///
     /// # Errors
     /// `Internal` if the threads cannot be started.
@@ -101,12 +101,11 @@ impl Background {
         Ok(Background::new(requests, renewals, Arc::new(BootClock), random, threads))
     }
 
-    /// As [`threads`](Background::threads), but requests run on the tokio runtime it is called in;
-    /// only renewal has a thread of its own.
+    /// Like [`threads`](Background::threads), but requests run on the caller's tokio runtime; only renewals have a thread of
+    /// their own.
     ///
-    /// On a current-thread runtime this saves two changes of thread in each request. The price: requests
-    /// stand still when that runtime is blocked, and when it ends whatever is held ends with its term
-    /// instead of being given back at once.
+    /// On a current-thread runtime this saves two thread switches per request. In return, requests stall while that runtime is
+    /// blocked, and when it shuts down, held locks expire with their term instead of being released at once.
     ///
     /// # Errors
     /// `Internal` outside a tokio runtime, or if the thread cannot be started.
@@ -118,7 +117,7 @@ impl Background {
         Ok(Background::new(requests, renewals, Arc::new(BootClock), SmallRng::from_os_rng(), vec![stop]))
     }
 
-    /// The tokio runtime it is called in, its clock, and random numbers from a seed: for simulation.
+    /// Uses the current tokio runtime, its clock, and seeded random numbers. For simulation.
     ///
     /// # Panics
     /// Outside a tokio runtime.
@@ -128,8 +127,7 @@ impl Background {
         Background::on_this_runtime_with(seed, clock)
     }
 
-    /// As [`on_this_runtime`](Background::on_this_runtime), with a clock that is given; clients of one
-    /// simulation share it.
+    /// Like [`on_this_runtime`](Background::on_this_runtime), with the given clock, which the clients of one simulation share.
     ///
     /// # Panics
     /// Outside a tokio runtime.
@@ -139,7 +137,7 @@ impl Background {
         Background::new(here.clone(), here, clock, SmallRng::seed_from_u64(seed), Vec::new())
     }
 
-    /// The tokio runtime it is called in, its clock, and chance: for pauses of those who have no client.
+    /// Uses the current tokio runtime and its clock: for the retry pauses of callers that have no client.
     ///
     /// # Panics
     /// Outside a tokio runtime.
@@ -173,13 +171,13 @@ impl Background {
         self.0.clock.now()
     }
 
-    /// A moment to come, as tokio and the standard library tell time. What is over is now.
+    /// Converts a moment to an `Instant`. A moment in the past becomes now.
     pub(crate) fn instant(&self, moment: Moment) -> std::time::Instant {
-        // That of tokio can be paused, as our clock can.
+        // tokio's `Instant` can be paused, like the client's clock.
         (tokio::time::Instant::now() + moment.since(self.now())).into_std()
     }
 
-    /// How long ago 1970 began, by the client's clock.
+    /// The time since the Unix epoch, by the client's clock.
     pub(crate) fn since_1970(&self) -> Duration {
         self.0.clock.since_1970()
     }
@@ -212,7 +210,7 @@ impl Background {
         self.0.random.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs work to its end, whatever becomes of the caller. The last handle waits a moment for it.
+    /// Runs work to completion, independently of the caller. Dropping the last handle waits briefly for it.
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         let owed = self.owe();
         self.0.requests.spawn(async move {
@@ -221,7 +219,7 @@ impl Background {
         });
     }
 
-    /// Notes that work is owed, from before it is begun until it ends.
+    /// Counts work as pending until the returned guard is dropped.
     pub(crate) fn owe(&self) -> Owed {
         self.0.pending.count.fetch_add(1, Ordering::SeqCst);
         Owed(self.clone())
@@ -229,8 +227,8 @@ impl Background {
 
     /// Sleeps until a moment of the client's clock. Call it on the client's runtimes only.
     ///
-    /// A timer of the runtime stands still while the machine is suspended, the clock does not; so
-    /// it sleeps a second at most before it looks again.
+    /// The runtime's timers stop while the machine is suspended, but the clock does not. So this method checks the clock at least
+    /// once a second.
     pub async fn sleep_until(&self, moment: Moment) {
         loop {
             let left = moment.since(self.now());
@@ -241,7 +239,7 @@ impl Background {
         }
     }
 
-    /// Whether requests run on the very thread of those who ask.
+    /// Whether requests run on the caller's own thread.
     #[cfg(feature = "redis-plain")]
     pub(crate) fn is_on_the_callers_thread(&self) -> bool {
         let threads = self.0.threads.lock().unwrap_or_else(PoisonError::into_inner);
@@ -263,15 +261,15 @@ impl Background {
         self.0.pending.count() == 0
     }
 
-    /// Ends the threads. What is still pending is dropped. Waits a moment for that, so that an engine which
-    /// has something to clean up in its own drop does it before the program ends.
+    /// Ends the threads and drops pending work. Waits briefly for that, so that an engine can clean up in its `Drop` before the
+    /// program exits.
     pub(crate) fn stop(&self) {
         let threads = std::mem::take(&mut *self.0.threads.lock().unwrap_or_else(PoisonError::into_inner));
         let here = std::thread::current().id();
         let mut ending = Vec::new();
         for Thread { id, stop, ended } in threads {
             drop(stop);
-            // The last handle may be dropped by work on one of them.
+            // A task on one of these threads may be the one that drops the last handle.
             ending.extend((id != here).then_some(ended));
         }
         for ended in ending {
@@ -304,13 +302,13 @@ fn start_thread(name: &str) -> Result<(Handle, Thread)> {
 #[derive(Default)]
 struct Pending {
     count: AtomicUsize,
-    /// Whether somebody waits: else the end of work, which is often, costs no system call.
+    /// Whether a thread is waiting. If not, finishing work, which is frequent, costs no system call.
     awaited: AtomicBool,
     waiting: Mutex<()>,
     changed: Condvar,
 }
 
-/// Work that is owed, as long as this lives.
+/// Counts as pending work until dropped.
 pub(crate) struct Owed(Background);
 
 impl Pending {
@@ -319,7 +317,7 @@ impl Pending {
     }
 
     fn wait(&self, patience: Duration) -> bool {
-        // Said before it looks at the count; who counts down looks at this afterwards.
+        // Set before the count is read; `Owed::drop` decrements first and reads this flag afterwards.
         self.awaited.store(true, Ordering::SeqCst);
         let guard = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let result = self.changed.wait_timeout_while(guard, patience, |()| self.count() > 0);

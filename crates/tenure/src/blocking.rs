@@ -6,13 +6,13 @@
 //! let tenure = tenure::blocking::connect("memory:")?;
 //! let lease = tenure.mutex("orders/42").blocking_acquire_within(Duration::from_secs(10))?;
 //! for step in ["read", "write"] {
-//!     // Nothing can stop a thread from outside, so the work asks between its steps.
+//!     // A thread cannot be stopped from outside, so check the lease between steps.
 //!     if !lease.is_held() {
 //!         break;
 //!     }
 //!     println!("{step} with token {}", lease.token());
 //! }
-//! drop(lease); // gives the lock back
+//! drop(lease); // releases the lock
 //! # Ok::<(), tenure::Error>(())
 //! ```
 //!
@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use crate::{Lease, Lock, Result, Tenure};
 
-/// Blocks until a call of this crate has ended.
+/// Blocks until a future of this crate completes.
 ///
 /// # Panics
 /// In async code.
@@ -38,7 +38,7 @@ pub fn wait<T>(call: impl Future<Output = T>) -> T {
 /// [`connect`](crate::connect), blocking.
 ///
 /// # Errors
-/// As there.
+/// As for the async function.
 pub fn connect(url: impl AsRef<str>) -> Result<Tenure> {
     wait(crate::connect(url))
 }
@@ -47,7 +47,7 @@ impl Lock {
     /// [`acquire`](Lock::acquire), [blocking](crate::blocking).
     ///
     /// # Errors
-    /// As there.
+    /// As for the async method.
     pub fn blocking_acquire(&self) -> Result<Lease> {
         wait(self.acquire())
     }
@@ -55,7 +55,7 @@ impl Lock {
     /// [`try_acquire`](Lock::try_acquire), [blocking](crate::blocking).
     ///
     /// # Errors
-    /// As there.
+    /// As for the async method.
     pub fn blocking_try_acquire(&self) -> Result<Option<Lease>> {
         wait(self.try_acquire())
     }
@@ -63,7 +63,7 @@ impl Lock {
     /// [`acquire_within`](Lock::acquire_within), [blocking](crate::blocking).
     ///
     /// # Errors
-    /// As there.
+    /// As for the async method.
     pub fn blocking_acquire_within(&self, limit: Duration) -> Result<Lease> {
         wait(self.acquire_within(limit))
     }

@@ -1,4 +1,4 @@
-//! The client: how it connects to a store, and how it ends.
+//! The client: connecting to a store, and closing.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,16 +15,16 @@ use crate::promises::Promises;
 use crate::retry::Retry;
 use crate::time::{DEFAULT_TERM, check_term, read_span};
 
-/// How long dropping the last handle waits for releases that are under way.
+/// How long dropping the last handle waits for releases in flight.
 const DROP_PATIENCE: Duration = Duration::from_millis(500);
-/// How long `close` waits for what is under way.
+/// How long `close` waits for pending work.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Connects to the store that a URL names.
 ///
 /// | URL | engine | feature |
 /// | --- | --- | --- |
-/// | `memory:` | this client only, for tests and examples | always there |
+/// | `memory:` | this client only, for tests and examples | always enabled |
 /// | `redis://` `rediss://[user:password@]host[:port][/database]` | one Redis server | `redis` |
 /// | `redis+unix://[user:password@]/path` | one Redis server, over its socket on this machine | `redis` |
 /// | `redis+sentinel://` `rediss+sentinel://[user:password@]host[:port],host[:port]…[/database]?master=NAME` | the Redis server that its sentinels name | `redis` |
@@ -36,27 +36,26 @@ const CLOSE_PATIENCE: Duration = Duration::from_secs(5);
 /// | `etcd://` `etcds://[user:password@]host[:port][,host[:port]…]` | etcd | `etcd` |
 /// | `zk://` `zks://[user:password@]host[:port][,host[:port]...][/path]` | a ZooKeeper ensemble | `zookeeper` |
 ///
-/// Valkey is written as Redis is, or with `valkey` in place of `redis`. Parameters follow a `?`. `ttl=10s` is known to all engines: the term of this client's locks where
-/// [`Lock::ttl`] says nothing. `timeout=500ms` is how long a server may take to answer. The others are on each engine's page.
+/// Valkey takes Redis URLs, also with `valkey` in place of `redis`. Parameters follow a `?`: `ttl=10s`, on all engines, is the
+/// default for [`Lock::ttl`]; `timeout=500ms` limits the wait for a server's reply. Each engine's page has the rest.
 ///
 /// # Errors
-/// `Invalid` for a URL that is not understood or a `ttl` that the engine cannot keep, `Denied` if the
-/// store refuses the login or a right that is needed, `Unsupported` if the store is too old,
-/// `Unavailable` if it cannot be reached.
+/// `Invalid` for a malformed URL or a `ttl` outside the engine's bounds, `Denied` if the store refuses the login or a required
+/// permission, `Unsupported` if the store is too old, `Unavailable` if it cannot be reached.
 ///
 /// # Cancel safety
-/// Nothing is stored by connecting; dropping the future closes what was opened.
+/// Connecting stores nothing. Dropping the future closes any connections that it opened.
 pub async fn connect(url: impl AsRef<str>) -> Result<Tenure> {
     let url = url.as_ref();
     connect_on(url, Background::threads, Some(&Retry::ONCE)).await.map_err(|error| error.operation("connect"))
 }
 
-/// As [`connect`], again as `retry` says while the store is `Unavailable`: for a service that may start
-/// before its store.
+/// Like [`connect`], but retries according to `retry` while the store is `Unavailable`. Use it in a service that may start before
+/// its store.
 ///
 /// # Errors
-/// As [`connect`]: what the last try met, with how many there were. All but `Unavailable` ends it at once, as
-/// does a policy that is out of bounds (`Invalid`).
+/// As for [`connect`]: the error of the last try, with the number of tries. Errors other than `Unavailable` are returned at once,
+/// and so is `Invalid` for a `retry` that is out of bounds.
 ///
 /// # Cancel safety
 /// As [`connect`].
@@ -65,14 +64,14 @@ pub async fn connect_retrying(url: impl AsRef<str>, retry: &Retry) -> Result<Ten
     connecting.await.map_err(|error| error.operation("connect"))
 }
 
-/// As [`connect`], but a store that cannot be reached is no failure: for a service that must start while its store is down.
-/// The client goes on connecting, and until it has, whoever acquires meets an outage: `Unavailable` at once, or what the
-/// lock's [policy](Lock::policy) says.
+/// Like [`connect`], but succeeds even if the store is unreachable. Use it in a service that must start while its store is down.
+/// The client keeps connecting in the background. Until it succeeds, an acquire is treated as in an outage: it fails with
+/// `Unavailable` at once, or follows the lock's [policy](Lock::policy).
 ///
-/// [`Tenure::promises`] are those of the kind of store then, whatever the server itself would say.
+/// After such a start, [`Tenure::promises`] returns the general promises of the engine, not those of the particular server.
 ///
 /// # Errors
-/// As [`connect`], but for `Unavailable`: no waiting mends a wrong URL or password.
+/// As for [`connect`], except `Unavailable`. A wrong URL or password still fails, since waiting cannot fix it.
 ///
 /// # Cancel safety
 /// As [`connect`].
@@ -81,8 +80,8 @@ pub async fn connect_lazy(url: impl AsRef<str>) -> Result<Tenure> {
     connecting.await.map_err(|error| error.operation("connect"))
 }
 
-/// As [`connect`], with requests on the tokio runtime it is called in: faster on a current-thread runtime,
-/// at a price that [`Background::beside_the_caller`] tells.
+/// Like [`connect`], but runs requests on the caller's tokio runtime. This is faster on a current-thread runtime; see
+/// [`Background::beside_the_caller`] for the drawbacks.
 ///
 /// # Errors
 /// As [`connect`]; `Internal` outside a tokio runtime.
@@ -94,10 +93,10 @@ pub async fn connect_beside(url: impl AsRef<str>) -> Result<Tenure> {
     connecting.await.map_err(|error| error.operation("connect"))
 }
 
-/// A URL with our name for its scheme, where Valkey, MariaDB, JDBC, SQLAlchemy, Django or Rails have their own.
+/// Normalizes the URL schemes that Valkey, MariaDB, JDBC, SQLAlchemy, Django and Rails use.
 #[must_use]
 pub fn spelled(url: &str) -> String {
-    // The name of a file may end with a blank.
+    // A file name may end with a space.
     let url = if url.starts_with("sqlite:") { url } else { bare(url) };
     let url = url.strip_prefix("jdbc:").unwrap_or(url);
     let Some((scheme, rest)) = url.split_once(':') else { return url.to_owned() };
@@ -110,13 +109,13 @@ pub fn spelled(url: &str) -> String {
     }
 }
 
-/// Without blanks around it, and without the quotes that some readers of env files keep.
+/// Trims whitespace, and the quotes that some readers of env files keep.
 pub(crate) fn bare(text: &str) -> &str {
     let text = text.trim();
     ['"', '\''].into_iter().find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote)).unwrap_or(text)
 }
 
-/// Without `retry` a store that is away is connected to later.
+/// Without `retry`, the client connects to an unreachable store later, in the background.
 async fn connect_on(
     url: &str,
     background: fn() -> Result<Background>,
@@ -133,7 +132,7 @@ async fn connect_on(
             Err(error) => {
                 let Some(tries) = &mut tries else { break Lazy::open(url, &background, error)? };
                 if !tries.again(&background).await {
-                    return Err(tries.in_vain(error));
+                    return Err(tries.final_error(error));
                 }
             }
         }
@@ -144,7 +143,7 @@ async fn connect_on(
     Ok(Tenure::assemble(engine, background, named))
 }
 
-/// What the URL says of the client's default term.
+/// The client's default term, if the URL sets one.
 fn ttl_of(url: &str) -> Result<Option<Duration>> {
     let query = url.split('#').next().and_then(|url| url.split_once('?')).map_or("", |(_, query)| query);
     let ttl = query.split('&').filter_map(|part| part.strip_prefix("ttl=")).next_back();
@@ -153,8 +152,8 @@ fn ttl_of(url: &str) -> Result<Option<Duration>> {
 
 /// A client of one store. Cheap to clone; all clones share its connections, renewer and queues.
 ///
-/// Dropping the last handle (leases and locks are handles too) waits up to 500 ms for releases
-/// that are under way; [`close`](Tenure::close) waits longer and reports.
+/// Dropping the last handle (leases and locks are handles too) waits up to 500 ms for releases in flight.
+/// [`close`](Tenure::close) waits longer and reports a failure.
 #[derive(Clone)]
 pub struct Tenure(Arc<Handle>);
 
@@ -166,7 +165,7 @@ impl Drop for Handle {
         if !self.0.background.drain_blocking(DROP_PATIENCE) {
             tracing::warn!("a release was still under way when the last handle was dropped");
         }
-        // Where the runtime of requests is not ours it goes on, and so does what nobody has begun yet.
+        // If requests run on the caller's runtime, that outlives the client and can run the jobs that have not started.
         for job in self.0.work.close() {
             self.0.background.requests().spawn(job);
         }
@@ -175,7 +174,7 @@ impl Drop for Handle {
 }
 
 impl Tenure {
-    /// A client of an engine that is open already, with two threads of its own.
+    /// Creates a client for an engine that is already open. The client starts two threads of its own.
     ///
     /// # Errors
     /// `Internal` if the threads cannot be started.
@@ -183,14 +182,14 @@ impl Tenure {
         Ok(Tenure::with_background(engine, Background::threads()?))
     }
 
-    /// A client of an engine, working where `background` says. Give it the one that the engine was
-    /// opened with; it ends with the client.
+    /// Creates a client for an engine that runs its work on `background`. Pass the `Background` that the engine was opened with;
+    /// it is shut down with the client.
     #[must_use]
     pub fn with_background(engine: Arc<dyn Engine>, background: Background) -> Tenure {
         Tenure::assemble(engine, background, None)
     }
 
-    /// Where nobody named a term, it is as near to the usual one as the engine allows.
+    /// Without a `named` term, the default is `DEFAULT_TERM`, clamped to the engine's bounds.
     fn assemble(engine: Arc<dyn Engine>, background: Background, named: Option<Duration>) -> Tenure {
         let Promises { shortest_term, longest_term, .. } = engine.promises();
         let default_term = named.unwrap_or(DEFAULT_TERM.min(longest_term).max(shortest_term));
@@ -206,20 +205,19 @@ impl Tenure {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// A lock that one holder has at a time. Nothing is sent until it is acquired; a key that is not
-    /// allowed is refused then.
+    /// Creates a lock that has one holder at a time. No request is sent until the lock is acquired; an invalid key is refused
+    /// then.
     pub fn mutex(&self, key: impl AsRef<str>) -> Lock {
         Lock::new(self.clone(), key.as_ref(), Mode::Exclusive)
     }
 
-    /// The term of this client's locks where [`Lock::ttl`] says nothing: the `ttl`
-    /// of the URL, or 30 s, or what is nearest to that within the engine's bounds.
+    /// The term of locks that do not set [`Lock::ttl`]: the `ttl` of the URL, or else 30 s, clamped to the engine's bounds.
     #[must_use]
     pub fn default_term(&self) -> Duration {
         self.core().default_term
     }
 
-    /// The engine, to ask it directly.
+    /// The engine, for sending requests to it directly.
     #[must_use]
     pub fn engine(&self) -> &Arc<dyn Engine> {
         &self.core().engine
@@ -231,13 +229,13 @@ impl Tenure {
         &self.core().promises
     }
 
-    /// Ends the client: waiting tasks get `Closed`, leases are lost (told so first) and given back.
+    /// Closes the client. Waiting tasks fail with `Closed`. Holders are notified of the loss, then their locks are released.
     ///
     /// # Errors
-    /// `Unavailable` if something could not be given back within 5 s; it ends with its term.
+    /// `Unavailable` if a lock could not be released within 5 s; it then expires with its term.
     ///
     /// # Cancel safety
-    /// What was begun goes on in the background.
+    /// Releases that have started continue in the background.
     pub async fn close(self) -> Result<()> {
         let core = self.core();
         core.close();

@@ -8,15 +8,15 @@ use jiff::tz::{AmbiguousOffset, TimeZone, TimeZoneDatabase};
 
 use crate::error::{Error, ErrorKind, Result};
 
-/// How much earlier than the named time a day begins, unless said: schedulers and clocks are not exact.
+/// By default a day begins this much before the named time, because schedulers and clocks are not exact.
 const SLACK: Duration = Duration::from_secs(300);
 
-/// A time of day, and where.
+/// A time of day in a time zone.
 #[derive(Clone, Debug)]
 pub(crate) struct Daily {
     at: Time,
     zone: TimeZone,
-    /// Its one name, also where it has several.
+    /// The zone's primary IANA name.
     name: String,
 }
 
@@ -37,7 +37,7 @@ impl Daily {
         Ok(Daily { at, zone, name })
     }
 
-    /// How a run is marked that begins now, so long after the beginning of 1970: `2026-12-21T01:00:03Z[Europe/Berlin]`.
+    /// The mark of a run that begins at `now`, the time since the Unix epoch: `2026-12-21T01:00:03Z[Europe/Berlin]`.
     pub(crate) fn mark(&self, now: Duration) -> Result<String> {
         let now = i64::try_from(now.as_secs()).ok().and_then(|seconds| Timestamp::from_second(seconds).ok());
         let now =
@@ -68,7 +68,7 @@ impl Daily {
         Ok(began >= self.began(now, slack.unwrap_or(SLACK)))
     }
 
-    /// When the day began in which `now` is.
+    /// The start of the day that contains `now`.
     fn began(&self, now: i64, slack: Duration) -> i64 {
         let slack = seconds(slack);
         let reach = now + slack;
@@ -84,13 +84,13 @@ impl Daily {
         }
     }
 
-    /// When the named time comes on a day: the first time if it comes twice; if it does not exist, when the next one does.
+    /// When the named time occurs on a day: its first occurrence if it repeats, the end of the gap if it is skipped.
     fn comes_at(&self, day: Date) -> i64 {
         let time = self.zone.to_ambiguous_timestamp(day.to_datetime(self.at));
         let is_skipped = matches!(time.offset(), AmbiguousOffset::Gap { .. });
         let Ok(earlier) = time.earlier() else { return i64::MAX };
         let at = match is_skipped {
-            // It would come before the clocks are set forward, by how they are set after.
+            // `earlier` applies the new offset, and so lies before the transition.
             true => self.zone.following(earlier).next().map_or(earlier, |change| change.timestamp()),
             false => earlier,
         };
@@ -98,7 +98,7 @@ impl Daily {
     }
 }
 
-/// The name that a zone has today: those of older marks may have been replaced.
+/// The current name of a zone: an older mark may carry a name that has since been replaced.
 fn primary(zone: &str) -> String {
     let known = TimeZoneDatabase::bundled().get(zone).ok();
     known.and_then(|zone| zone.primary_iana_name().map(str::to_owned)).unwrap_or_else(|| zone.to_owned())
@@ -130,7 +130,7 @@ mod tests {
         time.parse::<Timestamp>().unwrap().as_second()
     }
 
-    /// A time of day, a moment, and when the day began that it is in.
+    /// Each row: a time of day, a moment, and the start of the day that contains the moment.
     #[test]
     fn days_begin_at_the_named_time_wherever_clocks_are_set() {
         let table = [
@@ -170,7 +170,7 @@ mod tests {
         }
     }
 
-    /// Whoever starts a job each hour runs it once from one named time to the next, less the slack.
+    /// A job that is started every hour runs once from one named time to the next, less the slack.
     #[test]
     fn each_day_of_a_year_has_one_run() {
         for zone in ["UTC", "Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "Africa/Casablanca"] {

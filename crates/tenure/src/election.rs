@@ -1,4 +1,4 @@
-//! An election: one leader among candidates, and who that is.
+//! Leader election, and observing the leader.
 
 use std::future::Future;
 use std::time::Duration;
@@ -14,26 +14,25 @@ use crate::lease::Lease;
 use crate::lock::Lock;
 use crate::policy::{Outage, Policy};
 
-/// The latest time to look again who leads.
+/// The longest interval between two reads of the leader.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
-/// How long to wait after the store has not answered.
+/// The pause after a failed read.
 const AFTER_AN_ERROR: Duration = Duration::from_secs(1);
-/// A term that has run out by the store's clock is over by all clocks a little later.
+/// A margin after a term's end by the store's clock, so that it has ended by every clock.
 const SURELY_OVER: Duration = Duration::from_millis(5);
 
-/// An outage that cost the office must not cost the candidates, too: nobody would lead when it is over.
+/// Candidates must outlast the outage that ended the leader's office, or there would be no leader afterwards.
 const PATIENT: Policy = Policy::new().outage(Outage::Wait(Duration::from_secs(24 * 3600)));
 
-/// One leader among candidates. For work that one process does for all: a scheduler, a controller, the one that
-/// writes.
+/// Elects one leader among candidates. Use it for work that one process does for all: a scheduler, a controller, a single writer.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> tenure::Result<()> {
 /// let tenure = tenure::connect("memory:").await?;
 /// let election = tenure.election("scheduler");
 ///
-/// let office = election.campaign("http://10.0.0.7:8080").await?; // waits until it leads
-/// let leader = election.leader().await?.expect("somebody leads");
+/// let office = election.campaign("http://10.0.0.7:8080").await?; // waits until elected
+/// let leader = election.leader().await?.expect("there is a leader");
 /// assert_eq!(leader.value, b"http://10.0.0.7:8080");
 /// office.run(async { /* lead */ }).await?; // dropped if the office is lost
 /// office.resign().await?;
@@ -41,7 +40,7 @@ const PATIENT: Policy = Policy::new().outage(Outage::Wait(Duration::from_secs(24
 /// # tenure.close().await }
 /// ```
 ///
-/// A service leads again after it has lost the office:
+/// A service campaigns again after it has lost the office:
 ///
 /// ```no_run
 /// # async fn lead() {} async fn service() -> tenure::Result<()> {
@@ -55,23 +54,22 @@ const PATIENT: Policy = Policy::new().outage(Outage::Wait(Duration::from_secs(24
 /// # }
 /// ```
 ///
-/// A leader learns that it lost before another one can lead, as far as the engine's
-/// [promises](crate::Promises) go; what it sends late is refused by resources that check its
-/// [`token`](Office::token).
+/// A leader is notified of its loss before another candidate can lead, within the engine's [promises](crate::Promises). Resources
+/// that check the [`token`](Office::token) refuse a former leader's late writes.
 ///
 /// # Fairness
-/// Candidates lead in the order in which they came, where the engine promises `fifo`.
+/// Candidates lead in order of arrival if the engine promises `fifo`.
 #[derive(Clone, Debug)]
 pub struct Election {
     lock: Lock,
 }
 
-/// Who leads, as the store shows it.
+/// The leader, as the store shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leader {
-    /// What it said when it campaigned, or proclaimed last.
+    /// The value that the leader campaigned with, or last proclaimed.
     pub value: Vec<u8>,
-    /// Its term of office: another one after each election. `None` if it is no client of Tenure's.
+    /// Identifies the term of office, and changes with each election. `None` if the leader is not a Tenure client.
     pub owner: Option<Owner>,
     /// Host and process, `pid@host`, where known.
     pub host: Option<String>,
@@ -85,8 +83,8 @@ pub struct Office {
 }
 
 impl Tenure {
-    /// An election among all who campaign for the same key. To lead is to hold the
-    /// [`mutex`](Tenure::mutex) of that key.
+    /// Creates an election among all candidates that campaign for `key`. The leader holds the [`mutex`](Tenure::mutex) of that
+    /// key.
     pub fn election(&self, key: impl AsRef<str>) -> Election {
         let lock = Lock::new(self.clone(), key.as_ref(), Mode::Exclusive).for_office();
         Election { lock: lock.policy(PATIENT) }
@@ -94,48 +92,48 @@ impl Tenure {
 }
 
 impl Election {
-    /// The term: how long there is no leader after one died. As [`Lock::ttl`].
+    /// Sets the term: how long the office stays vacant after a leader dies. See [`Lock::ttl`].
     #[must_use]
     pub fn ttl(self, term: Duration) -> Election {
         Election { lock: self.lock.ttl(term) }
     }
 
-    /// The class in metrics. As [`Lock::class`].
+    /// Sets the class that labels the metrics. See [`Lock::class`].
     #[must_use]
     pub fn class(self, class: &'static str) -> Election {
         Election { lock: self.lock.class(class) }
     }
 
-    /// What a candidate does when the engine does not answer. As [`Lock::policy`]. Unless said, it waits for up to a day.
+    /// Sets what a candidate does during an outage. By default it waits for up to a day. See [`Lock::policy`].
     #[must_use]
     pub fn policy(self, policy: Policy) -> Election {
         Election { lock: self.lock.policy(policy) }
     }
 
-    /// Waits until it leads. `value` is what others see of the leader, such as its address, at most
+    /// Waits until this candidate leads. `value` is what other clients see of the leader, such as its address; at most
     /// [`MAX_OFFICE_VALUE_BYTES`].
     ///
     /// # Cancel safety
-    /// Dropping the future ends the candidacy. Nothing stays behind.
+    /// Dropping the future ends the candidacy. Nothing is left in the store.
     ///
     /// # Errors
-    /// As for [`Lock::acquire`], but an engine that does not answer is waited for, unless the [policy](Election::policy) says
-    /// otherwise. A longer value is `Invalid`.
+    /// As for [`Lock::acquire`], except that the candidate waits through an outage, unless the [policy](Election::policy) says
+    /// otherwise. `Invalid` for a value that is too long.
     pub async fn campaign(&self, value: impl AsRef<[u8]>) -> Result<Office> {
         let lease = self.lock.clone().value(value).acquire().await;
         Ok(Office { lease: lease.map_err(|error| error.called("campaign"))? })
     }
 
-    /// The lock that a leader holds: to lead only if nobody does (`try_acquire`), or with other locks in a
+    /// The lock that the leader holds. Use it to lead only if the office is vacant (`try_acquire`), or with other locks in a
     /// [`lock_set`](Tenure::lock_set).
     pub fn lock(&self) -> &Lock {
         &self.lock
     }
 
-    /// Who leads now; `None`: nobody.
+    /// Returns the current leader, or `None` if there is none.
     ///
     /// # Cancel safety
-    /// It only reads.
+    /// This method only reads.
     ///
     /// # Errors
     /// As for [`Tenure::look`].
@@ -143,17 +141,16 @@ impl Election {
         Ok(self.look().await?.0)
     }
 
-    /// Who leads, now and after each change, also that nobody does. Changes that follow each other quickly may
-    /// be told as one.
+    /// Returns a stream that yields the current leader and then each change; `None` means that there is no leader. Changes in
+    /// quick succession may be merged.
     ///
-    /// An error means that it is not known who leads; it is told once, and the next item is what was found
-    /// out when the store answered again. The stream ends after an error that waiting does not mend: `Invalid` for the
-    /// key, `NotALock`, `Denied`, or `Closed` after [`Tenure::close`].
+    /// An error means that the leader is unknown. It is yielded once, and the next item comes when the store replies again. The
+    /// stream ends after a permanent error: `Invalid` for the key, `NotALock`, `Denied`, or `Closed` after [`Tenure::close`].
     ///
     /// # Cancel safety
-    /// It only reads.
+    /// The stream only reads.
     pub fn observe(&self) -> impl Stream<Item = Result<Option<Leader>>> + Send + use<> {
-        let watch = Watch { election: self.clone(), told: Told::Nothing, pause: Pause::None };
+        let watch = Watch { election: self.clone(), yielded: Yielded::Nothing, pause: Pause::None };
         stream::unfold(watch, |mut watch| async move {
             let item = watch.next().await?;
             Some((item, watch))
@@ -163,7 +160,7 @@ impl Election {
     async fn look(&self) -> Result<(Option<Leader>, Pause)> {
         let view = self.lock.tenure().look(self.lock.key()?).await?;
         let holder = view.holders.into_iter().next();
-        // Nothing tells that a term ran out.
+        // The store sends no notification when a term expires.
         let over = holder.as_ref().map_or(LOOK_AGAIN, |holder| holder.remaining + SURELY_OVER);
         let pause = Pause::Until { wake: view.wake, at_most: over.min(LOOK_AGAIN) };
         Ok((holder.map(Leader::from), pause))
@@ -176,13 +173,13 @@ impl From<Holder> for Leader {
     }
 }
 
-/// What an observer was told last.
+/// What the stream yielded last.
 #[derive(PartialEq, Eq)]
-enum Told {
+enum Yielded {
     Nothing,
     Leader(Option<Leader>),
-    Trouble,
-    TheEnd,
+    Failure,
+    End,
 }
 
 /// What to wait for before the next look.
@@ -194,33 +191,33 @@ enum Pause {
 
 struct Watch {
     election: Election,
-    told: Told,
+    yielded: Yielded,
     pause: Pause,
 }
 
 impl Watch {
     async fn next(&mut self) -> Option<Result<Option<Leader>>> {
-        while self.told != Told::TheEnd {
+        while self.yielded != Yielded::End {
             match std::mem::replace(&mut self.pause, Pause::None) {
                 Pause::None => {}
-                // Only a hint: it looks again in any case.
+                // The wake is only a hint: read again in any case.
                 Pause::Until { wake, at_most } => drop(tokio::time::timeout(at_most, wake).await),
                 Pause::AfterAnError => tokio::time::sleep(AFTER_AN_ERROR).await,
             }
             match self.election.look().await {
                 Ok((leader, pause)) => {
                     self.pause = pause;
-                    let now = Told::Leader(leader.clone());
-                    if std::mem::replace(&mut self.told, now) != Told::Leader(leader.clone()) {
+                    let now = Yielded::Leader(leader.clone());
+                    if std::mem::replace(&mut self.yielded, now) != Yielded::Leader(leader.clone()) {
                         return Some(Ok(leader));
                     }
                 }
                 Err(error) => {
                     self.pause = Pause::AfterAnError;
-                    // What no waiting mends ends it.
+                    // A permanent error ends the stream.
                     let last = !matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Internal);
-                    let now = if last { Told::TheEnd } else { Told::Trouble };
-                    if std::mem::replace(&mut self.told, now) != Told::Trouble {
+                    let now = if last { Yielded::End } else { Yielded::Failure };
+                    if std::mem::replace(&mut self.yielded, now) != Yielded::Failure {
                         return Some(Err(error.called("observe")));
                     }
                 }
@@ -237,19 +234,19 @@ impl Office {
         self.lease.token()
     }
 
-    /// Whether it leads at this moment. False as soon as it cannot be proved any more, by this machine's clock,
-    /// also when nobody has said so yet. It may end right after.
+    /// Whether this office still leads. Returns false as soon as the lease can no longer be proved by this machine's clock, even
+    /// before the loss is reported. The office may be lost right after a true result.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.lease.is_held()
     }
 
-    /// Resolves when it does not lead any more. As [`Lease::lost`].
+    /// Resolves when the office is lost. See [`Lease::lost`].
     pub async fn lost(&self) -> LossCause {
         self.lease.lost().await
     }
 
-    /// Leads: runs work, and drops it when the office is lost. As [`Lease::run`].
+    /// Runs `work`, and drops it if the office is lost. See [`Lease::run`].
     ///
     /// # Errors
     /// `Lost` if the office is lost before the work ends.
@@ -257,14 +254,14 @@ impl Office {
         self.lease.run(work).await
     }
 
-    /// Changes what others see of the leader. The token stays.
+    /// Changes the value that other clients see of the leader. The token stays the same.
     ///
     /// # Cancel safety
-    /// The request goes on; its effect, if any, counts.
+    /// The request continues in the background and may still take effect.
     ///
     /// # Errors
-    /// `Invalid` for a value that is too long, `Lost` if it does not lead any more, `Unavailable` if the store did
-    /// not answer: then others may see either.
+    /// `Invalid` for a value that is too long, `Lost` if the office is lost, `Unavailable` if the store did not reply; in that
+    /// case other clients may see either value.
     pub async fn proclaim(&self, value: impl AsRef<[u8]>) -> Result<()> {
         let value = value.as_ref();
         let named = |error: Error| error.called("proclaim").key(self.lease.key()).engine(self.lease.engine());
@@ -273,10 +270,10 @@ impl Office {
                 format!("a value has at most {MAX_OFFICE_VALUE_BYTES} bytes, this one has {}", value.len());
             return Err(named(Error::new(ErrorKind::Invalid, what)));
         }
-        self.lease.say(value).await.map_err(named)
+        self.lease.set_value(value).await.map_err(named)
     }
 
-    /// Gives the office up: the next candidate leads at once. As [`Lease::release`].
+    /// Gives up the office, so that the next candidate leads at once. See [`Lease::release`].
     ///
     /// # Errors
     /// As for [`Lease::release`].

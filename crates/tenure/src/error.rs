@@ -6,24 +6,24 @@ use std::sync::Arc;
 
 use crate::key::{Key, quoted};
 
-/// What a call answers.
+/// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// What kind of failure it is. More may be added.
+/// The kind of a failure. More kinds may be added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
     /// The input was refused before any request: a key, a term, a URL.
     Invalid,
-    /// This engine cannot do it soundly.
+    /// The engine cannot perform the operation soundly.
     Unsupported,
-    /// The key holds something that is no lock. It was left alone.
+    /// The key holds data that is not a lock. The data was left unchanged.
     NotALock,
-    /// The store refused the login, or a command that is needed.
+    /// The store refused the login, or a required command.
     Denied,
-    /// The store could not be reached, or did not answer in time.
+    /// The store could not be reached, or did not reply in time.
     Unavailable,
-    /// It was not granted within the wait.
+    /// The lock was not granted within the wait.
     TimedOut,
     /// The lease was lost.
     Lost,
@@ -31,18 +31,18 @@ pub enum ErrorKind {
     Full,
     /// The client was closed.
     Closed,
-    /// The store answered something that it should not, or a bug of ours.
+    /// The store sent an unexpected reply, or Tenure has a bug.
     Internal,
 }
 
 /// Why a call failed: the operation, the key and the engine concerned, what happened, whether the
 /// request [may have taken effect](Error::may_have_taken_effect), and what to do.
 ///
-/// That somebody else holds a lock is no error. Secrets never appear in one.
+/// A lock that is already held is not an error. Errors never contain secrets.
 #[derive(Clone)]
 pub struct Error(Arc<Inner>);
 
-/// What a failed call was about, each as far as it is known: [`Error::context`].
+/// What a failed call was about, as far as known. Returned by [`Error::context`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Context {
@@ -67,7 +67,7 @@ struct Inner {
 }
 
 impl Error {
-    /// An error that says what happened. For authors of engines.
+    /// Creates an error; `what` describes what happened. For authors of engines.
     #[must_use]
     pub fn new(kind: ErrorKind, what: impl Into<String>) -> Error {
         Error(Arc::new(Inner {
@@ -93,7 +93,7 @@ impl Error {
         self.with(|inner| inner.maybe = true)
     }
 
-    /// Takes back what [`maybe`](Error::maybe) said: nothing can have taken effect.
+    /// Undoes [`maybe`](Error::maybe): the request cannot have taken effect.
     pub(crate) fn surely(self) -> Error {
         self.with(|inner| inner.maybe = false)
     }
@@ -104,7 +104,7 @@ impl Error {
         self.with(|inner| inner.crowded = true)
     }
 
-    /// Marks that the store has answered, and was busy with other clients of the same key: no outage.
+    /// Marks that the store replied but was busy with other clients of the same key, which is not an outage.
     #[cfg(any(feature = "etcd", feature = "mysql", feature = "postgres"))]
     pub(crate) fn contended(self) -> Error {
         self.with(|inner| inner.contended = true)
@@ -120,40 +120,39 @@ impl Error {
         self.with(|inner| inner.advice = Some(advice.into()))
     }
 
-    /// Names the operation, unless one is named already.
+    /// Sets the operation, unless it is already set.
     #[must_use]
     pub fn operation(self, operation: &'static str) -> Error {
         self.with(|inner| inner.context.operation = inner.context.operation.or(Some(operation)))
     }
 
-    /// Names the operation that the user called, in place of the engine's own word for a part of it.
+    /// Sets the operation that the user called, replacing the engine's name for a step of it.
     pub(crate) fn called(self, operation: &'static str) -> Error {
         self.with(|inner| inner.context.operation = Some(operation))
     }
 
-    /// Says something before what happened.
     pub(crate) fn prefixed(self, words: &str) -> Error {
         self.with(|inner| inner.what.insert_str(0, words))
     }
 
-    /// Names the key, unless one is named already.
+    /// Sets the key, unless it is already set.
     #[must_use]
     pub fn key(self, key: &Key) -> Error {
         self.with(|inner| inner.context.key = inner.context.key.take().or_else(|| Some(key.clone())))
     }
 
-    /// Names the engine, unless one is named already.
+    /// Sets the engine, unless it is already set.
     #[must_use]
     pub fn engine(self, engine: &'static str) -> Error {
         self.with(|inner| inner.context.engine = inner.context.engine.or(Some(engine)))
     }
 
-    /// Names the engine, in place of the one that it is built on.
+    /// Sets the engine, replacing the name of the engine that it is built on.
     pub(crate) fn within(self, engine: &'static str) -> Error {
         self.with(|inner| inner.context.engine = Some(engine))
     }
 
-    /// Adds what caused it.
+    /// Sets the underlying error.
     #[must_use]
     pub fn source_error(self, source: impl StdError + Send + Sync + 'static) -> Error {
         self.with(|inner| inner.source = Some(Arc::new(source)))
@@ -165,14 +164,14 @@ impl Error {
         self.0.kind
     }
 
-    /// Operation, key and engine, to be read. ([`operation`](Error::operation), [`key`](Error::key) and
-    /// [`engine`](Error::engine) set them.)
+    /// Returns operation, key and engine. ([`operation`](Error::operation), [`key`](Error::key) and [`engine`](Error::engine) are
+    /// their setters.)
     #[must_use]
     pub fn context(&self) -> &Context {
         &self.0.context
     }
 
-    /// What happened, without the rest.
+    /// What happened, without context or advice.
     #[must_use]
     pub fn what(&self) -> &str {
         &self.0.what
@@ -184,7 +183,7 @@ impl Error {
         self.0.maybe
     }
 
-    /// Whether the store is there and has no connection to spare: it will when another client leaves.
+    /// Whether the store is up but has no connection to spare until another client disconnects.
     #[must_use]
     pub fn is_crowded(&self) -> bool {
         self.0.crowded

@@ -14,9 +14,9 @@ const URL_FILE: &str = "TENURE_URL_FILE";
 /// Connects to the store that the environment names: by the URL in `TENURE_URL`, else by the first line of the
 /// file that `TENURE_URL_FILE` names. A variable that is empty counts as not set.
 ///
-/// A password belongs into the file: other programs of the same user, and crash reports, can see the environment.
-/// The file should be for its owner only. One that others may read is used all the same, because platforms
-/// mount secrets so, with a warning (`tracing`) if the URL has a login.
+/// Put a URL with a password in the file: other programs of the same user, and crash reports, can see the environment. Only the
+/// owner should be able to read the file. A world-readable file is still used, because platforms mount secrets that way, with a
+/// warning (`tracing`) if the URL has a login.
 ///
 /// ```no_run
 /// # async fn example() -> tenure::Result<()> {
@@ -50,7 +50,7 @@ fn url_from(variable: impl Fn(&str) -> Result<String, VarError>) -> Result<Strin
     }
 }
 
-/// The first line that is not empty of the file that `TENURE_URL_FILE` names.
+/// Returns the first non-empty line of the file at `path`, the value of `TENURE_URL_FILE`.
 ///
 /// # Errors
 /// `Invalid` if there is none.

@@ -1,28 +1,27 @@
-//! Making a database ready for locks: once, by whoever may create tables in it.
+//! Preparing a database for locks: done once, by a user that may create tables.
 
 use crate::engine::registry::{find, scheme};
 use crate::error::Result;
 use crate::login::check_login;
 
-/// What [`init`] came to.
+/// The outcome of [`init`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Ready {
-    /// The schema is there, of the version that this library uses.
+    /// The schema exists, in the version that this library uses.
     Schema,
-    /// The engine keeps no schema: there was nothing to do, and nothing was asked of it.
+    /// The engine needs no schema. No request was sent.
     NothingNeeded,
 }
 
-/// Creates what the engine of a URL keeps its locks in: tables and routines in PostgreSQL, MySQL or MariaDB. The
-/// other engines need nothing. It may be called again, and while locks are held; [`connect`](crate::connect)
-/// creates nothing by itself.
+/// Creates the tables and routines that hold the locks in PostgreSQL, MySQL or MariaDB. The other engines need none. This
+/// function may be called repeatedly, also while locks are held. [`connect`](crate::connect) never creates the schema.
 ///
-/// The user of the URL needs the right to create them. Clients need far less: the engine's page says what.
+/// The URL's user needs the privilege to create them. Clients need far fewer privileges, listed on the engine's page.
 ///
 /// # Errors
-/// As [`connect`](crate::connect); `Denied` if the user may not create, `Unsupported` if a newer version of
-/// the schema is there.
+/// As for [`connect`](crate::connect). `Denied` if the user lacks the privilege, `Unsupported` if the database has a newer
+/// version of the schema.
 ///
 /// # Cancel safety
 /// A request that was sent is carried out as a whole or not at all.
@@ -39,8 +38,8 @@ pub async fn init(url: impl AsRef<str>) -> Result<Ready> {
     made.map_err(|error| error.operation("init"))
 }
 
-/// The SQL that [`init`] would carry out, for somebody else to read and run; `None` where nothing is needed.
-/// No server is asked.
+/// Returns the SQL that [`init`] would run, for an administrator to review and run; `None` if the engine needs no schema. No
+/// server is contacted.
 ///
 /// # Errors
 /// `Invalid` for a URL that is not understood.

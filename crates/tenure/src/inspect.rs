@@ -1,4 +1,4 @@
-//! What an operator asks: who holds a key, which keys are held, and to take a key from its holder.
+//! Operator functions: inspecting a key, listing held keys, and releasing by force.
 
 use std::collections::BTreeSet;
 
@@ -12,19 +12,19 @@ use crate::key::Key;
 pub struct Listing {
     /// The keys, sorted.
     pub keys: Vec<Key>,
-    /// Whether these are all; if not, the limit was reached.
+    /// Whether the list is complete; `false` if the limit cut it short.
     pub complete: bool,
 }
 
 impl Tenure {
-    /// Who holds a key, who waits for it, and what is kept beside it. Changes nothing.
+    /// Returns the holders and waiters of a key, and the record stored beside it. Changes nothing.
     ///
     /// # Errors
-    /// `Invalid` for a key that is not allowed, `NotALock` if it holds something else, `Unavailable` if
-    /// the store does not answer, `Closed` after [`Tenure::close`].
+    /// `Invalid` for an invalid key, `NotALock` if the key holds other data, `Unavailable` if the store does not reply, `Closed`
+    /// after [`Tenure::close`].
     ///
     /// # Cancel safety
-    /// It only reads.
+    /// This method only reads.
     pub async fn look(&self, key: impl AsRef<str>) -> Result<View> {
         let named = |error: Error| self.named("look", error);
         let key = Key::new(key).map_err(named)?;
@@ -32,16 +32,16 @@ impl Tenure {
         self.engine().look(&key).await.map_err(|error| named(error).key(&key))
     }
 
-    /// The keys that are held and start with a text, at most `limit` of them, in as many requests as the
-    /// store needs pages. For people: on Redis it walks over all names of the database.
+    /// Lists up to `limit` held keys with the given prefix, with one request per page. Meant for operators: on Redis it scans all
+    /// keys of the database.
     ///
-    /// A key that is taken or given back meanwhile may be there or not.
+    /// A key that is acquired or released meanwhile may or may not be listed.
     ///
     /// # Errors
-    /// `Unavailable` if the store does not answer, `Closed` after [`Tenure::close`].
+    /// `Unavailable` if the store does not reply, `Closed` after [`Tenure::close`].
     ///
     /// # Cancel safety
-    /// It only reads.
+    /// This method only reads.
     pub async fn held(&self, starts_with: &str, limit: usize) -> Result<Listing> {
         let named = |error: Error| self.named("held", error);
         self.check_open().map_err(named)?;
@@ -58,19 +58,18 @@ impl Tenure {
         Ok(Listing { keys: keys.into_iter().take(limit).collect(), complete })
     }
 
-    /// Takes a key from holders that a [`View`] showed, and answers with those who had to go. Who waits
-    /// gets it as after an ordinary release, with a greater token; whoever has entered since then
-    /// stays.
+    /// Removes the given holders, taken from a [`View`], and returns those that were removed. Waiters get the key as after an
+    /// ordinary release, with a greater token. Holders that entered after the view was taken are not affected.
     ///
-    /// A holder that is alive learns of it with its next renewal, within a third of its term, and may work
-    /// on until then: only a resource that checks the [`Token`](crate::Token) refuses what it still writes.
+    /// A live holder detects the loss at its next renewal, within a third of its term, and may keep working until then. Only a
+    /// resource that checks the [`Token`](crate::Token) refuses those writes.
     ///
     /// # Errors
-    /// `NotALock` if one of the holders is no client of Tenure's; then none is touched. `Unavailable` if
-    /// the store did not answer; then some may be gone: look again.
+    /// `NotALock` if one of the holders is not a Tenure client; no holder is removed then. `Unavailable` if the store did not
+    /// reply; some holders may have been removed, so call [`look`](Tenure::look) again.
     ///
     /// # Cancel safety
-    /// A request that was begun goes on; holders that come after it stay.
+    /// A request in flight completes; the remaining holders are not removed.
     pub async fn force_release(&self, key: impl AsRef<str>, holders: &[Holder]) -> Result<Vec<Holder>> {
         let named = |error: Error| self.named("force_release", error);
         let key = Key::new(key).map_err(named)?;

@@ -13,8 +13,8 @@ pub const MAX_KEY_BYTES: usize = 1024;
 ///
 /// Keys are compared byte by byte. A key that is a path prefix of another is another key.
 ///
-/// All that takes a name takes a key, too. A name that comes from outside is best made one where it comes in: there it is
-/// refused at once, and not when the lock is acquired.
+/// Every function that takes a name also takes a `Key`. Parse external input into a `Key` where it arrives, so that an invalid
+/// name is refused there and not when the lock is acquired.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> tenure::Result<()> {
@@ -28,7 +28,7 @@ pub const MAX_KEY_BYTES: usize = 1024;
 pub struct Key(Arc<str>);
 
 impl Key {
-    /// Checks a name.
+    /// Validates a name.
     ///
     /// # Errors
     /// `Invalid` if it is empty, longer than 1,024 bytes, or holds a control character.
@@ -79,7 +79,7 @@ impl fmt::Debug for Key {
     }
 }
 
-/// A name in a message, in quotes with which a shell takes it for what it is.
+/// Quotes a name for a message, so that it can be pasted into a shell.
 #[doc(hidden)]
 #[must_use]
 pub fn quoted(key: &str) -> String {
@@ -151,16 +151,16 @@ impl FromStr for Owner {
 /// of one client that used the same grant one after another. Text is decimal; JSON carries it as a
 /// string, since a double cannot hold it.
 ///
-/// Give it to whatever the lock protects, and let that refuse a smaller one than it has seen.
+/// Pass the token to the protected resource, which should refuse any token smaller than one it has seen.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(u64);
 
 impl Token {
-    /// Bits that count turns.
+    /// The number of low bits that count turns.
     pub const TURN_BITS: u32 = 10;
-    /// Turns one grant can have.
+    /// The number of turns that one grant can have.
     pub const TURNS: u64 = 1 << Token::TURN_BITS;
-    /// That of a lease without a lock behind it.
+    /// The token of a degraded lease.
     pub(crate) const DEGRADED: Token = Token(0);
     /// The first raw number that is too large.
     pub const RAW_END: u64 = 1 << 53;

@@ -1,4 +1,4 @@
-//! An engine whose store is away when the client begins.
+//! An engine whose store is unreachable when the client starts.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::time::check_term;
 /// The longest pause between two tries to connect; the shortest is half of it.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Fails at once with what the last try to connect met, until one went well.
+/// Fails at once with the last connection error, until a connection succeeds.
 #[derive(Debug)]
 pub(crate) struct Lazy {
     promises: Promises,
@@ -27,14 +27,14 @@ pub(crate) struct Lazy {
 }
 
 impl Lazy {
-    /// Goes on connecting in the background, after a try that met `error`.
+    /// Keeps connecting in the background, after a first try that failed with `error`.
     pub(crate) fn open(url: &str, background: &Background, error: Error) -> Result<Arc<dyn Engine>> {
         let promises = (registry::find(url)?.promises)();
         let (opens, opened) = watch::channel(Err(error));
         let (doubts, doubt) = oneshot::channel::<Doubt>();
         let (url, here) = (url.to_owned(), background.clone());
         background.requests().spawn(async move {
-            // It is given before anything is asked.
+            // The renewer calls `on_doubt` before any request is sent.
             let Ok(doubt) = doubt.await else { return };
             while !opens.is_closed() {
                 here.sleep_until(here.now() + here.jitter(PAUSE / 2..PAUSE)).await;
@@ -63,7 +63,7 @@ impl Engine for Lazy {
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
         let engine = self.engine()?;
-        // The server may allow less than its kind.
+        // This server may have tighter bounds than the engine's general promises.
         check_term(claim.term, &engine.promises())?;
         engine.claim(claim).await
     }

@@ -16,18 +16,16 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner, Token};
 use crate::time::{Moment, check_term};
 
-/// A lock that is held. Renewed by itself (unless that was switched off) until it is released,
-/// dropped or lost.
+/// A held lock. The client renews it (unless renewal is off) until it is released, dropped or lost.
 ///
-/// Dropping it releases it in the background. A lease can be lost at any time: when the store does
-/// not answer, when somebody removes the key, when the process stands still for longer than the
-/// term. So either work inside [`run`](Lease::run), or watch [`lost`](Lease::lost); and give
-/// [`token`](Lease::token) to what the lock protects, because only that can refuse a holder who has
-/// not noticed yet.
+/// Dropping a lease releases the lock in the background. A lease can be lost at any time: when the store does not reply, when the
+/// key is removed, or when the process pauses for longer than the term. So either work inside [`run`](Lease::run) or watch
+/// [`lost`](Lease::lost). Also pass the [`token`](Lease::token) to the protected resource: only the resource can refuse a holder
+/// that has not yet noticed its loss.
 #[must_use = "dropping a lease releases the lock"]
 pub struct Lease {
-    // The turn goes first when the lease is dropped: the handle may be the last one, and waits then.
-    // It is shared by those who entered through one another, and ends with the last of them.
+    // The turn must drop first: `tenure` may be the last handle, whose drop waits for the release. Re-entered leases share the
+    // turn, which ends with the last of them.
     turn: Option<Arc<Turn>>,
     tenure: Tenure,
 }
@@ -56,12 +54,12 @@ impl Lease {
         self.turn().hold.raw
     }
 
-    /// Whether there is **no lock** behind it: the engine did not answer, and the lock's
-    /// [policy](crate::Outage::RunWithoutLock) says to go on without. Others may work at the same time.
+    /// Whether **no lock** backs this lease: the engine did not reply, and the lock's [policy](crate::Outage::RunWithoutLock)
+    /// allows running without it. Other clients may be working at the same time.
     ///
-    /// Its token is 0, which every [guard](crate::fence) refuses. It is never [held](Lease::is_held), and
-    /// [`release`](Lease::release) answers `WasLost`. [`run`](Lease::run) and [`lost`](Lease::lost) work as always: it ends when the time
-    /// that the policy allows is over.
+    /// A degraded lease has token 0, which every [guard](crate::fence) refuses. It is never [held](Lease::is_held), and
+    /// [`release`](Lease::release) returns `WasLost`. [`run`](Lease::run) and [`lost`](Lease::lost) work as usual: the lease is
+    /// lost when the time that the policy allows is over.
     #[must_use]
     pub fn is_degraded(&self) -> bool {
         self.turn().hold.degraded
@@ -79,7 +77,7 @@ impl Lease {
         self.turn().mode()
     }
 
-    /// The name of the engine that granted it, such as `redis`.
+    /// The name of the engine that granted the lease, such as `redis`.
     #[must_use]
     pub fn engine(&self) -> &'static str {
         self.tenure.core().promises.engine
@@ -91,24 +89,24 @@ impl Lease {
         self.turn().hold.stake().owner
     }
 
-    /// Until when nobody else can hold the key, as far as is proved now; renewal moves it on.
+    /// The moment until which the lease is currently proved valid. Each renewal moves it forward.
     ///
-    /// Counted from before the request that was answered was sent, less 2 % of the term and 2 ms (R1 of
-    /// `DESIGN.md`). The clock's beginning if the lease is degraded: nothing is proved.
+    /// Validity counts from just before the last confirmed request was sent, less 2 % of the term and 2 ms (R1 of `DESIGN.md`).
+    /// For a degraded lease nothing is proved, and this returns the clock's origin.
     #[must_use]
     pub fn valid_until(&self) -> Moment {
         if self.is_degraded() { Moment::default() } else { self.turn().hold.valid_until() }
     }
 
-    /// [`valid_until`](Lease::valid_until) for `tokio::time::sleep_until`, time limits and logs: as it is now, since renewal moves
-    /// it on. Now, if it is lost. An `Instant` stands still while the machine sleeps, so ask again after a wait.
+    /// The current [`valid_until`](Lease::valid_until) as an `Instant`, for `tokio::time::sleep_until`, timeouts and logs; now,
+    /// if the lease is lost. Call it again after a wait: renewal moves the deadline, and `Instant` stops during suspend.
     #[must_use]
     pub fn deadline(&self) -> Instant {
         let until = if self.remaining().is_zero() { Moment::default() } else { self.valid_until() };
         self.tenure.core().background.instant(until)
     }
 
-    /// How long it is still valid; zero if it is lost.
+    /// How long the lease remains valid; zero if it is lost.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         match self.turn().hold.loss() {
@@ -117,18 +115,18 @@ impl Lease {
         }
     }
 
-    /// Whether it is valid at this moment. It may end right after.
+    /// Whether the lease is valid at this moment. It may be lost right afterwards.
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.turn().hold.is_held()
     }
 
-    /// Resolves when the lease can no longer be proved. Where renewals are not answered, that is before its
-    /// validity ends: by 1 % of the term and 5 ms, at most 250 ms. Where somebody took the key away, it is
-    /// with the next renewal, which finds out.
+    /// Resolves when the lease can no longer be proved valid. If renewals get no reply, it resolves before the validity ends, by
+    /// 1 % of the term plus 5 ms, at most 250 ms. If the key was removed from the store, it resolves when the next renewal
+    /// detects that.
     ///
     /// # Cancel safety
-    /// It only waits; drop and call it as often as you like.
+    /// This method only waits. The future may be dropped and recreated at any time.
     pub async fn lost(&self) -> LossCause {
         let hold = &self.turn().hold;
         if hold.degraded {
@@ -137,13 +135,13 @@ impl Lease {
         hold.lost().await
     }
 
-    /// Runs work, and drops it when the lease is lost.
+    /// Runs `work`, and drops it if the lease is lost.
     ///
     /// # Errors
     /// `Lost` if the lease is lost before the work ends. Work that does not yield cannot be dropped.
     ///
     /// # Cancel safety
-    /// Dropping the future drops the work; the lease stays.
+    /// Dropping the future drops the work; the lease stays held.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         tokio::select! {
             biased;
@@ -160,15 +158,15 @@ impl Lease {
         }
     }
 
-    /// A new term from now on, for this lease and its renewals. It never shortens what the store has
-    /// granted already.
+    /// Sets a new term, counted from now, for this lease and its renewals. A term that the store has already granted is never
+    /// shortened.
     ///
     /// # Errors
-    /// `Invalid` for a term out of bounds, `Lost`, or `Unavailable` if the store did not answer; then
-    /// the lease stays as it was, or has the new term.
+    /// `Invalid` for a term out of bounds, `Lost` if the lease is lost, or `Unavailable` if the store did not reply; in that case
+    /// the lease has either the old or the new term.
     ///
     /// # Cancel safety
-    /// The request goes on; its effect, if any, counts.
+    /// The request continues in the background and may still take effect.
     pub async fn extend(&self, term: Duration) -> Result<()> {
         let core = self.tenure.core();
         let result = async {
@@ -179,11 +177,11 @@ impl Lease {
         result.await.map_err(|error| self.complete("extend", error))
     }
 
-    /// Another lease of the same hold, with the same token, for a part of the work that would otherwise wait
-    /// for itself. The lock is given back with the last of them. Asks nobody.
+    /// Returns another lease on the same hold, with the same token, for nested code that would otherwise wait for its own caller.
+    /// The lock is released with the last of these leases. No request is sent.
     ///
-    /// This is the only way to enter twice: tasks that acquire a lock never share it. Passing the new lease
-    /// to a task that works at the same time is sound only if the two may.
+    /// This is the only way to enter twice: tasks that acquire a lock never share it. Pass the new lease to a concurrent task
+    /// only if the two tasks may safely work at the same time.
     ///
     /// # Errors
     /// `Lost` if the lease is lost.
@@ -205,18 +203,17 @@ impl Lease {
         Ok(Lease { turn: self.turn.clone(), tenure: self.tenure.clone() })
     }
 
-    /// Makes a writer a reader, without a moment in between in which somebody else could write. Readers that
-    /// wait at the head of the queue enter; writers wait on. The lease that it becomes has a greater token.
+    /// Turns a write lease into a read lease atomically, so that no other writer gets in between. Readers at the head of the
+    /// queue are admitted; writers keep waiting. The new lease has a greater token.
     ///
-    /// There is no way back up: two readers who both wanted it would wait for each other.
+    /// There is no upgrade: two readers that both requested one would deadlock.
     ///
     /// # Errors
-    /// In each case this lease is given back. `Lost` if it was lost, `Invalid` if it is no writer's, or was entered
-    /// more than once, `Unsupported` where the store's entries cannot change their mode, `Unavailable` if
-    /// the store did not answer.
+    /// This lease is released on every error. `Lost` if it was lost, `Invalid` if it is not exclusive or is re-entered,
+    /// `Unsupported` if the store's entries cannot change their mode, `Unavailable` if the store did not reply.
     ///
     /// # Cancel safety
-    /// Dropping the future gives the lock back.
+    /// Dropping the future releases the lock.
     pub async fn downgrade(mut self) -> Result<Lease> {
         let (tenure, key) = (self.tenure.clone(), self.key().clone());
         let converted = match self.may_become_a_reader() {
@@ -249,18 +246,18 @@ impl Lease {
         }
     }
 
-    /// Gives the lock back. `WasLost` if it had been lost before: then the work may have overlapped
-    /// with somebody else's.
+    /// Releases the lock. Returns `WasLost` if the lease had already been lost: the work may then have overlapped with that of
+    /// another holder.
     ///
-    /// If another task of this client waits, its turn begins and nothing is sent. The same if another lease
-    /// [entered](Lease::reenter) through this one, or this one through another, is still there.
+    /// If another task of this client is waiting, its turn begins and no request is sent. No request is sent either while another
+    /// lease from [`reenter`](Lease::reenter) still shares the hold.
     ///
     /// # Errors
-    /// `Unavailable` if the store did not answer; it goes on trying in the background, and the key is
-    /// free after the term at the latest.
+    /// `Unavailable` if the store did not reply. The client keeps retrying in the background, and the key is free after the term
+    /// at the latest.
     ///
     /// # Cancel safety
-    /// The release goes on in the background.
+    /// The release continues in the background.
     pub async fn release(mut self) -> Result<Released> {
         let Some(turn) = self.turn.take() else { return Ok(Released::WasLost) };
         let key = turn.key().clone();
@@ -278,12 +275,12 @@ impl Lease {
         }
     }
 
-    /// Changes the value that others see beside the holder.
-    pub(crate) async fn say(&self, value: &[u8]) -> Result<()> {
-        self.turn().say(value.to_vec()).await
+    /// Changes the value that other clients see with the holder.
+    pub(crate) async fn set_value(&self, value: &[u8]) -> Result<()> {
+        self.turn().set_value(value.to_vec()).await
     }
 
-    /// Stores a record beside the key, as long as it holds it.
+    /// Stores a record beside the key, provided that the lease still holds it.
     pub(crate) async fn note(&self, record: &Record) -> Result<()> {
         self.tenure.engine().note(&self.turn().hold.stake(), record).await
     }

@@ -1,21 +1,21 @@
 //! Locks with fencing tokens on the store you already run.
 //!
-//! A lock is granted for a *term* and renewed while it is held: what you hold is a [`Lease`]. Each grant
-//! has a number, the fencing [`Token`], that is larger than all before it. The holder is told when the
-//! lease can no longer be proved, before somebody else can have the lock.
+//! A lock is granted for a *term* and renewed while it is held; the holder gets a [`Lease`]. Each grant has a fencing [`Token`],
+//! a number larger than those of all earlier grants. When a lease can no longer be proved valid, its holder is notified before
+//! another client can acquire the lock.
 //!
 //! ```
 //! use std::time::Duration;
 //!
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> tenure::Result<()> {
-//! // One client for a process. `memory:` excludes nobody else; "redis://127.0.0.1:6379" does.
+//! // One client per process. `memory:` locks within this client only; "redis://127.0.0.1:6379" locks across processes.
 //! let tenure = tenure::connect("memory:").await?;
 //! let lock = tenure.mutex("orders/42").ttl(Duration::from_secs(30));
 //!
 //! let lease = lock.acquire_within(Duration::from_secs(10)).await?;
-//! let token = lease.token(); // goes with every write, so that a late one can be refused
+//! let token = lease.token(); // send it with every write, so that the resource can refuse a stale one
 //! let paid = lease.run(async move { token.get() > 0 }).await?; // dropped if the lease is lost
-//! drop(lease); // gives the lock back
+//! drop(lease); // releases the lock
 //! # assert!(paid);
 //!
 //! tenure.close().await
@@ -24,33 +24,32 @@
 //!
 //! # Which one, and when none
 //!
-//! | you want | take |
+//! | goal | use |
 //! | --- | --- |
 //! | wait as long as it takes | [`Lock::acquire`] |
 //! | wait for a while | [`Lock::acquire_within`], which fails with [`ErrorKind::TimedOut`] |
-//! | do it only if nobody else does | [`Lock::try_acquire`], which answers `None` |
-//! | try now and then, and outlast a short outage | [`Lock::acquire_retrying`], with a [`Retry`] |
-//! | say what happens while the store is away | [`Lock::policy`], with a [`Policy`] |
+//! | skip the work if the lock is held | [`Lock::try_acquire`], which returns `None` |
+//! | retry with pauses, also through a short outage | [`Lock::acquire_retrying`], with a [`Retry`] |
+//! | choose what happens while the store is down | [`Lock::policy`], with a [`Policy`] |
 //! | stop when the lease is lost | [`Lease::run`], or [`Lease::lost`] in a `select!` of your own |
-//! | no harm from a holder that stood still | [`Lease::token`], and a resource that refuses a smaller one |
+//! | refuse writes of a holder that was paused | [`Lease::token`], and a resource that refuses a smaller token |
 //! | many readers or one writer | [`Tenure::rw_lock`] |
-//! | so many at a time | [`Tenure::semaphore`] |
+//! | at most N holders at a time | [`Tenure::semaphore`] |
 //! | an id for each worker, or shard | [`Lock::numbered`] |
-//! | one leader, and to know who it is | [`Tenure::election`] |
+//! | elect a leader, and observe it | [`Tenure::election`] |
 //! | several locks, all or none | [`Tenure::lock_set`] |
 //! | a job that runs once a night, or once per period | [`Tenure::once`] |
 //! | no tokio in your program | [`blocking`] |
 //! | test your own code, with outages and on a paused clock | [`testing`] |
 //!
-//! Take none where the store can decide by itself: a unique constraint, one `UPDATE … WHERE`, a
-//! transaction. Inside one process take `tokio::sync::Mutex`. A lock without a check of the token at
-//! the resource saves work; it does not prevent harm.
+//! Use no lock where the store can decide by itself: a unique constraint, one `UPDATE … WHERE`, a transaction. Inside one process
+//! use `tokio::sync::Mutex`. Unless the resource checks the token, a lock saves duplicate work but does not prevent harm.
 //!
 //! # Engines
 //!
 //! | URL | engine | feature |
 //! | --- | --- | --- |
-//! | `memory:` | [`engine::memory`]: this client only, for tests and examples | always there |
+//! | `memory:` | [`engine::memory`]: this client only, for tests and examples | always enabled |
 //! | `sqlite:PATH` | `engine::sqlite`: a file, shared by the processes of one machine | `sqlite` |
 //! | `redis://` `rediss://` `redis+unix:` | `engine::redis`: one Redis server, plain, over TLS, or over its socket | `redis` |
 //! | `redis+sentinel://` `rediss+sentinel://` | the same: the server that its sentinels name | `redis` |
@@ -61,30 +60,30 @@
 //! | `etcd://` `etcds://` | `engine::etcd`: a cluster of etcd | `etcd` |
 //! | `zk://` `zks://` | `engine::zookeeper`: an ensemble of ZooKeeper | `zookeeper` |
 //!
-//! The features are off unless said. `redis-plain` is `redis` without TLS. `sqlite` needs Linux; the others compile for macOS, too.
+//! These features are off by default. `redis-plain` is `redis` without TLS. `sqlite` needs Linux; the others also build on macOS.
 //!
-//! What an engine guarantees is data: [`Tenure::promises`].
+//! [`Tenure::promises`] returns an engine's guarantees as data.
 //!
 //! # What holds everywhere
 //!
-//! - **Time.** Durations have milliseconds, rounded up; [`Moment`]s are those of `CLOCK_BOOTTIME`, which
-//!   runs on during suspend. No wall clock decides anything. A term is 30 s unless said.
-//! - **Validity** counts from before the request was sent whose answer proves it, less 2 % of the term and
+//! - **Time.** Durations are rounded up to milliseconds. [`Moment`]s come from `CLOCK_BOOTTIME`, which keeps running during
+//!   suspend. No wall clock decides anything. The default term is 30 s.
+//! - **Validity** starts just before the client sent the request whose reply proves it, and is shortened by 2 % of the term plus
 //!   2 ms ([`drift`]).
 //! - **Order.** First come, first served among the tasks of a client, and among clients where
 //!   [`Promises::fifo`] says so.
-//! - **Cancelling.** Each future may be dropped at any time; its documentation says what that costs. A
-//!   request that is on the wire runs to its end in the background, and what it got is given back.
+//! - **Cancellation.** Every future may be dropped at any time; its documentation states the cost. A request in flight completes
+//!   in the background, and any lock that it acquires is released.
 //! - **Errors** name the operation, the key, the engine, what happened, whether it may have taken effect,
-//!   and what to do. That somebody else holds a lock is no error.
-//! - **TLS** computes with the provider of rustls that the program has installed, else with that of the feature `tls-aws-lc-rs`, which is
-//!   on unless said, or `tls-ring`. A program that uses rustls with ring alone takes the latter, without default features.
-//! - **Runtime.** Call it in a tokio runtime with time enabled. A client has two threads of its own, one for
-//!   requests and one for renewals, so a blocked task of yours costs no lease. [`connect_beside`] carries
-//!   requests in your runtime instead, which is faster on a current-thread one; renewals stay apart.
+//!   and what to do. A lock that is already held is not an error.
+//! - **TLS** uses the rustls provider that the program has installed, or else that of the feature `tls-aws-lc-rs` (the default)
+//!   or `tls-ring`. A program that uses rustls with ring only should enable `tls-ring` and disable default features.
+//! - **Runtime.** Calls need a tokio runtime with time enabled. A client has two threads of its own, one for requests and one for
+//!   renewals, so blocking one of your tasks loses no lease. [`connect_beside`] runs requests on your runtime instead, which is
+//!   faster on a current-thread runtime; renewals keep their own thread.
 //!
-//! More is in the repository: `docs/guide` to learn it, `docs/engines` for what each engine promises and
-//! how it fails, `docs/reference.md` for bounds and defaults, `DESIGN.md` for the rules (R1 to R17) and why.
+//! The repository has more: a tutorial in `docs/guide`, each engine's promises and failure modes in `docs/engines`, bounds and
+//! defaults in `docs/reference.md`, and the rules (R1 to R17) with their reasons in `DESIGN.md`.
 
 #[cfg(all(feature = "sqlite", not(target_os = "linux")))]
 compile_error!(
@@ -168,7 +167,7 @@ struct Guide;
 #[doc = include_str!("../../../docs/guide/primitives.md")]
 struct PrimitivesGuide;
 
-/// Those that need databases and web servers.
+/// The guides whose examples need databases and web servers.
 #[cfg(all(
     doctest,
     feature = "sqlx-postgres",

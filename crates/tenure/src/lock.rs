@@ -19,20 +19,20 @@ use crate::promises::Promises;
 use crate::retry::Retry;
 use crate::time::check_term;
 
-/// The longest value of a holder, in bytes.
+/// The maximum size of a holder's value, in bytes.
 pub const MAX_VALUE_BYTES: usize = 4096;
 
-/// One key, to be held in one way: alone, together with other readers, or by some of its permits.
+/// A key and the mode to hold it in: exclusive, shared with other readers, or some of its permits.
 ///
-/// | made by | holds at one time, as far as the engine's [promises](crate::Promises) go |
+/// | created by | concurrent holders, within the engine's [promises](crate::Promises) |
 /// | --- | --- |
 /// | [`Tenure::mutex`], [`RwLock::write`](crate::RwLock::write) | one |
 /// | [`RwLock::read`](crate::RwLock::read) | any number, but none beside a writer |
 /// | [`Semaphore::permits`](crate::Semaphore::permits) | as many as there are permits for |
 ///
-/// Cheap to clone. It is not re-entrant: a task that acquires what it holds waits for itself, unless it
-/// enters through its lease ([`Lease::reenter`]). Tasks of one client that want a key alone take turns on one
-/// hold; each reader and each taker of permits has a hold of its own.
+/// Cheap to clone. A lock is not re-entrant: a task that acquires a lock it already holds waits for itself; use
+/// [`Lease::reenter`] instead. Tasks of one client that want a key exclusively take turns on one hold. Each reader and each
+/// holder of permits has a hold of its own.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> tenure::Result<()> {
@@ -47,7 +47,7 @@ pub struct Lock {
     tenure: Tenure,
     key: Result<Key>,
     mode: Mode,
-    /// As candidates for an office have it: each task with a hold of its own, and a longer value.
+    /// Set for the candidates of an election: each task gets its own hold, and the value may be longer.
     for_office: bool,
     term: Duration,
     renewal: bool,
@@ -58,19 +58,19 @@ pub struct Lock {
     prepared: OnceLock<Prepared>,
 }
 
-/// What was checked when it was first acquired.
+/// The settings, validated on the first acquire.
 #[derive(Clone)]
 struct Prepared {
     queues: Queues,
     settings: Arc<Settings>,
 }
 
-/// Where its tasks wait.
+/// The local queues that a lock's tasks wait in.
 #[derive(Clone)]
 enum Queues {
-    /// All in one queue, with the others of the client that want the same.
+    /// One queue, shared with the client's other tasks that want the same key and mode.
     One(Arc<LocalQueue>),
-    /// Each in a queue of its own. This is the latest.
+    /// One queue per task. This refers to the latest.
     Each(Arc<Mutex<Weak<LocalQueue>>>),
 }
 
@@ -97,7 +97,7 @@ impl Lock {
         self.changed(|lock| lock.for_office = true)
     }
 
-    /// The lock of another key, to be held alone. It is as this one, but for the policy.
+    /// An exclusive lock on another key, with the same settings but no policy.
     pub(crate) fn alone_as(&self, key: &str) -> Lock {
         self.clone().changed(|lock| {
             (lock.key, lock.mode, lock.policy) = (Key::new(key), Mode::Exclusive, None);
@@ -113,12 +113,12 @@ impl Lock {
     /// The key.
     ///
     /// # Errors
-    /// `Invalid` if it is not allowed.
+    /// `Invalid` if the lock was created with an invalid key.
     pub fn key(&self) -> Result<&Key> {
         self.key.as_ref().map_err(Clone::clone)
     }
 
-    /// How it is to be held.
+    /// The mode in which the lock is acquired.
     #[must_use]
     pub fn mode(&self) -> Mode {
         self.mode
@@ -128,27 +128,26 @@ impl Lock {
         &self.tenure
     }
 
-    /// The term: how long the lock stays taken after its holder died. Unless said, it is the client's:
-    /// the `ttl` of its URL, or 30 s.
+    /// Sets the term: how long the lock stays held after its holder dies. Defaults to the client's term, which is the `ttl` of
+    /// its URL, or 30 s.
     ///
-    /// A short one frees the key sooner after a crash and is lost sooner when the store does not
-    /// answer. Bounds are the engine's ([`Promises`](crate::Promises)); fractions of a millisecond
-    /// are rounded up. A term out of bounds is refused when acquiring, before anything is sent.
+    /// A short term frees the key sooner after a crash, but the lease is also lost sooner when the store does not reply. The
+    /// engine sets the bounds ([`Promises`](crate::Promises)); fractions of a millisecond are rounded up. Acquiring with a term
+    /// out of bounds fails before any request is sent.
     #[must_use]
     pub fn ttl(self, term: Duration) -> Lock {
         self.changed(|lock| lock.term = term)
     }
 
-    /// Whether the client prolongs the lease for as long as it is held. On unless said.
+    /// Sets whether the client renews the lease for as long as it is held. On by default.
     ///
-    /// Without renewal the term is the longest hold, and each task of a client has a grant of its own.
+    /// Without renewal a hold lasts one term at most, and each task of a client gets a grant of its own.
     #[must_use]
     pub fn renewal(self, renewal: bool) -> Lock {
         self.changed(|lock| lock.renewal = renewal)
     }
 
-    /// Names the class of this lock, the label of its metrics. Use few: one for each kind of work,
-    /// never one for each key.
+    /// Sets the class of this lock, which labels its metrics. Use few classes: one per kind of work, never one per key.
     #[must_use]
     pub fn class(self, class: &'static str) -> Lock {
         self.changed(|lock| {
@@ -157,22 +156,22 @@ impl Lock {
         })
     }
 
-    /// What happens while the engine does not answer, and how much this lock's [class](Lock::class) may ask. Unless said,
-    /// an attempt fails then, and nothing is limited.
+    /// Sets the behaviour during an outage of the engine, and the limits for this lock's [class](Lock::class). By default an
+    /// attempt fails during an outage, and there are no limits.
     ///
-    /// Tasks take turns on one hold only with those of the same class and policy.
+    /// Tasks take turns on one hold only if their locks have the same class and policy.
     #[must_use]
     pub fn policy(self, policy: Policy) -> Lock {
         self.changed(|lock| lock.policy = Some(policy))
     }
 
-    /// Whether it may come to a lease that excludes nobody.
+    /// Whether the policy allows a degraded lease.
     pub(crate) fn may_run_without(&self) -> bool {
         self.policy.is_some_and(|policy| policy.runs_without_lock().is_some())
     }
 
-    /// What others see beside the holder, at most [`MAX_VALUE_BYTES`]. Empty unless said. A longer one is
-    /// refused when acquiring.
+    /// Sets the value that other clients see with the holder, at most [`MAX_VALUE_BYTES`]. Empty by default. Acquiring with a
+    /// longer value fails.
     #[must_use]
     pub fn value(self, value: impl AsRef<[u8]>) -> Lock {
         self.changed(|lock| lock.value = value.as_ref().into())
@@ -185,20 +184,19 @@ impl Lock {
     /// `fifo`. After 1,000 turns or 50 ms the tasks of one client queue up behind other clients.
     ///
     /// # Cancel safety
-    /// Dropping the future gives up the place in the queue. A grant that arrives afterwards is given
-    /// back at once; nothing stays behind. A future that is kept, but not polled any more, is no
-    /// dropped one: a grant that arrives for it lasts for its term.
+    /// Dropping the future gives up its position in the queue. A grant that arrives afterwards is released at once, so nothing is
+    /// left in the store. This does not apply to a future that is kept but no longer polled: a grant that arrives for it stays
+    /// held.
     ///
     /// # Errors
-    /// `Invalid` for a key or term that is not allowed, `NotALock` if the key holds something else,
-    /// `Unavailable` if the store does not answer (within its time limit when claiming, within 5 s
-    /// while waiting) and its [policy](Lock::policy) does not say otherwise, `Full` if a queue or the policy is at its bound,
-    /// `Closed` after [`Tenure::close`].
+    /// `Invalid` for an invalid key or term. `NotALock` if the key holds other data. `Unavailable` if the store does not reply
+    /// (within its time limit to a claim, within 5 s while waiting), unless the [policy](Lock::policy) says otherwise. `Full` if
+    /// a queue or a limit of the policy is at its bound. `Closed` after [`Tenure::close`].
     pub async fn acquire(&self) -> Result<Lease> {
         self.attempt("acquire", self.enter(true, None)).await?.ok_or_else(closed)
     }
 
-    /// Acquires the lock if it is free right now: one request. `None` if it is not.
+    /// Acquires the lock if it is free right now, with one request. Returns `None` otherwise.
     ///
     /// # Cancel safety
     /// As for [`acquire`](Lock::acquire).
@@ -218,18 +216,18 @@ impl Lock {
     /// As for [`acquire`](Lock::acquire).
     ///
     /// # Errors
-    /// `TimedOut` if it was not granted in time, with who is in the way where that is known; `Unavailable` if the
-    /// engine answered nothing in that time; else as for [`acquire`](Lock::acquire).
+    /// `TimedOut` if the lock was not granted in time; the error names the holder, if known. `Unavailable` if the engine sent no
+    /// reply in that time. Otherwise as for [`acquire`](Lock::acquire).
     pub async fn acquire_within(&self, wait: Duration) -> Result<Lease> {
         let entering =
             async { self.enter(!wait.is_zero(), Some(wait)).await?.ok_or_else(|| self.taken()).map(Some) };
         self.attempt("acquire_within", entering).await?.ok_or_else(closed)
     }
 
-    /// Waits for the lock, runs work under it, and gives it back. The work is dropped if the lock is lost.
+    /// Acquires the lock, runs `work`, and releases the lock. The work is dropped if the lock is lost.
     ///
-    /// What the work came to is the answer, also where the lock could not be given back or was lost at its very end: that
-    /// is logged. The work is done, whatever became of the lock; only what checks its [token](Lease::token) can refuse it.
+    /// Returns the result of `work` even if the release fails or finds the lock lost; both cases are logged. The work has
+    /// completed by then, and only a resource that checks the [token](Lease::token) can refuse its effects.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> tenure::Result<()> {
@@ -243,10 +241,10 @@ impl Lock {
     /// As for [`acquire`](Lock::acquire).
     ///
     /// # Cancel safety
-    /// Dropping the future drops the work and gives the lock back.
+    /// Dropping the future drops the work and releases the lock.
     ///
     /// # Errors
-    /// As for [`acquire`](Lock::acquire): then the work was not begun. `Lost` if the lock was lost before the work ended.
+    /// As for [`acquire`](Lock::acquire); the work has not started then. `Lost` if the lock is lost before the work completes.
     pub async fn run<T>(&self, work: impl AsyncFnOnce(&Lease) -> T) -> Result<T> {
         let lease = self.acquire().await?;
         let done = lease.run(work(&lease)).await?;
@@ -255,32 +253,32 @@ impl Lock {
             Ok(Released::Released) => {}
             Ok(Released::WasLost) => tracing::warn!(%key, "the lock was lost as the work under it ended"),
             Err(error) => {
-                tracing::warn!(%key, %error, "the lock is given back later: the work under it is done")
+                tracing::warn!(%key, %error, "the work is done, but the lock is released later")
             }
         }
         Ok(done)
     }
 
-    /// Tries as often as `retry` says, with its pauses, and never queues: who waits in a queue comes first.
-    /// For a lock that may be held for long, where nobody should hold a place in a queue meanwhile, and for
-    /// outages: a store that does not answer is tried again, unlike with the other methods.
+    /// Tries to acquire the lock according to `retry`, without ever queueing, so queued waiters go first. Use it for a lock that
+    /// may be held for long, to avoid keeping a queue entry all that time, and for outages: unlike the other methods, it retries
+    /// when the store does not reply.
     ///
     /// # Fairness
     /// None.
     ///
     /// # Cancel safety
-    /// As for [`acquire`](Lock::acquire). Between two tries nothing is asked and nothing is stored.
+    /// As for [`acquire`](Lock::acquire). Between tries no request is sent and nothing is stored.
     ///
     /// # Errors
-    /// What the last try met, with how many there were: `TimedOut` if somebody else held it, `Unavailable`
-    /// if the store did not answer. All other errors of [`acquire`](Lock::acquire) end it at once, as does
-    /// a policy that is out of bounds (`Invalid`).
+    /// The error of the last try, with the number of tries: `TimedOut` if the lock was held, `Unavailable` if the store did not
+    /// reply. The other errors of [`acquire`](Lock::acquire) are returned at once, and so is `Invalid` for a `retry` that is out
+    /// of bounds.
     pub async fn acquire_retrying(&self, retry: &Retry) -> Result<Lease> {
         self.attempt("acquire_retrying", self.retrying(retry)).await?.ok_or_else(closed)
     }
 
-    /// How many other clients wait for the key before this one, while it waits itself, as of the last answer
-    /// of the engine. `None` while it does not wait, or where the engine keeps no queue.
+    /// The number of clients ahead of this one in the key's queue, as of the engine's last reply. `None` if this lock is not
+    /// waiting, or if the engine keeps no queue.
     #[must_use]
     pub fn ahead(&self) -> Option<usize> {
         match &self.prepared.get()?.queues {
@@ -289,8 +287,8 @@ impl Lock {
         }
     }
 
-    /// Counts one attempt, also if it is dropped, and names what it fails with. Where the engine does not answer and the
-    /// policy says so, it comes to a lease without a lock.
+    /// Records one attempt in the metrics, even if it is dropped, and adds context to its error. During an outage, returns a
+    /// degraded lease if the policy allows one.
     async fn attempt(
         &self,
         operation: &'static str,
@@ -316,7 +314,7 @@ impl Lock {
         result.map_err(|error| self.named(operation, error))
     }
 
-    /// Says in an error what was asked.
+    /// Adds operation, engine and key to an error.
     pub(crate) fn named(&self, operation: &'static str, error: Error) -> Error {
         let error = error.called(operation).engine(self.tenure.core().promises.engine);
         match &self.key {
@@ -347,7 +345,7 @@ impl Lock {
             meters: self.meters.clone(),
             gate: self.policy.map(gate).transpose()?,
         };
-        // Where one has it alone, the tasks of a client take turns on one hold.
+        // Only exclusive holds can be passed from task to task.
         let queues = match self.mode == Mode::Exclusive && !self.for_office {
             true => Queues::One(core.queue(&key, self.mode, settings.gate.as_deref())),
             false => Queues::Each(Arc::default()),
@@ -366,23 +364,23 @@ impl Lock {
                 Err(error) => return Err(error),
             };
             if !tries.again(&self.tenure.core().background).await {
-                return Err(tries.in_vain(last));
+                return Err(tries.final_error(last));
             }
         }
     }
 
-    /// What an attempt comes to that the engine did not answer: a lease without a lock where the policy says so.
+    /// Turns an `Unavailable` error into a degraded lease, if the policy allows one.
     fn without_lock(&self, error: Error) -> Result<Lease> {
         let limit = self.policy.and_then(|policy| policy.runs_without_lock());
         let Some(limit) = limit.filter(|_| error.kind() == ErrorKind::Unavailable) else { return Err(error) };
         let (core, key) = (self.tenure.core(), self.key()?);
         let queue = core.queue_alone(key, self.mode);
         let turn = queue.go_without(core, &self.prepare()?.settings, limit).ok_or_else(closed)?;
-        tracing::warn!(%key, %error, "the engine does not answer: going on without the lock, beside anybody else");
+        tracing::warn!(%key, %error, "the engine does not answer: going on without the lock, so other clients are not excluded");
         Ok(Lease::new(self.tenure.clone(), turn))
     }
 
-    /// What one try comes to where somebody is in the way.
+    /// The error of a single try that found the lock held.
     fn taken(&self) -> Error {
         let is_ours = match self.prepared.get().map(|prepared| &prepared.queues) {
             Some(Queues::One(queue)) => queue.is_held(),
@@ -412,14 +410,14 @@ impl Lock {
             None => waiting.turn().await,
             Some(wait) => match tokio::time::timeout(wait, waiting.turn()).await {
                 Ok(reply) => reply,
-                Err(_) => return Err(waiting.in_vain(wait)),
+                Err(_) => return Err(waiting.timeout_error(wait)),
             },
         };
         Ok(reply?.map(|turn| Lease::new(self.tenure.clone(), turn)))
     }
 }
 
-/// Refuses what the engine cannot do soundly, and permits that make no sense, before any request.
+/// Refuses modes that the engine cannot provide soundly, and invalid numbers of permits, before any request.
 fn check_mode(mode: Mode, promises: &Promises) -> Result<()> {
     let missing = match mode {
         Mode::Shared if !promises.shared => "shared holds",
@@ -440,7 +438,7 @@ impl fmt::Debug for Lock {
     }
 }
 
-/// One who waits, as the metrics count it: also if the attempt is dropped.
+/// Decrements the gauge of waiters, even if the attempt is dropped.
 struct CountedWaiter<'a>(&'a ClassMeters);
 
 impl Drop for CountedWaiter<'_> {

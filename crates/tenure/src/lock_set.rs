@@ -27,35 +27,35 @@ use crate::time::Moment;
 /// let accounts = ["account/7", "account/3"].map(|key| tenure.mutex(key));
 ///
 /// let leases = tenure.lock_set(accounts).acquire().await?;
-/// let token = leases.token("account/3").expect("it is one of them");
+/// let token = leases.token("account/3").expect("the key is in the set");
 /// leases.run(async move { /* ... */ }).await?; // dropped if one of them is lost
 /// leases.release().await?;
 /// # tenure.close().await }
 /// ```
 ///
-/// They are acquired one after another in the order of their keys, whatever order they are given in, so two sets
-/// never wait for each other. While it waits for one it holds those before it.
+/// The locks are acquired one by one in key order, whatever order they are given in, so two sets never deadlock. While a set
+/// waits for one lock, it holds the earlier ones.
 #[derive(Clone)]
 pub struct LockSet {
     locks: Result<Vec<Lock>>,
-    /// Which of them was asked for last.
+    /// The index of the lock that was requested last.
     turn: Arc<AtomicUsize>,
-    /// Whether a [number](Lock::numbered) follows the permits, which are its only lock.
+    /// Whether a [number](Lock::numbered) is acquired after the permits, which are then the only lock.
     numbered: bool,
 }
 
-/// Several locks that are held: lost as soon as one of them is.
+/// The leases of a [`LockSet`]. The set is lost as soon as one of them is.
 #[must_use = "dropping the leases releases the locks"]
 pub struct LeaseSet {
     leases: Vec<Lease>,
-    /// Whether the last one is that of a number.
+    /// Whether the last lease is that of a number.
     numbered: bool,
 }
 
 impl Tenure {
-    /// Several locks of this client, to be held together, also in different modes. One that is named twice counts
-    /// once; no locks at all, a key in two modes, locks of another client, and locks that may
-    /// [run without](crate::Outage::RunWithoutLock) are refused when acquiring.
+    /// Creates a set of this client's locks, to be held together, possibly in different modes. Duplicates count once. Acquiring
+    /// fails if the set is empty, has a key in two modes, has a lock of another client, or has a lock whose policy is
+    /// [`RunWithoutLock`](crate::Outage::RunWithoutLock).
     pub fn lock_set(&self, locks: impl IntoIterator<Item = Lock>) -> LockSet {
         let locks = self.in_order(locks.into_iter().collect());
         LockSet { locks, turn: Arc::default(), numbered: false }
@@ -77,7 +77,7 @@ impl Tenure {
                 );
             }
         }
-        // All keys are checked. Every name in the store begins with the same prefix, so this is their order, too.
+        // All keys are valid here. Names in the store share one prefix, so they sort in the same order.
         locks.sort_by(|one, other| one.key().ok().cmp(&other.key().ok()));
         for pair in locks.windows(2) {
             if let (Ok(key), Ok(next)) = (pair[0].key(), pair[1].key())
@@ -93,46 +93,45 @@ impl Tenure {
 }
 
 impl LockSet {
-    /// The same with a number, unless that is refused.
+    /// Adds a number to the set, or makes the set invalid if `allowed` is an error.
     pub(crate) fn with_slot(self, allowed: Result<()>) -> LockSet {
         LockSet { locks: allowed.and(self.locks), numbered: true, ..self }
     }
 
-    /// The lock that it waits for while it waits, and that was in the way after it did in vain. `None` if the set was
-    /// refused.
+    /// The lock that the set is waiting for, or that blocked its last unsuccessful attempt. `None` if the set is invalid.
     #[must_use]
     pub fn waits_for(&self) -> Option<&Lock> {
         let locks = self.locks.as_ref().ok()?;
-        // Behind the last one is the number of those permits.
+        // The index past the last lock stands for the number of its permits.
         locks.get(self.turn.load(Ordering::Relaxed)).or(locks.last())
     }
 
-    /// Waits until all are acquired, for as long as it takes.
+    /// Waits until all locks are acquired, for as long as it takes.
     ///
     /// # Fairness
-    /// That of each lock. Who waits for a set holds a part of it meanwhile, and others wait for that.
+    /// That of each lock. A waiting set already holds some of its locks, and so blocks other callers.
     ///
     /// # Cancel safety
-    /// Dropping the future gives back what it has. Nothing stays behind.
+    /// Dropping the future releases the locks acquired so far. Nothing is left in the store.
     ///
     /// # Errors
-    /// As for [`Lock::acquire`]; what was acquired before is given back first.
+    /// As for [`Lock::acquire`]. The locks acquired so far are released first.
     pub async fn acquire(&self) -> Result<LeaseSet> {
         self.gather(None).await.map_err(|error| error.called("acquire"))
     }
 
-    /// Waits up to `wait` for all together. Zero means one try.
+    /// Waits up to `wait` in total for all locks. Zero means one try.
     ///
     /// # Fairness and cancel safety
     /// As for [`acquire`](LockSet::acquire).
     ///
     /// # Errors
-    /// `TimedOut`, naming the lock that was in the way; else as for [`acquire`](LockSet::acquire).
+    /// `TimedOut`, naming the lock that was not granted; otherwise as for [`acquire`](LockSet::acquire).
     pub async fn acquire_within(&self, wait: Duration) -> Result<LeaseSet> {
         self.gather(Some(wait)).await.map_err(|error| error.called("acquire_within"))
     }
 
-    /// Acquires all if each is free right now. `None` if one is not.
+    /// Acquires all locks if each is free right now. Returns `None` otherwise.
     ///
     /// # Cancel safety
     /// As for [`acquire`](LockSet::acquire).
@@ -151,7 +150,7 @@ impl LockSet {
             match next {
                 Ok(Some(lease)) => leases.leases.push(lease),
                 other => {
-                    leases.give_back().await;
+                    leases.release_partial().await;
                     return other.map(|_| None);
                 }
             }
@@ -166,7 +165,7 @@ impl LockSet {
     async fn gather(&self, wait: Option<Duration>) -> Result<LeaseSet> {
         let locks = self.locks.as_ref().map_err(Clone::clone)?;
         let now = || locks.first().map_or_else(Moment::default, |lock| lock.tenure().core().background.now());
-        // The first lock is told the whole wait, so that an error names what was said.
+        // The first lock gets the whole wait, so that its error shows the caller's own figure.
         let (began, mut left) = (now(), wait);
         let still_left = || wait.map(|wait| wait.saturating_sub(now().since(began)));
         'anew: loop {
@@ -183,9 +182,9 @@ impl LockSet {
                 let next = tokio::select! {
                     biased;
                     next = next => next,
-                    // One of those it has is gone: nobody may work with the rest.
+                    // An earlier lock was lost, which makes the rest useless.
                     _ = leases.lost() => {
-                        leases.give_back().await;
+                        leases.release_partial().await;
                         left = still_left();
                         continue 'anew;
                     }
@@ -194,7 +193,7 @@ impl LockSet {
                 match next {
                     Ok(lease) => leases.leases.push(lease),
                     Err(error) => {
-                        leases.give_back().await;
+                        leases.release_partial().await;
                         return Err(error);
                     }
                 }
@@ -212,36 +211,36 @@ impl LeaseSet {
         &self.leases
     }
 
-    /// The fencing token of one of the keys; `None` if it is not one of them.
+    /// The fencing token of `key`; `None` if the key is not in the set.
     #[must_use]
     pub fn token(&self, key: &str) -> Option<Token> {
         self.leases.iter().find(|lease| lease.key().as_str() == key).map(Lease::token)
     }
 
-    /// The number of [numbered](Lock::numbered) permits, and its lease: a [fence](crate::fence) takes that one, whose token
-    /// is larger than those of all who had the number before. `None` if they are not numbered.
+    /// The number of [numbered](Lock::numbered) permits, and its lease; `None` if the set is not numbered. Pass that lease to a
+    /// [fence](crate::fence): its token is larger than those of all earlier holders of the number.
     #[must_use]
     pub fn slot(&self) -> Option<(u32, &Lease)> {
         let lease = self.leases.last().filter(|_| self.numbered)?;
         Some((slot::number_in(lease.key())?, lease))
     }
 
-    /// Whether all are valid at this moment.
+    /// Whether all leases are valid at this moment.
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.leases.iter().all(Lease::is_held)
     }
 
-    /// Until when all are valid, as far as is proved now.
+    /// The moment until which all leases are currently proved valid.
     #[must_use]
     pub fn valid_until(&self) -> Moment {
         self.leases.iter().map(Lease::valid_until).min().unwrap_or_default()
     }
 
-    /// Resolves when the first of them is lost, and says which. As [`Lease::lost`].
+    /// Resolves when the first lease is lost, with its key and the cause. See [`Lease::lost`].
     ///
     /// # Cancel safety
-    /// It only waits.
+    /// This method only waits.
     pub async fn lost(&self) -> (&Key, LossCause) {
         if self.leases.is_empty() {
             return std::future::pending().await;
@@ -250,13 +249,13 @@ impl LeaseSet {
         select_all(losses).await.0
     }
 
-    /// Runs work, and drops it when one of the leases is lost.
+    /// Runs `work`, and drops it if one of the leases is lost.
     ///
     /// # Errors
-    /// `Lost`, naming the key, if one is lost before the work ends.
+    /// `Lost`, naming the key, if a lease is lost before the work ends.
     ///
     /// # Cancel safety
-    /// Dropping the future drops the work; the leases stay.
+    /// Dropping the future drops the work; the leases stay held.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         tokio::select! {
             biased;
@@ -268,16 +267,16 @@ impl LeaseSet {
         }
     }
 
-    /// Gives all back. `WasLost` if one of them had been lost before.
+    /// Releases all locks. Returns `WasLost` if one of them had already been lost.
     ///
     /// # Errors
-    /// As for [`Lease::release`]; the others are given back nevertheless.
+    /// As for [`Lease::release`]. The other locks are still released.
     ///
     /// # Cancel safety
-    /// The releases go on in the background.
+    /// The releases continue in the background.
     pub async fn release(mut self) -> Result<Released> {
         let mut answer = Ok(Released::Released);
-        // A number is free before its permit is, so that whoever gets that finds one.
+        // In reverse: a number is released before its permit, so that the permit's next holder finds a free number.
         for released in join_all(self.leases.drain(..).rev().map(Lease::release)).await {
             match (&answer, released) {
                 (Ok(_), Err(error)) => answer = Err(error),
@@ -288,8 +287,8 @@ impl LeaseSet {
         answer
     }
 
-    /// Gives back what was acquired in vain. What cannot be told ends with its term.
-    async fn give_back(self) {
+    /// Releases a partly acquired set. A lock whose release fails expires with its term.
+    async fn release_partial(self) {
         let _ = self.release().await;
     }
 }

@@ -1,4 +1,4 @@
-//! Where the login of a URL ends, as far as that can be told.
+//! Detects passwords that are not percent-encoded in a URL.
 
 use crate::error::{Error, ErrorKind, Result};
 
@@ -27,9 +27,9 @@ const PARAMETERS: [&str; 21] = [
     "user",
 ];
 
-/// Refuses a URL in which a part of a password may have been taken for a host, a path or a parameter, because nobody encoded
-/// it: `redis://app:57?pw@host`. All that connects asks this first; a tool that reads URLs itself should, too, before
-/// it shows a piece of one or contacts anybody.
+/// Refuses a URL in which part of a password that is not percent-encoded could be read as a host, a path or a parameter:
+/// `redis://app:57?pw@host`. Every function that connects calls this first. A tool that parses URLs itself should call it too,
+/// before it displays part of a URL or contacts a host.
 ///
 /// # Errors
 /// `Invalid`, with a message that repeats nothing of the URL.
@@ -37,12 +37,12 @@ pub fn check_login(url: &str) -> Result<()> {
     let Some((_, rest)) = url.split_once("://") else { return Ok(()) };
     let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
     let (authority, rest) = rest.split_at(end);
-    // There a host begins behind the first @, with what belongs to the password.
+    // In a PostgreSQL URL the host begins after the first @, and so would include part of the password.
     if url.starts_with("postgres") && authority.matches('@').count() > 1 {
         let what = "the URL has more than one @ before its host, as if one belonged to a password that is not encoded";
         return Err(Error::new(ErrorKind::Invalid, what).advice("write %40 for @ in user and password"));
     }
-    // Without an authority it is a path on this machine.
+    // A URL without an authority is a local path.
     if authority.is_empty() || authority.contains('@') || !has_stray_at(rest) {
         return Ok(());
     }

@@ -1,7 +1,7 @@
-//! The figures a client keeps, through the `metrics` facade. Names are a format: golden-tested.
+//! A client's metrics, through the `metrics` facade. Their names are a stable format with golden tests.
 //!
-//! Handles are made once per class, so that nothing is looked up on the way of a request, and
-//! nothing is paid when no recorder is installed. Install the recorder before the client connects.
+//! Handles are created once per class, so a request does no lookup, and metrics cost nothing when no recorder is installed.
+//! Install the recorder before the client connects.
 
 /// A handle in both versions of the facade: each has a recorder of its own, and a program's exporter knows only one.
 macro_rules! handle {
@@ -29,7 +29,6 @@ handle!(Histogram, histogram: record(f64));
 /// The class of a lock unless `.class()` names one.
 pub(crate) const DEFAULT_CLASS: &str = "default";
 
-/// The figures of one class of locks.
 #[derive(Debug)]
 pub(crate) struct ClassMeters {
     pub(crate) granted: Counter,
@@ -74,7 +73,6 @@ impl ClassMeters {
     }
 }
 
-/// The figures of a policy.
 #[derive(Debug)]
 pub(crate) struct GateMeters {
     pub(crate) refused_breaker: Counter,
@@ -101,7 +99,6 @@ impl GateMeters {
     }
 }
 
-/// The figures of renewal.
 #[derive(Debug)]
 pub(crate) struct RenewalMeters {
     pub(crate) kept: Counter,

@@ -1,4 +1,4 @@
-//! A job that many start and that runs once per period.
+//! A job that many machines start and that runs once per period.
 
 use std::cmp::Ordering;
 use std::future::Future;
@@ -13,7 +13,7 @@ use crate::lease::Lease;
 use crate::lock::Lock;
 use crate::time::Moment;
 
-/// How often to look whether a run that is under way has ended.
+/// How often to check whether a run in progress has ended.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 /// The longest name of a tick, in bytes.
 const MAX_TICK_BYTES: usize = 256;
@@ -21,8 +21,7 @@ const MAX_TICK_BYTES: usize = 256;
 const DAY: Duration = Duration::from_secs(86_400);
 
 /// A job that many machines start at about the same time, and that runs once: a nightly report, a clean-up, an
-/// e-mail to every customer. A mutex alone does not do that: when the first has ended quickly, the second runs
-/// the job again.
+/// e-mail to every customer. A mutex alone is not enough: if the first machine finishes quickly, the second runs the job again.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> tenure::Result<()> {
@@ -34,7 +33,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// match hourly.begin().await? {
 ///     Begun::Now(run) => {
 ///         run.work(async { /* the job */ }).await?; // dropped if the lock is lost
-///         run.end(true).await?; // it went well
+///         run.end(true).await?; // the job succeeded
 ///     }
 ///     Begun::Already(last) => println!("it ran {:?} ago on {}", last.started_ago, last.host),
 /// }
@@ -42,11 +41,11 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// # tenure.close().await }
 /// ```
 ///
-/// Who ran it, when, and how it ended is a record beside the key. Its age is told by the store's clock, so the clocks of
-/// the machines may differ.
+/// A record beside the key stores which host ran the job, when, and with what outcome. The store's clock measures the record's
+/// age, so the machines' clocks may differ.
 ///
 /// # Fairness
-/// None: whoever asks first runs it.
+/// None: the first caller runs the job.
 #[derive(Clone, Debug)]
 pub struct Once {
     lock: Lock,
@@ -56,26 +55,26 @@ pub struct Once {
     rewind: bool,
 }
 
-/// What makes a run one too many.
+/// The rule that decides whether a run is a duplicate.
 #[derive(Clone, Debug)]
 enum Rule {
-    Unsaid,
+    Unset,
     Every(Duration),
     Tick(String),
     #[cfg(feature = "daily")]
     Daily(Result<Daily>),
 }
 
-/// What [`Once::begin`] came to.
+/// The outcome of [`Once::begin`].
 #[derive(Debug)]
 pub enum Begun {
-    /// It is this one's turn.
+    /// The caller should run the job now.
     Now(Run),
-    /// It ran already, or runs.
+    /// The job has already run, or is running.
     Already(LastRun),
 }
 
-/// A run that has begun. If it is dropped without [`end`](Run::end), or its process dies, it has failed.
+/// A run in progress. It counts as failed if it is dropped without [`end`](Run::end), or if its process dies.
 #[derive(Debug)]
 #[must_use = "a run that is dropped has failed"]
 pub struct Run {
@@ -85,102 +84,102 @@ pub struct Run {
 }
 
 impl Tenure {
-    /// A job that runs once, however many start it. Say how often: [`daily_at`](Once::daily_at) for what runs each night,
-    /// [`every`](Once::every), or [`tick`](Once::tick).
+    /// Creates a job that runs once, however many callers start it. Set its schedule with [`daily_at`](Once::daily_at) (for
+    /// nightly jobs), [`every`](Once::every) or [`tick`](Once::tick).
     pub fn once(&self, job: impl AsRef<str>) -> Once {
         let lock = Lock::new(self.clone(), job.as_ref(), Mode::Exclusive);
-        Once { lock, rule: Rule::Unsaid, slack: None, retry_failed: false, rewind: false }
+        Once { lock, rule: Rule::Unset, slack: None, retry_failed: false, rewind: false }
     }
 }
 
 impl Once {
-    /// Once per period: not if a run *started* less than `period` ago, less the [slack](Once::slack).
+    /// Runs once per period: the job is skipped if a run *started* less than `period` minus the [slack](Once::slack) ago.
     #[must_use]
     pub fn every(self, period: Duration) -> Once {
         Once { rule: Rule::Every(period), ..self }
     }
 
-    /// Once a day, from midnight to midnight in UTC: `daily_at("00:00")`.
+    /// Runs once a day, from midnight to midnight in UTC: `daily_at("00:00")`.
     #[cfg(feature = "daily")]
     #[must_use]
     pub fn daily(self) -> Once {
         self.daily_at("00:00")
     }
 
-    /// Once a day, from a time of day to the next, less the [slack](Once::slack): `02:00`, or `02:00 Europe/Berlin`. UTC
-    /// unless a time zone is named.
+    /// Runs once a day. Each day begins at the given time, minus the [slack](Once::slack): `02:00`, or `02:00 Europe/Berlin`. The
+    /// default time zone is UTC.
     ///
-    /// The first that starts in that time runs, by the store's clock. So a late run takes nothing from the next day, and a job
-    /// that is started every hour catches up by itself. A time that clocks skip is the next one that there is; one that
-    /// comes twice counts once. The zone is kept with the key, and another one is refused.
+    /// The first caller of each day, by the store's clock, runs the job. So a late run does not suppress the next day's, and a
+    /// job that is started every hour catches up by itself. If a clock change skips the time, the next valid time counts; a time
+    /// that occurs twice counts once. The zone is stored with the key, and a different zone is refused.
     #[cfg(feature = "daily")]
     #[must_use]
     pub fn daily_at(self, time: impl AsRef<str>) -> Once {
         Once { rule: Rule::Daily(Daily::read(time.as_ref())), ..self }
     }
 
-    /// How much earlier than a period after the last run the next may start, because schedulers are not exact. A tenth
-    /// of the period unless said; of a day that begins at a named time five minutes.
+    /// Sets how much earlier than scheduled the next run may start, because schedulers are not exact. Defaults to a tenth of the
+    /// period, or five minutes for a daily job.
     #[must_use]
     pub fn slack(self, slack: Duration) -> Once {
         Once { slack: Some(slack), ..self }
     }
 
-    /// Once per tick of a schedule: not if a run had this name or a later one. For exact schedules, where each
-    /// machine knows which tick it starts, such as `2026-12-17T02:00`. Names have to grow: numbers are compared as numbers,
-    /// all else letter by letter.
+    /// Runs once per tick of a schedule: the job is skipped if a run had this name or a later one. Use it for exact schedules,
+    /// where each machine knows which tick it starts, such as `2026-12-17T02:00`. Names must increase: numbers are compared
+    /// numerically, other names lexicographically.
     #[must_use]
     pub fn tick(self, name: impl Into<String>) -> Once {
         Once { rule: Rule::Tick(name.into()), ..self }
     }
 
-    /// Whether this [tick](Once::tick) runs although a later one has, and takes its place: to take back a tick that was
-    /// too high. Off unless said.
+    /// Sets whether this [tick](Once::tick) runs even if a later tick has run, and replaces it in the record. Use it to correct a
+    /// tick that was too high. Off by default.
     #[must_use]
     pub fn rewind(self, rewind: bool) -> Once {
         Once { rewind, ..self }
     }
 
-    /// Whether a run that failed counts for nothing, so that the next machine tries again. Then whoever comes while it
-    /// runs waits for how it ends. Off unless said.
+    /// Sets whether a failed run is ignored, so that the next machine tries again. If so, a caller that arrives during a run
+    /// waits for its outcome. Off by default.
     #[must_use]
     pub fn retry_failed(self, retry: bool) -> Once {
         Once { retry_failed: retry, ..self }
     }
 
-    /// The term of the lock that is held while it runs. As [`Lock::ttl`].
+    /// Sets the term of the lock that is held during a run. See [`Lock::ttl`].
     #[must_use]
     pub fn ttl(self, term: Duration) -> Once {
         Once { lock: self.lock.ttl(term), ..self }
     }
 
-    /// The class in metrics. As [`Lock::class`].
+    /// Sets the class that labels the metrics. See [`Lock::class`].
     #[must_use]
     pub fn class(self, class: &'static str) -> Once {
         Once { lock: self.lock.class(class), ..self }
     }
 
-    /// Begins a run, unless there was one already.
+    /// Begins a run, unless the job has already run.
     ///
     /// # Cancel safety
-    /// Dropping the future gives back the lock. If the record was written, a failed run is left in it.
+    /// Dropping the future releases the lock. If the record was already written, it shows a failed run.
     ///
     /// # Errors
-    /// `Invalid` if neither period nor tick is said, or makes no sense; `Unsupported` where the engine keeps no records;
-    /// else as for [`Lock::acquire`]. After `Unavailable` a failed run may be in the record.
+    /// `Invalid` if the schedule is missing or invalid, `Unsupported` if the engine keeps no records, otherwise as for
+    /// [`Lock::acquire`]. After `Unavailable` the record may show a failed run.
     pub async fn begin(&self) -> Result<Begun> {
         self.seek(None).await.map_err(|error| self.lock.named("once", error))
     }
 
-    /// The same, and waits at most so long for somebody who holds the key: a run that is under way, with
-    /// [`retry_failed`](Once::retry_failed), or one who uses the key as a lock. Make it a second or more: whoever is about
-    /// to begin is in the way for a moment, too.
+    /// Like [`begin`](Once::begin), but waits at most `wait` for a holder of the key: a run in progress, with
+    /// [`retry_failed`](Once::retry_failed), or a client that uses the key as a lock. Allow a second or more, since another
+    /// caller that is about to begin also holds the key briefly.
     ///
     /// # Cancel safety
     /// As for [`begin`](Once::begin).
     ///
     /// # Errors
-    /// `TimedOut` if the key was held for all of the time; else as for [`begin`](Once::begin).
+    /// `TimedOut` if the key was held for the whole wait; otherwise as for [`begin`](Once::begin).
     pub async fn begin_within(&self, wait: Duration) -> Result<Begun> {
         let now = self.lock.tenure().core().background.now();
         self.seek(Some(now + wait)).await.map_err(|error| self.lock.named("once", error))
@@ -197,7 +196,7 @@ impl Once {
                 return Ok(Begun::Already(last));
             }
             let Some(lease) = self.lock.try_acquire().await? else {
-                // Somebody runs it, or is about to write so.
+                // Another caller is running the job, or is about to record that it is.
                 let left = until.map_or(LOOK_AGAIN, |until| until.since(tenure.core().background.now()));
                 if left.is_zero() {
                     return Err(Error::new(
@@ -208,7 +207,7 @@ impl Once {
                 drop(tokio::time::timeout(left.min(LOOK_AGAIN), view.wake).await);
                 continue;
             };
-            // Looked at again, now that nobody else can write.
+            // Read again under the lock, when no other caller can write.
             let (view, tick) = (tenure.look(key.as_str()).await?, self.tick_now().await?);
             if let Some(last) = self.too_soon(&view, false, &tick)? {
                 let _ = lease.release().await?;
@@ -229,7 +228,7 @@ impl Once {
                 .advice("Redis, PostgreSQL, MySQL, ZooKeeper and SQLite keep them"));
         }
         match &self.rule {
-            Rule::Unsaid => refuse("it is not said how often the job runs: say a period or a tick"),
+            Rule::Unset => refuse("it is not said how often the job runs: say a period or a tick"),
             Rule::Every(period) if period.is_zero() => refuse("a period is longer than zero"),
             Rule::Every(period) if self.slack.is_some_and(|slack| slack >= *period) => {
                 refuse("the slack is as long as the period or longer")
@@ -250,7 +249,7 @@ impl Once {
         }
     }
 
-    /// What a run that begins now is for, as its record says.
+    /// The tick to record for a run that begins now.
     async fn tick_now(&self) -> Result<String> {
         match &self.rule {
             Rule::Tick(name) => Ok(name.clone()),
@@ -260,13 +259,13 @@ impl Once {
         }
     }
 
-    /// The last run, if another one, for this tick, would be one too many. `is_held`: somebody holds the key now.
+    /// The last run, if a run for this tick would be a duplicate. `is_held`: the key has a holder now.
     fn too_soon(&self, view: &View, is_held: bool, tick: &str) -> Result<Option<LastRun>> {
         let Some((record, age)) = &view.note else { return Ok(None) };
         let last = Entry::read(&record.0)?.seen(*age, is_held);
         let last_tick = last.tick.as_deref().unwrap_or_default();
         let counts = match &self.rule {
-            Rule::Unsaid => false,
+            Rule::Unset => false,
             Rule::Every(period) => {
                 last.started_ago < period.saturating_sub(self.slack.unwrap_or(*period / 10))
             }
@@ -282,7 +281,7 @@ impl Once {
     }
 }
 
-/// Writes the record, again if the answer was lost: writing it twice is writing it once.
+/// Writes the record, and retries if the reply was lost: the write is idempotent.
 async fn write(lease: &Lease, entry: &Entry) -> Result<()> {
     let record = Record(entry.text().into());
     loop {
@@ -306,12 +305,12 @@ impl LastRun {
 }
 
 impl Run {
-    /// The lease that is held while it runs: its token, and when it is lost.
+    /// The lease that is held during the run, for its token and its loss.
     pub fn lease(&self) -> &Lease {
         &self.lease
     }
 
-    /// Runs the job, and drops it when the lock is lost. As [`Lease::run`].
+    /// Runs the job, and drops it if the lock is lost. See [`Lease::run`].
     ///
     /// # Errors
     /// `Lost` if the lock is lost before the job ends.
@@ -319,61 +318,61 @@ impl Run {
         self.lease.run(job).await
     }
 
-    /// Writes whether it went `well`, and goes on holding the lock; [`end`](Run::end) does the first, too. For who holds
-    /// the lock for a while after the work.
+    /// Records whether the job succeeded (`well`), like [`end`](Run::end), but keeps the lock. Use it to hold the lock for a
+    /// while after the work.
     ///
     /// # Errors
     /// As for [`end`](Run::end).
     ///
     /// # Cancel safety
-    /// The request goes on; the record may say that the run failed.
+    /// A request in flight completes; the record may show the run as failed.
     pub async fn tell(&self, well: bool) -> Result<()> {
         let took = self.lease.now().since(self.began);
         write(&self.lease, &self.entry.ended(well, took)).await.map_err(|error| error.called("tell"))
     }
 
-    /// Ends it: writes whether it went `well`, and gives back the lock.
+    /// Ends the run: records whether the job succeeded (`well`), and releases the lock.
     ///
     /// # Errors
-    /// `Lost` if the lock was lost before: then the record says that it failed, or tells of another run.
-    /// `Unavailable` if the store did not answer until the term was over.
+    /// `Lost` if the lock had been lost; the record then shows this run as failed, or shows another run. `Unavailable` if the
+    /// store did not reply before the term ended.
     ///
     /// # Cancel safety
-    /// Dropping the future gives back the lock; the record may say that the run failed.
+    /// Dropping the future releases the lock; the record may show the run as failed.
     pub async fn end(self, well: bool) -> Result<Released> {
         self.tell(well).await.map_err(|error| error.called("end"))?;
         self.lease.release().await
     }
 }
 
-/// How a run stands.
+/// The state of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RunState {
-    /// It is under way.
+    /// The run is in progress.
     Running,
-    /// It went well.
+    /// The run succeeded.
     Done,
-    /// It did not go well, or its process died.
+    /// The run failed, or its process died.
     Failed,
 }
 
 /// The last run of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LastRun {
-    /// How it stands.
+    /// The state of the run.
     pub state: RunState,
-    /// How long ago it started, by the store's clock.
+    /// How long ago the run started, by the store's clock.
     pub started_ago: Duration,
     /// Process and host, `pid@host`.
     pub host: String,
-    /// The tick it ran for, if one was said; of a job that runs [once a day](Once::daily_at) when it began, and the time zone.
+    /// The run's tick, if it had one. For a [daily](Once::daily_at) job, the run's start time and the time zone.
     pub tick: Option<String>,
 }
 
-/// The record of a run, as it stands beside the key. A format: other versions read it.
+/// The record of a run, as stored beside the key. The format is stable: other versions read it.
 ///
-/// `run1 <running|done|failed> <milliseconds it took> <pid@host> <tick>`; the tick may be missing. That of a run on a day of its own is
-/// when it began, by the store's clock, and the time zone: `2026-12-21T01:00:03Z[Europe/Berlin]`.
+/// `run1 <running|done|failed> <milliseconds it took> <pid@host> <tick>`; the tick may be missing. The tick of a daily run is its
+/// start, by the store's clock, and the time zone: `2026-12-21T01:00:03Z[Europe/Berlin]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Entry {
     state: RunState,
@@ -424,7 +423,7 @@ impl Entry {
         })
     }
 
-    /// What it says, `age` after it was written. `is_held`: somebody holds the key, so it may be under way.
+    /// Interprets the record, `age` after it was written. `is_held`: the key has a holder, so the run may be in progress.
     fn seen(self, age: Duration, is_held: bool) -> LastRun {
         let state = match self.state {
             RunState::Running if !is_held => RunState::Failed,
@@ -460,7 +459,7 @@ mod tests {
         assert_eq!(ended.text(), "run1 done 1234 77@web-1 2026-12-17T02:00 UTC");
         let without = Entry { tick: String::new(), ..entry.ended(false, Duration::ZERO) };
         assert_eq!(without.text(), "run1 failed 0 77@web-1");
-        // A name is kept to the letter: else it would seem to be a later one.
+        // A name is stored verbatim: otherwise it could compare as a later tick.
         let spaced = Entry { tick: " a ".into(), ..entry.clone() };
         for entry in [entry, ended, without, spaced] {
             assert_eq!(Entry::read(entry.text().as_bytes()).unwrap(), entry);

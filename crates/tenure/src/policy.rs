@@ -1,5 +1,5 @@
-//! What a lock does when the engine is away or too much is asked of it (R13): a value, the gate before claims that keeps
-//! to it, and the gate's circuit breaker.
+//! What a lock does during an outage or under overload (R13): the policy, the gate that enforces it before claims, and the gate's
+//! circuit breaker.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,48 +13,47 @@ use crate::observe::GateMeters;
 use crate::observe::Gauge;
 use crate::time::Moment;
 
-/// How long a waiter endures that the engine does not answer for its place (R13: fail fast).
+/// How long a queued waiter tolerates refreshes that get no reply (R13: fail fast).
 pub(crate) const OUTAGE_PATIENCE: Duration = Duration::from_secs(5);
 
-/// Bounds (R14): without them a slip of the pen is a lock that never opens, or never fails.
+/// Bounds (R14): without them a typo could make a lock that is never granted, or never fails.
 const MOST: u32 = 1_000_000;
 const SHORTEST: Duration = Duration::from_millis(1);
 const LONGEST: Duration = Duration::from_secs(24 * 3600);
-/// The most gates of a client. Policies are constants; who makes a new one for each attempt is told.
+/// The most gates per client. Policies should be constants; a caller that creates one per attempt gets an error.
 const MOST_GATES: usize = 1000;
-/// How many claims at a time find out whether the engine is back.
+/// How many concurrent claims may probe whether the engine is back.
 const PROBES: u32 = 3;
 
-/// What becomes of an attempt when the engine does not answer.
+/// What happens to an attempt when the engine does not reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Outage {
-    /// It fails with `Unavailable`. This is what happens unless said otherwise.
+    /// The attempt fails with `Unavailable`. This is the default.
     #[default]
     Fail,
-    /// Where it would fail, it goes on for so long: it keeps its place among the tasks of this client, and fails
-    /// only if the engine has not answered until then. Each outage that it meets is counted anew. A
-    /// `try_acquire` does not wait and fails; so does each try of `acquire_retrying`.
+    /// The attempt keeps trying for this long. It keeps its position among the tasks of this client, and fails only if the engine
+    /// has not replied by then. The limit applies to each outage separately. `try_acquire` fails without waiting, and so does
+    /// each try of `acquire_retrying`.
     Wait(Duration),
-    /// **It goes on without the lock.** The lease that it gets is [degraded](crate::Lease::is_degraded): it
-    /// excludes nobody, and others who cannot reach the engine get one, too, at the same time. Its token is 0, which
-    /// every [guard](crate::fence) refuses. It ends after so long at the latest: then it is
-    /// [lost](crate::Lease::lost).
+    /// **The caller continues without the lock.** It gets a [degraded](crate::Lease::is_degraded) lease, which excludes no other
+    /// holder: other clients that cannot reach the engine get one at the same time. The lease has token 0, which every
+    /// [guard](crate::fence) refuses, and is [lost](crate::Lease::lost) after this long at the latest.
     ///
-    /// Only for work that may be done twice, where not doing it is worse.
+    /// Use it only for work that may be done twice, and where skipping the work is worse.
     RunWithoutLock(Duration),
 }
 
-/// What a lock does when the engine is away, and how much its class may ask. For
+/// What a lock does during an outage of the engine, and the limits for its class. Pass it to
 /// [`Lock::policy`](crate::Lock::policy).
 ///
-/// It is a value, as [`Retry`](crate::Retry) is: make it once, as a constant. All locks of a client with the same class
-/// and the same policy count together.
+/// Like [`Retry`](crate::Retry), a policy is a plain value: define it once, as a constant. All locks of a client with the same
+/// class and policy share one breaker and one set of limits.
 ///
 /// ```
 /// use std::time::Duration;
 /// use tenure::{Outage, Policy};
 ///
-/// /// Outlasts five seconds. After five claims without an answer it asks nothing for two.
+/// /// Waits through an outage of five seconds. After five claims without a reply, sends none for two seconds.
 /// const CHECKOUT: Policy = Policy::new()
 ///     .outage(Outage::Wait(Duration::from_secs(5)))
 ///     .breaker(5, Duration::from_secs(2))
@@ -66,8 +65,8 @@ pub enum Outage {
 /// # lease.release().await?; tenure.close().await }
 /// ```
 ///
-/// It stands before claims alone. What is held is always renewed and given back, and what it refuses was never asked.
-/// Numbers are from 1 to 1,000,000, spans from 1 ms to a day; others are refused when acquiring.
+/// A policy applies to claims only: held locks are always renewed and released. A refused attempt sends no request. Numbers range
+/// from 1 to 1,000,000 and durations from 1 ms to a day; acquiring with other values fails.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[must_use]
 pub struct Policy {
@@ -79,7 +78,7 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// Fails when the engine does not answer, and limits nothing.
+    /// Creates a policy that fails during an outage and has no limits.
     pub const fn new() -> Policy {
         Policy {
             outage: Outage::Fail,
@@ -90,38 +89,38 @@ impl Policy {
         }
     }
 
-    /// What becomes of an attempt when the engine does not answer.
+    /// Sets what happens to an attempt when the engine does not reply.
     pub const fn outage(mut self, outage: Outage) -> Policy {
         self.outage = outage;
         self
     }
 
-    /// A circuit breaker: after so many claims in a row without an answer nothing is asked for `pause`, and who would
-    /// ask meets the [outage](Policy::outage) at once. Then three at a time ask whether the engine is back; the first answer
-    /// ends it.
+    /// Adds a circuit breaker. After `unanswered` consecutive claims without a reply, no claim is sent for `pause`, and the
+    /// [outage](Policy::outage) setting applies to attempts at once. Then up to three claims at a time probe the engine; the
+    /// first reply closes the breaker.
     ///
-    /// That somebody else holds a lock is an answer.
+    /// A reply that the lock is held counts as a reply, not as a failure.
     pub const fn breaker(mut self, unanswered: u32, pause: Duration) -> Policy {
         self.breaker = Some((unanswered, pause));
         self
     }
 
-    /// How many attempts may be under way at a time. One more fails with `Full` at once, so that one kind of work cannot
-    /// take all tasks and memory.
+    /// Limits the number of concurrent attempts. Further attempts fail with `Full` at once, so that one kind of work cannot use
+    /// up all tasks and memory.
     pub const fn most_waiting(mut self, attempts: u32) -> Policy {
         self.most_waiting = Some(attempts);
         self
     }
 
-    /// How many attempts may begin per second, and at once after a quiet second. One more fails with `Full` at once.
-    /// Each try of `acquire_retrying` is one.
+    /// Limits the attempts per second; the same number may start in a burst after an idle second. Further attempts fail with
+    /// `Full` at once. Each try of `acquire_retrying` counts as an attempt.
     #[cfg(feature = "rate-limit")]
     pub const fn most_per_second(mut self, attempts: u32) -> Policy {
         self.most_per_second = Some(attempts);
         self
     }
 
-    /// How long an attempt goes on where it would fail.
+    /// How long an attempt keeps trying during an outage.
     pub(crate) fn waits(&self) -> Option<Duration> {
         match self.outage {
             Outage::Wait(limit) => Some(limit),
@@ -164,11 +163,11 @@ impl Policy {
 #[derive(Debug, Default)]
 pub(crate) struct Gates(Mutex<HashMap<(&'static str, Policy), Arc<Gate>>>);
 
-/// What the locks of one class and policy count together, before claims.
+/// The breaker and limits that the locks of one class and policy share.
 #[derive(Debug)]
 pub(crate) struct Gate {
     pub(crate) policy: Policy,
-    /// Names the queues behind it: who has another policy waits in another queue.
+    /// Part of the id of the gate's local queues: tasks with different policies wait in different queues.
     pub(crate) number: u64,
     class: &'static str,
     background: Background,
@@ -180,7 +179,7 @@ pub(crate) struct Gate {
 }
 
 impl Gates {
-    /// The gate of a class and a policy, which is made with the first lock that needs it.
+    /// The gate of a class and a policy, created on first use.
     pub(crate) fn of(
         &self,
         engine: &'static str,
@@ -200,7 +199,7 @@ impl Gates {
         let meters = GateMeters::new(engine, class);
         let gate = Arc::new(Gate {
             policy,
-            // From the end, so that none is the number of a queue for one.
+            // Counted down, so as not to collide with the numbers of single-task queues.
             number: u64::MAX - gates.len() as u64,
             class,
             background: background.clone(),
@@ -216,7 +215,7 @@ impl Gates {
 }
 
 impl Gate {
-    /// Lets an attempt begin. It is under way until what this answers is dropped.
+    /// Admits an attempt, which counts as in progress until the returned permit is dropped.
     pub(crate) fn begin(&self) -> Result<Option<SemaphorePermit<'_>>> {
         let permit = match &self.waiting {
             None => None,
@@ -238,24 +237,24 @@ impl Gate {
         Error::new(ErrorKind::Full, what).advice("nothing was asked; come again later, or ask for less")
     }
 
-    /// Lets a claim be sent. An error is certain: nothing was asked.
-    pub(crate) fn ask(&self) -> Result<Option<Probe<'_>>> {
-        let asked = self.breaker.as_ref().map_or(Ok(None), |breaker| breaker.ask(self.background.now()));
-        asked.inspect_err(|_| self.meters.refused_breaker.increment(1))
+    /// Admits a claim. After an error, no request was sent.
+    pub(crate) fn admit(&self) -> Result<Option<Probe<'_>>> {
+        let admitted = self.breaker.as_ref().map_or(Ok(None), |breaker| breaker.admit(self.background.now()));
+        admitted.inspect_err(|_| self.meters.refused_breaker.increment(1))
     }
 
-    /// The engine answered a claim, whatever it said.
+    /// Records that the engine replied to a claim, whatever the reply.
     pub(crate) fn answered(&self) {
         if let Some(breaker) = &self.breaker {
             breaker.answered(self.background.now());
         }
     }
 
-    /// An acquisition that began at `since` ended because the engine did not answer.
+    /// Records that an acquisition that began at `since` ended because the engine did not reply.
     pub(crate) fn unanswered(&self, since: Moment, error: &Error) {
         if let Some(breaker) = &self.breaker {
             let now = self.background.now();
-            // One that waited in a queue was answered before, and then no more for so long.
+            // A queued waiter got replies at first, and then none for `OUTAGE_PATIENCE`.
             breaker.unanswered(since.max(now - OUTAGE_PATIENCE), now, error);
         }
     }
@@ -263,13 +262,13 @@ impl Gate {
 
 /// A circuit breaker for claims.
 ///
-/// Ours, because those to be had wrap a call and judge how it ended. Here a claim outlives the attempt that wanted it (R3):
-/// whoever waits for 100 ms at a time would never hear that the engine is silent.
+/// Existing breakers wrap a call and judge its result. Here a claim outlives the attempt that started it (R3), so a caller that
+/// waits 100 ms at a time would never see that the engine is silent.
 #[derive(Debug)]
 struct Breaker {
-    /// Opens after so many claims in a row without an answer.
+    /// The breaker opens after this many consecutive claims without a reply.
     most: u32,
-    /// For so long.
+    /// How long the breaker stays open.
     pause: Duration,
     is_open: Gauge,
     state: Mutex<State>,
@@ -278,10 +277,10 @@ struct Breaker {
 #[derive(Debug, Default)]
 struct State {
     unanswered: u32,
-    /// When the latest answer came.
+    /// When the latest reply arrived.
     answered: Moment,
     open: Option<Open>,
-    /// The claims that are under way to find out.
+    /// The number of probes in flight.
     probes: u32,
 }
 
@@ -291,7 +290,7 @@ struct Open {
     last: Error,
 }
 
-/// A claim that finds out whether the engine is back, as long as this lives.
+/// Counts a claim as a probe until dropped.
 #[derive(Debug)]
 pub(crate) struct Probe<'a>(&'a Breaker);
 
@@ -304,8 +303,8 @@ impl Breaker {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether a claim may be sent. An error is certain: nothing was asked.
-    fn ask(&self, now: Moment) -> Result<Option<Probe<'_>>, Error> {
+    /// Admits a claim. After an error, no request was sent.
+    fn admit(&self, now: Moment) -> Result<Option<Probe<'_>>, Error> {
         let mut state = self.lock();
         let Some(open) = &state.open else { return Ok(None) };
         let left = (open.since + self.pause).since(now);
@@ -321,7 +320,6 @@ impl Breaker {
         Err(Error::new(ErrorKind::Unavailable, what).source_error(open.last.clone()))
     }
 
-    /// The engine answered something.
     fn answered(&self, now: Moment) {
         let mut state = self.lock();
         state.unanswered = 0;
@@ -332,15 +330,15 @@ impl Breaker {
         }
     }
 
-    /// The engine did not answer what was sent at `sent`.
+    /// Records that the claim sent at `sent` got no reply.
     fn unanswered(&self, sent: Moment, now: Moment, error: &Error) {
         let mut state = self.lock();
-        // An answer that came after that says more.
+        // A later reply outweighs this failure.
         if sent < state.answered {
             return;
         }
         let again = match &state.open {
-            // It was sent before, or tells nothing new.
+            // The claim was sent before the breaker opened, or adds no information.
             Some(open) if now < open.since + self.pause => return,
             Some(_) => true,
             None => false,
@@ -392,7 +390,7 @@ mod rate {
     }
 
     pub(super) fn new(most: u32, background: &Background) -> Rate {
-        // The policy was checked: it is not zero.
+        // `Policy::check` has ruled out zero.
         let quota = Quota::per_second(NonZeroU32::new(most).unwrap_or(NonZeroU32::MIN));
         RateLimiter::direct_with_clock(quota, ClientClock(background.clone()))
     }
@@ -416,7 +414,7 @@ mod tests {
     fn open() -> Breaker {
         let breaker = Breaker::new((3, PAUSE), Gauge::new("open", &[]));
         for now in 1..=3 {
-            assert!(breaker.ask(at(now)).unwrap().is_none());
+            assert!(breaker.admit(at(now)).unwrap().is_none());
             silent(&breaker, now, now);
         }
         breaker
@@ -431,10 +429,10 @@ mod tests {
             } else {
                 silent(&breaker, now, now);
             }
-            assert!(breaker.ask(at(now)).is_ok());
+            assert!(breaker.admit(at(now)).is_ok());
         }
         let breaker = open();
-        let error = breaker.ask(at(4)).unwrap_err();
+        let error = breaker.admit(at(4)).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         assert!(!error.may_have_taken_effect(), "nothing was asked");
         assert!(error.to_string().contains("asked again in 9s"), "{error}");
@@ -443,18 +441,18 @@ mod tests {
     #[test]
     fn half_open_it_lets_three_at_a_time_through() {
         let breaker = open();
-        assert!(breaker.ask(at(12)).is_err());
-        let probes: Vec<_> = (0..3).map(|_| breaker.ask(at(13)).unwrap().expect("a probe")).collect();
-        assert!(breaker.ask(at(13)).is_err());
-        // One that was given up makes room.
+        assert!(breaker.admit(at(12)).is_err());
+        let probes: Vec<_> = (0..3).map(|_| breaker.admit(at(13)).unwrap().expect("a probe")).collect();
+        assert!(breaker.admit(at(13)).is_err());
+        // A dropped probe frees its slot.
         drop(probes);
-        let probe = breaker.ask(at(13)).unwrap().expect("a probe");
+        let probe = breaker.admit(at(13)).unwrap().expect("a probe");
         silent(&breaker, 13, 15);
         drop(probe);
-        assert!(breaker.ask(at(24)).is_err(), "it pauses anew");
-        let _probe = breaker.ask(at(25)).unwrap().expect("a probe");
+        assert!(breaker.admit(at(24)).is_err(), "it pauses anew");
+        let _probe = breaker.admit(at(25)).unwrap().expect("a probe");
         breaker.answered(at(25));
-        assert!((0..9).all(|_| breaker.ask(at(25)).unwrap().is_none()), "closed");
+        assert!((0..9).all(|_| breaker.admit(at(25)).unwrap().is_none()), "closed");
     }
 
     #[test]
@@ -464,10 +462,10 @@ mod tests {
         for _ in 0..50 {
             silent(&breaker, 12, 14);
         }
-        assert!(breaker.ask(at(14)).unwrap().is_none());
+        assert!(breaker.admit(at(14)).unwrap().is_none());
         for _ in 0..3 {
             silent(&breaker, 13, 15);
         }
-        assert!(breaker.ask(at(15)).is_err());
+        assert!(breaker.admit(at(15)).is_err());
     }
 }

@@ -6,38 +6,38 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Wakes {
-    /// The releaser hands the key over and tells the waiter.
+    /// The releasing client hands the key over and notifies the waiter.
     Push,
-    /// The store tells of a change.
+    /// The store notifies the waiter of a change.
     Watch,
-    /// The waiter asks again from time to time.
+    /// The waiter polls the store.
     Poll,
 }
 
-/// What a hold ends with, at the latest.
+/// What ends a hold that is not released.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Ends {
-    /// Its term, by the store's clock, whatever becomes of its client. A connection that is cut costs nothing.
+    /// The hold expires with its term, by the store's clock, whatever happens to its client. It survives a broken connection.
     Term,
-    /// The connection it was made on: at once when its process dies, and its holder is told at once when it is
-    /// cut. Its term ends it too, while its client runs.
+    /// The hold ends with its connection: at once when the process dies. If the connection breaks, the holder is notified at
+    /// once. While the client runs, the hold also expires with its term.
     Connection,
-    /// Its client's process, at once; its term only as long as it was never renewed. So a machine that sleeps, or a process that
-    /// was stopped, keeps what it has.
+    /// The hold ends at once when its client's process exits. It expires with its term only if it was never renewed, so a
+    /// suspended machine or a stopped process keeps its locks.
     Process,
 }
 
 /// What an engine guarantees, whatever happens. Constant for an engine's lifetime.
 ///
-/// The test suite selects its cases by these; a promise that is not made has a case too.
+/// The test suite selects its cases by these promises; the absence of a promise is tested too.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Promises {
     /// The engine's name: `memory`, `redis`, …
     pub engine: &'static str,
-    /// Whether it knows shared (reader) holds. Every engine knows exclusive ones.
+    /// Whether the engine supports shared (reader) holds. Every engine supports exclusive holds.
     pub shared: bool,
-    /// Whether it knows permits.
+    /// Whether the engine supports permits.
     pub permits: bool,
     /// Whether a holder can change its mode without a gap ([`Lease::downgrade`](crate::Lease::downgrade)).
     pub converts: bool,
@@ -47,9 +47,9 @@ pub struct Promises {
     pub wakes: Wakes,
     /// Whether a record can be kept beside a key ([`Engine::note`](crate::engine::Engine::note)).
     pub notes: bool,
-    /// What a hold ends with.
+    /// What ends a hold that is not released.
     pub ends: Ends,
-    /// What it rests on that tokens grow, in words.
+    /// The assumptions under which tokens grow, in words.
     pub token: &'static str,
     /// What can make two holders valid at once, in words; empty if nothing can.
     pub exclusion: &'static str,

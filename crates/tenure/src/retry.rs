@@ -1,20 +1,20 @@
-//! Trying again, as a value: how often, and with which pauses.
+//! The retry policy: the number of tries, and the pauses between them.
 
 use std::time::Duration;
 
 use crate::background::Background;
 use crate::error::{Error, ErrorKind, Result};
 
-/// Bounds (R14): without them a slip of the pen is a loop that never ends, or one without pauses.
+/// Bounds (R14): without them a typo could make an endless loop, or one without pauses.
 const MOST_TRIES: u32 = 100_000;
 const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
 const MOST_FACTOR: u32 = 16;
 
-/// How often something is tried, and how long the pauses between the tries are.
+/// A retry policy: the number of tries, and the pauses between them.
 ///
 /// For [`Lock::acquire_retrying`](crate::Lock::acquire_retrying) and
-/// [`connect_retrying`](crate::connect_retrying). It is a value: make it once, as a constant too.
+/// [`connect_retrying`](crate::connect_retrying). A policy is a plain value and can be a constant.
 ///
 /// ```
 /// use std::time::Duration;
@@ -31,9 +31,8 @@ const MOST_FACTOR: u32 = 16;
 /// # tenure.close().await }
 /// ```
 ///
-/// What is out of bounds is refused where the policy is used, before any request: 1 to 100,000 tries, an
-/// interval of 1 ms to an hour, a factor of 1 to 16, a cap from the interval to an hour, a jitter of 0 to
-/// 100 per cent.
+/// A call with a policy out of bounds fails before any request. The bounds are 1 to 100,000 tries, an interval of 1 ms to an
+/// hour, a factor of 1 to 16, a cap from the interval to an hour, and a jitter of 0 to 100 per cent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[must_use]
 pub struct Retry {
@@ -44,7 +43,7 @@ pub struct Retry {
     jitter: u32,
 }
 
-/// Ten tries: 100 ms after the first, then twice as long each, at most 2 s, each shortened by up to a half.
+/// Ten tries. Pauses start at 100 ms and double up to 2 s; each is shortened at random by up to a half.
 impl Default for Retry {
     fn default() -> Retry {
         Retry::new(10, Duration::from_millis(100)).factor(2).cap(Duration::from_secs(2)).jitter(50)
@@ -55,25 +54,25 @@ impl Retry {
     /// No second try.
     pub(crate) const ONCE: Retry = Retry::new(1, SHORTEST_PAUSE);
 
-    /// So many tries in all, with the same pause between each two: from the end of one to the next.
+    /// Creates a policy of `tries` tries in total, with a pause of `interval` from the end of one to the start of the next.
     pub const fn new(tries: u32, interval: Duration) -> Retry {
         Retry { tries, interval, factor: 1, cap: LONGEST_PAUSE, jitter: 0 }
     }
 
-    /// Each pause is so many times the one before; 1 unless said.
+    /// Multiplies the pause by `factor` after each try. Defaults to 1.
     pub const fn factor(mut self, factor: u32) -> Retry {
         self.factor = factor;
         self
     }
 
-    /// No pause is longer; an hour unless said.
+    /// Sets the longest pause. Defaults to an hour.
     pub const fn cap(mut self, cap: Duration) -> Retry {
         self.cap = cap;
         self
     }
 
-    /// Each pause is shortened at random by up to so many per cent, so that clients that failed together
-    /// do not come again together; 0 unless said.
+    /// Shortens each pause at random by up to `per_cent` per cent, so that clients that failed together do not retry together.
+    /// Defaults to 0.
     pub const fn jitter(mut self, per_cent: u32) -> Retry {
         self.jitter = per_cent;
         self
@@ -103,7 +102,7 @@ impl Retry {
         Err(Error::new(ErrorKind::Invalid, wrong).advice("change the retry policy"))
     }
 
-    /// Begins with what is nearest within the bounds: where there is no error of ours to answer with.
+    /// Clamps the policy to its bounds and begins: for callers that cannot return this crate's error.
     #[cfg(any(feature = "sqlx-postgres", feature = "sqlx-mysql", feature = "sqlx-sqlite"))]
     pub(crate) fn begin_within_bounds(&self) -> Tries {
         let interval = self.interval.clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
@@ -118,11 +117,11 @@ impl Retry {
     }
 }
 
-/// A policy at work.
+/// The state of one retry loop.
 #[derive(Debug)]
 pub(crate) struct Tries {
     policy: Retry,
-    /// Those that were begun.
+    /// The number of tries started.
     done: u32,
     /// The next pause, before jitter.
     pause: Duration,
@@ -146,8 +145,8 @@ impl Tries {
         true
     }
 
-    /// What the last try met, with how many there were.
-    pub(crate) fn in_vain(&self, last: Error) -> Error {
+    /// Adds the number of tries to the last try's error.
+    pub(crate) fn final_error(&self, last: Error) -> Error {
         match self.done {
             1 => last,
             tries => last.prefixed(&format!("{tries} tries failed; the last: ")),

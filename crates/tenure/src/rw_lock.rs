@@ -4,8 +4,8 @@ use crate::client::Tenure;
 use crate::engine::Mode;
 use crate::lock::Lock;
 
-/// One key for many readers or one writer. For what is read often and changed rarely: a configuration, a
-/// routing table, an index that is rebuilt.
+/// One key for many readers or one writer. Use it for data that is read often and changed rarely: a configuration, a routing
+/// table, an index that is rebuilt.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> tenure::Result<()> {
@@ -18,18 +18,18 @@ use crate::lock::Lock;
 /// another.release().await?;
 ///
 /// let writer = config.write().acquire().await?;
-/// let reader = writer.downgrade().await?; // nobody wrote in between
+/// let reader = writer.downgrade().await?; // no other writer gets in between
 /// reader.release().await?;
 /// # tenure.close().await }
 /// ```
 ///
 /// # Fairness
 /// First come, first served, where the engine promises `fifo`: readers that come after a waiting writer
-/// queue behind it, so a stream of readers keeps no writer out.
+/// queue behind it, so a stream of readers cannot starve a writer.
 ///
 /// # Tokens
-/// Readers and writers draw from one series. A [fence](crate::fence) lets readers of one time write side by
-/// side, and refuses whoever came before the last writer.
+/// Readers and writers draw tokens from one series. A [fence](crate::fence) admits concurrent readers side by side, and refuses
+/// any holder that is older than the last writer.
 #[derive(Clone, Debug)]
 pub struct RwLock {
     tenure: Tenure,
@@ -45,14 +45,14 @@ impl Tenure {
 }
 
 impl RwLock {
-    /// To be held together with other readers. Each has a term of its own. Acquiring it is `Unsupported`
-    /// where the engine promises no `shared`.
+    /// Returns the lock for reading, which is shared with other readers. Each reader has a term of its own. Acquiring fails with
+    /// `Unsupported` if the engine does not promise `shared`.
     #[must_use]
     pub fn read(&self) -> Lock {
         Lock::new(self.tenure.clone(), &self.key, Mode::Shared)
     }
 
-    /// To be held alone.
+    /// Returns the lock for writing, which is exclusive.
     #[must_use]
     pub fn write(&self) -> Lock {
         Lock::new(self.tenure.clone(), &self.key, Mode::Exclusive)

@@ -4,10 +4,9 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-/// Far more than a bundle of all public authorities has (R14).
+/// Far larger than a bundle of all public certificate authorities (R14).
 const MOST_BYTES: u64 = 16 << 20;
 
-/// All of a file.
 pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     match File::open(path)?.take(MOST_BYTES + 1).read_to_end(&mut bytes)? as u64 {
@@ -16,7 +15,7 @@ pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Text in UTF-8, or in UTF-16 as PowerShell writes it, without the mark at its beginning.
+/// Decodes UTF-8, or UTF-16 as PowerShell writes it, and strips the byte order mark.
 pub(crate) fn text(bytes: &[u8]) -> Option<String> {
     let unit = match bytes {
         [0xff, 0xfe, ..] => u16::from_le_bytes,

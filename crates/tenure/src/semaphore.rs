@@ -6,30 +6,29 @@ use crate::error::Result;
 use crate::lease::Lease;
 use crate::lock::Lock;
 
-/// A number of permits for one key. For what bears so many at a time: calls to a partner, heavy queries,
-/// downloads.
+/// A number of permits for one key. Use it to limit concurrency: calls to a partner, heavy queries, downloads.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> tenure::Result<()> {
 /// let tenure = tenure::connect("memory:").await?;
 /// let reports = tenure.semaphore("reports", 10);
 ///
-/// let small = reports.acquire().await?; // one of them
+/// let small = reports.acquire().await?; // one permit
 /// let large = reports.permits(8).acquire().await?;
 /// assert_eq!(reports.available().await?, 1);
 /// # small.release().await?; large.release().await?; tenure.close().await }
 /// ```
 ///
-/// The permits of a holder that dies come back when its term is over: what is free is counted from the
-/// holders that there are, and stored nowhere.
+/// The permits of a holder that dies become free when its term expires. The number of free permits is not stored, but computed
+/// from the current holders.
 ///
 /// # Fairness
-/// First come, first served, where the engine promises `fifo`: who wants many is not passed by those who want
-/// few, so permits may lie idle until enough of them are free.
+/// First come, first served, where the engine promises `fifo`. Small requests do not overtake a large one, so permits may stay
+/// idle until enough of them are free.
 ///
 /// # Tokens
-/// Each hold has one, and a [fence](crate::fence) refuses them all: no single number tells which of several
-/// holders is late.
+/// Each hold has a token, but a [fence](crate::fence) refuses them all: no single number can show which of several concurrent
+/// holders is stale.
 #[derive(Clone, Debug)]
 pub struct Semaphore {
     tenure: Tenure,
@@ -38,23 +37,23 @@ pub struct Semaphore {
 }
 
 impl Tenure {
-    /// A semaphore of `total` permits. All who use the key say the same total: another one is refused when
-    /// acquiring, as long as somebody holds or waits, and so is a key that is used as a lock.
+    /// Creates a semaphore of `total` permits. All clients of the key must use the same total. While the key has holders or
+    /// waiters, acquiring fails if they use a different total, or use the key as a lock.
     pub fn semaphore(&self, key: impl AsRef<str>, total: u32) -> Semaphore {
         Semaphore { tenure: self.clone(), key: key.as_ref().to_owned(), total }
     }
 }
 
 impl Semaphore {
-    /// So many permits, to be held together. None, or more than there are, is refused when acquiring.
-    /// `Unsupported` where the engine promises no `permits`.
+    /// Returns a lock on `take` permits, which are held together. Acquiring fails if `take` is zero or exceeds the total, and
+    /// with `Unsupported` if the engine does not promise `permits`.
     #[must_use]
     pub fn permits(&self, take: u32) -> Lock {
         Lock::new(self.tenure.clone(), &self.key, Mode::Permits { take, of: self.total })
     }
 
-    /// One permit, as long as it takes: [`permits(1)`](Semaphore::permits), which also tries, waits for a while, and has a term
-    /// of its own.
+    /// Acquires one permit, waiting for as long as it takes. To try once, limit the wait or set a term, use
+    /// [`permits(1)`](Semaphore::permits).
     ///
     /// # Cancel safety
     /// As for [`Lock::acquire`].
@@ -65,19 +64,19 @@ impl Semaphore {
         self.permits(1).acquire().await
     }
 
-    /// How many permits nobody holds at this moment. For people: it may be another number right after, and some
-    /// may be spoken for by those who wait.
+    /// Returns the number of permits that are not held right now. For information only: the number may change at once, and
+    /// waiters may be first in the queue for some of these permits.
     ///
     /// # Errors
     /// As for [`Tenure::look`].
     ///
     /// # Cancel safety
-    /// It only reads.
+    /// This method only reads.
     pub async fn available(&self) -> Result<u32> {
         let view = self.tenure.look(&self.key).await?;
         let taken = view.holders.iter().map(|holder| match holder.mode {
             Mode::Permits { take, .. } => take,
-            // Used as a lock.
+            // The key is used as a lock.
             Mode::Exclusive | Mode::Shared => self.total,
         });
         Ok(taken.fold(self.total, u32::saturating_sub))

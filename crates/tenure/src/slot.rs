@@ -1,4 +1,4 @@
-//! Numbers for permits: each holder has one that nobody else has at the same time.
+//! Numbered permits: each holder has a number that no concurrent holder has.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,15 +12,15 @@ use crate::lock_set::LockSet;
 
 /// The first and the longest pause before a number is looked for again.
 const PAUSES: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(500)];
-/// An engine that has not answered for so long is away.
+/// An engine that has not replied for this long counts as unavailable.
 const SILENCE: Duration = Duration::from_millis(100);
-/// What the name of a number's lock has around the number, after the key. It stays: programs of other versions exclude each other by it.
+/// The text around the number in the key of its lock. Never change it: other versions must derive the same key.
 const BEFORE: &str = " (slot ";
 const AFTER: &str = ")";
 
 impl Lock {
-    /// These permits together with the lowest number that is free, from 0 on and below the total: for ids of workers,
-    /// and for shards. [`LeaseSet::slot`](crate::LeaseSet::slot) tells the number.
+    /// Combines these permits with the lowest free number, from 0 to below the total. Use it for worker ids and shards.
+    /// [`LeaseSet::slot`](crate::LeaseSet::slot) returns the number.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> tenure::Result<()> {
@@ -34,12 +34,12 @@ impl Lock {
     /// # drop(worker); tenure.close().await }
     /// ```
     ///
-    /// A number is a lock of its own, called `KEY (slot NUMBER)`. It is given again only when that lock is free, so a holder
-    /// that died keeps its number until its term is over. Both are lost when one of them is.
+    /// A number is a lock of its own, called `KEY (slot NUMBER)`. It is reassigned only when that lock is free, so a dead holder
+    /// keeps its number until its term expires. If either the permits or the number is lost, the whole set is lost.
     ///
     /// Numbers are tried one after the other: the number 7 costs eight requests more than the permit alone.
     ///
-    /// What holds no permits is refused when acquiring, and so is a key with which the name of a number is too long.
+    /// Acquiring fails if this lock is not for permits, or if the key is too long once the number is appended.
     #[must_use]
     pub fn numbered(self) -> LockSet {
         let named = match self.mode() {
@@ -72,8 +72,8 @@ impl Lock {
         Ok(None)
     }
 
-    /// As [`try_slot`](Lock::try_slot), for as long as it takes, or up to `wait`. Who holds a permit finds a number,
-    /// unless the permit was that of a holder that died, whose number ends a little later.
+    /// Like [`try_slot`](Lock::try_slot), but waits, up to `wait` if given. A holder of a permit finds a free number, unless the
+    /// permit came from a dead holder whose number expires a little later.
     pub(crate) async fn slot(&self, wait: Option<Duration>) -> Result<Lease> {
         let taken = || {
             Error::new(ErrorKind::TimedOut, "a permit is free, but its number is not yet")
@@ -82,7 +82,7 @@ impl Lock {
         if wait.is_some_and(|wait| wait.is_zero()) {
             return self.try_slot().await?.ok_or_else(taken);
         }
-        // Only who has seen all numbers taken knows that they are.
+        // Report that all numbers are taken only after a complete pass has shown it.
         let seen = AtomicBool::new(false);
         let unseen = |wait: Duration| {
             let kind = if wait < SILENCE { ErrorKind::TimedOut } else { ErrorKind::Unavailable };
@@ -108,7 +108,7 @@ impl Lock {
     }
 }
 
-/// The number whose lock this is.
+/// The number in the key of a number's lock.
 pub(crate) fn number_in(key: &Key) -> Option<u32> {
     key.as_str().strip_suffix(AFTER)?.rsplit_once(BEFORE)?.1.parse().ok()
 }

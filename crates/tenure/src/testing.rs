@@ -27,7 +27,7 @@ use crate::engine::{
 };
 use crate::{Background, Error, ErrorKind, Key, Promises, Result, Tenure};
 
-/// A store in this process that runs on the test's runtime and by its clock, paused or not. Cheap to clone.
+/// An in-process store that runs on the test's runtime and uses its clock, paused or not. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Store(Arc<Shared>);
 
@@ -40,7 +40,7 @@ struct Shared {
 }
 
 impl Store {
-    /// An empty one.
+    /// Creates an empty store.
     ///
     /// # Panics
     /// Outside a tokio runtime.
@@ -51,7 +51,7 @@ impl Store {
         Store(Arc::new(Shared { memory, answers: true.into(), clients: 1.into(), doubts: Mutex::default() }))
     }
 
-    /// A new client, as another process would have it.
+    /// Creates a client that behaves like one in another process.
     ///
     /// # Panics
     /// Outside a tokio runtime.
@@ -62,24 +62,24 @@ impl Store {
         Tenure::with_background(Arc::new(engine), background)
     }
 
-    /// Switches it off, or on again. While it is off every request fails with `Unavailable`, and terms run on.
+    /// Switches the store off or on. While it is off, every request fails with `Unavailable`, and terms keep running.
     pub fn answers(&self, answers: bool) {
         self.0.answers.store(answers, Ordering::SeqCst);
     }
 
-    /// How many hold a key now.
+    /// The current number of holders of `key`.
     #[must_use]
     pub fn holders(&self, key: &str) -> usize {
         Key::new(key).map_or(0, |key| self.0.memory.peek(&key).0.len())
     }
 
-    /// Takes a key from its holders, as an operator or a failover would. They learn of it without time passing.
+    /// Removes all holders of a key, as an operator or a failover would. The holders are notified without the clock advancing.
     ///
     /// # Errors
-    /// `Invalid` if the key is not allowed.
+    /// `Invalid` for an invalid key.
     ///
     /// # Cancel safety
-    /// It waits for nothing.
+    /// This method never waits.
     pub async fn take_away(&self, key: &str) -> Result<()> {
         let key = Key::new(key)?;
         for owner in self.0.memory.peek(&key).0 {
@@ -93,7 +93,6 @@ impl Store {
     }
 }
 
-/// One client's way to the store.
 #[derive(Debug)]
 struct Connection {
     memory: Memory,

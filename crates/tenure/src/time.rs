@@ -19,7 +19,7 @@ const THROUGH_SLEEP: rustix::time::ClockId = rustix::time::ClockId::Monotonic;
 /// A point in time on the client's clock: `CLOCK_BOOTTIME` (on macOS `CLOCK_MONOTONIC`), which runs on while the machine is
 /// suspended, so that a lease does not outlive its term because a laptop slept.
 ///
-/// Comparable within one machine only. It is no wall-clock time and says nothing to another host.
+/// Moments are comparable within one machine only. They are not wall-clock times and mean nothing to another host.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Moment(u64);
 
@@ -32,19 +32,19 @@ impl Moment {
         Moment(u64::try_from(nanos).unwrap_or(0))
     }
 
-    /// The moment so many nanoseconds after the clock's beginning. For injected clocks.
+    /// The moment `nanos` nanoseconds after the clock's origin. For injected clocks.
     #[must_use]
     pub const fn from_nanos(nanos: u64) -> Moment {
         Moment(nanos)
     }
 
-    /// Nanoseconds since the clock's beginning.
+    /// Nanoseconds since the clock's origin.
     #[must_use]
     pub const fn as_nanos(self) -> u64 {
         self.0
     }
 
-    /// How long after `earlier` this is; zero if it is not after it.
+    /// The time from `earlier` to this moment; zero if `earlier` is later.
     #[must_use]
     pub fn since(self, earlier: Moment) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
@@ -73,7 +73,7 @@ impl Sub<Duration> for Moment {
     }
 }
 
-/// How long ago 1970 began, by the machine's wall clock.
+/// The time since the Unix epoch, by the machine's wall clock.
 pub(crate) fn since_1970() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
     let nanos = i128::from(time.tv_sec) * 1_000_000_000 + i128::from(time.tv_nsec);
@@ -83,19 +83,19 @@ pub(crate) fn since_1970() -> Duration {
 /// How far two clocks may drift apart over `term`: 2 % of it and 2 ms.
 ///
 /// Two per cent is the sum of both rates: a store's clock that is 1 % fast and a client's clock that
-/// is 1 % slow. One per cent would cover only one of them, and the client would believe too long.
+/// is 1 % slow. One per cent would cover only one of them, and the client would trust its lease for too long.
 #[must_use]
 pub fn drift(term: Duration) -> Duration {
     term / 50 + Duration::from_millis(2)
 }
 
-/// How often a queued place is refreshed: a third of the term, at most one second. Called `H`.
+/// How often a queue entry is refreshed: a third of the term, at most one second. Called `H`.
 #[must_use]
 pub fn refresh_interval(term: Duration) -> Duration {
     (term / 3).min(Duration::from_secs(1))
 }
 
-/// The term of a grant that was pushed to a waiter: `min(term, 3 H)`. A dead waiter costs no more.
+/// The term of a grant that is handed over to a waiter: `min(term, 3 H)`. A dead waiter blocks the key no longer than that.
 #[must_use]
 pub fn pushed_term(term: Duration) -> Duration {
     term.min(refresh_interval(term) * 3)
@@ -116,8 +116,8 @@ pub(crate) fn check_term(term: Duration, promises: &Promises) -> Result<Duration
     Ok(round_up_to_millis(term))
 }
 
-/// Reads a span as it stands in a URL, as the parameter `name`: `500ms`, `30s`, `5m`, `2h`, `7d`. It is
-/// not shown when it is refused: in a URL that is wrong it may be a part of a password.
+/// Parses the duration in the URL parameter `name`: `500ms`, `30s`, `5m`, `2h`, `7d`. The error omits the text, which in a
+/// malformed URL may be part of a password.
 pub(crate) fn read_span(name: &str, text: &str) -> Result<Duration> {
     let refuse = || {
         Error::new(ErrorKind::Invalid, format!("{name} in the URL is not a duration"))
@@ -147,7 +147,7 @@ pub(crate) fn read_longest_term(text: &str, shortest: Duration, longest: Duratio
     Ok(span.min(longest))
 }
 
-/// Whole days as such: nobody reads 2592000s.
+/// Formats whole days as days: 2592000s is unreadable.
 fn in_days(span: Duration) -> String {
     const DAY: u64 = 86_400;
     match (span.as_secs() / DAY, span == Duration::from_secs(span.as_secs() / DAY * DAY)) {

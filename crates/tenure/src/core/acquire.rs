@@ -1,4 +1,4 @@
-//! Acquiring a key from the engine: the claim, the place in the store's queue, and the undoing of what is unclear.
+//! Acquiring a key from the engine: claiming, waiting in the store's queue, and undoing claims with an unknown outcome.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,10 +16,10 @@ use crate::key::Owner;
 use crate::policy::{OUTAGE_PATIENCE, Probe};
 use crate::time::Moment;
 
-/// When a claim that waits is repeated after it failed.
+/// The pause before a waiter retries a failed claim.
 const AGAIN: Duration = Duration::from_millis(50);
 
-/// The longest pause until an engine that does not answer is asked again; the shortest is half of it.
+/// The longest pause between retries during an outage; the shortest is half of it.
 const PAUSE: Duration = Duration::from_millis(400);
 
 /// One acquisition for the tasks of a local queue.
@@ -27,31 +27,31 @@ pub(crate) struct Acquisition<'a> {
     pub(crate) core: &'a Arc<Core>,
     pub(crate) queue: &'a LocalQueue,
     pub(crate) settings: &'a Arc<Settings>,
-    /// Whether it waits where somebody is in the way.
+    /// Whether to wait if the key is held.
     pub(crate) join: bool,
 }
 
-/// How a try to enter ended.
+/// The outcome of an acquisition.
 pub(crate) enum Entered {
-    /// Held. `urgent`: by a short term that must be prolonged at once.
+    /// `urgent`: the first term is short, so the hold must be renewed at once.
     Held { hold: Arc<Hold>, urgent: bool },
-    /// Somebody is in the way, and we do not wait.
-    Busy(InTheWay),
-    /// Nobody here waits for it any more. Nothing was left behind.
+    /// The key is not free, and the caller does not wait.
+    Busy(Blocker),
+    /// No local task waits any more. Nothing is left in the store.
     Deserted,
 }
 
-/// What claiming as one owner came to.
+/// The outcome of claiming as one owner.
 enum Step {
     Done(Entered),
-    /// The place was lost, or what happened is unclear and undone: begin anew, as another owner.
+    /// The queue entry was lost, or an unknown outcome was undone: start again as another owner.
     Again,
-    /// The grant came later than its own term, and is given back: the process stood still, or the term is too short.
+    /// The grant arrived after its own term and is being released: the process paused, or the term is too short.
     Late,
 }
 
 impl Acquisition<'_> {
-    /// Enters, for as long as somebody waits here. Where the policy says so, they go on while the engine does not answer.
+    /// Tries to acquire for as long as a local task waits, also through an outage if the policy says so.
     pub(crate) async fn run(&self) -> Result<Entered> {
         match self.settings.waits_for_engine() {
             None => self.enter().await,
@@ -59,7 +59,7 @@ impl Acquisition<'_> {
         }
     }
 
-    /// While the engine does not answer, those who wait here go on for `limit`.
+    /// During an outage, the local waiters keep waiting for up to `limit`.
     async fn enter_patiently(&self, limit: Duration) -> Result<Entered> {
         let Acquisition { core, queue, .. } = self;
         let mut entering = pin!(self.enter());
@@ -69,7 +69,7 @@ impl Acquisition<'_> {
                 Err(error) if error.kind() == ErrorKind::Unavailable => error,
                 entered => return entered,
             },
-            never = queue.tell_the_impatient(core) => match never {},
+            never = queue.fail_overdue_waiters(core) => match never {},
         };
         let now = core.background.now();
         queue.meet_outage(&error, now + limit);
@@ -78,29 +78,29 @@ impl Acquisition<'_> {
             biased;
             () = queue.deserted() => {}
             () = core.background.sleep_until(again) => {}
-            never = queue.tell_the_impatient(core) => match never {},
+            never = queue.fail_overdue_waiters(core) => match never {},
         }
-        // The queue looks who is there, and begins anew.
+        // `serve` checks for remaining waiters and starts again.
         Ok(Entered::Deserted)
     }
 
-    /// Enters, as one owner after another where a place is lost, until it holds or nobody waits.
+    /// Claims, as a new owner after each lost queue entry, until the key is held or no task waits.
     async fn enter(&self) -> Result<Entered> {
         let (mut cut, mut late) = (false, false);
         let mut pause = Duration::ZERO;
-        // When the store last said that somebody is in the way.
+        // When the store last replied that the key is busy.
         let mut waits_since = None;
         loop {
             let began = self.now();
-            // Before everything else: what the policy refuses was never asked.
-            let probe = self.settings.gate.as_ref().map_or(Ok(None), |gate| gate.ask())?;
+            // The gate comes first: a claim that the policy refuses is never sent.
+            let probe = self.settings.gate.as_ref().map_or(Ok(None), |gate| gate.admit())?;
             match self.enter_as_one_owner(probe).await {
                 Ok(Step::Done(entered)) => return Ok(entered),
                 Ok(Step::Again | Step::Late) if self.queue.is_deserted() => return Ok(Entered::Deserted),
                 Ok(Step::Again) => {
                     late = false;
                     waits_since = Some(self.now());
-                    // Places that are lost as soon as they are taken must not become a busy loop.
+                    // Entries that are lost as soon as they are created must not cause a busy loop.
                     let hasty = self.now().since(began) < Duration::from_millis(20);
                     pause = if hasty {
                         (pause * 2).clamp(Duration::from_millis(1), Duration::from_millis(200))
@@ -109,27 +109,27 @@ impl Acquisition<'_> {
                     };
                     self.core.background.sleep_until(self.now() + pause).await;
                 }
-                // A process that was stopped is late once.
+                // A paused process explains one late grant, but not two in a row.
                 Ok(Step::Late) if late => return Err(too_late()),
                 Ok(Step::Late) => late = true,
-                // Without a place in the store, whoever waits outlasts what a place would.
+                // A waiter without a queue entry tolerates an outage as long as one with an entry does.
                 Err(error)
                     if error.kind() == ErrorKind::Unavailable
                         && waits_since.is_some_and(|since| self.now().since(since) < OUTAGE_PATIENCE) =>
                 {
-                    tracing::debug!(key = %self.queue.id.key, %error, "a waiting claim failed, asking again");
+                    tracing::debug!(key = %self.queue.id.key, %error, "a waiting claim failed, retrying");
                     if self.queue.is_deserted() {
                         return Ok(Entered::Deserted);
                     }
                     self.core.background.sleep_until(self.now() + AGAIN).await;
                 }
-                // A connection that was found cut says nothing about the store: ask once more, as another owner.
+                // A broken connection says nothing about the store: retry once, as another owner.
                 Err(error)
                     if error.kind() == ErrorKind::Unavailable
                         && !cut
                         && self.now().since(began) < REQUEST_LIMIT / 2 =>
                 {
-                    tracing::debug!(key = %self.queue.id.key, %error, "claim failed, asking once more");
+                    tracing::debug!(key = %self.queue.id.key, %error, "claim failed, retrying once");
                     cut = true;
                 }
                 Err(error) => {
@@ -147,12 +147,12 @@ impl Acquisition<'_> {
     async fn enter_as_one_owner(&self, probe: Option<Probe<'_>>) -> Result<Step> {
         let claim = self.claim(self.core.background.owner(), self.join);
         let sent = self.now();
-        self.queue.asks(sent);
+        self.queue.claim_sent(sent);
         let answer = self.core.engine.claim(&claim).await;
         if is_answer(&answer) {
-            self.queue.is_answered();
+            self.queue.claim_answered();
         }
-        // Whoever waits in a queue has found out.
+        // The probe ends here, so that a claim that goes on to wait in a queue does not occupy its slot.
         drop(probe);
         if let Some(gate) = self.settings.gate.as_ref().filter(|_| is_answer(&answer)) {
             gate.answered();
@@ -171,13 +171,13 @@ impl Acquisition<'_> {
             }
             Ok(Answer::Busy(busy)) if busy.ahead.is_some() => {
                 let ask_within = busy.ask_within;
-                let (place, wake) = Place::new(claim.stake(), sent, busy);
+                let (entry, wake) = QueueEntry::new(claim.stake(), sent, busy);
                 // Boxed, so that the future of a claim that need not wait stays small.
-                Box::pin(self.wait_in_queue(place, wake, ask_within)).await
+                Box::pin(self.wait_in_queue(entry, wake, ask_within)).await
             }
             Ok(Answer::Busy(busy)) if self.join => Box::pin(self.wait_outside(busy)).await,
             Ok(Answer::Busy(busy)) => {
-                Ok(Step::Done(Entered::Busy(InTheWay { holder: busy.holder, ahead: busy.ahead })))
+                Ok(Step::Done(Entered::Busy(Blocker { holder: busy.holder, ahead: busy.ahead })))
             }
             Err(error) => {
                 if error.may_have_taken_effect() {
@@ -208,9 +208,9 @@ impl Acquisition<'_> {
         Arc::new(Hold::new(stake.clone(), grant.raw, settings, background, since, grant.term))
     }
 
-    /// Waits where the engine keeps no queue: until the wake or the recheck, then begins anew.
+    /// Waits without a queue entry, until the wake or the recheck, then starts again.
     async fn wait_outside(&self, busy: Busy) -> Result<Step> {
-        self.queue.note_in_the_way(InTheWay { holder: busy.holder, ahead: None });
+        self.queue.set_blocker(Blocker { holder: busy.holder, ahead: None });
         let recheck = self.now() + busy.ask_within;
         tokio::select! {
             biased;
@@ -221,14 +221,14 @@ impl Acquisition<'_> {
         Ok(Step::Again)
     }
 
-    async fn wait_in_queue(&self, place: Place, mut wake: Wake, ask_within: Duration) -> Result<Step> {
-        let place = Arc::new(place);
-        let stake = place.stake.clone();
-        self.queue.note_in_the_way(place.in_the_way());
-        self.queue.set_place(Some(place.clone()));
-        // Forgotten also when this future ends with its runtime: nobody refreshes a place for no one.
+    async fn wait_in_queue(&self, entry: QueueEntry, mut wake: Wake, ask_within: Duration) -> Result<Step> {
+        let entry = Arc::new(entry);
+        let stake = entry.stake.clone();
+        self.queue.set_blocker(entry.blocker());
+        self.queue.set_entry(Some(entry.clone()));
+        // A guard, so that refreshes also stop if this future is dropped with its runtime.
         let refreshed =
-            Refreshed { core: self.core, ticket: self.core.renewer.refresh(place.clone(), ask_within) };
+            Refreshed { core: self.core, ticket: self.core.renewer.refresh(entry.clone(), ask_within) };
         let mut asleep = true;
         let step = loop {
             tokio::select! {
@@ -238,14 +238,14 @@ impl Acquisition<'_> {
                     break Ok(Step::Done(Entered::Deserted));
                 }
                 woken = &mut wake, if asleep => match woken {
-                    Woken::Granted(grant) => break self.pushed(&place, &grant).await,
+                    Woken::Granted(grant) => break self.handed_over(&entry, &grant).await,
                     Woken::Ask => {
                         asleep = false;
-                        place.want_wake();
+                        entry.want_wake();
                         self.core.renewer.poke(refreshed.ticket);
                     }
                 },
-                news = place.news() => match news {
+                news = entry.news() => match news {
                     News::Waiting(another) => {
                         wake = another;
                         asleep = true;
@@ -262,31 +262,31 @@ impl Acquisition<'_> {
             }
         };
         drop(refreshed);
-        self.queue.set_place(None);
+        self.queue.set_entry(None);
         step
     }
 
-    /// The key was handed to us. That happened after the last request that was answered *not yet*.
-    async fn pushed(&self, place: &Place, grant: &Grant) -> Result<Step> {
-        let since = place.not_yet();
-        let hold = self.hold(&place.stake, grant, since);
+    /// The key was handed over to this waiter, after the last request whose reply was *not yet*.
+    async fn handed_over(&self, entry: &QueueEntry, grant: &Grant) -> Result<Step> {
+        let since = entry.not_yet();
+        let hold = self.hold(&entry.stake, grant, since);
         if !hold.is_worth_having() {
-            // The message took longer than its term, counted from a moment that was before it: ask.
+            // Counted from that earlier request, the term is already used up: renew before using the hold.
             let sent = self.now();
-            let answer = self.core.engine.renew(std::slice::from_ref(&place.stake)).await.pop();
+            let answer = self.core.engine.renew(std::slice::from_ref(&entry.stake)).await.pop();
             if let Some(Renewed::Kept(granted)) = answer {
-                hold.prolong(sent, granted);
+                hold.extend_validity(sent, granted);
             }
-            // This answer may have taken longer than the term, too: a lease is valid when it is handed out.
+            // This reply may also have taken longer than the term, and a lease must be valid when it is handed out.
             if !hold.is_worth_having() {
-                undo(self.core, place.stake.clone(), sent);
+                undo(self.core, entry.stake.clone(), sent);
                 return Ok(Step::Again);
             }
         }
         Ok(Step::Done(Entered::Held { hold, urgent: true }))
     }
 
-    /// It is ours, but the message with the number was lost: claiming what we hold mints another.
+    /// The key is held, but the notification with its token was lost: claiming again as the holder mints another.
     async fn number(&self, stake: &Stake, held_since: Moment, granted: Duration) -> Result<Step> {
         let claim = self.claim(stake.owner, false);
         let sent = self.now();
@@ -300,19 +300,19 @@ impl Acquisition<'_> {
         }
         undo(self.core, stake.clone(), sent);
         match answer {
-            // The next claim finds out whether the store is there.
+            // The next claim finds out whether the store is reachable.
             Err(error) if error.kind() != ErrorKind::Unavailable => Err(error),
             _ => Ok(Step::Again),
         }
     }
 }
 
-/// Whether the engine is there: busy, and refusals with a reason, are answers.
+/// Whether the engine replied. Busy, and a refusal with a reason, are replies.
 fn is_answer(answer: &Result<Answer>) -> bool {
     answer.as_ref().err().is_none_or(|error| error.kind() != ErrorKind::Unavailable)
 }
 
-/// A place that the renewer refreshes as long as this lives.
+/// The renewer refreshes the queue entry until this guard is dropped.
 struct Refreshed<'a> {
     core: &'a Core,
     ticket: Ticket,
@@ -324,17 +324,16 @@ impl Drop for Refreshed<'_> {
     }
 }
 
-/// Leaves a queue, or gives back what was handed over meanwhile.
+/// Leaves the store's queue, or releases the key if it was handed over meanwhile.
 async fn leave(core: &Arc<Core>, stake: Stake) {
     if core.engine.release(&stake).await.is_err() {
         undo(core, stake, core.background.now());
     }
 }
 
-/// Undoes what may be there, in the background: until the store has answered, or a term is over and
-/// the store has let go by itself; and once more after the time limit of the claim, because a claim
-/// on another connection may have been overtaken (R3). A store that stood still finds such claims when it goes on: so that is counted
-/// from its answer, too.
+/// Undoes a possible claim in the background. Retries the release until the store replies, or until a term has passed and the
+/// entry has expired. Releases once more after the claim's time limit, because the release may have overtaken a claim on another
+/// connection (R3). A stalled store processes such claims only when it resumes, so the limit also counts from its reply.
 pub(crate) fn undo(core: &Arc<Core>, stake: Stake, sent: Moment) {
     let (engine, background) = (core.engine.clone(), core.background.clone());
     let again = sent + REQUEST_LIMIT * 2;
@@ -349,7 +348,7 @@ pub(crate) fn undo(core: &Arc<Core>, stake: Stake, sent: Moment) {
             background.sleep_until(background.now() + pause).await;
             pause = (pause * 2).min(Duration::from_secs(1));
         }
-        // Nobody has to wait for this one.
+        // Not counted as pending: closing does not wait for this release.
         let again = again.max(background.now() + REQUEST_LIMIT);
         background.requests().clone().spawn(async move {
             background.sleep_until(again).await;
@@ -363,86 +362,86 @@ fn too_late() -> Error {
         .advice("use a longer term, or look why the store answers so slowly")
 }
 
-/// What the renewer has found out about a place.
+/// What the renewer has learned about a queue entry.
 #[derive(Debug)]
 pub(crate) enum News {
-    /// It holds the key: the message that told of it was lost.
+    /// The entry holds the key: the notification was lost.
     Yours { sent: Moment, granted: Duration },
-    /// It still waits; here is another wake, which was asked for.
+    /// The entry still waits; this is the new wake that the acquisition requested.
     Waiting(Wake),
-    /// It is not in the queue any more.
+    /// The entry is no longer in the queue.
     Gone,
-    /// The engine has not answered for too long.
+    /// The engine has not replied for too long.
     Failed(Error),
 }
 
-/// Who is in the way, for people.
+/// What blocks a waiter, for messages.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct InTheWay {
+pub(crate) struct Blocker {
     pub(crate) holder: Option<String>,
     pub(crate) ahead: Option<usize>,
 }
 
-/// A place in the store's queue, as the renewer refreshes it and an acquisition waits on it.
+/// An entry in the store's queue. The renewer refreshes it, and an acquisition waits on it.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct QueueEntry {
     pub(crate) stake: Stake,
-    state: Mutex<PlaceState>,
-    told: Notify,
+    state: Mutex<EntryState>,
+    changed: Notify,
 }
 
 #[derive(Debug)]
-struct PlaceState {
-    /// When the last request that was answered *not yet* was sent: a grant that is pushed was made
-    /// after that, so its validity counts from there (R1).
+struct EntryState {
+    /// When the last request with the reply *not yet* was sent. A hand-over happened after that, so its validity counts from
+    /// there (R1).
     not_yet: Moment,
-    in_the_way: InTheWay,
-    /// Whether the wake that is waited on has ended.
+    blocker: Blocker,
+    /// Whether the current wake has fired and needs a replacement.
     wants_wake: bool,
     news: Option<News>,
 }
 
-impl Place {
-    /// The place that an answer speaks of, and the wake to wait on.
-    fn new(stake: Stake, sent: Moment, busy: Busy) -> (Place, Wake) {
-        let in_the_way = InTheWay { holder: busy.holder, ahead: busy.ahead };
-        let state = PlaceState { not_yet: sent, in_the_way, wants_wake: false, news: None };
-        (Place { stake, state: Mutex::new(state), told: Notify::new() }, busy.wake)
+impl QueueEntry {
+    /// The entry that a busy reply describes, and the wake to wait on.
+    fn new(stake: Stake, sent: Moment, busy: Busy) -> (QueueEntry, Wake) {
+        let blocker = Blocker { holder: busy.holder, ahead: busy.ahead };
+        let state = EntryState { not_yet: sent, blocker, wants_wake: false, news: None };
+        (QueueEntry { stake, state: Mutex::new(state), changed: Notify::new() }, busy.wake)
     }
 
-    fn lock(&self) -> MutexGuard<'_, PlaceState> {
+    fn lock(&self) -> MutexGuard<'_, EntryState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The renewer heard that it still waits.
+    /// Called by the renewer when a refresh finds the entry still waiting.
     pub(crate) fn still_waiting(&self, sent: Moment, busy: Busy) {
         let wants_wake = {
             let mut state = self.lock();
             state.not_yet = state.not_yet.max(sent);
-            state.in_the_way = InTheWay { holder: busy.holder, ahead: busy.ahead };
+            state.blocker = Blocker { holder: busy.holder, ahead: busy.ahead };
             std::mem::take(&mut state.wants_wake)
         };
         if wants_wake {
-            self.tell(News::Waiting(busy.wake));
+            self.notify(News::Waiting(busy.wake));
         }
     }
 
-    /// The wake has ended: the next answer's wake takes its place.
+    /// Requests the wake of the next reply, since the current one has fired.
     fn want_wake(&self) {
         self.lock().wants_wake = true;
     }
 
-    pub(crate) fn in_the_way(&self) -> InTheWay {
-        self.lock().in_the_way.clone()
+    pub(crate) fn blocker(&self) -> Blocker {
+        self.lock().blocker.clone()
     }
 
     fn not_yet(&self) -> Moment {
         self.lock().not_yet
     }
 
-    pub(crate) fn tell(&self, news: News) {
+    pub(crate) fn notify(&self, news: News) {
         self.lock().news = Some(news);
-        self.told.notify_one();
+        self.changed.notify_one();
     }
 
     async fn news(&self) -> News {
@@ -450,7 +449,7 @@ impl Place {
             if let Some(news) = self.lock().news.take() {
                 return news;
             }
-            self.told.notified().await;
+            self.changed.notified().await;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What is held: the renewer prolongs it, and leases refer to it.
+//! Holds: the renewer renews them, and leases refer to them.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,15 +18,15 @@ use crate::time::{Moment, drift};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum LossCause {
-    /// The store says that it is not ours: it expired there, or somebody removed it.
+    /// The store no longer has this holder: the hold expired there, or was removed.
     Taken,
-    /// It could not be renewed in time, or renewal was off; its validity is about to end.
+    /// The lease could not be renewed in time, or renewal was off. Its validity is about to end.
     Expired,
     /// The client was closed.
     Closed,
 }
 
-/// What a user asked of a lock. Turns pass only between equal settings.
+/// The user's settings for a lock. Turns pass only between equal settings.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) term: Duration,
@@ -37,13 +37,13 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// How long who waits goes on while the engine does not answer.
+    /// How long a waiter keeps trying during an outage.
     pub(crate) fn waits_for_engine(&self) -> Option<Duration> {
         self.gate.as_ref()?.policy.waits()
     }
 
-    /// Whether a grant for `granted` can serve these: the same wishes, and after the first turn only
-    /// where renewal gives each turn a full term.
+    /// Whether a grant made for `granted` can serve these settings. They must be equal, and turns after the first need renewal,
+    /// which gives each turn a full term.
     pub(crate) fn fit(&self, granted: &Settings, turns: u64) -> bool {
         let same =
             self.term == granted.term && self.renewal == granted.renewal && self.value == granted.value;
@@ -56,7 +56,7 @@ impl Settings {
 pub(crate) struct Hold {
     stake: Mutex<Stake>,
     pub(crate) raw: u64,
-    /// There is nothing at the store: it excludes nobody.
+    /// The store has no entry for this hold, so it excludes no other holder.
     pub(crate) degraded: bool,
     pub(crate) settings: Arc<Settings>,
     background: Background,
@@ -66,7 +66,7 @@ pub(crate) struct Hold {
 }
 
 impl Hold {
-    /// A hold whose validity counts from `since`, before the request it rests on was sent (R1).
+    /// A hold whose validity counts from `since`, just before the request that proves it was sent (R1).
     pub(crate) fn new(
         stake: Stake,
         raw: u64,
@@ -87,7 +87,7 @@ impl Hold {
         }
     }
 
-    /// What a task has that goes on without the lock, for so long at most.
+    /// The hold of a task that continues without the lock, for at most `limit`.
     pub(crate) fn degraded(
         stake: Stake,
         settings: Arc<Settings>,
@@ -98,7 +98,7 @@ impl Hold {
         Hold { degraded: true, ..Hold::new(stake, 0, settings, background, now, limit) }
     }
 
-    /// The same hold after it was converted: the store's number is another, its term runs on.
+    /// The same hold after a conversion: a new raw token, and the same validity.
     pub(crate) fn converted(&self, mode: Mode, raw: u64) -> Hold {
         let (settings, background) = (self.settings.clone(), self.background.clone());
         let stake = Stake { mode, ..self.stake() };
@@ -118,14 +118,14 @@ impl Hold {
         Moment::from_nanos(self.valid_until.load(Ordering::Acquire))
     }
 
-    /// A request sent at `sent` was answered: held for `granted` from then on at least. Validity
-    /// never shrinks, since no request of ours shortens a term at the store.
-    pub(crate) fn prolong(&self, sent: Moment, granted: Duration) {
+    /// Records that the request sent at `sent` was granted for at least `granted`. Validity never shrinks, since no request
+    /// shortens a term at the store.
+    pub(crate) fn extend_validity(&self, sent: Moment, granted: Duration) {
         self.valid_until.fetch_max(validity(sent, granted).as_nanos(), Ordering::AcqRel);
     }
 
-    /// When the holder is told, if nothing prolongs it before: a little before validity ends.
-    pub(crate) fn tell_at(&self) -> Moment {
+    /// When to notify the holder of expiry, unless the hold is renewed first: shortly before validity ends.
+    pub(crate) fn notify_at(&self) -> Moment {
         self.valid_until() - notice(self.settings.term)
     }
 
@@ -133,16 +133,16 @@ impl Hold {
         !self.degraded && self.loss().is_none() && self.background.now() < self.valid_until()
     }
 
-    /// Whether somebody can still make use of it: one that is told lost at once is none.
+    /// Whether the hold is still usable, and would not be reported lost at once.
     pub(crate) fn is_worth_having(&self) -> bool {
-        self.is_held() && self.background.now() < self.tell_at()
+        self.is_held() && self.background.now() < self.notify_at()
     }
 
     pub(crate) fn loss(&self) -> Option<LossCause> {
         self.loss.get().copied()
     }
 
-    /// Marks the loss and tells everybody who waits for it. True the first time.
+    /// Marks the loss and notifies all listeners. Returns true the first time.
     pub(crate) fn lose(&self, cause: LossCause) -> bool {
         let first = self.loss.set(cause).is_ok();
         if first && !self.degraded {
@@ -160,18 +160,17 @@ impl Hold {
         first
     }
 
-    /// Resolves when it is lost. Never, if it is given back before.
+    /// Resolves when the hold is lost; never, if it is released first.
     ///
-    /// The renewer tells in time, unless the process stands still: then whoever asks first may come before
-    /// the renewer, and finds out by the clock. What was told stays so: an answer that comes late does not
-    /// bring the lease back.
+    /// The renewer reports a loss in time, unless the process pauses. Then a caller may run before the renewer, and detects the
+    /// loss by the clock. A loss is final: a late reply does not restore the lease.
     pub(crate) async fn lost(&self) -> LossCause {
-        let told = self.lost.notified();
-        tokio::pin!(told);
-        // Listen first, then look, so that a loss in between is not missed.
-        told.as_mut().enable();
+        let notified = self.lost.notified();
+        tokio::pin!(notified);
+        // Register before checking, so that a loss in between is not missed.
+        notified.as_mut().enable();
         poll_fn(|cx| {
-            let _ = told.as_mut().poll(cx);
+            let _ = notified.as_mut().poll(cx);
             if self.background.now() >= self.valid_until() {
                 self.lose(LossCause::Expired);
             }
@@ -180,7 +179,7 @@ impl Hold {
         .await
     }
 
-    /// As [`lost`](Hold::lost), where no renewer tells of the end.
+    /// Like [`lost`](Hold::lost), for a hold that the renewer does not watch.
     pub(crate) async fn lost_without_renewer(&self) -> LossCause {
         let end = self.background.sleep_until(self.valid_until());
         tokio::select! {
@@ -195,7 +194,7 @@ fn validity(since: Moment, granted: Duration) -> Moment {
     since + granted.saturating_sub(drift(granted))
 }
 
-/// How long before the end of its validity a holder is told: 1 % of the term and 5 ms, at most 250 ms.
+/// How long before its validity ends a holder is notified: 1 % of the term plus 5 ms, at most 250 ms.
 fn notice(term: Duration) -> Duration {
     (term / 100 + Duration::from_millis(5)).min(Duration::from_millis(250))
 }
@@ -223,7 +222,7 @@ mod tests {
         let sent = background.now();
         tokio::time::sleep(Duration::from_millis(700)).await;
         assert_eq!(hold.lost().await, LossCause::Expired);
-        hold.prolong(sent, term);
+        hold.extend_validity(sent, term);
         assert!(!hold.is_held());
         assert_eq!(hold.loss(), Some(LossCause::Expired));
     }

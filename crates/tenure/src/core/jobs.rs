@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 
 use super::Core;
 
-/// One piece of work: claiming for a queue, or giving a hold back.
+/// One piece of work: claiming for a queue, or releasing a hold.
 pub(crate) type Job = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Jobs for the client's thread.
@@ -31,7 +31,7 @@ impl Work {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// No more jobs are taken in; those that nobody has begun yet.
+    /// Stops accepting jobs, and returns those that have not started.
     pub(crate) fn close(&self) -> Vec<Job> {
         let mut queue = self.lock();
         queue.closed = true;
@@ -39,7 +39,7 @@ impl Work {
         std::mem::take(&mut queue.jobs)
     }
 
-    /// Takes what has arrived; false when closed.
+    /// Takes the new jobs; false when closed.
     fn take(&self, jobs: &mut Vec<Job>) -> bool {
         let mut queue = self.lock();
         std::mem::swap(&mut queue.jobs, jobs);
@@ -47,9 +47,9 @@ impl Work {
     }
 }
 
-/// Works on all jobs that arrive, side by side, until the client ends.
+/// Runs all jobs concurrently, until the client ends.
 pub(crate) fn dispatch(core: Arc<Core>) -> impl Future<Output = ()> + Send {
-    // From now on, not from the first poll: the runtime may end before that.
+    // Created before the first poll, since the runtime may shut down before that.
     let end = EndOfDispatch(core.clone());
     async move {
         let _end = end;
@@ -64,13 +64,13 @@ pub(crate) fn dispatch(core: Arc<Core>) -> impl Future<Output = ()> + Send {
                 () = arrived => {}
             }
         }
-        // Nobody is left to wait for it; where the runtime goes on, so does what was begun (R3).
+        // The client is gone, but started jobs still complete if the runtime keeps running (R3).
         running.extend(jobs.drain(..).map(|job| AssertUnwindSafe(job).catch_unwind()));
         finish_all(&mut running).await;
     }
 }
 
-/// Polls what runs until nothing does. One job's panic does not end the others.
+/// Polls the jobs until all have ended. One job's panic does not end the others.
 async fn finish_all(running: &mut FuturesUnordered<impl Future<Output = std::thread::Result<()>>>) {
     while let Some(ended) = running.next().await {
         if ended.is_err() {
@@ -91,8 +91,8 @@ impl Drop for EndOfDispatch {
 }
 
 impl Core {
-    /// Passes a job on to the client's thread. If the runtime that worked there has ended, the renewer's thread takes it: the
-    /// renewer at least must learn what is not held any more.
+    /// Moves a job to the client's thread. If that runtime has shut down, the job runs on the renewer's thread: at least the
+    /// renewer must learn which holds have ended.
     pub(crate) fn hand_over(&self, job: Job) {
         let mut queue = self.work.lock();
         if queue.closed {

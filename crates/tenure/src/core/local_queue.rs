@@ -16,7 +16,7 @@ use futures_util::FutureExt as _;
 use tokio::sync::{Notify, oneshot};
 
 use super::Core;
-use super::acquire::{self, Acquisition, Entered, InTheWay, Place};
+use super::acquire::{self, Acquisition, Blocker, Entered, QueueEntry};
 use super::held::{Hold, LossCause, Settings};
 use super::jobs::Job;
 use super::renewer::{self, Ticket};
@@ -26,7 +26,7 @@ use crate::key::{Key, Token};
 use crate::policy::Gate;
 use crate::time::Moment;
 
-/// The most turns of one grant, so that other processes come to their turn.
+/// The most turns of one grant, so that other processes are not starved.
 const MAX_TURNS: u64 = 1000;
 /// No turn begins later than this after the grant.
 const MAX_TURN_TIME: Duration = Duration::from_millis(50);
@@ -35,8 +35,8 @@ const SILENCE: Duration = Duration::from_millis(100);
 /// The most tasks of one client that wait for one key in one mode.
 const MAX_WAITING: usize = 100_000;
 
-/// What a queue is for. The number is 0 where all of a client that want the same wait together, or that of the gate
-/// before them.
+/// Identifies a local queue. `number` is 0 for the queue that a client's tasks share, the gate's number under a policy, and
+/// unique for a single-task queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct QueueId {
     pub(crate) key: Key,
@@ -48,7 +48,7 @@ pub(crate) struct QueueId {
 #[derive(Default)]
 pub(super) struct LocalQueues {
     by_id: Mutex<HashMap<QueueId, Weak<LocalQueue>>>,
-    /// How many were made for one task alone.
+    /// The number of single-task queues created so far.
     alone: AtomicU64,
 }
 
@@ -59,12 +59,12 @@ impl LocalQueues {
 }
 
 impl Core {
-    /// The queue of a key, for all behind the same gate who take turns on one hold.
+    /// The shared queue of a key, for tasks with the same gate that take turns on one hold.
     pub(crate) fn queue(self: &Arc<Self>, key: &Key, mode: Mode, gate: Option<&Gate>) -> Arc<LocalQueue> {
         self.queue_of(QueueId { key: key.clone(), mode, number: gate.map_or(0, |gate| gate.number) })
     }
 
-    /// A new queue, for one who needs a hold of its own.
+    /// A new queue, for a task that needs a hold of its own.
     pub(crate) fn queue_alone(self: &Arc<Self>, key: &Key, mode: Mode) -> Arc<LocalQueue> {
         let number = self.queues.alone.fetch_add(1, Ordering::Relaxed) + 1;
         self.queue_of(QueueId { key: key.clone(), mode, number })
@@ -80,7 +80,7 @@ impl Core {
         queue
     }
 
-    /// Whether this client itself holds a key, in whatever mode. It looks at all queues.
+    /// Whether this client holds a key, in any mode. Scans all queues.
     fn holds(&self, key: &Key) -> bool {
         let queues = self.queues.lock();
         let of_key = queues.iter().filter(|(id, _)| id.key == *key);
@@ -89,7 +89,7 @@ impl Core {
         of_key.iter().any(|queue| queue.is_held())
     }
 
-    /// Forgets a queue that has ended, unless there is another for the same.
+    /// Removes a dropped queue, unless a new one has taken its id.
     fn forget_queue(&self, id: &QueueId) {
         let mut queues = self.queues.lock();
         if queues.get(id).is_some_and(|queue| queue.strong_count() == 0) {
@@ -101,7 +101,7 @@ impl Core {
 pub(crate) struct LocalQueue {
     pub(crate) id: QueueId,
     core: Weak<Core>,
-    desk: Desk,
+    slot: JobSlot,
     state: Mutex<State>,
     left: Notify,
 }
@@ -111,27 +111,27 @@ struct State {
     phase: Phase,
     waiting: VecDeque<Waiter>,
     last_number: u64,
-    in_the_way: InTheWay,
-    place: Option<Arc<Place>>,
-    /// What the engine's silence came to, while it lasts and somebody goes on waiting.
+    blocker: Blocker,
+    entry: Option<Arc<QueueEntry>>,
+    /// The error of the current outage, while tasks keep waiting through it.
     outage: Option<Error>,
-    /// When the claim was sent to which the engine has not answered yet.
-    asked: Option<Moment>,
+    /// When the oldest claim without a reply was sent.
+    sent_at: Option<Moment>,
 }
 
 #[derive(Default)]
 enum Phase {
-    /// Nobody wants it.
+    /// No task wants the key.
     #[default]
     Idle,
-    /// A task claims or releases.
+    /// A job is claiming or releasing.
     Working,
     Held(Held),
-    /// One task goes on without the lock.
+    /// One task runs with a degraded lease.
     Without(Arc<Hold>),
 }
 
-/// A hold, with what counts its turns.
+/// A hold and the count of its turns.
 #[derive(Clone)]
 struct Held {
     hold: Arc<Hold>,
@@ -144,12 +144,11 @@ struct Waiter {
     number: u64,
     settings: Arc<Settings>,
     joins: bool,
-    /// When it waits no longer for an engine that does not answer.
+    /// When this waiter gives up during an outage.
     gives_up: Option<Moment>,
     reply: oneshot::Sender<Reply>,
 }
 
-/// What a waiting task is told.
 pub(crate) type Reply = Result<Option<Turn>>;
 
 /// A task that waits in a queue; leaves it when dropped.
@@ -160,29 +159,28 @@ pub(crate) struct Waiting {
 }
 
 impl Waiting {
-    /// Waits for its turn.
     pub(crate) async fn turn(&mut self) -> Reply {
         self.worker.until(&mut self.reply).await.unwrap_or_else(|| Err(closed()))
     }
 
-    /// What it comes to where it is not granted `within` a time.
-    pub(crate) fn in_vain(&self, within: Duration) -> Error {
+    /// The error for a wait that ended after `within` without a grant.
+    pub(crate) fn timeout_error(&self, within: Duration) -> Error {
         let state = self.worker.queue.lock();
         let now = self.worker.core.background.now();
-        if state.asked.is_some_and(|asked| now.since(asked) >= SILENCE) {
+        if state.sent_at.is_some_and(|sent_at| now.since(sent_at) >= SILENCE) {
             let what = format!("the engine did not answer within {within:?}");
             return Error::new(ErrorKind::Unavailable, what).advice("see whether the server runs");
         }
-        let (in_the_way, outage) = (state.in_the_way(), state.outage.clone());
+        let (blocker, outage) = (state.blocker(), state.outage.clone());
         drop(state);
         let mut what = format!("not granted within {within:?}");
-        if self.worker.queue.is_held_here(in_the_way.holder.as_deref()) {
+        if self.worker.queue.is_held_here(blocker.holder.as_deref()) {
             what.push_str("; held by this client");
-        } else if let Some(holder) = &in_the_way.holder {
+        } else if let Some(holder) = &blocker.holder {
             what.push_str("; held by ");
             what.push_str(holder);
         }
-        if let Some(ahead) = in_the_way.ahead.filter(|ahead| *ahead > 0) {
+        if let Some(ahead) = blocker.ahead.filter(|ahead| *ahead > 0) {
             what.push_str(&format!("; {ahead} waited before us"));
         }
         let late = Error::new(ErrorKind::TimedOut, what);
@@ -195,7 +193,7 @@ impl Waiting {
 
 impl Drop for Waiting {
     fn drop(&mut self) {
-        // Before the worker passes its work on: that finds out then that nobody waits.
+        // Before the worker hands its job over, so that the job sees that this task has left.
         self.worker.queue.abandon(self.number);
     }
 }
@@ -203,14 +201,14 @@ impl Drop for Waiting {
 impl LocalQueue {
     fn new(core: &Arc<Core>, id: QueueId) -> LocalQueue {
         let (state, left) = (Mutex::default(), Notify::new());
-        LocalQueue { id, core: Arc::downgrade(core), desk: Desk::default(), state, left }
+        LocalQueue { id, core: Arc::downgrade(core), slot: JobSlot::default(), state, left }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gets into the queue. `None`: it is not free at once, and the caller does not wait.
+    /// Joins the queue. `None`: the queue is busy, and the caller does not wait.
     pub(crate) fn join(
         self: &Arc<Self>,
         core: &Arc<Core>,
@@ -219,7 +217,7 @@ impl LocalQueue {
     ) -> Result<Option<Waiting>> {
         let (reply, answer) = oneshot::channel();
         let mut state = self.lock();
-        // Looked at under the lock that closing takes: nobody joins behind its back.
+        // Checked under the lock that `close` takes, so that no task joins a closed queue.
         if core.is_closed() {
             return Err(closed());
         }
@@ -239,27 +237,27 @@ impl LocalQueue {
         }
         drop(state);
         match begin {
-            true => self.desk.lay(job(core, serve(core.clone(), self.clone()))),
-            // Now there are two who depend on it.
-            false => self.desk.clear_if_left_alone(core),
+            true => self.slot.put(job(core, serve(core.clone(), self.clone()))),
+            // Now more than one task depends on the job.
+            false => self.slot.clear_unless_polled(core),
         }
         let worker = Worker { core: core.clone(), queue: self.clone(), own: begin, waiters: 1 };
         Ok(Some(Waiting { number, reply: answer, worker }))
     }
 
-    /// Whether its job is nothing for a task of the user: it waits for others, or others wait for it.
-    fn is_patient(&self, waiters: usize) -> bool {
+    /// Whether the job must move to the client's thread: it waits in the store's queue, or other tasks depend on it.
+    fn must_hand_over(&self, waiters: usize) -> bool {
         let state = self.lock();
-        state.waiting.len() > waiters || state.place.is_some()
+        state.waiting.len() > waiters || state.entry.is_some()
     }
 
     pub(crate) fn is_held(&self) -> bool {
         matches!(self.lock().phase, Phase::Held(_))
     }
 
-    /// Whether this client itself is in the way, as `holder` may say.
+    /// Whether this client itself is the blocker. `holder` is the holder that the store named.
     fn is_held_here(&self, holder: Option<&str>) -> bool {
-        // All queues are looked at only if it may well be so.
+        // Scan all queues only if the holder may be this process.
         let us = format!("{}@", std::process::id());
         self.is_held()
             || holder.is_none_or(|holder| holder.starts_with(&us))
@@ -268,7 +266,7 @@ impl LocalQueue {
 
     fn abandon(&self, number: u64) {
         let mut state = self.lock();
-        // Numbers grow towards the end.
+        // Waiters are sorted by number.
         if let Ok(index) = state.waiting.binary_search_by_key(&number, |waiter| waiter.number) {
             state.waiting.remove(index);
             if state.waiting.is_empty() {
@@ -289,29 +287,29 @@ impl LocalQueue {
         }
     }
 
-    pub(crate) fn note_in_the_way(&self, in_the_way: InTheWay) {
-        self.lock().in_the_way = in_the_way;
+    pub(crate) fn set_blocker(&self, blocker: Blocker) {
+        self.lock().blocker = blocker;
     }
 
-    /// A claim is sent; the first of those that are not answered counts.
-    pub(crate) fn asks(&self, now: Moment) {
-        self.lock().asked.get_or_insert(now);
+    /// Records that a claim is sent. The oldest claim without a reply counts.
+    pub(crate) fn claim_sent(&self, now: Moment) {
+        self.lock().sent_at.get_or_insert(now);
     }
 
-    pub(crate) fn is_answered(&self) {
-        self.lock().asked = None;
+    pub(crate) fn claim_answered(&self) {
+        self.lock().sent_at = None;
     }
 
-    pub(crate) fn set_place(&self, place: Option<Arc<Place>>) {
-        self.lock().place = place;
+    pub(crate) fn set_entry(&self, entry: Option<Arc<QueueEntry>>) {
+        self.lock().entry = entry;
     }
 
     /// How many others wait for the key at the store before this queue, if that is known.
     pub(crate) fn ahead(&self) -> Option<usize> {
-        self.lock().in_the_way().ahead
+        self.lock().blocker().ahead
     }
 
-    /// The settings to claim with and whether to queue, or `None` if nobody waits any more.
+    /// The settings to claim with and whether to queue, or `None` if no task waits any more.
     fn next(&self) -> Option<(Arc<Settings>, bool)> {
         let mut state = self.lock();
         state.waiting.retain(|waiter| !waiter.reply.is_closed());
@@ -322,7 +320,7 @@ impl LocalQueue {
         first
     }
 
-    /// Gives a fresh hold to the first task that can use it; if there is none, gives it back.
+    /// Gives a new hold to the first waiting task. Returns the hold if no task can use it.
     fn hand_out(self: &Arc<Self>, core: &Arc<Core>, hold: Arc<Hold>, urgent: bool) -> Option<Arc<Hold>> {
         let ticket = {
             let (queue, client, lost) = (self.clone(), core.clone(), hold.clone());
@@ -334,12 +332,12 @@ impl LocalQueue {
             core.renewer.keep(hold.clone(), urgent, on_loss)
         };
         let mut state = self.lock();
-        // Should the renewer have told of a loss already, it found no one here to tell.
+        // If the renewer has already reported a loss, `hold_lost` did not find the hold here.
         let usable = hold.loss().is_none();
         let since = core.background.now();
         let held = Held { hold: hold.clone(), ticket, since, turns: 0 };
         if usable && state.give_turn(core, self, &held) {
-            state.in_the_way = InTheWay::default();
+            state.blocker = Blocker::default();
             state.phase = Phase::Held(Held { turns: 1, ..held });
             return None;
         }
@@ -348,16 +346,15 @@ impl LocalQueue {
         Some(hold)
     }
 
-    /// The renewer tells that a hold is lost: whoever waits here claims anew, and need not wait until
-    /// the one who lost it notices.
+    /// Handles a lost hold: the waiting tasks claim again, without waiting for the holder to notice its loss.
     pub(crate) fn hold_lost(self: &Arc<Self>, core: &Arc<Core>, hold: &Arc<Hold>) {
         if self.go_on_without(core, hold) {
-            // Something of it may still be there at the store.
+            // The store may still have the entry.
             acquire::undo(core, hold.stake(), core.background.now());
         }
     }
 
-    /// Lets a hold go, if it is here. Whoever waits claims anew.
+    /// Detaches `hold` if it is this queue's current hold. The waiting tasks claim again.
     pub(crate) fn go_on_without(self: &Arc<Self>, core: &Arc<Core>, hold: &Arc<Hold>) -> bool {
         let mut state = self.lock();
         if !matches!(&state.phase, Phase::Held(held) if Arc::ptr_eq(&held.hold, hold)) {
@@ -370,8 +367,8 @@ impl LocalQueue {
         true
     }
 
-    /// A turn ends: the next task's turn begins, or the hold is given back to the store, which is a job
-    /// to be carried out. What that came to is sent to `result`.
+    /// Ends a turn. Either the next task's turn begins, or this returns a job that releases the hold. The outcome is sent to
+    /// `result`.
     pub(crate) fn end_turn(
         self: &Arc<Self>,
         core: &Arc<Core>,
@@ -381,7 +378,7 @@ impl LocalQueue {
         let mut state = self.lock();
         let held = match &state.phase {
             Phase::Held(held) if Arc::ptr_eq(&held.hold, hold) => held.clone(),
-            // Lost, and told so; the queue went on without it.
+            // The hold was lost, and the queue has already detached it.
             _ => {
                 let _ = result.send(Ok(Released::WasLost));
                 return None;
@@ -395,14 +392,14 @@ impl LocalQueue {
         state.phase = Phase::Working;
         drop(state);
         let release = core.releases.begin(core, self);
-        Some(job(core, give_back(core.clone(), self.clone(), held, release, result)))
+        Some(job(core, release_and_serve(core.clone(), self.clone(), held, release, result)))
     }
 
-    /// Takes in a hold that went on from another queue, for one task.
+    /// Takes over a hold from another queue, for one task.
     pub(crate) fn adopt(self: &Arc<Self>, core: &Arc<Core>, hold: Arc<Hold>) -> Option<Turn> {
         let (reply, mut answer) = oneshot::channel();
         let settings = hold.settings.clone();
-        // The renewal that was due for it there may have been missed.
+        // A renewal that was due in the old queue may have been missed.
         let urgent = settings.renewal;
         {
             let mut state = self.lock();
@@ -425,7 +422,7 @@ impl LocalQueue {
         }
     }
 
-    /// Tells every waiting task the same, and hands over the hold, if there is one.
+    /// Fails every waiting task with `Closed`, and returns the hold, if there is one.
     pub(crate) fn close(&self, core: &Core) -> Option<Arc<Hold>> {
         let state = self.lock();
         let held = match &state.phase {
@@ -435,12 +432,12 @@ impl LocalQueue {
         };
         self.dismiss(state, |_| true, || Err(closed()));
         self.left.notify_one();
-        // Whoever works on it may not be polled any more.
-        self.desk.clear(core);
+        // The task that owns the job may never be polled again.
+        self.slot.clear(core);
         held
     }
 
-    /// The engine does not answer: who only tries is told so, the others give up at `end`, or when they said before.
+    /// Records an outage. Single tries fail now; other waiters give up at `end`, unless they already have a deadline.
     pub(crate) fn meet_outage(&self, error: &Error, end: Moment) {
         let mut state = self.lock();
         state.outage = Some(error.clone());
@@ -448,10 +445,10 @@ impl LocalQueue {
             waiter.gives_up.get_or_insert(if waiter.joins { end } else { Moment::default() });
         }
         drop(state);
-        self.tell_those_until(Moment::default());
+        self.fail_waiters_due_by(Moment::default());
     }
 
-    /// The engine answers: the next outage is another one.
+    /// Clears the deadlines, so that the next outage is timed separately.
     pub(crate) fn end_outage(&self) {
         let mut state = self.lock();
         if state.outage.take().is_some() {
@@ -461,22 +458,22 @@ impl LocalQueue {
         }
     }
 
-    /// Tells each one whose patience ends that it does.
-    pub(crate) async fn tell_the_impatient(&self, core: &Core) -> Infallible {
+    /// Fails each waiter when its outage deadline passes.
+    pub(crate) async fn fail_overdue_waiters(&self, core: &Core) -> Infallible {
         loop {
             let next = {
                 let state = self.lock();
                 let ends = state.waiting.iter().filter_map(|waiter| waiter.gives_up);
                 state.outage.as_ref().and(ends.min())
             };
-            // Whoever comes now has the next failure before it.
+            // A waiter that joins now gets its deadline with the next failure.
             let Some(next) = next else { return std::future::pending().await };
             core.background.sleep_until(next).await;
-            self.tell_those_until(core.background.now());
+            self.fail_waiters_due_by(core.background.now());
         }
     }
 
-    fn tell_those_until(&self, now: Moment) {
+    fn fail_waiters_due_by(&self, now: Moment) {
         let state = self.lock();
         let Some(error) = state.outage.clone() else { return };
         let is_over = |waiter: &Waiter| waiter.gives_up.is_some_and(|end| end <= now);
@@ -484,7 +481,7 @@ impl LocalQueue {
         self.left.notify_one();
     }
 
-    /// A turn without a hold, on a queue that nobody else uses. Nothing is asked, then or at its end.
+    /// A degraded turn, on a single-task queue. No request is sent, now or at its end.
     pub(crate) fn go_without(
         self: &Arc<Self>,
         core: &Arc<Core>,
@@ -500,7 +497,7 @@ impl LocalQueue {
         };
         let hold = Arc::new(Hold::degraded(stake, settings.clone(), core.background.clone(), limit));
         let mut state = self.lock();
-        // Looked at under the lock that closing takes.
+        // Checked under the lock that `close` takes.
         if core.is_closed() {
             return None;
         }
@@ -509,9 +506,9 @@ impl LocalQueue {
         Some(Turn::new(core, self, &hold, Token::DEGRADED))
     }
 
-    fn answer_tries(&self, in_the_way: InTheWay) {
+    fn answer_tries(&self, blocker: Blocker) {
         let mut state = self.lock();
-        state.in_the_way = in_the_way;
+        state.blocker = blocker;
         self.dismiss(state, |waiter| !waiter.joins, || Ok(None));
     }
 
@@ -519,25 +516,25 @@ impl LocalQueue {
         self.dismiss(self.lock(), |_| true, || Err(error.clone()));
     }
 
-    /// Lets some of those who wait go. They are told when the lock is free again.
+    /// Removes the matching waiters, and replies to them after unlocking the state.
     fn dismiss(
         &self,
         mut state: MutexGuard<'_, State>,
-        whom: impl Fn(&Waiter) -> bool,
+        matches: impl Fn(&Waiter) -> bool,
         reply: impl Fn() -> Reply,
     ) {
-        let (told, others): (VecDeque<_>, VecDeque<_>) = state.waiting.drain(..).partition(whom);
+        let (dismissed, others): (VecDeque<_>, VecDeque<_>) = state.waiting.drain(..).partition(matches);
         state.waiting = others;
         drop(state);
-        for waiter in told {
+        for waiter in dismissed {
             let _ = waiter.reply.send(reply());
         }
     }
 }
 
 impl State {
-    fn in_the_way(&self) -> InTheWay {
-        self.place.as_ref().map_or_else(|| self.in_the_way.clone(), |place| place.in_the_way())
+    fn blocker(&self) -> Blocker {
+        self.entry.as_ref().map_or_else(|| self.blocker.clone(), |entry| entry.blocker())
     }
 
     /// Gives the next turn of a hold to the first waiting task, if its settings are the hold's.
@@ -549,7 +546,7 @@ impl State {
             let turn = Turn::new(core, queue, &held.hold, token);
             match waiter.reply.send(Ok(Some(turn))) {
                 Ok(()) => return true,
-                // It went away: the turn never began. Its end would lock this queue again.
+                // The task is gone, so the turn never began. Dropping it armed would lock this queue again.
                 Err(Ok(Some(turn))) => turn.disarm(),
                 Err(_) => {}
             }
@@ -568,7 +565,7 @@ impl Held {
     }
 }
 
-/// Makes a job. It is owed until it has ended: closing and the last handle wait for it.
+/// Creates a job that counts as pending until it ends: closing and the last handle wait for it.
 fn job(core: &Core, work: impl Future<Output = ()> + Send + 'static) -> Job {
     let owed = core.background.owe();
     Box::pin(async move {
@@ -577,56 +574,56 @@ fn job(core: &Core, work: impl Future<Output = ()> + Send + 'static) -> Job {
     })
 }
 
-/// Where a queue's job lies while a task of the user carries it out.
+/// Holds a queue's job while a task of the user polls it.
 #[derive(Default)]
-struct Desk(Mutex<Option<Job>>);
+struct JobSlot(Mutex<Option<Job>>);
 
-impl Desk {
-    fn lay(&self, job: Job) {
+impl JobSlot {
+    fn put(&self, job: Job) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(job);
     }
 
-    /// Passes the job on to the client's thread, if one lies here.
+    /// Moves the job, if there is one, to the client's thread.
     fn clear(&self, core: &Core) {
         let job = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
         job.into_iter().for_each(|job| core.hand_over(job));
     }
 
-    /// The same, unless it is being polled at this moment: then its poller passes it on.
-    fn clear_if_left_alone(&self, core: &Core) {
+    /// The same, unless the job is being polled right now: then its poller moves it.
+    fn clear_unless_polled(&self, core: &Core) {
         let job = match self.0.try_lock() {
-            Ok(mut desk) => desk.take(),
+            Ok(mut slot) => slot.take(),
             Err(TryLockError::Poisoned(broken)) => broken.into_inner().take(),
             Err(TryLockError::WouldBlock) => None,
         };
         job.into_iter().for_each(|job| core.hand_over(job));
     }
 
-    /// Polls the job. Ready when it is not ours any more: it has ended, or was passed on.
+    /// Polls the job. Ready when the job has ended or has moved to the client's thread.
     fn poll(&self, core: &Core, queue: &LocalQueue, waiters: usize, cx: &mut Context<'_>) -> Poll<()> {
-        let mut desk = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(job) = desk.as_mut() else { return Poll::Ready(()) };
-        // Timers and tasks that it makes belong to the client's runtime, where it may end up.
+        let mut slot = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(job) = slot.as_mut() else { return Poll::Ready(()) };
+        // The job's timers and tasks must belong to the client's runtime, where the job may move.
         let _runtime = core.background.requests().enter();
         if job.as_mut().poll(cx).is_ready() {
-            *desk = None;
+            *slot = None;
             return Poll::Ready(());
         }
-        if queue.is_patient(waiters) {
-            desk.take().into_iter().for_each(|job| core.hand_over(job));
+        if queue.must_hand_over(waiters) {
+            slot.take().into_iter().for_each(|job| core.hand_over(job));
             return Poll::Ready(());
         }
         Poll::Pending
     }
 }
 
-/// A task that waits for an answer, and carries out the work for it if that is its own.
+/// A task that waits for a reply, and polls the queue's job if it started that job.
 struct Worker {
     core: Arc<Core>,
     queue: Arc<LocalQueue>,
-    /// Whether the job on the queue's desk was laid there by this one.
+    /// Whether this task put the job in the queue's slot.
     own: bool,
-    /// How many wait in the queue on behalf of this one.
+    /// How many of the queue's waiters are this task: 1 when acquiring, 0 when releasing.
     waiters: usize,
 }
 
@@ -636,7 +633,7 @@ impl Worker {
             if let Poll::Ready(answer) = answer.poll_unpin(cx) {
                 return Poll::Ready(answer.ok());
             }
-            if !self.own || self.queue.desk.poll(&self.core, &self.queue, self.waiters, cx).is_pending() {
+            if !self.own || self.queue.slot.poll(&self.core, &self.queue, self.waiters, cx).is_pending() {
                 return Poll::Pending;
             }
             self.own = false;
@@ -649,12 +646,12 @@ impl Worker {
 impl Drop for Worker {
     fn drop(&mut self) {
         if self.own {
-            self.queue.desk.clear(&self.core);
+            self.queue.slot.clear(&self.core);
         }
     }
 }
 
-/// Works for a queue until it holds the key or nobody waits: the one task that claims for it.
+/// The only job that claims for a queue. Runs until the key is held or no task waits.
 async fn serve(core: Arc<Core>, queue: Arc<LocalQueue>) {
     while let Some((settings, join)) = queue.next() {
         let acquisition = Acquisition { core: &core, queue: &queue, settings: &settings, join };
@@ -665,19 +662,19 @@ async fn serve(core: Arc<Core>, queue: Arc<LocalQueue>) {
                     let _ = release(&core, &unwanted).await;
                 }
             },
-            Ok(Entered::Busy(in_the_way)) => queue.answer_tries(in_the_way),
+            Ok(Entered::Busy(blocker)) => queue.answer_tries(blocker),
             Ok(Entered::Deserted) => {}
             Err(error) => queue.fail_all(&error),
         }
     }
 }
 
-/// Releases a hold; asks once more if the answer was lost, and goes on in the background if that is, too.
+/// Releases a hold. Retries once if the reply was lost, and after that in the background.
 async fn release(core: &Arc<Core>, hold: &Arc<Hold>) -> Result<Released> {
     let stake = hold.stake();
     let began = core.background.now();
     match core.engine.release(&stake).await {
-        // A connection that was found cut, not a store that does not answer.
+        // A broken connection, not a silent store.
         Err(error)
             if error.kind() == ErrorKind::Unavailable
                 && hold.is_held()
@@ -689,7 +686,7 @@ async fn release(core: &Arc<Core>, hold: &Arc<Hold>) -> Result<Released> {
         done => return done,
     }
     match core.engine.release(&stake).await {
-        // Nobody else can have taken it from a valid lease: it was the first try that released it.
+        // No other client can have taken a valid lease, so the first try released it.
         Ok(Released::WasLost) if hold.is_held() => Ok(Released::Released),
         Err(error) => {
             acquire::undo(core, stake, core.background.now());
@@ -699,8 +696,8 @@ async fn release(core: &Arc<Core>, hold: &Arc<Hold>) -> Result<Released> {
     }
 }
 
-/// Gives a hold back, tells what that came to, and goes on serving the queue.
-async fn give_back(
+/// Releases a hold, sends the outcome, and then serves the remaining waiters.
+async fn release_and_serve(
     core: Arc<Core>,
     queue: Arc<LocalQueue>,
     held: Held,
@@ -710,7 +707,7 @@ async fn give_back(
     core.renewer.forget(held.ticket);
     let answer = release(&core, &held.hold).await;
     drop(held);
-    // Serve first: the one who is told may come back at once, and finds the queue idle then.
+    // Update the phase first: the notified task may acquire again at once, and should find the queue idle.
     let idle = queue.next().is_none();
     drop(under_way);
     let _ = result.send(answer);
@@ -759,36 +756,36 @@ impl Turn {
         self.queue.ticket_of(&self.hold)
     }
 
-    /// Drops a turn without ending it: it never began, or its hold goes on elsewhere.
+    /// Drops a turn without ending it: it never began, or its hold has moved to another queue.
     pub(crate) fn disarm(mut self) {
         self.armed = false;
     }
 
-    /// Ends the turn, and tells what the store said.
+    /// Ends the turn, and returns the outcome of the release.
     ///
-    /// Dropping the future passes the work on to the client's thread.
+    /// Dropping the future moves the job to the client's thread.
     pub(crate) async fn end(mut self) -> Result<Released> {
         self.armed = false;
         let (result, mut answer) = oneshot::channel();
         let job = self.queue.end_turn(&self.core, &self.hold, result);
         let own = job.is_some();
-        job.into_iter().for_each(|job| self.queue.desk.lay(job));
+        job.into_iter().for_each(|job| self.queue.slot.put(job));
         let mut worker = Worker { core: self.core.clone(), queue: self.queue.clone(), own, waiters: 0 };
         worker.until(&mut answer).await.unwrap_or(Ok(Released::WasLost))
     }
 
-    /// Holds the key in another mode from now on, without a gap. On an error the hold is given back.
+    /// Changes the mode of the hold without a gap. On an error the hold is released.
     ///
-    /// It goes on in the background if the future is dropped, and gives the hold back then.
+    /// If the future is dropped, the conversion completes in the background and the hold is then released.
     pub(crate) async fn convert(self, mode: Mode) -> Result<Turn> {
         let core = self.core.clone();
-        in_background(&core, self.become_one_of(mode)).await
+        in_background(&core, self.convert_or_release(mode)).await
     }
 
-    async fn become_one_of(self, mode: Mode) -> Result<Turn> {
+    async fn convert_or_release(self, mode: Mode) -> Result<Turn> {
         let converted = self.converted(mode).await;
         if converted.is_err() {
-            // Which mode it has now is unclear, so nobody goes on with it, not even the next task of this queue.
+            // The hold's mode is now unknown, so no task may use it, not even the next one in this queue.
             self.queue.hold_lost(&self.core, &self.hold);
         }
         self.disarm();
@@ -800,14 +797,14 @@ impl Turn {
         let raw = claim_again(core, queue, hold, mode, hold.settings.value.to_vec()).await?;
         let converted = Arc::new(hold.converted(mode, raw));
         let turn = core.queue_alone(self.key(), mode).adopt(core, converted).ok_or_else(renewer::lost)?;
-        // The loss of the old hold may have been told meanwhile.
+        // The old hold may have been reported lost meanwhile.
         if queue.go_on_without(core, hold) { Ok(turn) } else { Err(renewer::lost()) }
     }
 
-    /// Changes the value that others see.
+    /// Changes the value that other clients see.
     ///
-    /// It goes on in the background if the future is dropped.
-    pub(crate) async fn say(&self, value: Vec<u8>) -> Result<()> {
+    /// The request continues in the background if the future is dropped.
+    pub(crate) async fn set_value(&self, value: Vec<u8>) -> Result<()> {
         let (core, queue, hold) = (self.core.clone(), self.queue.clone(), self.hold.clone());
         let mode = self.mode();
         let claiming = async move { claim_again(&core, &queue, &hold, mode, value).await.map(drop) };
@@ -815,20 +812,20 @@ impl Turn {
     }
 }
 
-/// Carries out work on the client's thread, also if the future is dropped.
+/// Runs work on the client's thread, even if the future is dropped.
 async fn in_background<T: Send + 'static>(
     core: &Arc<Core>,
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
     let (done, answer) = oneshot::channel();
     core.hand_over(job(core, async move {
-        // A turn that nobody takes ends here.
+        // If the receiver is gone, a returned turn is dropped, and so ends, here.
         let _ = done.send(work.await);
     }));
     answer.await.unwrap_or_else(|_| Err(closed()))
 }
 
-/// Claims as the holder that it is: that changes mode and value, never the term, and mints a number.
+/// Claims again as the current holder. This changes mode and value, never the term, and mints a raw token.
 async fn claim_again(
     core: &Arc<Core>,
     queue: &Arc<LocalQueue>,
@@ -844,7 +841,7 @@ async fn claim_again(
     let sent = core.background.now();
     match core.engine.claim(&claim).await? {
         Answer::Granted(grant) if !grant.made => return Ok(grant.raw),
-        // It was gone, and this is another hold: somebody may have been in between.
+        // The hold was gone and this is a new one: another client may have held the key in between.
         Answer::Granted(_) => acquire::undo(core, claim.stake(), sent),
         Answer::Busy(_) => {}
     }
@@ -863,14 +860,14 @@ impl Drop for Turn {
     }
 }
 
-/// Releases that are under way, by key: a client must not stand in its own way.
+/// Releases in flight, by key: a try must not find the key blocked by its own client's release.
 #[derive(Default)]
 pub(crate) struct Releases {
     queues: Mutex<HashMap<Key, Vec<Arc<LocalQueue>>>>,
     ended: Notify,
 }
 
-/// One release, until it was answered.
+/// One release in flight.
 pub(crate) struct Release {
     core: Arc<Core>,
     queue: Arc<LocalQueue>,
@@ -886,13 +883,13 @@ impl Releases {
         Release { core: core.clone(), queue: queue.clone() }
     }
 
-    /// Waits until nothing of a key is being given back.
+    /// Waits until no release of `key` is in flight.
     pub(crate) async fn ended(&self, core: &Core, key: &Key) {
         loop {
             let ended = self.ended.notified();
             let Some(queues) = self.lock().get(key).cloned() else { return };
-            // The task that releases may not be polled any more.
-            queues.iter().for_each(|queue| queue.desk.clear(core));
+            // The releasing task may never be polled again.
+            queues.iter().for_each(|queue| queue.slot.clear(core));
             ended.await;
         }
     }

@@ -1,9 +1,9 @@
-//! What every lock rests on. The way of one acquire, each file once:
+//! The core below every lock. An acquire passes through these modules in order:
 //!
 //! 1. [`local_queue`]: the task joins the tasks of this client that want the same key in the same mode; the first claims for all;
 //! 2. [`acquire`]: the engine grants the key, or gives a position in the store's queue;
 //! 3. [`held`]: what was granted, which leases refer to;
-//! 4. [`renewer`]: prolongs it, and tells of its loss.
+//! 4. [`renewer`]: renews the hold, and reports its loss.
 //!
 //! [`jobs`] finishes requests whose caller has gone away.
 
@@ -61,7 +61,7 @@ impl Core {
             meters: Mutex::default(),
             closed: AtomicBool::new(false),
         });
-        // It polls many futures in one task, so the budget of one task does not fit it.
+        // The dispatcher polls many futures in one task, so tokio's budget for one task is too small.
         core.background.requests().spawn(tokio::task::coop::unconstrained(jobs::dispatch(core.clone())));
         core
     }
@@ -70,11 +70,11 @@ impl Core {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// From here on nobody waits or holds: tasks are told `Closed`, what is held is lost and given back.
+    /// Fails all waiting tasks with `Closed`, marks all holds as lost, and releases them.
     pub(crate) fn close(self: &Arc<Self>) {
         self.closed.store(true, Ordering::Release);
         let mut queues: Vec<_> = self.queues.lock().values().filter_map(Weak::upgrade).collect();
-        // In one order, so that a simulation repeats itself.
+        // A fixed order keeps simulations deterministic.
         queues.sort_by(|one, other| one.id.cmp(&other.id));
         for queue in queues {
             if let Some(hold) = queue.close(self)

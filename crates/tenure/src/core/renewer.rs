@@ -1,7 +1,7 @@
-//! Renews what is held, refreshes places in queues, and tells of loss in time (R2).
+//! Renews holds, refreshes queue entries, and reports losses in time (R2).
 //!
-//! It has an agenda, ordered by time. What is due together travels together. A request that is
-//! not answered holds up nobody: it runs in a task of its own, and its stake comes up again.
+//! The renewer keeps a schedule, ordered by time. Requests that are due together go in one batch. A batch without a reply delays
+//! no other: it runs in a task of its own, and its stakes come due again.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
 
-use super::acquire::{News, Place};
+use super::acquire::{News, QueueEntry};
 use super::held::{Hold, LossCause};
 use crate::background::Background;
 use crate::engine::{Doubt, Engine, MOST_RENEWED, Renewed, Stake};
@@ -19,13 +19,13 @@ use crate::observe::RenewalMeters;
 use crate::policy::OUTAGE_PATIENCE;
 use crate::time::{Moment, refresh_interval};
 
-/// How often a holder asks whose store has no connection for it.
+/// The retry interval of a holder whose store has no connection to spare.
 const CROWDED: Duration = Duration::from_millis(100);
 
 /// Called when a hold is lost, after the hold itself was marked.
 type OnLoss = Box<dyn Fn() + Send + Sync>;
 
-/// Identifies what is kept.
+/// Identifies an entry of the schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Ticket(u64);
 
@@ -33,12 +33,12 @@ pub(crate) struct Renewer {
     engine: Arc<dyn Engine>,
     background: Background,
     meters: RenewalMeters,
-    agenda: Mutex<Agenda>,
+    schedule: Mutex<Schedule>,
     changed: Notify,
 }
 
 #[derive(Default)]
-struct Agenda {
+struct Schedule {
     last: u64,
     entries: HashMap<Ticket, Entry>,
     by_owner: HashMap<Owner, Ticket>,
@@ -49,25 +49,25 @@ struct Agenda {
 
 struct Entry {
     duty: Duty,
-    /// When it is due in `by_time`.
+    /// The entry's key in `by_time`.
     due: Moment,
-    /// When to ask next; `None`: not any more.
-    ask_at: Option<Moment>,
+    /// When to send the next request; `None`: never.
+    send_at: Option<Moment>,
     extension: Option<Extension>,
-    /// When the engine said that it may be gone, since it was last asked for.
+    /// When the engine last reported that the stake may be gone.
     doubted: Option<Moment>,
 }
 
 enum Duty {
     Hold { hold: Arc<Hold>, on_loss: OnLoss },
-    Place { place: Arc<Place>, answered: Moment },
+    QueueEntry { queued: Arc<QueueEntry>, answered: Moment },
 }
 
 impl Duty {
     fn owner(&self) -> Owner {
         match self {
             Duty::Hold { hold, .. } => hold.stake().owner,
-            Duty::Place { place, .. } => place.stake.owner,
+            Duty::QueueEntry { queued, .. } => queued.stake.owner,
         }
     }
 }
@@ -78,7 +78,7 @@ struct Extension {
 }
 
 /// One request of a batch.
-struct Errand {
+struct Request {
     ticket: Ticket,
     stake: Stake,
     extension: Option<Extension>,
@@ -90,20 +90,20 @@ impl Renewer {
             meters: RenewalMeters::new(engine.promises().engine),
             engine,
             background: background.clone(),
-            agenda: Mutex::default(),
+            schedule: Mutex::default(),
             changed: Notify::new(),
         });
         background.renewals().spawn(renewer.clone().supervise());
-        let told = Arc::downgrade(&renewer);
+        let weak = Arc::downgrade(&renewer);
         renewer.engine.on_doubt(Doubt::new(move |owner| {
-            if let Some(renewer) = told.upgrade() {
+            if let Some(renewer) = weak.upgrade() {
                 renewer.doubt(owner);
             }
         }));
         renewer
     }
 
-    /// Runs the loop again should it panic: one lease's trouble must not end the others.
+    /// Restarts the loop if it panics: one lease's failure must not end the others.
     async fn supervise(self: Arc<Self>) {
         while let Err(error) = self.background.renewals().spawn(self.clone().run()).await {
             if error.is_cancelled() {
@@ -113,103 +113,106 @@ impl Renewer {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Agenda> {
-        self.agenda.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Schedule> {
+        self.schedule.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps a hold. `urgent`: prolong it at once, because its first term is a short one.
+    /// Starts renewing a hold. `urgent`: renew at once, because its first term is short.
     pub(crate) fn keep(&self, hold: Arc<Hold>, urgent: bool, on_loss: OnLoss) -> Ticket {
         let now = self.background.now();
         let term = hold.settings.term;
-        let ask_at =
-            if urgent { Some(now + breath(term)) } else { hold.settings.renewal.then(|| now + term / 3) };
-        self.add(Duty::Hold { hold, on_loss }, ask_at)
+        let send_at = if urgent {
+            Some(now + first_renewal_delay(term))
+        } else {
+            hold.settings.renewal.then(|| now + term / 3)
+        };
+        self.add(Duty::Hold { hold, on_loss }, send_at)
     }
 
-    /// Keeps a place in a queue fresh.
-    pub(crate) fn refresh(&self, place: Arc<Place>, ask_within: Duration) -> Ticket {
+    /// Starts refreshing a queue entry.
+    pub(crate) fn refresh(&self, queued: Arc<QueueEntry>, ask_within: Duration) -> Ticket {
         let now = self.background.now();
-        let interval = refresh_interval(place.stake.term);
-        self.add(Duty::Place { place, answered: now }, Some(now + ask_within.min(interval)))
+        let interval = refresh_interval(queued.stake.term);
+        self.add(Duty::QueueEntry { queued, answered: now }, Some(now + ask_within.min(interval)))
     }
 
-    fn add(&self, duty: Duty, ask_at: Option<Moment>) -> Ticket {
-        let mut agenda = self.lock();
-        agenda.last += 1;
-        let ticket = Ticket(agenda.last);
-        agenda.by_owner.insert(duty.owner(), ticket);
-        let entry = Entry { duty, due: Moment::default(), ask_at, extension: None, doubted: None };
-        agenda.entries.insert(ticket, entry);
-        self.schedule(agenda, ticket);
+    fn add(&self, duty: Duty, send_at: Option<Moment>) -> Ticket {
+        let mut schedule = self.lock();
+        schedule.last += 1;
+        let ticket = Ticket(schedule.last);
+        schedule.by_owner.insert(duty.owner(), ticket);
+        let entry = Entry { duty, due: Moment::default(), send_at, extension: None, doubted: None };
+        schedule.entries.insert(ticket, entry);
+        self.reschedule(schedule, ticket);
         ticket
     }
 
-    /// Puts an entry into its place in time, and wakes the loop if it would come too late.
-    fn schedule(&self, mut agenda: MutexGuard<'_, Agenda>, ticket: Ticket) {
-        let Some(due) = agenda.reschedule(ticket) else { return };
-        let too_late = agenda.sleeps_until.is_some_and(|until| due < until);
-        drop(agenda);
+    /// Reschedules an entry, and wakes the loop if it would sleep past the new time.
+    fn reschedule(&self, mut schedule: MutexGuard<'_, Schedule>, ticket: Ticket) {
+        let Some(due) = schedule.reschedule(ticket) else { return };
+        let too_late = schedule.sleeps_until.is_some_and(|until| due < until);
+        drop(schedule);
         if too_late {
             self.changed.notify_one();
         }
     }
 
-    /// Asks for this one now.
+    /// Makes an entry due now.
     pub(crate) fn poke(&self, ticket: Ticket) {
         let now = self.background.now();
-        let mut agenda = self.lock();
-        if let Some(entry) = agenda.entries.get_mut(&ticket) {
-            entry.ask_at = Some(now);
-            self.schedule(agenda, ticket);
+        let mut schedule = self.lock();
+        if let Some(entry) = schedule.entries.get_mut(&ticket) {
+            entry.send_at = Some(now);
+            self.reschedule(schedule, ticket);
         }
     }
 
-    /// Asks for what this owner has now: it may be gone.
+    /// Checks this owner's stake now, since it may be gone.
     fn doubt(&self, owner: Owner) {
         let now = self.background.now();
-        let mut agenda = self.lock();
-        let Some(&ticket) = agenda.by_owner.get(&owner) else { return };
-        if let Some(entry) = agenda.entries.get_mut(&ticket) {
-            entry.ask_at = Some(now);
+        let mut schedule = self.lock();
+        let Some(&ticket) = schedule.by_owner.get(&owner) else { return };
+        if let Some(entry) = schedule.entries.get_mut(&ticket) {
+            entry.send_at = Some(now);
             entry.doubted = Some(now);
-            self.schedule(agenda, ticket);
+            self.reschedule(schedule, ticket);
         }
     }
 
-    /// A new term now. The one way to change a lease's term, so that one request at a time does.
+    /// Sets a new term now. This is the only way to change a lease's term, so that one request at a time does so.
     pub(crate) async fn extend(&self, ticket: Ticket, term: Duration) -> Result<()> {
         let (done, answer) = oneshot::channel();
         let now = self.background.now();
         {
-            let mut agenda = self.lock();
-            let Some(entry) = agenda.entries.get_mut(&ticket) else { return Err(lost()) };
+            let mut schedule = self.lock();
+            let Some(entry) = schedule.entries.get_mut(&ticket) else { return Err(lost()) };
             if entry.extension.is_some() {
                 return Err(Error::new(ErrorKind::Invalid, "another extension of this lease is under way"));
             }
             entry.extension = Some(Extension { term, done });
-            entry.ask_at = Some(now);
-            self.schedule(agenda, ticket);
+            entry.send_at = Some(now);
+            self.reschedule(schedule, ticket);
         }
         answer.await.unwrap_or_else(|_| Err(lost()))
     }
 
-    /// Keeps it no longer. Answers that are still under way are ignored.
+    /// Removes an entry. Replies still in flight are ignored.
     pub(crate) fn forget(&self, ticket: Ticket) {
         let forgotten = self.lock().remove(ticket);
-        // It refers to what may refer to us: dropped without the lock.
+        // The entry may refer back to the renewer, so drop it outside the lock.
         drop(forgotten);
     }
 
     /// Ends the loop.
     pub(crate) fn close(&self) {
         let entries = {
-            let mut agenda = self.lock();
-            agenda.closed = true;
-            agenda.by_time.clear();
-            agenda.by_owner.clear();
-            std::mem::take(&mut agenda.entries)
+            let mut schedule = self.lock();
+            schedule.closed = true;
+            schedule.by_time.clear();
+            schedule.by_owner.clear();
+            std::mem::take(&mut schedule.entries)
         };
-        // They refer to the client, which refers to us: dropped without the lock.
+        // The entries refer to the client, which refers to the renewer, so drop them outside the lock.
         drop(entries);
         self.changed.notify_one();
     }
@@ -218,16 +221,16 @@ impl Renewer {
         loop {
             let now = self.background.now();
             let due = self.take_due(now);
-            for told in due.lost {
-                told();
+            for on_loss in due.lost {
+                on_loss();
             }
-            if !due.errands.is_empty() {
+            if !due.requests.is_empty() {
                 let renewer = self.clone();
-                self.background.renewals().spawn(async move { renewer.renew(due.errands).await });
+                self.background.renewals().spawn(async move { renewer.renew(due.requests).await });
                 // There may be more than one batch.
                 continue;
             }
-            let Some(next) = self.settle_down() else { return };
+            let Some(next) = self.next_wakeup() else { return };
             tokio::select! {
                 biased;
                 () = self.changed.notified() => {}
@@ -236,85 +239,85 @@ impl Renewer {
         }
     }
 
-    /// When to look again; `None` when closed. From here on whoever adds something earlier wakes us.
-    fn settle_down(&self) -> Option<Moment> {
-        let mut agenda = self.lock();
-        if agenda.closed {
+    /// When to wake next; `None` when closed. From here on, scheduling an earlier entry wakes the loop.
+    fn next_wakeup(&self) -> Option<Moment> {
+        let mut schedule = self.lock();
+        if schedule.closed {
             return None;
         }
         let far = self.background.now() + Duration::from_secs(3600);
-        let next = agenda.by_time.first().map_or(far, |(due, _)| *due);
-        agenda.sleeps_until = Some(next);
+        let next = schedule.by_time.first().map_or(far, |(due, _)| *due);
+        schedule.sleeps_until = Some(next);
         Some(next)
     }
 
     fn take_due(&self, now: Moment) -> Due {
-        let mut agenda = self.lock();
-        agenda.sleeps_until = None;
+        let mut schedule = self.lock();
+        schedule.sleeps_until = None;
         let mut due = Due::default();
-        while let Some(&(at, ticket)) = agenda.by_time.first() {
-            if at > now || due.errands.len() == MOST_RENEWED {
+        while let Some(&(at, ticket)) = schedule.by_time.first() {
+            if at > now || due.requests.len() == MOST_RENEWED {
                 break;
             }
-            agenda.come_due(ticket, now, &mut due);
+            schedule.come_due(ticket, now, &mut due);
         }
         due
     }
 
-    /// Sends one batch and takes in its answers.
-    async fn renew(self: Arc<Self>, errands: Vec<Errand>) {
+    /// Sends one batch and applies its replies.
+    async fn renew(self: Arc<Self>, requests: Vec<Request>) {
         let sent = self.background.now();
-        let stakes: Vec<Stake> = errands.iter().map(|errand| errand.stake.clone()).collect();
+        let stakes: Vec<Stake> = requests.iter().map(|request| request.stake.clone()).collect();
         let answers = self.engine.renew(&stakes).await;
-        debug_assert_eq!(answers.len(), errands.len());
-        for (errand, answer) in errands.into_iter().zip(answers) {
-            self.take_in(errand, answer, sent);
+        debug_assert_eq!(answers.len(), requests.len());
+        for (request, answer) in requests.into_iter().zip(answers) {
+            self.apply(request, answer, sent);
         }
     }
 
-    fn take_in(&self, mut errand: Errand, answer: Renewed, sent: Moment) {
+    fn apply(&self, mut request: Request, answer: Renewed, sent: Moment) {
         match &answer {
             Renewed::Kept(_) | Renewed::Waiting(_) => self.meters.kept.increment(1),
             Renewed::Unknown(_) => self.meters.unknown.increment(1),
             Renewed::Lost => self.meters.lost.increment(1),
         }
         let now = self.background.now();
-        let mut agenda = self.lock();
-        let Some(entry) = agenda.entries.get_mut(&errand.ticket) else {
-            // Given back meanwhile: a renewal does not outlive a release.
+        let mut schedule = self.lock();
+        let Some(entry) = schedule.entries.get_mut(&request.ticket) else {
+            // Released meanwhile: a renewal does not outlive a release.
             return;
         };
-        let mut told = None;
+        let mut on_loss = None;
         let mut extended = None;
         match &mut entry.duty {
             Duty::Hold { hold, .. } => {
-                let (ask_at, is_lost) = take_in_hold(hold, &errand, &answer, sent, now);
+                let (send_at, is_lost) = apply_to_hold(hold, &request, &answer, sent, now);
                 if entry.extension.is_none() {
-                    entry.ask_at = ask_at;
+                    entry.send_at = send_at;
                 }
                 extended =
-                    errand.extension.take().map(|extension| (extension.done, extension_result(answer)));
+                    request.extension.take().map(|extension| (extension.done, extension_result(answer)));
                 if is_lost {
-                    told = agenda.lose(errand.ticket, LossCause::Taken);
+                    on_loss = schedule.lose(request.ticket, LossCause::Taken);
                 }
             }
-            Duty::Place { place, answered } => {
-                let still = take_in_place(place, answered, answer, sent, now);
-                entry.ask_at = still;
+            Duty::QueueEntry { queued, answered } => {
+                let still = apply_to_queued(queued, answered, answer, sent, now);
+                entry.send_at = still;
                 if still.is_none() {
-                    agenda.remove(errand.ticket);
+                    schedule.remove(request.ticket);
                 }
             }
         }
-        if let Some(entry) = agenda.entries.get_mut(&errand.ticket)
+        if let Some(entry) = schedule.entries.get_mut(&request.ticket)
             && entry.doubted.is_some_and(|at| at >= sent)
         {
-            // This answer is older than the doubt.
-            entry.ask_at = Some(now);
+            // This reply is older than the doubt.
+            entry.send_at = Some(now);
         }
-        self.schedule(agenda, errand.ticket);
-        if let Some(told) = told {
-            told();
+        self.reschedule(schedule, request.ticket);
+        if let Some(on_loss) = on_loss {
+            on_loss();
         }
         if let Some((done, result)) = extended {
             let _ = done.send(result);
@@ -322,22 +325,21 @@ impl Renewer {
     }
 }
 
-/// What has come due.
 #[derive(Default)]
 struct Due {
-    errands: Vec<Errand>,
+    requests: Vec<Request>,
     lost: Vec<OnLoss>,
 }
 
-impl Agenda {
+impl Schedule {
     fn reschedule(&mut self, ticket: Ticket) -> Option<Moment> {
         let entry = self.entries.get_mut(&ticket)?;
         self.by_time.remove(&(entry.due, ticket));
-        let tell_at = match &entry.duty {
-            Duty::Hold { hold, .. } => Some(hold.tell_at()),
-            Duty::Place { .. } => None,
+        let notify_at = match &entry.duty {
+            Duty::Hold { hold, .. } => Some(hold.notify_at()),
+            Duty::QueueEntry { .. } => None,
         };
-        let due = [tell_at, entry.ask_at].into_iter().flatten().min()?;
+        let due = [notify_at, entry.send_at].into_iter().flatten().min()?;
         entry.due = due;
         self.by_time.insert((due, ticket));
         Some(due)
@@ -347,114 +349,114 @@ impl Agenda {
         let entry = self.entries.remove(&ticket)?;
         self.by_time.remove(&(entry.due, ticket));
         let owner = entry.duty.owner();
-        // A hold that was a place before has the owner's newer ticket.
+        // If a queue entry has become a hold, the owner already maps to the hold's newer ticket.
         if self.by_owner.get(&owner) == Some(&ticket) {
             self.by_owner.remove(&owner);
         }
         Some(entry)
     }
 
-    /// Marks a hold as lost and forgets it; the answer is to be called without the lock.
+    /// Marks a hold as lost and removes it. Call the returned callback outside the lock.
     fn lose(&mut self, ticket: Ticket, cause: LossCause) -> Option<OnLoss> {
         match self.remove(ticket)?.duty {
             Duty::Hold { hold, on_loss } => {
-                // Its holder may have found out by the clock before: the queue has not, so it is told in any case.
+                // The holder may already have detected the loss by the clock, but the queue has not, so always notify it.
                 hold.lose(cause);
                 Some(on_loss)
             }
-            Duty::Place { .. } => None,
+            Duty::QueueEntry { .. } => None,
         }
     }
 
     fn come_due(&mut self, ticket: Ticket, now: Moment, due: &mut Due) {
         let Some(entry) = self.entries.get_mut(&ticket) else { return };
         let (stake, again) = match &entry.duty {
-            Duty::Hold { hold, .. } if hold.tell_at() <= now => {
+            Duty::Hold { hold, .. } if hold.notify_at() <= now => {
                 due.lost.extend(self.lose(ticket, LossCause::Expired));
                 return;
             }
             Duty::Hold { hold, .. } => (hold.stake(), retry_interval(hold.stake().term)),
-            // Waiters are many: if each asked a slow store ten times as often, it would answer none.
-            Duty::Place { place, .. } => (place.stake.clone(), refresh_interval(place.stake.term)),
+            // Waiters are many: if each retried ten times as often, a slow store would reply to none.
+            Duty::QueueEntry { queued, .. } => (queued.stake.clone(), refresh_interval(queued.stake.term)),
         };
-        if entry.ask_at.is_some_and(|at| at <= now) {
+        if entry.send_at.is_some_and(|at| at <= now) {
             let extension = entry.extension.take();
             let stake = match &extension {
                 Some(extension) => Stake { term: extension.term, ..stake },
                 None => stake,
             };
-            due.errands.push(Errand { ticket, stake, extension });
-            // Should this one not be answered, ask again: a lost answer must not cost the lease.
-            entry.ask_at = Some(now + again);
+            due.requests.push(Request { ticket, stake, extension });
+            // Schedule a retry now: a lost reply must not cost the lease.
+            entry.send_at = Some(now + again);
         }
         self.reschedule(ticket);
     }
 }
 
-fn take_in_hold(
+fn apply_to_hold(
     hold: &Hold,
-    errand: &Errand,
+    request: &Request,
     answer: &Renewed,
     sent: Moment,
     now: Moment,
 ) -> (Option<Moment>, bool) {
     match answer {
         Renewed::Kept(granted) => {
-            hold.prolong(sent, *granted);
-            if let Some(extension) = &errand.extension {
+            hold.extend_validity(sent, *granted);
+            if let Some(extension) = &request.extension {
                 hold.set_term(extension.term);
             }
             (hold.settings.renewal.then(|| sent + hold.stake().term.min(*granted) / 3), false)
         }
-        // A place is no hold.
+        // A stake that waits in the queue no longer holds the key.
         Renewed::Lost | Renewed::Waiting(_) => (None, true),
         Renewed::Unknown(error) => {
             let stake = hold.stake();
             tracing::warn!(key = %stake.key, %error, "renewal not answered");
-            let again = errand.extension.is_none() || hold.settings.renewal;
+            let again = request.extension.is_none() || hold.settings.renewal;
             let pause = retry_interval(stake.term);
-            // Connections and rows come free at any moment, and others want them, too.
+            // Connections and rows can become free at any moment, and other clients compete for them.
             let pause = if error.is_crowded() || error.is_contended() { pause.min(CROWDED) } else { pause };
             (again.then(|| now + pause), false)
         }
     }
 }
 
-/// Takes in the answer about a place; when to ask next, or `None` when the place is over.
-fn take_in_place(
-    place: &Place,
+/// Applies the reply for a queue entry. Returns when to refresh next, or `None` if the wait is over.
+fn apply_to_queued(
+    queued: &QueueEntry,
     answered: &mut Moment,
     answer: Renewed,
     sent: Moment,
     now: Moment,
 ) -> Option<Moment> {
-    let interval = refresh_interval(place.stake.term);
+    let interval = refresh_interval(queued.stake.term);
     match answer {
         Renewed::Waiting(busy) => {
             *answered = now;
-            let ask_at = now + busy.ask_within.min(interval);
-            place.still_waiting(sent, busy);
-            Some(ask_at)
+            let send_at = now + busy.ask_within.min(interval);
+            queued.still_waiting(sent, busy);
+            Some(send_at)
         }
         Renewed::Kept(granted) => {
-            place.tell(News::Yours { sent, granted });
+            queued.notify(News::Yours { sent, granted });
             None
         }
         Renewed::Lost => {
-            place.tell(News::Gone);
+            queued.notify(News::Gone);
             None
         }
         Renewed::Unknown(error) if error.is_contended() => {
             *answered = now;
-            // The head of the queue is the one that everybody waits for.
-            let is_next = place.in_the_way().ahead.is_some_and(|ahead| ahead < 2);
+            // All other waiters wait for the head of the queue, so the head retries sooner.
+            let is_next = queued.blocker().ahead.is_some_and(|ahead| ahead < 2);
             Some(now + if is_next { retry_interval(interval) } else { interval / 2 })
         }
         Renewed::Unknown(error) => {
             if now.since(*answered) < OUTAGE_PATIENCE.max(interval * 3) {
                 return Some(now + retry_interval(interval));
             }
-            place.tell(News::Failed(error));
+            queued.notify(News::Failed(error));
             None
         }
     }
@@ -473,13 +475,13 @@ pub(crate) fn lost() -> Error {
         .advice("stop the work; what it protects may be in other hands")
 }
 
-/// How long a pushed grant waits to be prolonged: 1 % of the term, at most 5 ms. Its own term is hundreds
-/// of times that; a hold that ends before costs no renewal, and the one who was told runs first.
-fn breath(term: Duration) -> Duration {
+/// The delay before the first renewal after a hand-over: 1 % of the term, at most 5 ms. The first term is hundreds of times
+/// longer. A hold that ends sooner costs no renewal, and the notified task runs first.
+fn first_renewal_delay(term: Duration) -> Duration {
     (term / 100).min(Duration::from_millis(5))
 }
 
-/// How soon to ask again when nothing was heard: a tenth of the term, between 20 ms and 1 s.
+/// The retry interval when there is no reply: a tenth of the term, between 20 ms and 1 s.
 fn retry_interval(term: Duration) -> Duration {
     (term / 10).clamp(Duration::from_millis(20), Duration::from_secs(1))
 }

@@ -56,7 +56,7 @@ async fn an_observer_is_told_of_each_leader_of_what_it_proclaims_and_of_nobody()
     let _ = office.resign().await.unwrap();
     assert_eq!(seen.next().await.unwrap().unwrap(), None);
 
-    // One that dies is seen to be gone when its term is over, though nothing tells of that.
+    // The observer sees a dead leader go when its term expires, although the store sends no notification.
     let lock = one.mutex("k").ttl(ms(600)).renewal(false).value("dead");
     let _dead = lock.acquire().await.unwrap();
     assert_eq!(seen.next().await.unwrap().unwrap().unwrap().value, b"dead");
@@ -94,18 +94,18 @@ async fn a_value_may_be_long_but_not_too_long() {
     assert_eq!(election.leader().await.unwrap().unwrap().value, fits);
 }
 
-/// The outage that cost the office must not cost the candidates, too: nobody would lead when it is over.
+/// Candidates must outlast the outage that ended the leader's office, or there would be no leader afterwards.
 #[tokio::test(start_paused = true)]
 async fn candidates_outlast_an_outage_unless_told_otherwise() {
     let (_, memory) = client();
-    let (tenure, line) = Lossy::client(&memory, 7);
-    line.is_dead(true);
+    let (tenure, connection) = Lossy::client(&memory, 7);
+    connection.set_dead(true);
     let error = tenure.election("k").policy(Policy::new()).campaign("one").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     let election = tenure.election("k");
     let campaign = tokio::spawn(async move { election.campaign("one").await });
     tokio::time::sleep(Duration::from_secs(600)).await;
     assert!(!campaign.is_finished());
-    line.is_dead(false);
+    connection.set_dead(false);
     assert!(campaign.await.unwrap().unwrap().is_leader());
 }

@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-/// What `connect_from_env` says in a process with these variables.
-fn said(variables: &[(&str, &str)]) -> String {
+/// What `connect_from_env` prints in a process with these variables.
+fn output_with(variables: &[(&str, &str)]) -> String {
     let mut child = Command::new(std::env::current_exe().unwrap());
     child.args(["from_env::in_the_child", "--exact", "--nocapture"]);
     child.env_remove("TENURE_URL").env_remove("TENURE_URL_FILE").env("TENURE_TEST_CHILD", "1");
@@ -29,15 +29,15 @@ fn it_connects_to_what_the_environment_names() {
     let path = folder.path().join("url");
     std::fs::write(&path, "memory:?ttl=7s\n").unwrap();
     let file = ("TENURE_URL_FILE", path.to_str().unwrap());
-    assert!(said(&[file]).contains("connected with 7s"), "{}", said(&[file]));
-    let both = said(&[file, ("TENURE_URL", "memory:?ttl=8s")]);
+    assert!(output_with(&[file]).contains("connected with 7s"), "{}", output_with(&[file]));
+    let both = output_with(&[file, ("TENURE_URL", "memory:?ttl=8s")]);
     assert!(both.contains("connected with 8s"), "{both}");
-    let none = said(&[]);
+    let none = output_with(&[]);
     assert!(
         none.contains("connect: the environment names no engine; set TENURE_URL or TENURE_URL_FILE"),
         "{none}"
     );
     std::fs::write(&path, "nosuch://:secret@h\n").unwrap();
-    let bad = said(&[file]);
+    let bad = output_with(&[file]);
     assert!(bad.contains("no engine is known for \"nosuch:\"") && !bad.contains("secret"), "{bad}");
 }

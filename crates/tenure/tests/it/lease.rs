@@ -161,20 +161,20 @@ fn dropping_the_last_handle_waits_for_the_release_even_without_a_runtime() {
     }
 }
 
-/// R1: whoever is handed a lease can work under it. This one would be told lost before its holder has looked at it.
+/// R1: a lease is usable when it is handed out. This one would be reported lost before its holder could use it.
 #[tokio::test(start_paused = true)]
 async fn a_lease_that_is_nearly_over_is_not_handed_out() {
     let (_, memory) = client();
-    let (tenure, line) = Lossy::client(&memory, 2);
-    // Valid for 880 ms, and told lost after 866.
-    line.answer_next_after(870);
+    let (tenure, connection) = Lossy::client(&memory, 2);
+    // Valid for 880 ms, and reported lost after 866.
+    connection.answer_next_after(870);
     let lease = tenure.mutex("k").ttl(ms(900)).acquire().await.unwrap();
     assert!(lease.remaining() > ms(800), "{:?}", lease.remaining());
-    assert_eq!(line.claims(), 2);
+    assert_eq!(connection.claims(), 2);
     assert_eq!(holders(&memory, "k").await, 1);
 }
 
-/// A clock that a test sets on, as if the process had stood still.
+/// A clock that a test advances, as if the process had been paused.
 #[derive(Debug, Default)]
 struct Jumping(std::sync::atomic::AtomicU64);
 
@@ -195,14 +195,14 @@ async fn after_a_standstill_no_work_begins_under_a_lease_that_is_over() {
     let waiting = tokio::spawn(async move { lock.acquire_within(ms(3000)).await });
     settle().await;
     assert_eq!(lease.run(async { 1 }).await.unwrap(), 1);
-    // The renewer stood still, too, and has not been here since.
+    // The renewer was paused too, and has not run since.
     clock.0.fetch_add(1_000_000_000, std::sync::atomic::Ordering::Relaxed);
     assert!(!lease.is_held());
     let mut worked = false;
     let error = lease.run(async { worked = true }).await.unwrap_err();
     assert!(error.is_lost() && !worked, "{error}");
     assert_eq!(lease.lost().await, tenure::LossCause::Expired);
-    // Told by the clock: the others who wait here need not wait for the one who lost it.
+    // The clock revealed the loss, and the local waiters need not wait for the old holder.
     let next = waiting.await.unwrap().expect("claimed anew");
     assert!(next.token() > lease.token());
 }

@@ -48,7 +48,7 @@ async fn one_that_is_taken_leaves_none_behind() {
     assert!(error.is_timed_out() && error.to_string().contains("\"b\""), "{error}");
     assert!(begun.elapsed() >= ms(300) && begun.elapsed() < ms(400), "{:?}", begun.elapsed());
     assert_eq!((holders(&memory, "a").await, holders(&memory, "c").await), (0, 0));
-    // Dropped while it waits for the second.
+    // The future is dropped while it waits for the second lock.
     assert!(tokio::time::timeout(ms(50), set.acquire()).await.is_err());
     let _ = held.release().await.unwrap();
     is_empty(&memory, &["a", "b", "c"]).await;

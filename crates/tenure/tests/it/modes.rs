@@ -67,7 +67,7 @@ async fn a_downgrade_lets_readers_in_and_no_writer() {
     };
     let first_reader = wait(&other, tenure::RwLock::read);
     settle().await;
-    // In the line of the very hold that is converted: it must claim anew.
+    // This writer is in the local queue of the converted hold, so it must claim again.
     let next_writer = wait(&one, tenure::RwLock::write);
     settle().await;
     let (owner, token) = (writer.owner(), writer.token());
@@ -105,16 +105,16 @@ async fn a_downgrade_that_fails_or_is_dropped_gives_back() {
     assert_eq!(holders(&memory, "k").await, 0);
 }
 
-/// The store has made the hold a reader's; the client does not know, and somebody waits to write under it.
+/// The store has downgraded the hold, the client does not know, and a local task waits to write under that hold.
 #[tokio::test(start_paused = true)]
 async fn a_downgrade_whose_answer_is_lost_lets_nobody_write_beside_readers() {
     let (other, memory) = client();
-    let (one, line) = Lossy::client(&memory, 2);
+    let (one, connection) = Lossy::client(&memory, 2);
     let writer = one.mutex("k").acquire().await.unwrap();
     let next = one.mutex("k");
     let next = tokio::spawn(async move { next.acquire().await.unwrap() });
     settle().await;
-    line.lose_the_next_answer();
+    connection.lose_the_next_answer();
     let error = writer.downgrade().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     let next = next.await.unwrap();
@@ -134,7 +134,7 @@ async fn permits_are_counted_from_holders() {
     let three = there.permits(3).ttl(ms(600)).renewal(false).acquire().await.unwrap();
     assert_eq!(here.available().await.unwrap(), 0);
     assert!(here.permits(1).try_acquire().await.unwrap().is_none());
-    // Nobody renews the three: they come back by themselves.
+    // The three permits are not renewed, so they expire.
     assert_eq!(three.lost().await, LossCause::Expired);
     tokio::time::sleep(ms(50)).await;
     assert_eq!(here.available().await.unwrap(), 3);

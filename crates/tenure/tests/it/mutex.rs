@@ -70,7 +70,7 @@ async fn a_wait_ends_in_time_and_leaves_the_queue() {
     assert_eq!(waiters(&memory, "k").await, 0);
 }
 
-/// A task that waits for itself is told so, in whatever mode it holds the key.
+/// The error says when a task waits for its own client, in whatever mode that holds the key.
 #[tokio::test(start_paused = true)]
 async fn who_waits_for_its_own_client_is_told_so() {
     let (tenure, memory) = client();

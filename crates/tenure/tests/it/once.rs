@@ -35,7 +35,7 @@ async fn many_start_it_and_one_runs_it() {
                     match once.begin().await.unwrap() {
                         Begun::Already(_) => 0,
                         Begun::Now(run) => {
-                            // It ends at once: the others still come.
+                            // The run ends at once, before the other callers arrive.
                             let _ = run.end(true).await.unwrap();
                             1
                         }
@@ -80,7 +80,7 @@ async fn one_that_fails_or_dies_is_tried_again_only_if_that_is_said() {
     settle().await;
     assert_eq!(is_over(&once).await.state, RunState::Failed, "dropped is failed");
 
-    // Whoever comes meanwhile waits for how it ends.
+    // A caller that arrives during the run waits for its outcome.
     let run = begins(&again).await;
     let next = tokio::spawn({
         let again = again.clone();
@@ -92,7 +92,7 @@ async fn one_that_fails_or_dies_is_tried_again_only_if_that_is_said() {
     assert!(!next.await.unwrap());
 }
 
-/// Who holds the lock for a while after the work has told how it went: losing the lock changes nothing then.
+/// A holder that keeps the lock after the work has recorded the outcome: losing the lock changes nothing then.
 #[tokio::test(start_paused = true)]
 async fn what_was_told_stays_when_the_lock_is_lost_after_it() {
     let (one, memory) = client();
@@ -152,7 +152,7 @@ async fn a_late_run_takes_nothing_from_the_next_day() {
     // Five minutes before the named time.
     tokio::time::sleep(until - Duration::from_secs(302)).await;
     is_over(&nightly).await;
-    // Clients of an older version go by its age.
+    // Clients of an older version go by the record's age.
     is_over(&tenure.once("job").every(HOUR * 24)).await;
     tokio::time::sleep(Duration::from_secs(4)).await;
     let _ = begins(&nightly).await.end(true).await.unwrap();
@@ -184,7 +184,7 @@ async fn what_failed_at_night_and_was_made_up_for_runs_the_next_night() {
 #[tokio::test(start_paused = true)]
 async fn the_zone_stays_with_the_key() {
     let (tenure, _) = client();
-    // From a record of an older version a day goes on, and so does whoever names ticks.
+    // A daily job continues from the record of an older version, and so does a job with named ticks.
     let _ = begins(&tenure.once("job").every(HOUR)).await.end(true).await.unwrap();
     let (time, _) = in_an_hour(&tenure).await;
     is_over(&tenure.once("job").daily_at(&time)).await;

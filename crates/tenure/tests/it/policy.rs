@@ -1,4 +1,4 @@
-//! What a lock does when the engine is away or too much is asked of it, on the paused clock.
+//! What a lock does during an outage or under overload, on the paused clock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,11 +16,11 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Five in a row, then ten seconds.
 const BREAKER: Policy = Policy::new().breaker(5, Duration::from_secs(10));
 
-/// A client over a line that can die, another one of the same store, and the store.
+/// A client over a connection that can fail, that connection, another client of the same store, and the store.
 fn clients() -> (Tenure, Arc<Lossy>, Tenure, Memory) {
     let (other, memory) = client();
-    let (tenure, line) = Lossy::client(&memory, 7);
-    (tenure, line, other, memory)
+    let (tenure, connection) = Lossy::client(&memory, 7);
+    (tenure, connection, other, memory)
 }
 
 /// Timers of the runtime have milliseconds, and round up.
@@ -28,7 +28,7 @@ fn about(span: Duration, expected: Duration) -> bool {
     (expected..expected + ms(20)).contains(&span)
 }
 
-/// Each task wants a key of its own. How many were refused without being asked.
+/// Each task tries a key of its own. Returns how many were refused without a request.
 async fn refused(tenure: &Tenure, policy: Policy, tasks: usize) -> usize {
     let attempts = (0..tasks).map(|task| {
         let lock = tenure.mutex(format!("k/{task}")).policy(policy);
@@ -50,14 +50,14 @@ async fn refused(tenure: &Tenure, policy: Policy, tasks: usize) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn the_breaker_opens_lets_three_through_and_closes() {
-    let (tenure, line, _other, memory) = clients();
-    line.is_dead(true);
+    let (tenure, connection, _other, memory) = clients();
+    connection.set_dead(true);
     assert_eq!(refused(&tenure, BREAKER, 5).await, 0);
-    assert_eq!(line.claims(), 5);
+    assert_eq!(connection.claims(), 5);
     let begun = Instant::now();
     assert_eq!(refused(&tenure, BREAKER, 50).await, 50);
     assert!(about(begun.elapsed(), ms(0)), "refused at once: {:?}", begun.elapsed());
-    // Others are not concerned: another class, another policy, none.
+    // Other locks are not affected: another class, another policy, no policy.
     for lock in [
         tenure.mutex("a").policy(BREAKER).class("other"),
         tenure.mutex("b").policy(BREAKER.most_waiting(9)),
@@ -65,14 +65,14 @@ async fn the_breaker_opens_lets_three_through_and_closes() {
     ] {
         assert!(lock.try_acquire().await.unwrap_err().may_have_taken_effect());
     }
-    assert_eq!(line.claims(), 3);
+    assert_eq!(connection.claims(), 3);
 
     tokio::time::sleep(10 * SECOND).await;
     assert_eq!(refused(&tenure, BREAKER, 50).await, 47, "half open");
-    assert_eq!(line.claims(), 3);
+    assert_eq!(connection.claims(), 3);
     assert_eq!(refused(&tenure, BREAKER, 50).await, 50, "open again");
 
-    line.is_dead(false);
+    connection.set_dead(false);
     tokio::time::sleep(10 * SECOND).await;
     assert!(refused(&tenure, BREAKER, 50).await <= 47);
     assert_eq!(refused(&tenure, BREAKER, 50).await, 0, "closed");
@@ -95,17 +95,17 @@ async fn busy_is_an_answer() {
     let _ = lock.acquire().await.unwrap().release().await.unwrap();
 }
 
-/// Those who found out that the engine is back, and now wait in a queue, do not stand in the way of the next to find out.
+/// Probes that got a reply and now wait in a queue do not block later probes.
 #[tokio::test(start_paused = true)]
 async fn who_waits_in_a_queue_is_no_probe_any_more() {
-    let (tenure, line, other, memory) = clients();
+    let (tenure, connection, other, memory) = clients();
     let policy = Policy::new().breaker(1, SECOND);
-    // One claim is lost and opens the breaker. Places in queues are refreshed meanwhile.
+    // One claim is lost and opens the breaker. Queue entries are refreshed meanwhile.
     let opens = || async {
-        line.is_dead(true);
+        connection.set_dead(true);
         let (refused, ()) = tokio::join!(refused(&tenure, policy, 1), async {
             tokio::time::sleep(ms(10)).await;
-            line.is_dead(false);
+            connection.set_dead(false);
         });
         assert_eq!(refused, 0);
         tokio::time::sleep(SECOND).await;
@@ -124,11 +124,11 @@ async fn who_waits_in_a_queue_is_no_probe_any_more() {
     assert_eq!(refused(&tenure, policy, 1).await, 0, "it may find out");
 }
 
-/// The claim goes on when its attempt has ended, and tells the breaker what became of it.
+/// A claim outlives its attempt, and reports its outcome to the breaker.
 #[tokio::test(start_paused = true)]
 async fn short_waits_open_the_breaker_too() {
-    let (tenure, line, _other, _memory) = clients();
-    line.is_dead(true);
+    let (tenure, connection, _other, _memory) = clients();
+    connection.set_dead(true);
     for attempt in 0..5 {
         let lock = tenure.mutex(format!("k/{attempt}")).policy(BREAKER);
         assert!(lock.acquire_within(ms(50)).await.unwrap_err().is_timed_out());
@@ -139,9 +139,9 @@ async fn short_waits_open_the_breaker_too() {
 
 #[tokio::test(start_paused = true)]
 async fn who_waits_outlasts_an_outage() {
-    let (tenure, line, _other, memory) = clients();
+    let (tenure, connection, _other, memory) = clients();
     let lock = tenure.mutex("k").policy(BREAKER.outage(Outage::Wait(30 * SECOND)));
-    line.is_dead(true);
+    connection.set_dead(true);
     let begun = Instant::now();
     let tasks: Vec<_> = (0..3)
         .map(|task| {
@@ -157,7 +157,7 @@ async fn who_waits_outlasts_an_outage() {
         })
         .collect();
     tokio::time::sleep(20 * SECOND).await;
-    line.is_dead(false);
+    connection.set_dead(false);
     let mut order = Vec::new();
     for task in tasks {
         order.push(task.await.unwrap());
@@ -169,9 +169,9 @@ async fn who_waits_outlasts_an_outage() {
 
 #[tokio::test(start_paused = true)]
 async fn who_waits_gives_up_at_the_limit_and_not_before() {
-    let (tenure, line, _other, memory) = clients();
+    let (tenure, connection, _other, memory) = clients();
     let lock = tenure.mutex("k").policy(Policy::new().outage(Outage::Wait(5 * SECOND)));
-    line.is_dead(true);
+    connection.set_dead(true);
     let waits = |after: Duration| {
         let lock = lock.clone();
         async move {
@@ -184,9 +184,9 @@ async fn who_waits_gives_up_at_the_limit_and_not_before() {
     };
     let (first, later) = tokio::join!(waits(ms(0)), waits(4 * SECOND));
     assert!(about(first, LIMIT + 5 * SECOND), "{first:?}");
-    // Its count begins with the first failure that it is there for.
+    // The later waiter's limit starts with the first failure after it joined.
     assert!(later > 5 * SECOND && later < 8 * SECOND, "{later:?}");
-    // A try does not wait; a wait that is said counts as well.
+    // A try does not wait; the caller's own limit applies as well.
     let begun = Instant::now();
     let free = tenure.mutex("free").policy(Policy::new().outage(Outage::Wait(5 * SECOND)));
     assert_eq!(free.try_acquire().await.unwrap_err().kind(), ErrorKind::Unavailable);
@@ -196,22 +196,22 @@ async fn who_waits_gives_up_at_the_limit_and_not_before() {
         error.kind() == ErrorKind::Unavailable && error.to_string().contains("did not answer"),
         "{error}"
     );
-    line.is_dead(false);
+    connection.set_dead(false);
     tokio::time::sleep(60 * SECOND).await;
     assert_eq!((holders(&memory, "k").await, waiters(&memory, "k").await), (0, 0));
 }
 
-/// An answer in between: the next outage has its own limit.
+/// After a reply in between, the next outage has its own limit.
 #[tokio::test(start_paused = true)]
 async fn each_outage_is_counted_anew() {
-    let (tenure, line, other, _memory) = clients();
+    let (tenure, connection, other, _memory) = clients();
     let lease = other.mutex("k").ttl(Duration::from_secs(600)).acquire().await.unwrap();
     let lock = tenure.mutex("k").policy(Policy::new().outage(Outage::Wait(20 * SECOND)));
     let waiting = tokio::spawn(async move { lock.acquire().await });
     for _ in 0..5 {
-        line.is_dead(true);
+        connection.set_dead(true);
         tokio::time::sleep(15 * SECOND).await;
-        line.is_dead(false);
+        connection.set_dead(false);
         tokio::time::sleep(10 * SECOND).await;
         assert!(!waiting.is_finished());
     }
@@ -242,14 +242,14 @@ fn r13_a_degraded_lease_says_that_it_excludes_nobody() {
 }
 
 async fn degraded() {
-    let (tenure, line, other, memory) = clients();
+    let (tenure, connection, other, memory) = clients();
     let policy = Policy::new().outage(Outage::RunWithoutLock(60 * SECOND));
     let lock = tenure.mutex("k").policy(policy);
     let holder = other.mutex("k").acquire().await.unwrap();
     assert!(lock.try_acquire().await.unwrap().is_none(), "only an outage leads to it");
     assert!(lock.acquire_within(ms(10)).await.unwrap_err().is_timed_out());
 
-    line.is_dead(true);
+    connection.set_dead(true);
     let lease = lock.acquire().await.unwrap();
     assert!(holder.is_held(), "they work side by side");
     assert!(lease.is_degraded() && !lease.is_held());
@@ -258,17 +258,17 @@ async fn degraded() {
     let refused = MemoryGuard::default().enter("account/7", &Stamp::from(&lease)).await;
     assert!(matches!(refused, Err(FenceError::Degraded { .. })), "{refused:?}");
     assert!(Mark::default().enter(lease.mode(), lease.token()).is_err());
-    // Work goes on in it, also in parts.
+    // Work runs under a degraded lease, also re-entered.
     assert_eq!(lease.run(async { 7 }).await.unwrap(), 7);
     assert_eq!(lease.reenter().unwrap().release().await.unwrap(), Released::WasLost);
     assert_eq!(lease.extend(SECOND).await.unwrap_err().kind(), ErrorKind::Lost);
-    line.claims();
+    connection.claims();
     let begun = Instant::now();
     assert_eq!(lease.release().await.unwrap(), Released::WasLost);
     assert!(about(begun.elapsed(), ms(0)), "nothing is asked at its end");
-    assert_eq!(line.claims(), 0);
+    assert_eq!(connection.claims(), 0);
 
-    // It ends.
+    // A degraded lease expires.
     let lease = lock.try_acquire().await.unwrap().unwrap();
     let begun = Instant::now();
     let error = lease.run(std::future::pending::<()>()).await.unwrap_err();
@@ -278,11 +278,11 @@ async fn degraded() {
     drop(lease);
     drop(lock.acquire_retrying(&Retry::new(2, ms(100))).await.unwrap());
 
-    // Closing tells it, too.
+    // Closing notifies its holder too.
     let lease = lock.acquire().await.unwrap();
     let told = tokio::spawn(async move { lease.lost().await });
     settle().await;
-    line.is_dead(false);
+    connection.set_dead(false);
     tenure.close().await.unwrap();
     assert_eq!(told.await.unwrap(), LossCause::Closed);
     assert_eq!(lock.acquire().await.unwrap_err().kind(), ErrorKind::Closed);
@@ -300,16 +300,16 @@ async fn a_set_of_locks_has_all_of_them() {
     assert_eq!(set.acquire().await.unwrap_err().kind(), ErrorKind::Invalid);
 }
 
-/// A policy stands before claims alone.
+/// A policy applies to claims only.
 #[tokio::test(start_paused = true)]
 async fn what_is_held_is_renewed_and_given_back_whatever_the_policy_refuses() {
-    let (tenure, line, _other, memory) = clients();
+    let (tenure, connection, _other, memory) = clients();
     let policy = Policy::new().breaker(1, 3600 * SECOND).most_waiting(1);
     let lock = |key: &str| tenure.mutex(key).ttl(9 * SECOND).policy(policy);
     let lease = lock("k").acquire().await.unwrap();
-    line.is_dead(true);
+    connection.set_dead(true);
     assert!(lock("other").acquire().await.is_err());
-    line.is_dead(false);
+    connection.set_dead(false);
     assert!(!lock("other").acquire().await.unwrap_err().may_have_taken_effect(), "open for an hour");
     tokio::time::sleep(60 * SECOND).await;
     assert!(lease.is_held(), "it was renewed");
@@ -347,10 +347,10 @@ async fn so_many_of_a_class_wait_at_a_time() {
 #[cfg(feature = "rate-limit")]
 #[tokio::test(start_paused = true)]
 async fn so_many_of_a_class_begin_in_a_second() {
-    let (tenure, line, ..) = clients();
+    let (tenure, connection, ..) = clients();
     let policy = Policy::new().most_per_second(10);
     for _ in 0..3 {
-        line.claims();
+        connection.claims();
         let mut refused = 0;
         for attempt in 0..25 {
             match tenure.mutex(format!("k/{attempt}")).policy(policy).acquire().await {
@@ -361,14 +361,14 @@ async fn so_many_of_a_class_begin_in_a_second() {
                 }
             }
         }
-        assert_eq!((refused, line.claims()), (15, 10));
+        assert_eq!((refused, connection.claims()), (15, 10));
         tokio::time::sleep(SECOND).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn r14_a_policy_out_of_bounds_is_refused_with_the_bounds() {
-    let (tenure, line, ..) = clients();
+    let (tenure, connection, ..) = clients();
     let day = Duration::from_secs(24 * 3600);
     for (policy, part) in [
         (Policy::new().breaker(0, SECOND), "from 1 to 1000000"),
@@ -381,7 +381,7 @@ async fn r14_a_policy_out_of_bounds_is_refused_with_the_bounds() {
         assert_eq!(error.kind(), ErrorKind::Invalid, "{policy:?}");
         assert!(error.to_string().contains(part), "{policy:?}: {error}");
     }
-    assert_eq!(line.claims(), 0);
+    assert_eq!(connection.claims(), 0);
     for number in 1..=1001 {
         let lock = tenure.mutex("k").policy(Policy::new().most_waiting(number));
         match lock.acquire().await {
@@ -393,24 +393,24 @@ async fn r14_a_policy_out_of_bounds_is_refused_with_the_bounds() {
 
 #[tokio::test(start_paused = true)]
 async fn an_engine_that_answers_nothing_is_not_called_busy() {
-    let (tenure, line, other, _memory) = clients();
-    line.is_dead(true);
+    let (tenure, connection, other, _memory) = clients();
+    connection.set_dead(true);
     for policy in [Policy::new(), Policy::new().outage(Outage::Wait(60 * SECOND))] {
         let error = tenure.mutex("k").policy(policy).acquire_within(ms(200)).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     }
-    line.is_dead(false);
+    connection.set_dead(false);
     let _held = other.mutex("held").acquire().await.unwrap();
     assert!(tenure.mutex("held").acquire_within(ms(200)).await.unwrap_err().is_timed_out());
 }
 
-/// The answer to work that is done is what it came to.
+/// Completed work returns its result, even if the release fails.
 #[tokio::test(start_paused = true)]
 async fn a_lock_that_cannot_be_given_back_does_not_undo_the_work() {
-    let (tenure, line, _other, _memory) = clients();
+    let (tenure, connection, _other, _memory) = clients();
     let order = tenure.mutex("k");
     let paid = order.run(async |lease| {
-        line.is_dead(true);
+        connection.set_dead(true);
         lease.token().get()
     });
     assert!(paid.await.unwrap() > 0);

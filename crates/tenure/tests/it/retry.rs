@@ -7,8 +7,8 @@ use tokio::time::Instant;
 
 use crate::support::{another, client, ms, waiters};
 
-/// How long the whole took, in vain.
-async fn in_vain(seed: u64, retry: Retry) -> (Duration, String) {
+/// How long the failed tries took in total, and the error.
+async fn exhaust(seed: u64, retry: Retry) -> (Duration, String) {
     let (tenure, memory) = client();
     let other = another(&memory, seed);
     let _lease = tenure.mutex("k").acquire().await.unwrap();
@@ -28,23 +28,23 @@ fn about(span: Duration, expected: Duration) -> bool {
 #[tokio::test(start_paused = true)]
 async fn tries_and_pauses_are_as_said() {
     let even = Retry::new(4, ms(50));
-    let (span, message) = in_vain(2, even).await;
+    let (span, message) = exhaust(2, even).await;
     assert!(about(span, ms(150)), "{span:?}");
     assert_eq!(message, "acquire_retrying \"k\" on memory: 4 tries failed; the last: somebody else holds it");
-    let (span, message) = in_vain(2, Retry::new(1, ms(50))).await;
+    let (span, message) = exhaust(2, Retry::new(1, ms(50))).await;
     assert!(about(span, ms(0)), "{span:?}");
     assert_eq!(message, "acquire_retrying \"k\" on memory: somebody else holds it");
     // 100 + 300 + 400 + 400
-    let (span, _) = in_vain(2, Retry::new(5, ms(100)).factor(3).cap(ms(400))).await;
+    let (span, _) = exhaust(2, Retry::new(5, ms(100)).factor(3).cap(ms(400))).await;
     assert!(about(span, ms(1_200)), "{span:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn jitter_shortens_the_pauses_by_the_seed() {
     let retry = Retry::new(11, ms(100)).jitter(50);
-    let (first, _) = in_vain(7, retry).await;
-    let (same, _) = in_vain(7, retry).await;
-    let (other, _) = in_vain(8, retry).await;
+    let (first, _) = exhaust(7, retry).await;
+    let (same, _) = exhaust(7, retry).await;
+    let (other, _) = exhaust(8, retry).await;
     assert_eq!(first, same, "one seed is one run");
     assert_ne!(first, other);
     for span in [first, other] {

@@ -18,7 +18,7 @@ fn number(leases: &LeaseSet) -> u32 {
     leases.slot().expect("it is numbered").0
 }
 
-/// A holder that asks nothing any more.
+/// A holder that sends no more requests.
 async fn dies_with(memory: &Memory, key: &str, mode: Mode, term: Duration) {
     let (key, owner) = (Key::new(key).unwrap(), Owner::from_id(7));
     let claim = Claim { key, owner, mode, term, value: Vec::new(), join: false };
@@ -102,7 +102,7 @@ async fn what_has_no_number_is_refused_before_any_request() {
     assert!(one.lock_set([one.mutex("k (slot 3)")]).acquire().await.unwrap().slot().is_none());
 }
 
-/// Many want few numbers, and go away at any time.
+/// Many tasks compete for few numbers, and cancel at any time.
 #[tokio::test(start_paused = true)]
 async fn no_number_is_given_twice_and_none_stays() {
     let (_one, memory) = client();

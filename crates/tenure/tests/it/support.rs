@@ -42,8 +42,8 @@ pub(crate) async fn waiters(engine: &dyn Engine, key: &str) -> usize {
     engine.look(&tenure::Key::new(key).unwrap()).await.unwrap().waiters.len()
 }
 
-/// A line to a store, on which the answer to the next claim can come late, or be lost after it was carried out, and which can be
-/// dead: then nothing arrives, and whoever asks is told so after the time limit of a request.
+/// A connection to a store. The reply to the next claim can be delayed, or lost after the claim took effect. While the connection
+/// is dead, no request arrives, and each fails after the time limit of a request.
 #[derive(Debug)]
 pub(crate) struct Lossy {
     store: Memory,
@@ -58,17 +58,17 @@ pub(crate) struct Lossy {
 pub(crate) const LIMIT: Duration = Duration::from_secs(2);
 
 impl Lossy {
-    /// A client of a store over such a line.
+    /// A client of a store over such a connection.
     pub(crate) fn client(store: &Memory, seed: u64) -> (Tenure, Arc<Lossy>) {
         let background = Background::on_this_runtime(seed);
-        let line = Arc::new(Lossy {
+        let connection = Arc::new(Lossy {
             store: store.client(&background),
             loses: AtomicBool::new(false),
             late: AtomicU64::new(0),
             dead: AtomicBool::new(false),
             claims: AtomicU32::new(0),
         });
-        (Tenure::with_background(line.clone(), background), line)
+        (Tenure::with_background(connection.clone(), background), connection)
     }
 
     pub(crate) fn lose_the_next_answer(&self) {
@@ -79,11 +79,11 @@ impl Lossy {
         self.late.store(millis, Ordering::SeqCst);
     }
 
-    pub(crate) fn is_dead(&self, dead: bool) {
+    pub(crate) fn set_dead(&self, dead: bool) {
         self.dead.store(dead, Ordering::SeqCst);
     }
 
-    /// How many claims were sent since this was asked last.
+    /// How many claims were sent since the last call.
     pub(crate) fn claims(&self) -> u32 {
         self.claims.swap(0, Ordering::SeqCst)
     }

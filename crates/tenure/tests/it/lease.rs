@@ -223,11 +223,13 @@ async fn beside_the_caller_dropping_the_last_handle_does_not_block_what_it_waits
     let memory = tenure::engine::memory::Memory::new(&background);
     let other = memory.client(&background);
     let tenure = tenure::Tenure::with_background(std::sync::Arc::new(memory), background);
-    let lease = tenure.mutex("a").acquire().await.unwrap();
+    let lease = tenure.mutex("a").ttl(ms(3_600_000)).acquire().await.unwrap();
     drop(tenure);
     let began = std::time::Instant::now();
     drop(lease);
     assert!(began.elapsed() < ms(60_000), "blocked for {:?}", began.elapsed());
-    tokio::time::sleep(ms(20)).await;
-    assert_eq!(holders(&other, "a").await, 0);
+    while holders(&other, "a").await > 0 {
+        assert!(began.elapsed() < ms(60_000), "the lock was not released");
+        tokio::time::sleep(ms(1)).await;
+    }
 }

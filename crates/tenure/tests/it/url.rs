@@ -1,37 +1,34 @@
 //! What `connect` reads from a URL.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use tenure::{DEFAULT_TERM, ErrorKind, Tenure, connect};
+use tenure::{DEFAULT_TERM, ErrorKind, Moment, Tenure, connect};
 
 use crate::support::ms;
 
-/// The term that a lock of this client gets.
-async fn granted(tenure: &Tenure, ttl: Option<Duration>) -> Duration {
+/// Bounds on the term that a lock of this client gets: what remains of it, and that plus the time that has passed.
+async fn granted(tenure: &Tenure, ttl: Option<Duration>) -> RangeInclusive<Duration> {
     let lock = tenure.mutex("k");
     let lock = ttl.into_iter().fold(lock, |lock, ttl| lock.ttl(ttl));
+    let began = Moment::now();
     let lease = lock.acquire().await.unwrap();
-    let key = tenure::Key::new("k").unwrap();
-    let view = tenure.engine().look(&key).await.unwrap();
+    let remaining = tenure.look("k").await.unwrap().holders[0].remaining;
     let _ = lease.release().await.unwrap();
-    view.holders[0].remaining
-}
-
-fn about(term: Duration, expected: Duration) -> bool {
-    term <= expected && term + ms(2_000) > expected
+    remaining..=remaining + Moment::now().since(began) + ms(10)
 }
 
 #[tokio::test]
 async fn r5_ttl_is_the_default_term_and_a_lock_may_have_another() {
     let plain = connect("memory:").await.unwrap();
     assert_eq!(plain.default_term(), DEFAULT_TERM);
-    assert!(about(granted(&plain, None).await, DEFAULT_TERM));
+    assert!(granted(&plain, None).await.contains(&DEFAULT_TERM));
 
     for url in ["memory:?ttl=8s", "memory:?ttl=3s&ttl=8s", "memory:?ttl=8s#note"] {
         let tenure = connect(url).await.unwrap();
         assert_eq!(tenure.default_term(), ms(8_000), "{url}");
-        assert!(about(granted(&tenure, None).await, ms(8_000)), "{url}");
-        assert!(about(granted(&tenure, Some(ms(60_000))).await, ms(60_000)), "{url}");
+        assert!(granted(&tenure, None).await.contains(&ms(8_000)), "{url}");
+        assert!(granted(&tenure, Some(ms(60_000))).await.contains(&ms(60_000)), "{url}");
     }
 }
 

@@ -186,7 +186,7 @@ impl Lock {
     /// # Cancel safety
     /// Dropping the future gives up its position in the queue. A grant that arrives afterwards is released at once, so nothing is
     /// left in the store. This does not apply to a future that is kept but no longer polled: a grant that arrives for it stays
-    /// held.
+    /// held for at least its term.
     ///
     /// # Errors
     /// `Invalid` for an invalid key or term. `NotALock` if the key holds other data. `Unavailable` if the store does not reply

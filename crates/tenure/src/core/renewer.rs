@@ -77,7 +77,6 @@ struct Extension {
     done: oneshot::Sender<Result<()>>,
 }
 
-/// One request of a batch.
 struct Request {
     ticket: Ticket,
     stake: Stake,
@@ -203,7 +202,6 @@ impl Renewer {
         drop(forgotten);
     }
 
-    /// Ends the loop.
     pub(crate) fn close(&self) {
         let entries = {
             let mut schedule = self.lock();

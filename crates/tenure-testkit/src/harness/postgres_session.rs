@@ -1,7 +1,7 @@
 //! A PostgreSQL server behind a line, with holds by sessions.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use sqlx::postgres::PgConnection;
@@ -11,6 +11,7 @@ use tenure::{Key, Promises, Tenure};
 use tokio::sync::Mutex;
 
 use super::{Faults, Harness, LoneClient, alone_on, background, connected, patient, promises};
+use crate::patience::HANG;
 use crate::proxy::{Pg, Proxy};
 use crate::server::{Data, PostgresOptions, PostgresServer};
 
@@ -118,13 +119,11 @@ impl Harness for PostgresSessionHarness {
         } else {
             self.server.sql(&format!("select tenure.session_revoke({}, '\\x{owner}', true)", lock_of(key)));
         }
-        for _ in 0..200 {
-            if self.held(key).first().is_none_or(|(now, ..)| *now != owner) {
-                return;
-            }
+        let begun = Instant::now();
+        while self.held(key).first().is_some_and(|(now, ..)| *now == owner) {
+            assert!(begun.elapsed() < HANG, "backend {pid} did not release {key}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        panic!("backend {pid} did not let go of {key}");
     }
 
     async fn usurp(&self, key: &Key, _term: Duration) {

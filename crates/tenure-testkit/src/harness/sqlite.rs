@@ -73,7 +73,7 @@ impl SqliteHarness {
                 return None;
             }
             let connection = Connection::open(self.path()).expect("the truth can be asked");
-            connection.busy_timeout(Duration::from_secs(5)).expect("a time limit");
+            connection.busy_timeout(crate::patience::HANG).expect("a time limit");
             *raw = Some(connection);
         }
         let connection = raw.as_ref()?;

@@ -94,7 +94,9 @@ async fn the_documented_rights_are_enough(h) needs [Redis] {
 /// No message and no `Debug` shows the password, whatever goes wrong.
 async fn r12_secrets_never_appear(h) needs [Redis] {
     user(h, "app", &format!("{NAMES} {DOCUMENTED}"));
-    let tenure = connect(h, &format!("app:{PASSWORD}@")).await.expect("connected");
+    // With the usual time limit, since the server is killed below.
+    let url = plain_url(h, &format!("app:{PASSWORD}@"));
+    let tenure = tenure::connect(&url).await.expect("connected");
     let lock = tenure.mutex(key("secret")).ttl(LONG);
     let lease = lock.acquire().await.expect("acquired");
     for text in [
@@ -109,7 +111,7 @@ async fn r12_secrets_never_appear(h) needs [Redis] {
     let other = tenure.mutex(key("secret")).ttl(LONG);
     let error = other.acquire().await.expect_err("the server is gone");
     shows_no_secret(&error, PASSWORD);
-    let error = connect(h, &format!("app:{PASSWORD}@")).await.expect_err("the server is gone");
+    let error = tenure::connect(&url).await.expect_err("the server is gone");
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     shows_no_secret(&error, PASSWORD);
     for bad in ["redis://app:PW@/", "redis://app:PW@h:99999", "redis://app:PW@h/x", "redis://app:PW@h/?no=1", "nope://app:PW@h", "redis:app:PW"] {
@@ -134,7 +136,7 @@ fn plain_url(h: &dyn crate::harness::Harness, login: &str) -> String {
 }
 
 async fn connect(h: &dyn crate::harness::Harness, login: &str) -> tenure::Result<tenure::Tenure> {
-    tenure::connect(plain_url(h, login)).await
+    tenure::connect(plain_url(h, login) + "/0?timeout=60s").await
 }
 
 #[track_caller]

@@ -56,6 +56,13 @@ async fn the_table_of_who_may_enter(h) needs [Queue, Shared, Permits] {
             holding(&*engine, &stakes).await;
         }
         give_back(&*engine, &stakes.remove(leaves)).await;
+        drop(answers.remove(leaves));
+        // Before any refresh, which would make up for a lost wake.
+        for (stake, answer) in stakes.iter().zip(answers.drain(..hold)) {
+            if let Answer::Busy(busy) = answer {
+                handed(&*engine, stake, busy).await;
+            }
+        }
         let expected: Vec<bool> = (0..stakes.len()).map(|at| at < hold).collect();
         eventually(HANG, &format!("{modes:?} without {leaves}"), expected, || holding(&*engine, &stakes)).await;
         for stake in stakes.iter().rev() {

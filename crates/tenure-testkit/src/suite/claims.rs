@@ -44,8 +44,9 @@ async fn excludes(h) {
     for _ in 0..8 {
         engines.push(h.engine().await);
     }
-    let mut numbers = Vec::new();
-    for _ in 0..rounds(20) {
+    let (mut numbers, mut round) = (Vec::new(), 0);
+    while round < rounds(20) || numbers.len() < 2 {
+        round += 1;
         let mut tries = tokio::task::JoinSet::new();
         for engine in &engines {
             let (engine, claim) = (engine.clone(), attempt(&key, LONG));
@@ -64,7 +65,7 @@ async fn excludes(h) {
         numbers.push(granted[0].1.raw);
         give_back(&*engines[0], &granted[0].0).await;
     }
-    assert!(numbers.len() > 1 && numbers.is_sorted_by(|earlier, later| earlier < later), "{numbers:?}");
+    assert!(numbers.is_sorted_by(|earlier, later| earlier < later), "{numbers:?}");
 }
 
 /// A try that finds the key busy leaves nothing behind that could hold others up.

@@ -78,8 +78,7 @@ async fn a_half_open_line_under_a_lease(h) needs [Faults, Figures] {
     let (tenure, key) = (h.tenure().await, key("half-open"));
     let lease = tenure.mutex(&key).ttl(Duration::from_secs(6)).acquire().await.expect("acquired");
     // Shorter than a request may take: a line that is made anew comes too late.
-    let short = tenure.mutex(format!("{key}/short")).ttl(Duration::from_secs(1));
-    let short = short.acquire().await.expect("acquired");
+    let short = acquire_for(tenure.mutex(format!("{key}/short")), Duration::from_secs(1)).await;
     line(h).half_open();
     // It is told, or kept over another line.
     let proved = short.valid_until();
@@ -128,7 +127,7 @@ async fn frozen_for_less_than_the_term(h) needs [Faults] {
 /// brings the hold back.
 async fn frozen_for_longer_than_the_term(h) needs [Faults, Figures] {
     let (faults, tenure, key) = (h.faults().expect("needed"), h.tenure().await, key("long-freeze"));
-    let lease = tenure.mutex(&key).ttl(Duration::from_secs(1)).acquire().await.expect("acquired");
+    let lease = acquire_for(tenure.mutex(&key), Duration::from_secs(1)).await;
     faults.pause().await;
     told_in_time(&lease).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
@@ -316,10 +315,14 @@ async fn r1_a_late_grant_is_not_used_beyond_its_term(h) needs [Faults, Patience]
         let lock = tenure.mutex(&key).ttl(Duration::from_millis(term)).renewal(false);
         let task = tokio::spawn(async move { lock.acquire().await });
         tokio::time::sleep(Duration::from_millis(late)).await;
+        let replied = Moment::now();
         line(h).hold(Direction::Reply, false);
         match task.await.expect("no panic") {
             Ok(lease) => {
-                assert!(lease.is_held());
+                assert!(lease.valid_until() > replied, "it had expired before its reply came: {lease:?}");
+                // A stall may have used up the rest of the term since.
+                let is_ending = || lease.valid_until().since(Moment::now()) < Duration::from_millis(term / 2);
+                assert!(lease.is_held() || is_ending(), "{lease:?}");
                 ends_before_the_hold(h, &lease).await;
                 let _ = lease.release().await.expect("released");
             }

@@ -123,7 +123,7 @@ async fn r2_a_lease_outlives_its_term(h) {
 /// Without renewal the term is the longest hold, and the end is told before the store lets go.
 async fn r1_without_renewal_the_end_is_told_in_time(h) needs [Figures] {
     let (tenure, key) = (h.tenure().await, key("unrenewed"));
-    let lease = h.lock(&tenure, &key).ttl(h.ttl()).renewal(false).acquire().await.expect("acquired");
+    let lease = acquire_for(h.lock(&tenure, &key).renewal(false), h.ttl()).await;
     let valid_until = lease.valid_until();
     assert_eq!(within(HANG, "the loss", lease.lost()).await, LossCause::Expired);
     is_in_time(valid_until);
@@ -284,7 +284,7 @@ async fn closing_gives_everything_back(h) {
     let foreign = h.lock(&other, format!("{key}/other")).ttl(LONG).acquire().await.expect("acquired");
     let waits = h.lock(&tenure, foreign.key()).ttl(LONG);
     let waiting = tokio::spawn(async move { waits.acquire().await });
-    settle().await;
+    queued(&other, foreign.key(), 1).await;
     within(HANG, "the end", tenure.close()).await.expect("closed");
     assert_eq!(within(HANG, "the loss", lease.lost()).await, LossCause::Closed);
     assert!(!lease.is_held());

@@ -206,7 +206,7 @@ async fn a_waiter_gets_what_is_given_back(h) {
 async fn a_waiter_gets_what_runs_out(h) {
     let (one, other, key) = (h.tenure().await, h.tenure().await, key("run-out"));
     let begun = Instant::now();
-    let lease = h.lock(&one, &key).ttl(h.ttl()).renewal(false).acquire().await.expect("acquired");
+    let lease = acquire_for(h.lock(&one, &key).renewal(false), h.ttl()).await;
     let waiting = waiting(h, &other, &key, LONG);
     let next = within(HANG, "the lock", waiting).await.expect("no panic");
     assert!(!lease.is_held(), "two leases are valid");

@@ -89,7 +89,7 @@ async fn a_forced_release_takes_it_from_all_who_share_it(h) {
 async fn r10_a_forced_release_leaves_others_alone(h) needs [Redis] {
     let (redis, operator, key) = (h.redis().expect("needed"), h.tenure().await, key("foreign"));
     let name = redis.physical(&key);
-    redis.command(&["SET", &name, "some-go-program", "PX", "30000"]);
+    redis.command(&["SET", &name, "some-go-program", "PX", "3600000"]);
     let seen = operator.look(&key).await.expect("a view");
     let error = operator.force_release(&key, &seen.holders).await.expect_err("not ours");
     assert_eq!(error.kind(), ErrorKind::NotALock, "{error}");

@@ -64,11 +64,12 @@ async fn r8_only_the_head_polls_a_foreign_holder(h) needs [Redis, Faults, Patien
         waiting.push(acquiring(tenure.mutex(&key).ttl(LONG)));
         queued(&tenure, &key, number).await;
     }
-    let before = redis.line_requests();
+    let (begun, before) = (Instant::now(), redis.line_requests());
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let asked = redis.line_requests() - before;
-    // 10 to 40 by the head, 2 by each of the 5 others, and as much again to spare.
-    assert!((5..=100).contains(&asked), "{asked} requests within 2 s");
+    eventually(HANG, "five requests", true, || async { redis.line_requests() - before >= 5 }).await;
+    let (sent, took) = (redis.line_requests() - before, begun.elapsed());
+    // Per second 5 to 20 by the head, 1 by each of the 5 others, and as much again to spare.
+    assert!(sent <= 50 * took.as_secs(), "{sent} requests within {took:?}");
     redis.command(&["DEL", &redis.physical(&key)]);
     for task in waiting {
         let _ = within(HANG, "the lock", task).await.expect("no panic").release().await.expect("released");
@@ -165,8 +166,7 @@ async fn a_paused_server(h) needs [Redis, Figures] {
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(lease.is_held());
     ends_before_the_hold(h, &lease).await;
-    let short = tenure.mutex(format!("{key}/short")).ttl(Duration::from_millis(600));
-    let short = short.acquire().await.expect("acquired");
+    let short = acquire_for(tenure.mutex(format!("{key}/short")), Duration::from_millis(600)).await;
     redis.command(&["CLIENT", "PAUSE", "1500"]);
     told_in_time(&short).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -183,7 +183,7 @@ async fn r6_tokens_grow_across_flushall(h) needs [Redis] {
         let lease = holder.mutex(&key).ttl(SHORT).acquire().await.expect("acquired");
         assert!(Some(lease.token()) > last, "{} after {last:?}", lease.token());
         let waiting = acquiring(waiter.mutex(&key).ttl(SHORT));
-        settle().await;
+        queued(&holder, &key, 1).await;
         redis.command(&["FLUSHALL"]);
         within(HANG, "the loss", lease.lost()).await;
         let next = within(HANG, "the lock", waiting).await.expect("no panic");
@@ -206,7 +206,7 @@ async fn r6_tokens_grow_across_eviction_of_the_counter(h) needs [Redis] {
         let counters = redis.counters();
         assert!(!counters.is_empty(), "no counter is known: {:?}", redis.all_keys());
         let waiting = acquiring(other.mutex(&key).ttl(LONG));
-        settle().await;
+        queued(&one, &key, 1).await;
         for counter in &counters {
             redis.command(&["DEL", counter]);
         }

@@ -64,6 +64,20 @@ pub(super) async fn of_a_slow_server(h: &dyn Harness) -> Tenure {
     IS_ANSWERED.scope(!figures_count(), h.tenure()).await
 }
 
+/// Acquires a free key for a term so short that a stall can outlast it. A grant that came too late is requested again.
+pub(super) async fn acquire_for(lock: Lock, term: Duration) -> tenure::Lease {
+    let lock = lock.ttl(term);
+    loop {
+        let begun = Instant::now();
+        match lock.acquire().await {
+            Ok(lease) => return lease,
+            Err(error) => {
+                assert!(error.kind() == ErrorKind::Unavailable && begun.elapsed() > term / 2, "{error}");
+            }
+        }
+    }
+}
+
 /// Claims a key that must be free.
 pub(super) async fn take(engine: &dyn Engine, key: &Key, term: Duration) -> Stake {
     let claim = claim(key, term);

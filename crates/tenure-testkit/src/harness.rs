@@ -58,16 +58,16 @@ pub trait Harness: Send + Sync {
     /// How long the store will keep the hold from now on; `None` if there is none.
     async fn remaining(&self, key: &Key) -> Option<Duration>;
 
-    /// Takes the hold away behind our back, as an operator or an expiry would.
+    /// Removes the hold behind the client's back, as an operator or an expiry would.
     async fn evict(&self, key: &Key);
 
-    /// Puts somebody else's hold in the place of the one that is there.
+    /// Replaces the current hold with a foreign one.
     async fn usurp(&self, key: &Key, term: Duration);
 
     /// What the store holds, but for counters, which are meant to stay.
     async fn leftovers(&self) -> Vec<String>;
 
-    /// What its servers wrote since they were started, for whoever looks at a failure.
+    /// The logs of its servers since their start, shown on a failure.
     fn log(&self) -> String {
         String::new()
     }
@@ -75,7 +75,7 @@ pub trait Harness: Send + Sync {
     /// Its case has passed: what took long to set up may serve the next one.
     fn passed(&self) {}
 
-    /// A term that runs out soon, and not before a busy machine has looked at it.
+    /// A term that expires soon, but not before a busy machine has checked it.
     fn ttl(&self) -> Duration {
         Duration::from_secs(1)
     }
@@ -98,16 +98,16 @@ impl dyn Harness + '_ {
     }
 }
 
-/// Ways to break the line and the server.
+/// Ways to break the connections and the server.
 #[async_trait]
 pub trait Faults: Send + Sync {
-    /// The line all clients of the harness share.
+    /// The proxy that all clients of the harness share.
     fn line(&self) -> &Proxy;
 
     /// Freezes the server: it accepts and answers nothing.
     async fn pause(&self);
 
-    /// Lets it go on.
+    /// Resumes the server.
     async fn resume(&self);
 
     /// Kills the server and starts it again at the same address.
@@ -116,25 +116,25 @@ pub trait Faults: Send + Sync {
     /// Ends every connection to the server from its side, as an operator does. New ones work.
     async fn kill_connections(&self);
 
-    /// Whether the messages on the line can be read.
+    /// Whether the proxy can read the messages.
     fn is_readable(&self) -> bool;
 
     /// How a term is written in a request, where requests can be read.
     fn term_on_the_line(&self, term: Duration) -> Vec<u8>;
 
-    /// Whether the store notices that a client is gone when its lines are closed, and passes over its places.
+    /// Whether the store notices that a client is gone when its connections close, and skips its queue entries.
     fn notices_the_dead(&self) -> bool {
         false
     }
 
-    /// A client with a line of its own, to be cut off alone.
+    /// A client with a proxy of its own, to be cut off alone.
     async fn lone_client(&self) -> LoneClient;
 }
 
-/// A client with a line of its own.
+/// A client with a proxy of its own.
 #[derive(Debug)]
 pub struct LoneClient {
-    /// The line, and nobody else on it.
+    /// The proxy, which no other client uses.
     pub line: Proxy,
     /// The client.
     pub tenure: Tenure,
@@ -143,11 +143,11 @@ pub struct LoneClient {
 /// Something a case needs and not every harness has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// A line that can be cut, held and delayed, and a server that can be paused and restarted.
+    /// A proxy that can cut, hold and delay, and a server that can be paused and restarted.
     Faults,
-    /// A line on which messages can be read, and so chosen.
+    /// A proxy that can read messages, and so pick some.
     Words,
-    /// Clients that wait for every answer: the case reads or delays what is on the line, and silences nothing.
+    /// Clients that wait for every reply: the case reads or delays messages, and drops no reply.
     Patience,
     /// A Redis server.
     Redis,
@@ -161,7 +161,7 @@ pub enum Need {
     Permits,
     /// Records beside keys: a promise.
     Notes,
-    /// All processors for some seconds: it is a test for the night.
+    /// All processors for some seconds: the case runs only in the nightly tests.
     Processors,
     /// A machine on which nothing else runs, for what is promised in figures; elsewhere they do not count.
     Figures,
@@ -197,7 +197,7 @@ fn background() -> Background {
 }
 
 tokio::task_local! {
-    /// Whether the case that runs here breaks nothing, so that whatever it asks is answered in the end.
+    /// Whether the current case breaks nothing, so that every request gets a reply in the end.
     pub(crate) static IS_ANSWERED: bool;
 }
 
@@ -217,7 +217,7 @@ async fn connected(url: &str) -> Tenure {
     tenure::connect_retrying(patient(url), &retry).await.unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// A client that comes in over a line of its own.
+/// A client that connects through a proxy of its own.
 async fn alone_on(line: Proxy, url: &str) -> LoneClient {
     LoneClient { line, tenure: connected(url).await }
 }

@@ -1,4 +1,4 @@
-//! One etcd server behind a line. The truth is asked over another way, by the operator.
+//! One etcd server behind a proxy. The truth is read directly, as the operator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,21 +15,21 @@ use crate::server::etcd::{bytes, end_of, number, text};
 use crate::server::pool::Pool;
 use crate::server::{Data, EtcdOptions, EtcdServer};
 
-/// Empty servers that nobody uses.
+/// Empty servers that are not in use.
 static POOL: Pool<EtcdServer> = Pool::new();
 
-/// A server of its own, and a line to it.
+/// A server of its own, and a proxy to it.
 #[derive(Debug)]
 pub struct EtcdHarness {
     name: &'static str,
-    // Before the server, so that clients see the line end and not a server that is gone.
+    // Dropped before the server, so that clients see their connections close and not a server that is gone.
     line: Proxy,
-    /// There until this is dropped.
+    /// `Some` until the harness is dropped.
     server: Option<EtcdServer>,
     options: EtcdOptions,
 }
 
-/// The next one finds it empty, if it still answers.
+/// Empties the server and returns it to the pool, if it still answers.
 impl Drop for EtcdHarness {
     fn drop(&mut self) {
         // From here on no client gets through.
@@ -42,7 +42,7 @@ impl Drop for EtcdHarness {
     }
 }
 
-/// Somebody who holds a key or waits for it.
+/// A holder or a waiter.
 #[derive(Clone, Debug)]
 struct Entry {
     name: String,
@@ -83,7 +83,7 @@ impl EtcdHarness {
         self.server.as_ref().expect("it is there until this is dropped")
     }
 
-    /// The URL by which clients come in over the line.
+    /// The URL by which clients connect through the proxy.
     #[must_use]
     pub fn url(&self) -> String {
         self.url_over(&self.line)
@@ -100,13 +100,13 @@ impl EtcdHarness {
         }
     }
 
-    /// Below which names those are who hold a key or wait for it.
+    /// The prefix of the entries of a key's holders and waiters.
     #[must_use]
     pub fn physical(&self, key: &Key) -> String {
         format!("{}{key}/", self.options.prefix)
     }
 
-    /// Those who hold a key: the oldest, and those after it who fit in beside it.
+    /// The holders of a key: the oldest entry, and the following ones that fit beside it.
     fn holders(&self, key: &Key) -> Vec<Entry> {
         let line = self.physical(key);
         let range = json!({"key": bytes(&line), "range_end": bytes(&end_of(&line)), "sort_target": "CREATE", "sort_order": "ASCEND"});
@@ -132,7 +132,7 @@ impl EtcdHarness {
 fn entry(line: &str, kv: &Value) -> Option<Entry> {
     let name = text(&kv["key"]);
     let rest = name.strip_prefix(line)?.to_owned();
-    // What belongs to a longer key is another one's.
+    // An entry of a longer key does not count.
     let mut parts = (!rest.contains('/')).then(|| rest.split('.'))?;
     let first = parts.next()?;
     let said = text(&kv["value"]);
@@ -177,7 +177,7 @@ impl Harness for EtcdHarness {
         self.holders(key).into_iter().map(|holder| holder.owner).collect()
     }
 
-    /// The server tells whole seconds, and leaves out the one that has begun.
+    /// The server reports whole seconds, rounded down.
     async fn remaining(&self, key: &Key) -> Option<Duration> {
         let lease = self.holders(key).first()?.lease;
         let left = self.server().ask("/v3/lease/timetolive", &json!({"ID": lease.to_string()}));
@@ -236,12 +236,12 @@ impl Faults for EtcdHarness {
         self.server().restart(data).unwrap_or_else(|error| panic!("{error}"));
     }
 
-    /// It has no such command: what stands before it does that.
+    /// etcd has no such command, so the proxy cuts them.
     async fn kill_connections(&self) {
         self.line.cut();
     }
 
-    /// What is said at the same time is mixed on one line.
+    /// Concurrent requests are multiplexed on one connection.
     fn is_readable(&self) -> bool {
         false
     }

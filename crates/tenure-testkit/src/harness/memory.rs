@@ -27,7 +27,7 @@ impl Default for MemoryHarness {
 }
 
 impl MemoryHarness {
-    /// There is no other way into this store than the engine; a client that nobody else uses asks.
+    /// The engine is the only way into this store; a client that no case uses reads it.
     async fn holders(&self, key: &Key) -> Vec<Holder> {
         self.store.look(key).await.expect("the memory engine answers").holders
     }

@@ -1,4 +1,4 @@
-//! One MariaDB server behind a line. The truth is asked by the superuser with plain SQL.
+//! One MariaDB server behind a proxy. The truth is read by the superuser with plain SQL.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +15,11 @@ use crate::server::{Data, MariadbOptions, MariadbServer};
 /// The database's clock, as the tables have it.
 const NOW: &str = "timestampdiff(microsecond, timestamp'1970-01-01 00:00:00', utc_timestamp(6))";
 
-/// A server, a database in it, and a line to it.
+/// A server, a database in it, and a proxy to it.
 #[derive(Debug)]
 pub struct MysqlHarness {
     name: &'static str,
-    // Before the server, so that clients see the line end and not a server that is gone.
+    // Dropped before the server, so that clients see their connections close and not a server that is gone.
     line: Proxy,
     server: MariadbServer,
     tls: bool,
@@ -52,7 +52,7 @@ impl MysqlHarness {
         harness
     }
 
-    /// Makes the tables, as the user that the clients come in as.
+    /// Creates the tables, as the user that the clients log in as.
     fn init(&self) {
         let url = self.url_at(&self.server.address().to_string()) + "&timeout=60s";
         std::thread::scope(|scope| {
@@ -92,7 +92,7 @@ impl MysqlHarness {
         url
     }
 
-    /// The URL by which clients come in over the line.
+    /// The URL by which clients connect through the proxy.
     #[must_use]
     pub fn url(&self) -> String {
         self.url_at(&self.line.address().to_string())

@@ -1,5 +1,4 @@
-//! One PostgreSQL server behind a line, perhaps with a pooler between. The truth is asked by the superuser with
-//! plain SQL.
+//! One PostgreSQL server behind a proxy, perhaps with a pooler between. The truth is read by the superuser with plain SQL.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,11 +17,11 @@ use crate::server::{Data, PgBouncer, PostgresOptions, PostgresServer};
 /// A pooler's connections to the server last as long as a case does.
 const LIFETIME: Duration = Duration::from_secs(3600);
 
-/// A server, a database in it, and a line to it.
+/// A server, a database in it, and a proxy to it.
 #[derive(Debug)]
 pub struct PostgresHarness {
     name: &'static str,
-    // Before the server, so that clients see the line end and not a server that is gone.
+    // Dropped before the server, so that clients see their connections close and not a server that is gone.
     line: Proxy,
     pooler: Option<PgBouncer>,
     server: PostgresServer,
@@ -38,7 +37,7 @@ struct Access {
 }
 
 impl Access {
-    /// What makes the schema.
+    /// The script that creates the schema.
     fn script(&self) -> String {
         let url = format!("postgres://localhost/any?schema={}", self.schema);
         postgres::script(&url).unwrap_or_else(|error| panic!("{error}"))
@@ -79,7 +78,7 @@ impl PostgresHarness {
         PostgresHarness { name, line, pooler, server, access }
     }
 
-    /// Makes the schema, as the user that the clients come in as.
+    /// Creates the schema, as the user that the clients log in as.
     fn init(&self) {
         let (script, user) = (self.access.script(), self.server.login());
         let user = user.split(':').next().unwrap_or_default();
@@ -117,7 +116,7 @@ impl PostgresHarness {
         format!("'{}{}'", self.access.prefix, key.as_str().replace('\'', "''"))
     }
 
-    /// The URL by which clients come in over the line.
+    /// The URL by which clients connect through the proxy.
     #[must_use]
     pub fn url(&self) -> String {
         self.url_over(&self.line)
@@ -151,7 +150,7 @@ async fn reaches(url: &str) -> sqlx::Result<()> {
     sqlx::raw_sql("select 1").execute(&mut connection).await.map(drop)
 }
 
-/// All holds that have not run out: key, owner, until.
+/// All holds that have not expired: key, owner, until.
 const HOLDS: &str = "(select key, owner, until from @.keys where owner is not null
     union all select key, owner, until from @.holds) as held
     where until > extract(epoch from clock_timestamp()) * 1000000";
@@ -250,7 +249,7 @@ impl Faults for PostgresHarness {
             self.init();
         }
         if let Some(pooler) = &self.pooler {
-            // It does not try again at once to reach a server that was gone.
+            // The pooler does not reconnect at once to a server that was gone.
             let url = self.server.url_at(pooler.address());
             let begun = std::time::Instant::now();
             while let Err(error) = reaches(&url).await {

@@ -1,4 +1,4 @@
-//! A PostgreSQL server behind a line, with holds by sessions.
+//! A PostgreSQL server behind a proxy, with holds by sessions.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,10 +15,10 @@ use crate::patience::HANG;
 use crate::proxy::{Pg, Proxy};
 use crate::server::{Data, PostgresOptions, PostgresServer};
 
-/// A server of its own, and a line to it.
+/// A server of its own, and a proxy to it.
 #[derive(Debug)]
 pub struct PostgresSessionHarness {
-    // Before the server, so that clients see the line end and not a server that is gone.
+    // Dropped before the server, so that clients see their connections close and not a server that is gone.
     line: Proxy,
     usurpers: Mutex<Vec<PgConnection>>,
     server: PostgresServer,
@@ -78,7 +78,7 @@ fn line_to(server: &PostgresServer) -> Proxy {
     Proxy::start(server.address(), Pg).expect("a test can start a proxy")
 }
 
-/// What makes the schema.
+/// The script that creates the schema.
 fn script() -> String {
     postgres::script("postgres://localhost/any").unwrap_or_else(|error| panic!("{error}"))
 }
@@ -111,7 +111,7 @@ impl Harness for PostgresSessionHarness {
         self.held(key).first().map(|(.., left)| left.map_or(Duration::ZERO, Duration::from_micros))
     }
 
-    /// As an operator does it: the client that has it is asked to let go.
+    /// As an operator does it: the holder's client is asked to release.
     async fn evict(&self, key: &Key) {
         let Some((owner, pid, _)) = self.held(key).into_iter().next() else { return };
         if owner.starts_with("backend") {

@@ -1,4 +1,4 @@
-//! One Redis server behind a line.
+//! One Redis server behind a proxy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,11 +12,11 @@ use crate::proxy::{Opaque, Proxy, Resp};
 use crate::raw::{Raw, Value};
 use crate::server::{Data, Member, RedisOptions, RedisServer};
 
-/// A server of its own, and a line to it.
+/// A server of its own, and a proxy to it.
 #[derive(Debug)]
 pub struct RedisHarness {
     name: &'static str,
-    // Before the server, so that clients see the line end and not a server that is gone.
+    // Dropped before the server, so that clients see their connections close and not a server that is gone.
     line: Proxy,
     server: RedisServer,
     access: Access,
@@ -29,9 +29,9 @@ struct Access {
     database: u8,
     prefix: String,
     tls: bool,
-    /// Whether clients come in by the server's socket, where no line can be cut.
+    /// Whether clients use the server's Unix socket, which bypasses the proxy.
     unix: bool,
-    /// Whether they take it for a cluster.
+    /// Whether clients treat the server as a cluster.
     cluster: bool,
 }
 
@@ -57,8 +57,7 @@ impl RedisHarness {
         RedisHarness::start("redis-tls", options, access)
     }
 
-    /// The server's socket on this machine, no password, another
-    /// database.
+    /// The server's Unix socket, no password, another database.
     #[must_use]
     pub fn local() -> RedisHarness {
         let access = Access { database: 2, unix: true, ..Access::default() };
@@ -110,13 +109,13 @@ impl RedisHarness {
         format!("{}{}", self.access.prefix, key.as_str())
     }
 
-    /// How many requests came over the line so far. Where the line is encrypted, how many pieces.
+    /// How many requests have passed the proxy. With TLS, how many reads.
     #[must_use]
     pub fn line_requests(&self) -> u64 {
         self.line.requests()
     }
 
-    /// The URL by which clients come in over the line.
+    /// The URL by which clients connect through the proxy.
     #[must_use]
     pub fn url(&self) -> String {
         self.url_over(&self.line)
@@ -170,7 +169,7 @@ fn line_to(server: &RedisServer, access: &Access) -> Proxy {
         let address = server.tls_address().expect("it was started with TLS");
         Proxy::start(address, Opaque)
     } else if access.cluster {
-        // A node that knows no other one tells its port, and no host: clients stay on the address where they came in.
+        // A node that knows no other one reports its port and no host, so clients keep the host they connected to.
         Proxy::beside(server.address(), Resp)
     } else {
         Proxy::start(server.address(), Resp)

@@ -1,4 +1,4 @@
-//! Independent Redis servers that vote, behind one line.
+//! Independent Redis servers that vote, behind one proxy.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use crate::server::{Data, RedisOptions, RedisServer};
 /// What a server that votes knows of itself.
 const VOTER: &str = "tenure:voter";
 
-/// Servers of its own, and a line to them.
+/// Servers of its own, and a proxy to them.
 #[derive(Debug)]
 pub struct RedlockHarness {
-    // Before the servers, so that clients see the line end and not servers that are gone.
+    // Dropped before the servers, so that clients see their connections close and not servers that are gone.
     line: Proxy,
     servers: Vec<RedisServer>,
 }
@@ -61,19 +61,19 @@ impl RedlockHarness {
         &self.servers
     }
 
-    /// The servers alone, without the line.
+    /// The servers alone, without the proxy.
     #[must_use]
     pub fn into_servers(self) -> Vec<RedisServer> {
         self.servers
     }
 
-    /// The URL by which clients come in over the line.
+    /// The URL by which clients connect through the proxy.
     #[must_use]
     pub fn url(&self) -> String {
         url(self.line.addresses())
     }
 
-    /// Those that a majority needs.
+    /// The first servers that make up a majority.
     fn majority(&self) -> &[RedisServer] {
         &self.servers[..=self.servers.len() / 2]
     }
@@ -97,7 +97,7 @@ impl RedlockHarness {
     }
 }
 
-/// The record of ballots is none: it outlives a lock, for an hour.
+/// The record of ballots is no lock: it outlives one by an hour.
 fn is_a_lock(name: &str) -> bool {
     name != VOTER && !name.contains("}:ballot")
 }
@@ -135,7 +135,7 @@ impl Harness for RedlockHarness {
         connected(&self.url()).await
     }
 
-    /// Whoever has it on a majority.
+    /// The owner that holds the key on a majority.
     async fn truth(&self, key: &Key) -> Vec<String> {
         let found: Vec<String> =
             self.on_all(&["GET", key.as_str()]).into_iter().filter_map(Value::text).collect();
@@ -194,7 +194,7 @@ impl Faults for RedlockHarness {
         self.majority().iter().for_each(|server| server.resume().expect("the server runs"));
     }
 
-    /// One of them: as many as may fail.
+    /// Restarts one server: as many as may fail.
     async fn restart(&self, data: Data) {
         self.dispensable().restart(data).unwrap_or_else(|error| panic!("{error}"));
     }

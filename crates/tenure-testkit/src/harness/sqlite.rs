@@ -1,4 +1,4 @@
-//! A SQLite file in a temporary folder. The truth is asked with a connection of its own and plain SQL.
+//! A SQLite file in a temporary folder. The truth is read over a connection of its own with plain SQL.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -64,7 +64,7 @@ impl SqliteHarness {
         files
     }
 
-    /// Asks the file, once there is one; `None` before.
+    /// Queries the file; `None` while it does not exist.
     fn ask<T>(&self, ask: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Option<T> {
         let mut raw: MutexGuard<'_, Option<Connection>> =
             self.raw.lock().unwrap_or_else(PoisonError::into_inner);

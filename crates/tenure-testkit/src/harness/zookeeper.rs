@@ -1,4 +1,4 @@
-//! A ZooKeeper server behind a line.
+//! A ZooKeeper server behind a proxy.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,26 +19,26 @@ use crate::server::{Data, ZookeeperOptions, ZookeeperServer};
 /// Names of other programs' entries, in place of one that was taken away.
 const USURPER: &str = "_c_00000000-0000-0000-0000-000000000001-lock-";
 
-/// Nobody reads them, and each request is measured a dozen times.
+/// No test reads metrics, and each request would be measured a dozen times.
 const NO_METRICS: &str = "metricsProvider.className=org.apache.zookeeper.metrics.impl.NullMetricsProvider";
 
-/// Empty servers that nobody uses: it takes long to start one.
+/// Empty servers that are not in use: starting one takes long.
 static POOL: Pool<ZookeeperServer> = Pool::new();
 
-/// A server of its own, and a line to it.
+/// A server of its own, and a proxy to it.
 #[derive(Debug)]
 pub struct ZookeeperHarness {
     tls: bool,
-    // Before the server, so that clients see the line end and not a server that is gone.
+    // Dropped before the server, so that clients see their connections close and not a server that is gone.
     line: Proxy,
     raw: Mutex<Option<Zk>>,
-    /// Until when the server keeps each session, as far as it said.
+    /// Until when the server keeps each session, as far as it has reported.
     sessions: Mutex<HashMap<i64, Duration>>,
-    /// There until this is dropped.
+    /// `Some` until the harness is dropped.
     server: Option<ZookeeperServer>,
 }
 
-/// The next one finds it empty, if it still answers.
+/// Empties the server and returns it to the pool, if it still answers.
 impl Drop for ZookeeperHarness {
     fn drop(&mut self) {
         // From here on no client gets through.
@@ -88,7 +88,7 @@ impl ZookeeperHarness {
         ZookeeperHarness { tls, line, raw, sessions, server: Some(server) }
     }
 
-    /// The URL by which clients come in over the line.
+    /// The URL by which clients connect through the proxy.
     #[must_use]
     pub fn url(&self) -> String {
         self.url_over(&self.line)
@@ -118,7 +118,7 @@ impl ZookeeperHarness {
         engine.directory(key)
     }
 
-    /// Asks the server on a connection that stays.
+    /// Queries the server over a persistent connection.
     pub fn ask<T>(&self, ask: impl Fn(&mut Zk) -> std::io::Result<T>) -> T {
         let mut raw = self.raw.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(answer) = raw.as_mut().and_then(|raw| ask(raw).ok()) {
@@ -130,7 +130,7 @@ impl ZookeeperHarness {
         answer
     }
 
-    /// Those who hold a key: the first entries of its line.
+    /// The holders of a key: the first entries of its queue.
     fn holders(&self, key: &Key) -> Vec<String> {
         let mut names = self.ask(|raw| raw.children(&self.directory(key)));
         names.retain(|name| name.contains("-lock-"));
@@ -157,7 +157,7 @@ impl ZookeeperHarness {
             let field = |name: &str| Some(line.split_once(name)?.1.split([',', ')']).next()?.to_owned());
             let number = |name: &str| field(name)?.parse::<u64>().ok().map(Duration::from_millis);
             let id = field(",sid=0x").and_then(|id| u64::from_str_radix(&id, 16).ok());
-            // A line that is new has answered nothing yet, but to make it was a sign of life.
+            // A new connection has had no response yet, but opening it was a sign of life.
             let made = || Some(monotonic().saturating_sub(unix().saturating_sub(number(",est=")?)));
             let heard = number(",lresp=").filter(|heard| !heard.is_zero()).or_else(made);
             if let (Some(id), Some(heard), Some(timeout)) = (id, heard, number(",to=")) {
@@ -169,7 +169,7 @@ impl ZookeeperHarness {
     }
 }
 
-/// The clock by which the server counts what it hears.
+/// The clock by which the server stamps its responses.
 fn monotonic() -> Duration {
     let now = clock_gettime(ClockId::Monotonic);
     Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or_default())
@@ -224,8 +224,8 @@ impl Harness for ZookeeperHarness {
         self.holders(key).iter().map(|name| owner(name)).collect()
     }
 
-    /// The server keeps what lives with a session until it has not heard of it for the timeout. Two ticks of that
-    /// cover what a leader may learn late, so they do not count.
+    /// The server keeps ephemeral nodes until their session has been silent for the timeout. Two ticks of that cover what a
+    /// leader may learn late, so they do not count.
     async fn remaining(&self, key: &Key) -> Option<Duration> {
         let holder = self.holders(key).into_iter().next()?;
         let node = self.ask(|raw| raw.node(&format!("{}/{holder}", self.directory(key))))?;
@@ -249,7 +249,7 @@ impl Harness for ZookeeperHarness {
         }
     }
 
-    /// All nodes that live with a session.
+    /// All ephemeral nodes.
     async fn leftovers(&self) -> Vec<String> {
         let said = self.server().word("dump").expect("the server answers");
         let after = said.split_once("Sessions with Ephemerals").map_or("", |(_, after)| after);
@@ -284,7 +284,7 @@ impl Faults for ZookeeperHarness {
         self.server().restart(data).unwrap_or_else(|error| panic!("{error}"));
     }
 
-    /// No word of the server does that: the line closes them on both sides.
+    /// ZooKeeper has no such command, so the proxy closes them on both sides.
     async fn kill_connections(&self) {
         self.line.cut();
     }

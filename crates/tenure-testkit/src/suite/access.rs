@@ -19,7 +19,7 @@ const PASSWORD: &str = "Tr0ub4dor";
 
 cases! { access:
 
-/// A wrong password, or none, is told at once and not tried again for ever.
+/// A wrong or missing password fails at once and is not retried for ever.
 async fn a_wrong_password_is_denied_at_once(h) needs [Redis, Figures] {
     user(h, "app", &format!("{NAMES} {DOCUMENTED}"));
     // The last raw command: from now on the default user has a password too.
@@ -33,7 +33,7 @@ async fn a_wrong_password_is_denied_at_once(h) needs [Redis, Figures] {
     }
 }
 
-/// A password that is changed under a client: new lines are denied and it says so.
+/// After a client's user is deleted, its new connections are denied, and the error says so.
 async fn a_login_that_is_withdrawn_is_denied(h) needs [Redis, Figures] {
     user(h, "app", &format!("{NAMES} {DOCUMENTED}"));
     let tenure = connect(h, &format!("app:{PASSWORD}@")).await.expect("connected");

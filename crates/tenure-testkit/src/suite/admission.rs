@@ -24,7 +24,7 @@ const TABLE: &[(&[Mode], usize, usize, usize)] = &[
     (&[of_three(3), of_three(1), of_three(2), of_three(1)], 1, 0, 2),
 ];
 
-/// Whether each holds, once the store answers for all.
+/// Whether each stake holds. Retries until the store answers for all.
 async fn holding(engine: &dyn Engine, stakes: &[Stake]) -> Vec<bool> {
     loop {
         let holds = |answer| match answer {
@@ -46,7 +46,7 @@ cases! { admission:
 async fn the_table_of_who_may_enter(h) needs [Queue, Shared, Permits] {
     let engine = h.engine().await;
     for &(modes, enter, leaves, hold) in TABLE {
-        // A wake that is dropped gives its grant back.
+        // The answers are kept: dropping a wake releases its grant.
         let (key, mut stakes, mut answers) = (key("admission"), Vec::new(), Vec::new());
         for (at, &mode) in modes.iter().enumerate() {
             let claim = Claim { mode, ..claim(&key, LONG) };

@@ -56,7 +56,7 @@ async fn r3_a_dropped_release_is_carried_out(h) {
     nothing_is_left(h).await;
 }
 
-/// A runtime that ends takes its tasks with it: what they had under way is undone, and the client serves other runtimes.
+/// A runtime that shuts down drops its tasks: their requests in flight are undone, and the client serves other runtimes.
 async fn r3_an_acquire_in_a_runtime_that_ends(h) {
     let (tenure, key) = (h.tenure().await, key("ended-runtime"));
     for steps in 0..rounds(30) {
@@ -114,8 +114,7 @@ async fn r3_cancellation_sweep_free(h) needs [Processors] {
     ends_empty(h).await;
 }
 
-/// The sweep over keys that another client takes and gives back all the time, so that drops fall into
-/// claims, into waits, and into hand-overs.
+/// The sweep over keys that another client keeps acquiring and releasing, so that drops fall into claims, waits and hand-overs.
 async fn r3_cancellation_sweep_contended(h) needs [Processors] {
     let (tenure, other) = (h.tenure().await, h.tenure().await);
     let (stop, keys) = (Arc::new(AtomicBool::new(false)), lanes());
@@ -132,7 +131,7 @@ async fn r3_cancellation_sweep_contended(h) needs [Processors] {
     ends_empty(h).await;
 }
 
-/// Waits that time out by the thousand, just when the lock is given back or not.
+/// Many waits time out, some just as the lock is released.
 async fn waits_that_time_out_leave_nothing(h) {
     let (tenure, other, key) = (h.tenure().await, h.tenure().await, key("timeouts"));
     let stop = Arc::new(AtomicBool::new(false));
@@ -143,7 +142,7 @@ async fn waits_that_time_out_leave_nothing(h) {
         waits.spawn(async move {
             match lock.acquire_within(Duration::from_millis(1 + number % 20)).await {
                 Ok(lease) => drop(lease),
-                // Some of these waits are shorter than any answer.
+                // Some of these waits are shorter than a round trip.
                 Err(error) if error.kind() == ErrorKind::Unavailable => {}
                 Err(error) => assert!(error.is_timed_out(), "{error}"),
             }
@@ -155,19 +154,18 @@ async fn waits_that_time_out_leave_nothing(h) {
     waits.join_all().await;
     stop.store(true, Ordering::SeqCst);
     taker.await.expect("no panic");
-    // Claims of one key go one after another (R16), and each of these is taken back.
+    // Claims of one key are sent one after another (R16), and each of these is undone.
     nothing_is_left(h).await;
     ends_empty(h).await;
 }
 
 }
 
-/// A lock on each lane of a sweep.
 fn locks(h: &dyn Harness, tenure: &Tenure, keys: &[Key]) -> Vec<Ask> {
     keys.iter().map(|key| ask_for(h.lock(tenure, key))).collect()
 }
 
-/// A key for each lane.
+/// A key for each worker of a sweep.
 fn lanes() -> Vec<Key> {
     (0..LANES).map(|lane| key(&format!("lane-{lane}"))).collect()
 }

@@ -9,7 +9,7 @@ use super::tools::*;
 
 cases! { claims:
 
-/// The engine itself refuses a term that it does not promise, whoever calls it.
+/// The engine itself refuses a term that it does not promise, even without the core.
 async fn r5_a_term_out_of_bounds_is_refused(h) {
     let (engine, key) = (h.engine().await, key("bounds"));
     let promises = engine.promises();
@@ -56,7 +56,7 @@ async fn excludes(h) {
             });
         }
         let granted: Vec<_> = tries.join_all().await.into_iter().flatten().collect();
-        // Where servers vote, several may keep each other out.
+        // Where servers vote, the claims may all block each other.
         if granted.is_empty() && !h.promises().fifo {
             continue;
         }
@@ -79,8 +79,8 @@ async fn a_try_leaves_nothing(h) {
     nothing_is_left(h).await;
 }
 
-/// Asking again as the holder changes the value, mints a number unless numbers belong to places in line, and never
-/// touches the term.
+/// Claiming again as the holder changes the value, mints a number unless numbers belong to queue entries, and never touches the
+/// term.
 async fn asking_twice_is_asking_once(h) {
     let (engine, key) = (h.engine().await, key("twice"));
     let first = claim(&key, LONG / 2);
@@ -100,7 +100,7 @@ async fn asking_twice_is_asking_once(h) {
     is_free(h, &key).await;
 }
 
-/// Asking again as a waiter keeps the place.
+/// Claiming again as a waiter keeps the position.
 async fn asking_twice_keeps_the_place(h) needs [Queue] {
     let (engine, key) = (h.engine().await, key("place"));
     let holder = take(&*engine, &key, LONG).await;
@@ -111,7 +111,7 @@ async fn asking_twice_keeps_the_place(h) needs [Queue] {
     assert_eq!(again.ahead, Some(0));
     assert_eq!(engine.look(&key).await.expect("a view").waiters, [waiter.owner, behind.owner]);
     give_back(&*engine, &holder).await;
-    // One push; which of the two answers it comes by is the engine's affair.
+    // There is one notification; the engine may deliver it by either wake.
     let stake = waiter.stake();
     tokio::select! {
         _ = handed(&*engine, &stake, first) => {}
@@ -137,7 +137,7 @@ async fn expiry_frees(h) needs [Figures] {
     assert!(second.raw > holder.raw.expect("granted"));
 }
 
-/// Numbers grow with every grant: over clients, keys given back, and keys that ran out.
+/// Numbers grow with every grant: across clients, releases and expiries.
 async fn r6_numbers_grow(h) {
     let key = key("numbers");
     let engines = [h.engine().await, h.engine().await, h.engine().await];

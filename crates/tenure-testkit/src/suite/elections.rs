@@ -33,7 +33,7 @@ async fn candidates_lead_in_order(h) needs [Queue] {
     nothing_is_left(h).await;
 }
 
-/// What a leader says may be as long as promised, from the first word on, waiting or not, and is seen whole.
+/// A leader's value may be as long as promised, from the campaign on, queued or not, and is seen whole.
 async fn a_long_value_is_seen_whole(h) {
     let (one, other, key) = (h.tenure().await, h.tenure().await, key("value"));
     let long = |first: u8| -> Vec<u8> {
@@ -59,7 +59,7 @@ async fn a_long_value_is_seen_whole(h) {
     nothing_is_left(h).await;
 }
 
-/// An observer is told of each leader, of what it proclaims, and that nobody leads, also after one was deposed.
+/// An observer is notified of each leader, of what it proclaims, and of each vacancy, also after a leader was deposed.
 async fn an_observer_sees_each_change_and_nobody(h) {
     let (one, other, key) = (h.tenure().await, h.tenure().await, key("observe"));
     let told: Arc<Mutex<Vec<Option<String>>>> = Arc::default();

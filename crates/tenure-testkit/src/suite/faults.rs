@@ -1,4 +1,4 @@
-//! Broken lines and broken servers: what becomes of holds, of waiters, and of what is unclear.
+//! Broken connections and broken servers: what becomes of holds, of waiters, and of unknown outcomes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +14,7 @@ use crate::server::Data;
 
 cases! { faults:
 
-/// A connection that is cut under a lease costs nothing; or, where a hold ends with it, is told at once.
+/// Cutting the connection costs no lease; or, where a hold ends with its connection, the loss is reported at once.
 async fn a_cut_line_does_not_cost_the_lease(h) needs [Faults] {
     let (tenure, key) = (h.tenure().await, key("cut"));
     if tenure.promises().ends == Ends::Connection {
@@ -23,7 +23,7 @@ async fn a_cut_line_does_not_cost_the_lease(h) needs [Faults] {
     let lease = tenure.mutex(&key).ttl(LONG).acquire().await.expect("acquired");
     for _ in 0..5 {
         line(h).cut();
-        // It is prolonged over a new one, by the renewer.
+        // The renewer extends it over a new connection.
         let is_prolonged = || async { lease.extend(LONG).await.is_ok() };
         eventually(HANG, "a renewal", true, is_prolonged).await;
         assert!(lease.is_held());
@@ -45,7 +45,7 @@ async fn a_cut_line_is_made_anew(h) needs [Faults] {
         let lease = within(HANG, "the lock", lock.acquire()).await.expect("acquired");
         line(h).cut();
         if let Err(error) = lease.release().await {
-            // Whether it got through before the cut cannot be known; it is done in any case.
+            // Whether the release got through before the cut is unknown; it is carried out in any case.
             assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
             assert!(error.may_have_taken_effect(), "{error}");
         }
@@ -53,8 +53,8 @@ async fn a_cut_line_is_made_anew(h) needs [Faults] {
     nothing_is_left(h).await;
 }
 
-/// A server that is far away: a cut line is made anew, also where that takes many round trips, and
-/// the lease is kept; or, where a hold ends with its connection, the loss is told at once.
+/// A client of a distant server reconnects after a cut, even if that takes many round trips, and keeps its lease; or, where a
+/// hold ends with its connection, the loss is reported at once.
 async fn a_cut_line_to_a_distant_server_does_not_cost_the_lease(h) needs [Faults, Figures] {
     let (tenure, key) = (of_a_slow_server(h).await, key("distant"));
     if tenure.promises().ends == Ends::Connection {
@@ -72,15 +72,15 @@ async fn a_cut_line_to_a_distant_server_does_not_cost_the_lease(h) needs [Faults
     nothing_is_left(h).await;
 }
 
-/// A line that is half-open under a lease: a lease with a long term is kept over another line, the
-/// loss of one with a short term is told in time. Where a hold ends with its connection both are told in time.
+/// On a half-open connection a lease with a long term is kept over a new one, and the loss of a lease with a short term is
+/// reported in time. Where a hold ends with its connection, both losses are reported in time.
 async fn a_half_open_line_under_a_lease(h) needs [Faults, Figures] {
     let (tenure, key) = (h.tenure().await, key("half-open"));
     let lease = tenure.mutex(&key).ttl(Duration::from_secs(6)).acquire().await.expect("acquired");
-    // Shorter than a request may take: a line that is made anew comes too late.
+    // Shorter than the time limit of a request: reconnecting comes too late.
     let short = acquire_for(tenure.mutex(format!("{key}/short")), Duration::from_secs(1)).await;
     line(h).half_open();
-    // It is told, or kept over another line.
+    // The lease is reported lost, or kept over another connection.
     let proved = short.valid_until();
     eventually(HANG, "a loss or a renewal", true, || async { !short.is_held() || short.valid_until() > proved }).await;
     if short.is_held() {
@@ -104,7 +104,7 @@ async fn a_half_open_line_under_a_lease(h) needs [Faults, Figures] {
     nothing_is_left(h).await;
 }
 
-/// A server frozen for less than the term costs no lease, and whoever waits goes on.
+/// A server frozen for less than the term costs no lease, and the waiter keeps waiting.
 async fn frozen_for_less_than_the_term(h) needs [Faults] {
     let (faults, tenure, key) = (h.faults().expect("needed"), h.tenure().await, key("short-freeze"));
     let lease = tenure.mutex(&key).ttl(SHORT * 2).acquire().await.expect("acquired");
@@ -123,8 +123,7 @@ async fn frozen_for_less_than_the_term(h) needs [Faults] {
     nothing_is_left(h).await;
 }
 
-/// A server frozen for longer than the term: the loss is told in time, and after the thaw nothing
-/// brings the hold back.
+/// A server frozen for longer than the term: the loss is reported in time, and after the thaw nothing brings the hold back.
 async fn frozen_for_longer_than_the_term(h) needs [Faults, Figures] {
     let (faults, tenure, key) = (h.faults().expect("needed"), h.tenure().await, key("long-freeze"));
     let lease = acquire_for(tenure.mutex(&key), Duration::from_secs(1)).await;
@@ -144,7 +143,7 @@ async fn frozen_for_longer_than_the_term(h) needs [Faults, Figures] {
 /// Acquiring from a frozen server ends with an error that says what is unclear, and nothing stays.
 async fn r3_acquiring_from_a_frozen_server_leaves_nothing(h) needs [Faults, Figures] {
     let (faults, tenure, key) = (h.faults().expect("needed"), h.tenure().await, key("frozen"));
-    // Its line is in use: one that is tried first has asked for nothing.
+    // Use the connection first: a client that is still probing it has sent no claim.
     let _ = tenure.mutex(&key).ttl(LONG).acquire().await.expect("acquired").release().await.expect("released");
     faults.pause().await;
     let begun = Instant::now();
@@ -156,7 +155,7 @@ async fn r3_acquiring_from_a_frozen_server_leaves_nothing(h) needs [Faults, Figu
     ends_empty(h).await;
 }
 
-/// The URL's time limit counts for a request, and for one that waits behind it. A vote has a limit of its own.
+/// The URL's time limit applies to a request, and to one queued behind it. A vote has a limit of its own.
 async fn a_patient_client_waits_longer_than_usual(h) needs [Faults, Patience, Queue] {
     let (tenure, mut asking) = (h.tenure().await, Vec::new());
     line(h).hold(Direction::Reply, true);
@@ -171,13 +170,13 @@ async fn a_patient_client_waits_longer_than_usual(h) needs [Faults, Patience, Qu
     }
 }
 
-/// What many requests need first, a session or a directory, is not tried by one after another: the last would wait for all.
+/// Requests that all need a session or a directory first do not try one after another: the last would wait for all.
 async fn many_who_ask_a_frozen_server_are_told_together(h) needs [Faults] {
     let (faults, tenure, base) = (h.faults().expect("needed"), h.tenure().await, key("together"));
     faults.pause().await;
     let asking = (0..100).map(|number| {
         let lock = tenure.mutex(format!("{base}/deep/below/{number}"));
-        // Of the usual term the client has a session already.
+        // For the default term the client has a session already.
         async move { if number % 2 == 0 { lock.ttl(LONG) } else { lock }.acquire().await }
     });
     for answer in within(HANG, "all answers", futures_util::future::join_all(asking)).await {
@@ -187,13 +186,13 @@ async fn many_who_ask_a_frozen_server_are_told_together(h) needs [Faults] {
     ends_empty(h).await;
 }
 
-/// A frozen server takes in no more than its line holds: whoever asks is told in time all the same.
+/// The socket buffers to a frozen server fill up: every request still fails in time.
 async fn a_line_that_takes_no_more(h) needs [Faults, Processors] {
     let (faults, tenure, base) = (h.faults().expect("needed"), h.tenure().await, key("full-line"));
     faults.pause().await;
-    // More than the buffers on the way hold, while one flight fits into that of a TLS session.
+    // More than the buffers hold in total, while one batch fits into that of a TLS session.
     let value = vec![b'x'; 1000];
-    // Where servers vote, each question goes to several, and all that is undone is in the way of the first tries.
+    // Where servers vote, each request goes to several, and the backlog of undos delays the first tries.
     let tries = if h.promises().fifo { 3 } else { 10 };
     let asking: Vec<_> = (0..5_000)
         .map(|number| {
@@ -222,7 +221,7 @@ async fn r3_cancelled_acquire_leaves_nothing(h) needs [Faults] {
         tokio::time::sleep(Duration::from_millis(wait)).await;
         task.abort();
         tokio::time::sleep(Duration::from_millis(50)).await;
-        // A server does not stand still at once: it may have granted it, and the task would keep that.
+        // A server does not pause at once: it may have granted the claim, and the task would keep the lease.
         drop(task);
         faults.resume().await;
         ends_empty(h).await;
@@ -253,7 +252,7 @@ async fn r3_swallowed_reply_is_undone(h) needs [Faults, Words] {
     }
 }
 
-/// A release whose reply never comes has still released, and says so or that it is unclear.
+/// A release whose reply never comes is still carried out, and returns success or an unknown outcome.
 async fn a_swallowed_reply_to_a_release(h) needs [Faults, Words] {
     for verdict in [Verdict::Mute, Verdict::Cut] {
         let (tenure, key) = (h.tenure().await, key("release"));
@@ -283,7 +282,7 @@ async fn a_release_is_tried_again(h) needs [Faults] {
     eventually(HANG, "the release", Vec::<String>::new(), || h.leftovers()).await;
 }
 
-/// A renewal that arrives after the release brings nothing back and tells no loss.
+/// A renewal that arrives after the release brings nothing back and reports no loss.
 async fn r2_a_delayed_renewal_does_not_undo_a_release(h) needs [Faults, Words, Patience] {
     for _ in 0..3 {
         let (tenure, key) = (h.tenure().await, key("delayed"));
@@ -307,7 +306,7 @@ async fn r2_a_delayed_renewal_does_not_undo_a_release(h) needs [Faults, Words, P
     }
 }
 
-/// A grant whose reply is late is used only for what is left of it, or given back.
+/// A grant whose reply is late is used only for the rest of its term, or released.
 async fn r1_a_late_grant_is_not_used_beyond_its_term(h) needs [Faults, Patience] {
     let (tenure, key) = (h.tenure().await, key("late-grant"));
     for (term, late) in [(1000, 400), (1000, 1200)] {
@@ -332,7 +331,7 @@ async fn r1_a_late_grant_is_not_used_beyond_its_term(h) needs [Faults, Patience]
     }
 }
 
-/// A server that restarts empty: the holder is told, tokens go on growing.
+/// A server that restarts empty: the holder is notified, tokens go on growing.
 async fn r6_tokens_grow_across_restart_empty(h) needs [Faults, Figures] {
     restarted(h, "empty", |faults| Box::pin(faults.restart(Data::Dropped))).await;
 }
@@ -342,14 +341,14 @@ async fn r6_tokens_grow_across_restart_with_data(h) needs [Faults, Figures] {
     restarted(h, "data", |faults| Box::pin(faults.restart(Data::Kept))).await;
 }
 
-/// A short restart with data does not cost a lease with a long term; or, where a hold ends with its connection,
-/// it is told at once. Whoever waits gets the key in any case.
+/// A short restart with data does not cost a lease with a long term; or, where a hold ends with its connection, the loss is
+/// reported at once. The waiter gets the key in any case.
 async fn a_restart_with_data_keeps_leases_and_places(h) needs [Faults] {
     let (faults, key) = (h.faults().expect("needed"), key("restart"));
     let term = LONG;
     let (holder, waiter) = (h.tenure().await, h.tenure().await);
     let lease = holder.mutex(&key).ttl(term).acquire().await.expect("acquired");
-    // However long the server takes: without a policy he is told after 5 s.
+    // However long the restart takes: without a policy the waiter fails after 5 s.
     let patient = Policy::new().outage(Outage::Wait(LONG));
     let waiting = acquiring(waiter.mutex(&key).ttl(term).policy(patient));
     queued(&holder, &key, 1).await;
@@ -371,8 +370,8 @@ async fn a_restart_with_data_keeps_leases_and_places(h) needs [Faults] {
     nothing_is_left(h).await;
 }
 
-/// Connections that the server ends cost neither holder nor waiter, also in the moment of the release. Where a
-/// hold ends with its connection, that is told at once, and whoever waits has the key.
+/// Connections that the server kills cost neither holder nor waiter, even during the release. Where a hold ends with its
+/// connection, the loss is reported at once, and the waiter gets the key.
 async fn killed_connections_cost_nothing(h) needs [Faults, Figures] {
     let (faults, holder, waiter, key) = (h.faults().expect("needed"), h.tenure().await, h.tenure().await, key("kill"));
     let term = SHORT;
@@ -441,15 +440,15 @@ pub(super) fn spoil_reply(h: &dyn Harness, key: &tenure::Key, nth: u64, verdict:
     });
 }
 
-/// The loss is told while the lease can still be proved.
+/// The loss is reported while the lease is still valid.
 pub(super) async fn told_in_time(lease: &Lease) {
     within(HANG, "the loss", lease.lost()).await;
     is_in_time(lease.valid_until());
     assert!(!lease.is_held());
 }
 
-/// A cut ends what is held over the line, and that is told while the next request is still far away. The key can
-/// be had again, with a larger token.
+/// A cut ends the holds of the connection, and the loss is reported long before the next request. The key can be acquired again,
+/// with a larger token.
 async fn told_at_once(h: &dyn Harness, tenure: &Tenure, distance: Duration) {
     let (lock, mut last) = (tenure.mutex(key("bound")).ttl(LONG), None);
     for direction in [Direction::Request, Direction::Reply] {
@@ -472,7 +471,7 @@ async fn told_at_once(h: &dyn Harness, tenure: &Tenure, distance: Duration) {
 
 type Work<'a> = std::pin::Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
-/// A lease, a restart, another lease: told or kept, and with a larger token each time.
+/// A lease, a restart, another lease: the first is kept or reported lost, and the token grows each time.
 async fn restarted(h: &dyn Harness, name: &str, restart: impl for<'a> Fn(&'a dyn Faults) -> Work<'a>) {
     let (faults, tenure, other, key) =
         (h.faults().expect("needed"), h.tenure().await, h.tenure().await, key(name));
@@ -483,7 +482,7 @@ async fn restarted(h: &dyn Harness, name: &str, restart: impl for<'a> Fn(&'a dyn
         let lease = within(HANG, "the lock", lock(&tenure).acquire()).await.expect("acquired");
         assert!(Some(lease.token()) > last, "{} after {last:?}", lease.token());
         last = Some(lease.token());
-        // Some servers take longer to start than the term is: a task of its own hears of the loss.
+        // Some servers take longer than the term to start, so a separate task waits for the loss.
         let lease = Arc::new(lease);
         let watched = lease.clone();
         let watch = tokio::spawn(async move { (watched.lost().await, Moment::now()).1 });

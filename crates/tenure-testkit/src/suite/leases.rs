@@ -1,4 +1,4 @@
-//! The lease: how long it is valid, how its loss is told, how it ends.
+//! The lease: how long it is valid, how its loss is reported, how it ends.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
@@ -14,7 +14,7 @@ use crate::proxy::Direction;
 
 cases! { leases:
 
-/// Validity ends before the store lets go: after acquiring, renewing and extending.
+/// Validity ends before the hold expires at the store: after acquiring, renewing and extending.
 async fn r1_validity_ends_before_the_hold(h) {
     let (tenure, key) = (h.tenure().await, key("validity"));
     let lease = h.lock(&tenure, &key).ttl(SHORT).acquire().await.expect("acquired");
@@ -27,7 +27,7 @@ async fn r1_validity_ends_before_the_hold(h) {
     }
 }
 
-/// Validity counts from before the request: a late answer makes it shorter, never later.
+/// Validity counts from before the request: a late reply shortens it, and never moves its end.
 async fn r1_validity_counts_from_before_the_request(h) needs [Faults, Patience] {
     let (tenure, key) = (h.tenure().await, key("late"));
     let line = h.faults().expect("needed").line();
@@ -49,11 +49,11 @@ async fn r1_validity_counts_from_before_the_request(h) needs [Faults, Patience] 
     }
 }
 
-/// Whatever became of an extension whose answer is lost, no more is promised than the store keeps.
+/// After an extension whose reply is lost, the lease promises no more than the store keeps.
 async fn r1_an_extension_whose_answer_is_lost(h) needs [Faults] {
     let line = h.faults().expect("needed").line();
     let mut leases = Vec::new();
-    // It may take several round trips of 100 ms: in each of them once.
+    // An extension may take several round trips of 100 ms: cut once in each.
     for cut_after in [50, 150, 250] {
         let (tenure, key) = (h.tenure().await, key("unclear"));
         let lease = h.lock(&tenure, &key).ttl(SHORT).acquire().await.expect("acquired");
@@ -66,7 +66,7 @@ async fn r1_an_extension_whose_answer_is_lost(h) needs [Faults] {
         let _ = tokio::join!(lease.extend(Duration::from_secs(4)), cut);
         leases.push((tenure, lease));
     }
-    // Some stores tell this only of clients that they have heard over the line there is now.
+    // Some stores report the remaining time only of clients that have used their current connection.
     tokio::time::sleep(Duration::from_millis(1500)).await;
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_secs(4) {
@@ -75,7 +75,7 @@ async fn r1_an_extension_whose_answer_is_lost(h) needs [Faults] {
         }
         tokio::time::sleep(Duration::from_millis(150)).await;
     }
-    // The clients stay: where a majority answers for all, the rest is still told when it has.
+    // The clients stay: a release returns once a majority has replied, and must still reach the other servers.
     let (clients, leases): (Vec<_>, Vec<_>) = leases.into_iter().unzip();
     for lease in leases {
         assert!(lease.is_held() || clients[0].promises().ends == Ends::Connection, "lost: {lease:?}");
@@ -84,14 +84,14 @@ async fn r1_an_extension_whose_answer_is_lost(h) needs [Faults] {
     nothing_is_left(h).await;
 }
 
-/// Also of a grant that was pushed, whenever the push comes.
+/// The same holds for a grant by hand-over, however late its notification is.
 async fn r1_validity_of_a_pushed_grant(h) needs [Faults, Patience] {
     let faults = h.faults().expect("needed");
     let (holder, key) = (h.tenure().await, key("pushed"));
     let waiter = faults.lone_client().await;
     for late in [0, 100, 250] {
         let lease = h.lock(&holder, &key).ttl(LONG).acquire().await.expect("acquired");
-        // Where nobody is told, three late answers come before the grant: they must not use up the term.
+        // Where waiters poll, three late replies come before the grant: they must not use up the term.
         let waiting = acquiring(h.lock(&waiter.tenure, &key).ttl(SHORT));
         queued(&holder, &key, 1).await;
         waiter.line.delay(Direction::Reply, Duration::from_millis(late));
@@ -120,7 +120,7 @@ async fn r2_a_lease_outlives_its_term(h) {
     nothing_is_left(h).await;
 }
 
-/// Without renewal the term is the longest hold, and the end is told before the store lets go.
+/// Without renewal the term is the longest hold, and the loss is reported before the hold expires at the store.
 async fn r1_without_renewal_the_end_is_told_in_time(h) needs [Figures] {
     let (tenure, key) = (h.tenure().await, key("unrenewed"));
     let lease = acquire_for(h.lock(&tenure, &key).renewal(false), h.ttl()).await;
@@ -132,8 +132,8 @@ async fn r1_without_renewal_the_end_is_told_in_time(h) needs [Figures] {
     assert_eq!(lease.release().await.expect("an answer"), Released::WasLost);
 }
 
-/// A loss is told within a renewal, whoever took the key away; nothing is created again, and what
-/// somebody else has there is left alone.
+/// The loss of an evicted or usurped key is reported within a renewal. The hold is not created again, and the usurper's hold is
+/// left alone.
 async fn r2_a_loss_is_told_within_a_renewal(h) needs [Figures] {
     let tenure = h.tenure().await;
     let term = SHORT;
@@ -211,7 +211,7 @@ async fn extend_gives_a_new_term(h) {
     ends_before_the_hold(h, &lease).await;
 }
 
-/// Extending a lease whose hold has gone says so.
+/// Extending a lease whose hold is gone fails, and reports the loss.
 async fn extend_tells_of_a_loss(h) {
     let (tenure, key) = (h.tenure().await, key("extend-lost"));
     let lease = h.lock(&tenure, &key).ttl(LONG).acquire().await.expect("acquired");
@@ -250,7 +250,7 @@ async fn r7_a_hold_is_kept_for_a_blocked_runtime(h) {
     nothing_is_left(h).await;
 }
 
-/// Dropping a lease gives it back.
+/// Dropping a lease releases it.
 async fn r15_drop_releases(h) {
     let (tenure, key) = (h.tenure().await, key("drop"));
     let lease = h.lock(&tenure, &key).ttl(LONG).acquire().await.expect("acquired");
@@ -276,7 +276,7 @@ async fn r15_dropping_the_last_handle_waits_for_the_release(h) needs [Figures] {
     }
 }
 
-/// Closing gives everything back, tells the holders, and refuses what comes later.
+/// Closing releases everything, notifies the holders, and refuses later requests.
 async fn closing_gives_everything_back(h) {
     let (tenure, other, key) = (h.tenure().await, h.tenure().await, key("close"));
     let lock = h.lock(&tenure, &key).ttl(LONG);
@@ -331,7 +331,7 @@ async fn r2_leases_are_renewed_while_others_come_and_go(h) needs [Processors] {
     nothing_is_left(h).await;
 }
 
-/// What was given back is renewed no more: a client that holds nothing is silent.
+/// A released lease is no longer renewed: a client that holds nothing sends nothing.
 async fn r2_nothing_is_sent_for_what_was_given_back(h) needs [Faults] {
     let (tenure, base) = (h.tenure().await, key("silence"));
     let line = h.faults().expect("needed").line();
@@ -347,7 +347,7 @@ async fn r2_nothing_is_sent_for_what_was_given_back(h) needs [Faults] {
     }
     within(HANG, "the losses", join_all(lost.iter().map(Lease::lost))).await;
     drop(lost);
-    // What was lost is given back twice (R3), whenever that is. Renewals would never pause for a whole term.
+    // A lost lease is released twice (R3), at unknown times. Renewals would never pause for a whole term.
     let sent = || async {
         let before = line.requests();
         tokio::time::sleep(SHORT).await;
@@ -356,7 +356,7 @@ async fn r2_nothing_is_sent_for_what_was_given_back(h) needs [Faults] {
     eventually(HANG, "requests within a term", 0, sent).await;
 }
 
-/// Giving back while renewals run at full speed: never a loss, and nothing is brought back.
+/// Releases that race with renewals never report a loss, and no hold comes back.
 async fn r2_releases_race_with_renewals(h) {
     let (tenure, key) = (h.tenure().await, key("race"));
     let (mut term, mut in_time, mut round) = (tenure.promises().shortest_term, 0, 0);
@@ -379,14 +379,14 @@ async fn r2_releases_race_with_renewals(h) {
         // A third of the term: just when a renewal is sent.
         tokio::time::sleep(term / 3 - Duration::from_millis(3) + Duration::from_micros(100) * round).await;
         let released = lease.release().await.expect("an answer");
-        // On a machine that stood still in between, the lease may be lost by right.
+        // If the machine stalled in between, the lease may rightly be lost.
         if Moment::now().since(begun) < term * 2 / 3 {
             assert_eq!(released, Released::Released, "round {round}");
             in_time += 1;
         }
         match released {
             Released::Released => is_free(h, &key).await,
-            // What was lost is given back in the background.
+            // A lost lease is released in the background.
             Released::WasLost => eventually(HANG, "a lost lease", Vec::<String>::new(), || h.truth(&key)).await,
         }
     }
@@ -399,7 +399,7 @@ async fn r2_releases_race_with_renewals(h) {
 pub(super) async fn ends_before_the_hold(h: &dyn Harness, lease: &Lease) {
     let valid_until = lease.valid_until();
     let Some(remaining) = h.remaining(lease.key()).await else {
-        // One that could not be renewed in time is given back before its validity would have ended.
+        // A lease that could not be renewed in time is released before its validity would have ended.
         let left = valid_until.since(Moment::now());
         assert!(
             left.is_zero() || !lease.is_held(),
@@ -407,7 +407,7 @@ pub(super) async fn ends_before_the_hold(h: &dyn Harness, lease: &Lease) {
         );
         return;
     };
-    // Asked before this moment, told in whole milliseconds.
+    // The store measured before this moment, and in whole milliseconds.
     let held_until = Moment::now() + remaining + Duration::from_millis(1);
     assert!(valid_until <= held_until, "valid for {:?} longer than held", valid_until.since(held_until));
 }

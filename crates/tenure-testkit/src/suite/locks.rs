@@ -45,7 +45,7 @@ async fn excludes(h) {
     nothing_is_left(h).await;
 }
 
-/// A try answers at once, also within one client, and leaves nothing.
+/// A try returns at once, also within one client, and leaves nothing.
 async fn a_try_does_not_wait(h) {
     let (one, other, key) = (h.tenure().await, h.tenure().await, key("try"));
     let lease = h.lock(&one, &key).ttl(LONG).try_acquire().await.expect("an answer").expect("it is free");
@@ -59,7 +59,7 @@ async fn a_try_does_not_wait(h) {
     nothing_is_left(h).await;
 }
 
-/// A wait that ends says so, names who is in the way, and leaves the queue.
+/// A wait that times out fails with an error that names the key, and leaves the queue.
 async fn a_wait_that_is_over_leaves_nothing(h) {
     let (one, other, key) = (h.tenure().await, h.tenure().await, key("timeout"));
     let lease = h.lock(&one, &key).ttl(LONG).acquire().await.expect("acquired");
@@ -76,7 +76,7 @@ async fn a_wait_that_is_over_leaves_nothing(h) {
     nothing_is_left(h).await;
 }
 
-/// What a client gives back in the background is not in its own way.
+/// A release that is still running in the background does not block the same client.
 async fn what_was_dropped_can_be_tried_at_once(h) {
     let (tenure, key) = (h.tenure().await, key("again"));
     let lock = h.lock(&tenure, &key).ttl(LONG);
@@ -127,7 +127,7 @@ async fn r5_bad_terms_are_refused_before_any_request(h) {
             assert_eq!(error.kind(), ErrorKind::Invalid, "{bad:?}: {error}");
             assert!(!error.may_have_taken_effect(), "{bad:?}: {error}");
             let text = error.to_string();
-            // A long one is told in days.
+            // A long term is printed in days.
             let days = format!("{} days", longest.as_secs() / 86_400);
             let told = text.contains(&format!("{longest:?}")) || text.contains(&days);
             assert!(told && text.contains(&format!("{shortest:?}")), "{bad:?}: no bounds in {text}");
@@ -159,8 +159,8 @@ async fn r5_terms_are_rounded_up(h) needs [Words, Patience] {
     lease.extend(Duration::from_secs(25) + Duration::from_nanos(1)).await.expect("extended");
     let _ = lease.release().await.expect("released");
     let mut sent = sent.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    // A script that the server did not know yet is sent twice, and beside an extension that is answered late the
-    // old term is renewed.
+    // A script that the server did not know yet is sent twice, and the old term is renewed while the reply to an extension is
+    // late.
     sent.sort_unstable();
     sent.dedup();
     assert_eq!(sent, [20_001, 25_001]);
@@ -183,7 +183,7 @@ async fn r9_bad_keys_are_refused_before_any_request(h) {
     nothing_is_left(h).await;
 }
 
-/// A waiter has the lock soon after it is given back, in another client and in the same.
+/// A waiter gets the lock soon after its release, in another client and in the same.
 async fn a_waiter_gets_what_is_given_back(h) {
     let (one, other, key) = (h.tenure().await, h.tenure().await, key("wait"));
     for tenure in [&other, &one] {
@@ -202,7 +202,7 @@ async fn a_waiter_gets_what_is_given_back(h) {
     nothing_is_left(h).await;
 }
 
-/// A waiter has the lock soon after a holder ran out that nobody renews.
+/// A waiter gets the lock soon after a hold without renewal has expired.
 async fn a_waiter_gets_what_runs_out(h) {
     let (one, other, key) = (h.tenure().await, h.tenure().await, key("run-out"));
     let begun = Instant::now();
@@ -210,12 +210,12 @@ async fn a_waiter_gets_what_runs_out(h) {
     let waiting = waiting(h, &other, &key, LONG);
     let next = within(HANG, "the lock", waiting).await.expect("no panic");
     assert!(!lease.is_held(), "two leases are valid");
-    // Its client gives it back when it can prove it no more, a little before its term is over.
+    // The holder's client releases it when validity ends, a little before the term is over.
     assert!(begun.elapsed() >= h.ttl() * 9 / 10, "{:?}", begun.elapsed());
     assert!(next.token() > lease.token());
 }
 
-/// A pushed grant is soon prolonged to its full term, also where renewal is off.
+/// A grant by hand-over is soon extended to its full term, also where renewal is off.
 async fn r7_a_pushed_grant_gets_its_full_term(h) {
     let (one, other, key) = (h.tenure().await, h.tenure().await, key("full"));
     for renewal in [true, false] {
@@ -234,7 +234,7 @@ async fn r7_a_pushed_grant_gets_its_full_term(h) {
     nothing_is_left(h).await;
 }
 
-/// Clients get the lock in the order in which they asked.
+/// Clients get the lock in the order of their requests.
 async fn r8_first_come_first_served(h) needs [Queue] {
     let key = key("fifo");
     let holder = h.tenure().await;
@@ -264,8 +264,8 @@ async fn r8_first_come_first_served(h) needs [Queue] {
     nothing_is_left(h).await;
 }
 
-/// Tasks of one client take turns in the order in which they asked, each with a token of its own; on one grant,
-/// where the lock has turns.
+/// Tasks of one client take turns in the order of their requests, each with a token of its own; on one grant, where the lock has
+/// turns.
 async fn r8_tasks_of_a_client_take_turns_in_order(h) {
     let (tenure, key) = (h.tenure().await, key("turns"));
     let lease = h.lock(&tenure, &key).ttl(LONG).acquire().await.expect("acquired");
@@ -290,7 +290,7 @@ async fn r8_tasks_of_a_client_take_turns_in_order(h) {
     nothing_is_left(h).await;
 }
 
-/// Another client comes to its turn although the tasks of one never stop asking.
+/// Another client gets its turn although the tasks of the first never stop acquiring.
 async fn r8_turns_are_bounded_when_others_wait(h) needs [Queue] {
     let (busy, other, key) = (h.tenure().await, h.tenure().await, key("bounded"));
     let stop = Arc::new(AtomicBool::new(false));
@@ -318,7 +318,7 @@ async fn r8_turns_are_bounded_when_others_wait(h) needs [Queue] {
     nothing_is_left(h).await;
 }
 
-/// Requests that are ready together travel together.
+/// Requests that are ready together are sent as a batch.
 async fn r16_requests_travel_together(h) needs [Faults, Patience] {
     let (tenure, line) = (h.tenure().await, h.faults().expect("needed").line());
     let base = key("flight");
@@ -368,7 +368,6 @@ async fn futures_poll<F: Future + Unpin>(mut future: F) -> Option<F::Output> {
     .await
 }
 
-/// A task that acquires.
 fn waiting(h: &dyn Harness, tenure: &Tenure, key: &Key, term: Duration) -> JoinHandle<Lease> {
     acquiring(h.lock(tenure, key).ttl(term))
 }

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 use super::tools::{found, handed, has_numbered_places, key, nothing_is_left};
 use crate::judge::fits;
 
-/// How often a run is begun again when the machine stood still, so that nobody knows who had died when.
+/// How often a game is restarted after a stall, which makes it unknown which parties had expired.
 const AGAIN: u32 = 8;
 
 cases! { model:
@@ -40,7 +40,7 @@ const SEEDS: u64 = 8;
 const STEPS: u32 = 80;
 const ENOUGH: Duration = Duration::from_secs(4);
 
-/// Plays the game of a seed with clients of one store, and gives everything back. The same seed asks the same.
+/// Plays the game of a seed with clients of one store, and releases everything. The same seed makes the same requests.
 ///
 /// # Panics
 /// If the store does anything else than the model, with the operations before it.
@@ -82,13 +82,13 @@ impl<T> Line<T> {
         Line { inside: Vec::new(), waiting: VecDeque::new() }
     }
 
-    /// Whether somebody who comes now enters: nobody passes those who wait.
+    /// Whether a new claim enters: it never passes a waiter.
     pub(super) fn lets_in(&self, mode: Mode) -> bool {
         let waiting = self.waiting.iter().map(|(mode, _)| *mode);
         fits(mode, self.inside.iter().map(|(mode, _)| *mode).chain(waiting))
     }
 
-    /// Takes those out of the queue who can enter now, one after another.
+    /// Removes the waiters that can enter now from the queue, in order.
     pub(super) fn admit(&mut self) -> Vec<(Mode, T)> {
         let mut admitted: Vec<(Mode, T)> = Vec::new();
         while let Some((mode, _)) = self.waiting.front() {
@@ -104,23 +104,23 @@ impl<T> Line<T> {
 
 // A game: a random operation, what the model says to it, and what the store says.
 
-/// The term of those who live: longer than a game.
+/// The term of parties that live: longer than a game.
 const LONG: Duration = Duration::from_secs(30);
-/// The term of those who die as soon as they have asked. A place of theirs lasts as long.
+/// The term of parties that die right after their claim. Their queue entries last as long.
 const SHORT: Duration = Duration::from_secs(1);
-/// Nobody asks when somebody may be about to run out, since a request may take so long.
+/// No request is sent when a party may expire within this time, since a request may take that long.
 const GUARD: Duration = Duration::from_millis(250);
-/// How much later than its term something is surely over.
+/// How long after its term an entry has surely expired.
 const AFTER: Duration = Duration::from_millis(25);
-/// How often the living refresh what they have. A place lasts for three seconds.
+/// How often living parties renew. A queue entry lasts for three seconds.
 const REFRESH: Duration = Duration::from_millis(900);
 const LONGEST_SILENCE: Duration = Duration::from_millis(2_700);
-/// When somebody should know that it was let in.
+/// How soon a waiter must learn that it was admitted.
 const PATIENCE: Duration = Duration::from_millis(600);
 /// How many permits there are.
 const TOTAL: u32 = 5;
 
-/// The machine stood still: nobody can say who had run out when.
+/// The machine stalled, so it is unknown which parties had expired when.
 pub(super) struct StoodStill;
 
 type Sure = Result<(), StoodStill>;
@@ -134,23 +134,23 @@ pub struct Played {
     pub entered: u32,
     /// Grants after a wait.
     pub handed: u32,
-    /// Holds and places that ran out.
+    /// Holds and queue entries that expired.
     pub died: u32,
     /// Changes of the mode of a hold.
     pub converted: u32,
 }
 
-/// Somebody who holds or waits.
+/// A holder or a waiter.
 #[derive(Debug)]
 struct Party {
     owner: Owner,
     client: usize,
     busy: Option<Busy>,
-    /// Its number, once it was told.
+    /// Its number, once known.
     raw: u64,
-    /// It was let in, and learned of it by a refresh.
+    /// Whether it learned of its grant by a refresh.
     found: bool,
-    /// Of those who die: when it runs out, at the earliest and at the latest.
+    /// If it dies: when it expires, at the earliest and at the latest.
     ends: Option<(Instant, Instant)>,
 }
 
@@ -160,7 +160,7 @@ struct Table {
     permits: bool,
     line: Line<Party>,
     last: u64,
-    /// Somebody who left.
+    /// A party that left.
     gone: Option<Stake>,
 }
 
@@ -168,7 +168,7 @@ pub(super) struct Play<'a> {
     clients: &'a [Arc<dyn Engine>],
     random: StdRng,
     tables: Vec<Table>,
-    /// All who ever asked.
+    /// Every claim that was sent, and by which client.
     asked: Vec<(usize, Stake)>,
     refreshed: Instant,
     log: Vec<String>,
@@ -212,10 +212,10 @@ impl<'a> Play<'a> {
         Ok(())
     }
 
-    /// Everybody leaves, the last first.
+    /// Releases every stake, the last first.
     pub(super) async fn clear(&mut self) {
         for (client, stake) in self.asked.drain(..).rev() {
-            // A hold that nobody can give back is found at the end.
+            // A hold that cannot be released is found by the check after the game.
             let _ = self.clients[client].release(&stake).await;
         }
     }
@@ -229,7 +229,7 @@ impl<'a> Play<'a> {
         }
     }
 
-    /// Somebody new comes. Some die as soon as they have asked.
+    /// A new party claims. Some die right after that.
     async fn claim(&mut self, at: usize, begun: Instant) -> Sure {
         let (mode, owner) = (self.mode(at), Owner::from_id(self.random.random()));
         let client = self.random.random_range(0..self.clients.len());
@@ -238,7 +238,7 @@ impl<'a> Play<'a> {
         let term = if dies { SHORT } else { LONG };
         let claim = Claim { key: table.key.clone(), owner, mode, term, value: Vec::new(), join };
         let (enters, waiting) = (table.line.lets_in(mode), table.line.waiting.len());
-        // Places that have run out may still be counted.
+        // Expired queue entries may still be counted.
         let is_place =
             |ahead: Option<usize>| ahead.is_some() == join && ahead.is_none_or(|ahead| ahead >= waiting);
         self.asked.push((client, claim.stake()));
@@ -264,7 +264,7 @@ impl<'a> Play<'a> {
         }
     }
 
-    /// Somebody leaves, or is made to leave by another client; or tries to, who has left.
+    /// A party leaves or is removed by another client; or one that has left releases again.
     async fn release(&mut self, at: usize) -> Sure {
         let inside = self.random.random_bool(0.7);
         let table = &mut self.tables[at];
@@ -282,7 +282,7 @@ impl<'a> Play<'a> {
                 None => return Ok(()),
             },
         };
-        // An operator can do that to who is in.
+        // An operator can do that to a holder.
         let client = if self.random.random_bool(0.8) || !inside || many == 0 { mine } else { 0 };
         let answer = self.clients[client].release(&stake).await;
         self.log.push(format!("{at}: release {} by {client} -> {answer:?}", stake.owner));
@@ -352,7 +352,7 @@ impl<'a> Play<'a> {
         if answer.as_ref().is_err_and(refused) { Ok(()) } else { self.lost("it should have been refused") }
     }
 
-    /// All of a key who live are renewed, and somebody who left is not.
+    /// All living parties of a key are renewed, and one that left is not.
     async fn renew(&mut self, at: usize) -> Sure {
         if let Some(gone) = self.tables[at].gone.clone() {
             let answer = self.clients[0].renew(std::slice::from_ref(&gone)).await;
@@ -364,7 +364,7 @@ impl<'a> Play<'a> {
         self.renew_all(at, false).await
     }
 
-    /// Renews who lives, and if `all`, also the places of those who do not.
+    /// Renews the living parties and, if `all`, also the queue entries of the dying ones.
     async fn renew_all(&mut self, at: usize, all: bool) -> Sure {
         for waits in [false, true] {
             let table = &self.tables[at];
@@ -416,14 +416,14 @@ impl<'a> Play<'a> {
         parties.filter_map(|(_, party)| party.ends)
     }
 
-    /// Waits until nobody is about to run out; if `now`, until all who will have done so. Then who is left refreshes
-    /// its place, as the contract demands of them.
+    /// Waits until no party is about to expire; if `now`, until all dying parties have expired. Then the remaining waiters
+    /// refresh their entries, as the contract demands.
     async fn let_die(&mut self, now: bool) -> Sure {
         loop {
             let soon = Instant::now() + if now { SHORT * 2 } else { GUARD };
             let due = self.ends().filter(|(earliest, _)| *earliest < soon);
             let Some(mut over) = due.map(|(_, latest)| latest + AFTER).max() else { return Ok(()) };
-            // And those who may run out meanwhile.
+            // Also wait for those that may expire meanwhile.
             while let Some(later) = self
                 .ends()
                 .map(|(earliest, latest)| (earliest, latest + AFTER))
@@ -444,7 +444,7 @@ impl<'a> Play<'a> {
         }
     }
 
-    /// Takes out who has run out, and says where somebody had.
+    /// Removes the expired parties, and returns the tables that had any.
     fn bury(&mut self, over: Instant) -> Vec<usize> {
         let lives = |(_, party): &(Mode, Party)| party.ends.is_none_or(|(earliest, _)| earliest > over);
         let mut tables = Vec::new();
@@ -462,7 +462,7 @@ impl<'a> Play<'a> {
         tables
     }
 
-    /// Who can enter now has the key, and is told; nobody else is woken.
+    /// The waiters that can enter now get the key and are notified; no other waiter is woken.
     async fn hand_over(&mut self, at: usize, begun: Instant) -> Sure {
         let (admitted, before) = (self.tables[at].line.admit(), self.tables[at].last);
         for (mode, mut party) in admitted {
@@ -473,7 +473,7 @@ impl<'a> Play<'a> {
             let told = async {
                 match busy {
                     Some(busy) if !was_found => handed(&**client, &stake, busy).await,
-                    // A push that nobody reads is given back if it is dropped before.
+                    // Keep the unread wake: dropping it earlier would release the grant.
                     _unread => found(&**client, &stake).await,
                 }
             };
@@ -507,7 +507,7 @@ impl<'a> Play<'a> {
             });
             if let std::task::Poll::Ready(told) = now.await {
                 party.busy = None;
-                // Where nobody is told, it is a clock that wakes.
+                // Where waiters poll, a timer wakes them.
                 if !(polls && told == Woken::Ask) {
                     woken = Some((party.owner, told));
                 }
@@ -529,7 +529,7 @@ impl<'a> Play<'a> {
         Ok(())
     }
 
-    /// What anybody sees is what the model has.
+    /// Checks that a random client's view equals the model.
     async fn compare(&mut self, at: usize) -> Sure {
         let (key, client) = (self.tables[at].key.clone(), self.random.random_range(0..self.clients.len()));
         let Ok(view) = self.clients[client].look(&key).await else {
@@ -549,7 +549,7 @@ impl<'a> Play<'a> {
         Ok(())
     }
 
-    /// The living refresh what they have, if that is so long ago.
+    /// Renews the living parties if the last renewal was at least `ago` ago.
     async fn refresh(&mut self, ago: Duration) -> Sure {
         if self.refreshed.elapsed() >= ago {
             let begun = Instant::now();
@@ -566,7 +566,7 @@ impl<'a> Play<'a> {
         if self.refreshed.elapsed() > LONGEST_SILENCE { Err(StoodStill) } else { Ok(()) }
     }
 
-    /// Unless somebody may have run out meanwhile.
+    /// Panics, unless a party may have expired meanwhile.
     #[track_caller]
     fn lost(&self, what: &str) -> Sure {
         self.still_certain()?;
@@ -575,7 +575,7 @@ impl<'a> Play<'a> {
     }
 }
 
-/// Whether it cannot have run out yet.
+/// Fails if the party may have expired.
 fn in_time(ends: Option<(Instant, Instant)>) -> Sure {
     match ends {
         Some((earliest, _)) if earliest <= Instant::now() => Err(StoodStill),

@@ -61,7 +61,7 @@ async fn a_day_has_one_run_from_its_beginning_on(h) needs [Notes] {
     nothing_but_records(h).await;
 }
 
-/// The record says how the last run ended, in words of its own, also when its client was gone before.
+/// The record tells how the last run ended, even if its client lost the key before it could write that.
 async fn a_run_that_was_lost_has_failed(h) needs [Notes] {
     let (one, other, key) = (h.tenure().await, h.tenure().await, key("lost-job"));
     let job = |tenure: &tenure::Tenure| tenure.once(&key).every(HOUR).ttl(LONG);

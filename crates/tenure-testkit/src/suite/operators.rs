@@ -10,8 +10,8 @@ use crate::raw::Value;
 
 cases! { operators:
 
-/// Whoever waits gets a key that is taken from its holder, with a greater token; the holder learns it
-/// within a renewal, and can do no harm to its successor.
+/// A waiter gets a key that is taken from its holder, with a greater token; the holder learns of it within a renewal, and cannot
+/// harm its successor.
 async fn a_forced_release_passes_the_key_on(h) needs [Queue, Figures] {
     let (holder, next, operator, key) = (h.tenure().await, h.tenure().await, h.tenure().await, key("forced"));
     let term = SHORT;
@@ -35,7 +35,7 @@ async fn a_forced_release_passes_the_key_on(h) needs [Queue, Figures] {
     nothing_is_left(h).await;
 }
 
-/// Where nobody waits, the key is free at once, and the next token is greater.
+/// Without waiters the key is free at once, and the next token is greater.
 async fn a_forced_release_frees_the_key(h) {
     let (holder, operator, key) = (h.tenure().await, h.tenure().await, key("freed"));
     let lease = holder.mutex(&key).ttl(LONG).acquire().await.expect("acquired");
@@ -49,7 +49,7 @@ async fn a_forced_release_frees_the_key(h) {
     nothing_is_left(h).await;
 }
 
-/// Only who was seen has to go: whoever entered since stays, and a free key is no failure.
+/// Only the holders that were seen are removed: a later holder stays, and a free key is no failure.
 async fn a_forced_release_spares_who_came_since(h) {
     let (one, other, key) = (h.tenure().await, h.tenure().await, key("spared"));
     let lease = one.mutex(&key).ttl(LONG).acquire().await.expect("acquired");
@@ -64,7 +64,7 @@ async fn a_forced_release_spares_who_came_since(h) {
     nothing_is_left(h).await;
 }
 
-/// All who share a key have to go.
+/// All holders that share a key are removed.
 async fn a_forced_release_takes_it_from_all_who_share_it(h) {
     let (engine, operator, key) = (h.engine().await, h.tenure().await, key("shared"));
     for mode in [Mode::Shared, Mode::Permits { take: 1, of: 2 }] {
@@ -125,23 +125,23 @@ async fn a_listing_ends_at_its_limit(h) {
     nothing_is_left(h).await;
 }
 
-/// The list of engines tells what a client of this one promises.
+/// The list of engines has the promises that a client of this engine makes.
 async fn r11_the_list_of_engines_tells_its_promises(h) {
     let promises = h.engine().await.promises();
     let known = tenure::engine::known();
     let known = known.iter().find(|known| known.promises.engine == promises.engine).expect("it is listed");
     assert!(!known.urls.is_empty());
-    // A URL can make it shorter, and longer where servers wait for so long after a start.
+    // A URL can shorten the longest term, or lengthen it on Redlock, whose servers wait that long after a start.
     assert!(promises.longest_term <= known.promises.longest_term || promises.engine == "redlock");
-    // A server that does not let it be told of a release makes it ask.
+    // A client falls back to polling if its server cannot notify it of a release.
     assert!([known.promises.wakes, Wakes::Poll].contains(&promises.wakes));
-    // How short a term may be is the server's affair on some.
+    // On some engines the server decides the shortest term.
     let (shortest_term, longest_term) = (known.promises.shortest_term, known.promises.longest_term);
     let wakes = known.promises.wakes;
     assert_eq!(tenure::Promises { shortest_term, longest_term, wakes, ..promises }, known.promises);
 }
 
-/// What goes wrong names operation, key and engine; a closed client asks nobody.
+/// Errors name operation, key and engine; a closed client sends nothing.
 async fn r12_operators_errors_say_what_was_asked(h) {
     let (tenure, key) = (h.tenure().await, key("errors"));
     let engine = tenure.promises().engine;

@@ -1,4 +1,4 @@
-//! What a lock does while its server is away: its policy says so.
+//! What a lock does while its server is unavailable, as its policy says.
 
 use std::time::{Duration, Instant};
 
@@ -8,8 +8,8 @@ use super::tools::*;
 
 cases! { outages:
 
-/// While the server stands still one waits, and another goes on without the lock; the next one does so at once, since
-/// nothing is asked any more. When the server is back all of them are locks again, and nothing is left of the rest.
+/// While the server is paused, one lock waits and another runs degraded; the next does so at once, since the breaker is open.
+/// When the server is back all are real locks again, and the degraded leases leave nothing.
 async fn r13_a_frozen_server_is_met_as_the_policy_says(h) needs [Faults, Figures] {
     let (faults, tenure, base) = (h.faults().expect("needed"), h.tenure().await, key("outage"));
     let lock = |name: &str, policy| tenure.mutex(format!("{base}/{name}")).ttl(LONG).policy(policy);

@@ -45,7 +45,7 @@ async fn permits_are_counted_by_weight(h) needs [Permits] {
     nothing_is_left(h).await;
 }
 
-/// Who wants many is not passed by those who want few, though few are free; and a departure admits all that fit.
+/// A waiter for many permits is not passed by claims for few, though few are free; a departure admits all that fit.
 async fn r8_who_wants_many_is_not_passed(h) needs [Permits] {
     let (one, other, key) = (h.tenure().await, h.tenure().await, key("many"));
     let (here, there) = (one.semaphore(&key, 5), other.semaphore(&key, 5));
@@ -95,8 +95,8 @@ async fn a_dead_takers_permits_come_back(h) needs [Permits] {
     nothing_is_left(h).await;
 }
 
-/// Clients that come and go, also by death: nobody has the number of another, and a number's tokens grow. Whoever died
-/// keeps its number until its term is over, also where its permit comes back before.
+/// While clients come, go and die, no two have the same number, and a number's tokens grow. A dead client keeps its number until
+/// the term is over, even if its permit comes back earlier.
 async fn a_number_has_one_holder(h) needs [Permits] {
     const TOTAL: u32 = 3;
     let key = key("numbers");
@@ -121,7 +121,7 @@ async fn a_number_has_one_holder(h) needs [Permits] {
         });
     }
     within(HANG, "an end", tasks.join_all()).await;
-    // The lowest that is free, once the dead one's is.
+    // The lowest free number is given out, once the dead client's has expired.
     let workers = h.tenure().await.semaphore(&key, TOTAL).permits(1).ttl(LONG).numbered();
     eventually(HANG, "the number of the dead one", 0, || async {
         workers.acquire().await.expect("acquired").slot().expect("a number").0
@@ -148,7 +148,7 @@ async fn one_key_has_one_use(h) needs [Permits] {
     assert_eq!(h.truth(&key).await, [held.owner().to_string()]);
     let _ = held.release().await.expect("released");
     nothing_is_left(h).await;
-    // Nobody uses it any more: it may have another use.
+    // An unused key may get another use.
     let held = other.mutex(&key).ttl(LONG).acquire().await.expect("acquired");
     let error = one.semaphore(&key, 5).permits(1).acquire().await.expect_err("it is a lock");
     assert!([ErrorKind::Invalid, ErrorKind::NotALock].contains(&error.kind()), "{error}");

@@ -10,7 +10,7 @@ use tenure::{ErrorKind, Wakes, pushed_term, refresh_interval};
 
 use super::tools::*;
 
-/// As the core does: a place that nobody refreshes ends within seconds, whatever its term.
+/// Refreshes as the core does: otherwise a queue entry expires within seconds, whatever its term.
 async fn refresh(waiting: &mut [(Arc<dyn Engine>, Stake, Busy)]) {
     let mut asked = Vec::new();
     for (engine, stake, _) in waiting {
@@ -18,7 +18,7 @@ async fn refresh(waiting: &mut [(Arc<dyn Engine>, Stake, Busy)]) {
             loop {
                 match engine.renew(std::slice::from_ref(stake)).await.remove(0) {
                     Renewed::Waiting(_) => break,
-                    // Another one had the row.
+                    // Another transaction had locked the row.
                     Renewed::Unknown(_) => tokio::time::sleep(Duration::from_millis(5)).await,
                     other => panic!("a place was lost: {other:?}"),
                 }
@@ -28,8 +28,8 @@ async fn refresh(waiting: &mut [(Arc<dyn Engine>, Stake, Busy)]) {
     within(HANG, "the refreshes", join_all(asked)).await;
 }
 
-/// Waits until a short term is over that began just now. The places are refreshed but in its last second, so that they
-/// outlast it, and no refresh is the first to find its end.
+/// Waits out a short term that began just now. The queue entries are refreshed except in its last second, so that they outlast it
+/// and no refresh is the first to find it expired.
 async fn outlast_a_short_term(engine: &dyn Engine, places: &[Stake]) {
     let begun = tokio::time::Instant::now();
     for third in 1..3 {
@@ -42,7 +42,7 @@ async fn outlast_a_short_term(engine: &dyn Engine, places: &[Stake]) {
 
 cases! { queues:
 
-/// A release hands the key to the one who waits, and tells it.
+/// A release hands the key to the waiter, and notifies it.
 async fn r7_hand_over_is_pushed(h) needs [Queue] {
     let (one, other, key) = (h.engine().await, h.engine().await, key("hand-over"));
     let holder = take(&*one, &key, LONG).await;
@@ -57,7 +57,7 @@ async fn r7_hand_over_is_pushed(h) needs [Queue] {
     if other.promises().wakes != Wakes::Poll {
         assert_eq!(grant.term, pushed_term(LONG), "a pushed grant has a short term");
     }
-    // Where the client looks, it is the client that ends it after that.
+    // Where waiters watch, the client enforces the short term instead of the store.
     if other.promises().wakes == Wakes::Push {
         let remaining = h.remaining(&key).await.expect("it is held");
         assert!(remaining <= pushed_term(LONG), "a pushed grant was stored for {remaining:?}");
@@ -66,7 +66,7 @@ async fn r7_hand_over_is_pushed(h) needs [Queue] {
     nothing_is_left(h).await;
 }
 
-/// A pushed grant can be prolonged to its full term, and ends by itself if it is not.
+/// A grant by hand-over can be extended to its full term, and expires if it is not.
 async fn r7_a_pushed_grant_is_prolonged_or_ends(h) needs [Queue] {
     let (engine, key) = (h.engine().await, key("prolonged"));
     let holder = take(&*engine, &key, LONG).await;
@@ -83,7 +83,7 @@ async fn r7_a_pushed_grant_is_prolonged_or_ends(h) needs [Queue] {
     eventually(HANG, "the hold of a dead waiter", Vec::<String>::new(), || h.truth(&key)).await;
 }
 
-/// A departure wakes nobody but the one it lets in.
+/// A departure wakes only the waiter that it admits.
 async fn r7_a_departure_wakes_only_whom_it_admits(h) needs [Queue] {
     let (engine, key) = (h.engine().await, key("herd"));
     let mut holder = take(&*engine, &key, LONG).await;
@@ -109,7 +109,7 @@ async fn r8_first_come_first_served(h) needs [Queue] {
     let mut holder = take(&*first, &key, LONG).await;
     let (mut engines, mut waiting) = (Vec::new(), Vec::new());
     for _ in 0..8 {
-        // Before the first place: some take a second to connect.
+        // Before the first queue entry: some clients take a second to connect.
         engines.push(h.engine().await);
     }
     for (place, engine) in engines.into_iter().enumerate() {
@@ -119,7 +119,7 @@ async fn r8_first_come_first_served(h) needs [Queue] {
         waiting.push((engine, stake, busy));
     }
     let mut last = holder.raw.expect("granted");
-    // A client that ends gives up what it holds, where the store can tell.
+    // Keep the clients: some stores release the holds of a client that ends.
     let mut served = Vec::new();
     while !waiting.is_empty() {
         refresh(&mut waiting).await;
@@ -134,7 +134,7 @@ async fn r8_first_come_first_served(h) needs [Queue] {
     }
 }
 
-/// A newcomer who finds the key just run out does not pass those who wait.
+/// A newcomer that finds the key just expired does not pass the waiters.
 async fn r8_a_newcomer_does_not_pass_a_queue_after_expiry(h) needs [Queue] {
     let (engine, late, key) = (h.engine().await, h.engine().await, key("newcomer"));
     for join in [false, true] {
@@ -157,7 +157,7 @@ async fn r8_a_newcomer_does_not_pass_a_queue_after_expiry(h) needs [Queue] {
     }
 }
 
-/// At expiry, refreshing a place gives the key to the head.
+/// After expiry, refreshing any queue entry gives the key to the head.
 async fn r8_a_refresh_after_expiry_hands_over_to_the_head(h) needs [Queue] {
     let (engine, key) = (h.engine().await, key("kick"));
     let _holder = take(&*engine, &key, SHORT).await;
@@ -169,17 +169,16 @@ async fn r8_a_refresh_after_expiry_hands_over_to_the_head(h) needs [Queue] {
     held_by(h, &head).await;
 }
 
-/// A push that gets lost is found by refreshing the place: the waiter learns that it holds the key
-/// and gets a number by asking again.
+/// A refresh makes up for a lost notification: the waiter learns that it holds the key, and gets a number by claiming again.
 async fn r7_a_lost_push_is_found(h) needs [Queue] {
     let (engine, key) = (h.engine().await, key("lost-push"));
     let holder = take(&*engine, &key, LONG).await;
     let mine = claim(&key, LONG);
     let busy = busy_of(engine.claim(&mine).await);
     give_back(&*engine, &holder).await;
-    // Where the store cannot hand over by itself, the client that is told takes it.
+    // Where the store cannot hand over by itself, the notified client takes the key.
     eventually(HANG, "the hand-over", vec![mine.owner.to_string()], || h.truth(&key)).await;
-    // Nobody reads the push: to the engine it is delivered, to us it is lost.
+    // The wake is never polled: the engine delivered the notification, and this test lost it.
     let answers = engine.renew(&[mine.stake()]).await;
     assert!(matches!(answers[..], [Renewed::Kept(_)]), "{answers:?}");
     let grant = grant_of(engine.claim(&mine).await);
@@ -190,14 +189,14 @@ async fn r7_a_lost_push_is_found(h) needs [Queue] {
     nothing_is_left(h).await;
 }
 
-/// A push for somebody who has gone is given back: the next in line has it.
+/// A grant for a waiter that has gone is released.
 async fn r7_a_push_that_nobody_takes_is_given_back(h) needs [Queue, Figures] {
     let (engine, key) = (h.engine().await, key("gone"));
     let holder = take(&*engine, &key, LONG).await;
     let (_gone, busy) = wait_for(&*engine, &key, LONG).await;
     drop(busy);
     give_back(&*engine, &holder).await;
-    // Where nothing is pushed, it ends with its short term.
+    // Where waiters poll, the grant expires after its short term.
     let polls = engine.promises().wakes == Wakes::Poll;
     let limit = promised(Duration::from_secs(2)) + if polls { pushed_term(LONG) } else { Duration::ZERO };
     eventually(limit, "the grant nobody took", Vec::<String>::new(), || h.truth(&key)).await;
@@ -220,7 +219,7 @@ async fn a_waiter_can_leave(h) needs [Queue] {
     nothing_is_left(h).await;
 }
 
-/// Whoever was behind one that left is told as soon as anybody else.
+/// A waiter behind one that left is notified as promptly as any other.
 async fn r7_one_behind_a_leaver_is_told(h) needs [Queue, Figures] {
     let (one, engine, key) = (h.engine().await, h.engine().await, key("behind"));
     // A client may know after the first time that there are waiters here.
@@ -239,12 +238,12 @@ async fn r7_one_behind_a_leaver_is_told(h) needs [Queue, Figures] {
     }
 }
 
-/// A holder that gets a longer term keeps its key all the while, whatever the store has to do for that.
+/// A holder whose term is extended keeps its key throughout, however the store does that.
 async fn r7_a_longer_term_lets_nobody_in(h) needs [Queue] {
     let (one, other, key) = (h.engine().await, h.engine().await, key("longer"));
     let holder = take(&*one, &key, LONG / 4).await;
     let (waiter, mut busy) = wait_for(&*other, &key, LONG).await;
-    // Its wake is polled from now on, as that of a client.
+    // Poll the wake from now on, as a client would.
     let early = tokio::time::timeout(Duration::from_millis(20), &mut busy.wake).await;
     assert!(early.is_err(), "{early:?}");
     let longer = Stake { term: LONG, ..holder.clone() };
@@ -258,7 +257,7 @@ async fn r7_a_longer_term_lets_nobody_in(h) needs [Queue] {
     nothing_is_left(h).await;
 }
 
-/// To move up is not to enter: not even where the wake is looked at only after the place was refreshed.
+/// Moving up in the queue is no grant, even if the wake is polled only after a refresh.
 async fn r7_moving_up_is_no_grant(h) needs [Queue] {
     let (engine, key) = (h.engine().await, key("moves-up"));
     let holder = take(&*engine, &key, LONG).await;
@@ -297,7 +296,7 @@ async fn r7_a_dead_waiter_at_the_head(h) needs [Queue, Figures] {
     let (engine, key) = (h.engine().await, key("dead-head"));
     let term = SHORT;
     let holder = take(&*engine, &key, LONG).await;
-    // It keeps its wake, so the push is delivered; but it does nothing any more.
+    // The dead waiter keeps its wake, so the notification is delivered; but it does nothing any more.
     let (_dead, _kept) = wait_for(&*engine, &key, term).await;
     let (alive, mut busy) = wait_for(&*engine, &key, term).await;
     let refresh = refresh_interval(term);
@@ -321,7 +320,7 @@ async fn r7_a_dead_waiter_at_the_head(h) needs [Queue, Figures] {
     held_by(h, &alive).await;
 }
 
-/// A waiter that does not refresh its place is passed over, and told so when it asks.
+/// A waiter that does not refresh its queue entry is skipped, and its next refresh reports the loss.
 async fn a_place_that_is_not_refreshed_is_lost(h) needs [Queue] {
     let (engine, key) = (h.engine().await, key("stale"));
     let holder = take(&*engine, &key, LONG).await;
@@ -338,7 +337,7 @@ async fn a_place_that_is_not_refreshed_is_lost(h) needs [Queue] {
     nothing_is_left(h).await;
 }
 
-/// Waiters that give up do not make the queue slower for whoever comes later.
+/// Waiters that give up do not slow the queue down for later ones.
 async fn waiters_that_give_up_leave_no_trace(h) needs [Queue] {
     let (engine, key) = (h.engine().await, key("give-up"));
     let holder = take(&*engine, &key, LONG).await;
@@ -361,7 +360,7 @@ async fn r14_a_queue_has_a_bound(h) needs [Queue, Processors] {
     let holder = take(&*engine, &key, LONG).await;
     let (mut waiting, mut refreshed, mut took) = (Vec::<(Stake, _)>::new(), Instant::now(), Duration::ZERO);
     let (one_more, linger) = (claim(&key, LONG), refresh_interval(LONG) * 3);
-    // On a machine that stands still in between, places may be lost by right: others take them.
+    // If the machine stalls in between, queue entries may rightly expire: new ones replace them.
     let error = loop {
         if waiting.len() == bound {
             match engine.claim(&one_more).await {
@@ -376,15 +375,15 @@ async fn r14_a_queue_has_a_bound(h) needs [Queue, Processors] {
             joins.spawn(async move {
                 let claim = claim(&key, LONG);
                 match engine.claim(&claim).await {
-                    // A store that is too busy for so many at a time has not taken it in.
+                    // An overloaded store has not queued the claim.
                     Err(error) if error.kind() == ErrorKind::Unavailable && !error.may_have_taken_effect() => None,
                     answer => Some((claim.stake(), busy_of(answer))),
                 }
             });
         }
         waiting.extend(joins.join_all().await.into_iter().flatten());
-        // As the renewer does: the first places would run out before the last one has joined. A third of the time is for
-        // those who join, however long it takes.
+        // Refresh as the renewer does: the first entries would expire before the last waiter has joined. A third of the time goes
+        // to joining, however long refreshes take.
         if refreshed.elapsed() < refresh_interval(LONG).max(took * 3 / 2) && waiting.len() < bound {
             continue;
         }
@@ -393,7 +392,7 @@ async fn r14_a_queue_has_a_bound(h) needs [Queue, Processors] {
         for some in stakes.chunks(MOST_RENEWED) {
             answers.extend(engine.renew(some).await);
         }
-        // It may take longer than a term.
+        // Filling the queue may take longer than a term.
         assert!(matches!(engine.renew(std::slice::from_ref(&holder)).await[..], [Renewed::Kept(_) | Renewed::Unknown(_)]));
         let in_time = refreshed.elapsed() < linger;
         if answers.iter().all(|answer| matches!(answer, Renewed::Waiting(_))) {

@@ -11,8 +11,8 @@ use super::tools::*;
 
 cases! { readers:
 
-/// Readers of several clients, and several of one, are in together, each with a hold and a token of its own; a
-/// writer is not, whatever it calls itself.
+/// Readers of several clients, and several of one, hold together, each with a hold and a token of its own; a writer or a mutex
+/// does not.
 async fn readers_share_and_writers_do_not(h) needs [Shared] {
     let (one, other, key) = (h.tenure().await, h.tenure().await, key("share"));
     let mut readers = Vec::new();
@@ -43,7 +43,7 @@ async fn readers_share_and_writers_do_not(h) needs [Shared] {
     nothing_is_left(h).await;
 }
 
-/// Many tasks of many clients read and write: never somebody beside a writer, and readers do meet.
+/// Many tasks of many clients read and write: a writer is always alone, and readers do overlap.
 async fn a_writer_is_alone(h) needs [Shared] {
     let key = key("alone");
     let (readers, writing, met) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
@@ -75,7 +75,7 @@ async fn a_writer_is_alone(h) needs [Shared] {
         }
     }
     tasks.join_all().await;
-    // Where waiters ask now and then, readers who stay for a moment only need not meet.
+    // Where waiters poll, short reads need not overlap.
     assert!(polls(h).await || met.load(Ordering::SeqCst), "no two readers met");
     nothing_is_left(h).await;
 }
@@ -101,11 +101,11 @@ async fn r8_readers_do_not_pass_a_waiting_writer(h) needs [Shared] {
     nothing_is_left(h).await;
 }
 
-/// Each reader has a term of its own: one that dies is gone after it, others stay, and no renewal of theirs
-/// prolongs the dead one.
+/// Each reader has a term of its own: a dead reader expires after it, the others stay, and their renewals do not extend the dead
+/// one.
 async fn a_dead_reader_is_gone_after_its_own_term(h) needs [Shared] {
     let (alive, writer, key) = (h.tenure().await, h.tenure().await, key("dead-reader"));
-    // All that is looked at while the dead one holds it has to fit in.
+    // All checks while the dead reader holds the key must fit into this term.
     let term = SHORT;
     let living = alive.rw_lock(&key).read().ttl(term).acquire().await.expect("acquired");
     let begun = Instant::now();
@@ -122,7 +122,7 @@ async fn a_dead_reader_is_gone_after_its_own_term(h) needs [Shared] {
     nothing_is_left(h).await;
 }
 
-/// When a writer leaves, all readers at the head come in together, and nobody behind the next writer does.
+/// When a writer leaves, all readers at the head enter together, and no reader behind the next writer does.
 async fn r7_a_departure_admits_all_readers_at_the_head(h) needs [Shared] {
     let (one, key) = (h.tenure().await, key("together"));
     let (others, writer) = ([h.tenure().await, h.tenure().await], one.rw_lock(&key).write().ttl(LONG));
@@ -160,7 +160,7 @@ async fn a_downgrade_has_no_gap(h) needs [Shared, Converts] {
         let writer = one.rw_lock(&key).write().ttl(LONG).acquire().await.expect("acquired");
         let reading = acquiring(other.rw_lock(&key).read().ttl(LONG));
         queued(&one, &key, 1).await;
-        // In the same client every other time: in the line of the very hold that is converted.
+        // In the same client every other time: in the local queue of the very hold that is converted.
         let writing = acquiring([&other, &one][round % 2].rw_lock(&key).write().ttl(LONG));
         settle().await;
         stop.store(false, Ordering::SeqCst);
@@ -188,7 +188,7 @@ async fn a_downgrade_has_no_gap(h) needs [Shared, Converts] {
     nothing_is_left(h).await;
 }
 
-/// Converted leases are renewed in their new mode; what cannot be converted is given back.
+/// Converted leases are renewed in their new mode; a lease that cannot be converted is released.
 async fn a_converted_lease_is_renewed(h) needs [Shared, Converts] {
     let (one, other, key) = (h.tenure().await, h.tenure().await, key("converted"));
     let writer = one.rw_lock(&key).write().ttl(SHORT).acquire().await.expect("acquired");

@@ -26,7 +26,7 @@ async fn r10_the_lock_is_a_plain_string(h) needs [Redis] {
     assert_eq!(redis.command(&["SET", &name, "other", "NX", "PX", "30000"]), Value::Text("OK".to_owned()));
 }
 
-/// A foreign holder keeps us out; we have the lock soon after it is given back or runs out.
+/// A foreign holder blocks the lock, which is acquired soon after that hold is released or expires.
 async fn r10_foreign_holder(h) needs [Redis, Figures] {
     let (redis, tenure, key) = (redis(h), h.tenure().await, key("foreign"));
     let name = redis.physical(&key);
@@ -54,7 +54,7 @@ async fn r10_foreign_holder(h) needs [Redis, Figures] {
     }
 }
 
-/// While a foreign program holds the key, only the head of the queue asks, and not too often.
+/// While a foreign program holds the key, only the head of the queue polls, and not too often.
 async fn r8_only_the_head_polls_a_foreign_holder(h) needs [Redis, Faults, Patience] {
     let (redis, key) = (redis(h), key("polling"));
     redis.command(&["SET", &redis.physical(&key), "foreign", "PX", "3600000"]);
@@ -114,7 +114,7 @@ async fn r10_what_is_no_lock_is_left_alone(h) needs [Redis] {
     }
 }
 
-/// A key that becomes something else under a holder: told as a loss, and left alone.
+/// A key that is replaced by another type under a holder is reported as a loss, and left alone.
 async fn r10_a_key_that_becomes_something_else(h) needs [Redis] {
     let (redis, tenure, key) = (redis(h), h.tenure().await, key("becomes"));
     let lease = tenure.mutex(&key).ttl(SHORT).acquire().await.expect("acquired");
@@ -158,7 +158,7 @@ async fn scripts_that_are_gone_are_sent_again(h) needs [Redis] {
     nothing_is_left(h).await;
 }
 
-/// `CLIENT PAUSE` for less than the term costs nothing; for more, the loss is told in time.
+/// `CLIENT PAUSE` for less than the term costs nothing; for more, the loss is reported in time.
 async fn a_paused_server(h) needs [Redis, Figures] {
     let (redis, tenure, key) = (redis(h), h.tenure().await, key("pause"));
     let lease = tenure.mutex(&key).ttl(SHORT * 2).acquire().await.expect("acquired");
@@ -175,7 +175,7 @@ async fn a_paused_server(h) needs [Redis, Figures] {
     nothing_is_left(h).await;
 }
 
-/// `FLUSHALL` under a holder: told as a loss, the queue comes back, tokens go on growing.
+/// `FLUSHALL` under a holder: the loss is reported, the queue comes back, tokens go on growing.
 async fn r6_tokens_grow_across_flushall(h) needs [Redis] {
     let (redis, holder, waiter, key) = (redis(h), h.tenure().await, h.tenure().await, key("flushall"));
     let mut last = None;
@@ -228,7 +228,7 @@ async fn r6_tokens_grow_across_eviction_of_the_counter(h) needs [Redis] {
     nothing_is_left(h).await;
 }
 
-/// A server that is short of memory evicts everything under a holder: told as a loss, tokens go on growing.
+/// A server that is short of memory evicts everything under a holder: the loss is reported, tokens go on growing.
 async fn r6_eviction_under_a_holder_is_a_loss(h) needs [Redis] {
     let (redis, tenure, key) = (redis(h), h.tenure().await, key("short-of-memory"));
     let lease = tenure.mutex(&key).ttl(SHORT).acquire().await.expect("acquired");
@@ -310,7 +310,7 @@ async fn waits_leave_no_subscription(h) needs [Redis] {
     assert_eq!(channels(), before);
 }
 
-/// Nobody is told anything when nobody waits, and a free lock and its release cost what they must.
+/// Without waiters nothing is published, and a free lock and its release cost no more than they must.
 async fn r7_no_traffic_for_wakes_when_nobody_waits(h) needs [Redis] {
     let (redis, tenure, key) = (redis(h), h.tenure().await, key("traffic"));
     let lock = tenure.mutex(&key).ttl(LONG);
@@ -330,7 +330,7 @@ async fn r7_no_traffic_for_wakes_when_nobody_waits(h) needs [Redis] {
     assert_eq!(calls("keys") + calls("scan"), 0, "{stats}");
 }
 
-/// A server that takes no more connections: newcomers are told, whoever is in goes on.
+/// A server that accepts no more connections: new clients get an error, connected ones go on.
 async fn a_server_without_connections(h) needs [Redis, Figures] {
     let (redis, holder, waiter, key) = (redis(h), h.tenure().await, h.tenure().await, key("clients"));
     let lease = holder.mutex(&key).ttl(SHORT).acquire().await.expect("acquired");
@@ -349,7 +349,7 @@ async fn a_server_without_connections(h) needs [Redis, Figures] {
     nothing_is_left(h).await;
 }
 
-/// A server that is out of memory: a clear error, and what is there can be given back.
+/// A server that is out of memory: a clear error, and existing holds can still be released.
 async fn a_server_without_memory(h) needs [Redis] {
     let (redis, tenure, key) = (redis(h), h.tenure().await, key("memory"));
     let lease = tenure.mutex(&key).ttl(LONG).acquire().await.expect("acquired");

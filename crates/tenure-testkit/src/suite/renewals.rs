@@ -1,4 +1,4 @@
-//! Renewals and releases: what is kept, what is told, what is left.
+//! Renewals and releases: what is kept, what is reported, what is left.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use crate::proxy::Direction;
 
 cases! { renewals:
 
-/// A renewal prolongs, and a late shorter one does not shorten.
+/// A renewal extends the hold, and a late shorter one does not shorten it.
 async fn r2_renewal_prolongs_and_never_shortens(h) {
     let (engine, key) = (h.engine().await, key("prolong"));
     let stake = take(&*engine, &key, LONG / 4).await;
     let long = Stake { term: LONG, ..stake.clone() };
-    // Where it ends with its client, the term is of no interest any more.
+    // Where a hold ends with its process, the term no longer matters.
     let most = if engine.promises().ends == Ends::Process { engine.promises().longest_term } else { LONG };
     let answers = engine.renew(&[long]).await;
     assert!(matches!(answers[..], [Renewed::Kept(term)] if term <= most && term > LONG - HANG), "{answers:?}");
@@ -39,7 +39,7 @@ async fn r2_renewal_keeps(h) {
     }
 }
 
-/// A server that is slow to answer costs no lease: what it says late counts.
+/// A slow server costs no lease: its late replies count.
 async fn r2_late_answers_count(h) needs [Faults, Figures] {
     let (tenure, key) = (of_a_slow_server(h).await, key("late"));
     let (term, renewals) = if figures_count() { (SHORT, 3) } else { (SHORT * 5, 1) };
@@ -57,7 +57,7 @@ async fn r2_late_answers_count(h) needs [Faults, Figures] {
     nothing_is_left(h).await;
 }
 
-/// A renewal of what is gone tells of the loss and creates nothing.
+/// Renewing a hold that is gone reports the loss and creates nothing.
 async fn r2_renewal_never_creates(h) {
     let (engine, key) = (h.engine().await, key("gone"));
     let evicted = take(&*engine, &key, LONG).await;
@@ -92,7 +92,7 @@ async fn r4_only_the_owner_renews_and_releases(h) {
     assert!(h.remaining(&key).await.expect("held") <= LONG / 2);
 }
 
-/// Giving back what somebody else holds by now leaves it to them.
+/// A late release leaves the key to its new holder.
 async fn r4_a_late_release_leaves_the_next_holder_alone(h) {
     let (engine, key) = (h.engine().await, key("late"));
     let first = take(&*engine, &key, h.ttl()).await;
@@ -109,7 +109,7 @@ async fn r4_a_late_release_leaves_the_next_holder_alone(h) {
     assert_eq!(h.truth(&key).await, truth);
 }
 
-/// Giving back is idempotent.
+/// Releasing is idempotent.
 async fn releasing_twice_is_releasing_once(h) {
     let (engine, key) = (h.engine().await, key("idempotent"));
     let stake = take(&*engine, &key, LONG).await;
@@ -136,7 +136,7 @@ async fn r2_one_failure_never_touches_the_others(h) needs [Processors] {
     let mut answers = Vec::new();
     for some in prolonged.chunks(MOST_RENEWED) {
         answers.extend(engine.renew(some).await);
-        // As the renewer does: a place that is refreshed too late is gone, however long the others took.
+        // Refresh as the renewer does: the queue entry expires however long the other renewals take.
         engine.renew(&stakes[1000..]).await;
     }
     assert_eq!(answers.len(), stakes.len());
@@ -154,7 +154,7 @@ async fn r2_one_failure_never_touches_the_others(h) needs [Processors] {
 /// A renewal in flight does not undo a release, whichever comes first.
 async fn r2_a_renewal_in_flight_does_not_undo_a_release(h) {
     let engine = h.engine().await;
-    // On some keys at once, which is sooner done.
+    // Several keys at once, to save time.
     let races = ["one", "two", "three", "four", "five", "six"].map(|name| {
         let (engine, key) = (engine.clone(), key(name));
         async move {

@@ -30,8 +30,8 @@ async fn sets_do_not_wait_for_each_other(h) {
     nothing_is_left(h).await;
 }
 
-/// One that is taken keeps the others out, and whatever was acquired before it is given back: after a try, after a
-/// wait that is over, and when nobody waits any more.
+/// One busy key fails the set, and the locks acquired before it are released: after a try, after a timeout, and after
+/// cancellation.
 async fn a_set_that_fails_leaves_nothing(h) {
     let (one, other, keys) = (h.tenure().await, h.tenure().await, keys());
     let held = other.mutex(&keys[2]).ttl(LONG).acquire().await.expect("acquired");
@@ -53,7 +53,7 @@ async fn a_set_that_fails_leaves_nothing(h) {
     nothing_is_left(h).await;
 }
 
-/// All are lost with one, and those that are still there can be given back.
+/// Losing one lease loses the set, and the remaining leases can still be released.
 async fn a_set_is_lost_with_one_of_it(h) {
     let (tenure, keys) = (h.tenure().await, keys());
     let locks = keys.iter().map(|key| tenure.mutex(key).ttl(SHORT));

@@ -1,4 +1,4 @@
-//! Cancelling of everything that is more than a mutex: as the sweeps of `cancel`, one thing on each lane (R3).
+//! Cancelling everything other than a mutex: as the sweeps of `cancel`, with one kind of request per worker (R3).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +20,7 @@ async fn r3_everything_is_swept_free(h) needs [Processors] {
     nothing_but_records(h).await;
 }
 
-/// The same while another client is in the way now and then, so that drops fall into waits and hand-overs.
+/// The same while another client holds the keys now and then, so that drops fall into waits and hand-overs.
 async fn r3_everything_is_swept_contended(h) needs [Processors] {
     let (tenure, other) = (h.tenure().await, h.tenure().await);
     let (stop, mut rivals) = (Arc::new(AtomicBool::new(false)), Vec::new());
@@ -41,7 +41,7 @@ async fn r3_everything_is_swept_contended(h) needs [Processors] {
 
 }
 
-/// What is in the way of a lane, as another client asks for it.
+/// Makes the lock by which another client blocks a worker.
 type Rival = Box<dyn Fn(&Tenure) -> Lock + Send + Sync>;
 
 fn lanes(h: &dyn Harness, tenure: &Tenure) -> Vec<(Rival, Ask)> {

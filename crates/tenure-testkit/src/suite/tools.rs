@@ -1,4 +1,4 @@
-//! What many cases need.
+//! Helpers that many cases share.
 
 use std::fmt::Debug;
 use std::future::Future;
@@ -16,13 +16,13 @@ use crate::harness::{Harness, IS_ANSWERED, Need};
 
 pub(super) use crate::patience::{HANG, figures_count, pause, promised, rounds};
 
-/// A term that does not end during a case: who waits for its end waits in vain.
+/// A term that does not end during a case.
 pub(super) const LONG: Duration = Duration::from_secs(3600);
 
 /// A term that is over soon, and that renewals keep on a busy machine, too.
 pub(super) const SHORT: Duration = Duration::from_secs(3);
 
-/// How many requests of a case are under way at once where it needs many.
+/// How many requests are in flight at once in a case that needs many.
 const AT_A_TIME: usize = 32;
 
 /// A key that no other case uses.
@@ -41,7 +41,7 @@ pub(super) fn attempt(key: &Key, term: Duration) -> Claim {
     Claim { join: false, ..claim(key, term) }
 }
 
-/// Claims and must get it.
+/// Panics unless the claim was granted.
 #[track_caller]
 pub(super) fn grant_of(answer: tenure::Result<Answer>) -> Grant {
     match answer {
@@ -59,7 +59,7 @@ pub(super) fn busy_of(answer: tenure::Result<Answer>) -> Busy {
     }
 }
 
-/// A client of a slow server. That its usual time limits suffice is a figure; where figures do not count it has long ones.
+/// A client of a slow server. It has the usual time limits where figures count, and long ones elsewhere.
 pub(super) async fn of_a_slow_server(h: &dyn Harness) -> Tenure {
     IS_ANSWERED.scope(!figures_count(), h.tenure()).await
 }
@@ -85,8 +85,7 @@ pub(super) async fn take(engine: &dyn Engine, key: &Key, term: Duration) -> Stak
     Stake { raw: Some(grant.raw), ..claim.stake() }
 }
 
-/// Claims many keys that must be free, some of them at a time: one after the other they take a busy machine longer than
-/// a term.
+/// Claims many free keys concurrently: one after the other they take a busy machine longer than a term.
 pub(super) async fn take_all(
     engine: &dyn Engine,
     keys: impl IntoIterator<Item = Key>,
@@ -102,30 +101,30 @@ pub(super) async fn wait_for(engine: &dyn Engine, key: &Key, term: Duration) -> 
     (claim.stake(), busy_of(engine.claim(&claim).await))
 }
 
-/// A client that enters and dies: it asks nothing any more, and the store does not notice.
+/// A client that acquires and dies: it sends nothing more, and the store does not notice.
 pub(super) async fn dies_inside(h: &dyn Harness, key: &Key, mode: Mode, term: Duration) -> Arc<dyn Engine> {
     let engine = h.engine().await;
     grant_of(engine.claim(&Claim { mode, ..claim(key, term) }).await);
     engine
 }
 
-/// Waits until so many wait for the key; where nobody can see that, for a moment.
+/// Waits until the key has `many` waiters; where the store has no queue, only for a moment.
 pub(super) async fn queued(tenure: &Tenure, key: &Key, many: usize) {
     if !tenure.promises().fifo {
         return settle().await;
     }
     let waiting = || async { tenure.look(key).await.expect("a view").waiters.len() };
     eventually(HANG, "the places", many, waiting).await;
-    // The store has written it; the answer is on its way.
+    // The store has written the entry; its reply may still be in flight.
     settle().await;
 }
 
-/// Gives back what must still be there.
+/// Releases a stake that must still exist.
 pub(super) async fn give_back(engine: &dyn Engine, stake: &Stake) {
     assert_eq!(engine.release(stake).await.expect("released"), Released::Released);
 }
 
-/// Waits until the key was handed over: told by a push, or, where the store cannot tell, found by asking.
+/// Waits for the hand-over: by the wake or, where the store cannot notify, by polling.
 pub(super) async fn handed(engine: &dyn Engine, stake: &Stake, busy: Busy) -> Grant {
     if engine.promises().wakes == Wakes::Poll {
         return within(HANG, "the hand-over", found(engine, stake)).await;
@@ -136,7 +135,7 @@ pub(super) async fn handed(engine: &dyn Engine, stake: &Stake, busy: Busy) -> Gr
     }
 }
 
-/// Refreshes a place until it has become a hold, and gets its number by asking again.
+/// Refreshes a queue entry until it has become a hold, then claims again to get its number.
 pub(super) async fn found(engine: &dyn Engine, stake: &Stake) -> Grant {
     loop {
         match engine.renew(std::slice::from_ref(stake)).await.remove(0) {
@@ -149,7 +148,7 @@ pub(super) async fn found(engine: &dyn Engine, stake: &Stake) -> Grant {
     grant_of(engine.claim(&Claim { key, owner, mode, term, value: Vec::new(), join: false }).await)
 }
 
-/// Waits for something that must come in time.
+/// Panics if `work` does not finish within `limit`.
 pub(super) async fn within<T>(limit: Duration, what: &str, work: impl Future<Output = T>) -> T {
     match tokio::time::timeout(limit, work).await {
         Ok(value) => value,
@@ -157,8 +156,8 @@ pub(super) async fn within<T>(limit: Duration, what: &str, work: impl Future<Out
     }
 }
 
-/// The error of a wait for a key that is held. A wait in which the store said nothing is an outage, and shows nothing of
-/// a timeout: it is made longer until the store has answered in it.
+/// Returns the error of a wait for a key that is held. A wait in which the store did not reply is an outage, not a timeout, so
+/// the wait is doubled until the store replies within it.
 pub(super) async fn timed_out<T: Debug, F>(mut acquire_within: impl FnMut(Duration) -> F) -> tenure::Error
 where
     F: Future<Output = tenure::Result<T>>,
@@ -177,7 +176,7 @@ where
     }
 }
 
-/// Asks again and again until the answer is as it should be.
+/// Polls until the result equals `wanted`.
 pub(super) async fn eventually<T, F>(limit: Duration, what: &str, wanted: T, mut ask: impl FnMut() -> F)
 where
     T: PartialEq + Debug,
@@ -194,18 +193,16 @@ where
     }
 }
 
-/// The key is held by this owner and nobody else.
+/// Asserts that this owner is the only holder.
 pub(super) async fn held_by(harness: &dyn Harness, stake: &Stake) {
     assert_eq!(harness.truth(&stake.key).await, [stake.owner.to_string()]);
 }
 
-/// Nobody holds the key.
 pub(super) async fn is_free(harness: &dyn Harness, key: &Key) {
     assert_eq!(harness.truth(key).await, [""; 0]);
 }
 
-/// The store is empty, or becomes so at once. Only for cases that used nothing longer than `LONG`:
-/// whatever waits for a term is caught.
+/// The store is empty, or soon becomes so. An entry that is only left to expire is caught if its term is `LONG`.
 pub(super) async fn nothing_is_left(harness: &dyn Harness) {
     nothing_is_left_after(harness, HANG).await;
 }
@@ -220,7 +217,7 @@ pub(super) fn acquiring(lock: tenure::Lock) -> tokio::task::JoinHandle<tenure::L
     tokio::spawn(async move { lock.acquire().await.expect("acquired") })
 }
 
-/// Whether waiters ask now and then, because the store, as it is deployed, cannot tell them.
+/// Whether waiters poll because the store, as deployed, cannot notify them.
 pub(super) async fn polls(h: &dyn Harness) -> bool {
     h.engine().await.promises().wakes == Wakes::Poll
 }
@@ -230,14 +227,14 @@ pub(super) async fn settle() {
     tokio::time::sleep(Duration::from_millis(60)).await;
 }
 
-/// A loss was told just now, while the lease could still be proved. What a busy machine tells late is judged where time is
-/// not real, by the simulator.
+/// Asserts that a loss reported just now came within the lease's validity. A busy machine reports late, so this counts only with
+/// figures; the simulator checks it in virtual time.
 #[track_caller]
 pub(super) fn is_in_time(valid_until: Moment) {
     assert!(!figures_count() || Moment::now() <= valid_until, "the loss was told after validity ended");
 }
 
-/// How much came over the line from clients, once nothing is under way any more: also what only acknowledges counts.
+/// How many messages clients have sent, once none is in flight any more. Mere acknowledgements count too.
 pub(super) async fn sent_at_rest(h: &dyn Harness) -> Option<u64> {
     let line = h.faults()?.line();
     loop {
@@ -272,7 +269,7 @@ pub(super) async fn refuses(h: &dyn Harness, need: Need) {
     nothing_is_left(h).await;
 }
 
-/// Nobody is told a place that there is not, and whoever waits gets the key all the same.
+/// Without a queue no position is reported, and a waiter still gets the key.
 async fn waits_without_a_place(h: &dyn Harness, tenure: &Tenure, key: &Key) {
     let (engine, other) = (h.engine().await, h.tenure().await);
     let lease = tenure.mutex(key).ttl(LONG).acquire().await.expect("acquired");
@@ -295,16 +292,16 @@ async fn cannot_become_a_reader(h: &dyn Harness, tenure: &Tenure, key: &Key) {
     let writer = tenure.rw_lock(key).write().acquire().await.expect("acquired");
     let error = writer.downgrade().await.expect_err("not promised");
     assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
-    // It is given back in the background.
+    // The lease is released in the background.
     nothing_is_left(h).await;
 }
 
-/// Whether a place in line is the number of who has it: then asking again mints none.
+/// Whether a grant's number is that of its queue entry: then claiming again mints none.
 pub(super) fn has_numbered_places(promises: &tenure::Promises) -> bool {
     promises.wakes == tenure::Wakes::Watch
 }
 
-/// A client that takes the key and gives it back until it is told to stop.
+/// A task that acquires and releases the key until `stop` is set.
 pub(super) fn taking_and_giving(lock: Lock, stop: Arc<AtomicBool>) -> tokio::task::JoinHandle<()> {
     let lock = lock.ttl(LONG);
     tokio::spawn(async move {
@@ -316,7 +313,7 @@ pub(super) fn taking_and_giving(lock: Lock, stop: Arc<AtomicBool>) -> tokio::tas
     })
 }
 
-/// Nothing is there in the end. A claim that was under way may be carried out late, and is undone after that.
+/// The store ends up empty and stays so. A claim in flight may be carried out late, and is undone after that.
 pub(super) async fn ends_empty(h: &dyn Harness) {
     let is_empty_for_long = || async {
         let empty_since = Instant::now();
@@ -335,7 +332,7 @@ async fn tries(lock: Lock) -> Vec<tenure::Result<()>> {
     vec![lock.acquire().await.map(drop), lock.try_acquire().await.map(drop)]
 }
 
-/// Nobody holds or waits, now or later. Records beside keys are meant to stay.
+/// No holder or waiter is left, now or a little later. Records beside keys are meant to stay.
 pub(super) async fn nothing_but_records(h: &dyn Harness) {
     let left = || async {
         let left = h.leftovers().await;
@@ -347,19 +344,19 @@ pub(super) async fn nothing_but_records(h: &dyn Harness) {
     assert_eq!(left().await, [""; 0]);
 }
 
-// A sweep: something is asked for and dropped at each instant of its first milliseconds.
+// A sweep: a request is started and dropped at each instant of its first milliseconds.
 
 /// The sweep covers the first instants of a request ...
 const SWEPT: Duration = Duration::from_millis(5);
 /// ... in steps of this size, on each of
 const STEP: Duration = Duration::from_micros(10);
-/// so many lanes at once.
+/// so many workers at once.
 pub(super) const LANES: u32 = 6;
 
-/// What is asked for. Dropping what comes gives it back.
+/// Starts a request. Dropping its output releases what was acquired.
 pub(super) type Ask = Arc<dyn Fn() -> Pin<Box<dyn Future<Output = Box<dyn Send>> + Send>> + Send + Sync>;
 
-/// Asks by making a future each time.
+/// Makes a new future for each attempt, and retries while the store is overloaded.
 pub(super) fn ask<T, F>(begin: impl Fn() -> F + Send + Sync + 'static) -> Ask
 where
     T: Send + 'static,
@@ -379,14 +376,13 @@ where
     })
 }
 
-/// Whether a store has so much to carry out of what was dropped before that it refuses more, or answers late.
+/// Whether the store is so busy with earlier dropped requests that it refuses more, or replies late.
 pub(super) fn cannot_keep_up(error: &tenure::Error) -> bool {
     let says = |text: &str| error.to_string().contains(text);
     error.kind() == ErrorKind::Unavailable
         && ["was not free for", "did not answer in time", "could not be written for"].into_iter().any(says)
 }
 
-/// Asks for a lock.
 pub(super) fn ask_for(lock: Lock) -> Ask {
     let lock = lock.ttl(LONG);
     ask(move || {
@@ -395,14 +391,14 @@ pub(super) fn ask_for(lock: Lock) -> Ask {
     })
 }
 
-/// What a lane of a sweep came to.
+/// One worker of a sweep, and its counts.
 #[derive(Default)]
 pub(super) struct Lane {
     cancelled: AtomicU64,
     granted: AtomicU64,
 }
 
-/// Asks on each lane again and again, and drops each request a step later than the one before.
+/// Each worker repeats its request, and drops it a step later each time.
 pub(super) async fn sweep(asks: Vec<Ask>) -> Vec<Arc<Lane>> {
     let mut running = tokio::task::JoinSet::new();
     let mut lanes = Vec::new();
@@ -438,13 +434,13 @@ impl Lane {
             let count = if granted.is_some() { &self.granted } else { &self.cancelled };
             count.fetch_add(1, Ordering::Relaxed);
             drop(granted);
-            // A store that is slower than the sweep has to carry out first what was dropped: it gets the time for it.
+            // A store that is slower than the sweep needs time to carry out the dropped requests first.
             instant += if instant < SWEPT { STEP } else { instant };
         }
     }
 }
 
-/// It covered both sides of the instant of success, thousands of times.
+/// Asserts that the sweep covered both sides of the instant of success, thousands of times.
 pub(super) fn assert_it_was_a_sweep(lanes: &[Arc<Lane>]) {
     let sum = |count: fn(&Lane) -> &AtomicU64| -> u64 {
         lanes.iter().map(|lane| count(lane).load(Ordering::Relaxed)).sum()

@@ -1,4 +1,4 @@
-//! Waiters on broken lines and behind broken clients: they are served, and cost nobody much.
+//! Waiters on broken connections and behind broken clients: they are served, and delay others little.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,7 +14,7 @@ use crate::proxy::Verdict;
 
 cases! { waiters:
 
-/// A waiter on a half-open line gets the lock over another one.
+/// A waiter whose connection is half-open gets the lock over a new one.
 async fn a_half_open_line_under_a_waiter(h) needs [Faults] {
     let (holder, key) = (h.tenure().await, key("half-waiter"));
     let waiter = h.faults().expect("needed").lone_client().await;
@@ -29,7 +29,7 @@ async fn a_half_open_line_under_a_waiter(h) needs [Faults] {
     nothing_is_left(h).await;
 }
 
-/// A reply that never comes to somebody who was queued: the place is left.
+/// If the reply to a queued claim never comes, its queue entry is removed.
 async fn r3_swallowed_reply_of_a_waiter_is_undone(h) needs [Faults, Words] {
     for verdict in [Verdict::Mute, Verdict::Cut] {
         let (holder, waiter, key) = (h.tenure().await, h.tenure().await, key("swallowed-place"));
@@ -48,7 +48,7 @@ async fn r3_swallowed_reply_of_a_waiter_is_undone(h) needs [Faults, Words] {
     }
 }
 
-/// A push that is lost on the way is found by the refresh of the place.
+/// A refresh of the queue entry makes up for a notification that the network lost.
 async fn r7_lost_push_is_found(h) needs [Faults, Words, Figures, Patience] {
     let (holder, waiter, key) = (h.tenure().await, h.tenure().await, key("lost-push"));
     let lost = Arc::new(AtomicU64::new(0));
@@ -74,13 +74,13 @@ async fn r7_lost_push_is_found(h) needs [Faults, Words, Figures, Patience] {
         line(h).clear_rule();
         let _ = next.release().await.expect("released");
     }
-    // Where nothing is pushed, nothing can be lost.
+    // Only a store that pushes notifications can lose one.
     let pushes = holder.promises().wakes == Wakes::Push;
     assert!(!pushes || lost.load(Ordering::SeqCst) >= 2, "no push was lost");
     nothing_is_left(h).await;
 }
 
-/// A waiter that has found out by itself that it holds the key does not lose it when it is told so, late.
+/// A waiter that has learned of its hold by a refresh keeps it when the notification arrives late.
 async fn r7_a_late_push_takes_nothing_back(h) needs [Queue, Faults, Words, Patience] {
     let (one, other, key) = (h.engine().await, h.engine().await, key("late-push"));
     let holder = take(&*one, &key, LONG).await;
@@ -101,7 +101,7 @@ async fn r7_a_late_push_takes_nothing_back(h) needs [Queue, Faults, Words, Patie
     nothing_is_left(h).await;
 }
 
-/// A waiter that cannot be told while its lines are made anew gets the lock all the same.
+/// A waiter that cannot be notified while it reconnects still gets the lock.
 async fn r7_waiter_skipped_while_its_subscriber_reconnects(h) needs [Faults] {
     let (holder, key) = (h.tenure().await, key("skipped"));
     let waiter = h.faults().expect("needed").lone_client().await;
@@ -122,8 +122,8 @@ async fn r7_waiter_skipped_while_its_subscriber_reconnects(h) needs [Faults] {
     nothing_is_left(h).await;
 }
 
-/// A client that died at the head of the queue: if the store can tell that it is gone, it is passed
-/// over at once; if not, it costs those behind it three refreshes at most.
+/// A client that died at the head of the queue is skipped at once if the store notices that it is gone; otherwise it delays later
+/// waiters by three refreshes at most.
 async fn r7_dead_waiter_at_the_head(h) needs [Faults, Figures] {
     let (holder, alive, faults) = (h.tenure().await, h.tenure().await, h.faults().expect("needed"));
     for half_open in [false, true] {
@@ -152,7 +152,7 @@ async fn r7_dead_waiter_at_the_head(h) needs [Faults, Figures] {
     }
 }
 
-/// A holder that died is followed by the one who waits as soon as its term is over.
+/// A waiter gets the key of a dead holder as soon as the term is over.
 async fn r7_dead_holder(h) needs [Faults, Figures] {
     let (faults, waiter, key) = (h.faults().expect("needed"), h.tenure().await, key("dead-holder"));
     let dead = faults.lone_client().await;
@@ -163,17 +163,17 @@ async fn r7_dead_holder(h) needs [Faults, Figures] {
     let begun = Instant::now();
     let next = within(HANG, "the lock", h.lock(&waiter, &key).ttl(LONG).acquire()).await.expect("acquired");
     if waiter.promises().ends == Ends::Connection {
-        // The server lets go when it sees the end of the line, and the holder loses when it does.
+        // The server releases the hold when it sees the connection end; the holder loses it when it sees the same.
         within(HANG, "the loss", lease.lost()).await;
     }
     assert!(!lease.is_held(), "two leases are valid");
-    // Where waiters watch, the store itself looks twice a second what has ended.
+    // Where waiters watch, the store checks for expiry only twice a second.
     let sweep = if waiter.promises().wakes == Wakes::Watch { Duration::from_millis(600) } else { Duration::ZERO };
     assert!(begun.elapsed() < promised(term + sweep + Duration::from_millis(300)), "{:?}", begun.elapsed());
     assert!(next.token() > lease.token());
 }
 
-/// Many waiters whose lines are cut again and again all get the lock, one after another.
+/// Many waiters whose connections are cut again and again all get the lock, one after another.
 async fn everybody_is_served_over_a_bad_line(h) needs [Faults] {
     let (key, inside) = (key("bad-line"), Arc::new(AtomicBool::new(false)));
     let mut tasks = tokio::task::JoinSet::new();
@@ -182,7 +182,7 @@ async fn everybody_is_served_over_a_bad_line(h) needs [Faults] {
         tasks.spawn(async move {
             let mut held = 0;
             while held < 5 {
-                // A line that is cut twice within one request is an error that the user sees.
+                // Two cuts within one request are an error that the user sees.
                 let Ok(lease) = lock.acquire().await else { continue };
                 let valid = lease.is_held();
                 let alone = !inside.swap(true, Ordering::SeqCst);

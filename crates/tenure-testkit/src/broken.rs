@@ -78,17 +78,17 @@ mistakes! {
     OwnerReusedAfterUndo = "owner_reused_after_undo", Client, OwnerReused::default();
     /// A claim is sent again, although its owner was released meanwhile.
     ClaimResentAfterRelease = "claim_resent_after_release", Store, ClaimResent::default();
-    /// The key is handed over, and the waiter is not told, not even when it asks.
+    /// The key is handed over, and the waiter is not notified, not even by a refresh.
     WaiterNotWoken = "waiter_not_woken", Store, NotWoken::default();
-    /// A departure wakes everybody.
+    /// A departure wakes all waiters.
     EveryoneWoken = "everyone_woken", Store, Everyone::default();
     /// A waiter that comes later is served before the head of the queue.
     HeadIsSkipped = "head_is_skipped", Store, HeadSkipped;
-    /// A pushed grant gets its full term before its owner has said that it is alive.
+    /// A grant by hand-over gets its full term before its owner has shown that it is alive.
     PushedGrantWithoutShortTerm = "pushed_grant_without_short_term", Store, FullTerm::default();
-    /// One push wakes two waiters.
+    /// One notification wakes two waiters.
     PushCountedTwice = "push_counted_twice", Store, CountedTwice::default();
-    /// The number is taken when asking, not when it is granted.
+    /// The number is minted with the claim, not with the grant.
     TokenMintedBeforeTheGrant = "token_minted_before_the_grant", Client, MintedBefore::default();
     /// A reader passes a writer that waits.
     ReadersPassWriter = "readers_pass_writer", Store, ReadersPass::default();
@@ -96,11 +96,11 @@ mistakes! {
     PermitsWithoutWeight = "permits_without_weight", Store, Weightless;
     /// The first reader that leaves frees the key.
     OneReaderFreesAll = "one_reader_frees_all", Store, OneReaderFreesAll;
-    /// A writer that becomes a reader gives the key back first.
+    /// A writer that becomes a reader releases the key first.
     DowngradeWithGap = "downgrade_with_gap", Store, DowngradeWithGap;
     /// The permits of a taker that died never come back.
     PermitsWithoutTerm = "permits_without_term", Store, PermitsWithoutTerm::default();
-    /// One permit that comes back wakes all who want some.
+    /// One released permit wakes all waiters for permits.
     PermitWakesEveryone = "permit_wakes_everyone", Store, Everyone::of_permits();
 }
 
@@ -271,7 +271,7 @@ impl Flaw for AfterReply {
     }
 }
 
-/// Says a term so much longer that nothing is left of the allowance for clocks: 2 % and 2 ms.
+/// Reports a term so much longer that nothing is left of the allowance for clocks: 2 % and 2 ms.
 struct NoAllowance;
 
 fn without_allowance(term: Duration) -> Duration {
@@ -321,7 +321,7 @@ impl Flaw for Recreates {
     }
 }
 
-/// Does not look at what the store says.
+/// Ignores that the store reports a loss.
 struct AlwaysKept;
 
 #[async_trait]
@@ -362,7 +362,7 @@ impl Flaw for FullTerm {
 
 // Mistakes with readers and permits.
 
-/// Writers are no part of the queue: each tries again when somebody has left, and readers come in meanwhile.
+/// Writers are not queued: each retries after a departure, and readers enter meanwhile.
 #[derive(Default)]
 struct ReadersPass(Shared<HashMap<Key, Vec<Waiter>>>);
 
@@ -457,7 +457,7 @@ impl Flaw for Weightless {
     }
 }
 
-/// `DEL readers`: the first who leaves takes the others along.
+/// `DEL readers`: the first reader to leave removes the others.
 struct OneReaderFreesAll;
 
 #[async_trait]
@@ -474,7 +474,7 @@ impl Flaw for OneReaderFreesAll {
     }
 }
 
-/// Gives the writer's lock back, and asks for a reader's.
+/// Releases the writer's hold, then claims a reader's.
 struct DowngradeWithGap;
 
 #[async_trait]
@@ -499,7 +499,7 @@ impl Flaw for DowngradeWithGap {
     }
 }
 
-/// Counts permits down and up, and nobody counts up for the dead.
+/// Counts permits down and up, so those of a dead taker never come back.
 #[derive(Default)]
 struct PermitsWithoutTerm(Shared<HashSet<Owner>>);
 
@@ -569,7 +569,7 @@ impl Flaw for NoUndo {
     }
 }
 
-/// One id for each client and key, not for each stay.
+/// One id for each client and key, not for each acquisition.
 #[derive(Default)]
 struct OwnerReused(Shared<Reused>);
 
@@ -725,7 +725,7 @@ impl Flaw for MintedBefore {
 
 // Mistakes with waking.
 
-/// Hands over in silence.
+/// Hands over without notifying.
 #[derive(Default)]
 struct NotWoken(Shared<HashSet<Owner>>);
 
@@ -735,7 +735,7 @@ impl Flaw for NotWoken {
         match inner.claim(claim).await? {
             Answer::Busy(busy) if busy.ahead.is_some() => {
                 self.0.lock().insert(claim.owner);
-                // Heard and kept to itself.
+                // Receives the wake and swallows it.
                 Ok(Answer::Busy(change_wake(busy, |wake| async {
                     wake.await;
                     std::future::pending().await
@@ -760,13 +760,13 @@ impl Flaw for NotWoken {
     }
 }
 
-/// Tells everybody who waits that something has changed.
+/// Wakes all waiters at each release.
 #[derive(Default)]
 struct Everyone {
-    /// Only those who want permits.
+    /// Only waiters for permits.
     of_permits: bool,
     waiting: Shared<HashMap<Key, Vec<oneshot::Sender<()>>>>,
-    /// Wakes that were answered for: kept, so that their places can still be handed to.
+    /// Wakes that were overtaken: kept, so that their queue entries can still be granted.
     kept: Arc<Shared<Vec<Wake>>>,
 }
 
@@ -802,14 +802,14 @@ impl Flaw for Everyone {
     async fn release(&self, inner: &Arc<dyn Engine>, stake: &Stake) -> Result<Released> {
         let answer = inner.release(stake).await?;
         for tell in self.waiting.lock().remove(&stake.key).unwrap_or_default() {
-            // Who went away hears nothing.
+            // The waiter may be gone.
             let _ = tell.send(());
         }
         Ok(answer)
     }
 }
 
-/// Two waiters on one channel, and neither looks for whom the message is.
+/// Two waiters share a channel, and neither checks whom a message is for.
 #[derive(Default)]
 struct CountedTwice(Arc<Shared<Listeners>>);
 

@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 /// What may go wrong, and how often: chances are in thousandths.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Faults {
-    /// The usual longest delay of each way.
+    /// The usual longest delay in each direction.
     pub delay: Duration,
     /// A request, or an answer, is delayed by up to half the time limit.
     pub slow: u32,
@@ -34,18 +34,17 @@ pub struct Faults {
     pub lost_request: u32,
     /// A request is carried out and its answer never arrives.
     pub lost_reply: u32,
-    /// The line is cut soon after sending: the error comes early, the request may be carried out
-    /// later, after its undo.
+    /// The connection is cut soon after sending: the error comes early, and the request may be carried out later, after its undo.
     pub cut: u32,
     /// A request arrives twice; a renewal or release may arrive a second time much later.
     pub duplicate: u32,
-    /// A push is lost after the store counted it as delivered.
+    /// A notification is lost after the store counted it as delivered.
     pub lost_push: u32,
-    /// A push is late.
+    /// A notification is late.
     pub late_push: u32,
-    /// A waiter's subscription breaks: the store finds nobody to tell.
+    /// A waiter's subscription breaks: the store finds no listener.
     pub deaf: u32,
-    /// Whether whoever drives the run cuts clients off for a while ([`Chaos::cut_off`]).
+    /// Whether the run cuts clients off for a while ([`Chaos::cut_off`]).
     pub partitions: bool,
     /// The time limit of a request, which is then answered `Unavailable`, *maybe*.
     pub limit: Duration,
@@ -91,13 +90,13 @@ impl Faults {
     }
 }
 
-/// An engine that breaks now and then. One for each client: it is the client's line to the store.
+/// An engine that breaks now and then. Each client has its own: it is the client's connection to the store.
 pub struct Chaos {
     inner: Arc<dyn Engine>,
     line: Arc<Line>,
 }
 
-/// What one client's requests and pushes go through.
+/// What one client's requests and notifications go through.
 struct Line {
     state: Mutex<State>,
 }
@@ -118,7 +117,7 @@ struct Plan {
     after: Duration,
     lost_request: bool,
     lost_reply: bool,
-    /// When the caller is told that nothing is known.
+    /// When the caller gets an error with an unknown outcome.
     limit: Duration,
     twice: bool,
     /// A second copy arrives as late as this.
@@ -147,12 +146,12 @@ impl Chaos {
         self.line.calm();
     }
 
-    /// Cuts the client off for a while: no request, answer or push gets through.
+    /// Cuts the client off for a while: no request, reply or notification gets through.
     pub fn cut_off(&self, span: Duration) {
         self.line.lock().off_until = Some(Instant::now() + span);
     }
 
-    /// Cuts the client off for good, as if it had died: the store still counts its pushes.
+    /// Cuts the client off for good, as if it had died: the store still counts its notifications as delivered.
     pub fn die(&self) {
         self.line.lock().dead = true;
     }
@@ -187,8 +186,8 @@ impl Line {
         (state.off_until, state.held_until) = (None, None);
     }
 
-    /// Sends a request and says what comes back; `None` if nothing does within the time limit. It is carried out in a
-    /// task of its own: dropping the future takes nothing back.
+    /// Sends a request and returns the reply; `None` if none comes within the time limit. The request runs in a task of its own,
+    /// so dropping the future does not cancel it.
     async fn pass<T, F>(
         self: &Arc<Self>,
         copies: Copies,
@@ -382,9 +381,9 @@ impl Engine for Chaos {
     }
 }
 
-// What becomes of a push on its way to the waiter.
+// Faults of notifications.
 
-/// What happens to one waiter's push, drawn when the claim is sent.
+/// What happens to one waiter's notification, drawn when the claim is sent.
 #[derive(Clone, Copy, Debug)]
 enum Way {
     /// It comes at once.
@@ -393,7 +392,7 @@ enum Way {
     Lost,
     /// It comes up to so much later.
     Late(Duration),
-    /// After so long nobody is there whom the store could tell.
+    /// After this long the store finds no listener.
     Deaf(Duration),
 }
 
@@ -416,7 +415,7 @@ impl Line {
 /// How long a subscription lives on whose client never learned that it waits.
 const FORGOTTEN: Duration = Duration::from_secs(60);
 
-/// The wake as it reaches the waiter. A waiter that is cut off when the push comes misses it.
+/// The wake as it reaches the waiter. A waiter that is cut off when the notification comes misses it.
 fn through(line: Arc<Line>, wake: Wake, way: Way) -> Wake {
     match way {
         Way::Straight => Wake::new(async move {
@@ -424,8 +423,8 @@ fn through(line: Arc<Line>, wake: Wake, way: Way) -> Wake {
             deliver(&line, woken).await
         }),
         Way::Lost => {
-            // Somebody listens, so it counts as delivered; also when the answer that carries this
-            // wake is lost, or the waiter stops to listen.
+            // A task listens, so the notification counts as delivered: also if the reply that carries this wake is lost, or the
+            // waiter stops listening.
             tokio::spawn(timeout(FORGOTTEN, wake));
             Wake::never()
         }
@@ -443,8 +442,8 @@ fn through(line: Arc<Line>, wake: Wake, way: Way) -> Wake {
     }
 }
 
-/// Looked at from time to time only. As long as it was not looked at, the push is on its way: whoever
-/// stops to listen meanwhile lets the store take it back.
+/// Polls the wake only once per `span`. Until then the notification is in flight: if the waiter stops listening meanwhile, the
+/// store takes the grant back.
 async fn late(line: Arc<Line>, mut wake: Wake, span: Duration) -> Woken {
     loop {
         if let Some(woken) = look(&mut wake).await {
@@ -468,7 +467,7 @@ async fn look(wake: &mut Wake) -> Option<Woken> {
 
 // The same chaos between a client and one of several servers that vote.
 
-/// A voter that is reached by a bad line. Each client has a line of its own to each voter.
+/// A voter behind a bad connection. Each client has its own connection to each voter.
 #[derive(Clone)]
 pub struct ChaosVoter {
     inner: Arc<dyn Voter>,
@@ -492,7 +491,7 @@ impl ChaosVoter {
         self.line.lock().off_until = Some(Instant::now() + span);
     }
 
-    /// Holds everything up for a while: it comes later. So does a process that stands still.
+    /// Delays all messages for a while, as a paused process does.
     pub fn hold_up(&self, span: Duration) {
         self.line.lock().held_until = Some(Instant::now() + span);
     }

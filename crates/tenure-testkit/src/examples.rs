@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-/// Where they lie, built from what the source says now. `scripts/test.sh` has built them already; then this takes a moment.
+/// Builds the examples and returns their folder. That is quick after `scripts/test.sh`, which has built them already.
 ///
 /// # Panics
 /// If they cannot be built.
@@ -16,14 +16,14 @@ pub fn folder() -> &'static Path {
         cargo.args(["build", "--quiet", "--locked", "--workspace", "--no-default-features", "--examples"]);
         cargo.arg("--features=tenure/full,tenure/tls-ring,tenure-cli/lab");
         cargo.args(["--manifest-path", concat!(env!("CARGO_MANIFEST_DIR"), "/../../Cargo.toml")]);
-        // What cargo told the test about itself: crates that look at it would be built anew, and all that needs them.
+        // Cargo set these for the test: crates that read them would be rebuilt, and so would their dependents.
         for (name, _) in std::env::vars_os() {
             let text = name.to_string_lossy();
             if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
                 cargo.env_remove(&name);
             }
         }
-        // They lie beside the folder of the tests.
+        // The examples are beside the folder of the tests.
         let tests = std::env::current_exe().expect("a test is a file");
         let built = tests.parent().and_then(Path::parent).expect("it lies in a folder");
         cargo.arg(if built.ends_with("release") { "--release" } else { "--profile=test" });

@@ -19,7 +19,7 @@ pub const GROUPS: [&str; 4] = ["locks", "leases", "cancel", "waiters"];
 pub enum Guise {
     /// The mutex itself.
     Mutex,
-    /// A read-write lock that nobody reads.
+    /// A read-write lock without readers.
     Writer,
     /// A semaphore of one permit.
     OnePermit,

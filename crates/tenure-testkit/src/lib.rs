@@ -2,13 +2,13 @@
 //!
 //! - [`suite`]: the cases that every engine must pass, over a [`harness`] that starts it, breaks it, and
 //!   asks it for the truth without its own code; those of the mutex also in every [`guise`];
-//! - [`server`], [`proxy`], [`raw`]: server processes, a line that can be cut, held and delayed, and a
-//!   client without our code;
+//! - [`server`], [`proxy`], [`raw`]: server processes, a proxy that can cut, hold and delay connections, and a client without our
+//!   code;
 //! - [`sim`]: the real core on a paused clock over the memory engine behind [`chaos`], seeded faults; and over servers
 //!   that vote;
 //! - [`judge`]: reads histories of both, one invariant per file;
 //! - [`broken`]: engines with one deliberate mistake each, which must be caught;
-//! - [`work`]: clients that acquire, work and release while somebody breaks something;
+//! - [`work`]: clients that acquire, work and release while faults are injected;
 //! - [`register`]: a resource that is guarded by the token;
 //! - [`patience`]: how long a test waits, and when its stopwatch counts.
 

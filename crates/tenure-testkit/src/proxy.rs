@@ -1,8 +1,8 @@
-//! A line between client and server that tests can cut, delay, hold and mute.
+//! A proxy between client and server, whose connections tests can cut, delay, hold and mute.
 //!
 //! The proxy knows nothing of a store but where a message ends ([`Protocol`]); what is done to a
 //! message is decided by a closure that sees its bytes. It runs on a thread of its own, so that a
-//! test which blocks does not stop the line.
+//! test which blocks does not stop the proxy.
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -108,7 +108,7 @@ struct Shared {
     last: Mutex<VecDeque<Passed>>,
 }
 
-/// How many messages are remembered, for whoever looks at a failure.
+/// How many messages are remembered, to be shown on a failure.
 const REMEMBERED: usize = 40;
 
 /// A message that came, and what became of it.
@@ -120,7 +120,7 @@ struct Passed {
     verdict: Verdict,
 }
 
-/// What the lines obey.
+/// The faults that apply to the connections.
 #[derive(Clone, Copy, Debug, Default)]
 struct State {
     /// Connections older than this are cut.
@@ -131,7 +131,7 @@ struct State {
     held: [bool; 2],
 }
 
-/// Where clients come in, and the server behind it, unless they name it.
+/// A listener, and the server behind it unless each client names its own.
 type Door = (std::net::TcpListener, Option<SocketAddr>);
 
 /// A running proxy. It ends, and its connections with it, when it is dropped.
@@ -162,8 +162,7 @@ impl Proxy {
         Proxy::in_front_of(&[upstream], protocol)
     }
 
-    /// Starts a proxy on the port of the server itself, on another address of the loopback interface: for clients that
-    /// the server tells its port.
+    /// Starts a proxy on the server's own port, on another loopback address: for clients that learn the port from the server.
     ///
     /// # Errors
     /// If no address or thread is to be had.
@@ -182,7 +181,7 @@ impl Proxy {
         Proxy::behind(vec![(listen()?, None)], protocol)
     }
 
-    /// One proxy in front of several servers, with a port for each. What is done to it is done to all lines.
+    /// One proxy in front of several servers, with a port for each. Its faults apply to all of them.
     ///
     /// # Errors
     /// If no port or thread is to be had.
@@ -235,7 +234,7 @@ impl Proxy {
         &self.addresses
     }
 
-    /// How many requests came from clients, signs of life not counted.
+    /// How many requests came from clients, heartbeats not counted.
     #[must_use]
     pub fn requests(&self) -> u64 {
         self.shared.requests.load(Ordering::SeqCst)
@@ -247,7 +246,7 @@ impl Proxy {
         self.shared.replies.load(Ordering::SeqCst)
     }
 
-    /// How many pieces the requests came in: fewer than requests if they travelled together.
+    /// How many reads the requests came in: fewer than requests if they were batched.
     #[must_use]
     pub fn reads(&self) -> u64 {
         self.shared.reads.load(Ordering::SeqCst)
@@ -337,7 +336,7 @@ impl Drop for Proxy {
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
-            // It panics only if it panicked before; then the test has failed already.
+            // An error means that the thread panicked, and then the test has failed already.
             let _ = thread.join();
         }
     }
@@ -364,7 +363,7 @@ async fn accept((listener, server): Door, shared: Arc<Shared>) {
     let Ok(listener) = TcpListener::from_std(listener) else { return };
     loop {
         let Ok((mut client, _)) = listener.accept().await else {
-            // No descriptor is free; asking again at once would spin.
+            // No descriptor is free; retrying at once would spin.
             tokio::time::sleep(Duration::from_millis(10)).await;
             continue;
         };
@@ -389,25 +388,24 @@ async fn accept((listener, server): Door, shared: Arc<Shared>) {
 
 // One connection through the proxy.
 
-/// How many messages may be under way in one direction; then the sender has to wait, as on a full
-/// line.
+/// How many messages may be in flight in one direction before the sender has to wait, as on a full socket.
 const UNDER_WAY: usize = 512;
 /// How much is read or written at once.
 const PIECE: usize = 64 * 1024;
-/// How much the system keeps for each side: with the megabytes that it may give, a line would be full only after thousands
+/// The socket buffer of each side: with the megabytes that the kernel may give, a connection would be full only after thousands
 /// of requests.
 const BUFFER: usize = 64 * 1024;
 
 /// How a direction ended.
 #[derive(Debug, PartialEq, Eq)]
 enum End {
-    /// By one of the two sides, or by a broken line.
+    /// By one of the two sides, or by an I/O error.
     Closed,
     /// By a verdict.
     Cut,
 }
 
-/// A message on its way, with the time before which it does not arrive.
+/// A message in flight, with the earliest time of its arrival.
 type UnderWay = (Instant, Bytes);
 
 /// The requests that were not answered yet.
@@ -451,7 +449,7 @@ impl Way<'_> {
         let (ended, ()) = tokio::join!(self.read(from, send), self.write(&mut to, receive));
         let silent = |state: &State| self.number < state.silent_before;
         if ended == End::Closed && silent(&self.shared.state.borrow()) {
-            // Half-open: the other side is not told either, as it would be if `to` were dropped.
+            // Half-open: the other side must not notice either, as it would if `to` were dropped.
             std::future::pending::<()>().await;
         }
     }
@@ -532,7 +530,7 @@ impl Way<'_> {
             }
             flight.clear();
             flight.extend_from_slice(&message);
-            // What has arrived, too, goes with it: one write for each message would cost all who read it.
+            // Batch the messages that are due: one write per message would slow the receiver down.
             let now = Instant::now();
             while flight.len() < PIECE && next.is_none() {
                 let Ok((due, message)) = receive.try_recv() else { break };
@@ -553,22 +551,22 @@ impl Way<'_> {
     }
 }
 
-// Clients that say where they want to go: in one line, `HOST:PORT`, before everything else.
+// Clients that name their server: in one line, `HOST:PORT`, before everything else.
 
 /// How long such a line may be.
 const LONGEST: usize = 300;
 
-/// A line to a server by way of a proxy that was started with [`Proxy::to_anywhere`].
+/// Connects to a server through a proxy that was started with [`Proxy::to_anywhere`].
 ///
 /// # Errors
-/// If the proxy cannot be reached. That the server cannot shows as the end of the line.
+/// If the proxy cannot be reached. An unreachable server shows as a closed connection.
 pub async fn through(proxy: SocketAddr, host: &str, port: u16) -> io::Result<TcpStream> {
     let mut stream = TcpStream::connect(proxy).await?;
     stream.write_all(format!("{host}:{port}\n").as_bytes()).await?;
     Ok(stream)
 }
 
-/// Where a client wants to go. What it says after that is not read.
+/// Reads the address that a client names, and nothing after it.
 async fn destination(client: &mut TcpStream) -> Option<SocketAddr> {
     let mut said = Vec::new();
     loop {

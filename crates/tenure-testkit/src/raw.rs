@@ -82,7 +82,7 @@ impl Raw {
 }
 
 impl<S: Read + Write> Raw<S> {
-    /// Over a connection that is there.
+    /// Uses an existing connection.
     pub fn over(stream: S) -> Raw<S> {
         Raw { stream: BufReader::new(stream) }
     }

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
 
-/// A number in a file, which has no protection of its own: whoever adds to it at the same time as
-/// another loses one. A kill leaves the old or the new number, never half of it.
+/// A number in a file, without protection of its own: of two concurrent updates one is lost. A kill leaves the old or the new
+/// number, never half of it.
 #[derive(Clone, Debug)]
 pub struct Counter(PathBuf);
 
@@ -32,7 +32,7 @@ impl Counter {
         }
     }
 
-    /// Puts another number in its place.
+    /// Replaces the number.
     ///
     /// # Errors
     /// If the file cannot be written.
@@ -98,8 +98,7 @@ impl Register {
         self.step(|state| *state)
     }
 
-    /// The first act of a new holder: from now on no older one gets through. Answers the value, or
-    /// `None` to a stale token.
+    /// The first step of a new holder: from now on older holders are refused. Returns the value, or `None` for a stale token.
     ///
     /// # Errors
     /// If it cannot be written.
@@ -113,7 +112,7 @@ impl Register {
         })
     }
 
-    /// Writes, unless the token is stale. Answers whether it did.
+    /// Writes, unless the token is stale. Returns whether it did.
     ///
     /// # Errors
     /// If it cannot be written.
@@ -121,7 +120,7 @@ impl Register {
         self.write_and(token, value, |_| ())
     }
 
-    /// As [`write`](Register::write); `tell` hears the answer before anybody else gets to the register.
+    /// As [`write`](Register::write); `tell` is called with the result while the register is still locked.
     ///
     /// # Errors
     /// If it cannot be written.

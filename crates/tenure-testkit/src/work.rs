@@ -1,4 +1,4 @@
-//! A client at work: it acquires, writes to what the lock protects, and releases, and writes down what it saw, for the
+//! A client at work: it acquires, writes to what the lock protects, releases, and records what it saw for the
 //! [`judge`](crate::judge).
 
 use std::io;
@@ -13,7 +13,7 @@ use crate::register::{Counter, Register};
 
 /// After an attempt that failed.
 const AFTER_AN_ERROR: Duration = Duration::from_millis(50);
-/// How many of the turns ask for a longer term: some stores make the hold anew for that, and nobody may enter meanwhile.
+/// The share of turns that extend their term: some stores recreate the hold for that, and no waiter may enter meanwhile.
 const LONGER: f64 = 0.1;
 /// A turn takes up to so long.
 const LONGEST_TURN: Duration = Duration::from_millis(6);
@@ -28,10 +28,10 @@ pub enum Protected {
 }
 
 impl Protected {
-    /// Reads, waits, writes: whoever does the same meanwhile is lost, unless it is refused.
+    /// Reads, waits, writes: a concurrent update is lost, unless it is refused.
     ///
-    /// A process that stands still can keep the file to itself. So whoever waits for it does so on another thread, and hears
-    /// of a lost lock meanwhile.
+    /// A paused process can keep the file locked. So the worker waits for the file on another thread, and still notices a lost
+    /// lease meanwhile.
     async fn add_one(
         &self,
         lease: LeaseId,
@@ -96,7 +96,7 @@ pub struct Worker {
     pub client: u32,
     /// The longest term that it asks for, in the middle of some of its turns.
     pub longest_term: Duration,
-    /// Where it writes down what it sees.
+    /// Where it records what it sees.
     pub recorder: Recorder,
 }
 
@@ -104,7 +104,7 @@ impl Worker {
     /// Takes turns until it is over. `lock` gives the lock of each turn, always of one key.
     ///
     /// # Errors
-    /// If the key is none, or what it protects cannot be read or written.
+    /// If the key is invalid, or what it protects cannot be read or written.
     pub async fn work(
         &self,
         lock: impl Fn() -> Lock,
@@ -138,7 +138,7 @@ impl Worker {
         let (id, token) = (self.recorder.next_id(), lease.token().get());
         let (owner, valid_until) = (lease.owner(), lease.valid_until());
         self.record(key, What::Acquired { attempt, lease: id, owner, token, valid_until });
-        // It writes without asking whether it still holds the key: so does a process that stood still at the wrong moment.
+        // The worker writes without checking that it still holds the key, like a process that paused at the wrong moment.
         let note = {
             let (worker, key) = (self.clone(), key.clone());
             move |what| worker.record(&key, what)
@@ -149,7 +149,7 @@ impl Worker {
             }
             match mode {
                 Mode::Exclusive => protected.add_one(id, token, note).await,
-                // They would refuse each other, though all are in by right.
+                // These holders would fence each other out, though all hold rightly.
                 Mode::Shared | Mode::Permits { .. } => {
                     pause().await;
                     Ok(())

@@ -52,7 +52,7 @@ async fn count(lock: &Lock, folder: &Path) -> Outcome {
     Ok(())
 }
 
-/// Reads, waits, writes: whoever does the same meanwhile is lost.
+/// Reads, waits, writes: a concurrent update is lost.
 async fn add_one(folder: &Path, journal: &mut Journal, held: impl Fn() -> bool) -> Outcome {
     let counter = Counter::within(folder);
     let next = counter.read()? + 1;
@@ -67,7 +67,7 @@ async fn add_one(folder: &Path, journal: &mut Journal, held: impl Fn() -> bool) 
     Ok(())
 }
 
-/// Holds it once, and says so by a file `held`, until it is stopped or killed.
+/// Acquires once, creates the file `held`, and holds until stopped or killed.
 async fn hold(lock: &Lock, folder: &Path) -> Outcome {
     let lease = lock.acquire().await?;
     std::fs::write(folder.join("held"), lease.token().to_string())?;
@@ -78,7 +78,7 @@ async fn hold(lock: &Lock, folder: &Path) -> Outcome {
     Ok(())
 }
 
-/// Holds it until it is lost, and fails unless that was told while the lease was valid.
+/// Holds the lock until it is lost, and fails unless the loss was reported while the lease was valid.
 async fn watch(lock: &Lock, folder: &Path) -> Outcome {
     let lease = lock.acquire().await?;
     std::fs::write(folder.join("held"), lease.token().to_string())?;
@@ -90,8 +90,8 @@ async fn watch(lock: &Lock, folder: &Path) -> Outcome {
     Ok(())
 }
 
-/// Fills the disk that the folder is on, while it holds the lock: what fails says so, what is held is either
-/// kept or told as lost, and once there is room again all is as before.
+/// Fills the folder's disk while holding the lock: failed requests say so, the lease is either kept or reported lost, and
+/// everything works again once there is room.
 async fn full(tenure: &Tenure, lock: &Lock, folder: &Path) -> Outcome {
     let lease = lock.acquire().await?;
     let filler = folder.join("filler");

@@ -1,8 +1,8 @@
 //! R1: no two leases that exclude each other are inside their stated validity at one moment.
 //!
-//! A writer excludes all others, readers do not exclude each other, and the permits of all who hold some are never more
-//! than the total. A lease counts from the moment it was granted to the task until it is given back, told lost, or
-//! its last stated validity ends. All clients of the history share one clock.
+//! A writer excludes all others, readers do not exclude each other, and the permits held never exceed the total. A lease counts
+//! from the moment it was granted to the task until it is released, it is reported lost, or its last stated validity ends. All
+//! clients of the history share one clock.
 
 use std::collections::HashMap;
 
@@ -35,7 +35,7 @@ fn excludes(inside: &[Lease], lease: &Lease) -> Option<String> {
     if fits(lease.mode, inside.iter().map(|other| other.mode)) {
         return None;
     }
-    // Takers of permits may fit one by one, and all of them not.
+    // Takers of permits may each fit beside the lease, but not all together.
     let other = inside.iter().find(|other| !fits(lease.mode, [other.mode])).or(inside.first())?;
     Some(format!(
         "client {} was granted lease {} of {:?} (token {}) at {:?}, while client {} was inside the stated \
@@ -52,14 +52,14 @@ fn excludes(inside: &[Lease], lease: &Lease) -> Option<String> {
     ))
 }
 
-/// Whether somebody can hold a key in this mode beside others.
+/// Whether a key can be held in this mode beside the other holds.
 pub fn fits(mode: Mode, others: impl IntoIterator<Item = Mode>) -> bool {
     let mut others = others.into_iter();
     match mode {
         Mode::Exclusive => others.next().is_none(),
         Mode::Shared => others.all(|other| other == Mode::Shared),
         Mode::Permits { take, of } => {
-            // One key has one total; who holds it as a lock has all of it.
+            // One key has one total; a hold in another mode takes all of it.
             let taken = |other| match other {
                 Mode::Permits { take, of: total } if total == of => u64::from(take),
                 _ => u64::from(of),

@@ -1,11 +1,11 @@
-//! R8: first come, first served, where the engine promises it, as long as places are refreshed.
+//! R8: first come, first served, where the engine promises it, as long as queue entries are refreshed.
 //!
-//! Judged by stays, since the tasks of one client take turns on one. A stay that was told of its
-//! place before another one sent its claim comes before that one: so the other is not told of a
-//! grant as long as the first one waits, listens, and has refreshed its place within `3 H`.
+//! Judged by acquisitions, since the tasks of one client take turns on one. An acquisition that learned its position before
+//! another sent its claim comes first: the other is not notified of a grant as long as the first waits, listens, and has
+//! refreshed its queue entry within `3 H`.
 //!
-//! That holds for all modes: no reader passes a writer, and nobody who wants few permits one who wants many. Only two that
-//! can be in together may be told in the other order; the first one has been passed if it still waits afterwards.
+//! That holds for all modes: no reader passes a writer, and no claim for few permits passes one for many. Only two that fit
+//! together may be notified in the other order; the first has been passed if it still waits afterwards.
 
 use std::collections::HashMap;
 
@@ -24,9 +24,9 @@ struct Stay {
     refreshed: Moment,
     /// It may be passed: granted, gone, left, or deaf.
     over: bool,
-    /// What it is told from here on is no grant but its renewal.
+    /// Later `Granted` events are renewals.
     granted: bool,
-    /// Who came later and was told of a grant, and when: it may be in, too.
+    /// A later acquisition that was notified of a grant, and when: this one may hold, too.
     told_before: Option<(Owner, Moment)>,
 }
 
@@ -44,7 +44,7 @@ impl Stay {
     }
 }
 
-/// Looks for a stay that was granted before an earlier one.
+/// Looks for an acquisition that was granted before an earlier one.
 ///
 /// # Errors
 /// The first violation.

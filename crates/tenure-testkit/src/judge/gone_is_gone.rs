@@ -1,8 +1,7 @@
-//! R2 and R3: once a release was answered, the store does not show that stay as a holder again.
+//! R2 and R3: once a release was answered, the store does not show that acquisition as a holder again.
 //!
-//! So a renewal in flight does not undo a release, nobody claims as an owner that was given back,
-//! and an undo is carried out. Only a claim that is unknown may come after its undo: what counts
-//! then is a release that was sent when the claim's time limit was over.
+//! So a renewal in flight does not undo a release, a released owner never claims again, and an undo is carried out. Only a claim
+//! with an unknown outcome may arrive after its undo: what counts then is a release that was sent after the claim's time limit.
 
 use std::collections::HashMap;
 
@@ -10,7 +9,7 @@ use tenure::{Moment, Owner};
 
 use super::{Expectations, History, Violation, What};
 
-/// Looks for a stay that the store shows after it was given back.
+/// Looks for an acquisition that the store shows after its release.
 ///
 /// # Errors
 /// The first violation.

@@ -28,7 +28,7 @@ pub struct Event {
 /// How an attempt ended that did not end in a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Somebody else held it, and the attempt did not wait.
+    /// The key was held, and the attempt did not wait.
     Busy,
     /// Not granted within the wait.
     TimedOut,
@@ -66,7 +66,7 @@ pub enum What {
         attempt: Attempt,
         /// The lease.
         lease: LeaseId,
-        /// The stay it belongs to.
+        /// The acquisition it belongs to.
         owner: Owner,
         /// The fencing token.
         token: u64,
@@ -87,12 +87,12 @@ pub enum What {
         /// Until when it is stated to be valid.
         valid_until: Moment,
     },
-    /// The holder was told that the lease is lost.
+    /// The holder was notified that the lease is lost.
     ToldLost {
         /// The lease.
         lease: LeaseId,
     },
-    /// The holder gives the lease back; from here on it counts no more.
+    /// The holder releases the lease; from here on it no longer counts.
     ReleaseBegins {
         /// The lease.
         lease: LeaseId,
@@ -111,7 +111,7 @@ pub enum What {
         /// With which token.
         token: u64,
     },
-    /// It was answered.
+    /// The register replied.
     Entered {
         /// Who.
         lease: LeaseId,
@@ -127,7 +127,7 @@ pub enum What {
         /// What.
         value: u64,
     },
-    /// It was answered.
+    /// The register replied.
     Written {
         /// Who.
         lease: LeaseId,
@@ -146,53 +146,53 @@ pub enum What {
 
     /// A client sends a claim to the engine.
     ClaimBegins {
-        /// For which stay.
+        /// For which acquisition.
         owner: Owner,
         /// How it is to hold the key.
         mode: Mode,
     },
     /// A claim failed and may have taken effect.
     ClaimUnknown {
-        /// Of which stay.
+        /// Of which acquisition.
         owner: Owner,
         /// When it was sent.
         sent: Moment,
     },
-    /// A client learns that a stay holds the key: by an answer, a push or a refresh.
+    /// A client learns that an acquisition holds the key: by a reply, a notification or a refresh.
     Granted {
-        /// Which stay.
+        /// Which acquisition.
         owner: Owner,
     },
-    /// A client learns that a stay has a place in the queue.
+    /// A client learns that an acquisition is queued.
     Queued {
-        /// Which stay.
+        /// Which acquisition.
         owner: Owner,
         /// When the request was sent that was answered so.
         sent: Moment,
     },
-    /// A client learns that a stay has neither hold nor place.
+    /// A client learns that an acquisition neither holds nor is queued.
     Gone {
-        /// Which stay.
+        /// Which acquisition.
         owner: Owner,
     },
-    /// A client does not listen for a stay any more.
+    /// A client stops listening for an acquisition's wake.
     StoppedListening {
-        /// Which stay.
+        /// Which acquisition.
         owner: Owner,
     },
     /// A waiter was woken without being given the key.
     Woken {
-        /// Which stay.
+        /// Which acquisition.
         owner: Owner,
     },
     /// A client sends a release to the engine.
     GiveBegins {
-        /// Of which stay.
+        /// Of which acquisition.
         owner: Owner,
     },
     /// The engine answered a release.
     Given {
-        /// Of which stay.
+        /// Of which acquisition.
         owner: Owner,
         /// When the release was sent.
         sent: Moment,
@@ -202,26 +202,26 @@ pub enum What {
 
     /// The store, asked behind the clients' backs, shows who holds the key.
     Seen {
-        /// The stays.
+        /// The acquisitions.
         holders: Vec<Owner>,
     },
     /// The client died, or was cut off for good.
     Died,
-    /// The client's process stands still from here on, and can tell nothing.
+    /// The client's process is paused from here on, and can report nothing.
     StandsStill,
-    /// It goes on.
+    /// The process resumes.
     GoesOn,
-    /// Somebody broke something on purpose, or mended it: for people.
+    /// A fault was injected or healed; the text is for people.
     Fault(String),
     /// From here on nothing is broken any more, and what was broken before has had its time.
     Calm,
-    /// The run is over, everybody left and every term had its time: what the store still holds.
+    /// The run is over, all clients have left and every term has passed: what the store still holds.
     End {
         /// Holds.
         holders: usize,
-        /// Places in queues.
+        /// Queue entries.
         waiters: usize,
-        /// Wakes that somebody still listens to.
+        /// Wakes that still have a listener.
         listeners: usize,
     },
 }
@@ -256,7 +256,7 @@ impl History {
     }
 }
 
-/// Writes a history down while it happens. Cheap to clone.
+/// Records a history while it happens. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Recorder(Arc<Inner>);
 
@@ -292,8 +292,8 @@ impl Recorder {
         Recorder(Arc::new(Inner { clock, events: Mutex::default(), last_id: AtomicU64::new(0) }))
     }
 
-    /// A recorder for one process of several, by the clock of the machine: it keeps nothing, and hands each event on
-    /// before what comes next. Its ids are not those of other processes, whose number is another one.
+    /// A recorder for one process of several, by the machine's clock. It keeps nothing and passes each event to `sink` at once.
+    /// Its ids differ from those of processes with another `number`.
     #[must_use]
     pub fn of_process(number: u32, sink: impl FnMut(&Event) + Send + 'static) -> Recorder {
         let events = Mutex::new((Vec::new(), Some(Box::new(sink) as Sink)));
@@ -323,7 +323,7 @@ impl Recorder {
         self.push(client, None, what);
     }
 
-    /// Adds what was found out by a question: it may have been so from when that was asked.
+    /// Adds the result of a query, dated when the query was sent: it may have been true from then on.
     pub fn record_since(&self, asked: Moment, client: u32, key: &Key, what: What) {
         let event = Event { at: asked, client, key: Some(key.clone()), what };
         let mut events = self.0.events.lock().unwrap_or_else(PoisonError::into_inner);

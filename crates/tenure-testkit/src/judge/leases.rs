@@ -7,7 +7,7 @@ use tenure::{Key, Moment, Owner};
 
 use super::history::{Attempt, History, LeaseId, What};
 
-/// One task's lease, as the history tells of it.
+/// One task's lease, as the history shows it.
 #[derive(Clone, Debug)]
 pub struct Lease {
     /// Its id.
@@ -18,7 +18,7 @@ pub struct Lease {
     pub key: Key,
     /// How it is held.
     pub mode: Mode,
-    /// The stay it belongs to.
+    /// The acquisition it belongs to.
     pub owner: Owner,
     /// The fencing token.
     pub token: u64,
@@ -30,14 +30,14 @@ pub struct Lease {
     pub acquired: Moment,
     /// The last validity that was stated.
     pub valid_until: Moment,
-    /// When the holder was told that it is lost.
+    /// When the holder was notified of the loss.
     pub told: Option<Moment>,
-    /// When the holder began to give it back.
+    /// When the holder began to release it.
     pub given_back: Option<Moment>,
 }
 
 impl Lease {
-    /// When it stops to count: given back, told lost, or at the end of its stated validity.
+    /// When it stops counting: at its release, its reported loss, or the end of its stated validity.
     #[must_use]
     pub fn end(&self) -> Moment {
         [self.told, self.given_back].into_iter().flatten().fold(self.valid_until, Moment::min)

@@ -1,8 +1,8 @@
-//! What a lock protects is one thing, though many write to it: each question to the register took effect at one moment
-//! between question and answer, and the answers fit together.
+//! The protected register is linearizable: each operation took effect at one moment between its request and its reply, and the
+//! replies fit together.
 //!
-//! Found out by a search after Wing and Gong, and Lowe. It tries orders, and takes long where many
-//! questions overlap; so the history is cut wherever a question was alone, and its answer says all there is to know.
+//! Checked by a search after Wing and Gong, and Lowe. It tries orders, and takes long where many operations overlap; so the
+//! history is cut wherever an operation ran alone and its reply reveals the whole state.
 
 use std::collections::{HashMap, HashSet};
 
@@ -17,7 +17,7 @@ struct State {
     value: u64,
 }
 
-/// A question, and its answer; `None`: whoever asked died before it came.
+/// A request and its reply; `None` if the caller died before the reply came.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Enter(Option<Option<u64>>),
@@ -28,13 +28,13 @@ enum Step {
 struct Question {
     token: u64,
     step: Step,
-    /// The events that are question and answer.
+    /// The indices of the events of request and reply.
     asked: usize,
     answered: usize,
 }
 
 impl Question {
-    /// What the register remembers after it, if nothing else was asked meanwhile and it was not refused.
+    /// The register's state after the operation, if it ran alone and was not refused.
     fn tells(&self) -> Option<State> {
         let value = match self.step {
             Step::Enter(Some(Some(value))) | Step::Write(value, Some(true)) => value,
@@ -67,7 +67,7 @@ impl State {
     }
 }
 
-/// Looks for answers that no order of the questions explains.
+/// Looks for replies that no order of the operations explains.
 ///
 /// # Errors
 /// The first violation.
@@ -82,10 +82,10 @@ pub fn check(history: &History, _: &Expectations) -> Result<(), Violation> {
     violations.min_by_key(|violation| violation.at).map_or(Ok(()), Err)
 }
 
-/// What was asked of each register, in the order of asking.
+/// The operations on each register, in the order of their requests.
 fn questions(history: &History) -> HashMap<&Key, Vec<Question>> {
     let mut all: HashMap<&Key, Vec<Question>> = HashMap::new();
-    // A lease asks one thing after the other.
+    // A lease has one operation in flight at a time.
     let mut open: HashMap<LeaseId, usize> = HashMap::new();
     for (at, event) in history.events().iter().enumerate() {
         let Some(key) = &event.key else { continue };
@@ -113,8 +113,8 @@ fn questions(history: &History) -> HashMap<&Key, Vec<Question>> {
     all
 }
 
-/// A question of somebody who died may have taken effect, or not. It certainly has none any more once the register knows a
-/// larger token: so it is over when somebody with one was answered.
+/// An operation whose caller died may or may not have taken effect. It cannot take effect once the register knows a larger token,
+/// so it ends when an operation with such a token is answered.
 fn end_unanswered(questions: &mut [Question]) {
     for index in 0..questions.len() {
         let Question { token, asked, .. } = questions[index];
@@ -151,7 +151,7 @@ fn is_explained(state: State, part: &[Question]) -> bool {
     let mut open = vec![(0, Vec::<usize>::new(), state)];
     let mut seen = HashSet::new();
     while let Some((mut asked, mut pending, state)) = open.pop() {
-        // A question can be the next to take effect unless another one was answered before it was asked.
+        // An operation can take effect next unless another one was answered before it was sent.
         while asked < part.len() && pending.iter().all(|other| part[asked].asked < part[*other].answered) {
             pending.push(asked);
             asked += 1;

@@ -1,11 +1,11 @@
-//! R2: whoever loses a lease is told before its stated validity ends. So nobody is handed a lease
-//! that is over already.
+//! R2: the holder of a lost lease is notified before its stated validity ends. So no task is handed a lease that has already
+//! expired.
 
 use super::leases::leases;
 use super::still::Still;
 use super::{Expectations, History, Violation, What};
 
-/// Looks for a lease whose validity ended before it was given back, and without a word.
+/// Looks for a lease whose validity ended before it was released or reported lost.
 ///
 /// # Errors
 /// The first violation.
@@ -37,7 +37,7 @@ pub fn check(history: &History, _: &Expectations) -> Result<(), Violation> {
     Ok(())
 }
 
-/// The event that tells too late, or the first one after the validity ended.
+/// The event of the late report, or the first one after the validity ended.
 fn shown_at(history: &History, lease: &super::leases::Lease) -> usize {
     let shows = |what: &What| matches!(what, What::ToldLost { lease: told } if *told == lease.id);
     let events = history.events();

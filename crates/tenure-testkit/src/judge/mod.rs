@@ -1,11 +1,11 @@
 //! The judge: was a history sound?
 //!
-//! A [`History`] says what clients asked, were told and did, with begin and end; an outcome that is
-//! unknown stays unknown. Each invariant is a file of its own. The simulator, the suite and torture
-//! use this one judge, and so can the author of another engine:
+//! A [`History`] records what clients requested, received and did, with begin and end; an unknown outcome stays unknown. Each
+//! invariant is a file of its own. The simulator, the suite and torture use this one judge, and so can the author of another
+//! engine:
 //!
-//! - wrap the engine of each client in [`Watched`], which records what client and engine say;
-//! - let the tasks record what they were given, wrote and were told, with a [`Recorder`];
+//! - wrap the engine of each client in [`Watched`], which records its requests and replies;
+//! - let the tasks record their grants, writes and losses with a [`Recorder`];
 //! - [`judge`] the history by what the engine promises.
 
 pub mod exclusion;
@@ -39,7 +39,7 @@ pub struct Expectations {
     pub fifo: bool,
     /// The longest term that the run uses.
     pub term: Duration,
-    /// How often places are refreshed: `H` of that term.
+    /// How often queue entries are refreshed: `H` of that term.
     pub refresh: Duration,
     /// The time limit of one request.
     pub request_limit: Duration,

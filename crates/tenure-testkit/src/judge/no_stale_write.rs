@@ -1,5 +1,5 @@
-//! The other half of fencing (R17): a register that compares tokens accepts nobody after a later writer, and no
-//! writer after a later reader; and it never refuses a holder whose lease is valid.
+//! The other half of fencing (R17): a register that compares tokens accepts no holder after a later writer, and no writer after a
+//! later reader; and it never refuses a holder whose lease is valid.
 
 use std::collections::HashMap;
 

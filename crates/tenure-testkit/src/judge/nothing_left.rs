@@ -1,4 +1,4 @@
-//! R3: when everybody has left and every term has had its time, the store holds nothing.
+//! R3: when all clients have left and every term has passed, the store holds nothing.
 
 use super::{Expectations, History, Violation, What};
 

@@ -1,6 +1,6 @@
 //! Histories in files: a line of JSON for each event.
 //!
-//! What tasks saw is kept, what clients and engines said to each other is not. A format that others may read: version 1.
+//! The events of tasks are kept, the requests between clients and engines are not. Others may read the format: version 1.
 
 use serde_json::{Map, Value, json};
 use tenure::engine::{Mode, Released};
@@ -90,7 +90,7 @@ fn written(mode: Mode) -> String {
 /// The history of lines from one or more processes of a machine, in the order of time.
 ///
 /// # Errors
-/// The number of the first line that is none, and why. The last line of a process may be cut off: end it before.
+/// The number of the first invalid line, and why. The last line of a process may be truncated: leave it out.
 pub fn read<'a>(lines: impl IntoIterator<Item = &'a str>) -> Result<History, String> {
     let mut events = Vec::new();
     for (number, line) in lines.into_iter().enumerate().filter(|(_, line)| !line.is_empty()) {

@@ -1,10 +1,9 @@
-//! Everyone is served or told, and in the calm part of a run within a stated time (R7, R13).
+//! Every attempt is served or fails, and in the calm part of a run within a stated time (R7, R13).
 //!
 //! - Every attempt ends, except those of clients that died.
-//! - An attempt that begins when nothing is broken is not told of an error, and ends within the
-//!   run's patience.
-//! - Nobody sleeps who could enter: when whoever is alive and waits fits beside those who hold the key, the next grant is
-//!   known within `H` and some slack, plus `3 H` for each dead waiter of the key.
+//! - An attempt that begins when nothing is broken gets no error, and ends within the run's patience.
+//! - No waiter sleeps that could enter: when the living waiters fit beside the holders, the next grant is known within `H` and
+//!   some slack, plus `3 H` for each dead waiter of the key.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -15,7 +14,7 @@ use tenure::{Key, Moment, Owner};
 use super::exclusion::fits;
 use super::{Attempt, Event, Expectations, History, Outcome, Violation, What};
 
-/// Looks for somebody who was forgotten.
+/// Looks for an attempt or a waiter that was forgotten.
 ///
 /// # Errors
 /// The first violation.
@@ -82,17 +81,17 @@ fn in_time(
     Err(Violation::new(at, what))
 }
 
-/// What is known of one key's line.
+/// What is known of one key's queue.
 #[derive(Default)]
 struct KeyState {
-    /// How each stay asked last.
+    /// The mode of each acquisition's last claim.
     modes: HashMap<Owner, Mode>,
-    /// Who waits, and whose client that is.
+    /// The waiters, and their clients.
     waiting: HashMap<Owner, u32>,
     holding: HashMap<Owner, Mode>,
-    /// Whose waiting is over: an answer that comes late does not make them wait again.
+    /// Owners that stopped waiting: a late reply does not make them wait again.
     over: HashSet<Owner>,
-    /// Who gave it back: an answer that comes late does not make them hold it again.
+    /// Owners that released: a late reply does not make them hold again.
     gone: HashSet<Owner>,
     /// Since when the key could go on, and the event that says so.
     free: Option<(Moment, usize)>,
@@ -128,7 +127,7 @@ impl KeyState {
         self.over.insert(owner);
     }
 
-    /// Whether the head of the queue can enter, whoever that is.
+    /// Whether the head of the queue can enter, whichever waiter that is.
     fn could_go_on(&self, dead: &HashSet<u32>) -> bool {
         let enters = |owner: &Owner| {
             let mode = self.modes.get(owner).copied().unwrap_or(Mode::Exclusive);

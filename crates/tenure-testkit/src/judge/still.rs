@@ -1,4 +1,4 @@
-//! When clients could tell nothing: their processes stood still, or were gone.
+//! When clients could report nothing: their processes were paused, or dead.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use tenure::Moment;
 
 use super::{History, What};
 
-/// A process that goes on needs a moment to see what time it is.
+/// A resumed process needs a moment to read the clock.
 const AWAKE: Duration = Duration::from_millis(100);
 
 /// For each client, from when to when.
@@ -29,7 +29,7 @@ impl Still {
         Still(all)
     }
 
-    /// Whether a client could tell nothing at a moment.
+    /// Whether a client could report nothing at a moment.
     pub(super) fn was(&self, client: u32, moment: Moment) -> bool {
         let spans = self.0.get(&client).into_iter().flatten();
         spans.into_iter().any(|(from, until)| *from <= moment && until.is_none_or(|until| moment <= until))

@@ -1,9 +1,8 @@
 //! R6: tokens grow strictly with every grant of a key, whatever happened in between.
 //!
-//! Of an exclusive lease the order of being told is the order of being granted: a lease that is
-//! told while valid still holds the key at the store. Holders who share a key may learn of their
-//! grants in another order, and so may one whose process stood still until its lease was over: there only one that was
-//! asked for afterwards must have a larger token.
+//! Exclusive leases are delivered in the order of their grants: a lease that is delivered while valid still holds the key at the
+//! store. Holders that share a key may learn of their grants in another order, and so may a holder whose process was paused until
+//! its lease expired: there only a lease that was requested afterwards must have a larger token.
 
 use std::collections::HashMap;
 
@@ -35,7 +34,7 @@ pub fn check(history: &History, _: &Expectations) -> Result<(), Violation> {
             );
             return Err(Violation::new(lease.acquired_at, what));
         }
-        // Whoever comes after an exclusive holder has more than it, and so more than all before it.
+        // A token after an exclusive holder's is larger than that one, and so than all earlier ones.
         if lease.mode == Mode::Exclusive && lease.token != 0 && !late {
             before.clear();
         }

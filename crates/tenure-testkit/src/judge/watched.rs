@@ -1,4 +1,4 @@
-//! An engine that writes down what a client and its engine say to each other.
+//! An engine that records a client's requests and their replies.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -131,7 +131,7 @@ impl Engine for Watched {
     }
 }
 
-/// Notes what a wake said, and when nobody listens to it any more.
+/// Records what a wake returned, or that it was dropped before that.
 struct WatchedWake {
     inner: Option<Wake>,
     recorder: Recorder,

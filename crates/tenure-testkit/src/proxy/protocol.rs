@@ -13,7 +13,7 @@ pub trait Protocol: Send + Sync + 'static {
     /// How many replies answer a request, if replies come in the order of requests; else 0.
     fn answers(&self, request: &[u8]) -> usize;
 
-    /// Whether a message of the client asks for something, and is not only a sign that it lives.
+    /// Whether a message of the client is a request, and not only a heartbeat.
     fn is_request(&self, message: &[u8]) -> bool {
         !message.is_empty()
     }
@@ -107,7 +107,7 @@ fn value_length(bytes: &[u8]) -> Option<usize> {
 #[derive(Clone, Copy, Debug)]
 pub struct Pg;
 
-/// What a client sends first has no kind; its code says what it is.
+/// A client's first message has no type byte; this code marks a cancel request.
 const CANCEL: u32 = 80_877_102;
 
 impl Protocol for Pg {
@@ -124,7 +124,7 @@ impl Protocol for Pg {
 
     fn answers(&self, request: &[u8]) -> usize {
         match request {
-            // The end of a connection, and what asks for the end of another one's request.
+            // Terminate and cancel requests get no reply.
             [b'X', ..] => 0,
             [0, _, _, _, code @ ..] if number(code) == Some(CANCEL) => 0,
             _ => 1,
@@ -160,7 +160,7 @@ fn request_length(bytes: &[u8]) -> Option<usize> {
 }
 
 fn reply_length(bytes: &[u8]) -> Option<usize> {
-    // Whether there will be TLS is said in one byte; no message arrives with its first byte alone.
+    // The reply to a TLS request is one byte; no other message arrives with its first byte alone.
     if matches!(bytes, b"S" | b"N") {
         return Some(1);
     }
@@ -171,9 +171,9 @@ fn reply_length(bytes: &[u8]) -> Option<usize> {
         let ends = match kind {
             b'Z' => true,
             b'A' => at == length,
-            // It asks for a password, or goes on with that; 0 and 12 say that it has ended.
+            // The server asks for a password, or continues that exchange; 0 and 12 mean that it is over.
             b'R' => !matches!(number(body), Some(0 | 12)),
-            // Nothing comes behind what ends the connection.
+            // Nothing follows a fatal error.
             b'E' => [&b"VFATAL\0"[..], b"VPANIC\0", b"SFATAL\0"].iter().any(|fatal| holds(body, fatal)),
             _ => false,
         };

@@ -15,7 +15,7 @@ pub type Secure = StreamOwned<ClientConnection, TcpStream>;
 /// Goes on over TLS. `ca`: the trusted certificates (PEM), instead of the system's.
 ///
 /// # Errors
-/// If the certificates cannot be read, or `host` is no name. What the server shows is looked at with the first word.
+/// If the certificates cannot be read, or `host` is invalid. The server's certificate is checked on first use.
 pub fn secure(stream: TcpStream, host: &str, ca: Option<&Path>) -> io::Result<Secure> {
     let mut roots = RootCertStore::empty();
     match ca {
@@ -36,10 +36,10 @@ pub fn secure(stream: TcpStream, host: &str, ca: Option<&Path>) -> io::Result<Se
     secure_with(stream, host, Arc::new(config))
 }
 
-/// The same with settings that are there.
+/// As [`secure`], with an existing configuration.
 ///
 /// # Errors
-/// If `host` is no name.
+/// If `host` is invalid.
 pub fn secure_with(stream: TcpStream, host: &str, config: Arc<ClientConfig>) -> io::Result<Secure> {
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     let session = ClientConnection::new(config, name).map_err(io::Error::other)?;

@@ -100,7 +100,7 @@ impl<S: Read + Write> Zk<S> {
         Ok(message)
     }
 
-    /// Asks for one operation; its answer, or the code of a refusal.
+    /// Sends one operation; returns its reply, or the code of a refusal.
     fn ask(&mut self, operation: i32, body: &[&[u8]]) -> io::Result<Result<Vec<u8>, i32>> {
         self.number += 1;
         let head = [self.number.to_be_bytes(), operation.to_be_bytes()].concat();
@@ -110,7 +110,7 @@ impl<S: Read + Write> Zk<S> {
         Ok(if code == 0 { Ok(answer[16..].to_vec()) } else { Err(code) })
     }
 
-    /// Makes a node that everybody may use; its path.
+    /// Creates a node that every client may use; returns its path.
     ///
     /// # Errors
     /// If the server does not answer, or refuses.
@@ -189,7 +189,7 @@ impl<S: Read + Write> Zk<S> {
     }
 }
 
-/// What a server answers to one of its words of four letters.
+/// Sends a four-letter command and returns the reply.
 ///
 /// # Errors
 /// If it does not answer within `limit`.
@@ -199,7 +199,7 @@ pub fn word(address: SocketAddr, word: &str, limit: Duration) -> io::Result<Stri
     word_over(stream, word)
 }
 
-/// The same over a connection that is there, and ends with it.
+/// As [`word`], over an existing connection, which ends with the reply.
 ///
 /// # Errors
 /// If the server does not answer.

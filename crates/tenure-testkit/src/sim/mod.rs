@@ -22,8 +22,8 @@
 //!   all of them in any case, so that one fault less does not move the others.
 //! - *The workload*: from a generator of each task.
 //! - *`select!`*: always `biased`, in the core and here.
-//! - *Hash maps*: their order differs from run to run, so nobody iterates over one where it would
-//!   show: the store and the renewer's agenda are ordered by key and by time.
+//! - *Hash maps*: their order differs from run to run, so no code iterates over one where it would show: the store and the
+//!   renewer's schedule are ordered by key and by time.
 //! - *The process id*: in the name of a holder, for people; it is in no event.
 
 use std::collections::HashMap;
@@ -56,7 +56,7 @@ pub struct Simulation {
     broken: Option<Broken>,
 }
 
-/// What a run came to.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
     /// The seed.
@@ -157,7 +157,7 @@ pub struct Setup {
     pub storm: Duration,
     /// What goes wrong.
     pub faults: Faults,
-    /// How many of a hundred who want a lock want to read.
+    /// The percentage of lock attempts that read.
     pub readers: u32,
     /// The last key is no lock: it has so many permits.
     pub permits: Option<u32>,
@@ -190,8 +190,8 @@ impl Setup {
         self.term * 2
     }
 
-    /// How long what was broken may have consequences: an unknown claim is undone, or has its term;
-    /// a place has three refreshes, and so has a hand-over that nobody hears of.
+    /// How long a fault may have consequences: an unknown claim is undone or lasts its term; a queue entry lasts three refreshes,
+    /// and so does a hand-over whose notification is lost.
     #[must_use]
     pub fn settling(&self) -> Duration {
         self.longest_term() + refresh_interval(self.term) * 6 + self.faults.limit * 4
@@ -202,7 +202,7 @@ impl Setup {
     pub fn expectations(&self, fifo: bool) -> Expectations {
         let refresh = refresh_interval(self.term);
         Expectations {
-            // A waiter that the store cannot tell is skipped; that is no breach of the promise.
+            // A waiter that the store cannot notify is skipped; that is no breach of the promise.
             fifo: fifo && self.faults.deaf == 0,
             term: self.longest_term(),
             refresh,
@@ -308,12 +308,11 @@ impl Weather for Chaos {
     }
 }
 
-/// The store, asked behind the clients' backs. Nothing of this changes it.
+/// The store, read behind the clients' backs and without changing it.
 #[async_trait]
 trait Store: Send + Sync {
     /// Who holds a key.
     async fn holders(&self, key: &Key) -> Vec<Owner>;
-    /// What there is.
     async fn census(&self) -> Census;
     /// From here on nothing of it breaks any more.
     fn calm(&self) {}
@@ -395,7 +394,7 @@ impl World {
         }
     }
 
-    /// Asks for a key as `how` says, and writes down what comes of it.
+    /// Acquires a key as `how` says, and records the outcome.
     async fn acquire(&self, client: &Client, key: &Key, mode: Mode, how: How) -> Option<Held<'_>> {
         let attempt = self.recorder.next_id();
         let record = |what| self.recorder.record(client.number, key, what);
@@ -443,7 +442,7 @@ impl World {
         Held { world: self, client, key: key.clone(), id, lease }
     }
 
-    /// A write to what the key protects, by whoever comes with a token.
+    /// A write, with the lease's token, to what the key protects.
     fn write(&self, client: u32, key: &Key, id: LeaseId, lease: &Lease) {
         let mut registers = self.registers.lock().unwrap_or_else(PoisonError::into_inner);
         let mark = registers.entry(key.clone()).or_default();
@@ -460,7 +459,7 @@ impl World {
     }
 }
 
-/// How to ask.
+/// How a task acquires.
 #[derive(Clone, Copy, Debug)]
 enum How {
     Try,
@@ -547,7 +546,7 @@ impl Held<'_> {
         let kept = tokio::select! {
             biased;
             _ = self.lease.lost() => false,
-            // Whatever it comes to: the lease states its validity.
+            // Whatever the result, the lease states its validity.
             _ = self.lease.extend(term) => true,
         };
         self.state_validity();
@@ -565,7 +564,7 @@ impl Held<'_> {
         self.lease.mode() == Mode::Exclusive
     }
 
-    /// A writer becomes a reader. `None` if it could not: then it has given the key back.
+    /// A writer becomes a reader. `None` if that failed: then the key is released.
     async fn downgrade(self) -> Option<Self> {
         self.state_validity();
         let (world, client, key) = (self.world, self.client, self.key.clone());
@@ -601,7 +600,7 @@ impl Held<'_> {
 const AUDIT: Duration = Duration::from_millis(40);
 /// How long tasks work when nothing is broken any more.
 const CALM: Duration = Duration::from_secs(4);
-/// The number of what is no client.
+/// The client number of events that belong to no client.
 const NOBODY: u32 = u32::MAX;
 
 /// When what begins and ends.
@@ -668,7 +667,7 @@ async fn run(seed: u64, world: World) -> History {
     sleep(at_rest).await;
     take_stock(&world).await;
     for client in world.clients.iter().filter(|client| Some(client.number) != left) {
-        // An error says that something was still under way; the stock shows whether it matters.
+        // An error means that a request was still in flight; the census shows whether that matters.
         let _ = client.tenure.clone().close().await;
     }
     take_stock(&world).await;
@@ -682,7 +681,7 @@ async fn take_stock(world: &World) {
     world.recorder.record_plain(NOBODY, What::End { holders, waiters, listeners });
 }
 
-/// Looks at who holds what, from behind, without changing it.
+/// Records the holders of each key periodically.
 async fn audit(world: Arc<World>) {
     let mut last = vec![(Vec::new(), 0); world.keys.len()];
     loop {
@@ -691,7 +690,7 @@ async fn audit(world: Arc<World>) {
             let asked = world.recorder.now();
             let holders = world.store.holders(key).await;
             *age += 1;
-            // What has not changed is said again now and then only.
+            // Unchanged holders are recorded again only now and then.
             if !holders.is_empty() && (*seen != holders || *age >= 10) {
                 *age = 0;
                 world.recorder.record_since(asked, NOBODY, key, What::Seen { holders: holders.clone() });
@@ -716,7 +715,7 @@ async fn blow(world: Arc<World>, seed: u64) {
     }
 }
 
-/// One task: asks, works, writes, gives back, until time is over.
+/// One task: acquires, works, writes and releases until time is over.
 async fn work(world: Arc<World>, client: u32, seed: u64, times: Times) {
     let mut random = StdRng::seed_from_u64(seed);
     let client = &world.clients[client as usize];
@@ -743,7 +742,7 @@ async fn use_lease(setup: &Setup, mut held: Held<'_>, random: &mut StdRng, storm
             false => held.work(span).await,
         };
         if !kept {
-            // A holder that has not listened: writes late, by its old token.
+            // A holder that ignores its loss writes late, with its old token.
             if random.random_bool(0.5) {
                 sleep(setup.term.mul_f64(random.random_range(0.0..1.0))).await;
                 held.write();
@@ -753,7 +752,7 @@ async fn use_lease(setup: &Setup, mut held: Held<'_>, random: &mut StdRng, storm
         if random.random_bool(0.7) {
             held.write();
         }
-        // What it wrote it goes on to read.
+        // The writer goes on as a reader.
         if setup.readers > 0 && held.writes() && random.random_bool(0.3) {
             let Some(reader) = held.downgrade().await else { return };
             held = reader;
@@ -765,7 +764,7 @@ async fn use_lease(setup: &Setup, mut held: Held<'_>, random: &mut StdRng, storm
     }
 }
 
-/// A waiter dies at the head of a queue, and the next one must be served nevertheless. Says who died.
+/// A waiter dies at the head of a queue, and the next one must still be served. Returns the client that died.
 async fn finale(world: &Arc<World>, patience: Duration) -> Option<u32> {
     let [holder, victim, next, ..] = world.clients.as_slice() else { return None };
     let key = world.key("finale")?;
@@ -806,7 +805,7 @@ const STORM: Duration = Duration::from_secs(4);
 const REQUEST_LIMIT: Duration = Duration::from_millis(250);
 /// The clients' clocks, in thousandths: to them the server's is a little fast, as far as is allowed for.
 const RATE: u64 = 985;
-/// For how long the server may have to be asked for what is left.
+/// How long the census is retried.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The server, asked by a client of its own.
@@ -846,19 +845,19 @@ impl Setup {
                 let (term, storm) = (TERM * 5, STORM * 5);
                 Setup { term, storm, renewal: false, readers: 0, permits: None, ..setup }
             }
-            // Answers have to be on their way for long: as part of a term, or for more than one.
+            // Replies must be in flight for long: for part of a term, or for more than one.
             Some(Broken::ValidityAfterReply | Broken::RenewalAlwaysKept) => {
                 setup.faults.limit = Duration::from_secs(2);
                 let is_late = broken == Some(Broken::ValidityAfterReply);
                 let (term, renewal) = if is_late { (TERM, false) } else { (TERM * 3 / 10, setup.renewal) };
                 Setup { term, storm: STORM * 3, renewal, ..setup }
             }
-            // Their order counts only where every push is heard.
+            // The order counts only if no notification is lost.
             Some(Broken::ReadersPassWriter) => {
                 setup.faults.lost_push = 0;
                 Setup { clients: 4, tasks: 3, readers: 50, permits: None, ..setup }
             }
-            // What is pushed has three seconds at most, so that only longer terms are shortened.
+            // A hand-over grants three seconds at most, so only longer terms are shortened.
             Some(Broken::PushedGrantWithoutShortTerm) => Setup { term: TERM * 5, storm: TERM, ..setup },
             _ => setup,
         }
@@ -877,7 +876,7 @@ pub async fn on_redis(url: &str, seed: u64, setup: Setup, broken: Option<Broken>
     let recorder = Recorder::new(clock.clone());
     let mistake = Mistake::of(broken);
     let mut clients = Vec::new();
-    // Others work on the same server, perhaps with the same seed: who somebody is must not come from it.
+    // Other runs use the same server, perhaps with the same seed, so owners must not come from it.
     for number in 0..setup.clients {
         let own_seed = seed.wrapping_mul(1_000_003).wrapping_add(u64::from(number));
         let background = Background::on_this_runtime_with(rand::random(), clock.clone());
@@ -888,8 +887,8 @@ pub async fn on_redis(url: &str, seed: u64, setup: Setup, broken: Option<Broken>
     let server = Arc::new(Server { asker, own: own.clone() });
     let world = World::of(setup.clone(), recorder, server, clients).with_keys_below(&own);
     let history = run(seed, world).await;
-    // A push that is lost on the way here, or comes when its term is over, is one that nobody listened for: the client gives such a
-    // grant back, and the next one gets it.
+    // A notification that chaos loses, or that comes after its term, counts as one without a listener: the client releases such a
+    // grant, and the next waiter gets it.
     let in_time = setup.faults.late_push == 0 || setup.faults.limit / 2 < refresh_interval(setup.term) * 3;
     let expected = setup.expectations(setup.faults.lost_push == 0 && in_time);
     // By the clients' clocks a little less of it passes.

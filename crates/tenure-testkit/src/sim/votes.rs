@@ -1,9 +1,9 @@
 //! The same runs, with several servers that vote instead of one store: the real bids and rounds of
 //! [`Redlock`] over servers in memory.
 //!
-//! Beside what the lines do, servers crash and come back with all, old or no data, are emptied, or another one takes their
-//! place; their clocks run a little fast or slow and disagree by seconds, one of them sometimes by an hour; and clients stand
-//! still: what they send and get comes late.
+//! Besides the faults of connections, servers crash and come back with all, old or no data, are emptied, or are replaced; their
+//! clocks run a little fast or slow and disagree by seconds, one of them sometimes by an hour; and clients pause, so that what
+//! they send and receive comes late.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
@@ -34,7 +34,7 @@ pub struct Voting {
     wrong: Option<Wrong>,
 }
 
-/// What a run came to.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
     voting: Voting,
@@ -93,7 +93,7 @@ impl fmt::Display for Report {
     }
 }
 
-// The servers that vote, the lines to them, and what becomes of both.
+// The servers that vote, the connections to them, and the faults of both.
 
 /// What a seed decides before a run begins.
 #[derive(Clone, Debug)]
@@ -113,7 +113,7 @@ impl VoteSetup {
     fn of(seed: u64) -> VoteSetup {
         let mut common = Setup::of(seed);
         (common.readers, common.permits) = (0, None);
-        // Waiters ask all the time, which makes long runs dear.
+        // Waiters poll, which makes long runs expensive.
         common.term = common.term.min(Duration::from_secs(3));
         common.storm = common.storm.min(Duration::from_secs(7));
         let mut random = StdRng::seed_from_u64(seed ^ 0x0b01_7e50);
@@ -142,7 +142,7 @@ impl VoteSetup {
 
     fn expectations(&self) -> Expectations {
         let common = self.common.expectations(false);
-        // Somebody who died while it asked blocks a key for a term.
+        // A client that died during its claim blocks the key for a term.
         let patience = self.common.term + Duration::from_secs(6);
         Expectations { patience, ..common }
     }
@@ -190,7 +190,7 @@ fn as_seen_by(line: ChaosVoter, wrong: Option<Wrong>) -> Arc<dyn Voter> {
     }
 }
 
-/// One client's lines to all servers.
+/// One client's connections to all servers.
 struct Lines(Vec<ChaosVoter>);
 
 impl Weather for Lines {
@@ -198,7 +198,7 @@ impl Weather for Lines {
         self.0.iter().for_each(ChaosVoter::calm);
     }
 
-    /// The client is cut off, or from some servers only, or it stands still.
+    /// The client is cut off from all servers or from some, or it pauses.
     fn cut_off(&self, span: Duration) {
         let chance = span.as_micros();
         for (number, line) in self.0.iter().enumerate() {
@@ -224,7 +224,7 @@ struct Servers {
 
 #[async_trait]
 impl Store for Servers {
-    /// Whoever has it on a majority; and who gave it back for good to a server that has it again.
+    /// The owner that holds the key on a majority; and any owner that a server has again after its final release there.
     async fn holders(&self, key: &Key) -> Vec<Owner> {
         let all: Vec<Option<Owner>> = self.nodes.iter().map(|node| node.holder(key)).collect();
         let mut holders = Vec::new();
@@ -305,7 +305,7 @@ enum Crash {
     Old,
     /// Nothing.
     Wiped,
-    /// Nothing, and it was not even started again: somebody emptied it.
+    /// Nothing, and without a restart: it was flushed.
     Emptied,
     /// Nothing: it is another server, which has been up for long.
     Replaced,
@@ -337,7 +337,7 @@ struct State {
     /// It takes no ballot up to this one, and does not vote before that time.
     floor: u64,
     ready: u64,
-    /// Those who gave back for good here: none of them may get anything any more.
+    /// Owners whose final release came here: none of them may be granted anything again.
     gone: BTreeSet<Owner>,
 }
 
@@ -404,7 +404,7 @@ impl Node {
         self.lock().down
     }
 
-    /// It has been up for so long, and nobody has asked it yet.
+    /// Makes it a server that has been up for this long and has had no request yet.
     fn is_new(&self, up: Duration) {
         let mut state = self.lock();
         (state.born, state.mark) = (self.clock(&state) - micros(up), None);
@@ -427,7 +427,7 @@ impl Node {
         (state.down, state.mark) = (false, None);
     }
 
-    /// The first question after that: it does not vote for a while.
+    /// On the first request after a start, the server begins its silence.
     fn begin(&self, state: &mut State, now: u64) {
         let silence = match self.wrong {
             Some(Wrong::NoSilence) => Duration::ZERO,
@@ -442,7 +442,7 @@ impl Node {
         self.lock().ahead += micros(span);
     }
 
-    /// Who has a key here.
+    /// The holder of a key on this server.
     fn holder(&self, key: &Key) -> Option<Owner> {
         let state = self.lock();
         let now = self.clock(&state);
@@ -450,12 +450,12 @@ impl Node {
         state.data.locks.get(key).filter(|lock| votes && lock.until > now).map(|lock| lock.owner)
     }
 
-    /// Whether an owner has given back for good here.
+    /// Whether an owner's final release came here.
     fn let_go(&self, owner: Owner) -> bool {
         self.lock().gone.contains(&owner)
     }
 
-    /// How many have something here.
+    /// How many holds this server has.
     fn held(&self) -> usize {
         let state = self.lock();
         let now = self.clock(&state);
@@ -629,9 +629,9 @@ fn micros(span: Duration) -> u64 {
 pub enum Wrong {
     /// A client does not take back a bid that was not granted.
     NoTakingBack,
-    /// A majority of those who answer is enough for a grant.
+    /// A majority of the servers that reply is enough for a grant.
     SilenceVotes,
-    /// A majority of those who answer is enough for a renewal.
+    /// A majority of the servers that reply is enough for a renewal.
     SilenceRenews,
     /// Renewals of different rounds are counted together.
     RoundsMixed,
@@ -649,7 +649,7 @@ pub enum Wrong {
     RenewalRecreates,
     /// A renewal writes the hold, whatever is there.
     RenewalOverwrites,
-    /// A release removes whoever is there.
+    /// A release removes any holder.
     ReleaseOfAnybody,
     /// Taking a bid back removes a later one of the same owner.
     ReleaseOfLaterBids,
@@ -659,9 +659,9 @@ pub enum Wrong {
     ReleaseRaisesNothing,
     /// A server that lost its data votes at once.
     NoSilence,
-    /// It is silent for an eighth of the longest term.
+    /// A server is silent for only an eighth of the longest term.
     ShortSilence,
-    /// It does not see that a server was emptied.
+    /// A server does not notice that it was emptied.
     LossUnseen,
     /// No mistake in the rule: the clocks of servers are set forward, which it cannot bear.
     ClocksStep,
@@ -692,10 +692,10 @@ impl Wrong {
     ];
 }
 
-/// When a client with a mistake stops to wait for an answer.
+/// When a client with a mistake stops waiting for a reply.
 const IMPATIENCE: Duration = Duration::from_millis(80);
 
-/// A line to a voter, as a client with a mistake sees it.
+/// A connection to a voter, as a client with a mistake sees it.
 struct WrongVoter {
     inner: Arc<dyn Voter>,
     wrong: Wrong,

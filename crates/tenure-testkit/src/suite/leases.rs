@@ -269,7 +269,7 @@ async fn r15_dropping_the_last_handle_waits_for_the_release(h) needs [Figures] {
     assert!(lease.is_held(), "a lease is a handle too");
     let begun = Instant::now();
     drop(lease);
-    // It waits no longer than that, whatever the machine does.
+    // The drop waits no longer than that, whatever the machine does.
     if begun.elapsed() < Duration::from_millis(500) || figures_count() {
         is_free(h, &key).await;
         nothing_is_left(h).await;

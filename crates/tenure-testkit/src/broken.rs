@@ -370,10 +370,10 @@ type Waiter = (Claim, oneshot::Sender<Grant>);
 
 impl ReadersPass {
     fn wait(&self, claim: &Claim, busy: Busy) -> Busy {
-        let (tell, told) = oneshot::channel();
-        self.0.lock().entry(claim.key.clone()).or_default().push((claim.clone(), tell));
+        let (sender, receiver) = oneshot::channel();
+        self.0.lock().entry(claim.key.clone()).or_default().push((claim.clone(), sender));
         let wake = Wake::new(async {
-            match told.await {
+            match receiver.await {
                 Ok(grant) => Woken::Granted(grant),
                 Err(_) => std::future::pending().await,
             }
@@ -393,8 +393,9 @@ impl ReadersPass {
         let Some(claim) = next else { return Ok(()) };
         let short = Claim { term: pushed_term(claim.term), join: false, ..claim };
         if let Answer::Granted(grant) = inner.claim(&short).await? {
-            let told = self.leave(&short.stake()).map(|(_, tell)| tell.send(Grant { made: false, ..grant }));
-            if !matches!(told, Some(Ok(()))) {
+            let sent =
+                self.leave(&short.stake()).map(|(_, sender)| sender.send(Grant { made: false, ..grant }));
+            if !matches!(sent, Some(Ok(()))) {
                 let _ = inner.release(&short.stake()).await?;
             }
         }
@@ -784,14 +785,14 @@ impl Flaw for Everyone {
         if busy.ahead.is_none() || (self.of_permits && !matches!(claim.mode, Mode::Permits { .. })) {
             return Ok(Answer::Busy(busy));
         }
-        let (tell, told) = oneshot::channel();
-        self.waiting.lock().entry(claim.key.clone()).or_default().push(tell);
+        let (sender, receiver) = oneshot::channel();
+        self.waiting.lock().entry(claim.key.clone()).or_default().push(sender);
         let kept = self.kept.clone();
         Ok(Answer::Busy(change_wake(busy, |mut wake| async move {
             tokio::select! {
                 biased;
                 woken = &mut wake => woken,
-                Ok(()) = told => {
+                Ok(()) = receiver => {
                     kept.lock().push(wake);
                     Woken::Ask
                 }
@@ -801,9 +802,9 @@ impl Flaw for Everyone {
 
     async fn release(&self, inner: &Arc<dyn Engine>, stake: &Stake) -> Result<Released> {
         let answer = inner.release(stake).await?;
-        for tell in self.waiting.lock().remove(&stake.key).unwrap_or_default() {
+        for sender in self.waiting.lock().remove(&stake.key).unwrap_or_default() {
             // The waiter may be gone.
-            let _ = tell.send(());
+            let _ = sender.send(());
         }
         Ok(answer)
     }
@@ -823,30 +824,30 @@ impl Flaw for CountedTwice {
         if busy.ahead.is_none() {
             return Ok(Answer::Busy(busy));
         }
-        let (tell, told) = oneshot::channel();
-        self.0.lock().entry(claim.key.clone()).or_default().push((claim.owner, tell));
+        let (sender, receiver) = oneshot::channel();
+        self.0.lock().entry(claim.key.clone()).or_default().push((claim.owner, sender));
         let (listeners, key, owner) = (self.0.clone(), claim.key.clone(), claim.owner);
         Ok(Answer::Busy(change_wake(busy, |mut wake| async move {
             tokio::select! {
                 biased;
                 woken = &mut wake => {
                     if let Woken::Granted(grant) = woken {
-                        tell_another(&listeners, &key, owner, grant);
+                        notify_another(&listeners, &key, owner, grant);
                     }
                     woken
                 }
-                Ok(grant) = told => Woken::Granted(grant),
+                Ok(grant) = receiver => Woken::Granted(grant),
             }
         })))
     }
 }
 
-fn tell_another(listeners: &Shared<Listeners>, key: &Key, owner: Owner, grant: Grant) {
+fn notify_another(listeners: &Shared<Listeners>, key: &Key, owner: Owner, grant: Grant) {
     let mut listeners = listeners.lock();
     let Some(waiting) = listeners.get_mut(key) else { return };
-    waiting.retain(|(other, tell)| *other != owner && !tell.is_closed());
+    waiting.retain(|(other, sender)| *other != owner && !sender.is_closed());
     if !waiting.is_empty() {
-        let (_, tell) = waiting.remove(0);
-        let _ = tell.send(grant);
+        let (_, sender) = waiting.remove(0);
+        let _ = sender.send(grant);
     }
 }

@@ -93,11 +93,11 @@ impl Faults {
 /// An engine that breaks now and then. Each client has its own: it is the client's connection to the store.
 pub struct Chaos {
     inner: Arc<dyn Engine>,
-    line: Arc<Line>,
+    connection: Arc<Connection>,
 }
 
 /// What one client's requests and notifications go through.
-struct Line {
+struct Connection {
     state: Mutex<State>,
 }
 
@@ -138,22 +138,22 @@ impl Chaos {
     /// Chaos in front of `inner`, for one client.
     #[must_use]
     pub fn new(inner: Arc<dyn Engine>, faults: Faults, seed: u64) -> Chaos {
-        Chaos { inner, line: Line::new(faults, seed) }
+        Chaos { inner, connection: Connection::new(faults, seed) }
     }
 
     /// From here on nothing goes wrong any more, and a cut-off ends. What was delayed still comes.
     pub fn calm(&self) {
-        self.line.calm();
+        self.connection.calm();
     }
 
     /// Cuts the client off for a while: no request, reply or notification gets through.
     pub fn cut_off(&self, span: Duration) {
-        self.line.lock().off_until = Some(Instant::now() + span);
+        self.connection.lock().off_until = Some(Instant::now() + span);
     }
 
     /// Cuts the client off for good, as if it had died: the store still counts its notifications as delivered.
     pub fn die(&self) {
-        self.line.lock().dead = true;
+        self.connection.lock().dead = true;
     }
 
     async fn pass<T, F, W>(&self, copies: Copies, work: W) -> Result<T>
@@ -163,7 +163,7 @@ impl Chaos {
         W: Fn(Arc<dyn Engine>) -> F + Send + Sync + 'static,
     {
         let inner = self.inner.clone();
-        self.line.pass(copies, move || work(inner.clone())).await.ok_or_else(|| self.no_answer())
+        self.connection.pass(copies, move || work(inner.clone())).await.ok_or_else(|| self.no_answer())
     }
 
     fn no_answer(&self) -> Error {
@@ -173,11 +173,11 @@ impl Chaos {
     }
 }
 
-impl Line {
-    fn new(faults: Faults, seed: u64) -> Arc<Line> {
+impl Connection {
+    fn new(faults: Faults, seed: u64) -> Arc<Connection> {
         let random = StdRng::seed_from_u64(seed);
         let state = State { faults, random, off_until: None, held_until: None, dead: false };
-        Arc::new(Line { state: Mutex::new(state) })
+        Arc::new(Connection { state: Mutex::new(state) })
     }
 
     fn calm(&self) {
@@ -199,11 +199,11 @@ impl Line {
     {
         let plan = self.plan();
         let give_up = Instant::now() + plan.limit;
-        let line = self.clone();
+        let connection = self.clone();
         let request = tokio::spawn(async move {
             sleep(plan.before).await;
-            line.not_held().await;
-            if plan.lost_request || line.is_off() {
+            connection.not_held().await;
+            if plan.lost_request || connection.is_off() {
                 return None;
             }
             let answer = work().await;
@@ -218,8 +218,8 @@ impl Line {
                 });
             }
             sleep(plan.after).await;
-            line.not_held().await;
-            (!plan.lost_reply && !line.is_off()).then_some(answer)
+            connection.not_held().await;
+            (!plan.lost_reply && !connection.is_off()).then_some(answer)
         });
         match timeout_at(give_up, request).await {
             Ok(Ok(Some(answer))) => Some(answer),
@@ -290,7 +290,7 @@ impl State {
 
 impl fmt::Debug for Chaos {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Chaos({:?}, {:?})", self.line.lock().faults, self.inner)
+        write!(f, "Chaos({:?}, {:?})", self.connection.lock().faults, self.inner)
     }
 }
 
@@ -303,14 +303,14 @@ impl Engine for Chaos {
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
         let asked = claim.clone();
-        let line = self.line.clone();
-        let way = self.line.draw_way();
+        let connection = self.connection.clone();
+        let fault = self.connection.draw_wake_fault();
         let answer = self.pass(Copies::Close, move |inner| {
-            let (asked, line) = (asked.clone(), line.clone());
+            let (asked, connection) = (asked.clone(), connection.clone());
             async move {
                 match inner.claim(&asked).await {
                     Ok(Answer::Busy(busy)) => {
-                        Ok(Answer::Busy(Busy { wake: through(line, busy.wake, way), ..busy }))
+                        Ok(Answer::Busy(Busy { wake: through(connection, busy.wake, fault), ..busy }))
                     }
                     other => other,
                 }
@@ -385,7 +385,7 @@ impl Engine for Chaos {
 
 /// What happens to one waiter's notification, drawn when the claim is sent.
 #[derive(Clone, Copy, Debug)]
-enum Way {
+enum WakeFault {
     /// It comes at once.
     Straight,
     /// The store counts it as delivered, and it never comes.
@@ -396,18 +396,18 @@ enum Way {
     Deaf(Duration),
 }
 
-impl Line {
-    fn draw_way(&self) -> Way {
+impl Connection {
+    fn draw_wake_fault(&self) -> WakeFault {
         let mut state = self.lock();
         let faults = state.faults.clone();
         let (lost, late, deaf) =
             (state.chance(faults.lost_push), state.chance(faults.late_push), state.chance(faults.deaf));
         let span = state.span(faults.limit / 4);
         match (lost, late, deaf) {
-            (true, _, _) => Way::Lost,
-            (_, true, _) => Way::Late(span + Duration::from_millis(1)),
-            (_, _, true) => Way::Deaf(span),
-            _ => Way::Straight,
+            (true, _, _) => WakeFault::Lost,
+            (_, true, _) => WakeFault::Late(span + Duration::from_millis(1)),
+            (_, _, true) => WakeFault::Deaf(span),
+            _ => WakeFault::Straight,
         }
     }
 }
@@ -416,23 +416,23 @@ impl Line {
 const FORGOTTEN: Duration = Duration::from_secs(60);
 
 /// The wake as it reaches the waiter. A waiter that is cut off when the notification comes misses it.
-fn through(line: Arc<Line>, wake: Wake, way: Way) -> Wake {
-    match way {
-        Way::Straight => Wake::new(async move {
+fn through(connection: Arc<Connection>, wake: Wake, fault: WakeFault) -> Wake {
+    match fault {
+        WakeFault::Straight => Wake::new(async move {
             let woken = wake.await;
-            deliver(&line, woken).await
+            deliver(&connection, woken).await
         }),
-        Way::Lost => {
+        WakeFault::Lost => {
             // A task listens, so the notification counts as delivered: also if the reply that carries this wake is lost, or the
             // waiter stops listening.
             tokio::spawn(timeout(FORGOTTEN, wake));
             Wake::never()
         }
-        Way::Late(span) => Wake::new(late(line, wake, span)),
-        Way::Deaf(span) => Wake::new(async move {
+        WakeFault::Late(span) => Wake::new(late(connection, wake, span)),
+        WakeFault::Deaf(span) => Wake::new(async move {
             let mut wake = wake;
             match timeout(span, &mut wake).await {
-                Ok(woken) => deliver(&line, woken).await,
+                Ok(woken) => deliver(&connection, woken).await,
                 Err(_) => {
                     drop(wake);
                     std::future::pending().await
@@ -444,17 +444,17 @@ fn through(line: Arc<Line>, wake: Wake, way: Way) -> Wake {
 
 /// Polls the wake only once per `span`. Until then the notification is in flight: if the waiter stops listening meanwhile, the
 /// store takes the grant back.
-async fn late(line: Arc<Line>, mut wake: Wake, span: Duration) -> Woken {
+async fn late(connection: Arc<Connection>, mut wake: Wake, span: Duration) -> Woken {
     loop {
         if let Some(woken) = look(&mut wake).await {
-            return deliver(&line, woken).await;
+            return deliver(&connection, woken).await;
         }
         sleep(span).await;
     }
 }
 
-async fn deliver(line: &Line, woken: Woken) -> Woken {
-    if line.is_off() { std::future::pending().await } else { woken }
+async fn deliver(connection: &Connection, woken: Woken) -> Woken {
+    if connection.is_off() { std::future::pending().await } else { woken }
 }
 
 async fn look(wake: &mut Wake) -> Option<Woken> {
@@ -471,34 +471,34 @@ async fn look(wake: &mut Wake) -> Option<Woken> {
 #[derive(Clone)]
 pub struct ChaosVoter {
     inner: Arc<dyn Voter>,
-    line: Arc<Line>,
+    connection: Arc<Connection>,
 }
 
 impl ChaosVoter {
     /// Chaos in front of `inner`, for one client.
     #[must_use]
     pub fn new(inner: Arc<dyn Voter>, faults: Faults, seed: u64) -> ChaosVoter {
-        ChaosVoter { inner, line: Line::new(faults, seed) }
+        ChaosVoter { inner, connection: Connection::new(faults, seed) }
     }
 
     /// As [`Chaos::calm`](Chaos::calm).
     pub fn calm(&self) {
-        self.line.calm();
+        self.connection.calm();
     }
 
     /// As [`Chaos::cut_off`](Chaos::cut_off).
     pub fn cut_off(&self, span: Duration) {
-        self.line.lock().off_until = Some(Instant::now() + span);
+        self.connection.lock().off_until = Some(Instant::now() + span);
     }
 
     /// Delays all messages for a while, as a paused process does.
     pub fn hold_up(&self, span: Duration) {
-        self.line.lock().held_until = Some(Instant::now() + span);
+        self.connection.lock().held_until = Some(Instant::now() + span);
     }
 
     /// As [`Chaos::die`](Chaos::die).
     pub fn die(&self) {
-        self.line.lock().dead = true;
+        self.connection.lock().dead = true;
     }
 
     async fn pass<T, F>(&self, work: impl Fn(Arc<dyn Voter>) -> F + Send + Sync + 'static) -> Result<T>
@@ -508,7 +508,7 @@ impl ChaosVoter {
     {
         let inner = self.inner.clone();
         // Every request may come again, much later: a ballot counts once.
-        let answer = self.line.pass(Copies::Late, move || work(inner.clone())).await;
+        let answer = self.connection.pass(Copies::Late, move || work(inner.clone())).await;
         answer.unwrap_or_else(|| {
             Err(Error::new(ErrorKind::Unavailable, "no answer came within the time limit").maybe())
         })

@@ -218,8 +218,9 @@ async fn connected(url: &str) -> Tenure {
 }
 
 /// A client that connects through a proxy of its own.
-async fn alone_on(line: Proxy, url: &str) -> LoneClient {
-    LoneClient { line, tenure: connected(url).await }
+async fn alone_on(proxy: Proxy, url_over: impl FnOnce(&Proxy) -> String) -> LoneClient {
+    let url = url_over(&proxy);
+    LoneClient { line: proxy, tenure: connected(&url).await }
 }
 
 /// Percent-encodes all that is not plain.

@@ -132,7 +132,7 @@ struct State {
 }
 
 /// A listener, and the server behind it unless each client names its own.
-type Door = (std::net::TcpListener, Option<SocketAddr>);
+type Frontend = (std::net::TcpListener, Option<SocketAddr>);
 
 /// A running proxy. It ends, and its connections with it, when it is dropped.
 pub struct Proxy {
@@ -168,8 +168,8 @@ impl Proxy {
     /// If no address or thread is to be had.
     pub fn beside(upstream: SocketAddr, protocol: impl Protocol) -> io::Result<Proxy> {
         let listen = |last| std::net::TcpListener::bind((Ipv4Addr::new(127, 0, 0, last), upstream.port()));
-        let door = (2..=254).find_map(|last| listen(last).ok());
-        Proxy::behind(vec![(door.ok_or(io::ErrorKind::AddrInUse)?, Some(upstream))], protocol)
+        let frontend = (2..=254).find_map(|last| listen(last).ok());
+        Proxy::behind(vec![(frontend.ok_or(io::ErrorKind::AddrInUse)?, Some(upstream))], protocol)
     }
 
     /// Starts a proxy that leads to whatever server a client names, on a free loopback port: for clients that learn where
@@ -186,13 +186,13 @@ impl Proxy {
     /// # Errors
     /// If no port or thread is to be had.
     pub fn in_front_of(servers: &[SocketAddr], protocol: impl Protocol) -> io::Result<Proxy> {
-        let door = |server: &SocketAddr| Ok((listen()?, Some(*server)));
-        Proxy::behind(servers.iter().map(door).collect::<io::Result<_>>()?, protocol)
+        let frontend = |server: &SocketAddr| Ok((listen()?, Some(*server)));
+        Proxy::behind(servers.iter().map(frontend).collect::<io::Result<_>>()?, protocol)
     }
 
-    fn behind(doors: Vec<Door>, protocol: impl Protocol) -> io::Result<Proxy> {
+    fn behind(frontends: Vec<Frontend>, protocol: impl Protocol) -> io::Result<Proxy> {
         let mut addresses = Vec::new();
-        for (listener, _) in &doors {
+        for (listener, _) in &frontends {
             listener.set_nonblocking(true)?;
             addresses.push(listener.local_addr()?);
         }
@@ -213,8 +213,8 @@ impl Proxy {
         let for_thread = shared.clone();
         let thread = std::thread::Builder::new().name("proxy".to_owned()).spawn(move || {
             runtime.block_on(async {
-                for door in doors {
-                    tokio::spawn(accept(door, for_thread.clone()));
+                for frontend in frontends {
+                    tokio::spawn(accept(frontend, for_thread.clone()));
                 }
                 let _ = stopped.await;
             });
@@ -359,7 +359,7 @@ impl Shared {
     }
 }
 
-async fn accept((listener, server): Door, shared: Arc<Shared>) {
+async fn accept((listener, server): Frontend, shared: Arc<Shared>) {
     let Ok(listener) = TcpListener::from_std(listener) else { return };
     loop {
         let Ok((mut client, _)) = listener.accept().await else {
@@ -389,7 +389,7 @@ async fn accept((listener, server): Door, shared: Arc<Shared>) {
 // One connection through the proxy.
 
 /// How many messages may be in flight in one direction before the sender has to wait, as on a full socket.
-const UNDER_WAY: usize = 512;
+const IN_FLIGHT: usize = 512;
 /// How much is read or written at once.
 const PIECE: usize = 64 * 1024;
 /// The socket buffer of each side: with the megabytes that the kernel may give, a connection would be full only after thousands
@@ -406,7 +406,7 @@ enum End {
 }
 
 /// A message in flight, with the earliest time of its arrival.
-type UnderWay = (Instant, Bytes);
+type InFlight = (Instant, Bytes);
 
 /// The requests that were not answered yet.
 type Unanswered = Mutex<VecDeque<Bytes>>;
@@ -424,8 +424,8 @@ async fn carry(client: TcpStream, server: SocketAddr, number: u64, shared: &Shar
     let (from_client, to_client) = client.into_split();
     let (from_server, to_server) = server.into_split();
     let unanswered = Unanswered::default();
-    let requests = Way { direction: Direction::Request, number, shared, unanswered: &unanswered };
-    let replies = Way { direction: Direction::Reply, ..requests };
+    let requests = Pipe { direction: Direction::Request, number, shared, unanswered: &unanswered };
+    let replies = Pipe { direction: Direction::Reply, ..requests };
     tokio::select! {
         () = requests.run(from_client, to_server) => {}
         () = replies.run(from_server, to_client) => {}
@@ -435,17 +435,17 @@ async fn carry(client: TcpStream, server: SocketAddr, number: u64, shared: &Shar
 
 /// One direction of one connection.
 #[derive(Clone, Copy)]
-struct Way<'a> {
+struct Pipe<'a> {
     direction: Direction,
     number: u64,
     shared: &'a Shared,
     unanswered: &'a Unanswered,
 }
 
-impl Way<'_> {
+impl Pipe<'_> {
     /// Ends when the connection has to be closed.
     async fn run(self, from: OwnedReadHalf, mut to: OwnedWriteHalf) {
-        let (send, receive) = mpsc::channel(UNDER_WAY);
+        let (send, receive) = mpsc::channel(IN_FLIGHT);
         let (ended, ()) = tokio::join!(self.read(from, send), self.write(&mut to, receive));
         let silent = |state: &State| self.number < state.silent_before;
         if ended == End::Closed && silent(&self.shared.state.borrow()) {
@@ -454,7 +454,7 @@ impl Way<'_> {
         }
     }
 
-    async fn read(self, mut from: OwnedReadHalf, send: mpsc::Sender<UnderWay>) -> End {
+    async fn read(self, mut from: OwnedReadHalf, send: mpsc::Sender<InFlight>) -> End {
         let mut bytes = BytesMut::new();
         let mut index = 0;
         let mut muted = false;
@@ -516,9 +516,9 @@ impl Way<'_> {
         self.shared.verdict(&Message { direction, connection, index, bytes, request: &request }, bytes)
     }
 
-    async fn write(self, to: &mut OwnedWriteHalf, mut receive: mpsc::Receiver<UnderWay>) {
+    async fn write(self, to: &mut OwnedWriteHalf, mut receive: mpsc::Receiver<InFlight>) {
         let mut state = self.shared.state.subscribe();
-        let (mut flight, mut next) = (Vec::new(), receive.recv().await);
+        let (mut batch, mut next) = (Vec::new(), receive.recv().await);
         while let Some((due, message)) = next.take() {
             // A timer that is due waits for the next millisecond all the same.
             if due > Instant::now() {
@@ -528,19 +528,19 @@ impl Way<'_> {
             if state.wait_for(free).await.is_err() {
                 return;
             }
-            flight.clear();
-            flight.extend_from_slice(&message);
+            batch.clear();
+            batch.extend_from_slice(&message);
             // Batch the messages that are due: one write per message would slow the receiver down.
             let now = Instant::now();
-            while flight.len() < PIECE && next.is_none() {
+            while batch.len() < PIECE && next.is_none() {
                 let Ok((due, message)) = receive.try_recv() else { break };
                 match due <= now {
-                    true => flight.extend_from_slice(&message),
+                    true => batch.extend_from_slice(&message),
                     false => next = Some((due, message)),
                 }
             }
             let is_silent = self.number < state.borrow().silent_before;
-            if !is_silent && to.write_all(&flight).await.is_err() {
+            if !is_silent && to.write_all(&batch).await.is_err() {
                 // The reader of the other direction notices that this side is gone.
                 return;
             }
@@ -568,16 +568,16 @@ pub async fn through(proxy: SocketAddr, host: &str, port: u16) -> io::Result<Tcp
 
 /// Reads the address that a client names, and nothing after it.
 async fn destination(client: &mut TcpStream) -> Option<SocketAddr> {
-    let mut said = Vec::new();
+    let mut text = Vec::new();
     loop {
         match client.read_u8().await.ok()? {
             b'\n' => break,
-            byte if said.len() < LONGEST => said.push(byte),
+            byte if text.len() < LONGEST => text.push(byte),
             _ => return None,
         }
     }
-    let said = String::from_utf8(said).ok()?;
-    let (host, port) = said.rsplit_once(':')?;
-    let places: Vec<SocketAddr> = lookup_host((host, port.parse().ok()?)).await.ok()?.collect();
-    places.iter().find(|place| place.is_ipv4()).or(places.first()).copied()
+    let text = String::from_utf8(text).ok()?;
+    let (host, port) = text.rsplit_once(':')?;
+    let addresses: Vec<SocketAddr> = lookup_host((host, port.parse().ok()?)).await.ok()?.collect();
+    addresses.iter().find(|address| address.is_ipv4()).or(addresses.first()).copied()
 }

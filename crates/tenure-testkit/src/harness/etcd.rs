@@ -23,7 +23,7 @@ static POOL: Pool<EtcdServer> = Pool::new();
 pub struct EtcdHarness {
     name: &'static str,
     // Dropped before the server, so that clients see their connections close and not a server that is gone.
-    line: Proxy,
+    proxy: Proxy,
     /// `Some` until the harness is dropped.
     server: Option<EtcdServer>,
     options: EtcdOptions,
@@ -33,8 +33,8 @@ pub struct EtcdHarness {
 impl Drop for EtcdHarness {
     fn drop(&mut self) {
         // From here on no client gets through.
-        self.line.refuse(true);
-        self.line.cut();
+        self.proxy.refuse(true);
+        self.proxy.cut();
         let server = self.server.take().filter(|_| self.options.password.is_none() && !self.options.tls);
         if let Some(server) = server.filter(|server| server.empty().is_ok()) {
             POOL.give(server);
@@ -73,8 +73,8 @@ impl EtcdHarness {
         let server = POOL
             .take(|_| plain)
             .unwrap_or_else(|| EtcdServer::start(options.clone()).unwrap_or_else(|error| panic!("{error}")));
-        let line = line_to(&server);
-        EtcdHarness { name, line, server: Some(server), options }
+        let proxy = proxy_to(&server);
+        EtcdHarness { name, proxy, server: Some(server), options }
     }
 
     /// The server.
@@ -86,17 +86,17 @@ impl EtcdHarness {
     /// The URL by which clients connect through the proxy.
     #[must_use]
     pub fn url(&self) -> String {
-        self.url_over(&self.line)
+        self.url_over(&self.proxy)
     }
 
-    fn url_over(&self, line: &Proxy) -> String {
+    fn url_over(&self, proxy: &Proxy) -> String {
         let EtcdOptions { password, prefix, tls, .. } = &self.options;
         let login =
             password.as_ref().map(|password| format!("app:{}@", percent(password))).unwrap_or_default();
-        let place = format!("{login}{}?prefix={}", line.address(), percent(prefix));
+        let rest = format!("{login}{}?prefix={}", proxy.address(), percent(prefix));
         match tls {
-            true => format!("etcds://{place}&ca={}", percent(&self.server().certificate().to_string_lossy())),
-            false => format!("etcd://{place}"),
+            true => format!("etcds://{rest}&ca={}", percent(&self.server().certificate().to_string_lossy())),
+            false => format!("etcd://{rest}"),
         }
     }
 
@@ -108,10 +108,10 @@ impl EtcdHarness {
 
     /// The holders of a key: the oldest entry, and the following ones that fit beside it.
     fn holders(&self, key: &Key) -> Vec<Entry> {
-        let line = self.physical(key);
-        let range = json!({"key": bytes(&line), "range_end": bytes(&end_of(&line)), "sort_target": "CREATE", "sort_order": "ASCEND"});
+        let prefix = self.physical(key);
+        let range = json!({"key": bytes(&prefix), "range_end": bytes(&end_of(&prefix)), "sort_target": "CREATE", "sort_order": "ASCEND"});
         let found = self.server().ask("/v3/kv/range", &range);
-        let entries = found["kvs"].as_array().into_iter().flatten().filter_map(|kv| entry(&line, kv));
+        let entries = found["kvs"].as_array().into_iter().flatten().filter_map(|kv| entry(&prefix, kv));
         let mut holders: Vec<Entry> = Vec::new();
         for entry in entries {
             if entry.room as usize <= holders.len() || holders.iter().any(|holder| holder.room == 1) {
@@ -129,16 +129,16 @@ impl EtcdHarness {
     }
 }
 
-fn entry(line: &str, kv: &Value) -> Option<Entry> {
+fn entry(prefix: &str, kv: &Value) -> Option<Entry> {
     let name = text(&kv["key"]);
-    let rest = name.strip_prefix(line)?.to_owned();
+    let rest = name.strip_prefix(prefix)?.to_owned();
     // An entry of a longer key does not count.
     let mut parts = (!rest.contains('/')).then(|| rest.split('.'))?;
     let first = parts.next()?;
-    let said = text(&kv["value"]);
+    let value = text(&kv["value"]);
     let owner = match parts.next() {
         None => first,
-        Some(number) if number.len() < 32 => said.split('.').next()?,
+        Some(number) if number.len() < 32 => value.split('.').next()?,
         Some(owner) => owner,
     };
     let owner = owner.to_owned();
@@ -151,7 +151,7 @@ fn entry(line: &str, kv: &Value) -> Option<Entry> {
     Some(Entry { lease: number(&kv["lease"]), name, room, owner })
 }
 
-fn line_to(server: &EtcdServer) -> Proxy {
+fn proxy_to(server: &EtcdServer) -> Proxy {
     Proxy::start(server.address(), Opaque).expect("a test can start a proxy")
 }
 
@@ -221,7 +221,7 @@ impl Harness for EtcdHarness {
 #[async_trait]
 impl Faults for EtcdHarness {
     fn line(&self) -> &Proxy {
-        &self.line
+        &self.proxy
     }
 
     async fn pause(&self) {
@@ -238,7 +238,7 @@ impl Faults for EtcdHarness {
 
     /// etcd has no such command, so the proxy cuts them.
     async fn kill_connections(&self) {
-        self.line.cut();
+        self.proxy.cut();
     }
 
     /// Concurrent requests are multiplexed on one connection.
@@ -251,8 +251,6 @@ impl Faults for EtcdHarness {
     }
 
     async fn lone_client(&self) -> LoneClient {
-        let line = line_to(self.server());
-        let url = self.url_over(&line);
-        alone_on(line, &url).await
+        alone_on(proxy_to(self.server()), |proxy| self.url_over(proxy)).await
     }
 }

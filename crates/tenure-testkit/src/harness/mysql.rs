@@ -20,7 +20,7 @@ const NOW: &str = "timestampdiff(microsecond, timestamp'1970-01-01 00:00:00', ut
 pub struct MysqlHarness {
     name: &'static str,
     // Dropped before the server, so that clients see their connections close and not a server that is gone.
-    line: Proxy,
+    proxy: Proxy,
     server: MariadbServer,
     tls: bool,
     prefix: &'static str,
@@ -44,8 +44,8 @@ impl MysqlHarness {
     fn start(name: &'static str, options: MariadbOptions, prefix: &'static str) -> MysqlHarness {
         let tls = options.tls;
         let server = MariadbServer::for_locks(options).unwrap_or_else(|error| panic!("{error}"));
-        let line = line_to(&server);
-        let harness = MysqlHarness { name, line, server, tls, prefix };
+        let proxy = proxy_to(&server);
+        let harness = MysqlHarness { name, proxy, server, tls, prefix };
         if harness.server.sql("show tables").is_empty() {
             harness.init();
         }
@@ -95,11 +95,11 @@ impl MysqlHarness {
     /// The URL by which clients connect through the proxy.
     #[must_use]
     pub fn url(&self) -> String {
-        self.url_at(&self.line.address().to_string())
+        self.url_at(&self.proxy.address().to_string())
     }
 }
 
-fn line_to(server: &MariadbServer) -> Proxy {
+fn proxy_to(server: &MariadbServer) -> Proxy {
     Proxy::start(server.address(), Opaque).expect("a test can start a proxy")
 }
 
@@ -180,7 +180,7 @@ impl Harness for MysqlHarness {
 #[async_trait]
 impl Faults for MysqlHarness {
     fn line(&self) -> &Proxy {
-        &self.line
+        &self.proxy
     }
 
     async fn pause(&self) {
@@ -213,8 +213,6 @@ impl Faults for MysqlHarness {
     }
 
     async fn lone_client(&self) -> LoneClient {
-        let line = line_to(&self.server);
-        let url = self.url_at(&line.address().to_string());
-        alone_on(line, &url).await
+        alone_on(proxy_to(&self.server), |proxy| self.url_at(&proxy.address().to_string())).await
     }
 }

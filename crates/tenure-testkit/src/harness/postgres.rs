@@ -22,7 +22,7 @@ const LIFETIME: Duration = Duration::from_secs(3600);
 pub struct PostgresHarness {
     name: &'static str,
     // Dropped before the server, so that clients see their connections close and not a server that is gone.
-    line: Proxy,
+    proxy: Proxy,
     pooler: Option<PgBouncer>,
     server: PostgresServer,
     access: Access,
@@ -74,8 +74,8 @@ impl PostgresHarness {
         let start = || PgBouncer::start(&server, LIFETIME).unwrap_or_else(|error| panic!("{error}"));
         let pooler = pooled.then(start);
         let upstream = pooler.as_ref().map_or_else(|| server.address(), PgBouncer::address);
-        let line = line_to(upstream, access.tls);
-        PostgresHarness { name, line, pooler, server, access }
+        let proxy = proxy_to(upstream, access.tls);
+        PostgresHarness { name, proxy, pooler, server, access }
     }
 
     /// Creates the schema, as the user that the clients log in as.
@@ -119,12 +119,12 @@ impl PostgresHarness {
     /// The URL by which clients connect through the proxy.
     #[must_use]
     pub fn url(&self) -> String {
-        self.url_over(&self.line)
+        self.url_over(&self.proxy)
     }
 
-    fn url_over(&self, line: &Proxy) -> String {
+    fn url_over(&self, proxy: &Proxy) -> String {
         let Access { tls, schema, prefix } = &self.access;
-        let mut url = self.server.url_at(line.address());
+        let mut url = self.server.url_at(proxy.address());
         url.push_str(&format!("?schema={schema}&prefix={}", percent(prefix)));
         if *tls {
             let certificate = self.server.certificate();
@@ -138,9 +138,9 @@ impl PostgresHarness {
     }
 }
 
-fn line_to(upstream: SocketAddr, tls: bool) -> Proxy {
-    let line = if tls { Proxy::start(upstream, Opaque) } else { Proxy::start(upstream, Pg) };
-    line.expect("a test can start a proxy")
+fn proxy_to(upstream: SocketAddr, tls: bool) -> Proxy {
+    let proxy = if tls { Proxy::start(upstream, Opaque) } else { Proxy::start(upstream, Pg) };
+    proxy.expect("a test can start a proxy")
 }
 
 async fn reaches(url: &str) -> sqlx::Result<()> {
@@ -231,7 +231,7 @@ impl Harness for PostgresHarness {
 #[async_trait]
 impl Faults for PostgresHarness {
     fn line(&self) -> &Proxy {
-        &self.line
+        &self.proxy
     }
 
     async fn pause(&self) {
@@ -273,8 +273,6 @@ impl Faults for PostgresHarness {
     }
 
     async fn lone_client(&self) -> LoneClient {
-        let line = line_to(self.upstream(), self.access.tls);
-        let url = self.url_over(&line);
-        alone_on(line, &url).await
+        alone_on(proxy_to(self.upstream(), self.access.tls), |proxy| self.url_over(proxy)).await
     }
 }

@@ -19,7 +19,7 @@ use crate::server::{Data, PostgresOptions, PostgresServer};
 #[derive(Debug)]
 pub struct PostgresSessionHarness {
     // Dropped before the server, so that clients see their connections close and not a server that is gone.
-    line: Proxy,
+    proxy: Proxy,
     usurpers: Mutex<Vec<PgConnection>>,
     server: PostgresServer,
 }
@@ -30,8 +30,8 @@ impl PostgresSessionHarness {
     pub fn plain() -> PostgresSessionHarness {
         let server = PostgresServer::start_with(PostgresOptions::default(), &script());
         let server = server.unwrap_or_else(|error| panic!("{error}"));
-        let line = line_to(&server);
-        PostgresSessionHarness { line, usurpers: Mutex::default(), server }
+        let proxy = proxy_to(&server);
+        PostgresSessionHarness { proxy, usurpers: Mutex::default(), server }
     }
 
     /// The server.
@@ -40,8 +40,8 @@ impl PostgresSessionHarness {
         &self.server
     }
 
-    fn url_over(&self, line: &Proxy) -> String {
-        format!("{}?hold=session", self.server.url_at(line.address()))
+    fn url_over(&self, proxy: &Proxy) -> String {
+        format!("{}?hold=session", self.server.url_at(proxy.address()))
     }
 
     /// What is known of the lock of a key: the owner and the backend that has it, and until when.
@@ -74,7 +74,7 @@ fn lock_of(key: &Key) -> String {
     )
 }
 
-fn line_to(server: &PostgresServer) -> Proxy {
+fn proxy_to(server: &PostgresServer) -> Proxy {
     Proxy::start(server.address(), Pg).expect("a test can start a proxy")
 }
 
@@ -94,13 +94,13 @@ impl Harness for PostgresSessionHarness {
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
-        postgres::open(&patient(&self.url_over(&self.line)), &background())
+        postgres::open(&patient(&self.url_over(&self.proxy)), &background())
             .await
             .unwrap_or_else(|error| panic!("{error}"))
     }
 
     async fn tenure(&self) -> Tenure {
-        connected(&self.url_over(&self.line)).await
+        connected(&self.url_over(&self.proxy)).await
     }
 
     async fn truth(&self, key: &Key) -> Vec<String> {
@@ -165,7 +165,7 @@ impl Harness for PostgresSessionHarness {
 #[async_trait]
 impl Faults for PostgresSessionHarness {
     fn line(&self) -> &Proxy {
-        &self.line
+        &self.proxy
     }
 
     async fn pause(&self) {
@@ -202,8 +202,6 @@ impl Faults for PostgresSessionHarness {
     }
 
     async fn lone_client(&self) -> LoneClient {
-        let line = line_to(&self.server);
-        let url = self.url_over(&line);
-        alone_on(line, &url).await
+        alone_on(proxy_to(&self.server), |proxy| self.url_over(proxy)).await
     }
 }

@@ -17,7 +17,7 @@ use crate::server::{Data, Member, RedisOptions, RedisServer};
 pub struct RedisHarness {
     name: &'static str,
     // Dropped before the server, so that clients see their connections close and not a server that is gone.
-    line: Proxy,
+    proxy: Proxy,
     server: RedisServer,
     access: Access,
 }
@@ -74,8 +74,8 @@ impl RedisHarness {
 
     fn start(name: &'static str, options: RedisOptions, access: Access) -> RedisHarness {
         let server = RedisServer::start(options).unwrap_or_else(|error| panic!("{error}"));
-        let line = line_to(&server, &access);
-        RedisHarness { name, line, server, access }
+        let proxy = proxy_to(&server, &access);
+        RedisHarness { name, proxy, server, access }
     }
 
     /// The server.
@@ -112,29 +112,29 @@ impl RedisHarness {
     /// How many requests have passed the proxy. With TLS, how many reads.
     #[must_use]
     pub fn line_requests(&self) -> u64 {
-        self.line.requests()
+        self.proxy.requests()
     }
 
     /// The URL by which clients connect through the proxy.
     #[must_use]
     pub fn url(&self) -> String {
-        self.url_over(&self.line)
+        self.url_over(&self.proxy)
     }
 
-    fn url_over(&self, line: &Proxy) -> String {
+    fn url_over(&self, proxy: &Proxy) -> String {
         if self.access.unix {
             let path = percent_path(&self.server.socket().to_string_lossy());
             return format!("redis+unix://{path}?db={}", self.access.database);
         }
         if self.access.cluster {
-            return format!("redis+cluster://{}", line.address());
+            return format!("redis+cluster://{}", proxy.address());
         }
         let scheme = if self.access.tls { "rediss" } else { "redis" };
         let login = match &self.access.password {
             Some(password) => format!(":{}@", percent(password)),
             None => String::new(),
         };
-        let mut url = format!("{scheme}://{login}{}/{}", line.address(), self.access.database);
+        let mut url = format!("{scheme}://{login}{}/{}", proxy.address(), self.access.database);
         url.push_str(&format!("?prefix={}", percent(&self.access.prefix)));
         if self.access.tls {
             url.push_str(&format!("&ca={}", percent(&self.server.certificate().to_string_lossy())));
@@ -164,8 +164,8 @@ impl RedisHarness {
     }
 }
 
-fn line_to(server: &RedisServer, access: &Access) -> Proxy {
-    let line = if access.tls {
+fn proxy_to(server: &RedisServer, access: &Access) -> Proxy {
+    let proxy = if access.tls {
         let address = server.tls_address().expect("it was started with TLS");
         Proxy::start(address, Opaque)
     } else if access.cluster {
@@ -174,7 +174,7 @@ fn line_to(server: &RedisServer, access: &Access) -> Proxy {
     } else {
         Proxy::start(server.address(), Resp)
     };
-    line.expect("a test can start a proxy")
+    proxy.expect("a test can start a proxy")
 }
 
 /// Percent-encodes a path.
@@ -257,7 +257,7 @@ impl Harness for RedisHarness {
 #[async_trait]
 impl Faults for RedisHarness {
     fn line(&self) -> &Proxy {
-        &self.line
+        &self.proxy
     }
 
     async fn pause(&self) {
@@ -291,8 +291,6 @@ impl Faults for RedisHarness {
     }
 
     async fn lone_client(&self) -> LoneClient {
-        let line = line_to(&self.server, &self.access);
-        let url = self.url_over(&line);
-        alone_on(line, &url).await
+        alone_on(proxy_to(&self.server, &self.access), |proxy| self.url_over(proxy)).await
     }
 }

@@ -21,7 +21,7 @@ const VOTER: &str = "tenure:voter";
 #[derive(Debug)]
 pub struct RedlockHarness {
     // Dropped before the servers, so that clients see their connections close and not servers that are gone.
-    line: Proxy,
+    proxy: Proxy,
     servers: Vec<RedisServer>,
 }
 
@@ -40,7 +40,7 @@ impl RedlockHarness {
     pub fn with(count: usize, options: &RedisOptions) -> RedlockHarness {
         let start = |_| RedisServer::start(options.clone()).unwrap_or_else(|error| panic!("{error}"));
         let servers: Vec<RedisServer> = (0..count).map(start).collect();
-        let harness = RedlockHarness { line: line_to(&servers), servers };
+        let harness = RedlockHarness { proxy: proxy_to(&servers), servers };
         for server in &harness.servers {
             harness.is_new(server);
         }
@@ -70,7 +70,7 @@ impl RedlockHarness {
     /// The URL by which clients connect through the proxy.
     #[must_use]
     pub fn url(&self) -> String {
-        url(self.line.addresses())
+        url(self.proxy.addresses())
     }
 
     /// The first servers that make up a majority.
@@ -102,13 +102,13 @@ fn is_a_lock(name: &str) -> bool {
     name != VOTER && !name.contains("}:ballot")
 }
 
-fn url(places: &[SocketAddr]) -> String {
-    let places: Vec<String> = places.iter().map(SocketAddr::to_string).collect();
+fn url(addresses: &[SocketAddr]) -> String {
+    let addresses: Vec<String> = addresses.iter().map(SocketAddr::to_string).collect();
     // As long as the longest term of the suite.
-    format!("redlock://{}?max_ttl=3h", places.join(","))
+    format!("redlock://{}?max_ttl=3h", addresses.join(","))
 }
 
-fn line_to(servers: &[RedisServer]) -> Proxy {
+fn proxy_to(servers: &[RedisServer]) -> Proxy {
     let servers: Vec<SocketAddr> = servers.iter().map(RedisServer::address).collect();
     Proxy::in_front_of(&servers, Resp).expect("a test can start a proxy")
 }
@@ -183,7 +183,7 @@ impl Harness for RedlockHarness {
 #[async_trait]
 impl Faults for RedlockHarness {
     fn line(&self) -> &Proxy {
-        &self.line
+        &self.proxy
     }
 
     async fn pause(&self) {
@@ -212,8 +212,6 @@ impl Faults for RedlockHarness {
     }
 
     async fn lone_client(&self) -> LoneClient {
-        let line = line_to(&self.servers);
-        let url = url(line.addresses());
-        alone_on(line, &url).await
+        alone_on(proxy_to(&self.servers), |proxy| url(proxy.addresses())).await
     }
 }

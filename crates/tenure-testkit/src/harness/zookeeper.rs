@@ -30,7 +30,7 @@ static POOL: Pool<ZookeeperServer> = Pool::new();
 pub struct ZookeeperHarness {
     tls: bool,
     // Dropped before the server, so that clients see their connections close and not a server that is gone.
-    line: Proxy,
+    proxy: Proxy,
     raw: Mutex<Option<Zk>>,
     /// Until when the server keeps each session, as far as it has reported.
     sessions: Mutex<HashMap<i64, Duration>>,
@@ -42,8 +42,8 @@ pub struct ZookeeperHarness {
 impl Drop for ZookeeperHarness {
     fn drop(&mut self) {
         // From here on no client gets through.
-        self.line.refuse(true);
-        self.line.cut();
+        self.proxy.refuse(true);
+        self.proxy.cut();
         let Some(server) = self.server.take() else { return };
         if server.raw().is_ok_and(|mut raw| empty(&mut raw, "").is_ok()) {
             POOL.give(server);
@@ -83,25 +83,25 @@ impl ZookeeperHarness {
             }
             ZookeeperServer::start(options).unwrap_or_else(|error| panic!("{error}"))
         });
-        let line = line_to(&server);
+        let proxy = proxy_to(&server);
         let (raw, sessions) = (Mutex::default(), Mutex::default());
-        ZookeeperHarness { tls, line, raw, sessions, server: Some(server) }
+        ZookeeperHarness { tls, proxy, raw, sessions, server: Some(server) }
     }
 
     /// The URL by which clients connect through the proxy.
     #[must_use]
     pub fn url(&self) -> String {
-        self.url_over(&self.line)
+        self.url_over(&self.proxy)
     }
 
-    fn url_over(&self, line: &Proxy) -> String {
+    fn url_over(&self, proxy: &Proxy) -> String {
         match self.tls {
             true => {
                 let ca = self.server().certificate();
                 let login = format!("app:{}", percent("open:sesame/%"));
-                format!("zks://{login}@{}/locks?ca={}", line.address(), percent(&ca.to_string_lossy()))
+                format!("zks://{login}@{}/locks?ca={}", proxy.address(), percent(&ca.to_string_lossy()))
             }
-            false => format!("zk://{}/locks", line.address()),
+            false => format!("zk://{}/locks", proxy.address()),
         }
     }
 
@@ -151,18 +151,18 @@ impl ZookeeperHarness {
 
     /// Until when the server keeps a session at least, by the machine's clock.
     fn kept_until(&self, session: i64) -> Option<Duration> {
-        let said = self.server().word("cons").unwrap_or_default();
+        let reply = self.server().word("cons").unwrap_or_default();
         let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
-        for line in said.lines() {
+        for line in reply.lines() {
             let field = |name: &str| Some(line.split_once(name)?.1.split([',', ')']).next()?.to_owned());
             let number = |name: &str| field(name)?.parse::<u64>().ok().map(Duration::from_millis);
             let id = field(",sid=0x").and_then(|id| u64::from_str_radix(&id, 16).ok());
             // A new connection has had no response yet, but opening it was a sign of life.
             let made = || Some(monotonic().saturating_sub(unix().saturating_sub(number(",est=")?)));
-            let heard = number(",lresp=").filter(|heard| !heard.is_zero()).or_else(made);
-            if let (Some(id), Some(heard), Some(timeout)) = (id, heard, number(",to=")) {
+            let last_seen = number(",lresp=").filter(|last_seen| !last_seen.is_zero()).or_else(made);
+            if let (Some(id), Some(last_seen), Some(timeout)) = (id, last_seen, number(",to=")) {
                 let until = sessions.entry(id.cast_signed()).or_default();
-                *until = (*until).max(heard + timeout);
+                *until = (*until).max(last_seen + timeout);
             }
         }
         sessions.get(&session).copied()
@@ -185,12 +185,12 @@ fn permits(name: &str) -> Option<(u32, u32)> {
     Some((take.parse().ok()?, of.parse().ok()?))
 }
 
-fn line_to(server: &ZookeeperServer) -> Proxy {
-    let line = match server.tls_address() {
+fn proxy_to(server: &ZookeeperServer) -> Proxy {
+    let proxy = match server.tls_address() {
         Some(address) => Proxy::start(address, Opaque),
         None => Proxy::start(server.address(), Jute),
     };
-    line.expect("a test can start a proxy")
+    proxy.expect("a test can start a proxy")
 }
 
 /// The owner in an entry's name, as the suite writes owners; other names as they are.
@@ -251,8 +251,8 @@ impl Harness for ZookeeperHarness {
 
     /// All ephemeral nodes.
     async fn leftovers(&self) -> Vec<String> {
-        let said = self.server().word("dump").expect("the server answers");
-        let after = said.split_once("Sessions with Ephemerals").map_or("", |(_, after)| after);
+        let reply = self.server().word("dump").expect("the server answers");
+        let after = reply.split_once("Sessions with Ephemerals").map_or("", |(_, after)| after);
         let of_sessions = after.split("Connections dump").next().unwrap_or_default();
         of_sessions.lines().filter_map(|line| line.strip_prefix('\t')).map(str::to_owned).collect()
     }
@@ -269,7 +269,7 @@ impl Harness for ZookeeperHarness {
 #[async_trait]
 impl Faults for ZookeeperHarness {
     fn line(&self) -> &Proxy {
-        &self.line
+        &self.proxy
     }
 
     async fn pause(&self) {
@@ -286,7 +286,7 @@ impl Faults for ZookeeperHarness {
 
     /// ZooKeeper has no such command, so the proxy closes them on both sides.
     async fn kill_connections(&self) {
-        self.line.cut();
+        self.proxy.cut();
     }
 
     fn is_readable(&self) -> bool {
@@ -298,8 +298,6 @@ impl Faults for ZookeeperHarness {
     }
 
     async fn lone_client(&self) -> LoneClient {
-        let line = line_to(self.server());
-        let url = self.url_over(&line);
-        alone_on(line, &url).await
+        alone_on(proxy_to(self.server()), |proxy| self.url_over(proxy)).await
     }
 }

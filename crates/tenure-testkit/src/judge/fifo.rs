@@ -16,7 +16,7 @@ use super::exclusion::fits;
 use super::{Expectations, History, Violation, What};
 
 #[derive(Clone, Copy, Debug)]
-struct Stay {
+struct Acquisition {
     mode: Mode,
     asked_at: usize,
     queued_at: Option<usize>,
@@ -27,19 +27,19 @@ struct Stay {
     /// Later `Granted` events are renewals.
     granted: bool,
     /// A later acquisition that was notified of a grant, and when: this one may hold, too.
-    told_before: Option<(Owner, Moment)>,
+    notified_before: Option<(Owner, Moment)>,
 }
 
-impl Stay {
-    fn new(mode: Mode, asked_at: usize, at: Moment) -> Stay {
-        Stay {
+impl Acquisition {
+    fn new(mode: Mode, asked_at: usize, at: Moment) -> Acquisition {
+        Acquisition {
             mode,
             asked_at,
             queued_at: None,
             refreshed: at,
             over: false,
             granted: false,
-            told_before: None,
+            notified_before: None,
         }
     }
 }
@@ -52,19 +52,21 @@ pub fn check(history: &History, expectations: &Expectations) -> Result<(), Viola
     if !expectations.fifo {
         return Ok(());
     }
-    let mut keys: HashMap<&Key, HashMap<Owner, Stay>> = HashMap::new();
+    let mut keys: HashMap<&Key, HashMap<Owner, Acquisition>> = HashMap::new();
     for (at, event) in history.events().iter().enumerate() {
         let Some(key) = &event.key else { continue };
-        let stays = keys.entry(key).or_default();
+        let acquisitions = keys.entry(key).or_default();
         match &event.what {
             What::ClaimBegins { owner, mode } => {
-                stays.entry(*owner).or_insert_with(|| Stay::new(*mode, at, event.at));
+                acquisitions.entry(*owner).or_insert_with(|| Acquisition::new(*mode, at, event.at));
             }
             What::Queued { owner, sent } => {
-                if let Some(stay) = stays.get_mut(owner) {
-                    stay.queued_at.get_or_insert(at);
-                    stay.refreshed = stay.refreshed.max(*sent);
-                    if let Some((other, since)) = stay.told_before.filter(|(_, since)| sent > since) {
+                if let Some(acquisition) = acquisitions.get_mut(owner) {
+                    acquisition.queued_at.get_or_insert(at);
+                    acquisition.refreshed = acquisition.refreshed.max(*sent);
+                    if let Some((other, since)) =
+                        acquisition.notified_before.filter(|(_, since)| sent > since)
+                    {
                         let what = format!(
                             "{other} was granted {key:?} at {since:?}, and {owner}, who came before it, still waits"
                         );
@@ -73,19 +75,19 @@ pub fn check(history: &History, expectations: &Expectations) -> Result<(), Viola
                 }
             }
             What::Granted { owner } => {
-                if let Some(what) = passed(stays, *owner, event.at, key, expectations) {
+                if let Some(what) = passed(acquisitions, *owner, event.at, key, expectations) {
                     return Err(Violation::new(at, what));
                 }
-                if let Some(stay) = stays.get_mut(owner) {
-                    (stay.over, stay.granted) = (true, true);
+                if let Some(acquisition) = acquisitions.get_mut(owner) {
+                    (acquisition.over, acquisition.granted) = (true, true);
                 }
             }
             What::Gone { owner } | What::GiveBegins { owner } | What::ClaimUnknown { owner, .. } => {
-                stays.remove(owner);
+                acquisitions.remove(owner);
             }
             What::StoppedListening { owner } => {
-                if let Some(stay) = stays.get_mut(owner) {
-                    stay.over = true;
+                if let Some(acquisition) = acquisitions.get_mut(owner) {
+                    acquisition.over = true;
                 }
             }
             _ => {}
@@ -95,30 +97,30 @@ pub fn check(history: &History, expectations: &Expectations) -> Result<(), Viola
 }
 
 fn passed(
-    stays: &mut HashMap<Owner, Stay>,
+    acquisitions: &mut HashMap<Owner, Acquisition>,
     granted: Owner,
     now: Moment,
     key: &Key,
     expectations: &Expectations,
 ) -> Option<String> {
-    let newcomer = stays.get(&granted).filter(|stay| !stay.granted)?;
+    let newcomer = acquisitions.get(&granted).filter(|acquisition| !acquisition.granted)?;
     // The store judges by its own clock, which may run a little faster than ours.
     let lasts = expectations.refresh * 3;
     let lasts = lasts.saturating_sub(drift(lasts));
     let (mode, asked_at) = (newcomer.mode, newcomer.asked_at);
-    let before = stays.iter_mut().filter(|(owner, stay)| {
-        let before = stay.queued_at.is_some_and(|queued| queued < asked_at);
-        **owner != granted && before && !stay.over && now < stay.refreshed + lasts
+    let before = acquisitions.iter_mut().filter(|(owner, acquisition)| {
+        let before = acquisition.queued_at.is_some_and(|queued| queued < asked_at);
+        **owner != granted && before && !acquisition.over && now < acquisition.refreshed + lasts
     });
-    for (owner, stay) in before {
-        if fits(mode, [stay.mode]) {
-            stay.told_before.get_or_insert((granted, now));
+    for (owner, acquisition) in before {
+        if fits(mode, [acquisition.mode]) {
+            acquisition.notified_before.get_or_insert((granted, now));
             continue;
         }
         return Some(format!(
             "{granted} was granted {key:?} before {owner}, which waited when {granted} asked and had refreshed its \
              place at {:?}",
-            stay.refreshed
+            acquisition.refreshed
         ));
     }
     None

@@ -327,8 +327,8 @@ impl Recorder {
     pub fn record_since(&self, asked: Moment, client: u32, key: &Key, what: What) {
         let event = Event { at: asked, client, key: Some(key.clone()), what };
         let mut events = self.0.events.lock().unwrap_or_else(PoisonError::into_inner);
-        let place = events.0.partition_point(|event| event.at <= asked);
-        events.0.insert(place, event);
+        let index = events.0.partition_point(|event| event.at <= asked);
+        events.0.insert(index, event);
     }
 
     fn push(&self, client: u32, key: Option<Key>, what: What) {

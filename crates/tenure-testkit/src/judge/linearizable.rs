@@ -25,7 +25,7 @@ enum Step {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Question {
+struct Operation {
     token: u64,
     step: Step,
     /// The indices of the events of request and reply.
@@ -33,9 +33,9 @@ struct Question {
     answered: usize,
 }
 
-impl Question {
+impl Operation {
     /// The register's state after the operation, if it ran alone and was not refused.
-    fn tells(&self) -> Option<State> {
+    fn state_after(&self) -> Option<State> {
         let value = match self.step {
             Step::Enter(Some(Some(value))) | Step::Write(value, Some(true)) => value,
             _ => return None,
@@ -50,10 +50,10 @@ impl Question {
 
 impl State {
     /// Whether a register that refuses older tokens would answer so, and what it remembers then.
-    fn apply(question: &Question, before: &State) -> (bool, State) {
-        let token = question.token;
+    fn apply(operation: &Operation, before: &State) -> (bool, State) {
+        let token = operation.token;
         let is_let_in = token >= before.mark;
-        match question.step {
+        match operation.step {
             Step::Enter(answer) => {
                 let expected = is_let_in.then_some(before.value);
                 let after = if is_let_in { State { mark: token, ..*before } } else { *before };
@@ -72,8 +72,8 @@ impl State {
 /// # Errors
 /// The first violation.
 pub fn check(history: &History, _: &Expectations) -> Result<(), Violation> {
-    let violations = questions(history).into_iter().filter_map(|(key, questions)| {
-        let at = first_unexplained(&questions)?;
+    let violations = operations(history).into_iter().filter_map(|(key, operations)| {
+        let at = first_unexplained(&operations)?;
         Some(Violation::new(
             at,
             format!("no order of what was asked of {key:?} explains all answers up to here"),
@@ -83,8 +83,8 @@ pub fn check(history: &History, _: &Expectations) -> Result<(), Violation> {
 }
 
 /// The operations on each register, in the order of their requests.
-fn questions(history: &History) -> HashMap<&Key, Vec<Question>> {
-    let mut all: HashMap<&Key, Vec<Question>> = HashMap::new();
+fn operations(history: &History) -> HashMap<&Key, Vec<Operation>> {
+    let mut all: HashMap<&Key, Vec<Operation>> = HashMap::new();
     // A lease has one operation in flight at a time.
     let mut open: HashMap<LeaseId, usize> = HashMap::new();
     for (at, event) in history.events().iter().enumerate() {
@@ -94,9 +94,9 @@ fn questions(history: &History) -> HashMap<&Key, Vec<Question>> {
             What::Writes { lease, token, value } => (lease, token, Step::Write(value, None)),
             What::Entered { lease, .. } | What::Written { lease, .. } => {
                 let asked = open.remove(&lease).and_then(|index| all.get_mut(key)?.get_mut(index));
-                let Some(question) = asked else { continue };
-                question.answered = at;
-                match (&mut question.step, &event.what) {
+                let Some(operation) = asked else { continue };
+                operation.answered = at;
+                match (&mut operation.step, &event.what) {
                     (Step::Enter(answer), What::Entered { value, .. }) => *answer = Some(*value),
                     (Step::Write(_, answer), What::Written { accepted, .. }) => *answer = Some(*accepted),
                     _ => {}
@@ -105,38 +105,39 @@ fn questions(history: &History) -> HashMap<&Key, Vec<Question>> {
             }
             _ => continue,
         };
-        let questions = all.entry(key).or_default();
-        open.insert(lease, questions.len());
-        questions.push(Question { token, step, asked: at, answered: usize::MAX });
+        let operations = all.entry(key).or_default();
+        open.insert(lease, operations.len());
+        operations.push(Operation { token, step, asked: at, answered: usize::MAX });
     }
-    all.values_mut().for_each(|questions| end_unanswered(questions));
+    all.values_mut().for_each(|operations| end_unanswered(operations));
     all
 }
 
 /// An operation whose caller died may or may not have taken effect. It cannot take effect once the register knows a larger token,
 /// so it ends when an operation with such a token is answered.
-fn end_unanswered(questions: &mut [Question]) {
-    for index in 0..questions.len() {
-        let Question { token, asked, .. } = questions[index];
-        if !questions[index].is_answered() {
-            let knows =
-                |later: &&Question| later.tells().is_some() && later.token > token && later.answered > asked;
-            questions[index].answered =
-                questions.iter().filter(knows).map(|later| later.answered).min().unwrap_or(usize::MAX);
+fn end_unanswered(operations: &mut [Operation]) {
+    for index in 0..operations.len() {
+        let Operation { token, asked, .. } = operations[index];
+        if !operations[index].is_answered() {
+            let knows = |later: &&Operation| {
+                later.state_after().is_some() && later.token > token && later.answered > asked
+            };
+            operations[index].answered =
+                operations.iter().filter(knows).map(|later| later.answered).min().unwrap_or(usize::MAX);
         }
     }
 }
 
 /// The last event of the first part that cannot be explained.
-fn first_unexplained(questions: &[Question]) -> Option<usize> {
+fn first_unexplained(operations: &[Operation]) -> Option<usize> {
     let (mut state, mut from, mut last_answer) = (State::default(), 0, None);
-    for (index, question) in questions.iter().enumerate() {
-        let was_alone_before = last_answer.is_none_or(|last| last < question.asked);
-        let is_alone_after = questions.get(index + 1).is_none_or(|next| question.answered < next.asked);
-        last_answer = last_answer.max(Some(question.answered));
-        let known = question.tells().filter(|_| was_alone_before && is_alone_after);
-        if known.is_some() || index + 1 == questions.len() {
-            let part = &questions[from..=index];
+    for (index, operation) in operations.iter().enumerate() {
+        let was_alone_before = last_answer.is_none_or(|last| last < operation.asked);
+        let is_alone_after = operations.get(index + 1).is_none_or(|next| operation.answered < next.asked);
+        last_answer = last_answer.max(Some(operation.answered));
+        let known = operation.state_after().filter(|_| was_alone_before && is_alone_after);
+        if known.is_some() || index + 1 == operations.len() {
+            let part = &operations[from..=index];
             if !is_explained(state, part) {
                 return part.iter().filter(|it| it.is_answered()).map(|it| it.answered).max();
             }
@@ -146,7 +147,7 @@ fn first_unexplained(questions: &[Question]) -> Option<usize> {
     None
 }
 
-fn is_explained(state: State, part: &[Question]) -> bool {
+fn is_explained(state: State, part: &[Operation]) -> bool {
     // Where the search stands: how many were asked, which of those have not taken effect, and the register.
     let mut open = vec![(0, Vec::<usize>::new(), state)];
     let mut seen = HashSet::new();

@@ -2,7 +2,7 @@
 //! expired.
 
 use super::leases::leases;
-use super::still::Still;
+use super::pauses::Pauses;
 use super::{Expectations, History, Violation, What};
 
 /// Looks for a lease whose validity ended before it was released or reported lost.
@@ -11,9 +11,9 @@ use super::{Expectations, History, Violation, What};
 /// The first violation.
 pub fn check(history: &History, _: &Expectations) -> Result<(), Violation> {
     let Some(last) = history.events().last() else { return Ok(()) };
-    let still = Still::of(history);
+    let pauses = Pauses::of(history);
     for lease in leases(history) {
-        if still.was(lease.client, lease.valid_until) {
+        if pauses.was_paused(lease.client, lease.valid_until) {
             continue;
         }
         let known = [lease.told, lease.given_back].into_iter().flatten().min();

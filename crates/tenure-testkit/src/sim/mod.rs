@@ -635,7 +635,7 @@ async fn run(seed: u64, world: World) -> History {
     let times = Times::of(&setup);
 
     let auditor = tokio::spawn(audit(world.clone()));
-    let weather = tokio::spawn(blow(world.clone(), seed));
+    let weather = tokio::spawn(partition(world.clone(), seed));
     let mut tasks = Vec::new();
     for client in 0..setup.clients {
         for task in 0..setup.tasks {
@@ -701,7 +701,7 @@ async fn audit(world: Arc<World>) {
 }
 
 /// Cuts clients off for a while, some for longer than their terms.
-async fn blow(world: Arc<World>, seed: u64) {
+async fn partition(world: Arc<World>, seed: u64) {
     let mut random = StdRng::seed_from_u64(seed ^ 0x0b10_3000);
     let most = (world.setup.term * 3).min(Duration::from_secs(6));
     if !world.setup.faults.partitions {
@@ -810,7 +810,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The server, asked by a client of its own.
 struct Server {
-    asker: Redis,
+    redis: Redis,
     /// What all keys of the run begin with.
     own: String,
 }
@@ -818,14 +818,14 @@ struct Server {
 #[async_trait]
 impl Store for Server {
     async fn holders(&self, key: &Key) -> Vec<Owner> {
-        let view = self.asker.look(key).await;
+        let view = self.redis.look(key).await;
         view.map(|view| view.holders.iter().filter_map(|holder| holder.owner).collect()).unwrap_or_default()
     }
 
     async fn census(&self) -> Census {
         let asked = tokio::time::Instant::now();
         loop {
-            match self.asker.list(&self.own, None).await {
+            match self.redis.list(&self.own, None).await {
                 Ok(page) => return Census { holders: page.keys.len(), ..Census::default() },
                 Err(error) => assert!(asked.elapsed() < PATIENCE, "what is left cannot be seen: {error}"),
             }
@@ -883,8 +883,8 @@ pub async fn on_redis(url: &str, seed: u64, setup: Setup, broken: Option<Broken>
         let engine: Arc<dyn Engine> = Arc::new(options.clone().connect(&background).await?);
         clients.push(Client::new(number, engine, background, &setup, own_seed, &mistake, &recorder));
     }
-    let asker = options.connect(&Background::on_this_runtime(rand::random())).await?;
-    let server = Arc::new(Server { asker, own: own.clone() });
+    let redis = options.connect(&Background::on_this_runtime(rand::random())).await?;
+    let server = Arc::new(Server { redis, own: own.clone() });
     let world = World::of(setup.clone(), recorder, server, clients).with_keys_below(&own);
     let history = run(seed, world).await;
     // A notification that chaos loses, or that comes after its term, counts as one without a listener: the client releases such a

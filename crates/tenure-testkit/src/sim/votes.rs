@@ -160,13 +160,13 @@ impl VoteSetup {
         let clients = (0..common.clients).map(|number| {
             let own_seed = seed.wrapping_mul(1_000_003).wrapping_add(u64::from(number));
             let background = Background::on_this_runtime_with(own_seed, clock.clone());
-            let line = |(number, node): (usize, &Arc<Node>)| {
+            let connection = |(number, node): (usize, &Arc<Node>)| {
                 let seed = own_seed ^ 0xc4a0_5000 ^ ((number as u64) << 40);
                 ChaosVoter::new(node.clone(), common.faults.clone(), seed)
             };
-            let lines = Lines(nodes.iter().enumerate().map(line).collect());
-            let voter = |line: &ChaosVoter| as_seen_by(line.clone(), wrong);
-            let voters = lines.0.iter().map(voter).collect();
+            let connections = Connections(nodes.iter().enumerate().map(connection).collect());
+            let voter = |connection: &ChaosVoter| as_seen_by(connection.clone(), wrong);
+            let voters = connections.0.iter().map(voter).collect();
             let engine: Arc<dyn Engine> = Arc::new(Redlock::over(voters, longest_term, &background));
             let engine = match wrong {
                 Some(Wrong::ValidityAfterReply) => Broken::ValidityAfterReply.plot().wrap(engine),
@@ -174,7 +174,11 @@ impl VoteSetup {
                 _ => engine,
             };
             let engine = Arc::new(Watched::new(engine, &recorder, number));
-            Client { number, tenure: Tenure::with_background(engine, background), chaos: Arc::new(lines) }
+            Client {
+                number,
+                tenure: Tenure::with_background(engine, background),
+                chaos: Arc::new(connections),
+            }
         });
         let clients = clients.collect();
         let breaking = tokio::spawn(break_servers(nodes.clone(), crash, wrong, common.term, seed));
@@ -183,17 +187,17 @@ impl VoteSetup {
     }
 }
 
-fn as_seen_by(line: ChaosVoter, wrong: Option<Wrong>) -> Arc<dyn Voter> {
+fn as_seen_by(connection: ChaosVoter, wrong: Option<Wrong>) -> Arc<dyn Voter> {
     match wrong {
-        Some(wrong) => Arc::new(WrongVoter { inner: Arc::new(line), wrong, rounds: Mutex::default() }),
-        None => Arc::new(line),
+        Some(wrong) => Arc::new(WrongVoter { inner: Arc::new(connection), wrong, rounds: Mutex::default() }),
+        None => Arc::new(connection),
     }
 }
 
 /// One client's connections to all servers.
-struct Lines(Vec<ChaosVoter>);
+struct Connections(Vec<ChaosVoter>);
 
-impl Weather for Lines {
+impl Weather for Connections {
     fn calm(&self) {
         self.0.iter().for_each(ChaosVoter::calm);
     }
@@ -201,12 +205,12 @@ impl Weather for Lines {
     /// The client is cut off from all servers or from some, or it pauses.
     fn cut_off(&self, span: Duration) {
         let chance = span.as_micros();
-        for (number, line) in self.0.iter().enumerate() {
+        for (number, connection) in self.0.iter().enumerate() {
             match chance % 3 {
-                0 => line.hold_up(span),
-                1 if (chance >> (number + 2)) & 1 == 1 => line.cut_off(span),
+                0 => connection.hold_up(span),
+                1 if (chance >> (number + 2)) & 1 == 1 => connection.cut_off(span),
                 1 => {}
-                _ => line.cut_off(span),
+                _ => connection.cut_off(span),
             }
         }
     }
@@ -231,7 +235,7 @@ impl Store for Servers {
         for (node, owner) in self.nodes.iter().zip(&all) {
             let Some(owner) = *owner else { continue };
             let on = all.iter().flatten().filter(|other| **other == owner).count();
-            if (on > self.nodes.len() / 2 || node.let_go(owner)) && !holders.contains(&owner) {
+            if (on > self.nodes.len() / 2 || node.has_released(owner)) && !holders.contains(&owner) {
                 holders.push(owner);
             }
         }
@@ -335,7 +339,7 @@ struct State {
     /// Since when it knows which run it is; `None`: it was not asked yet.
     mark: Option<u64>,
     /// It takes no ballot up to this one, and does not vote before that time.
-    floor: u64,
+    minimum: u64,
     ready: u64,
     /// Owners whose final release came here: none of them may be granted anything again.
     gone: BTreeSet<Owner>,
@@ -371,7 +375,7 @@ impl Node {
             born: EPOCH,
             lost: false,
             mark: Some(0),
-            floor: 0,
+            minimum: 0,
             ready: 0,
             gone: BTreeSet::new(),
         };
@@ -434,7 +438,7 @@ impl Node {
             Some(Wrong::ShortSilence) => self.longest_term / 8,
             _ => silence(self.longest_term),
         };
-        (state.mark, state.floor, state.ready) = (Some(now), now + micros(AHEAD), now + micros(silence));
+        (state.mark, state.minimum, state.ready) = (Some(now), now + micros(AHEAD), now + micros(silence));
     }
 
     /// Its clock is set forward.
@@ -451,7 +455,7 @@ impl Node {
     }
 
     /// Whether an owner's final release came here.
-    fn let_go(&self, owner: Owner) -> bool {
+    fn has_released(&self, owner: Owner) -> bool {
         self.lock().gone.contains(&owner)
     }
 
@@ -478,7 +482,7 @@ impl Node {
     /// The greatest ballot of a key. What was forgotten is older than all that it stands for.
     fn last_of(&self, state: &State, key: &Key, now: u64) -> u64 {
         let known = state.data.last.get(key).filter(|(_, until)| *until > now).map_or(0, |(last, _)| *last);
-        known.max(state.floor).max(now - micros(self.remembered) + micros(AHEAD))
+        known.max(state.minimum).max(now - micros(self.remembered) + micros(AHEAD))
     }
 
     fn vote(&self, state: &mut State, now: u64, bid: &Bid) -> Says {
@@ -514,7 +518,7 @@ impl Node {
         Says::Yes
     }
 
-    fn prolong(&self, state: &mut State, now: u64, held: &Held) -> Option<Duration> {
+    fn renew_one(&self, state: &mut State, now: u64, held: &Held) -> Option<Duration> {
         let (ballot, until) = (held.ballot.unwrap_or(0), now + micros(held.term));
         let there = state.data.locks.get_mut(&held.key).filter(|lock| lock.until > now);
         if self.is(Wrong::RenewalOverwrites) || (there.is_none() && self.is(Wrong::RenewalRecreates)) {
@@ -526,13 +530,13 @@ impl Node {
         Some(Duration::from_micros(lock.until - now))
     }
 
-    fn give_back(&self, state: &mut State, now: u64, held: &Held, last: u64) -> bool {
+    fn release_one(&self, state: &mut State, now: u64, held: &Held, last: u64) -> bool {
         let any = held.ballot.is_none() || self.is(Wrong::ReleaseOfLaterBids);
-        let his = |lock: &Lock| {
+        let is_own = |lock: &Lock| {
             lock.owner == held.owner && (any || held.ballot.is_some_and(|ballot| lock.ballot <= ballot))
         };
         let there = state.data.locks.get(&held.key).filter(|lock| lock.until > now);
-        let there = there.is_some_and(|lock| his(lock) || self.is(Wrong::ReleaseOfAnybody));
+        let there = there.is_some_and(|lock| is_own(lock) || self.is(Wrong::ReleaseOfAnybody));
         if there {
             state.data.locks.remove(&held.key);
         }
@@ -569,12 +573,12 @@ impl Voter for Node {
         if now < state.ready {
             return Err(Error::new(ErrorKind::Unavailable, "it does not vote yet"));
         }
-        Ok(holds.iter().map(|held| self.prolong(&mut state, now, held)).collect())
+        Ok(holds.iter().map(|held| self.renew_one(&mut state, now, held)).collect())
     }
 
     async fn release(&self, backs: &[Return]) -> Result<Vec<Option<bool>>> {
         let (mut state, now) = self.awake()?;
-        let mut there = |back: &Return| Some(self.give_back(&mut state, now, &back.held, back.last));
+        let mut there = |back: &Return| Some(self.release_one(&mut state, now, &back.held, back.last));
         Ok(backs.iter().map(&mut there).collect())
     }
 
@@ -591,7 +595,8 @@ impl Voter for Node {
         if state.mark.is_some_and(|own| own.to_be_bytes() == mark) {
             let (since, apart) = (now - micros(age), 2 * micros(AHEAD));
             let silence = micros(silence(self.longest_term)).max(apart);
-            (state.floor, state.ready) = (state.floor.min(since + apart), state.ready.min(since + silence));
+            (state.minimum, state.ready) =
+                (state.minimum.min(since + apart), state.ready.min(since + silence));
         }
         Ok(())
     }

@@ -55,7 +55,7 @@ async fn the_table_of_who_may_enter(h) needs [Queue, Shared, Permits] {
             stakes.push(claim.stake());
             holding(&*engine, &stakes).await;
         }
-        give_back(&*engine, &stakes.remove(leaves)).await;
+        release(&*engine, &stakes.remove(leaves)).await;
         drop(answers.remove(leaves));
         // Before any refresh, which would make up for a lost wake.
         for (stake, answer) in stakes.iter().zip(answers.drain(..hold)) {
@@ -66,7 +66,7 @@ async fn the_table_of_who_may_enter(h) needs [Queue, Shared, Permits] {
         let expected: Vec<bool> = (0..stakes.len()).map(|at| at < hold).collect();
         eventually(HANG, &format!("{modes:?} without {leaves}"), expected, || holding(&*engine, &stakes)).await;
         for stake in stakes.iter().rev() {
-            give_back(&*engine, stake).await;
+            release(&*engine, stake).await;
         }
     }
     nothing_is_left(h).await;

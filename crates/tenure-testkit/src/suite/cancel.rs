@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::Poll;
 use std::time::Duration;
 
 use tenure::engine::Released;
@@ -108,7 +107,7 @@ async fn r3_an_acquire_dropped_at_each_poll(h) {
 /// The sweep over a free key: dropped at each instant from 0 to 5 ms, thousands of times.
 async fn r3_cancellation_sweep_free(h) needs [Processors] {
     let tenure = h.tenure().await;
-    assert_it_was_a_sweep(&sweep(locks(h, &tenure, &lanes())).await);
+    assert_it_was_a_sweep(&sweep(locks(h, &tenure, &worker_keys())).await);
     ends_empty(h).await;
     tenure.close().await.expect("closed");
     ends_empty(h).await;
@@ -117,9 +116,9 @@ async fn r3_cancellation_sweep_free(h) needs [Processors] {
 /// The sweep over keys that another client keeps acquiring and releasing, so that drops fall into claims, waits and hand-overs.
 async fn r3_cancellation_sweep_contended(h) needs [Processors] {
     let (tenure, other) = (h.tenure().await, h.tenure().await);
-    let (stop, keys) = (Arc::new(AtomicBool::new(false)), lanes());
+    let (stop, keys) = (Arc::new(AtomicBool::new(false)), worker_keys());
     for key in &keys {
-        taking_and_giving(h.lock(&other, key), stop.clone());
+        contending(h.lock(&other, key), stop.clone());
     }
     let swept = sweep(locks(h, &tenure, &keys)).await;
     stop.store(true, Ordering::SeqCst);
@@ -135,7 +134,7 @@ async fn r3_cancellation_sweep_contended(h) needs [Processors] {
 async fn waits_that_time_out_leave_nothing(h) {
     let (tenure, other, key) = (h.tenure().await, h.tenure().await, key("timeouts"));
     let stop = Arc::new(AtomicBool::new(false));
-    let taker = taking_and_giving(h.lock(&other, &key), stop.clone());
+    let taker = contending(h.lock(&other, &key), stop.clone());
     let mut waits = tokio::task::JoinSet::new();
     for number in 0..rounds(400) {
         let lock = h.lock(&tenure, &key).ttl(LONG);
@@ -161,16 +160,11 @@ async fn waits_that_time_out_leave_nothing(h) {
 
 }
 
-fn locks(h: &dyn Harness, tenure: &Tenure, keys: &[Key]) -> Vec<Ask> {
-    keys.iter().map(|key| ask_for(h.lock(tenure, key))).collect()
+fn locks(h: &dyn Harness, tenure: &Tenure, keys: &[Key]) -> Vec<Request> {
+    keys.iter().map(|key| request_for(h.lock(tenure, key))).collect()
 }
 
 /// A key for each worker of a sweep.
-fn lanes() -> Vec<Key> {
-    (0..LANES).map(|lane| key(&format!("lane-{lane}"))).collect()
-}
-
-/// Polls a future once; true if it is ready.
-async fn poll_once<F: Future + ?Sized>(mut future: std::pin::Pin<&mut F>) -> bool {
-    std::future::poll_fn(|context| Poll::Ready(future.as_mut().poll(context).is_ready())).await
+fn worker_keys() -> Vec<Key> {
+    (0..WORKERS).map(|worker| key(&format!("worker-{worker}"))).collect()
 }

@@ -32,7 +32,7 @@ async fn a_free_key_is_granted(h) {
     held_by(h, &claim.stake()).await;
     let remaining = h.remaining(&key).await.expect("it is held");
     assert!(remaining <= LONG && remaining > LONG - HANG, "{remaining:?}");
-    give_back(&*engine, &claim.stake()).await;
+    release(&*engine, &claim.stake()).await;
     is_free(h, &key).await;
     nothing_is_left(h).await;
 }
@@ -63,7 +63,7 @@ async fn excludes(h) {
         assert_eq!(granted.len(), 1, "{granted:?}");
         held_by(h, &granted[0].0).await;
         numbers.push(granted[0].1.raw);
-        give_back(&*engines[0], &granted[0].0).await;
+        release(&*engines[0], &granted[0].0).await;
     }
     assert!(numbers.is_sorted_by(|earlier, later| earlier < later), "{numbers:?}");
 }
@@ -74,7 +74,7 @@ async fn a_try_leaves_nothing(h) {
     let holder = take(&*engine, &key, LONG).await;
     let busy = busy_of(engine.claim(&attempt(&key, LONG)).await);
     assert_eq!(busy.ahead, None);
-    give_back(&*engine, &holder).await;
+    release(&*engine, &holder).await;
     is_free(h, &key).await;
     nothing_is_left(h).await;
 }
@@ -88,7 +88,7 @@ async fn asking_twice_is_asking_once(h) {
     let again = Claim { value: b"changed".to_vec(), term: LONG, ..first.clone() };
     let second = grant_of(engine.claim(&again).await);
     assert!(!second.made);
-    let keeps = has_numbered_places(&engine.promises()) && second.raw == grant.raw;
+    let keeps = has_numbered_entries(&engine.promises()) && second.raw == grant.raw;
     assert!(second.raw > grant.raw || keeps, "{second:?} after {grant:?}");
     held_by(h, &first.stake()).await;
     let remaining = h.remaining(&key).await.expect("it is held");
@@ -96,7 +96,7 @@ async fn asking_twice_is_asking_once(h) {
     assert!(remaining > first.term - HANG, "asking again shortened the term to {remaining:?}");
     let view = engine.look(&key).await.expect("a view");
     assert_eq!(view.holders[0].value, b"changed");
-    give_back(&*engine, &first.stake()).await;
+    release(&*engine, &first.stake()).await;
     is_free(h, &key).await;
 }
 
@@ -110,7 +110,7 @@ async fn asking_twice_keeps_the_place(h) needs [Queue] {
     let again = busy_of(engine.claim(&waiter).await);
     assert_eq!(again.ahead, Some(0));
     assert_eq!(engine.look(&key).await.expect("a view").waiters, [waiter.owner, behind.owner]);
-    give_back(&*engine, &holder).await;
+    release(&*engine, &holder).await;
     // There is one notification; the engine may deliver it by either wake.
     let stake = waiter.stake();
     tokio::select! {
@@ -149,7 +149,7 @@ async fn r6_numbers_grow(h) {
         assert!(raw > last, "{raw} after {last} in round {round}");
         last = raw;
         if term == LONG {
-            give_back(&*engines[(round + 1) % 3], &stake).await;
+            release(&*engines[(round + 1) % 3], &stake).await;
         } else {
             tokio::time::sleep(term + Duration::from_millis(20)).await;
         }
@@ -173,14 +173,14 @@ async fn r9_every_allowed_key_is_a_key_of_its_own(h) {
     for stake in &stakes {
         held_by(h, stake).await;
         if !h.promises().fifo {
-            give_back(&*engine, stake).await;
+            release(&*engine, stake).await;
             continue;
         }
         let (waiter, wake) = wait_for(&*engine, &stake.key, LONG).await;
-        give_back(&*engine, stake).await;
+        release(&*engine, stake).await;
         handed(&*engine, &waiter, wake).await;
         held_by(h, &waiter).await;
-        give_back(&*engine, &waiter).await;
+        release(&*engine, &waiter).await;
     }
     nothing_is_left(h).await;
 }
@@ -211,9 +211,9 @@ async fn shared_holds_are_shared_or_refused(h) {
     grant_of(engine.claim(&one).await);
     grant_of(engine.claim(&two).await);
     busy_of(engine.claim(&attempt(&key, LONG)).await);
-    give_back(&*engine, &one.stake()).await;
+    release(&*engine, &one.stake()).await;
     busy_of(engine.claim(&attempt(&key, LONG)).await);
-    give_back(&*engine, &two.stake()).await;
+    release(&*engine, &two.stake()).await;
     grant_of(engine.claim(&attempt(&key, LONG)).await);
 }
 
@@ -229,7 +229,7 @@ async fn permits_are_counted_or_refused(h) {
     busy_of(engine.claim(&permits(2)).await);
     grant_of(engine.claim(&permits(1)).await);
     busy_of(engine.claim(&permits(1)).await);
-    give_back(&*engine, &two.stake()).await;
+    release(&*engine, &two.stake()).await;
     grant_of(engine.claim(&permits(2)).await);
 }
 

@@ -8,7 +8,7 @@ use tenure::{Ends, ErrorKind, Lease, LossCause, Moment, Outage, Policy, Released
 
 use super::leases::ends_before_the_hold;
 use super::tools::*;
-use crate::harness::{Faults, Harness};
+use crate::harness::Harness;
 use crate::proxy::{Direction, Verdict};
 use crate::server::Data;
 
@@ -18,14 +18,14 @@ cases! { faults:
 async fn a_cut_line_does_not_cost_the_lease(h) needs [Faults] {
     let (tenure, key) = (h.tenure().await, key("cut"));
     if tenure.promises().ends == Ends::Connection {
-        return told_at_once(h, &tenure, Duration::ZERO).await;
+        return lost_at_once(h, &tenure, Duration::ZERO).await;
     }
     let lease = tenure.mutex(&key).ttl(LONG).acquire().await.expect("acquired");
     for _ in 0..5 {
-        line(h).cut();
+        proxy(h).cut();
         // The renewer extends it over a new connection.
-        let is_prolonged = || async { lease.extend(LONG).await.is_ok() };
-        eventually(HANG, "a renewal", true, is_prolonged).await;
+        let is_extended = || async { lease.extend(LONG).await.is_ok() };
+        eventually(HANG, "a renewal", true, is_extended).await;
         assert!(lease.is_held());
         assert_eq!(h.truth(&key).await, [lease.owner().to_string()]);
     }
@@ -37,13 +37,13 @@ async fn a_cut_line_does_not_cost_the_lease(h) needs [Faults] {
 async fn a_cut_line_is_made_anew(h) needs [Faults] {
     let (tenure, base) = (h.tenure().await, key("anew"));
     for number in 0..rounds(20) {
-        line(h).cut();
+        proxy(h).cut();
         if number % 2 == 0 {
             settle().await;
         }
         let lock = tenure.mutex(format!("{base}/{number}")).ttl(LONG);
         let lease = within(HANG, "the lock", lock.acquire()).await.expect("acquired");
-        line(h).cut();
+        proxy(h).cut();
         if let Err(error) = lease.release().await {
             // Whether the release got through before the cut is unknown; it is carried out in any case.
             assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
@@ -58,16 +58,16 @@ async fn a_cut_line_is_made_anew(h) needs [Faults] {
 async fn a_cut_line_to_a_distant_server_does_not_cost_the_lease(h) needs [Faults, Figures] {
     let (tenure, key) = (of_a_slow_server(h).await, key("distant"));
     if tenure.promises().ends == Ends::Connection {
-        return told_at_once(h, &tenure, Duration::from_millis(100)).await;
+        return lost_at_once(h, &tenure, Duration::from_millis(100)).await;
     }
     let lease = tenure.mutex(&key).ttl(Duration::from_secs(6)).acquire().await.expect("acquired");
-    line(h).delay(Direction::Request, Duration::from_millis(100));
-    line(h).delay(Direction::Reply, Duration::from_millis(100));
-    line(h).cut();
+    proxy(h).delay(Direction::Request, Duration::from_millis(100));
+    proxy(h).delay(Direction::Reply, Duration::from_millis(100));
+    proxy(h).cut();
     tokio::time::sleep(Duration::from_secs(8)).await;
     assert!(lease.is_held());
     assert_eq!(h.truth(&key).await, [lease.owner().to_string()]);
-    line(h).heal();
+    proxy(h).heal();
     let _ = lease.release().await;
     nothing_is_left(h).await;
 }
@@ -79,7 +79,7 @@ async fn a_half_open_line_under_a_lease(h) needs [Faults, Figures] {
     let lease = tenure.mutex(&key).ttl(Duration::from_secs(6)).acquire().await.expect("acquired");
     // Shorter than the time limit of a request: reconnecting comes too late.
     let short = acquire_for(tenure.mutex(format!("{key}/short")), Duration::from_secs(1)).await;
-    line(h).half_open();
+    proxy(h).half_open();
     // The lease is reported lost, or kept over another connection.
     let proved = short.valid_until();
     eventually(HANG, "a loss or a renewal", true, || async { !short.is_held() || short.valid_until() > proved }).await;
@@ -87,7 +87,7 @@ async fn a_half_open_line_under_a_lease(h) needs [Faults, Figures] {
         ends_before_the_hold(h, &short).await;
     }
     if tenure.promises().ends == Ends::Connection {
-        told_in_time(&lease).await;
+        lost_in_time(&lease).await;
         drop((short, lease));
         let next = within(HANG, "the lock", tenure.mutex(&key).ttl(LONG).acquire()).await.expect("acquired");
         let _ = next.release().await.expect("released");
@@ -128,7 +128,7 @@ async fn frozen_for_longer_than_the_term(h) needs [Faults, Figures] {
     let (faults, tenure, key) = (h.faults().expect("needed"), h.tenure().await, key("long-freeze"));
     let lease = acquire_for(tenure.mutex(&key), Duration::from_secs(1)).await;
     faults.pause().await;
-    told_in_time(&lease).await;
+    lost_in_time(&lease).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
     faults.resume().await;
     let next = within(HANG, "the lock", tenure.mutex(&key).ttl(SHORT).acquire()).await.expect("acquired");
@@ -158,12 +158,12 @@ async fn r3_acquiring_from_a_frozen_server_leaves_nothing(h) needs [Faults, Figu
 /// The URL's time limit applies to a request, and to one queued behind it. A vote has a limit of its own.
 async fn a_patient_client_waits_longer_than_usual(h) needs [Faults, Patience, Queue] {
     let (tenure, mut asking) = (h.tenure().await, Vec::new());
-    line(h).hold(Direction::Reply, true);
+    proxy(h).hold(Direction::Reply, true);
     for pause in [100, 2200] {
         asking.push(acquiring(tenure.mutex(key("patient")).ttl(LONG)));
         tokio::time::sleep(Duration::from_millis(pause)).await;
     }
-    line(h).hold(Direction::Reply, false);
+    proxy(h).hold(Direction::Reply, false);
     for asked in asking {
         let lease = within(HANG, "the lock", asked).await.expect("no panic");
         assert_eq!(lease.release().await.expect("an answer"), Released::Released);
@@ -235,7 +235,7 @@ async fn r3_swallowed_reply_is_undone(h) needs [Faults, Words] {
             let (tenure, key) = (h.tenure().await, key("swallowed"));
             spoil_reply(h, &key, nth, verdict);
             let result = within(HANG, "an answer", tenure.mutex(&key).ttl(LONG).acquire()).await;
-            line(h).clear_rule();
+            proxy(h).clear_rule();
             match result {
                 Ok(lease) => {
                     assert_eq!(h.truth(&key).await, [lease.owner().to_string()]);
@@ -263,7 +263,7 @@ async fn a_swallowed_reply_to_a_release(h) needs [Faults, Words] {
             assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
             assert!(error.may_have_taken_effect(), "{error}");
         }
-        line(h).clear_rule();
+        proxy(h).clear_rule();
         eventually(HANG, "the release", Vec::<String>::new(), || h.leftovers()).await;
         tenure.close().await.expect("closed");
     }
@@ -273,12 +273,12 @@ async fn a_swallowed_reply_to_a_release(h) needs [Faults, Words] {
 async fn a_release_is_tried_again(h) needs [Faults] {
     let (tenure, key) = (h.tenure().await, key("later"));
     let lease = tenure.mutex(&key).ttl(LONG).acquire().await.expect("acquired");
-    line(h).refuse(true);
-    line(h).cut();
+    proxy(h).refuse(true);
+    proxy(h).cut();
     if let Ok(released) = within(HANG, "an answer", lease.release()).await {
         panic!("nobody can have answered {released:?}");
     }
-    line(h).heal();
+    proxy(h).heal();
     eventually(HANG, "the release", Vec::<String>::new(), || h.leftovers()).await;
 }
 
@@ -289,7 +289,7 @@ async fn r2_a_delayed_renewal_does_not_undo_a_release(h) needs [Faults, Words, P
         let lease = tenure.mutex(&key).ttl(SHORT).acquire().await.expect("acquired");
         let seen = Arc::new(AtomicBool::new(false));
         let (name, for_rule) = (key.clone(), seen.clone());
-        line(h).rule(move |message| {
+        proxy(h).rule(move |message| {
             let renewal = message.direction == Direction::Request && message.holds(name.as_str());
             if renewal && !for_rule.swap(true, Ordering::SeqCst) {
                 return Verdict::Delay(Duration::from_millis(300));
@@ -302,7 +302,7 @@ async fn r2_a_delayed_renewal_does_not_undo_a_release(h) needs [Faults, Words, P
         tokio::time::sleep(Duration::from_millis(400)).await;
         is_free(h, &key).await;
         nothing_is_left(h).await;
-        line(h).heal();
+        proxy(h).heal();
     }
 }
 
@@ -310,12 +310,12 @@ async fn r2_a_delayed_renewal_does_not_undo_a_release(h) needs [Faults, Words, P
 async fn r1_a_late_grant_is_not_used_beyond_its_term(h) needs [Faults, Patience] {
     let (tenure, key) = (h.tenure().await, key("late-grant"));
     for (term, late) in [(1000, 400), (1000, 1200)] {
-        line(h).hold(Direction::Reply, true);
+        proxy(h).hold(Direction::Reply, true);
         let lock = tenure.mutex(&key).ttl(Duration::from_millis(term)).renewal(false);
         let task = tokio::spawn(async move { lock.acquire().await });
         tokio::time::sleep(Duration::from_millis(late)).await;
         let replied = Moment::now();
-        line(h).hold(Direction::Reply, false);
+        proxy(h).hold(Direction::Reply, false);
         match task.await.expect("no panic") {
             Ok(lease) => {
                 assert!(lease.valid_until() > replied, "it had expired before its reply came: {lease:?}");
@@ -333,12 +333,12 @@ async fn r1_a_late_grant_is_not_used_beyond_its_term(h) needs [Faults, Patience]
 
 /// A server that restarts empty: the holder is notified, tokens go on growing.
 async fn r6_tokens_grow_across_restart_empty(h) needs [Faults, Figures] {
-    restarted(h, "empty", |faults| Box::pin(faults.restart(Data::Dropped))).await;
+    restarted(h, "empty", Data::Dropped).await;
 }
 
 /// A server that restarts with its data: tokens go on growing.
 async fn r6_tokens_grow_across_restart_with_data(h) needs [Faults, Figures] {
-    restarted(h, "data", |faults| Box::pin(faults.restart(Data::Kept))).await;
+    restarted(h, "data", Data::Kept).await;
 }
 
 /// A short restart with data does not cost a lease with a long term; or, where a hold ends with its connection, the loss is
@@ -406,8 +406,8 @@ async fn killed_connections_cost_nothing(h) needs [Faults, Figures] {
 /// A server that is down: an error soon, and work goes on when it is back.
 async fn a_server_that_is_down_is_told_soon(h) needs [Faults, Figures] {
     let (tenure, key) = (h.tenure().await, key("down"));
-    line(h).refuse(true);
-    line(h).cut();
+    proxy(h).refuse(true);
+    proxy(h).cut();
     let lock = tenure.mutex(&key).ttl(LONG);
     for _ in 0..2 {
         let begun = Instant::now();
@@ -415,21 +415,21 @@ async fn a_server_that_is_down_is_told_soon(h) needs [Faults, Figures] {
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
         assert!(begun.elapsed() < promised(Duration::from_secs(6)), "{:?}", begun.elapsed());
     }
-    line(h).heal();
+    proxy(h).heal();
     eventually(HANG, "the lock", true, || async { lock.try_acquire().await.is_ok_and(|lease| lease.is_some()) }).await;
     nothing_is_left(h).await;
 }
 
 }
 
-pub(super) fn line(h: &dyn Harness) -> &crate::proxy::Proxy {
+pub(super) fn proxy(h: &dyn Harness) -> &crate::proxy::Proxy {
     h.faults().expect("the case needs faults").line()
 }
 
 /// Spoils the nth reply to a request about this key, from now on counted from 0; others pass.
 pub(super) fn spoil_reply(h: &dyn Harness, key: &tenure::Key, nth: u64, verdict: Verdict) {
     let (name, mut seen) = (key.as_str().to_owned(), 0);
-    line(h).rule(move |message| {
+    proxy(h).rule(move |message| {
         if message.answers(&name) {
             seen += 1;
             if seen == nth + 1 {
@@ -441,7 +441,7 @@ pub(super) fn spoil_reply(h: &dyn Harness, key: &tenure::Key, nth: u64, verdict:
 }
 
 /// The loss is reported while the lease is still valid.
-pub(super) async fn told_in_time(lease: &Lease) {
+pub(super) async fn lost_in_time(lease: &Lease) {
     within(HANG, "the loss", lease.lost()).await;
     is_in_time(lease.valid_until());
     assert!(!lease.is_held());
@@ -449,30 +449,28 @@ pub(super) async fn told_in_time(lease: &Lease) {
 
 /// A cut ends the holds of the connection, and the loss is reported long before the next request. The key can be acquired again,
 /// with a larger token.
-async fn told_at_once(h: &dyn Harness, tenure: &Tenure, distance: Duration) {
+async fn lost_at_once(h: &dyn Harness, tenure: &Tenure, distance: Duration) {
     let (lock, mut last) = (tenure.mutex(key("bound")).ttl(LONG), None);
     for direction in [Direction::Request, Direction::Reply] {
-        line(h).delay(direction, distance);
+        proxy(h).delay(direction, distance);
     }
     for _ in 0..5 {
         let lease = within(HANG, "the lock", lock.acquire()).await.expect("acquired");
         assert!(Some(lease.token()) > last, "{} after {last:?}", lease.token());
         last = Some(lease.token());
         let begun = Instant::now();
-        line(h).cut();
+        proxy(h).cut();
         assert_eq!(within(HANG, "the loss", lease.lost()).await, LossCause::Taken);
         assert!(begun.elapsed() < promised(Duration::from_millis(250)), "told after {:?}", begun.elapsed());
         assert!(!lease.is_held());
         eventually(HANG, "the hold of a cut line", Vec::<String>::new(), || h.truth(lease.key())).await;
     }
-    line(h).heal();
+    proxy(h).heal();
     nothing_is_left(h).await;
 }
 
-type Work<'a> = std::pin::Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
-
 /// A lease, a restart, another lease: the first is kept or reported lost, and the token grows each time.
-async fn restarted(h: &dyn Harness, name: &str, restart: impl for<'a> Fn(&'a dyn Faults) -> Work<'a>) {
+async fn restarted(h: &dyn Harness, name: &str, data: Data) {
     let (faults, tenure, other, key) =
         (h.faults().expect("needed"), h.tenure().await, h.tenure().await, key(name));
     // A server that has just started answers its first requests late: no shorter term.
@@ -486,7 +484,7 @@ async fn restarted(h: &dyn Harness, name: &str, restart: impl for<'a> Fn(&'a dyn
         let lease = Arc::new(lease);
         let watched = lease.clone();
         let watch = tokio::spawn(async move { (watched.lost().await, Moment::now()).1 });
-        restart(faults).await;
+        faults.restart(data).await;
         if watch.is_finished() || h.truth(&key).await.is_empty() {
             let told = within(HANG, "the loss", watch).await.expect("no panic");
             assert!(!figures_count() || told <= lease.valid_until(), "told too late");
@@ -502,5 +500,5 @@ async fn restarted(h: &dyn Harness, name: &str, restart: impl for<'a> Fn(&'a dyn
         last = Some(lease.token());
         let _ = lease.release().await.expect("released");
     }
-    eventually(HANG, "left behind", Vec::<String>::new(), || h.leftovers()).await;
+    nothing_is_left(h).await;
 }

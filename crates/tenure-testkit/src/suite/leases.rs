@@ -30,9 +30,9 @@ async fn r1_validity_ends_before_the_hold(h) {
 /// Validity counts from before the request: a late reply shortens it, and never moves its end.
 async fn r1_validity_counts_from_before_the_request(h) needs [Faults, Patience] {
     let (tenure, key) = (h.tenure().await, key("late"));
-    let line = h.faults().expect("needed").line();
+    let proxy = h.faults().expect("needed").line();
     for direction in [Direction::Reply, Direction::Request] {
-        line.delay(direction, Duration::from_millis(150));
+        proxy.delay(direction, Duration::from_millis(150));
         let begun = Instant::now();
         let lease = h.lock(&tenure, &key).ttl(SHORT).acquire().await.expect("acquired");
         assert!(begun.elapsed() >= Duration::from_millis(150), "nothing was delayed");
@@ -45,23 +45,23 @@ async fn r1_validity_counts_from_before_the_request(h) needs [Faults, Patience] 
         }
         assert!(lease.is_held());
         let _ = lease.release().await.expect("released");
-        line.heal();
+        proxy.heal();
     }
 }
 
 /// After an extension whose reply is lost, the lease promises no more than the store keeps.
 async fn r1_an_extension_whose_answer_is_lost(h) needs [Faults] {
-    let line = h.faults().expect("needed").line();
+    let proxy = h.faults().expect("needed").line();
     let mut leases = Vec::new();
     // An extension may take several round trips of 100 ms: cut once in each.
     for cut_after in [50, 150, 250] {
         let (tenure, key) = (h.tenure().await, key("unclear"));
         let lease = h.lock(&tenure, &key).ttl(SHORT).acquire().await.expect("acquired");
-        line.delay(Direction::Reply, Duration::from_millis(100));
+        proxy.delay(Direction::Reply, Duration::from_millis(100));
         let cut = async {
             tokio::time::sleep(Duration::from_millis(cut_after)).await;
-            line.cut();
-            line.heal();
+            proxy.cut();
+            proxy.heal();
         };
         let _ = tokio::join!(lease.extend(Duration::from_secs(4)), cut);
         leases.push((tenure, lease));
@@ -334,7 +334,7 @@ async fn r2_leases_are_renewed_while_others_come_and_go(h) needs [Processors] {
 /// A released lease is no longer renewed: a client that holds nothing sends nothing.
 async fn r2_nothing_is_sent_for_what_was_given_back(h) needs [Faults] {
     let (tenure, base) = (h.tenure().await, key("silence"));
-    let line = h.faults().expect("needed").line();
+    let proxy = h.faults().expect("needed").line();
     let mut lost = Vec::new();
     for number in 0..20 {
         let lease = h.lock(&tenure, format!("{base}/{number}")).ttl(SHORT).acquire().await.expect("acquired");
@@ -349,9 +349,9 @@ async fn r2_nothing_is_sent_for_what_was_given_back(h) needs [Faults] {
     drop(lost);
     // A lost lease is released twice (R3), at unknown times. Renewals would never pause for a whole term.
     let sent = || async {
-        let before = line.requests();
+        let before = proxy.requests();
         tokio::time::sleep(SHORT).await;
-        line.requests() - before
+        proxy.requests() - before
     };
     eventually(HANG, "requests within a term", 0, sent).await;
 }

@@ -274,7 +274,7 @@ async fn r8_tasks_of_a_client_take_turns_in_order(h) {
     for _ in 0..rounds(20) {
         let lock = h.lock(&tenure, &key).ttl(LONG);
         let mut task = Box::pin(async move { lock.acquire().await.expect("acquired") });
-        assert!(futures_poll(task.as_mut()).await.is_none());
+        assert!(!poll_once(task.as_mut()).await);
         waiting.push(task);
     }
     let _ = lease.release().await.expect("released");
@@ -320,21 +320,21 @@ async fn r8_turns_are_bounded_when_others_wait(h) needs [Queue] {
 
 /// Requests that are ready together are sent as a batch.
 async fn r16_requests_travel_together(h) needs [Faults, Patience] {
-    let (tenure, line) = (h.tenure().await, h.faults().expect("needed").line());
+    let (tenure, proxy) = (h.tenure().await, h.faults().expect("needed").line());
     let base = key("flight");
     // A server that has only just started takes long for its first requests, and would meet all of these at once.
     for _ in 0..16 {
         let lock = h.lock(&tenure, format!("{base}/first")).ttl(LONG);
         let _ = lock.acquire().await.expect("acquired").release().await.expect("released");
     }
-    let (requests, reads) = (line.requests(), line.reads());
+    let (requests, reads) = (proxy.requests(), proxy.reads());
     let mut tasks = tokio::task::JoinSet::new();
     for number in 0..256 {
         let lock = h.lock(&tenure, format!("{base}/{number}")).ttl(LONG);
         tasks.spawn(async move { lock.acquire().await.expect("acquired").release().await.expect("released") });
     }
     tasks.join_all().await;
-    let (requests, reads) = (line.requests() - requests, line.reads() - reads);
+    let (requests, reads) = (proxy.requests() - requests, proxy.reads() - reads);
     assert!(reads < 256, "{requests} requests for 256 locks came in {reads} pieces");
     nothing_is_left(h).await;
 }
@@ -355,17 +355,6 @@ async fn a_thousand_keys_at_once(h) needs [Processors, Figures] {
     nothing_is_left_after(h, promised(Duration::from_secs(2))).await;
 }
 
-}
-
-/// Polls a future once.
-async fn futures_poll<F: Future + Unpin>(mut future: F) -> Option<F::Output> {
-    std::future::poll_fn(|context| {
-        std::task::Poll::Ready(match std::pin::Pin::new(&mut future).poll(context) {
-            std::task::Poll::Ready(value) => Some(value),
-            std::task::Poll::Pending => None,
-        })
-    })
-    .await
 }
 
 fn waiting(h: &dyn Harness, tenure: &Tenure, key: &Key, term: Duration) -> JoinHandle<Lease> {

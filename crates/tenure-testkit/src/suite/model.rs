@@ -11,7 +11,7 @@ use tenure::engine::{Answer, Busy, Claim, Engine, Grant, Mode, Released, Renewed
 use tenure::{ErrorKind, Key, Owner, Wakes};
 use tokio::time::{Instant, sleep_until};
 
-use super::tools::{found, handed, has_numbered_places, key, nothing_is_left};
+use super::tools::{found, handed, has_numbered_entries, key, nothing_is_left};
 use crate::judge::fits;
 
 /// How often a game is restarted after a stall, which makes it unknown which parties had expired.
@@ -48,9 +48,9 @@ pub async fn play(clients: &[Arc<dyn Engine>], seed: u64, steps: u32) -> Played 
     let _names_the_seed = NamesTheSeed(seed);
     for _ in 0..AGAIN {
         let mut game = Play::new(clients, seed);
-        let stood_still = game.run(steps).await.is_err();
+        let stalled = game.run(steps).await.is_err();
         game.clear().await;
-        if !stood_still {
+        if !stalled {
             return game.played();
         }
     }
@@ -72,14 +72,14 @@ impl Drop for NamesTheSeed {
 
 /// One key, as it should be. `T` is what else is known of a party.
 #[derive(Debug)]
-pub(super) struct Line<T> {
+pub(super) struct KeyState<T> {
     pub(super) inside: Vec<(Mode, T)>,
     pub(super) waiting: VecDeque<(Mode, T)>,
 }
 
-impl<T> Line<T> {
-    pub(super) fn new() -> Line<T> {
-        Line { inside: Vec::new(), waiting: VecDeque::new() }
+impl<T> KeyState<T> {
+    pub(super) fn new() -> KeyState<T> {
+        KeyState { inside: Vec::new(), waiting: VecDeque::new() }
     }
 
     /// Whether a new claim enters: it never passes a waiter.
@@ -121,9 +121,9 @@ const PATIENCE: Duration = Duration::from_millis(600);
 const TOTAL: u32 = 5;
 
 /// The machine stalled, so it is unknown which parties had expired when.
-pub(super) struct StoodStill;
+pub(super) struct Stalled;
 
-type Sure = Result<(), StoodStill>;
+type Sure = Result<(), Stalled>;
 
 /// What a game was made of.
 #[derive(Clone, Copy, Debug, Default)]
@@ -158,7 +158,7 @@ struct Table {
     key: Key,
     /// Whether its holders take permits.
     permits: bool,
-    line: Line<Party>,
+    state: KeyState<Party>,
     last: u64,
     /// A party that left.
     gone: Option<Stake>,
@@ -180,7 +180,7 @@ impl<'a> Play<'a> {
         let promises = clients[0].promises();
         let mut tables = Vec::new();
         for (name, permits) in [("one", false), ("two", promises.permits), ("three", false)] {
-            tables.push(Table { key: key(name), permits, line: Line::new(), last: 0, gone: None });
+            tables.push(Table { key: key(name), permits, state: KeyState::new(), last: 0, gone: None });
         }
         let random = StdRng::seed_from_u64(seed);
         let (refreshed, played) = (Instant::now(), Played::default());
@@ -201,7 +201,7 @@ impl<'a> Play<'a> {
                 0..45 => self.claim(at, begun).await?,
                 45..75 => self.release(at).await?,
                 75..83 => self.convert(at).await?,
-                83..88 => self.ask_amiss(at).await?,
+                83..88 => self.claim_amiss(at).await?,
                 88..96 => self.renew(at).await?,
                 _ => self.let_die(true).await?,
             }
@@ -237,9 +237,9 @@ impl<'a> Play<'a> {
         let table = &mut self.tables[at];
         let term = if dies { SHORT } else { LONG };
         let claim = Claim { key: table.key.clone(), owner, mode, term, value: Vec::new(), join };
-        let (enters, waiting) = (table.line.lets_in(mode), table.line.waiting.len());
+        let (enters, waiting) = (table.state.lets_in(mode), table.state.waiting.len());
         // Expired queue entries may still be counted.
-        let is_place =
+        let is_position =
             |ahead: Option<usize>| ahead.is_some() == join && ahead.is_none_or(|ahead| ahead >= waiting);
         self.asked.push((client, claim.stake()));
         let answer = self.clients[client].claim(&claim).await;
@@ -249,14 +249,14 @@ impl<'a> Play<'a> {
         match answer {
             Ok(Answer::Granted(grant)) if enters && grant.made => {
                 party.raw = grant.raw;
-                self.tables[at].line.inside.push((mode, party));
+                self.tables[at].state.inside.push((mode, party));
                 self.played.entered += 1;
                 self.counts(at, grant, self.tables[at].last)
             }
-            Ok(Answer::Busy(busy)) if !enters && is_place(busy.ahead) => {
+            Ok(Answer::Busy(busy)) if !enters && is_position(busy.ahead) => {
                 if join {
                     party.busy = Some(busy);
-                    table.line.waiting.push_back((mode, party));
+                    table.state.waiting.push_back((mode, party));
                 }
                 Ok(())
             }
@@ -268,10 +268,10 @@ impl<'a> Play<'a> {
     async fn release(&mut self, at: usize) -> Sure {
         let inside = self.random.random_bool(0.7);
         let table = &mut self.tables[at];
-        let (many, waiting) = (table.line.inside.len(), table.line.waiting.len());
+        let (many, waiting) = (table.state.inside.len(), table.state.waiting.len());
         let left = match (inside, many, waiting) {
-            (true, 1.., _) => Some(table.line.inside.remove(self.random.random_range(0..many))),
-            (_, _, 1..) => table.line.waiting.remove(self.random.random_range(0..waiting)),
+            (true, 1.., _) => Some(table.state.inside.remove(self.random.random_range(0..many))),
+            (_, _, 1..) => table.state.waiting.remove(self.random.random_range(0..waiting)),
             _ => None,
         };
         let ends = left.as_ref().and_then(|(_, party)| party.ends);
@@ -298,14 +298,14 @@ impl<'a> Play<'a> {
     async fn convert(&mut self, at: usize) -> Sure {
         let (mode, promises) = (self.mode(at), self.clients[0].promises());
         let table = &mut self.tables[at];
-        if table.permits || table.line.inside.is_empty() {
+        if table.permits || table.state.inside.is_empty() {
             return Ok(());
         }
-        let holder = self.random.random_range(0..table.line.inside.len());
-        let mode = if promises.converts { mode } else { table.line.inside[holder].0 };
-        let others = table.line.inside.iter().enumerate().filter(|(other, _)| *other != holder);
+        let holder = self.random.random_range(0..table.state.inside.len());
+        let mode = if promises.converts { mode } else { table.state.inside[holder].0 };
+        let others = table.state.inside.iter().enumerate().filter(|(other, _)| *other != holder);
         let enters = fits(mode, others.map(|(_, (mode, _))| *mode));
-        let (had, party) = &mut table.line.inside[holder];
+        let (had, party) = &mut table.state.inside[holder];
         let (key, owner) = (table.key.clone(), party.owner);
         let claim = Claim { key, owner, mode, term: LONG, value: b"converted".to_vec(), join: false };
         let Ok(answer) = tokio::time::timeout(PATIENCE, self.clients[party.client].claim(&claim)).await
@@ -317,7 +317,7 @@ impl<'a> Play<'a> {
             Ok(Answer::Granted(grant)) if enters && !grant.made => {
                 *had = mode;
                 self.played.converted += 1;
-                if has_numbered_places(&promises) && grant.raw == party.raw {
+                if has_numbered_entries(&promises) && grant.raw == party.raw {
                     return Ok(());
                 }
                 party.raw = grant.raw;
@@ -329,9 +329,9 @@ impl<'a> Play<'a> {
     }
 
     /// Another total, or another use: refused, and nothing changes.
-    async fn ask_amiss(&mut self, at: usize) -> Sure {
+    async fn claim_amiss(&mut self, at: usize) -> Sure {
         let table = &self.tables[at];
-        if table.line.inside.is_empty() && table.line.waiting.is_empty() {
+        if table.state.inside.is_empty() && table.state.waiting.is_empty() {
             return Ok(());
         }
         let promises = self.clients[0].promises();
@@ -368,8 +368,11 @@ impl<'a> Play<'a> {
     async fn renew_all(&mut self, at: usize, all: bool) -> Sure {
         for waits in [false, true] {
             let table = &self.tables[at];
-            let parties: Vec<_> =
-                if waits { table.line.waiting.iter().collect() } else { table.line.inside.iter().collect() };
+            let parties: Vec<_> = if waits {
+                table.state.waiting.iter().collect()
+            } else {
+                table.state.inside.iter().collect()
+            };
             let asked: Vec<(usize, Stake)> = parties
                 .into_iter()
                 .filter(|(_, party)| party.ends.is_none() || (all && waits))
@@ -394,14 +397,14 @@ impl<'a> Play<'a> {
     }
 
     fn finds(&mut self, at: usize, owner: Owner) {
-        let mut waiting = self.tables[at].line.waiting.iter_mut();
+        let mut waiting = self.tables[at].state.waiting.iter_mut();
         if let Some((_, party)) = waiting.find(|(_, party)| party.owner == owner) {
             party.found = true;
         }
     }
 
     fn waits_on(&mut self, at: usize, stake: &Stake, busy: Busy, begun: Instant) {
-        let mut waiting = self.tables[at].line.waiting.iter_mut();
+        let mut waiting = self.tables[at].state.waiting.iter_mut();
         if let Some((_, party)) = waiting.find(|(_, party)| party.owner == stake.owner) {
             party.ends = party.ends.map(|_| (begun + SHORT, Instant::now() + SHORT));
             if party.busy.is_none() {
@@ -412,7 +415,7 @@ impl<'a> Play<'a> {
 
     fn ends(&self) -> impl Iterator<Item = (Instant, Instant)> {
         let parties =
-            self.tables.iter().flat_map(|table| table.line.inside.iter().chain(&table.line.waiting));
+            self.tables.iter().flat_map(|table| table.state.inside.iter().chain(&table.state.waiting));
         parties.filter_map(|(_, party)| party.ends)
     }
 
@@ -448,11 +451,11 @@ impl<'a> Play<'a> {
     fn bury(&mut self, over: Instant) -> Vec<usize> {
         let lives = |(_, party): &(Mode, Party)| party.ends.is_none_or(|(earliest, _)| earliest > over);
         let mut tables = Vec::new();
-        for (at, Table { line, .. }) in self.tables.iter_mut().enumerate() {
-            let before = line.inside.len() + line.waiting.len();
-            line.inside.retain(lives);
-            line.waiting.retain(lives);
-            let died = before - line.inside.len() - line.waiting.len();
+        for (at, Table { state, .. }) in self.tables.iter_mut().enumerate() {
+            let before = state.inside.len() + state.waiting.len();
+            state.inside.retain(lives);
+            state.waiting.retain(lives);
+            let died = before - state.inside.len() - state.waiting.len();
             if died > 0 {
                 self.played.died += u32::try_from(died).expect("a few");
                 self.log.push(format!("{at}: {died} ran out"));
@@ -464,7 +467,7 @@ impl<'a> Play<'a> {
 
     /// The waiters that can enter now get the key and are notified; no other waiter is woken.
     async fn hand_over(&mut self, at: usize, begun: Instant) -> Sure {
-        let (admitted, before) = (self.tables[at].line.admit(), self.tables[at].last);
+        let (admitted, before) = (self.tables[at].state.admit(), self.tables[at].last);
         for (mode, mut party) in admitted {
             let table = &self.tables[at];
             let (client, stake) = (&self.clients[party.client], stake(&table.key, mode, &party));
@@ -491,7 +494,7 @@ impl<'a> Play<'a> {
             }
             self.counts(at, grant, before)?;
             party.raw = grant.raw;
-            self.tables[at].line.inside.push((mode, party));
+            self.tables[at].state.inside.push((mode, party));
             self.played.handed += 1;
         }
         self.nobody_else_is_woken(at).await
@@ -500,7 +503,7 @@ impl<'a> Play<'a> {
     async fn nobody_else_is_woken(&mut self, at: usize) -> Sure {
         let polls = self.clients[0].promises().wakes == Wakes::Poll;
         let mut woken = None;
-        for (_, party) in &mut self.tables[at].line.waiting {
+        for (_, party) in &mut self.tables[at].state.waiting {
             let Some(busy) = &mut party.busy else { continue };
             let now = std::future::poll_fn(|cx| {
                 std::task::Poll::Ready(std::pin::Pin::new(&mut busy.wake).poll(cx))
@@ -538,10 +541,11 @@ impl<'a> Play<'a> {
         let table = &self.tables[at];
         let mut seen: Vec<_> =
             view.holders.iter().filter_map(|holder| Some((holder.owner?, holder.mode))).collect();
-        let mut inside: Vec<_> = table.line.inside.iter().map(|(mode, party)| (party.owner, *mode)).collect();
+        let mut inside: Vec<_> =
+            table.state.inside.iter().map(|(mode, party)| (party.owner, *mode)).collect();
         seen.sort_unstable();
         inside.sort_unstable();
-        let waiting: Vec<Owner> = table.line.waiting.iter().map(|(_, party)| party.owner).collect();
+        let waiting: Vec<Owner> = table.state.waiting.iter().map(|(_, party)| party.owner).collect();
         if seen != inside || view.waiters != waiting {
             self.log.push(format!("{at}: {view:#?}\nshould be {inside:?}, then {waiting:?}"));
             return self.lost("the store holds something else than the model");
@@ -563,7 +567,7 @@ impl<'a> Play<'a> {
 
     fn still_certain(&self) -> Sure {
         self.ends().try_for_each(|ends| in_time(Some(ends)))?;
-        if self.refreshed.elapsed() > LONGEST_SILENCE { Err(StoodStill) } else { Ok(()) }
+        if self.refreshed.elapsed() > LONGEST_SILENCE { Err(Stalled) } else { Ok(()) }
     }
 
     /// Panics, unless a party may have expired meanwhile.
@@ -578,7 +582,7 @@ impl<'a> Play<'a> {
 /// Fails if the party may have expired.
 fn in_time(ends: Option<(Instant, Instant)>) -> Sure {
     match ends {
-        Some((earliest, _)) if earliest <= Instant::now() => Err(StoodStill),
+        Some((earliest, _)) if earliest <= Instant::now() => Err(Stalled),
         _ => Ok(()),
     }
 }

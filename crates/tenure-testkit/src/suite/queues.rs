@@ -30,11 +30,11 @@ async fn refresh(waiting: &mut [(Arc<dyn Engine>, Stake, Busy)]) {
 
 /// Waits out a short term that began just now. The queue entries are refreshed except in its last second, so that they outlast it
 /// and no refresh is the first to find it expired.
-async fn outlast_a_short_term(engine: &dyn Engine, places: &[Stake]) {
+async fn outlast_a_short_term(engine: &dyn Engine, entries: &[Stake]) {
     let begun = tokio::time::Instant::now();
     for third in 1..3 {
         tokio::time::sleep_until(begun + SHORT / 3 * third).await;
-        let answers = engine.renew(places).await;
+        let answers = engine.renew(entries).await;
         assert!(!answers.iter().any(|answer| matches!(answer, Renewed::Lost)), "{answers:?}");
     }
     tokio::time::sleep_until(begun + SHORT + Duration::from_millis(50)).await;
@@ -49,7 +49,7 @@ async fn r7_hand_over_is_pushed(h) needs [Queue] {
     let (waiter, busy) = wait_for(&*other, &key, LONG).await;
     assert_eq!(busy.ahead, Some(0));
     assert!(busy.ask_within <= refresh_interval(LONG), "{busy:?}");
-    give_back(&*one, &holder).await;
+    release(&*one, &holder).await;
     let grant = handed(&*other, &waiter, busy).await;
     assert!(!grant.made);
     assert!(grant.raw > holder.raw.expect("granted"), "{grant:?} after {holder:?}");
@@ -62,7 +62,7 @@ async fn r7_hand_over_is_pushed(h) needs [Queue] {
         let remaining = h.remaining(&key).await.expect("it is held");
         assert!(remaining <= pushed_term(LONG), "a pushed grant was stored for {remaining:?}");
     }
-    give_back(&*other, &waiter).await;
+    release(&*other, &waiter).await;
     nothing_is_left(h).await;
 }
 
@@ -71,14 +71,14 @@ async fn r7_a_pushed_grant_is_prolonged_or_ends(h) needs [Queue] {
     let (engine, key) = (h.engine().await, key("prolonged"));
     let holder = take(&*engine, &key, LONG).await;
     let (waiter, busy) = wait_for(&*engine, &key, LONG).await;
-    give_back(&*engine, &holder).await;
+    release(&*engine, &holder).await;
     handed(&*engine, &waiter, busy).await;
     let answers = engine.renew(std::slice::from_ref(&waiter)).await;
     assert!(matches!(answers[..], [Renewed::Kept(term)] if term >= LONG - HANG), "{answers:?}");
     assert!(h.remaining(&key).await.expect("held") > LONG - HANG);
 
     let (dead, busy) = wait_for(&*engine, &key, SHORT).await;
-    give_back(&*engine, &waiter).await;
+    release(&*engine, &waiter).await;
     handed(&*engine, &dead, busy).await;
     eventually(HANG, "the hold of a dead waiter", Vec::<String>::new(), || h.truth(&key)).await;
 }
@@ -92,7 +92,7 @@ async fn r7_a_departure_wakes_only_whom_it_admits(h) needs [Queue] {
         waiting.push_back(wait_for(&*engine, &key, LONG).await);
     }
     while let Some((next, busy)) = waiting.pop_front() {
-        give_back(&*engine, &holder).await;
+        release(&*engine, &holder).await;
         handed(&*engine, &next, busy).await;
         for (_, busy) in &mut waiting {
             let woken = tokio::time::timeout(Duration::from_millis(20), &mut busy.wake).await;
@@ -112,10 +112,10 @@ async fn r8_first_come_first_served(h) needs [Queue] {
         // Before the first queue entry: some clients take a second to connect.
         engines.push(h.engine().await);
     }
-    for (place, engine) in engines.into_iter().enumerate() {
+    for (position, engine) in engines.into_iter().enumerate() {
         refresh(&mut waiting).await;
         let (stake, busy) = wait_for(&*engine, &key, LONG).await;
-        assert_eq!(busy.ahead, Some(place));
+        assert_eq!(busy.ahead, Some(position));
         waiting.push((engine, stake, busy));
     }
     let mut last = holder.raw.expect("granted");
@@ -124,7 +124,7 @@ async fn r8_first_come_first_served(h) needs [Queue] {
     while !waiting.is_empty() {
         refresh(&mut waiting).await;
         let (engine, stake, busy) = waiting.remove(0);
-        give_back(&*first, &holder).await;
+        release(&*first, &holder).await;
         let grant = handed(&*engine, &stake, busy).await;
         assert!(grant.raw > last, "{} after {last}", grant.raw);
         held_by(h, &stake).await;
@@ -152,7 +152,7 @@ async fn r8_a_newcomer_does_not_pass_a_queue_after_expiry(h) needs [Queue] {
         assert!(!grant.made);
         held_by(h, &waiter).await;
         let _ = late.release(&newcomer.stake()).await.expect("left");
-        give_back(&*engine, &waiter).await;
+        release(&*engine, &waiter).await;
         nothing_is_left(h).await;
     }
 }
@@ -175,7 +175,7 @@ async fn r7_a_lost_push_is_found(h) needs [Queue] {
     let holder = take(&*engine, &key, LONG).await;
     let mine = claim(&key, LONG);
     let busy = busy_of(engine.claim(&mine).await);
-    give_back(&*engine, &holder).await;
+    release(&*engine, &holder).await;
     // Where the store cannot hand over by itself, the notified client takes the key.
     eventually(HANG, "the hand-over", vec![mine.owner.to_string()], || h.truth(&key)).await;
     // The wake is never polled: the engine delivered the notification, and this test lost it.
@@ -185,7 +185,7 @@ async fn r7_a_lost_push_is_found(h) needs [Queue] {
     assert!(!grant.made);
     assert!(grant.raw > holder.raw.expect("granted"));
     drop(busy);
-    give_back(&*engine, &mine.stake()).await;
+    release(&*engine, &mine.stake()).await;
     nothing_is_left(h).await;
 }
 
@@ -195,7 +195,7 @@ async fn r7_a_push_that_nobody_takes_is_given_back(h) needs [Queue, Figures] {
     let holder = take(&*engine, &key, LONG).await;
     let (_gone, busy) = wait_for(&*engine, &key, LONG).await;
     drop(busy);
-    give_back(&*engine, &holder).await;
+    release(&*engine, &holder).await;
     // Where waiters poll, the grant expires after its short term.
     let polls = engine.promises().wakes == Wakes::Poll;
     let limit = promised(Duration::from_secs(2)) + if polls { pushed_term(LONG) } else { Duration::ZERO };
@@ -209,13 +209,13 @@ async fn a_waiter_can_leave(h) needs [Queue] {
     let holder = take(&*engine, &key, LONG).await;
     let (leaver, _wake) = wait_for(&*engine, &key, LONG).await;
     let (stayer, busy) = wait_for(&*engine, &key, LONG).await;
-    give_back(&*engine, &leaver).await;
+    release(&*engine, &leaver).await;
     assert_eq!(engine.release(&leaver).await.expect("an answer"), Released::WasLost);
     assert_eq!(engine.look(&key).await.expect("a view").waiters, [stayer.owner]);
-    give_back(&*engine, &holder).await;
+    release(&*engine, &holder).await;
     handed(&*engine, &stayer, busy).await;
     held_by(h, &stayer).await;
-    give_back(&*engine, &stayer).await;
+    release(&*engine, &stayer).await;
     nothing_is_left(h).await;
 }
 
@@ -227,14 +227,14 @@ async fn r7_one_behind_a_leaver_is_told(h) needs [Queue, Figures] {
         let holder = take(&*one, &key, LONG).await;
         let (leaver, _wake) = wait_for(&*engine, &key, LONG).await;
         let (stayer, busy) = wait_for(&*engine, &key, LONG).await;
-        give_back(&*engine, &leaver).await;
+        release(&*engine, &leaver).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
         let left = Instant::now();
-        give_back(&*one, &holder).await;
+        release(&*one, &holder).await;
         handed(&*engine, &stayer, busy).await;
         let took = left.elapsed();
         assert!(engine.promises().wakes == Wakes::Poll || took < promised(Duration::from_millis(200)), "it took {took:?}");
-        give_back(&*engine, &stayer).await;
+        release(&*engine, &stayer).await;
     }
 }
 
@@ -252,8 +252,8 @@ async fn r7_a_longer_term_lets_nobody_in(h) needs [Queue] {
     let woken = tokio::time::timeout(Duration::from_millis(100), &mut busy.wake).await;
     assert!(!matches!(woken, Ok(tenure::engine::Woken::Granted(_))), "it entered beside the holder: {woken:?}");
     held_by(h, &holder).await;
-    give_back(&*one, &longer).await;
-    give_back(&*other, &waiter).await;
+    release(&*one, &longer).await;
+    release(&*other, &waiter).await;
     nothing_is_left(h).await;
 }
 
@@ -263,15 +263,15 @@ async fn r7_moving_up_is_no_grant(h) needs [Queue] {
     let holder = take(&*engine, &key, LONG).await;
     let (leaver, _wake) = wait_for(&*engine, &key, LONG).await;
     let (stayer, mut busy) = wait_for(&*engine, &key, LONG).await;
-    give_back(&*engine, &leaver).await;
+    release(&*engine, &leaver).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
     let refreshed = engine.renew(std::slice::from_ref(&stayer)).await;
     assert!(matches!(refreshed[..], [Renewed::Waiting(_)]), "{refreshed:?}");
     let woken = tokio::time::timeout(Duration::from_millis(100), &mut busy.wake).await;
     assert!(!matches!(woken, Ok(tenure::engine::Woken::Granted(_))), "it entered beside the holder: {woken:?}");
     held_by(h, &holder).await;
-    give_back(&*engine, &holder).await;
-    give_back(&*engine, &stayer).await;
+    release(&*engine, &holder).await;
+    release(&*engine, &stayer).await;
     nothing_is_left(h).await;
 }
 
@@ -286,7 +286,7 @@ async fn a_waiter_that_leaves_as_it_is_served_hands_on(h) needs [Queue] {
         assert_eq!((released.expect("released"), left.expect("left")), (Released::Released, Released::Released));
         handed(&*engine, &stayer, busy).await;
         held_by(h, &stayer).await;
-        give_back(&*engine, &stayer).await;
+        release(&*engine, &stayer).await;
     }
     nothing_is_left(h).await;
 }
@@ -300,7 +300,7 @@ async fn r7_a_dead_waiter_at_the_head(h) needs [Queue, Figures] {
     let (_dead, _kept) = wait_for(&*engine, &key, term).await;
     let (alive, mut busy) = wait_for(&*engine, &key, term).await;
     let refresh = refresh_interval(term);
-    give_back(&*engine, &holder).await;
+    release(&*engine, &holder).await;
     let begun = std::time::Instant::now();
     loop {
         match tokio::time::timeout(refresh, &mut busy.wake).await {
@@ -327,12 +327,12 @@ async fn a_place_that_is_not_refreshed_is_lost(h) needs [Queue] {
     let (stale, _wake) = wait_for(&*engine, &key, SHORT).await;
     let (fresh, busy) = wait_for(&*engine, &key, LONG).await;
     outlast_a_short_term(&*engine, std::slice::from_ref(&fresh)).await;
-    give_back(&*engine, &holder).await;
+    release(&*engine, &holder).await;
     handed(&*engine, &fresh, busy).await;
     held_by(h, &fresh).await;
     let answers = engine.renew(std::slice::from_ref(&stale)).await;
     assert!(matches!(answers[..], [Renewed::Lost]), "{answers:?}");
-    give_back(&*engine, &fresh).await;
+    release(&*engine, &fresh).await;
     is_free(h, &key).await;
     nothing_is_left(h).await;
 }
@@ -345,11 +345,11 @@ async fn waiters_that_give_up_leave_no_trace(h) needs [Queue] {
         let (stake, busy) = wait_for(&*engine, &key, LONG).await;
         assert_eq!(busy.ahead, Some(0));
         drop(busy);
-        give_back(&*engine, &stake).await;
+        release(&*engine, &stake).await;
     }
     let (last, busy) = wait_for(&*engine, &key, LONG).await;
     assert_eq!(busy.ahead, Some(0));
-    give_back(&*engine, &holder).await;
+    release(&*engine, &holder).await;
     handed(&*engine, &last, busy).await;
 }
 

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use tenure::{ErrorKind, Released};
 
-use super::faults::told_in_time;
+use super::faults::lost_in_time;
 use super::leases::ends_before_the_hold;
 use super::tools::*;
 use crate::harness::{Harness, RedisHarness};
@@ -168,7 +168,7 @@ async fn a_paused_server(h) needs [Redis, Figures] {
     ends_before_the_hold(h, &lease).await;
     let short = acquire_for(tenure.mutex(format!("{key}/short")), Duration::from_millis(600)).await;
     redis.command(&["CLIENT", "PAUSE", "1500"]);
-    told_in_time(&short).await;
+    lost_in_time(&short).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(short.release().await.expect("an answer"), Released::WasLost);
     assert_eq!(lease.release().await.expect("an answer"), Released::Released);
@@ -192,7 +192,7 @@ async fn r6_tokens_grow_across_flushall(h) needs [Redis] {
         let _ = next.release().await.expect("released");
         drop(lease);
     }
-    eventually(HANG, "left behind", Vec::<String>::new(), || h.leftovers()).await;
+    nothing_is_left(h).await;
 }
 
 /// The counter of tokens is evicted under a holder: the next token is larger all the same, for

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use tenure::Ends;
 use tenure::engine::{MOST_RENEWED, Released, Renewed, Stake};
 
-use super::faults::line;
+use super::faults::proxy;
 use super::tools::*;
 use crate::proxy::Direction;
 
@@ -44,7 +44,7 @@ async fn r2_late_answers_count(h) needs [Faults, Figures] {
     let (tenure, key) = (of_a_slow_server(h).await, key("late"));
     let (term, renewals) = if figures_count() { (SHORT, 3) } else { (SHORT * 5, 1) };
     let lease = tenure.mutex(&key).ttl(term).acquire().await.expect("acquired");
-    line(h).delay(Direction::Reply, Duration::from_millis(700));
+    proxy(h).delay(Direction::Reply, Duration::from_millis(700));
     for _ in 0..renewals {
         let before = lease.valid_until();
         while lease.valid_until() < before + term / 4 {
@@ -52,7 +52,7 @@ async fn r2_late_answers_count(h) needs [Faults, Figures] {
             assert!(lease.is_held());
         }
     }
-    line(h).heal();
+    proxy(h).heal();
     assert_eq!(lease.release().await.expect("an answer"), Released::Released);
     nothing_is_left(h).await;
 }
@@ -113,7 +113,7 @@ async fn r4_a_late_release_leaves_the_next_holder_alone(h) {
 async fn releasing_twice_is_releasing_once(h) {
     let (engine, key) = (h.engine().await, key("idempotent"));
     let stake = take(&*engine, &key, LONG).await;
-    give_back(&*engine, &stake).await;
+    release(&*engine, &stake).await;
     assert_eq!(engine.release(&stake).await.expect("an answer"), Released::WasLost);
     is_free(h, &key).await;
     nothing_is_left(h).await;
@@ -132,9 +132,9 @@ async fn r2_one_failure_never_touches_the_others(h) needs [Processors] {
         stakes.push(waiter);
     }
     let longer = LONG * 2;
-    let prolonged: Vec<Stake> = stakes.iter().map(|stake| Stake { term: longer, ..stake.clone() }).collect();
+    let extended: Vec<Stake> = stakes.iter().map(|stake| Stake { term: longer, ..stake.clone() }).collect();
     let mut answers = Vec::new();
-    for some in prolonged.chunks(MOST_RENEWED) {
+    for some in extended.chunks(MOST_RENEWED) {
         answers.extend(engine.renew(some).await);
         // Refresh as the renewer does: the queue entry expires however long the other renewals take.
         engine.renew(&stakes[1000..]).await;

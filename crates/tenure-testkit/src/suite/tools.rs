@@ -5,6 +5,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
@@ -120,7 +121,7 @@ pub(super) async fn queued(tenure: &Tenure, key: &Key, many: usize) {
 }
 
 /// Releases a stake that must still exist.
-pub(super) async fn give_back(engine: &dyn Engine, stake: &Stake) {
+pub(super) async fn release(engine: &dyn Engine, stake: &Stake) {
     assert_eq!(engine.release(stake).await.expect("released"), Released::Released);
 }
 
@@ -146,6 +147,11 @@ pub(super) async fn found(engine: &dyn Engine, stake: &Stake) -> Grant {
     }
     let (key, owner, mode, term) = (stake.key.clone(), stake.owner, stake.mode, stake.term);
     grant_of(engine.claim(&Claim { key, owner, mode, term, value: Vec::new(), join: false }).await)
+}
+
+/// Polls a future once; true if it is ready.
+pub(super) async fn poll_once<F: Future + ?Sized>(mut future: Pin<&mut F>) -> bool {
+    std::future::poll_fn(|context| Poll::Ready(future.as_mut().poll(context).is_ready())).await
 }
 
 /// Panics if `work` does not finish within `limit`.
@@ -177,14 +183,14 @@ where
 }
 
 /// Polls until the result equals `wanted`.
-pub(super) async fn eventually<T, F>(limit: Duration, what: &str, wanted: T, mut ask: impl FnMut() -> F)
+pub(super) async fn eventually<T, F>(limit: Duration, what: &str, wanted: T, mut poll: impl FnMut() -> F)
 where
     T: PartialEq + Debug,
     F: Future<Output = T>,
 {
     let begun = Instant::now();
     loop {
-        let answer = ask().await;
+        let answer = poll().await;
         if answer == wanted {
             return;
         }
@@ -236,11 +242,11 @@ pub(super) fn is_in_time(valid_until: Moment) {
 
 /// How many messages clients have sent, once none is in flight any more. Mere acknowledgements count too.
 pub(super) async fn sent_at_rest(h: &dyn Harness) -> Option<u64> {
-    let line = h.faults()?.line();
+    let proxy = h.faults()?.line();
     loop {
-        let before = line.requests();
+        let before = proxy.requests();
         tokio::time::sleep(Duration::from_millis(250)).await;
-        if line.requests() == before {
+        if proxy.requests() == before {
             return Some(before);
         }
     }
@@ -253,7 +259,7 @@ pub(super) async fn refuses(h: &dyn Harness, need: Need) {
     let answers = match need {
         Need::Shared => tries(tenure.rw_lock(&key).read()).await,
         Need::Permits => tries(tenure.semaphore(&key, 3).permits(1)).await,
-        Need::Queue => return waits_without_a_place(h, &tenure, &key).await,
+        Need::Queue => return waits_without_a_queue(h, &tenure, &key).await,
         Need::Converts => return cannot_become_a_reader(h, &tenure, &key).await,
         Need::Notes => vec![tenure.once(&key).tick("1").begin().await.map(drop)],
         _ => panic!("{} has no {need:?}: put it on the list of what it lacks", h.name()),
@@ -270,7 +276,7 @@ pub(super) async fn refuses(h: &dyn Harness, need: Need) {
 }
 
 /// Without a queue no position is reported, and a waiter still gets the key.
-async fn waits_without_a_place(h: &dyn Harness, tenure: &Tenure, key: &Key) {
+async fn waits_without_a_queue(h: &dyn Harness, tenure: &Tenure, key: &Key) {
     let (engine, other) = (h.engine().await, h.tenure().await);
     let lease = tenure.mutex(key).ttl(LONG).acquire().await.expect("acquired");
     assert_eq!(busy_of(engine.claim(&claim(key, LONG)).await).ahead, None);
@@ -297,12 +303,12 @@ async fn cannot_become_a_reader(h: &dyn Harness, tenure: &Tenure, key: &Key) {
 }
 
 /// Whether a grant's number is that of its queue entry: then claiming again mints none.
-pub(super) fn has_numbered_places(promises: &tenure::Promises) -> bool {
+pub(super) fn has_numbered_entries(promises: &tenure::Promises) -> bool {
     promises.wakes == tenure::Wakes::Watch
 }
 
 /// A task that acquires and releases the key until `stop` is set.
-pub(super) fn taking_and_giving(lock: Lock, stop: Arc<AtomicBool>) -> tokio::task::JoinHandle<()> {
+pub(super) fn contending(lock: Lock, stop: Arc<AtomicBool>) -> tokio::task::JoinHandle<()> {
     let lock = lock.ttl(LONG);
     tokio::spawn(async move {
         while !stop.load(Ordering::SeqCst) {
@@ -351,13 +357,13 @@ const SWEPT: Duration = Duration::from_millis(5);
 /// ... in steps of this size, on each of
 const STEP: Duration = Duration::from_micros(10);
 /// so many workers at once.
-pub(super) const LANES: u32 = 6;
+pub(super) const WORKERS: u32 = 6;
 
 /// Starts a request. Dropping its output releases what was acquired.
-pub(super) type Ask = Arc<dyn Fn() -> Pin<Box<dyn Future<Output = Box<dyn Send>> + Send>> + Send + Sync>;
+pub(super) type Request = Arc<dyn Fn() -> Pin<Box<dyn Future<Output = Box<dyn Send>> + Send>> + Send + Sync>;
 
 /// Makes a new future for each attempt, and retries while the store is overloaded.
-pub(super) fn ask<T, F>(begin: impl Fn() -> F + Send + Sync + 'static) -> Ask
+pub(super) fn request<T, F>(begin: impl Fn() -> F + Send + Sync + 'static) -> Request
 where
     T: Send + 'static,
     F: Future<Output = tenure::Result<T>> + Send + 'static,
@@ -383,9 +389,9 @@ pub(super) fn cannot_keep_up(error: &tenure::Error) -> bool {
         && ["was not free for", "did not answer in time", "could not be written for"].into_iter().any(says)
 }
 
-pub(super) fn ask_for(lock: Lock) -> Ask {
+pub(super) fn request_for(lock: Lock) -> Request {
     let lock = lock.ttl(LONG);
-    ask(move || {
+    request(move || {
         let lock = lock.clone();
         async move { lock.acquire().await }
     })
@@ -393,26 +399,26 @@ pub(super) fn ask_for(lock: Lock) -> Ask {
 
 /// One worker of a sweep, and its counts.
 #[derive(Default)]
-pub(super) struct Lane {
+pub(super) struct Worker {
     cancelled: AtomicU64,
     granted: AtomicU64,
 }
 
 /// Each worker repeats its request, and drops it a step later each time.
-pub(super) async fn sweep(asks: Vec<Ask>) -> Vec<Arc<Lane>> {
+pub(super) async fn sweep(requests: Vec<Request>) -> Vec<Arc<Worker>> {
     let mut running = tokio::task::JoinSet::new();
-    let mut lanes = Vec::new();
-    for (number, ask) in (0..).zip(asks) {
-        let lane = Arc::new(Lane::default());
-        lanes.push(lane.clone());
-        running.spawn_blocking(move || lane.run(&ask, STEP / LANES * number));
+    let mut workers = Vec::new();
+    for (number, request) in (0..).zip(requests) {
+        let worker = Arc::new(Worker::default());
+        workers.push(worker.clone());
+        running.spawn_blocking(move || worker.run(&request, STEP / WORKERS * number));
     }
     running.join_all().await;
-    lanes
+    workers
 }
 
-impl Lane {
-    fn run(&self, ask: &Ask, mut instant: Duration) {
+impl Worker {
+    fn run(&self, request: &Request, mut instant: Duration) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
         while instant < SWEPT || (self.granted.load(Ordering::Relaxed) == 0 && instant < HANG) {
             // Another thread polls it, so that it can be dropped at any instant of its own.
@@ -423,7 +429,7 @@ impl Lane {
                         tokio::select! {
                             biased;
                             _ = dropped => None,
-                            held = ask() => Some(held),
+                            held = request() => Some(held),
                         }
                     })
                 });
@@ -441,11 +447,11 @@ impl Lane {
 }
 
 /// Asserts that the sweep covered both sides of the instant of success, thousands of times.
-pub(super) fn assert_it_was_a_sweep(lanes: &[Arc<Lane>]) {
-    let sum = |count: fn(&Lane) -> &AtomicU64| -> u64 {
-        lanes.iter().map(|lane| count(lane).load(Ordering::Relaxed)).sum()
+pub(super) fn assert_it_was_a_sweep(workers: &[Arc<Worker>]) {
+    let sum = |count: fn(&Worker) -> &AtomicU64| -> u64 {
+        workers.iter().map(|worker| count(worker).load(Ordering::Relaxed)).sum()
     };
-    let (cancelled, granted) = (sum(|lane| &lane.cancelled), sum(|lane| &lane.granted));
-    assert!(cancelled + granted >= 400 * lanes.len() as u64, "only {cancelled} + {granted} requests");
+    let (cancelled, granted) = (sum(|worker| &worker.cancelled), sum(|worker| &worker.granted));
+    assert!(cancelled + granted >= 400 * workers.len() as u64, "only {cancelled} + {granted} requests");
     assert!(cancelled > 0 && granted > 0, "{cancelled} cancelled, {granted} granted");
 }

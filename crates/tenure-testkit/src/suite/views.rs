@@ -99,11 +99,11 @@ async fn notes_are_kept_or_refused(h) {
         let error = engine.note(&stake, &record).await.expect_err("not promised");
         assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
         assert!(error.to_string().contains(engine.promises().engine), "{error}");
-        give_back(&*engine, &stake).await;
+        release(&*engine, &stake).await;
         return nothing_is_left(h).await;
     }
     engine.note(&stake, &record).await.expect("stored");
-    give_back(&*engine, &stake).await;
+    release(&*engine, &stake).await;
     let error = engine.note(&stake, &Record(b"late".to_vec())).await.expect_err("it is not held");
     assert_eq!(error.kind(), ErrorKind::Lost, "{error}");
     tokio::time::sleep(Duration::from_millis(30)).await;

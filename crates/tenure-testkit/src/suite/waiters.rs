@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tenure::engine::Renewed;
 use tenure::{Ends, ErrorKind, Wakes};
 
-use super::faults::{line, spoil_reply};
+use super::faults::{proxy, spoil_reply};
 use super::leases::ends_before_the_hold;
 use super::tools::*;
 use crate::proxy::Verdict;
@@ -38,7 +38,7 @@ async fn r3_swallowed_reply_of_a_waiter_is_undone(h) needs [Faults, Words] {
         let wait = Duration::from_secs(4);
         let error = h.lock(&waiter, &key).ttl(LONG).acquire_within(wait).await.expect_err("it is held");
         assert!([ErrorKind::TimedOut, ErrorKind::Unavailable].contains(&error.kind()), "{error}");
-        line(h).clear_rule();
+        proxy(h).clear_rule();
         eventually(HANG, "the place without a reply", 0, || async {
             holder.engine().look(&key).await.expect("a view").waiters.len()
         })
@@ -57,7 +57,7 @@ async fn r7_lost_push_is_found(h) needs [Faults, Words, Figures, Patience] {
         let waiting = acquiring(h.lock(&waiter, &key).ttl(term));
         queued(&holder, &key, 1).await;
         let count = lost.clone();
-        line(h).rule(move |message| {
+        proxy(h).rule(move |message| {
             if message.is_push() {
                 count.fetch_add(1, Ordering::SeqCst);
                 return Verdict::Drop;
@@ -71,7 +71,7 @@ async fn r7_lost_push_is_found(h) needs [Faults, Words, Figures, Patience] {
         assert!(begun.elapsed() < promised(refresh * 2 + Duration::from_millis(500)), "{:?}", begun.elapsed());
         assert!(next.token() > token);
         ends_before_the_hold(h, &next).await;
-        line(h).clear_rule();
+        proxy(h).clear_rule();
         let _ = next.release().await.expect("released");
     }
     // Only a store that pushes notifications can lose one.
@@ -87,17 +87,17 @@ async fn r7_a_late_push_takes_nothing_back(h) needs [Queue, Faults, Words, Patie
     let mine = claim(&key, LONG);
     let busy = busy_of(other.claim(&mine).await);
     let late = Duration::from_millis(200);
-    line(h).rule(move |message| if message.is_push() { Verdict::Delay(late) } else { Verdict::Pass });
-    give_back(&*one, &holder).await;
+    proxy(h).rule(move |message| if message.is_push() { Verdict::Delay(late) } else { Verdict::Pass });
+    release(&*one, &holder).await;
     eventually(HANG, "the hand-over", vec![mine.owner.to_string()], || h.truth(&key)).await;
     let answers = other.renew(&[mine.stake()]).await;
     assert!(matches!(answers[..], [Renewed::Kept(_)]), "{answers:?}");
     grant_of(other.claim(&mine).await);
     drop(busy);
     tokio::time::sleep(late * 2).await;
-    line(h).clear_rule();
+    proxy(h).clear_rule();
     held_by(h, &mine.stake()).await;
-    give_back(&*other, &mine.stake()).await;
+    release(&*other, &mine.stake()).await;
     nothing_is_left(h).await;
 }
 
@@ -148,7 +148,7 @@ async fn r7_dead_waiter_at_the_head(h) needs [Faults, Figures] {
         let _ = next.release().await.expect("released");
         dead.line.heal();
         dead.line.cut();
-        eventually(HANG, "left behind", Vec::<String>::new(), || h.leftovers()).await;
+        nothing_is_left(h).await;
     }
 }
 
@@ -200,13 +200,13 @@ async fn everybody_is_served_over_a_bad_line(h) needs [Faults] {
             Some(result) = tasks.join_next() => result.expect("no panic"),
             () = tokio::time::sleep(Duration::from_millis(150)) => {
                 if cuts < 30 {
-                    line(h).cut();
+                    proxy(h).cut();
                     cuts += 1;
                 }
             }
         }
     }
-    eventually(HANG, "left behind", Vec::<String>::new(), || h.leftovers()).await;
+    nothing_is_left(h).await;
 }
 
 }

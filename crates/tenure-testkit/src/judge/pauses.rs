@@ -11,10 +11,10 @@ use super::{History, What};
 const AWAKE: Duration = Duration::from_millis(100);
 
 /// For each client, from when to when.
-pub(super) struct Still(HashMap<u32, Vec<(Moment, Option<Moment>)>>);
+pub(super) struct Pauses(HashMap<u32, Vec<(Moment, Option<Moment>)>>);
 
-impl Still {
-    pub(super) fn of(history: &History) -> Still {
+impl Pauses {
+    pub(super) fn of(history: &History) -> Pauses {
         let mut all: HashMap<u32, Vec<(Moment, Option<Moment>)>> = HashMap::new();
         for event in history.events() {
             let spans = all.entry(event.client).or_default();
@@ -26,11 +26,11 @@ impl Still {
                 _ => {}
             }
         }
-        Still(all)
+        Pauses(all)
     }
 
     /// Whether a client could report nothing at a moment.
-    pub(super) fn was(&self, client: u32, moment: Moment) -> bool {
+    pub(super) fn was_paused(&self, client: u32, moment: Moment) -> bool {
         let spans = self.0.get(&client).into_iter().flatten();
         spans.into_iter().any(|(from, until)| *from <= moment && until.is_none_or(|until| moment <= until))
     }

@@ -5,7 +5,9 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::cache::Cache;
 use crate::sale::{Name, Wish};
@@ -125,7 +127,7 @@ mod tests {
     }
 
     /// F18: units that come back must not stay unsold.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn it_ends_by_itself_and_when_units_come_back() {
         let (cache, flag) = (MemoryCache::default(), SoldOut::new(Duration::from_millis(50)));
         let sale = Sale {

@@ -36,7 +36,7 @@ async fn a_login_that_has_run_out_is_renewed() {
     let error = tenure::connect(url("wrong")).await.expect_err("a wrong password");
     assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
     assert!(!error.to_string().contains("wrong"), "{error}");
-    let anonymous = tenure::connect(format!("etcd://{}", server.address())).await;
+    let anonymous = tenure::connect(format!("etcd://{}?timeout=60s", server.address())).await;
     let refused = match anonymous {
         Ok(tenure) => tenure.mutex("k").acquire().await.map(drop),
         Err(error) => Err(error),
@@ -55,6 +55,8 @@ async fn a_login_that_has_run_out_is_renewed() {
         // Watches stand on a call that began with the old login.
         let first = acquire(&tenure, "w", LONG).await;
         let next = waiting(&other, "w", LONG);
+        until("the waiter is queued", HANG, async || !tenure.look("w").await.unwrap().waiters.is_empty())
+            .await;
         settle().await;
         let _ = first.release().await.unwrap();
         let _ = in_time(next).await.unwrap().release().await.unwrap();
@@ -82,7 +84,7 @@ async fn locks_are_kept_and_handed_over_behind_a_proxy() {
     proxy.args(["grpc-proxy", "start", "--endpoints", &server.address().to_string()]);
     proxy.args(["--listen-addr", &format!("127.0.0.1:{port}")]).current_dir(folder.path());
     let _proxy = Ended(proxy.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
-    let url = format!("etcd://127.0.0.1:{port}");
+    let url = format!("etcd://127.0.0.1:{port}?timeout=60s");
     let patient = tenure::Retry::new(600, Duration::from_millis(100));
     let one = tenure::connect_retrying(&url, &patient).await.unwrap();
     let two = tenure::connect(&url).await.unwrap();

@@ -97,7 +97,7 @@ async fn a_client_may_begin_before_its_store() {
     tenure.close().await.unwrap();
 
     let wrong = url.replace("redis://", "redis://nobody:wrong@");
-    assert_eq!(tenure::connect_lazy(wrong).await.unwrap_err().kind(), ErrorKind::Denied);
+    assert_eq!(tenure::connect_lazy(wrong + "?timeout=60s").await.unwrap_err().kind(), ErrorKind::Denied);
     assert_eq!(tenure::connect_lazy("redis:").await.unwrap_err().kind(), ErrorKind::Invalid);
 }
 

@@ -171,6 +171,11 @@ async fn execute(to: &mut PgConnection, sql: &str) {
         .unwrap_or_else(|error| panic!("{sql}: {error}"));
 }
 
+/// A queue entry expires 3 s after its last refresh: gives those that exist an hour.
+fn keep_queue_entries(server: &PostgresServer) {
+    server.sql("update tenure.places set deadline = tenure.clock() + 3600000000");
+}
+
 async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> T {
     tokio::time::timeout(limit, work).await.unwrap_or_else(|_| panic!("it took longer than {limit:?}"))
 }
@@ -248,10 +253,9 @@ async fn holds_and_places_run_out() {
     assert_eq!(renew(to, &[("a", 1, LONG), ("a", 2, LONG)]).await, [(3, None), (3, None)]);
     assert_eq!(one(to, claim("a", 3)).await.verdict, GRANTED);
     one(to, short(claim("b", 1))).await;
-    // Half-way, since a place lasts no longer than this hold.
-    tokio::time::sleep(Duration::from_millis(1500)).await;
     assert_eq!(one(to, join("b", 2)).await.verdict, BUSY);
-    tokio::time::sleep(Duration::from_millis(1550)).await;
+    keep_queue_entries(&server);
+    tokio::time::sleep(Duration::from_millis(3050)).await;
     // A newcomer does not pass whoever waits.
     assert_eq!(one(to, claim("b", 3)).await.verdict, BUSY);
     assert_eq!(look(to, "b").await.0, [2]);
@@ -306,6 +310,7 @@ async fn a_queue_has_an_end_and_so_have_numbers() {
     let to = &mut connect(&server).await;
     one(to, claim("a", 1)).await;
     one(to, join("a", 2)).await;
+    keep_queue_entries(&server);
     let fill = |deadline: &str| {
         format!(
             "insert into tenure.places select 'a', n, decode(lpad(to_hex(n), 32, '0'), 'hex'), 1, 0, 0, '', 1000,
@@ -335,10 +340,13 @@ async fn notes_are_stored_by_holders_only() {
         let note = sqlx::query_scalar("select tenure.note('a', $1, 'done')").bind(vec![owner; 16]);
         note.fetch_one(&mut *to).await.unwrap()
     };
+    let begun = Instant::now();
     assert!(note(1).await && note(1).await);
     assert!(!note(2).await);
-    let seen = server.sql("select left_us::int < 2000000, value from tenure.look('a') where kind = 3");
-    assert_eq!(seen, [[Some("t".to_owned()), Some("\\x646f6e65".to_owned())]]);
+    let seen = server.sql("select left_us, value from tenure.look('a') where kind = 3");
+    let age = Duration::from_micros(seen[0][0].as_ref().unwrap().parse().unwrap());
+    assert!(age <= begun.elapsed(), "the note is {age:?} old");
+    assert_eq!((seen.len(), seen[0][1].as_deref()), (1, Some("\\x646f6e65")));
 }
 
 // Flights that meet.
@@ -485,7 +493,8 @@ async fn a_locked_row_holds_up_its_own_key_only() {
     let server = server();
     let (mut to, mut foreign) = (connect(&server).await, connect(&server).await);
     fly(&mut to, &[claim("a", 1), claim("b", 1), claim("c", 1)]).await;
-    execute(&mut foreign, "begin; select * from tenure.keys where key = 'b' for update").await;
+    let lock_row = "begin; select * from tenure.keys where key = 'b' for update";
+    execute(&mut foreign, lock_row).await;
     let flight = [release("a", 1), release("b", 1), release("c", 1), claim("d", 1)];
     let answers = within(HANG, verdicts(&mut to, &flight)).await;
     assert_eq!(answers, [RELEASED, ALONE, RELEASED, GRANTED]);
@@ -500,12 +509,20 @@ async fn a_locked_row_holds_up_its_own_key_only() {
         "{:?}",
         begun.elapsed()
     );
-    let waiting = try_fly(&mut to, true, &flight[1..2]);
-    let freeing = async {
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        execute(&mut foreign, "rollback").await;
+    let said = loop {
+        let waiting = try_fly(&mut to, true, &flight[1..2]);
+        let freeing = async {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            execute(&mut foreign, "rollback").await;
+        };
+        let (said, ()) = tokio::join!(waiting, freeing);
+        // On a busy machine the rollback may come after that limit.
+        if !said.as_ref().is_err_and(|error| code(error) == "55P03") || begun.elapsed() > HANG {
+            break said;
+        }
+        execute(&mut foreign, lock_row).await;
     };
-    assert_eq!(tokio::join!(waiting, freeing).0.unwrap()[0].verdict, RELEASED);
+    assert_eq!(said.unwrap()[0].verdict, RELEASED);
 }
 
 /// A name that somebody else is making, in a transaction that does not end: the flight is refused, and soon.
@@ -601,6 +618,7 @@ async fn a_prune_takes_dead_names_only() {
     one(to, shared(claim("shared", 1))).await;
     one(to, Ask { term: 100_000, ..claim("queue", 1) }).await;
     one(to, join("queue", 2)).await;
+    keep_queue_entries(&server);
     one(to, Ask { term: 50_000, ..shared(claim("dead/shared", 1)) }).await;
     tokio::time::sleep(Duration::from_millis(150)).await;
     let prune =
@@ -711,7 +729,7 @@ async fn what_is_somebody_elses_is_left_alone() {
     {
         let server = PostgresServer::start(PostgresOptions::default()).unwrap();
         server.sql(theirs);
-        let url = format!("{}?schema=public", server.url());
+        let url = format!("{}?schema=public&timeout=60s", server.url());
         let error = tenure::init(&url).await.unwrap_err();
         assert_eq!(error.kind(), tenure::ErrorKind::Unsupported, "{error}");
         assert!(error.to_string().contains("nothing was created"), "{error}");

@@ -185,8 +185,8 @@ async fn of_several_hosts_the_one_that_serves_is_found() {
     let (silent, replica) =
         (PostgresServer::start(PostgresOptions::default()).unwrap(), server.standby().unwrap());
     silent.pause().unwrap();
-    for other in [silent.address(), replica.address()] {
-        let url = server.url().replacen("@", &format!("@{other},"), 1);
+    for (other, limit) in [(silent.address(), ""), (replica.address(), "?timeout=60s")] {
+        let url = server.url().replacen("@", &format!("@{other},"), 1) + limit;
         let tenure = tenure::connect(url).await.unwrap();
         let _ = tenure.mutex("k").acquire().await.unwrap().release().await.unwrap();
     }

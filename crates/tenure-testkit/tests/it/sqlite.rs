@@ -192,10 +192,10 @@ async fn a_read_only_disk_is_told() {
     let (disk, marks) = (folder(), folder());
     let url = url_of(&disk.path().join("locks.sqlite"));
     // An empty disk, and one with a database that was made before.
-    for script in
-        ["mount -o remount,ro \"$0\" &&", "\"$@\" & sleep 1; kill -9 $!; wait; mount -o remount,ro \"$0\" &&"]
-    {
-        let mut process = on_a_small_disk(script, "hold", disk.path(), &url, marks.path());
+    let used = r#""$@" & until [ -e "$5/held" ]; do sleep 0.05; done; kill -9 $!; wait;"#;
+    for before in ["", used] {
+        let script = format!("{before} mount -o remount,ro \"$0\" &&");
+        let mut process = on_a_small_disk(&script, "hold", disk.path(), &url, marks.path());
         assert!(!ended(&mut process).await, "it worked on a disk that cannot be written");
         let log = log(marks.path());
         assert!(log.contains("Denied") && log.contains("write access"), "{log}");

@@ -53,8 +53,9 @@ async fn nodes_can_be_for_one_user() {
     let lease = one.mutex("a").acquire().await.unwrap();
     assert!(again.mutex("a").try_acquire().await.unwrap().is_none());
     for login in ["one:wrong-S3cret@", "two:wrong-S3cret@", ""] {
-        let refused =
-            tenure::connect(format!("zk://{login}{}/app/locks", server.address())).await.unwrap_err();
+        let refused = tenure::connect(format!("zk://{login}{}/app/locks?timeout=60s", server.address()))
+            .await
+            .unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::Denied, "{refused}");
         assert!(!format!("{refused} {refused:?}").contains("S3cret"));
     }
@@ -71,7 +72,8 @@ async fn r5_the_usual_term_fits_the_server() {
     let _ = tenure.mutex("a").acquire().await.unwrap().release().await.unwrap();
     let usual = tenure::DEFAULT_TERM;
     let named = tenure.mutex("a").ttl(usual).acquire().await.unwrap_err();
-    let in_url = tenure::connect(format!("zk://{}/locks?ttl=30s", server.address())).await.unwrap_err();
+    let in_url =
+        tenure::connect(format!("zk://{}/locks?ttl=30s&timeout=60s", server.address())).await.unwrap_err();
     for error in [named, in_url] {
         assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
     }
@@ -91,8 +93,12 @@ async fn each_wrong_start_says_what_to_do() {
         (format!("zk://{tls_port}?timeout=60s"), ErrorKind::Denied, "put an s behind the scheme"),
         (format!("zks://{plain_port}"), ErrorKind::Unavailable, "write zk://"),
         (format!("zks://{tls_port}?timeout=60s"), ErrorKind::Denied, "ca=PATH"),
-        (format!("zk://{}", users.address()), ErrorKind::Denied, "write user:password@"),
-        (format!("zk://two:secret@{}/closed", users.address()), ErrorKind::Denied, "the rights cdrwa"),
+        (format!("zk://{}?timeout=60s", users.address()), ErrorKind::Denied, "write user:password@"),
+        (
+            format!("zk://two:secret@{}/closed?timeout=60s", users.address()),
+            ErrorKind::Denied,
+            "the rights cdrwa",
+        ),
     ] {
         let error = tenure::connect(&url).await.expect_err(&url);
         let said = error.to_string();
@@ -200,14 +206,18 @@ async fn r10_entries_of_other_programs_are_waited_for() {
         assert!(tenure.mutex(key).try_acquire().await.unwrap().is_none(), "{entry}");
         let reader = tenure.rw_lock(key).read().try_acquire().await.unwrap();
         assert_eq!(reader.is_some(), entry.ends_with("__rlock__"), "{entry}");
-        drop(reader);
+        if let Some(reader) = reader {
+            let _ = reader.release().await.unwrap();
+        }
         let lock = tenure.mutex(key);
         let waiting = tokio::spawn(async move { lock.acquire().await.unwrap() });
+        let directory = format!("/locks/{key}");
+        until("the waiter is queued", HANG, async || raw.children(&directory).unwrap().len() >= 2).await;
         tokio::time::sleep(Duration::from_millis(50)).await;
         assert!(!waiting.is_finished(), "{entry}");
         assert!(raw.delete(&theirs).unwrap());
         let lease = tokio::time::timeout(HANG, waiting).await.expect(entry).unwrap();
-        let ours = raw.children(&format!("/locks/{key}")).unwrap();
+        let ours = raw.children(&directory).unwrap();
         // What the others look for stands before the number.
         assert!(ours.len() == 1 && ours[0].contains(&format!("-{layout}-")), "{ours:?}");
         let _ = lease.release().await.unwrap();

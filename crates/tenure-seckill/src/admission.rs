@@ -1,4 +1,4 @@
-//! Who may ask at all: looked at before anything is touched.
+//! Admission control: a deny list and rate limits, checked before any other layer.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
@@ -15,16 +15,16 @@ use crate::sale::Name;
 /// How many buyers or addresses are remembered before those that have been quiet are forgotten.
 const REMEMBERED: usize = 100_000;
 
-/// What is let in.
+/// Which requests are admitted.
 #[derive(Clone, Debug, Default)]
 pub struct Rules {
-    /// Who may not buy.
+    /// Buyers that may not buy.
     pub denied: HashSet<Name>,
     /// Requests per second of one buyer; no limit without it.
     pub per_buyer: Option<NonZeroU32>,
     /// Requests per second of one address; no limit without it.
     pub per_address: Option<NonZeroU32>,
-    /// Proxies that are believed when they say for whom they ask.
+    /// Proxies whose `X-Forwarded-For` is trusted.
     pub proxies: Vec<Network>,
 }
 
@@ -61,28 +61,28 @@ impl Network {
     }
 }
 
-/// Why somebody is not.
+/// Why a request is not admitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rejected {
-    /// They are on the list.
+    /// The buyer is on the deny list.
     Denied,
-    /// They ask too often, and may again after so long.
+    /// A rate limit is exceeded; the buyer may retry after this time.
     TooOften(Duration),
 }
 
-/// The guard at the door.
+/// Applies the [`Rules`] to each request.
 #[derive(Debug)]
 pub struct Admission {
     denied: HashSet<Name>,
     buyers: Option<DefaultKeyedRateLimiter<Name>>,
     addresses: Option<DefaultKeyedRateLimiter<IpAddr>>,
     proxies: Vec<Network>,
-    /// Whether it was said that an unknown proxy asks: once is enough.
+    /// Whether the warning about an untrusted proxy was logged: once is enough.
     warned: AtomicBool,
 }
 
 impl Admission {
-    /// A guard who knows these rules.
+    /// Creates the limiters for these rules.
     #[must_use]
     pub fn new(rules: Rules) -> Admission {
         let buyers = rules.per_buyer.map(|rate| RateLimiter::keyed(Quota::per_second(rate)));
@@ -96,8 +96,8 @@ impl Admission {
         }
     }
 
-    /// Whose address counts: the last one in the header `X-Forwarded-For` that no trusted proxy has. What stands before it may be
-    /// invented.
+    /// Returns the client's address: the last one in the header `X-Forwarded-For` that is no trusted proxy's. Earlier ones may be
+    /// forged.
     #[must_use]
     pub fn address(&self, peer: IpAddr, forwarded: &str) -> IpAddr {
         let is_trusted = |address| self.proxies.iter().any(|network| network.has(address));
@@ -108,21 +108,21 @@ impl Admission {
             }
             return address;
         }
-        for said in forwarded.rsplit(',').map(str::trim) {
-            let bare = said.trim_matches(['[', ']']).parse::<IpAddr>();
-            let said = bare.or_else(|_| said.parse::<SocketAddr>().map(|said| said.ip()));
-            match said {
-                Ok(said) if is_trusted(address) => address = said.to_canonical(),
+        for hop in forwarded.rsplit(',').map(str::trim) {
+            let bare = hop.trim_matches(['[', ']']).parse::<IpAddr>();
+            let hop = bare.or_else(|_| hop.parse::<SocketAddr>().map(|hop| hop.ip()));
+            match hop {
+                Ok(hop) if is_trusted(address) => address = hop.to_canonical(),
                 _ => break,
             }
         }
         address
     }
 
-    /// Lets somebody in, or says why not.
+    /// Admits a request, or rejects it.
     ///
     /// # Errors
-    /// Why not.
+    /// If the buyer is denied, or a rate limit is exceeded.
     pub fn check(&self, buyer: &Name, address: IpAddr) -> Result<(), Rejected> {
         if self.denied.contains(buyer) {
             return Err(Rejected::Denied);

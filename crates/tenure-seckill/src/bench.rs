@@ -21,14 +21,14 @@ use tenure_seckill::sale::{Basket, Line, Name, Sale, Wish};
 use tenure_seckill::service::{Layers, Service};
 use tokio::task::JoinSet;
 
-use crate::ask::{Http, Result, micros, times};
+use crate::client::{Http, Result, micros, times};
 
 /// How long each measurement takes, and how often each is made in turns.
 const SPAN: Duration = Duration::from_secs(2);
 const ROUNDS: usize = 3;
-/// Requests that are under way at a time.
+/// Requests in flight at a time.
 const TASKS: usize = 256;
-/// Scripts in one go by hand.
+/// Scripts in one hand-written pipeline.
 const IN_ONE_GO: usize = 64;
 const CONNECTIONS: usize = 16;
 
@@ -107,7 +107,7 @@ fn plenty() -> Truth {
     Truth { available: [("unit".to_owned(), 1_000_000_000)].into(), ..Truth::default() }
 }
 
-/// Does one thing again and again in many tasks, each with all it needs: how often in a second.
+/// Repeats `work` in many tasks, each with a clone of `needs`. Returns the rate per second.
 async fn rate<N: Clone + Send + 'static, F: Future<Output = Result<u64>> + Send>(
     tasks: usize,
     needs: N,
@@ -141,7 +141,7 @@ async fn taken(cache: &Arc<RedisCache>, sale: &Sale) -> Result<f64> {
     .await
 }
 
-/// The same script with the same names, many in one go on each of a few connections.
+/// The same script with the same keys, in hand-written pipelines.
 async fn taken_by_hand(url: &str, cache: &Arc<RedisCache>, sale: &Sale) -> Result<f64> {
     cache.load(sale, &plenty(), None).await?;
     let (script, names) = RedisCache::script(&sale.id);
@@ -160,7 +160,7 @@ async fn taken_by_hand(url: &str, cache: &Arc<RedisCache>, sale: &Sale) -> Resul
     .await
 }
 
-/// Those who come too late, and a handler that does nothing, by the same client.
+/// Measures sold-out refusals and an empty handler, with the same client.
 async fn over_http(service: &Service) -> Result<serde_json::Value> {
     let sale = sale();
     let stock = Basket::try_from(vec![Line { item: name("unit".to_owned()), quantity: 1 }])?;
@@ -182,13 +182,13 @@ async fn over_http(service: &Service) -> Result<serde_json::Value> {
             [(&mut late, Method::POST, orders), (&mut empty, Method::GET, format!("{url}/health"))]
         {
             let needs = (http.clone(), one.clone(), method, path);
-            let asked = rate(64, needs, |(http, one, method, path), buyer| async move {
+            let measuring = rate(64, needs, |(http, one, method, path), buyer| async move {
                 let buyer = format!("late-{buyer}");
                 let headers = [("x-buyer", buyer.as_str()), ("idempotency-key", "r")];
-                http.ask(method, &path, &headers, &one).await?;
+                http.send(method, &path, &headers, &one).await?;
                 Ok(1)
             });
-            rates.push(asked.await?);
+            rates.push(measuring.await?);
         }
     }
     serving.abort();
@@ -234,7 +234,7 @@ async fn orders(service: &Service, db: &str) -> Result<serde_json::Value> {
     }))
 }
 
-/// Begins so many per second, whether the ones before are done or not: how long each took from when it was due.
+/// Starts `work` at a fixed rate, whether earlier calls are done or not. Returns latencies from when each was due.
 async fn at_pace<F: Future<Output = bool> + Send + 'static>(
     per_second: f64,
     work: impl Fn(u64) -> F,

@@ -29,7 +29,7 @@ pub(crate) struct Audit {
 impl Audit {
     /// Whether all is well.
     pub(crate) async fn run(self) -> Result<bool, Box<dyn std::error::Error + Send + Sync>> {
-        // Whoever looks creates neither a file nor tables.
+        // An audit creates neither a file nor tables.
         let mode = match self.db.starts_with("sqlite:") && !self.db.contains("mode=") {
             true if self.db.contains('?') => "&mode=rw",
             true => "?mode=rw",
@@ -53,8 +53,8 @@ impl Audit {
     }
 }
 
-/// Whether the cache agrees with the database; `None`: it knows nothing, or somebody buys, so that they cannot be compared. Only a
-/// difference that stands while nobody does is a finding.
+/// Whether the cache agrees with the database; `None` if it does not know the sale, or purchases prevent a comparison. Only a
+/// difference that persists without purchases is a finding.
 async fn agrees(
     cache: &RedisCache,
     books: &Books,

@@ -1,4 +1,4 @@
-//! How much of the service may wait for one thing behind it, and what happens when that does not answer.
+//! A bounded queue and a circuit breaker in front of a backend.
 
 use std::future::Future;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,16 +7,16 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
-/// So many failures in a row, and nobody asks for a while.
+/// After so many failures in a row the breaker opens for `PAUSE`.
 const FAILURES: u32 = 5;
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Why nothing was asked.
+/// Why the work was not started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shut {
     /// Too many wait already.
     Full,
-    /// It has not answered for some time.
+    /// The breaker is open.
     Away,
 }
 
@@ -24,8 +24,8 @@ pub(crate) enum Shut {
 #[derive(Debug)]
 pub(crate) struct Gate {
     inside: Semaphore,
-    /// Those who wait, and those inside.
-    places: Semaphore,
+    /// One permit for each task that waits or is inside.
+    slots: Semaphore,
     patience: Duration,
     breaker: Mutex<Breaker>,
 }
@@ -37,17 +37,17 @@ struct Breaker {
 }
 
 impl Gate {
-    /// So many inside at a time, and so many more who wait, for so long at most.
+    /// Runs `inside` tasks at a time, and lets `waiting` more wait for at most `patience`.
     pub(crate) fn new(inside: usize, waiting: usize, patience: Duration) -> Gate {
         Gate {
             inside: Semaphore::new(inside),
-            places: Semaphore::new(inside + waiting),
+            slots: Semaphore::new(inside + waiting),
             patience,
             breaker: Mutex::default(),
         }
     }
 
-    /// Does it, unless too many want to, or it would fail anyway. `failed` tells what counts as no answer.
+    /// Runs `work` unless the queue is full or the breaker is open. `failed` selects the errors that count for the breaker.
     pub(crate) async fn pass<T, E>(
         &self,
         work: impl Future<Output = Result<T, E>>,
@@ -56,7 +56,7 @@ impl Gate {
         if self.is_shut() {
             return Err(Shut::Away);
         }
-        let Ok(_place) = self.places.try_acquire() else { return Err(Shut::Full) };
+        let Ok(_slot) = self.slots.try_acquire() else { return Err(Shut::Full) };
         let Ok(Ok(_inside)) = timeout(self.patience, self.inside.acquire()).await else {
             return Err(Shut::Full);
         };
@@ -65,7 +65,7 @@ impl Gate {
         Ok(done)
     }
 
-    /// One is let in when the pause is over, to find out.
+    /// After the pause one request is let through as a probe.
     fn is_shut(&self) -> bool {
         let (mut breaker, now) = (self.lock(), Instant::now());
         match breaker.shut_until {

@@ -1,5 +1,4 @@
-//! The service over HTTP: buyers whose names somebody trusted has signed, the operator, and problem details (RFC 9457) where
-//! there is no order.
+//! The service over HTTP: buyers with signed names, the operator, and problem details (RFC 9457) where there is no order.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -31,7 +30,7 @@ use crate::{now_ms, utc};
 pub struct App {
     /// The service.
     pub service: Service,
-    /// Who may do what.
+    /// The secrets that authenticate buyers and the operator.
     pub secrets: Secrets,
     /// What is counted.
     pub metrics: PrometheusHandle,
@@ -70,7 +69,7 @@ pub fn router(app: App) -> Router {
         .with_state(app)
 }
 
-/// Each answer names its request, by the name that it came with.
+/// Copies `x-request-id` to the response, or generates one.
 async fn with_id(request: Request, next: Next) -> Response {
     let id = request.headers().get("x-request-id").cloned();
     let id = id.or_else(|| HeaderValue::from_str(&Uuid::now_v7().to_string()).ok());
@@ -81,7 +80,7 @@ async fn with_id(request: Request, next: Next) -> Response {
     response
 }
 
-/// What is refused before a handler hears of it, a path or a method, is told as a problem, too.
+/// Turns the router's own refusals, of a path or a method, into problem details.
 async fn with_problem(request: Request, next: Next) -> Response {
     let response = next.run(request).await;
     let (status, kind) = (response.status(), response.headers().get(header::CONTENT_TYPE));
@@ -89,12 +88,12 @@ async fn with_problem(request: Request, next: Next) -> Response {
         return response;
     }
     let (mut parts, body) = response.into_parts();
-    let said = axum::body::to_bytes(body, 10_000).await.unwrap_or_default();
+    let raw = axum::body::to_bytes(body, 10_000).await.unwrap_or_default();
     let (code, otherwise) = match status {
         StatusCode::NOT_FOUND => ("unknown", "there is nothing at this path"),
         _ => ("invalid", "this path is not for this method"),
     };
-    let detail = if said.is_empty() { otherwise.into() } else { String::from_utf8_lossy(&said) };
+    let detail = if raw.is_empty() { otherwise.into() } else { String::from_utf8_lossy(&raw) };
     let mut response = Problem::new(status, code, detail).into_response();
     if let Some(allowed) = parts.headers.remove(header::ALLOW) {
         response.headers_mut().insert(header::ALLOW, allowed);
@@ -102,7 +101,7 @@ async fn with_problem(request: Request, next: Next) -> Response {
     response
 }
 
-/// JSON, whose faults are told as a problem.
+/// A JSON body whose errors are reported as problem details.
 struct Body<T>(T);
 
 impl<T, S: Sync> FromRequest<S> for Body<T>
@@ -171,7 +170,7 @@ async fn remove(Shared(app): Shared<App>, _: Admin, Path(sale): Path<Name>) -> A
 #[derive(Deserialize)]
 struct Restock {
     item: Name,
-    /// Less than none: so many are taken back.
+    /// If negative, so many are taken back.
     quantity: i64,
     /// Whether the sale may not have had this item so far.
     #[serde(default)]
@@ -214,7 +213,7 @@ async fn buy(
 ) -> Answer<Response> {
     let request = idempotency_key(&headers)?;
     let forwarded: Vec<&str> =
-        headers.get_all("x-forwarded-for").iter().filter_map(|said| said.to_str().ok()).collect();
+        headers.get_all("x-forwarded-for").iter().filter_map(|raw| raw.to_str().ok()).collect();
     let address = app.service.admission().address(from.ip(), &forwarded.join(","));
     let order = app.service.buy(Wish { sale, buyer, request, basket }, address).await?;
     Ok((StatusCode::CREATED, Json(order)).into_response())
@@ -222,8 +221,8 @@ async fn buy(
 
 /// With the quotes that the standard wants, or without them.
 fn idempotency_key(headers: &HeaderMap) -> Answer<Name> {
-    let said = text(headers, "idempotency-key");
-    let bare = said.strip_prefix('"').and_then(|said| said.strip_suffix('"')).unwrap_or(said);
+    let raw = text(headers, "idempotency-key");
+    let bare = raw.strip_prefix('"').and_then(|raw| raw.strip_suffix('"')).unwrap_or(raw);
     if bare.is_empty() {
         return Err(Problem::invalid("add the header Idempotency-Key: another one for each new request"));
     }
@@ -266,17 +265,17 @@ async fn orders(
     Ok(Json(json!({ "orders": orders, "next": next })))
 }
 
-async fn order(Shared(app): Shared<App>, who: Asker, Path(number): Path<String>) -> Answer<Json<Order>> {
-    Ok(Json(match who {
-        Asker::Buyer(buyer) => app.service.order(&number, &buyer).await?,
-        Asker::Operator => app.service.books().order(&number).await.map_err(Refusal::from)?,
+async fn order(Shared(app): Shared<App>, caller: Caller, Path(number): Path<String>) -> Answer<Json<Order>> {
+    Ok(Json(match caller {
+        Caller::Buyer(buyer) => app.service.order(&number, &buyer).await?,
+        Caller::Operator => app.service.books().order(&number).await.map_err(Refusal::from)?,
     }))
 }
 
-async fn cancel(Shared(app): Shared<App>, who: Asker, Path(number): Path<String>) -> Answer<Json<Order>> {
-    Ok(Json(match who {
-        Asker::Buyer(buyer) => app.service.cancel(&number, &buyer).await?,
-        Asker::Operator => app.service.call_off(&number).await?,
+async fn cancel(Shared(app): Shared<App>, caller: Caller, Path(number): Path<String>) -> Answer<Json<Order>> {
+    Ok(Json(match caller {
+        Caller::Buyer(buyer) => app.service.cancel(&number, &buyer).await?,
+        Caller::Operator => app.service.call_off(&number).await?,
     }))
 }
 
@@ -288,13 +287,13 @@ async fn refund(Shared(app): Shared<App>, _: Admin, Path(number): Path<String>) 
     Ok(Json(app.service.settle(&number, State::Refunded).await?))
 }
 
-/// Whoever was told by the bank says so, and never the buyer.
+/// Only the operator, who knows it from the bank, reports a payment: never the buyer.
 async fn pay(Shared(app): Shared<App>, _: Admin, Path(number): Path<String>) -> Answer<Response> {
     Ok(Json(app.service.pay(&number).await?).into_response())
 }
 
 async fn stock(Shared(app): Shared<App>, Path(sale): Path<Name>) -> Answer<Json<BTreeMap<String, i64>>> {
-    // For people who look: by the cache, which knows it first.
+    // The cache has the most recent count.
     if let Some(cache) = app.service.cache()
         && let Ok(Some(known)) = cache.known(&sale).await
     {
@@ -311,7 +310,7 @@ async fn audit(Shared(app): Shared<App>, _: Admin, Path(sale): Path<Name>) -> An
     Ok(Json(totals.report(&findings, cache_agrees)))
 }
 
-/// Whether it can sell: the database has its tables, and answers. The rest it can do without.
+/// Ready if the database has its tables and replies. The service can sell without the other layers.
 async fn ready(Shared(app): Shared<App>) -> Response {
     let cache = match app.service.cache() {
         None => "none",
@@ -325,7 +324,7 @@ async fn ready(Shared(app): Shared<App>) -> Response {
     (status, Json(json!({ "database": database, "cache": cache }))).into_response()
 }
 
-/// What is answered where there is no order, with a `code` for programs.
+/// An error response, with a `code` for programs.
 #[derive(Debug)]
 pub(crate) struct Problem {
     status: StatusCode,
@@ -399,12 +398,12 @@ impl IntoResponse for Problem {
     }
 }
 
-/// What proves who somebody is.
+/// The secrets for authentication.
 #[derive(Clone)]
 pub struct Secrets {
-    /// Signs buyers. Without it anybody is who they say: for development.
+    /// Signs buyers. Without it any name is accepted: for development.
     pub buyers: Option<String>,
-    /// The operator's token. Without it anybody is: for development.
+    /// The operator's token. Without it any client is the operator: for development.
     pub admin: Option<String>,
 }
 
@@ -432,8 +431,8 @@ fn mac(secret: &str, message: &str) -> Hmac<Sha256> {
 }
 
 /// The buyer whom a header names, if it is signed and its time is not over.
-fn verified(secret: &str, said: &str) -> Answer<Name> {
-    let parts = said.strip_prefix("Buyer ").and_then(|said| said.rsplit_once(':'));
+fn verified(secret: &str, raw: &str) -> Answer<Name> {
+    let parts = raw.strip_prefix("Buyer ").and_then(|raw| raw.rsplit_once(':'));
     let parts = parts.and_then(|(message, signature)| Some((message, message.rsplit_once(':')?, signature)));
     let Some((message, (name, until), signature)) = parts else {
         return Err(Problem::unauthorized(
@@ -442,7 +441,7 @@ fn verified(secret: &str, said: &str) -> Answer<Name> {
     };
     let digits = |at: usize| u8::from_str_radix(signature.get(at..at + 2)?, 16).ok();
     let bytes: Option<Vec<u8>> = (0..signature.len()).step_by(2).map(digits).collect();
-    // In the same time whatever is wrong. Who signs may have read an end of line with the secret.
+    // Compared in constant time. The signer may have read a trailing newline with the secret.
     let is_signed = |secret| mac(secret, message).verify_slice(bytes.as_deref().unwrap_or_default()).is_ok();
     if !is_signed(secret) && !is_signed(secret.trim()) {
         return Err(Problem::unauthorized(
@@ -461,7 +460,7 @@ fn verified(secret: &str, said: &str) -> Answer<Name> {
     }
 }
 
-/// The buyer who asks.
+/// The authenticated buyer.
 struct Buyer(Name);
 
 impl FromRequestParts<App> for Buyer {
@@ -478,38 +477,38 @@ impl FromRequestParts<App> for Buyer {
 }
 
 /// A buyer about an order of their own, or the operator about any.
-enum Asker {
+enum Caller {
     Buyer(Name),
     Operator,
 }
 
-impl FromRequestParts<App> for Asker {
+impl FromRequestParts<App> for Caller {
     type Rejection = Problem;
 
-    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Asker, Problem> {
+    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Caller, Problem> {
         let is_operator = match app.secrets.admin {
             Some(_) => text(&parts.headers, header::AUTHORIZATION.as_str()).starts_with("Bearer "),
             None => !parts.headers.contains_key("x-buyer"),
         };
         match is_operator {
-            true => Admin::from_request_parts(parts, app).await.map(|Admin| Asker::Operator),
-            false => Buyer::from_request_parts(parts, app).await.map(|Buyer(name)| Asker::Buyer(name)),
+            true => Admin::from_request_parts(parts, app).await.map(|Admin| Caller::Operator),
+            false => Buyer::from_request_parts(parts, app).await.map(|Buyer(name)| Caller::Buyer(name)),
         }
     }
 }
 
-/// The operator asks.
+/// Proof that the operator sent the request.
 pub(crate) struct Admin;
 
 impl FromRequestParts<App> for Admin {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Admin, Problem> {
-        let said = text(&parts.headers, header::AUTHORIZATION.as_str());
+        let raw = text(&parts.headers, header::AUTHORIZATION.as_str());
         let is_admin = app.secrets.admin.as_ref().is_none_or(|token| {
             // Compared as signatures, so that the time tells nothing.
-            let (token, said) = (token.trim(), said.strip_prefix("Bearer ").unwrap_or_default());
-            mac(token, said).finalize() == mac(token, token).finalize()
+            let (token, raw) = (token.trim(), raw.strip_prefix("Bearer ").unwrap_or_default());
+            mac(token, raw).finalize() == mac(token, token).finalize()
         });
         match is_admin {
             true => Ok(Admin),
@@ -559,7 +558,7 @@ mod tests {
         assert!(refused.detail.contains("until 2023-11-14"), "{}", refused.detail);
     }
 
-    /// S1: whoever sends half a request is not waited for.
+    /// S1: an incomplete body times out.
     #[tokio::test(start_paused = true)]
     async fn half_a_body_is_given_up() {
         let never = futures_util::stream::pending::<Result<String, std::io::Error>>();

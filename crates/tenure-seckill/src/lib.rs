@@ -4,11 +4,11 @@
 //!
 //! | layer | stops | without it |
 //! | --- | --- | --- |
-//! | [`admission`] | who is denied, or asks too often | the next ones do more work |
-//! | `sold_out`, a flag in each node | who is too late, for a moment | the next one does |
-//! | [`cache`] | who is too late, or has bought already | the database does |
+//! | [`admission`] | buyers that are denied, or exceed a rate limit | the next ones do more work |
+//! | `sold_out`, a flag in each node | late buyers, for a moment | the next one does |
+//! | [`cache`] | buyers that are late, or have bought already | the database does |
 //! | [`turns`] | two requests of one buyer at a time | the database refuses the second |
-//! | [`books`] | everybody, once nothing is left | there is no sale |
+//! | [`books`] | all buyers, once nothing is left | there is no sale |
 //!
 //! [`service`] puts them together, [`reconcile`] repairs what a crash left between them.
 

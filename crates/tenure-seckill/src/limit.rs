@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use tenure::engine::Url;
 
-/// The URL without its time limit, and the limit. What is none is left to the driver, which passes over it.
+/// Splits the time limit off a URL. An invalid limit stays in the URL, where the driver ignores it.
 pub(crate) fn take(url: &str) -> (String, Option<Duration>) {
-    let (place, query) = url.split_once('?').unwrap_or((url, ""));
+    let (base, query) = url.split_once('?').unwrap_or((url, ""));
     let (limits, others): (Vec<_>, Vec<_>) = query.split('&').partition(|pair| pair.starts_with("timeout="));
     let limit = limits.last().and_then(|limit| {
         let read = Url::read(&format!("redis://any?{limit}")).and_then(|url| url.limit());
@@ -14,8 +14,8 @@ pub(crate) fn take(url: &str) -> (String, Option<Duration>) {
     });
     let rest = match (limit, others.is_empty()) {
         (None, _) => url.to_owned(),
-        (Some(_), true) => place.to_owned(),
-        (Some(_), false) => format!("{place}?{}", others.join("&")),
+        (Some(_), true) => base.to_owned(),
+        (Some(_), false) => format!("{base}?{}", others.join("&")),
     };
     (rest, limit)
 }

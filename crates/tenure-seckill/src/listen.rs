@@ -1,4 +1,4 @@
-//! Connections: whoever sends half a request is given up, and nobody keeps the service from ending.
+//! Accepts connections: an incomplete request times out, and no client can block the shutdown.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -27,20 +27,20 @@ pub(crate) fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// Serves until it is told to end; then finishes what has begun. Whoever waits for that may give up at any time.
+/// Serves until `shutdown` completes. The returned tracker ends when open requests have; the caller may stop waiting for it.
 pub(crate) async fn serve(
     mut listener: TcpListener,
     app: Router,
-    told_to_end: impl Future<Output = ()>,
+    shutdown: impl Future<Output = ()>,
 ) -> TaskTracker {
     let (open, ending) = (TaskTracker::new(), CancellationToken::new());
     let mut http = Builder::new(TokioExecutor::new()).http1_only();
     http.http1().timer(TokioTimer::new()).header_read_timeout(HEAD);
-    let mut told_to_end = pin!(told_to_end);
+    let mut shutdown = pin!(shutdown);
     loop {
         let (stream, peer): (_, SocketAddr) = tokio::select! {
             accepted = Listener::accept(&mut listener) => accepted,
-            () = &mut told_to_end => break,
+            () = &mut shutdown => break,
         };
         // Around the router: `Router::layer` would build every route anew for each connection.
         let app = TowerToHyperService::new(Extension(ConnectInfo(peer)).layer(app.clone()));
@@ -52,7 +52,7 @@ pub(crate) async fn serve(
                 _ = serving.as_mut() => return,
                 () = ending.cancelled() => serving.as_mut().graceful_shutdown(),
             }
-            // Whatever became of the line, nobody is there to be told.
+            // A connection error has no recipient.
             let _ = serving.await;
         });
     }

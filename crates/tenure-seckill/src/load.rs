@@ -1,4 +1,4 @@
-//! `seckill load`: requests come when they are due, whether the ones before were answered or not.
+//! `seckill load`: requests are sent when they are due, whether earlier ones have a response or not.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -20,18 +20,18 @@ use tenure_seckill::now_ms;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, sleep_until, timeout};
 
-use crate::ask::{Answer, Http, Result, micros, times};
-use crate::serve::told_to_end;
+use crate::client::{Http, Reply, Result, micros, times};
+use crate::serve::shutdown_signal;
 
-/// Answers that are waited for at a time. More are not sent, and counted.
+/// Requests in flight at a time. Further ones are not sent, but counted.
 const MOST_OPEN: u32 = 20_000;
-/// For how long somebody asks again who got no answer, or was told to come again.
+/// How long a buyer retries after a retryable refusal or no response.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// How many orders are taken away at a time.
 const TOGETHER: usize = 16;
-/// How soon, if the service does not say.
+/// The pause before a retry, without `Retry-After`.
 const AGAIN: Duration = Duration::from_millis(250);
-/// After these a buyer comes again; everything else is an answer.
+/// Outcomes that a buyer retries; all others are final.
 const COME_AGAIN: [&str; 4] = ["busy", "no-answer", "overloaded", "unavailable"];
 
 /// Loads.
@@ -93,14 +93,14 @@ impl Load {
         let shop = Arc::new(Shop::open(&self.urls, self.items, first, self.most).await?);
         tokio::select! {
             sound = self.measure(&shop) => return sound,
-            () = told_to_end()? => tell(""),
+            () = shutdown_signal()? => show_progress(""),
         }
         if self.keep {
             return Err(format!("interrupted; the sale {} stays", shop.sale).into());
         }
         tokio::select! {
             left = shop.leave() => left?,
-            () = told_to_end()? => return Err(format!("interrupted again; the sale {} stays", shop.sale).into()),
+            () = shutdown_signal()? => return Err(format!("interrupted again; the sale {} stays", shop.sale).into()),
         }
         Err("interrupted; its sale was taken away".into())
     }
@@ -188,13 +188,13 @@ impl Load {
             if shown.elapsed() > Duration::from_secs(1) {
                 shown = Instant::now();
                 let waiting = MOST_OPEN as usize - open.available_permits();
-                tell(&format!(
+                show_progress(&format!(
                     "{buyer} of {} buyers have come, {waiting} wait; {}",
                     self.buyers,
                     seen.summary()
                 ));
             }
-            // A sleep is a millisecond at least; those who are due meanwhile go together.
+            // A sleep takes at least a millisecond; requests that are due meanwhile are sent together.
             if due > Instant::now() + Duration::from_millis(1) {
                 sleep_until(due.into()).await;
             }
@@ -202,7 +202,7 @@ impl Load {
             let is_one_of = |of_a_hundred: u8| rand::rng().random_range(0..100) < of_a_hundred;
             let (times, gives_up) = (if is_one_of(self.twice) { 2 } else { 1 }, is_one_of(self.give_up));
             for _ in 0..times {
-                let Ok(place) = open.clone().try_acquire_owned() else {
+                let Ok(permit) = open.clone().try_acquire_owned() else {
                     seen.count("not-sent", None);
                     continue;
                 };
@@ -215,17 +215,17 @@ impl Load {
                     {
                         seen.lock().given_up += 1;
                     }
-                    drop(place);
+                    drop(permit);
                 });
             }
         }
-        tell("all have come; the last wait for their answers");
-        // Everybody is answered, or has given up.
+        show_progress("all have come; the last wait for their answers");
+        // Waits until every buyer has a response or has given up.
         let _ = open.acquire_many(MOST_OPEN).await;
-        tell("");
+        show_progress("");
     }
 
-    /// What somebody wants.
+    /// A random basket.
     fn basket(&self, liked: &WeightedIndex<f64>) -> Value {
         let mut wanted = BTreeMap::<usize, u32>::new();
         for _ in 0..rand::rng().random_range(1..=self.most) {
@@ -236,8 +236,8 @@ impl Load {
     }
 }
 
-/// The last line of a terminal.
-fn tell(what: &str) {
+/// Overwrites the last line of a terminal.
+fn show_progress(what: &str) {
     if std::io::stderr().is_terminal() {
         eprint!("\r\x1b[2K{what}");
     }
@@ -274,7 +274,7 @@ impl Shop {
         Ok(shop)
     }
 
-    /// Whether anybody is there.
+    /// Checks that at least one node responds.
     async fn look(&self) -> Result<()> {
         let mut failed = "name a node".to_owned();
         for node in &self.nodes {
@@ -293,7 +293,7 @@ impl Shop {
         Err(failed.into())
     }
 
-    /// Takes the sale away: its orders first, since somebody might pay for them.
+    /// Removes the sale: its unpaid orders first, since they block the removal.
     async fn leave(&self) -> Result<()> {
         let (path, nothing) = (format!("/sales/{}", self.sale), Value::Null);
         self.insist(Method::POST, &format!("{path}/close"), "", &nothing).await?;
@@ -304,7 +304,7 @@ impl Shop {
             let orders = page["orders"].as_array().map_or(&[][..], Vec::as_slice);
             if orders.is_empty() {
                 match self.insist(Method::DELETE, &path, "", &nothing).await {
-                    // An order that was under way when it closed.
+                    // An order was in flight when the sale closed.
                     Err(_) if begun.elapsed() < PATIENCE => sleep(AGAIN).await,
                     removed => return removed.map(drop),
                 }
@@ -318,7 +318,7 @@ impl Shop {
         }
     }
 
-    /// Adds units, once, however often that has to be asked for.
+    /// Adds units once, however often the request is retried.
     async fn add(&self, item: u32, quantity: u32, part: u32) -> Result<()> {
         let more = json!({ "item": format!("item-{item}"), "quantity": quantity });
         let path = format!("/sales/{}/stock", self.sale);
@@ -351,13 +351,14 @@ impl Shop {
         all
     }
 
-    /// The operator asks one node after another until one does it.
+    /// Sends an operator's request to one node after another until it succeeds.
     async fn insist(&self, method: Method, path: &str, key: &str, body: &Value) -> Result<Value> {
         let (begun, headers) =
             (Instant::now(), [("authorization", self.admin.as_str()), ("idempotency-key", key)]);
         for node in self.nodes.iter().cycle() {
             let url = format!("{node}{path}");
-            let said = match timeout(PATIENCE, self.http.ask(method.clone(), &url, &headers, body)).await {
+            let failure = match timeout(PATIENCE, self.http.send(method.clone(), &url, &headers, body)).await
+            {
                 Ok(Ok(answer)) if answer.status.is_success() => return Ok(answer.body),
                 Ok(Ok(answer)) if answer.status.is_client_error() && answer.retry_after.is_none() => {
                     return Err(format!("{url}: {}", answer.body).into());
@@ -367,20 +368,20 @@ impl Shop {
                 Err(_) => "no answer in time".to_owned(),
             };
             if begun.elapsed() > PATIENCE {
-                return Err(format!("{url}: {said}").into());
+                return Err(format!("{url}: {failure}").into());
             }
             sleep(AGAIN).await;
         }
         Err("name a node".into())
     }
 
-    /// A buyer asks until there is an answer: what it is, and the order.
+    /// Retries a purchase until its outcome is final. Returns the outcome and the order's number.
     async fn buy(&self, buyer: u32, basket: &Value, seen: &Seen) -> (String, Option<String>) {
         let (begun, path) = (Instant::now(), format!("/sales/{}/orders", self.sale));
         for again in 0.. {
-            let answer = self.ask_as(buyer, Method::POST, again, &path, basket).await;
+            let answer = self.send_as(buyer, Method::POST, again, &path, basket).await;
             let (outcome, order, wait) = match &answer {
-                Ok(Answer { status: StatusCode::CREATED, body, .. }) => {
+                Ok(Reply { status: StatusCode::CREATED, body, .. }) => {
                     ("accepted", body["number"].as_str(), None)
                 }
                 Ok(answer) => (answer.body["code"].as_str().unwrap_or("no-answer"), None, answer.retry_after),
@@ -400,7 +401,7 @@ impl Shop {
     async fn give_up(&self, buyer: u32, number: &str) -> bool {
         let (begun, path) = (Instant::now(), format!("/orders/{number}"));
         for again in 0.. {
-            let answer = self.ask_as(buyer, Method::DELETE, again, &path, &Value::Null).await;
+            let answer = self.send_as(buyer, Method::DELETE, again, &path, &Value::Null).await;
             let is_done = answer.is_ok_and(|answer| answer.status.is_success());
             if is_done || begun.elapsed() > PATIENCE {
                 return is_done;
@@ -411,24 +412,24 @@ impl Shop {
     }
 
     /// Another node each time.
-    async fn ask_as(
+    async fn send_as(
         &self,
         buyer: u32,
         method: Method,
         again: usize,
         path: &str,
         body: &Value,
-    ) -> Result<Answer> {
+    ) -> Result<Reply> {
         let node = &self.nodes[(buyer as usize + again) % self.nodes.len()];
         let buyer = format!("buyer-{buyer}");
         let until = now_ms() / 1000 + 60;
         let proof = self.secret.as_ref().map_or_else(String::new, |secret| signed(secret, &buyer, until));
         let headers = [("authorization", proof.as_str()), ("x-buyer", &buyer), ("idempotency-key", "first")];
-        timeout(PATIENCE, self.http.ask(method, &format!("{node}{path}"), &headers, body)).await?
+        timeout(PATIENCE, self.http.send(method, &format!("{node}{path}"), &headers, body)).await?
     }
 }
 
-/// What buyers were told, and after how long. Written by all who ask.
+/// Outcomes and latencies, shared by all buyers.
 struct Seen {
     begun: Instant,
     counts: Mutex<Counts>,
@@ -436,9 +437,9 @@ struct Seen {
 
 #[derive(Default)]
 struct Counts {
-    /// What each request came to in the end.
+    /// The final outcome of each request.
     outcomes: BTreeMap<String, u64>,
-    /// Why some had to come again.
+    /// The reasons of retries.
     again: BTreeMap<String, u64>,
     /// Orders that were given up.
     given_up: u64,
@@ -448,7 +449,7 @@ struct Counts {
 struct Second {
     /// How many answers of each kind there were.
     answers: [u64; KINDS.len()],
-    /// Of those who got their order in this second: microseconds from when their request was due.
+    /// Latencies of the orders accepted in this second, in microseconds from when their request was due.
     accepted: Histogram<u64>,
 }
 
@@ -479,7 +480,7 @@ impl Seen {
         self.note(&mut counts, outcome, time);
     }
 
-    /// Somebody has to ask again.
+    /// Counts a retry.
     fn came_again(&self, why: &str) {
         let mut counts = self.lock();
         *counts.again.entry(why.to_owned()).or_default() += 1;
@@ -497,7 +498,7 @@ impl Seen {
         }
     }
 
-    /// For people who watch.
+    /// For the progress line.
     fn summary(&self) -> String {
         let counts = self.lock();
         let of = |outcome: &str| counts.outcomes.get(outcome).copied().unwrap_or(0);
@@ -512,7 +513,7 @@ impl Seen {
 /// A name, its colour, and a value for each second.
 type Line = (&'static str, &'static str, Vec<f64>);
 
-/// A run as SVG: what buyers were told in each second, and how long orders took.
+/// A run as SVG: the responses in each second, and how long orders took.
 fn picture(seconds: &[Second]) -> String {
     let at = |value: &dyn Fn(&Second) -> f64| seconds.iter().map(value).collect::<Vec<f64>>();
     let answers = |(index, (name, colour)): (usize, &(&'static str, &'static str))| {

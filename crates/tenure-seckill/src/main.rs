@@ -4,9 +4,9 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-mod ask;
 mod bench;
 mod check;
+mod client;
 mod listen;
 mod load;
 mod serve;

@@ -18,12 +18,11 @@ const PAGE: &str = include_str!("operator/page.html");
 /// Each node counts for itself: by this name the page keeps them apart behind a balancer.
 static NODE: LazyLock<String> = LazyLock::new(|| Uuid::now_v7().to_string());
 
-/// Its routes.
 pub(crate) fn routes() -> Router<App> {
     Router::new().route("/operator", get(page)).route("/operator/figures", get(figures))
 }
 
-/// Anybody gets the page: there is nothing in it without the key.
+/// The page is public: it shows no data without the key.
 async fn page() -> impl IntoResponse {
     // Only the script and the style that bear this number count, whatever else may get into the page.
     let nonce = format!("{:032x}", rand::random::<u128>());

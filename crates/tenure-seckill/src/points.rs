@@ -1,4 +1,4 @@
-//! Places in the middle of an order at which a test can end the process, to see what a crash there leaves. `SECKILL_DIES_AT`
+//! Points in the middle of an order at which a test can end the process, to see what a crash there leaves. `SECKILL_DIES_AT`
 //! names one, and after a colon how often it is passed before: `after-cache:30`.
 
 use std::sync::OnceLock;

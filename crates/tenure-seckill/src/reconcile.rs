@@ -14,19 +14,19 @@ use crate::sale::{Name, Sale};
 use crate::service::Service;
 use crate::turns::Locks;
 
-/// How often it looks.
+/// The pause between rounds.
 const EVERY: Duration = Duration::from_millis(500);
 /// How long a dead node keeps the office.
 const TERM: Duration = Duration::from_secs(10);
-/// In which of its looks it compares names, too.
+/// Every so many rounds the buyers' names are compared, too.
 const NAMES: u64 = 20;
 /// How many orders are ended at a time.
 const OVERDUE: i64 = 200;
 /// How many at a time: buyers want the database, too.
 const TOGETHER: usize = 8;
 
-/// Campaigns for the office, and repairs while it has it. Where the lock's store is away every node repairs: two at a time do no harm,
-/// because each step looks whether something has changed meanwhile. Never ends.
+/// Campaigns for the office, and repairs while it leads. While the lock's store is down every node repairs, which is safe because
+/// each step checks for concurrent changes. Never returns.
 pub async fn run(service: Service, locks: Locks) {
     loop {
         if let Some(tenure) = locks.get() {
@@ -54,11 +54,11 @@ async fn look(service: &Service, names: bool) {
     tokio::time::sleep(EVERY).await;
 }
 
-/// One look at everything. May be repeated, and run in several places. `names`: whether also who has bought is compared, and not only how
-/// many have: a long answer, and a difference that is rare.
+/// Runs one round of repairs; it may be repeated, and run on several nodes. With `names` the buyers themselves are compared, and
+/// not only their number: that needs a large reply, and rarely finds a difference.
 ///
 /// # Errors
-/// What did not answer.
+/// If the database or the cache fails.
 pub async fn once(service: &Service, abandoned: Duration, names: bool) -> Result<(), String> {
     let books = service.books();
     let overdue = books.overdue(OVERDUE).await.map_err(text)?;
@@ -102,8 +102,8 @@ async fn repair(
         }
         try_join_all(ending).await?;
     }
-    // What is under way is counted in the cache, and perhaps in the database: only without it can they be compared. There is always
-    // something while all sells well; when the cache has nothing left there is not.
+    // A request in flight is counted in the cache, and perhaps in the database, so the two cannot be compared. While the sale is
+    // busy there always is one; once the cache is sold out there is none.
     if !known.open.is_empty() {
         return Ok(());
     }
@@ -114,7 +114,7 @@ async fn repair(
     if agrees { Ok(()) } else { reload(sale, books, cache, Some(known)).await }
 }
 
-/// Nobody ends this request any more: it has an order, or its units go back.
+/// Ends an abandoned request: it has an order, or its units go back.
 async fn end(sale: &Name, open: &Open, books: &Books, cache: &dyn Cache) -> Result<(), String> {
     if books.order_of(sale, &open.buyer, &open.request).await.map_err(text)?.is_some() {
         return cache.settle(sale, open).await.map_err(text);

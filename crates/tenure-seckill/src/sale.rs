@@ -1,4 +1,4 @@
-//! What is sold, and what is asked for: plain values, checked once.
+//! Sales, requests and orders: plain values, validated once.
 
 use std::fmt;
 
@@ -72,9 +72,9 @@ impl fmt::Display for Name {
 pub struct Sale {
     /// Its name.
     pub id: Name,
-    /// The first moment in which somebody may buy.
+    /// The first moment at which buyers may buy.
     pub opens_at: i64,
-    /// The first in which nobody may any more.
+    /// The first moment at which they no longer may.
     pub closes_at: i64,
     /// How many units one order may have, all items together. A buyer has one live order at a time.
     pub most_per_order: u32,
@@ -145,13 +145,13 @@ impl Terms {
 /// So many of an item.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Line {
-    /// Which.
+    /// The item's name.
     pub item: Name,
     /// How many.
     pub quantity: u32,
 }
 
-/// What one order is about, or what a sale begins with: each item once, in the order of their names, so that all who lock several do it in the same order.
+/// The items of an order, or a sale's first stock: each item once, sorted by name, so that all transactions lock in one order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Vec<Line>")]
 pub struct Basket(Vec<Line>);
@@ -186,16 +186,16 @@ impl TryFrom<Vec<Line>> for Basket {
     }
 }
 
-/// Somebody wants to buy.
+/// A request to buy.
 #[derive(Clone, Debug)]
 pub struct Wish {
     /// In which sale.
     pub sale: Name,
-    /// Who.
+    /// The buyer.
     pub buyer: Name,
     /// Which request this is: the same one again gets the same order.
     pub request: Name,
-    /// What.
+    /// The items and their quantities.
     pub basket: Basket,
 }
 

@@ -25,12 +25,12 @@ use crate::listen;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// Seconds: a claim of a lock that nobody answers must end before its request does.
+/// Seconds: a claim of a lock that gets no reply must time out before its request does.
 const LEAST_PATIENCE: u64 = 5;
 
 /// How often a database is looked for that was away when the service began.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
-/// How long giving the locks back may take, even if nothing is left of the patience.
+/// How long releasing the locks may take, even if nothing is left of the patience.
 const GOODBYE: Duration = Duration::from_millis(500);
 
 /// Serves.
@@ -143,7 +143,7 @@ impl Serve {
         let listener = listener.map_err(|error| format!("--listen {}: {error}", self.listen))?;
         tracing::info!(address = %listener.local_addr()?, "serving");
         let app = router(App { service: service.clone(), secrets, metrics });
-        let open = listen::serve(listener, app, told_to_end()?).await;
+        let open = listen::serve(listener, app, shutdown_signal()?).await;
         tracing::info!("finishing what was accepted");
         let begun = Instant::now();
         // Another node may repair from now on.
@@ -151,7 +151,7 @@ impl Serve {
         let patience = Duration::from_secs(self.patience);
         let finishing = async {
             open.wait().await;
-            // Who hung up may have an order on its way.
+            // A buyer that disconnected may have an order in flight.
             service.finish().await;
         };
         if timeout(patience, finishing).await.is_err() {
@@ -212,10 +212,10 @@ fn denied(text: &[u8]) -> std::result::Result<HashSet<Name>, String> {
         .collect()
 }
 
-/// Prepares the database, now or, if it is away, as soon as it answers: what ends then.
+/// Prepares the database, now or, if it is down, as soon as it is up. The returned task ends when it is prepared.
 ///
 /// # Errors
-/// What would not be otherwise later, as a login that is refused.
+/// Permanent errors, such as a refused login.
 async fn prepare(books: Books) -> Result<JoinHandle<()>> {
     match books.prepare().await {
         Err(error) if error.is_away() => tracing::warn!(%error, "nobody can buy until it answers"),
@@ -225,12 +225,12 @@ async fn prepare(books: Books) -> Result<JoinHandle<()>> {
         }
     }
     Ok(tokio::spawn(async move {
-        let mut told = String::new();
+        let mut logged = String::new();
         while let Err(error) = books.prepare().await {
-            let said = error.to_string();
-            if !error.is_away() && said != told {
-                tracing::error!(error = %said, "nobody can buy");
-                told = said;
+            let message = error.to_string();
+            if !error.is_away() && message != logged {
+                tracing::error!(error = %message, "nobody can buy");
+                logged = message;
             }
             tokio::time::sleep(LOOK_AGAIN).await;
         }
@@ -238,7 +238,7 @@ async fn prepare(books: Books) -> Result<JoinHandle<()>> {
     }))
 }
 
-/// Times are kept until somebody asks for them, or this is done.
+/// The exporter buffers histogram samples until a scrape or an upkeep.
 async fn tidy_up(metrics: PrometheusHandle) {
     loop {
         tokio::time::sleep(Duration::from_secs(5)).await;
@@ -246,7 +246,7 @@ async fn tidy_up(metrics: PrometheusHandle) {
     }
 }
 
-pub(crate) fn told_to_end() -> Result<impl Future<Output = ()> + Send + 'static> {
+pub(crate) fn shutdown_signal() -> Result<impl Future<Output = ()> + Send + 'static> {
     let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     Ok(async move {
         tokio::select! {

@@ -1,4 +1,4 @@
-//! An order's way through the layers.
+//! The path of an order through the layers.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ use crate::sale::{Basket, Line, Name, Order, Sale, State, Terms, Wish};
 use crate::sold_out::SoldOut;
 use crate::turns::{NoTurn, Turns};
 
-/// Who cannot be told whether something is left within that is told to come again: it should take a moment.
+/// How long a request waits for its turn at the cache before it is refused as overloaded.
 const QUICK: Duration = Duration::from_millis(500);
 /// When to try again.
 const LATER: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ pub enum Refusal {
     /// The sale has no such item.
     #[error("the sale has no item \"{0}\"")]
     NoItem(Name),
-    /// There is a sale of this name, with other terms or another first stock: it, as it is.
+    /// A sale of this name exists with other terms or another first stock. Holds that sale.
     #[error("there is a sale of this name, with other terms or another first stock")]
     Exists(Sale),
     /// The terms make no sense.
@@ -46,7 +46,7 @@ pub enum Refusal {
     /// The `Idempotency-Key` was used for something else.
     #[error("this Idempotency-Key was used for something else: take a new one")]
     Reused,
-    /// What an order has come to forbids it.
+    /// The order's state forbids the operation.
     #[error("the order is {}: {}", .0.name(), hint(.0))]
     Settled(State),
     /// A sale is removed only if none of its orders is paid, may be, or has to be paid back.
@@ -58,13 +58,13 @@ pub enum Refusal {
     /// This buyer may not buy.
     #[error("this buyer may not buy")]
     Denied,
-    /// They ask too often: again after so long.
+    /// A rate limit is exceeded: retry after this time.
     #[error("too many requests")]
     TooOften(Duration),
     /// More units than one order may have.
     #[error("an order has at most {0} units")]
     TooMany(u32),
-    /// They have bought already; the order, where it is known.
+    /// The buyer has bought already. Holds the order's number, if known.
     #[error("this buyer has an order in this sale")]
     AlreadyBought(Option<String>),
     /// Nothing is left, for now.
@@ -145,15 +145,15 @@ impl From<BooksError> for Refusal {
 
 /// How the layers are set up.
 pub struct Layers {
-    /// Who may ask.
+    /// The deny list and rate limits.
     pub admission: Admission,
-    /// What counts before the database, if wanted.
+    /// The cache before the database, if wanted.
     pub cache: Option<Arc<dyn Cache>>,
     /// How long an item counts as sold out in this node after the cache has said so; zero: not at all.
     pub sold_out_for: Duration,
     /// Turns of buyers, if wanted.
     pub turns: Option<Turns>,
-    /// What decides.
+    /// The database, which decides.
     pub books: Books,
     /// How many orders may be written at a time, and how many more may wait for it.
     pub writers: (usize, usize),
@@ -164,7 +164,7 @@ pub struct Layers {
 
 /// The service. Cheap to clone.
 ///
-/// Whatever is asked of it, it may answer with `Busy`. What else it may answer stands with the question.
+/// Every method that queries may return `Busy`. Other errors are listed with the method.
 #[derive(Clone)]
 pub struct Service(Arc<Inner>);
 
@@ -177,7 +177,7 @@ struct Inner {
     sold_out: SoldOut,
     offers: Mutex<HashMap<Name, (Instant, Arc<Offer>)>>,
     accepted: TaskTracker,
-    /// Whether the lock's store was away the last time: said once, and not for each order.
+    /// Whether the lock's store was down at the last order, so that the outage is logged once.
     without_turns: AtomicBool,
 }
 
@@ -221,13 +221,13 @@ impl Service {
         &self.0.layers.books
     }
 
-    /// Who may ask.
+    /// The deny list and rate limits.
     #[must_use]
     pub fn admission(&self) -> &Admission {
         &self.0.layers.admission
     }
 
-    /// After how long a request belongs to nobody any more: its node has given it up, or is dead.
+    /// After how long a request counts as abandoned: its node has given it up, or is dead.
     #[must_use]
     pub fn abandoned_after(&self) -> Duration {
         self.0.layers.patience + self.0.layers.patience / 4
@@ -254,10 +254,10 @@ impl Service {
         buying.await.unwrap_or(Err(Refusal::Busy(LATER)))
     }
 
-    /// Ends an order that is not paid, for its buyer. It may be asked for twice.
+    /// Cancels an unpaid order, for its buyer. Idempotent.
     ///
     /// # Errors
-    /// `Unknown` if it is somebody else's, `Settled` if it is paid, or `Busy`.
+    /// `Unknown` if it is another buyer's, `Settled` if it is paid, or `Busy`.
     pub async fn cancel(&self, number: &str, buyer: &Name) -> Result<Order, Refusal> {
         self.0.end(&self.order(number, buyer).await?, State::Cancelled).await?;
         let order = self.books().order(number).await?;
@@ -276,7 +276,7 @@ impl Service {
         if order.state.has_units() { Err(Refusal::Settled(order.state)) } else { Ok(order) }
     }
 
-    /// Notes that an order was sent (`Shipped`), or that its money is back (`Refunded`). It may be asked for twice.
+    /// Records that an order was sent (`Shipped`), or that its money is back (`Refunded`). Idempotent.
     ///
     /// # Errors
     /// `Unknown`, `Settled` if it was not paid, or was not due back, or `Busy`.
@@ -290,7 +290,7 @@ impl Service {
         self.0.end(&self.books().order(number).await?, State::Expired).await
     }
 
-    /// Notes that an order was paid: for whoever knows it from the bank, and not from the buyer.
+    /// Records a payment. The caller must know of it from the bank, and not from the buyer.
     ///
     /// # Errors
     /// `Unknown` or `Busy`.
@@ -307,7 +307,7 @@ impl Service {
         if order.buyer == *buyer { Ok(order) } else { Err(Refusal::Unknown) }
     }
 
-    /// Opens a sale. The same again changes nothing: whether it was new.
+    /// Opens a sale. Repeating it changes nothing. Returns whether the sale is new.
     ///
     /// # Errors
     /// `Exists` if there is another one of that name, or `Busy`.
@@ -323,12 +323,12 @@ impl Service {
         if let Some(cache) = self.cache() {
             let _ = cache.forget(&sale.id).await;
         }
-        // If it fails, the first who wants to buy does it.
+        // If this fails, the first purchase loads the cache.
         let _ = self.0.load(sale).await;
         Ok(true)
     }
 
-    /// Gives a sale other terms: what it is then.
+    /// Changes the terms of a sale, and returns the sale.
     ///
     /// # Errors
     /// `Unknown`, `Invalid` if they make no sense, or `Busy`.
@@ -349,7 +349,7 @@ impl Service {
         Err(Refusal::Overloaded(LATER))
     }
 
-    /// Ends a sale now; orders that are made can be paid. What it is then.
+    /// Ends a sale now, and returns it. Existing orders can still be paid.
     ///
     /// # Errors
     /// `Unknown` or `Busy`.
@@ -383,7 +383,7 @@ impl Service {
         Ok(())
     }
 
-    /// Adds units, or, if there are less than none, takes back what nobody has bought.
+    /// Adds units or, with a negative quantity, takes back unsold ones.
     ///
     /// # Errors
     /// `Unknown`, `Reused`, `SoldOut` if there is not so much to take back, or `Busy`.
@@ -416,8 +416,8 @@ impl Service {
         Ok(self.books().totals(sale).await?)
     }
 
-    /// Whether the cache knows the same as the database, which it must once nobody buys any more. `None`: there is no cache, or it
-    /// does not answer.
+    /// Whether the cache agrees with the database, as it must once purchases have stopped. `None` if there is no cache, or it
+    /// fails.
     pub async fn cache_agrees(&self, sale: &Name) -> Result<Option<bool>, Refusal> {
         match self.cache() {
             Some(cache) => Ok(cache::agrees(cache, self.books(), sale).await?),
@@ -451,8 +451,8 @@ impl Inner {
             return Err(stopped("flag", Refusal::SoldOut));
         }
         let Some(cache) = &self.layers.cache else { return self.order_in_time(wish).await };
-        let asked = self.to_cache.pass(self.taken(&**cache, sale, wish), |_| true).await;
-        let is_held = match asked {
+        let taken = self.to_cache.pass(self.taken(&**cache, sale, wish), |_| true).await;
+        let is_held = match taken {
             Ok(Ok(Taken::Held)) => {
                 self.sold_out.found(wish);
                 true
@@ -473,7 +473,7 @@ impl Inner {
         reached("after-cache");
         let bought = self.order_in_time(wish).await;
         if is_held || bought.is_ok() {
-            tell(&**cache, wish, &bought).await;
+            end_in_cache(&**cache, wish, &bought).await;
         }
         bought
     }
@@ -523,7 +523,7 @@ impl Inner {
         }
         let token = i64::try_from(turn.token().get()).ok();
         let bought = self.write(wish, token).await;
-        // Dropping it gives it back, too, and nobody has to wait for that.
+        // The drop releases the lease in the background, so the buyer does not wait for that.
         drop(turn);
         bought
     }
@@ -543,7 +543,7 @@ impl Inner {
         }
     }
 
-    /// Ends an order, if nobody else did, and puts its units up for sale.
+    /// Ends an order, unless it has ended already, and puts its units up for sale.
     async fn end(&self, order: &Order, how: State) -> Result<(), Refusal> {
         let filled = self.filled(&order.sale).await;
         if self.layers.books.end(order, how).await? {
@@ -600,7 +600,7 @@ impl Inner {
             if let Some((_, offer)) = known.as_ref().filter(|(since, _)| since.elapsed() < at_most) {
                 return Ok(offer.clone());
             }
-            // One asks again. If all did at the same moment, the database would have no connection left for orders.
+            // Only one request reloads. If all did at once, the database would have no connection left for orders.
             known.map(|(since, offer)| {
                 *since = Instant::now();
                 offer.clone()
@@ -625,16 +625,16 @@ impl Inner {
 }
 
 /// Ends what the request began in the cache. If nothing is known, the reconciler finds out.
-async fn tell(cache: &dyn Cache, wish: &Wish, bought: &Result<Order, Refusal>) {
+async fn end_in_cache(cache: &dyn Cache, wish: &Wish, bought: &Result<Order, Refusal>) {
     let open = Open::by(wish);
-    let told = match bought {
+    let ended = match bought {
         Ok(order) if order.state.has_units() => cache.settle(&wish.sale, &open).await,
         // The database may have done it nevertheless.
         Err(Refusal::Busy(_)) => return,
         // Also where the same request had an order that has ended since.
         _ => cache.undo(&wish.sale, &open).await.map(drop),
     };
-    if let Err(error) = told {
+    if let Err(error) = ended {
         tracing::debug!(%error, "the reconciler will end this request");
     }
 }

@@ -1,7 +1,7 @@
-//! What this node remembers of items that are sold out: for a moment, who comes too late costs not even a question to the cache.
+//! This node's memory of sold-out items: for a moment, a late buyer is refused without a request to the cache.
 //!
-//! Half way through the moment one buyer is let through, to see whether it is still so. Units that come back through this node are for sale
-//! at once, and those that come back elsewhere when that one has found them.
+//! Halfway through that time one buyer is let through as a probe. Units that come back through this node are for sale at once,
+//! and those that come back elsewhere when the probe finds them.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,26 +12,26 @@ use tokio::time::Instant;
 use crate::cache::Cache;
 use crate::sale::{Name, Wish};
 
-/// It lasts so many times longer while the cache is asked again and takes its time: if all asked then, it would take longer still.
-const WHILE_ASKED: u32 = 4;
-/// With more buyers than this nobody is refused here: who they are would have to be asked too often.
+/// The flag lasts so many times longer while a probe is in flight: if all buyers went to a slow cache, it would be slower still.
+const WHILE_PROBING: u32 = 4;
+/// With more buyers than this the flag refuses none: fetching their names so often would cost too much.
 const MOST_KNOWN: usize = 10_000;
 
 /// Items by sale.
 pub(crate) struct SoldOut {
     lasts: Duration,
-    items: Mutex<HashMap<(Name, Name), Said>>,
+    items: Mutex<HashMap<(Name, Name), Flag>>,
 }
 
-/// What the cache said of an item.
-struct Said {
+/// The sold-out flag of an item.
+struct Flag {
     since: Instant,
-    /// Who has an order, and must hear of it if they ask again. Not known yet: nobody is refused.
+    /// Buyers that have an order, which a repeated request must return. While this is `None` the flag refuses no request.
     buyers: Option<HashSet<String>>,
-    /// When the last one was let through to see whether it is still so.
+    /// When the last probe was let through.
     tried: Instant,
-    /// When the cache was last asked for all this.
-    asked: Instant,
+    /// When these data were last requested from the cache.
+    fetched: Instant,
 }
 
 impl SoldOut {
@@ -40,18 +40,18 @@ impl SoldOut {
         SoldOut { lasts, items: Mutex::default() }
     }
 
-    /// Whether something in the basket is sold out, and its buyer has no order that they should hear of.
+    /// Whether an item in the basket is sold out, and the buyer has no order to return instead.
     pub(crate) fn refuses(&self, wish: &Wish) -> bool {
         let (mut items, now) = (self.lock(), Instant::now());
         let mut is_gone = |item: &Name| {
-            let Some(said) = items.get_mut(&(wish.sale.clone(), item.clone())) else { return false };
-            let (age, half) = (now - said.since, self.lasts / 2);
-            if age > half && now - said.tried > half {
-                said.tried = now;
+            let Some(flag) = items.get_mut(&(wish.sale.clone(), item.clone())) else { return false };
+            let (age, half) = (now - flag.since, self.lasts / 2);
+            if age > half && now - flag.tried > half {
+                flag.tried = now;
                 return false;
             }
-            let lasts = if said.tried > said.since { self.lasts * WHILE_ASKED } else { self.lasts };
-            age < lasts && said.buyers.as_ref().is_some_and(|buyers| !buyers.contains(wish.buyer.as_str()))
+            let lasts = if flag.tried > flag.since { self.lasts * WHILE_PROBING } else { self.lasts };
+            age < lasts && flag.buyers.as_ref().is_some_and(|buyers| !buyers.contains(wish.buyer.as_str()))
         };
         wish.basket.lines().iter().any(|line| is_gone(&line.item))
     }
@@ -66,8 +66,8 @@ impl SoldOut {
         }
     }
 
-    /// The cache refused this basket. Only where one unit of one item was asked for it is certain which it is, and that not even
-    /// one is left for anybody.
+    /// The cache refused this basket. Only a basket of one unit of one item shows which item is sold out, and that no unit of it
+    /// is left.
     pub(crate) async fn learn(&self, wish: &Wish, cache: &dyn Cache) {
         let [line] = wish.basket.lines() else { return };
         if line.quantity != 1 || self.lasts.is_zero() {
@@ -76,24 +76,24 @@ impl SoldOut {
         let (now, key) = (Instant::now(), (wish.sale.clone(), line.item.clone()));
         {
             let mut items = self.lock();
-            let is_asked = |said: &Said| now.duration_since(said.asked) < self.lasts / 2;
+            let is_fresh = |flag: &Flag| now.duration_since(flag.fetched) < self.lasts / 2;
             match items.get_mut(&key) {
-                Some(said) if is_asked(said) => return,
-                Some(said) => said.asked = now,
-                None => {
-                    drop(items.insert(key.clone(), Said { since: now, buyers: None, tried: now, asked: now }))
-                }
+                Some(flag) if is_fresh(flag) => return,
+                Some(flag) => flag.fetched = now,
+                None => drop(
+                    items.insert(key.clone(), Flag { since: now, buyers: None, tried: now, fetched: now }),
+                ),
             }
         }
-        // This one asks for all: it may be a long answer.
+        // One request fetches for all: the reply may be large.
         let Ok(Some(known)) = cache.known(&wish.sale).await else { return };
         if known.buyers > MOST_KNOWN || known.available.get(line.item.as_str()) != Some(&0) {
             return;
         }
         let Ok(buyers) = cache.buyers(&wish.sale).await else { return };
-        // Whoever has units took them before there were none: they are among these. If units came back meanwhile, it is forgotten.
-        if let Some(said) = self.lock().get_mut(&key).filter(|said| said.asked == now) {
-            (said.since, said.buyers) = (now, Some(buyers.into_keys().collect()));
+        // Every buyer with units took them before the stock ran out, so is listed. Returned units have removed the flag.
+        if let Some(flag) = self.lock().get_mut(&key).filter(|flag| flag.fetched == now) {
+            (flag.since, flag.buyers) = (now, Some(buyers.into_keys().collect()));
         }
     }
 
@@ -102,7 +102,7 @@ impl SoldOut {
         self.lock().clear();
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<(Name, Name), Said>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<(Name, Name), Flag>> {
         self.items.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -10,7 +10,7 @@ use tokio::sync::SetOnce;
 
 use crate::sale::Wish;
 
-/// After a few claims without an answer nobody asks for a moment.
+/// After a few claims without a reply the breaker opens for a moment.
 const POLICY: Policy =
     Policy::new().outage(Outage::Fail).breaker(5, Duration::from_secs(1)).most_waiting(10_000);
 const TERM: Duration = Duration::from_secs(10);
@@ -27,7 +27,7 @@ impl Locks {
     /// Connects, now or later.
     ///
     /// # Errors
-    /// What would not be otherwise later: a URL or a login that is wrong.
+    /// On permanent errors: a wrong URL or login.
     pub async fn connect(url: &str) -> tenure::Result<Locks> {
         match tenure::connect(url).await {
             Err(error) if error.kind() == ErrorKind::Unavailable => {
@@ -63,16 +63,16 @@ impl From<Tenure> for Locks {
     }
 }
 
-/// Why somebody has no turn.
+/// Why a request got no turn.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NoTurn {
-    /// Another request of the same buyer is under way.
+    /// Another request of the same buyer is in flight.
     Busy,
     /// The lock's store does not answer.
     Away(String),
 }
 
-/// What gives turns.
+/// Gives buyers their turns.
 #[derive(Clone, Debug)]
 pub struct Turns(Locks);
 

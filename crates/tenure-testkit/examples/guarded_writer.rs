@@ -1,5 +1,5 @@
-//! A holder that writes when it is told to, for the test of all guards: takes the lock, says so, waits for a line,
-//! writes behind the guard of its kind (or without), and says what became of it.
+//! A holder for the test of all guards: takes the lock, prints `holding`, waits for a line of input, writes behind the guard of
+//! its kind (or without), and prints the outcome.
 //!
 //! `guarded_writer KIND URL LOCK-URL VALUE guarded|bare`
 
@@ -18,11 +18,11 @@ const NAME: &str = "register";
 
 #[tokio::main]
 async fn main() -> Result<(), Failure> {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let [kind, url, locks, value, how] = &words[..] else { return Err("five words are needed".into()) };
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let [kind, url, locks, value, how] = &arguments[..] else { return Err("five words are needed".into()) };
     let tenure = tenure::connect(locks).await?;
     let lease = tenure.mutex("guards").ttl(Duration::from_millis(500)).acquire().await?;
-    say("holding");
+    report("holding");
     let mut line = String::new();
     std::io::stdin().lock().read_line(&mut line)?;
     let guarded = how == "guarded";
@@ -36,14 +36,14 @@ async fn main() -> Result<(), Failure> {
         _ => Err("that is no guard".into()),
     };
     match wrote {
-        Ok(()) => say("written"),
-        Err(error) if error.downcast_ref().is_some_and(FenceError::is_stale) => say("stale"),
-        Err(error) => say(&format!("failed: {error}")),
+        Ok(()) => report("written"),
+        Err(error) if error.downcast_ref().is_some_and(FenceError::is_stale) => report("stale"),
+        Err(error) => report(&format!("failed: {error}")),
     }
     Ok(())
 }
 
-fn say(what: &str) {
+fn report(what: &str) {
     println!("{what}");
     let _ = std::io::stdout().flush();
 }
@@ -82,17 +82,17 @@ async fn http(address: &str, lease: &Lease, value: i64) -> Result<(), Failure> {
     let mut headers = http::HeaderMap::new();
     tenure::fence::http::add_header(&mut headers, lease)?;
     let token = headers[tenure::fence::http::FENCING_TOKEN].to_str()?;
-    let mut line = tokio::net::TcpStream::connect(address).await?;
+    let mut stream = tokio::net::TcpStream::connect(address).await?;
     let request = format!(
         "PUT /{NAME}/{value} HTTP/1.1\r\nHost: localhost\r\nFencing-Token: {token}\r\nConnection: close\r\n\r\n"
     );
-    line.write_all(request.as_bytes()).await?;
+    stream.write_all(request.as_bytes()).await?;
     let mut answer = String::new();
-    line.read_to_string(&mut answer).await?;
+    stream.read_to_string(&mut answer).await?;
     match answer.split(' ').nth(1) {
         Some("200") => Ok(()),
         Some("412") if answer.contains("application/problem+json") => {
-            say("stale");
+            report("stale");
             std::process::exit(0)
         }
         _ => Err(format!("the server answered {answer:?}").into()),

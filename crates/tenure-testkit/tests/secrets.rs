@@ -54,8 +54,8 @@ async fn r12_no_password_is_traced() {
         .init();
     let options = RedisOptions { password: Some(PASSWORD.to_owned()), ..RedisOptions::default() };
     let server = RedisServer::start(options).unwrap();
-    let line = Proxy::start(server.address(), Opaque).unwrap();
-    let url = |password: &str| format!("redis://:{password}@{}", line.address());
+    let proxy = Proxy::start(server.address(), Opaque).unwrap();
+    let url = |password: &str| format!("redis://:{password}@{}", proxy.address());
 
     // Connects, works, is refused.
     let tenure = tenure::connect(url(PASSWORD)).await.unwrap();
@@ -72,12 +72,12 @@ async fn r12_no_password_is_traced() {
 
     // Connects again, after a cut, and to a server that has another password by then.
     let lease = lock.acquire().await.unwrap();
-    line.cut();
+    proxy.cut();
     tokio::time::sleep(Duration::from_millis(200)).await;
     let _ = lease.release().await;
     let _ = lock.acquire().await.unwrap().release().await.unwrap();
     server.raw(0).unwrap().demand(&["CONFIG", "SET", "requirepass", WRONG]).unwrap();
-    line.cut();
+    proxy.cut();
     let mut refused = false;
     for _ in 0..5 {
         refused |= lock.acquire().await.is_err_and(|error| error.kind() == ErrorKind::Denied);
@@ -93,7 +93,7 @@ async fn r12_no_password_is_traced() {
     tenure.close().await.unwrap();
 
     let text = captured.text();
-    // It did hear the client.
+    // The subscriber did capture the client's events.
     assert!(text.contains("a connection to redis broke"), "{text}");
     assert!(text.contains("TRACE") || text.contains("DEBUG"), "{text}");
     for secret in [PASSWORD, WRONG] {

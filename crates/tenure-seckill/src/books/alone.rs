@@ -14,7 +14,7 @@ type Query<'q> = sqlx::query::Query<'q, Any, AnyArguments>;
 
 impl Books {
     pub(super) async fn fetch_all(&self, query: Query<'_>) -> Result<Vec<AnyRow>, Error> {
-        if !self.place.is_pooled.load(Ordering::SeqCst) {
+        if !self.endpoints.is_pooled.load(Ordering::SeqCst) {
             return query.fetch_all(&self.pool).await;
         }
         let mut tx = self.pool.begin().await?;
@@ -30,9 +30,9 @@ impl Books {
         self.fetch_optional(query).await?.ok_or(Error::RowNotFound)
     }
 
-    /// How many rows it has changed.
+    /// Returns how many rows the statement changed.
     pub(super) async fn execute(&self, query: Query<'_>) -> Result<u64, Error> {
-        if !self.place.is_pooled.load(Ordering::SeqCst) {
+        if !self.endpoints.is_pooled.load(Ordering::SeqCst) {
             return Ok(query.execute(&self.pool).await?.rows_affected());
         }
         let mut tx = self.pool.begin().await?;

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use super::{Books, BooksError, LONG, silent};
 use crate::sale::Name;
 
-/// Something that must not be.
+/// A violation of an invariant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
     /// Which invariant does not hold.
@@ -17,8 +17,8 @@ pub struct Finding {
     pub what: String,
 }
 
-/// The invariant, what a row of the answer means, and the question. Each answers with rows of three texts where something is wrong.
-const QUESTIONS: [(&str, &str, &str); 5] = [
+/// The invariant, what a row means, and the query. Each query returns a row of three texts for each violation.
+const QUERIES: [(&str, &str, &str); 5] = [
     (
         "stock",
         "item, left, and what the ledger adds up to",
@@ -74,7 +74,7 @@ pub struct Totals {
 }
 
 impl Totals {
-    /// What an audit answers, over HTTP and as a command.
+    /// The report of an audit, over HTTP and as a command.
     #[must_use]
     pub fn report(&self, findings: &[Finding], cache_agrees: Option<bool>) -> Value {
         json!({
@@ -85,16 +85,16 @@ impl Totals {
 }
 
 impl Books {
-    /// Everything that is wrong with a sale, while it runs or after it. Empty: nothing.
+    /// Returns all violations in a sale, while it runs or after it.
     pub async fn audit(&self, sale: &Name) -> Result<Vec<Finding>, BooksError> {
         let mut findings = Vec::new();
-        for (invariant, meaning, question) in QUESTIONS {
-            // One statement each: what it reads is of one moment.
-            let mut asked = asked!(self, question);
-            for _ in question.matches('?') {
-                asked = asked.bind(sale.as_str());
+        for (invariant, meaning, sql) in QUERIES {
+            // One statement each, so that it reads one snapshot.
+            let mut query = query!(self, sql);
+            for _ in sql.matches('?') {
+                query = query.bind(sale.as_str());
             }
-            let rows = timeout(LONG, self.fetch_all(asked)).await.map_err(|_| silent())??;
+            let rows = timeout(LONG, self.fetch_all(query)).await.map_err(|_| silent())??;
             for row in rows {
                 let text = |index: usize| row.try_get::<String, _>(index).unwrap_or_default();
                 let what = format!("{meaning}: {}, {}, {}", text(0), text(1).trim(), text(2).trim());
@@ -111,7 +111,7 @@ impl Books {
 
     /// How many units there are, and where.
     pub async fn totals(&self, sale: &Name) -> Result<Totals, BooksError> {
-        // One statement: it is of one moment.
+        // One statement, so that it reads one snapshot.
         let text = "select
             (select cast(coalesce(sum(delta), 0) as {int}) from seckill_ledger
              where sale = ? and kind in ('OPEN', 'RESTOCK')),
@@ -119,12 +119,12 @@ impl Books {
             (select cast(coalesce(sum(n.quantity), 0) as {int}) from seckill_orders o
              join seckill_lines n on n.number = o.number where o.sale = ? and o.live is not null),
             (select cast(count(*) as {int}) from seckill_orders where sale = ? and live is not null)";
-        let mut asked = asked!(self, text);
+        let mut query = query!(self, text);
         for _ in 0..4 {
-            asked = asked.bind(sale.as_str());
+            query = query.bind(sale.as_str());
         }
         self.in_time(async {
-            let row = self.fetch_one(asked).await?;
+            let row = self.fetch_one(query).await?;
             let (given, left) = (row.try_get(0)?, row.try_get(1)?);
             Ok(Totals { given, left, sold: row.try_get(2)?, orders: row.try_get(3)? })
         })

@@ -12,7 +12,7 @@ use super::{Books, BooksError, name, silent};
 use crate::now_ms;
 use crate::sale::{Name, Sale};
 
-/// How long it may take: it reads the ledger of each sale, and buyers come first.
+/// Time limit for the figures: they read the ledger of each sale, and buyers come first.
 const LOOK: Duration = Duration::from_secs(10);
 /// Over how many seconds orders are counted.
 const LATELY: i64 = 10;
@@ -31,7 +31,7 @@ pub struct Figures {
 /// Units of an item.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Item {
-    /// Which.
+    /// The item's name.
     pub item: Name,
     /// How many can be bought.
     pub left: i64,
@@ -62,8 +62,8 @@ impl Books {
                     from seckill_stock s left join seckill_ledger l
                     on l.sale = s.sale and l.item = s.item and l.number is not null
                     where s.sale = ? group by s.item, s.available order by s.item";
-        let asked = asked!(self, text, sale.as_str());
-        let rows = self.fetch_all(asked).await?;
+        let query = query!(self, text, sale.as_str());
+        let rows = self.fetch_all(query).await?;
         let item = |row| Ok(Item { item: name(row, 0)?, left: row.try_get(1)?, sold: row.try_get(2)? });
         Ok(rows.iter().map(item).collect::<Result<_, sqlx::Error>>()?)
     }
@@ -73,8 +73,8 @@ impl Books {
         let since = u64::try_from(now_ms() - LATELY * 1000).unwrap_or(0);
         let first = Builder::from_unix_timestamp_millis(since, &[0; 10]).into_uuid().to_string();
         let text = "select sale, cast(count(*) as {int}) from seckill_orders where number >= ? group by sale";
-        let asked = asked!(self, text, first);
-        let rows = self.fetch_all(asked).await?;
+        let query = query!(self, text, first);
+        let rows = self.fetch_all(query).await?;
         let rate =
             |row: &sqlx::any::AnyRow| Ok((row.try_get(0)?, row.try_get::<i64, _>(1)? as f64 / LATELY as f64));
         Ok(rows.iter().map(rate).collect::<Result<_, sqlx::Error>>()?)

@@ -16,7 +16,7 @@ impl Books {
         let text = "select o.number, o.sale, o.buyer, o.state, o.pay_until, n.item, n.quantity
                     from seckill_orders o join seckill_lines n on n.number = o.number
                     where o.number = ? order by n.item";
-        let rows = self.in_time(async { Ok(self.fetch_all(asked!(self, text, number)).await?) }).await?;
+        let rows = self.in_time(async { Ok(self.fetch_all(query!(self, text, number)).await?) }).await?;
         orders(&rows)?.pop().ok_or(BooksError::Unknown)
     }
 
@@ -34,8 +34,8 @@ impl Books {
                     ) o join seckill_lines n on n.number = o.number order by o.number, n.item";
         let state = state.map_or("", State::name);
         self.in_time(async {
-            let asked = asked!(self, text, sale.as_str(), after, state, state, most);
-            Ok(orders(&self.fetch_all(asked).await?)?)
+            let query = query!(self, text, sale.as_str(), after, state, state, most);
+            Ok(orders(&self.fetch_all(query).await?)?)
         })
         .await
     }

@@ -1,21 +1,21 @@
-//! The database: it alone decides who gets a unit. What stands before it only spares it work.
+//! The database, which alone decides which buyer gets a unit. The layers before it only reduce its load.
 //!
 //! Each step of an order is one transaction, in which stock, order and ledger change together or not at all.
 
-/// A statement in the words of the database, with its parameters.
-macro_rules! asked {
+/// A statement in the database's dialect, with its parameters.
+macro_rules! query {
     ($books:expr, $text:expr $(, $value:expr)*) => {
         sqlx::query(sqlx::AssertSqlSafe($books.dialect.sql($text)))
-            .persistent(!$books.place.is_pooled.load(std::sync::atomic::Ordering::SeqCst))
+            .persistent(!$books.endpoints.is_pooled.load(std::sync::atomic::Ordering::SeqCst))
             $(.bind($value))*
     };
 }
 
 mod alone;
 mod audit;
+mod endpoints;
 mod figures;
 mod list;
-mod place;
 mod sales;
 mod schema;
 
@@ -32,28 +32,28 @@ use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
 pub use self::audit::{Finding, Totals};
+use self::endpoints::Endpoints;
 pub use self::figures::{Figures, Item};
-use self::place::Place;
 use self::schema::Dialect;
 use crate::points::reached;
 use crate::sale::{Basket, Line, Name, Order, State, Wish};
 
 /// How long a connection may be waited for, unless the URL says.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// How long anything may take, unless the URL says. Whether it was done is not known then.
+/// Time limit of an operation, unless the URL sets one. After a timeout its outcome is unknown.
 const ANSWER: Duration = Duration::from_secs(3);
 /// How often a node tries to create tables that others create, too.
 const STARTS: u32 = 10;
-/// A connection that nobody used for so long is tried before it is.
+/// A connection that was idle for so long is pinged before it is used.
 const IDLE: Duration = Duration::from_secs(1);
-/// How often a step is tried that others got in the way of.
+/// How often a step is tried after conflicts with other transactions.
 const TRIES: u32 = 6;
 /// How often a version is read again.
 const VERSIONS: u32 = 20;
-/// How long one question of an audit may take: it reads all there is of a sale.
+/// Time limit of one query of an audit, which reads all rows of a sale.
 const LONG: Duration = Duration::from_secs(60);
 
-/// Why the database did not do it.
+/// Why a database operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum BooksError {
     /// Too little is left of an item. Nothing was changed.
@@ -62,13 +62,13 @@ pub enum BooksError {
     /// The buyer has a live order in this sale.
     #[error("there is an order already: {0}")]
     AlreadyBought(String),
-    /// Somebody with a later turn acted for this buyer.
+    /// A request with a later turn has acted for this buyer.
     #[error("the turn was lost to a later one")]
     Stale,
     /// There is no such sale, item or order.
     #[error("there is none")]
     Unknown,
-    /// The request has asked for something else before. Nothing was changed.
+    /// The request id was used for something else before. Nothing was changed.
     #[error("the request has asked for something else before")]
     Reused,
     /// The sale has orders that are paid or may be. Nothing was changed.
@@ -77,30 +77,30 @@ pub enum BooksError {
     /// The sale has not begun, or is over, by the database's clock.
     #[error("the sale has not begun, or is over")]
     Closed,
-    /// Others changed the same rows too often.
+    /// Other transactions changed the same rows too often.
     #[error("too many want the same at the same time")]
     Contended,
-    /// It cannot be reached, or refuses the login.
+    /// The database cannot be reached, or refuses the login.
     #[error("the database at {place} cannot be opened: {error}")]
     Unopened {
         /// Host and port, or a file.
         place: String,
-        /// Why not.
+        /// The cause.
         error: sqlx::Error,
     },
-    /// It did not answer, or with an error. Whether it did what was asked is not known.
+    /// The database timed out or returned an error. Whether the operation took effect is unknown.
     #[error("the database failed: {0}")]
     Failed(#[from] sqlx::Error),
 }
 
 impl BooksError {
-    /// Whether it may be otherwise in a moment, without anybody changing anything.
+    /// Whether the error is transient: the database is unreachable, starting, stopping or out of connections.
     #[must_use]
     pub fn is_away(&self) -> bool {
         let (BooksError::Unopened { error, .. } | BooksError::Failed(error)) = self else { return false };
         let code = error.as_database_error().and_then(|error| error.code());
         matches!(error, sqlx::Error::Io(_) | sqlx::Error::PoolTimedOut)
-            // It starts or ends, or has no connection left.
+            // The server is starting or stopping, or has no connection left.
             || matches!(code.as_deref(), Some("57P01" | "57P03" | "53300" | "08004"))
     }
 }
@@ -120,19 +120,19 @@ pub enum Guard {
 pub struct Truth {
     /// What is left of each item.
     pub available: BTreeMap<String, i64>,
-    /// Who has a live order, and by which request.
+    /// The buyers with a live order, each with its request id.
     pub buyers: BTreeMap<String, String>,
 }
 
 impl Truth {
-    /// It as counts.
+    /// Reduces the buyers to their number.
     #[must_use]
     pub fn tally(&self) -> Tally {
         Tally { available: self.available.clone(), buyers: self.buyers.len() }
     }
 }
 
-/// The same as counts, which cost little however many have bought.
+/// A [`Truth`] as counts, which cost little however many have bought.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     /// What is left of each item.
@@ -141,7 +141,7 @@ pub struct Tally {
     pub buyers: usize,
 }
 
-/// What buying came to.
+/// The outcome of a purchase.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Bought {
     /// A new order.
@@ -152,11 +152,11 @@ pub enum Bought {
 
 /// A database with the tables of the service.
 ///
-/// Whatever is asked of it, it may answer with `Failed`. What else it may answer stands with the question.
+/// Every method that queries may return `Failed`. Other errors are listed with the method.
 #[derive(Clone, Debug)]
 pub struct Books {
     pool: AnyPool,
-    place: Arc<Place>,
+    endpoints: Arc<Endpoints>,
     dialect: Dialect,
     guard: Guard,
     is_prepared: Arc<AtomicBool>,
@@ -166,24 +166,30 @@ impl Books {
     /// Connects, and creates the tables if they are not there. `url`: `postgres://`, `mysql://` or `sqlite:`.
     ///
     /// # Errors
-    /// If it is none of these, or does not answer.
+    /// If the URL has another scheme, or the database does not reply.
     pub async fn open(url: &str, guard: Guard, connections: u32) -> Result<Books, BooksError> {
         let books = Books::later(url, guard, connections)?;
         books.prepare().await?;
         Ok(books)
     }
 
-    /// The same without asking the database for anything: it has to be [prepared](Books::prepare).
+    /// As [`open`](Books::open), but without connecting: call [`prepare`](Books::prepare) before use.
     ///
     /// # Errors
     /// If the URL cannot be read.
     pub fn later(url: &str, guard: Guard, connections: u32) -> Result<Books, BooksError> {
         sqlx::any::install_default_drivers();
-        let place = Place::of(url)?;
-        let pool = pool(connections, place.dialect)
-            .acquire_timeout(place.limit.unwrap_or(PATIENCE))
-            .connect_lazy_with(place.servers[0].clone());
-        Ok(Books { pool, dialect: place.dialect, place: Arc::new(place), guard, is_prepared: Arc::default() })
+        let endpoints = Endpoints::of(url)?;
+        let pool = pool(connections, endpoints.dialect)
+            .acquire_timeout(endpoints.limit.unwrap_or(PATIENCE))
+            .connect_lazy_with(endpoints.servers[0].clone());
+        Ok(Books {
+            pool,
+            dialect: endpoints.dialect,
+            endpoints: Arc::new(endpoints),
+            guard,
+            is_prepared: Arc::default(),
+        })
     }
 
     /// Connects, and creates the tables if they are not there.
@@ -192,7 +198,7 @@ impl Books {
     /// `Unopened` or `Failed`.
     pub async fn prepare(&self) -> Result<(), BooksError> {
         self.find().await?;
-        // Each within its own time: a server that has much to do would not give us all of them within that of one.
+        // Each connection has its own time limit: a busy server would not open all of them within one.
         let (mut opened, wanted) = (Vec::new(), self.pool.options().get_max_connections());
         for got in 0..wanted {
             let Ok(connection) = self.pool.acquire().await else {
@@ -204,7 +210,7 @@ impl Books {
             opened.push(connection);
         }
         drop(opened);
-        // Of two nodes that create the same table at the same moment PostgreSQL refuses one, although it only asks for one that is there.
+        // If two nodes create the same table at once PostgreSQL fails one of them, in spite of `if not exists`.
         let mut starts = 0;
         while let Err(error) = self.create_tables().await {
             starts += 1;
@@ -217,7 +223,7 @@ impl Books {
         Ok(())
     }
 
-    /// Whether it has its tables, and answers.
+    /// Whether the database has its tables, and replies.
     pub async fn is_ready(&self) -> bool {
         self.is_prepared.load(Ordering::SeqCst) && self.ping().await.is_ok()
     }
@@ -228,11 +234,11 @@ impl Books {
     /// `Unopened`.
     pub async fn find(&self) -> Result<(), BooksError> {
         let mut failed = Err(silent());
-        for server in &self.place.servers {
-            let trying = timeout(self.place.limit.unwrap_or(PATIENCE), reach(server, self.dialect));
+        for server in &self.endpoints.servers {
+            let trying = timeout(self.endpoints.limit.unwrap_or(PATIENCE), reach(server, self.dialect));
             failed = match trying.await.unwrap_or_else(|_| Err(silent())) {
                 Ok(is_elsewhere) => {
-                    self.place.is_pooled.store(self.place.pooler.unwrap_or(is_elsewhere), Ordering::SeqCst);
+                    self.endpoints.is_pooled.store(self.endpoints.pooler.unwrap_or(is_elsewhere), Ordering::SeqCst);
                     self.pool.set_connect_options(server.clone());
                     return Ok(());
                 }
@@ -243,15 +249,15 @@ impl Books {
                 Err(error) => Err(error),
             };
         }
-        failed.map_err(|error| BooksError::Unopened { place: self.place.name(), error })
+        failed.map_err(|error| BooksError::Unopened { place: self.endpoints.name(), error })
     }
 
-    /// Goes on with another one of several servers when that takes the writes. Never ends where there are several.
+    /// Switches to another server when that becomes the primary. Never returns if the URL names several servers.
     pub async fn follow(&self) {
-        while self.place.servers.len() > 1 {
+        while self.endpoints.servers.len() > 1 {
             sleep(IDLE).await;
-            let asked = sqlx::raw_sql("select pg_is_in_recovery()").fetch_one(&self.pool);
-            let is_replica = self.in_time(async { Ok(asked.await?.try_get::<bool, _>(0)?) }).await;
+            let query = sqlx::raw_sql("select pg_is_in_recovery()").fetch_one(&self.pool);
+            let is_replica = self.in_time(async { Ok(query.await?.try_get::<bool, _>(0)?) }).await;
             if !matches!(is_replica, Ok(false))
                 && let Err(error) = self.find().await
             {
@@ -268,17 +274,17 @@ impl Books {
             self.run(&table).await?;
         }
         match self.run(&self.dialect.index()).await {
-            // It is there already: MySQL cannot be asked to look first.
+            // The index exists already: MySQL has no `if not exists` for it.
             Err(_) if self.dialect == Dialect::Mysql => Ok(()),
             indexed => indexed,
         }
     }
 
     async fn in_time<T>(&self, work: impl Future<Output = Result<T, BooksError>>) -> Result<T, BooksError> {
-        timeout(self.place.limit.unwrap_or(ANSWER), work).await.unwrap_or_else(|_| Err(silent().into()))
+        timeout(self.endpoints.limit.unwrap_or(ANSWER), work).await.unwrap_or_else(|_| Err(silent().into()))
     }
 
-    /// Does it again, a few times, where others got in the way: later each time, and never at the same moment as another.
+    /// Retries `work` a few times after conflicts, with exponential backoff and jitter.
     async fn insist<T, F>(&self, tries: u32, work: impl Fn() -> F) -> Result<T, BooksError>
     where
         F: Future<Output = Result<T, BooksError>>,
@@ -300,13 +306,13 @@ impl Books {
         sqlx::raw_sql(AssertSqlSafe(sql.to_owned())).execute(&self.pool).await.map(drop)
     }
 
-    /// Whether it is a file of this machine, which one connection writes at a time.
+    /// Whether the database is a local file, which one connection writes at a time.
     #[must_use]
     pub fn is_file(&self) -> bool {
         self.dialect == Dialect::Sqlite
     }
 
-    /// Whether it answers.
+    /// Checks that the database replies.
     ///
     /// # Errors
     /// If it does not.
@@ -329,9 +335,9 @@ impl Books {
         .await
     }
 
-    /// What is left, and who has bought.
+    /// Returns the remaining stock and the buyers.
     pub async fn truth(&self, sale: &Name) -> Result<Truth, BooksError> {
-        // Buyers first: who buys in between is missing here, and counted in what is left.
+        // Buyers first: a purchase in between is missing from the buyers, but counted in the stock.
         let text = "select live, request from seckill_orders where sale = ? and live is not null";
         let buyers = self.pairs(text, sale).await?;
         Ok(Truth { buyers, available: self.available(sale).await? })
@@ -355,14 +361,14 @@ impl Books {
         T: for<'r> Decode<'r, Any> + Type<Any>,
     {
         self.in_time(async {
-            let rows = self.fetch_all(asked!(self, text, sale.as_str())).await?;
+            let rows = self.fetch_all(query!(self, text, sale.as_str())).await?;
             let pairs = rows.iter().map(|row| Ok((row.try_get(0)?, row.try_get(1)?)));
             Ok(pairs.collect::<Result<_, sqlx::Error>>()?)
         })
         .await
     }
 
-    /// Changes stock by so much, relative to what it is; whether there is such an item, and so much of it.
+    /// Adds `quantity`, which may be negative, to the stock. Returns false if the item is unknown or too little is left.
     async fn add(
         &self,
         connection: &mut AnyConnection,
@@ -372,11 +378,11 @@ impl Books {
     ) -> Result<bool, sqlx::Error> {
         let text = "update seckill_stock set available = available + ?, version = version + 1
                     where sale = ? and item = ? and available + ? >= 0";
-        let changed = asked!(self, text, quantity, sale, item, quantity).execute(connection).await?;
+        let changed = query!(self, text, quantity, sale, item, quantity).execute(connection).await?;
         Ok(changed.rows_affected() == 1)
     }
 
-    /// Writes a change into the ledger. `request`: what asked for it, which it can do once.
+    /// Writes a change into the ledger. A `request` can make the same change only once.
     async fn note(
         &self,
         connection: &mut AnyConnection,
@@ -387,14 +393,14 @@ impl Books {
     ) -> Result<(), sqlx::Error> {
         let text = "insert into seckill_ledger (sale, item, request, kind, delta, number, actor, reason, at)
                     values (?, ?, ?, ?, ?, ?, ?, ?, {now})";
-        let entry = asked!(self, text, *sale, *item, request, *kind, *delta, *number, actor, reason);
+        let entry = query!(self, text, *sale, *item, request, *kind, *delta, *number, actor, reason);
         entry.execute(connection).await.map(drop)
     }
 
     /// Takes the stock and makes the order. `token`: that of the buyer's turn, if turns are taken.
     ///
     /// # Errors
-    /// `SoldOut`, `AlreadyBought`, `Reused`, `Closed`, `Stale`, `Contended`, or `Failed`, after which the same request finds out what became of it.
+    /// `SoldOut`, `AlreadyBought`, `Reused`, `Closed`, `Stale`, `Contended`, or `Failed`; a retry then learns the outcome.
     pub async fn buy(&self, wish: &Wish, token: Option<i64>) -> Result<Bought, BooksError> {
         let tries = if self.guard == Guard::Version { VERSIONS } else { TRIES };
         let buying = self.insist(tries, || async {
@@ -428,15 +434,15 @@ impl Books {
         let text = "insert into seckill_orders (number, sale, buyer, request, live, state, pay_until)
                     select ?, id, ?, ?, ?, 'reserved', {now} + pay_within from seckill_sales
                     where id = ? and opens_at <= {now} and closes_at > {now}";
-        let order = asked!(self, text, number, buyer, request, buyer, id).execute(&mut *tx).await?;
+        let order = query!(self, text, number, buyer, request, buyer, id).execute(&mut *tx).await?;
         if order.rows_affected() == 0 {
             return Err(BooksError::Closed);
         }
         for Line { item, quantity } in wish.basket.lines() {
             let text = "insert into seckill_lines (number, item, quantity) values (?, ?, ?)";
-            asked!(self, text, number, item.as_str(), i64::from(*quantity)).execute(&mut *tx).await?;
+            query!(self, text, number, item.as_str(), i64::from(*quantity)).execute(&mut *tx).await?;
         }
-        // The rows that everybody wants come last, so that they are locked for the shortest time.
+        // The contended rows come last, so that they are locked for the shortest time.
         self.take(&mut tx, (id, number, buyer), wish.basket.lines(), &seen, "DEDUCT").await?;
         reached("before-commit");
         tx.commit().await?;
@@ -444,7 +450,7 @@ impl Books {
         Ok(())
     }
 
-    /// Nobody with an older turn acts for this buyer from now on.
+    /// Fences off requests of this buyer that have an older turn.
     async fn enter(
         &self,
         connection: &mut AnyConnection,
@@ -453,10 +459,10 @@ impl Books {
         token: i64,
     ) -> Result<(), BooksError> {
         let text = "insert {ignore} into seckill_turns (sale, buyer, token) values (?, ?, 0) {nothing}";
-        asked!(self, text, sale, buyer).execute(&mut *connection).await?;
+        query!(self, text, sale, buyer).execute(&mut *connection).await?;
         let text = "update seckill_turns set token = ? where sale = ? and buyer = ? and token < ?";
         // Each turn comes here once.
-        match asked!(self, text, token, sale, buyer, token).execute(connection).await?.rows_affected() {
+        match query!(self, text, token, sale, buyer, token).execute(connection).await?.rows_affected() {
             0 => Err(BooksError::Stale),
             _ => Ok(()),
         }
@@ -468,7 +474,7 @@ impl Books {
         let mut all = Vec::new();
         for Line { item, quantity } in lines.iter().filter(|_| self.guard == Guard::Version) {
             let text = "select available, version from seckill_stock where sale = ? and item = ?";
-            let seen = match self.fetch_optional(asked!(self, text, sale, item.as_str())).await? {
+            let seen = match self.fetch_optional(query!(self, text, sale, item.as_str())).await? {
                 Some(row) => Seen { available: row.try_get(0)?, version: row.try_get(1)? },
                 None => Seen::default(),
             };
@@ -500,14 +506,14 @@ impl Books {
                 None => {
                     let text = "update seckill_stock set available = available - ?, version = version + 1
                                 where sale = ? and item = ? and available >= ?";
-                    (asked!(self, text, quantity, sale, name, quantity), BooksError::SoldOut(item.clone()))
+                    (query!(self, text, quantity, sale, name, quantity), BooksError::SoldOut(item.clone()))
                 }
                 Some(Seen { available, version }) => {
                     // Both: a sale that was removed and opened again begins with version 0 again.
                     let text = "update seckill_stock set available = ?, version = ?
                                 where sale = ? and item = ? and version = ? and available = ?";
                     let (left, next) = (available - quantity, version + 1);
-                    (asked!(self, text, left, next, sale, name, *version, *available), BooksError::Contended)
+                    (query!(self, text, left, next, sale, name, *version, *available), BooksError::Contended)
                 }
             };
             if taking.execute(&mut *connection).await?.rows_affected() == 0 {
@@ -517,18 +523,18 @@ impl Books {
         Ok(())
     }
 
-    /// Why an order could not be made twice: it is there, or another one is.
+    /// Explains a unique violation: the request has an order already, or the buyer has another one.
     async fn before(&self, wish: &Wish) -> Result<Bought, BooksError> {
         if let Some(order) = self.order_of(&wish.sale, &wish.buyer, &wish.request).await? {
-            // Sorted as baskets are, whatever the database thinks of letters.
+            // Sorted as baskets are, whatever the database's collation.
             let is_same = Basket::try_from(order.lines.clone()).is_ok_and(|before| before == wish.basket);
             return if is_same { Ok(Bought::Before(order)) } else { Err(BooksError::Reused) };
         }
         let text = "select number from seckill_orders where sale = ? and live = ?";
-        let other = asked!(self, text, wish.sale.as_str(), wish.buyer.as_str());
+        let other = query!(self, text, wish.sale.as_str(), wish.buyer.as_str());
         match self.fetch_optional(other).await? {
             Some(row) => Err(BooksError::AlreadyBought(row.try_get(0)?)),
-            // It was given up a moment ago.
+            // The other order was cancelled a moment ago.
             None => Err(BooksError::Contended),
         }
     }
@@ -542,8 +548,8 @@ impl Books {
     ) -> Result<Option<Order>, BooksError> {
         self.in_time(async {
             let text = "select number from seckill_orders where sale = ? and buyer = ? and request = ?";
-            let asked = asked!(self, text, sale.as_str(), buyer.as_str(), request.as_str());
-            match self.fetch_optional(asked).await? {
+            let query = query!(self, text, sale.as_str(), buyer.as_str(), request.as_str());
+            match self.fetch_optional(query).await? {
                 Some(row) => self.order(row.try_get(0)?).await.map(Some),
                 None => Ok(None),
             }
@@ -556,14 +562,14 @@ impl Books {
         self.in_time(async {
             let text = "select number from seckill_orders where state = 'reserved' and pay_until <= {now}
                         order by pay_until limit ?";
-            let rows = self.fetch_all(asked!(self, text, most)).await?;
+            let rows = self.fetch_all(query!(self, text, most)).await?;
             Ok(rows.iter().map(|row| row.try_get(0)).collect::<Result<_, _>>()?)
         })
         .await
     }
 
-    /// Ends an order and puts its units back: one that waits for its payment because somebody gave it up (`Cancelled`) or its time is over
-    /// (`Expired`), one that is paid because the operator does (`RefundDue`). Whether it was this call that did.
+    /// Ends an order and puts its units back: an unpaid one that was cancelled (`Cancelled`) or is overdue (`Expired`), or a paid
+    /// one that the operator calls off (`RefundDue`). Returns whether this call ended it.
     ///
     /// # Errors
     /// `Contended` or `Failed`.
@@ -582,7 +588,7 @@ impl Books {
         };
         let text = &format!("update seckill_orders set state = ?, live = null where number = ? and {ends}");
         let (sale, number) = (order.sale.as_str(), order.number.as_str());
-        if asked!(self, text, state.name(), number).execute(&mut *tx).await?.rows_affected() == 0 {
+        if query!(self, text, state.name(), number).execute(&mut *tx).await?.rows_affected() == 0 {
             return Ok(false);
         }
         for Line { item, quantity } in &order.lines {
@@ -595,8 +601,8 @@ impl Books {
         Ok(true)
     }
 
-    /// Notes that an order was paid. If it has ended by then it gets its units again, if they are left and its buyer has no other order;
-    /// else the money is due back. What it is then.
+    /// Records a payment and returns the order. An order that has ended gets its units again, if they are left and its buyer has
+    /// no other order; otherwise a refund is due.
     ///
     /// # Errors
     /// `Unknown`, `Contended` or `Failed`.
@@ -617,8 +623,8 @@ impl Books {
         self.order(number).await
     }
 
-    /// Notes that a paid order was sent (`Shipped`), or that the money of another is back (`Refunded`). What it is then: the same as before
-    /// if it was neither paid nor due back.
+    /// Records that a paid order was sent (`Shipped`), or that a due refund was made (`Refunded`). Returns the order, which is
+    /// unchanged if it was in any other state.
     ///
     /// # Errors
     /// `Unknown`, `Contended` or `Failed`.
@@ -635,7 +641,7 @@ impl Books {
 
     /// Changes the state of an order alone.
     async fn mark(&self, text: &str, number: &str) -> Result<(), BooksError> {
-        let mark = || async { Ok(self.execute(asked!(self, text, number)).await.map(drop)?) };
+        let mark = || async { Ok(self.execute(query!(self, text, number)).await.map(drop)?) };
         self.insist(TRIES, mark).await
     }
 
@@ -653,7 +659,7 @@ impl Books {
         let mut tx = self.pool.begin().await?;
         let text = "update seckill_orders set state = 'paid', live = buyer
              where number = ? and state in ('expired', 'cancelled')";
-        if asked!(self, text, order.number.as_str()).execute(&mut *tx).await?.rows_affected() == 0 {
+        if query!(self, text, order.number.as_str()).execute(&mut *tx).await?.rows_affected() == 0 {
             return Ok(false);
         }
         let whose = (order.sale.as_str(), order.number.as_str(), order.buyer.as_str());
@@ -663,7 +669,7 @@ impl Books {
     }
 }
 
-/// Connections that are fit for whoever comes next, and there before the first buyer: a sale begins all at once.
+/// A pool that checks connections between users, and opens them before the first buyer: a sale begins all at once.
 fn pool(connections: u32, dialect: Dialect) -> AnyPoolOptions {
     AnyPoolOptions::new()
         .max_connections(connections)
@@ -689,8 +695,8 @@ fn pool(connections: u32, dialect: Dialect) -> AnyPoolOptions {
 async fn reach(server: &AnyConnectOptions, dialect: Dialect) -> Result<bool, sqlx::Error> {
     let (mut connection, mut is_elsewhere) = (AnyConnection::connect_with(server).await?, false);
     if dialect == Dialect::Postgres {
-        let asked = sqlx::raw_sql("select pg_is_in_recovery(), current_setting('port')::int");
-        let row = asked.fetch_one(&mut connection).await?;
+        let query = sqlx::raw_sql("select pg_is_in_recovery(), current_setting('port')::int");
+        let row = query.fetch_one(&mut connection).await?;
         if row.try_get(0)? {
             return Err(io::Error::other("it takes no writes").into());
         }
@@ -699,9 +705,10 @@ async fn reach(server: &AnyConnectOptions, dialect: Dialect) -> Result<bool, sql
     connection.close().await.map(|()| is_elsewhere)
 }
 
-/// Whether a connection has nothing left of whoever used it last, and perhaps gave up in the middle. A number comes back only if
-/// everything before it was answered. And sqlx 0.9 forgets a transaction that was given up while it began (its issues 4385 and 4393): whoever
-/// came next would read what was true long ago, or keep locks for ever. PostgreSQL tells its age, and would warn of a rollback without it.
+/// Whether a connection has no state left from its last user, which may have been cancelled. The number is echoed only after all
+/// earlier replies. And sqlx 0.9 forgets a transaction that was cancelled while it began (its issues 4385 and 4393): the next
+/// user would read a stale snapshot, or keep locks for ever. PostgreSQL is asked for the transaction's age instead, since it
+/// warns of a rollback outside of one.
 async fn is_clean(connection: &mut AnyConnection, dialect: Dialect) -> Result<bool, sqlx::Error> {
     let number = i64::from(rand::random::<u32>());
     let echo = match dialect {
@@ -749,13 +756,13 @@ fn is_twice(error: &sqlx::Error) -> bool {
     error.as_database_error().is_some_and(|error| error.is_unique_violation())
 }
 
-/// Whether the database gave up one of several who wanted the same rows: SQLSTATE 40001 and 40P01, MySQL 1205 and 1213, SQLite's
+/// Whether the database aborted a transaction because of a conflict: SQLSTATE 40001 and 40P01, MySQL 1205 and 1213, SQLite's
 /// busy.
 fn is_passing(error: &sqlx::Error) -> bool {
     let Some(error) = error.as_database_error() else { return false };
-    let says = error.message();
+    let message = error.message();
     matches!(error.code().as_deref(), Some("40001" | "40P01" | "5" | "517"))
         || ["Lock wait timeout", "Deadlock found", "Record has changed", "database is locked"]
             .iter()
-            .any(|text| says.contains(text))
+            .any(|text| message.contains(text))
 }

@@ -9,11 +9,11 @@ use tokio::time::timeout;
 use super::{Books, BooksError, Change, LONG, is_passing, is_twice, name, silent};
 use crate::sale::{Basket, Name, Sale};
 
-/// Keeps the row of a sale until the transaction ends: nobody gives it an item while it is removed.
+/// Locks the row of a sale until the transaction ends, so that no item is added while the sale is removed.
 const HOLD: &str = "update seckill_sales set closes_at = closes_at where id = ?";
 
 impl Books {
-    /// Opens a sale with its first stock. The same again changes nothing: whether it was new.
+    /// Opens a sale with its first stock. Repeating it changes nothing. Returns whether the sale is new.
     pub async fn create(&self, sale: &Sale, stock: &Basket, actor: &str) -> Result<bool, BooksError> {
         // A long list takes its time.
         let creating = async {
@@ -22,14 +22,14 @@ impl Books {
             let text =
                 "insert {ignore} into seckill_sales (id, opens_at, closes_at, most_per_order, pay_within)
                         values (?, ?, ?, ?, ?) {nothing}";
-            let made = asked!(self, text, id, sale.opens_at, sale.closes_at, most, sale.pay_within_ms);
+            let made = query!(self, text, id, sale.opens_at, sale.closes_at, most, sale.pay_within_ms);
             if made.execute(&mut *tx).await?.rows_affected() == 0 {
                 return Ok(false);
             }
             for line in stock.lines() {
                 let (item, delta) = (line.item.as_str(), i64::from(line.quantity));
                 let text = "insert into seckill_stock (sale, item, available, version) values (?, ?, ?, 0)";
-                asked!(self, text, id, item, delta).execute(&mut *tx).await?;
+                query!(self, text, id, item, delta).execute(&mut *tx).await?;
                 let what = Change { sale: id, item, delta, kind: "OPEN", number: None };
                 self.note(&mut tx, &what, "opening", actor, "first stock").await?;
             }
@@ -44,15 +44,15 @@ impl Books {
         self.pairs("select item, delta from seckill_ledger where sale = ? and kind = 'OPEN'", sale).await
     }
 
-    /// Gives a sale other terms, if they are still those that were seen: whether they were.
+    /// Changes the terms of a sale if they still equal `seen`. Returns whether they did.
     pub async fn change(&self, seen: &Sale, new: &Sale) -> Result<bool, BooksError> {
         let text = "update seckill_sales set opens_at = ?, closes_at = ?, most_per_order = ?, pay_within = ?
                     where id = ? and opens_at = ? and closes_at = ? and most_per_order = ? and pay_within = ?";
         self.in_time(async {
             let (most, before) = (i64::from(new.most_per_order), i64::from(seen.most_per_order));
-            let asked = asked!(self, text, new.opens_at, new.closes_at, most, new.pay_within_ms);
-            let asked = asked.bind(seen.id.as_str()).bind(seen.opens_at).bind(seen.closes_at);
-            let changed = self.execute(asked.bind(before).bind(seen.pay_within_ms)).await?;
+            let query = query!(self, text, new.opens_at, new.closes_at, most, new.pay_within_ms);
+            let query = query.bind(seen.id.as_str()).bind(seen.opens_at).bind(seen.closes_at);
+            let changed = self.execute(query.bind(before).bind(seen.pay_within_ms)).await?;
             Ok(changed == 1)
         })
         .await
@@ -62,7 +62,7 @@ impl Books {
     pub async fn close(&self, sale: &Name) -> Result<(), BooksError> {
         self.in_time(async {
             let text = "update seckill_sales set closes_at = {now} where id = ? and closes_at > {now}";
-            Ok(self.execute(asked!(self, text, sale.as_str())).await.map(drop)?)
+            Ok(self.execute(query!(self, text, sale.as_str())).await.map(drop)?)
         })
         .await
     }
@@ -82,24 +82,24 @@ impl Books {
     async fn try_to_remove(&self, sale: &Name) -> Result<(), BooksError> {
         const ENDED: &str = "sale = ? and state in ('cancelled', 'expired', 'refunded')";
         let (id, mut tx) = (sale.as_str(), self.pool.begin().await?);
-        asked!(self, HOLD, id).execute(&mut *tx).await?;
-        // Stock first: who is about to buy is waited for, and whoever comes later finds none.
-        asked!(self, "delete from seckill_stock where sale = ?", id).execute(&mut *tx).await?;
+        query!(self, HOLD, id).execute(&mut *tx).await?;
+        // Stock first: this waits for purchases in progress, and later ones find no stock.
+        query!(self, "delete from seckill_stock where sale = ?", id).execute(&mut *tx).await?;
         // Without the name MariaDB before 11.1 reads, and locks, the lines of all sales.
         let which = if self.dialect == super::Dialect::Mysql { "seckill_lines " } else { "" };
         let lines = format!(
             "delete {which}from seckill_lines where number in (select number from seckill_orders where {ENDED})"
         );
-        asked!(self, &lines, id).execute(&mut *tx).await?;
-        asked!(self, &format!("delete from seckill_orders where {ENDED}"), id).execute(&mut *tx).await?;
-        let left = asked!(self, "select number from seckill_orders where sale = ? limit 1", id);
+        query!(self, &lines, id).execute(&mut *tx).await?;
+        query!(self, &format!("delete from seckill_orders where {ENDED}"), id).execute(&mut *tx).await?;
+        let left = query!(self, "select number from seckill_orders where sale = ? limit 1", id);
         if left.fetch_optional(&mut *tx).await?.is_some() {
             return Err(BooksError::InUse);
         }
         for table in ["seckill_ledger", "seckill_turns"] {
-            asked!(self, &format!("delete from {table} where sale = ?"), id).execute(&mut *tx).await?;
+            query!(self, &format!("delete from {table} where sale = ?"), id).execute(&mut *tx).await?;
         }
-        let removed = asked!(self, "delete from seckill_sales where id = ?", id).execute(&mut *tx).await?;
+        let removed = query!(self, "delete from seckill_sales where id = ?", id).execute(&mut *tx).await?;
         if removed.rows_affected() == 0 {
             return Err(BooksError::Unknown);
         }
@@ -112,15 +112,15 @@ impl Books {
             let text = "insert {ignore} into seckill_stock (sale, item, available, version)
                         select id, ?, 0, 0 from seckill_sales where id = ? {nothing}";
             let mut tx = self.pool.begin().await?;
-            asked!(self, HOLD, sale.as_str()).execute(&mut *tx).await?;
-            asked!(self, text, item.as_str(), sale.as_str()).execute(&mut *tx).await?;
+            query!(self, HOLD, sale.as_str()).execute(&mut *tx).await?;
+            query!(self, text, item.as_str(), sale.as_str()).execute(&mut *tx).await?;
             Ok(tx.commit().await?)
         })
         .await
     }
 
-    /// Adds units in the middle of a sale, or, if there are less than none, takes back what nobody has bought. The same request again
-    /// changes nothing: whether it was new.
+    /// Adds units during a sale or, with a negative quantity, takes back unsold ones. Repeating a request changes nothing.
+    /// Returns whether the request was new.
     ///
     /// # Errors
     /// `Unknown` if the sale has no such item, `SoldOut` if there is not so much to take back, `Reused` if the request was about another
@@ -143,7 +143,7 @@ impl Books {
                     tx.rollback().await?;
                     let text = "select delta from seckill_ledger
                                 where sale = ? and item = ? and request = ? and kind = 'RESTOCK'";
-                    let before = self.fetch_one(asked!(self, text, key.0, key.1, key.2)).await?;
+                    let before = self.fetch_one(query!(self, text, key.0, key.1, key.2)).await?;
                     let is_same = before.try_get::<i64, _>(0)? == delta;
                     return if is_same { Ok(false) } else { Err(BooksError::Reused) };
                 }
@@ -168,7 +168,7 @@ impl Books {
         self.in_time(async {
             let text =
                 "select id, opens_at, closes_at, most_per_order, pay_within from seckill_sales where id = ?";
-            let row = self.fetch_optional(asked!(self, text, id.as_str())).await?;
+            let row = self.fetch_optional(query!(self, text, id.as_str())).await?;
             Ok(sale_of(&row.ok_or(BooksError::Unknown)?)?)
         })
         .await
@@ -179,7 +179,7 @@ impl Books {
         self.in_time(async {
             let text = "select id, opens_at, closes_at, most_per_order, pay_within from seckill_sales
                         where closes_at + 86400000 > {now} order by id";
-            let rows = self.fetch_all(asked!(self, text)).await?;
+            let rows = self.fetch_all(query!(self, text)).await?;
             Ok(rows.iter().map(sale_of).collect::<Result<_, _>>()?)
         })
         .await

@@ -32,7 +32,7 @@ const TABLES: [&str; 6] = [
         sale varchar(64) not null, item varchar(64) not null, request varchar(64) not null,
         kind varchar(16) not null, delta bigint not null, number varchar(36), actor varchar(64) not null,
         reason varchar(200) not null, at bigint not null, primary key (sale, item, request, kind)){text}",
-    // The largest token with which somebody acted for a buyer.
+    // The largest token that a request of a buyer has used.
     "create table if not exists seckill_turns (
         sale varchar(64) not null, buyer varchar(64) not null, token bigint not null,
         primary key (sale, buyer)){text}",

@@ -1,4 +1,4 @@
--- Units have come, or come back. KEYS as above. ARGV: when it was filled, the buyer who gives them back or '', then item and quantity in turns.
+-- Adds units. KEYS as in take.lua. ARGV: time of the last load, the returning buyer or empty, then item and quantity pairs.
 if redis.call('HGET', KEYS[1], '#filled') ~= ARGV[1] then return 0 end
 if ARGV[2] ~= '' then redis.call('HDEL', KEYS[2], ARGV[2]) end
 redis.call('HINCRBY', KEYS[1], '#changes', 1)

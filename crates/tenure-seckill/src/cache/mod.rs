@@ -1,8 +1,8 @@
-//! What stands before the database: a count of what is left, taken from in one atomic step, so that those who come too late
-//! cost next to nothing.
+//! The layer before the database: counts of the remaining stock, decremented atomically, so that refusing a late buyer costs next
+//! to nothing.
 //!
-//! It may know less than there is, for a while, and then sells less; it never sells more than the database allows. The
-//! [reconciler](crate::reconcile) puts it right.
+//! The cache may count too few units for a while, and then sells fewer; it never sells more than the database allows. The
+//! [reconciler](crate::reconcile) repairs it.
 
 mod memory;
 mod redis;
@@ -16,7 +16,7 @@ pub use self::redis::RedisCache;
 use crate::books::{Books, BooksError, Tally, Truth};
 use crate::sale::{Name, Sale, Wish};
 
-/// What came of taking from the cache.
+/// The outcome of [`Cache::take`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Taken {
     /// The units are reserved for this request, until it is [settled](Cache::settle) or [undone](Cache::undo).
@@ -36,11 +36,11 @@ pub enum Taken {
 /// A request that took units, and is neither settled nor undone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Open {
-    /// Whose.
+    /// The buyer.
     pub buyer: Name,
-    /// Which of their requests.
+    /// The request id.
     pub request: Name,
-    /// For how long already, by the cache's clock.
+    /// The request's age, by the cache's clock.
     pub age_ms: i64,
 }
 
@@ -51,7 +51,7 @@ impl Open {
         Open { buyer: wish.buyer.clone(), request: wish.request.clone(), age_ms: 0 }
     }
 
-    /// What caches call it: two buyers may name their requests alike. A colon in a buyer's name becomes a blank, which no name has.
+    /// The field in the cache: two buyers may use the same request id. A colon in a buyer becomes a blank, which no name has.
     fn name(&self) -> String {
         format!("{}:{}", self.buyer.as_str().replace(':', " "), self.request)
     }
@@ -65,27 +65,27 @@ impl Open {
 /// What a cache knows of a sale.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Known {
-    /// When it believes that the sale opens and closes.
+    /// When the sale opens and closes, according to the cache.
     pub hours: (i64, i64),
-    /// How often it was changed.
+    /// How often the counts were changed.
     pub changes: i64,
-    /// What it believes is left.
+    /// The remaining stock, according to the cache.
     pub available: BTreeMap<String, i64>,
     /// How many have bought.
     pub buyers: usize,
-    /// Requests that are under way.
+    /// Requests in flight.
     pub open: Vec<Open>,
 }
 
 impl Known {
-    /// Whether the database counts the same, and nothing is under way.
+    /// Whether the database counts the same, and no request is in flight.
     #[must_use]
     pub fn agrees(&self, tally: &Tally) -> bool {
         self.open.is_empty() && self.available == tally.available && self.buyers == tally.buyers
     }
 }
 
-/// Whether a cache knows what the database says, to the last buyer; `None`: it does not answer. For a sale in which nobody buys any more.
+/// Compares a cache with the database, buyers included; `None` if the cache fails. Meant for a sale without ongoing purchases.
 ///
 /// # Errors
 /// If the database does not answer.
@@ -109,24 +109,24 @@ pub fn words(counts: &BTreeMap<String, i64>) -> String {
 #[error("the cache failed: {0}")]
 pub struct CacheError(pub String);
 
-/// A place for counts.
+/// A store for counts.
 #[async_trait]
 pub trait Cache: Send + Sync {
-    /// Looks whether the sale is open, the buyer has nothing yet and enough is left, and takes it: one step.
+    /// Atomically checks that the sale is open, the buyer has nothing yet and enough is left, and takes the units.
     async fn take(&self, wish: &Wish) -> Result<Taken, CacheError>;
 
-    /// The database has the order now.
+    /// Ends an open request whose order the database has now.
     async fn settle(&self, sale: &Name, open: &Open) -> Result<(), CacheError>;
 
-    /// The order was not made: puts back what the request took, once. Whether there was something.
+    /// Puts back, once, the units of a request that got no order. Returns whether there were any.
     async fn undo(&self, sale: &Name, open: &Open) -> Result<bool, CacheError>;
 
-    /// When it was last filled from the database, by a clock of its own; `None`: it knows nothing. To be asked before the
-    /// database is told of what [`add`](Cache::add) then brings.
+    /// When the sale was last loaded from the database, by the cache's own clock; `None` if it is unknown. Call it before the
+    /// change in the database that [`add`](Cache::add) then repeats.
     async fn filled(&self, sale: &Name) -> Result<Option<i64>, CacheError>;
 
-    /// Units are for sale that were not before, or, less than none, are not any more; if they are those of an order that was given up, its buyer may buy again. Does
-    /// nothing if it was filled since `filled`, perhaps with them.
+    /// Adds units, or removes them if negative. `buyer`, whose order returned them, may buy again. Does nothing if the sale was
+    /// loaded since `filled`, perhaps with these units.
     async fn add(
         &self,
         sale: &Name,
@@ -135,21 +135,21 @@ pub trait Cache: Send + Sync {
         filled: i64,
     ) -> Result<(), CacheError>;
 
-    /// What it counts; `None`: it knows nothing.
+    /// Returns the counts of a sale; `None` if it is unknown.
     async fn known(&self, sale: &Name) -> Result<Option<Known>, CacheError>;
 
-    /// Who has bought, and by which request. A long answer, if there are many.
+    /// Returns the buyers with their request ids. The reply is large if there are many.
     async fn buyers(&self, sale: &Name) -> Result<BTreeMap<String, String>, CacheError>;
 
-    /// Replaces all it knows, if nothing has changed since it had so many changes; `None`: if it knows nothing. Whether it did.
+    /// Replaces the sale's data if its count of changes is still `changes` (`None`: unknown sale). Returns whether it did.
     async fn load(&self, sale: &Sale, truth: &Truth, changes: Option<i64>) -> Result<bool, CacheError>;
 
-    /// Lets a sale that it knows have other hours.
+    /// Updates the hours of a known sale.
     async fn keep(&self, sale: &Sale) -> Result<(), CacheError>;
 
-    /// Forgets all it knows of a sale.
+    /// Removes all data of a sale.
     async fn forget(&self, sale: &Name) -> Result<(), CacheError>;
 
-    /// Whether it answers.
+    /// Checks that the cache replies.
     async fn ping(&self) -> Result<(), CacheError>;
 }

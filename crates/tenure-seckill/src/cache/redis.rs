@@ -15,7 +15,7 @@ use crate::books::Truth;
 use crate::now_ms;
 use crate::sale::{Name, Sale, Wish};
 
-/// Who has to wait longer goes on without it.
+/// Default time limit. After it a request continues without the cache.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// For how long counts stay after a sale.
 const KEPT_MS: i64 = 24 * 3600 * 1000;
@@ -25,7 +25,7 @@ const KEPT_MS: i64 = 24 * 3600 * 1000;
 pub struct RedisCache {
     client: Client,
     limit: Duration,
-    line: Arc<Mutex<Connected>>,
+    connected: Arc<Mutex<Connected>>,
     take: Script,
     end: Script,
     add: Script,
@@ -54,7 +54,7 @@ impl RedisCache {
         let (url, limit) = crate::limit::take(url);
         let (client, limit) = (client_of(&url)?, limit.unwrap_or(PATIENCE));
         let cache = RedisCache {
-            line: Arc::new(Mutex::new(Connected::new(&client, limit)?)),
+            connected: Arc::new(Mutex::new(Connected::new(&client, limit)?)),
             client,
             limit,
             take: Script::new(include_str!("take.lua")),
@@ -70,8 +70,8 @@ impl RedisCache {
             pinged => drop(pinged?),
         }
         // A Sentinel answers a PING, too.
-        if let Err(CacheError(said)) = cache.filled(&"none".parse().map_err(CacheError)?).await
-            && said.contains("unknown command")
+        if let Err(CacheError(reply)) = cache.filled(&"none".parse().map_err(CacheError)?).await
+            && reply.contains("unknown command")
         {
             return Err(CacheError("this server keeps no data, as a Sentinel does not".to_owned()));
         }
@@ -79,31 +79,31 @@ impl RedisCache {
     }
 
     fn connection(&self) -> ConnectionManager {
-        self.line.lock().unwrap_or_else(PoisonError::into_inner).connection.clone()
+        self.connected.lock().unwrap_or_else(PoisonError::into_inner).connection.clone()
     }
 
-    /// A line that is open, and on which no answer comes, would stay so.
-    fn heard<T>(&self, answer: Result<T, RedisError>) -> Result<T, CacheError> {
-        if answer.as_ref().is_err_and(RedisError::is_timeout) {
-            let mut line = self.line.lock().unwrap_or_else(PoisonError::into_inner);
-            // The others that waited on the same line find a new one.
-            if line.since.elapsed() > self.limit {
-                *line = Connected::new(&self.client, self.limit)?;
+    /// Replaces the connection after a timeout: one that is open but unresponsive would stay so.
+    fn checked<T>(&self, result: Result<T, RedisError>) -> Result<T, CacheError> {
+        if result.as_ref().is_err_and(RedisError::is_timeout) {
+            let mut connected = self.connected.lock().unwrap_or_else(PoisonError::into_inner);
+            // Other requests that timed out on the old connection keep the new one.
+            if connected.since.elapsed() > self.limit {
+                *connected = Connected::new(&self.client, self.limit)?;
             }
         }
-        Ok(answer?)
+        Ok(result?)
     }
 
-    /// The script of [`take`](Cache::take) and its names, for who wants to compare it with the same by hand.
+    /// The script of [`take`](Cache::take) and its keys, for benchmarks that call it directly.
     #[must_use]
     pub fn script(sale: &Name) -> (&'static str, [String; 3]) {
         (include_str!("take.lua"), names(sale))
     }
 
     async fn end(&self, sale: &Name, open: &Open, how: &str) -> Result<bool, CacheError> {
-        let mut asked = with_names(&self.end, sale);
-        asked.arg(open.name()).arg(how);
-        Ok(self.heard(asked.invoke_async::<i64>(&mut self.connection()).await)? == 1)
+        let mut call = with_names(&self.end, sale);
+        call.arg(open.name()).arg(how);
+        Ok(self.checked(call.invoke_async::<i64>(&mut self.connection()).await)? == 1)
     }
 }
 
@@ -128,7 +128,7 @@ fn client_of(text: &str) -> Result<Client, CacheError> {
     }
     let ours = tenure::engine::Url::read(&text).map_err(|error| failed(&error))?;
     let find = |name: &str| ours.parameter(name);
-    // The same in the words of the driver.
+    // The same URL as the driver reads it.
     let mut url = text.parse::<Url>().map_err(|error| failed(&error))?;
     if ours.is_secure().map_err(|error| failed(&error))? {
         let _ = url.set_scheme("rediss");
@@ -165,23 +165,23 @@ fn names(sale: &Name) -> [String; 3] {
 }
 
 fn with_names<'a>(script: &'a Script, sale: &Name) -> ScriptInvocation<'a> {
-    let mut asked = script.prepare_invoke();
+    let mut call = script.prepare_invoke();
     for name in names(sale) {
-        asked.key(name);
+        call.key(name);
     }
-    asked
+    call
 }
 
 #[async_trait]
 impl Cache for RedisCache {
     async fn take(&self, wish: &Wish) -> Result<Taken, CacheError> {
-        let mut asked = with_names(&self.take, &wish.sale);
-        asked.arg(wish.buyer.as_str()).arg(wish.request.as_str());
+        let mut call = with_names(&self.take, &wish.sale);
+        call.arg(wish.buyer.as_str()).arg(wish.request.as_str());
         for line in wish.basket.lines() {
-            asked.arg(line.item.as_str()).arg(line.quantity);
+            call.arg(line.item.as_str()).arg(line.quantity);
         }
-        let said: String = self.heard(asked.invoke_async(&mut self.connection()).await)?;
-        Ok(match said.as_str() {
+        let reply: String = self.checked(call.invoke_async(&mut self.connection()).await)?;
+        Ok(match reply.as_str() {
             "held" => Taken::Held,
             "again" => Taken::Again,
             "already" => Taken::Already,
@@ -201,8 +201,8 @@ impl Cache for RedisCache {
 
     async fn filled(&self, sale: &Name) -> Result<Option<i64>, CacheError> {
         let [counts, ..] = names(sale);
-        let mut asked = redis::cmd("HGET");
-        self.heard(asked.arg(counts).arg("#filled").query_async(&mut self.connection()).await)
+        let mut call = redis::cmd("HGET");
+        self.checked(call.arg(counts).arg("#filled").query_async(&mut self.connection()).await)
     }
 
     async fn add(
@@ -212,21 +212,21 @@ impl Cache for RedisCache {
         buyer: Option<&Name>,
         filled: i64,
     ) -> Result<(), CacheError> {
-        let mut asked = with_names(&self.add, sale);
-        asked.arg(filled).arg(buyer.map_or("", Name::as_str));
+        let mut call = with_names(&self.add, sale);
+        call.arg(filled).arg(buyer.map_or("", Name::as_str));
         for (item, units) in units {
-            asked.arg(item.as_str()).arg(*units);
+            call.arg(item.as_str()).arg(*units);
         }
-        self.heard(asked.invoke_async::<i64>(&mut self.connection()).await).map(drop)
+        self.checked(call.invoke_async::<i64>(&mut self.connection()).await).map(drop)
     }
 
     async fn known(&self, sale: &Name) -> Result<Option<Known>, CacheError> {
         let [counts, buyers, open] = names(sale);
-        let mut asked = redis::pipe();
-        asked.atomic().hgetall(counts).hlen(buyers).hgetall(open).cmd("TIME");
-        type Said = (Vec<(String, i64)>, usize, Vec<(String, String)>, (i64, i64));
-        let (counts, buyers, open, time): Said =
-            self.heard(asked.query_async(&mut self.connection()).await)?;
+        let mut call = redis::pipe();
+        call.atomic().hgetall(counts).hlen(buyers).hgetall(open).cmd("TIME");
+        type Reply = (Vec<(String, i64)>, usize, Vec<(String, String)>, (i64, i64));
+        let (counts, buyers, open, time): Reply =
+            self.checked(call.query_async(&mut self.connection()).await)?;
         let count = |wanted: &str| counts.iter().find(|(name, _)| name == wanted).map(|(_, count)| *count);
         let Some(changes) = count("#changes") else { return Ok(None) };
         let now = time.0 * 1000 + time.1 / 1000;
@@ -245,35 +245,35 @@ impl Cache for RedisCache {
 
     async fn buyers(&self, sale: &Name) -> Result<BTreeMap<String, String>, CacheError> {
         let [_, buyers, _] = names(sale);
-        self.heard(redis::cmd("HGETALL").arg(buyers).query_async(&mut self.connection()).await)
+        self.checked(redis::cmd("HGETALL").arg(buyers).query_async(&mut self.connection()).await)
     }
 
     async fn load(&self, sale: &Sale, truth: &Truth, changes: Option<i64>) -> Result<bool, CacheError> {
-        let mut asked = with_names(&self.load, &sale.id);
-        asked.arg(changes.map(|changes| changes.to_string()).unwrap_or_default()).arg(kept_for(sale));
-        asked.arg((truth.available.len() + 2) * 2);
-        asked.arg("#opens").arg(sale.opens_at).arg("#closes").arg(sale.closes_at);
+        let mut call = with_names(&self.load, &sale.id);
+        call.arg(changes.map(|changes| changes.to_string()).unwrap_or_default()).arg(kept_for(sale));
+        call.arg((truth.available.len() + 2) * 2);
+        call.arg("#opens").arg(sale.opens_at).arg("#closes").arg(sale.closes_at);
         for (item, available) in &truth.available {
-            asked.arg(item).arg(*available);
+            call.arg(item).arg(*available);
         }
         for (buyer, request) in &truth.buyers {
-            asked.arg(buyer).arg(request);
+            call.arg(buyer).arg(request);
         }
-        Ok(self.heard(asked.invoke_async::<i64>(&mut self.connection()).await)? == 1)
+        Ok(self.checked(call.invoke_async::<i64>(&mut self.connection()).await)? == 1)
     }
 
     async fn keep(&self, sale: &Sale) -> Result<(), CacheError> {
-        let mut asked = with_names(&self.keep, &sale.id);
-        asked.arg(sale.opens_at).arg(sale.closes_at).arg(kept_for(sale));
-        self.heard(asked.invoke_async::<i64>(&mut self.connection()).await).map(drop)
+        let mut call = with_names(&self.keep, &sale.id);
+        call.arg(sale.opens_at).arg(sale.closes_at).arg(kept_for(sale));
+        self.checked(call.invoke_async::<i64>(&mut self.connection()).await).map(drop)
     }
 
     async fn forget(&self, sale: &Name) -> Result<(), CacheError> {
         let forgotten = redis::cmd("DEL").arg(&names(sale)).query_async::<i64>(&mut self.connection()).await;
-        self.heard(forgotten).map(drop)
+        self.checked(forgotten).map(drop)
     }
 
     async fn ping(&self) -> Result<(), CacheError> {
-        self.heard(redis::cmd("PING").query_async::<String>(&mut self.connection()).await).map(drop)
+        self.checked(redis::cmd("PING").query_async::<String>(&mut self.connection()).await).map(drop)
     }
 }

@@ -1,4 +1,4 @@
--- KEYS: counts, buyers, requests under way. ARGV: buyer, request, then item and quantity in turns.
+-- KEYS: counts, buyers, requests in flight. ARGV: buyer, request, then pairs of item and quantity.
 local bounds = redis.call('HMGET', KEYS[1], '#opens', '#closes')
 if not bounds[1] then return 'unknown' end
 local time = redis.call('TIME')

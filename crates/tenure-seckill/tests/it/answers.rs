@@ -1,4 +1,4 @@
-//! What buyers and the operator are told is so. The numbers in the names are those of what people had typed.
+//! Responses to buyers and the operator are accurate. The numbers in the names are those of what people had typed.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -33,7 +33,7 @@ fn served() -> (Database, Served) {
 #[test]
 fn s2_s7_s8_s10_s14_answers_tell_what_is() {
     let (_database, served) = served();
-    let create = |body: String| served.ask("POST", "/sales", &[], &body).unwrap();
+    let create = |body: String| served.send("POST", "/sales", &[], &body).unwrap();
     assert_eq!(create(new("s", &[("tea", 5)], LATE)).0, 201);
     assert_eq!(create(new("s", &[("tea", 5)], LATE)).0, 200, "the same again");
     for other in [new("s", &[("tea", 50)], LATE), new("s", &[("tea", 5)], LATE - 1)] {
@@ -55,7 +55,7 @@ fn s2_s7_s8_s10_s14_answers_tell_what_is() {
     assert_eq!((status, &problem["code"]), (404, &"unknown".into()), "{problem}");
     assert!(problem["detail"].as_str().unwrap().contains("taa"), "{problem}");
     for path in ["/sales/x", "/sales/x/audit", "/sales/x/stock", "/sales/x/orders"] {
-        assert_eq!(served.ask("GET", path, &[], "").unwrap().0, 404, "{path}");
+        assert_eq!(served.send("GET", path, &[], "").unwrap().0, 404, "{path}");
     }
 }
 
@@ -66,7 +66,7 @@ fn s5_s16_a_key_stands_for_one_basket() {
     let buy = |key: &str, quantity: u32| {
         let basket = json!([{ "item": "tea", "quantity": quantity }]).to_string();
         let headers = ["x-buyer: auth0|ann@example.com", &format!("idempotency-key: {key}")];
-        served.ask("POST", "/sales/s/orders", &headers, &basket).unwrap()
+        served.send("POST", "/sales/s/orders", &headers, &basket).unwrap()
     };
     let (status, order) = buy("\"r-1\"", 1);
     assert_eq!((status, &order["buyer"]), (201, &"auth0|ann@example.com".into()), "{order}");
@@ -75,10 +75,10 @@ fn s5_s16_a_key_stands_for_one_basket() {
     assert_eq!((status, &problem["code"]), (422, &"key-reused".into()), "{problem}");
     let more = |quantity: i32| {
         let more = json!({ "item": "tea", "quantity": quantity }).to_string();
-        served.ask("POST", "/sales/s/stock", &["idempotency-key: more"], &more).unwrap()
+        served.send("POST", "/sales/s/stock", &["idempotency-key: more"], &more).unwrap()
     };
     assert_eq!([more(2).0, more(2).0, more(3).0], [200, 200, 422]);
-    assert_eq!(served.ask("GET", "/sales/s/stock", &[], "").unwrap().1["tea"], 10);
+    assert_eq!(served.send("GET", "/sales/s/stock", &[], "").unwrap().1["tea"], 10);
 }
 
 #[test]
@@ -87,11 +87,11 @@ fn s9_s13_the_operator_lists_orders_and_ends_them() {
     served.open(5);
     let order = |buyer: &str| format!("/orders/{}", served.buy(buyer).unwrap().1["number"].as_str().unwrap());
     let paths = ["ann", "bob", "eve"].map(order);
-    let operator = |method: &str, path: &str| served.ask(method, path, &[], "").unwrap();
+    let operator = |method: &str, path: &str| served.send(method, path, &[], "").unwrap();
     for path in &paths[..2] {
         assert_eq!(operator("POST", &format!("{path}/payment")).1["state"], "paid");
     }
-    let (status, problem) = served.ask("DELETE", &paths[0], &["x-buyer: ann"], "").unwrap();
+    let (status, problem) = served.send("DELETE", &paths[0], &["x-buyer: ann"], "").unwrap();
     assert_eq!((status, &problem["code"]), (409, &"settled".into()), "{problem}");
     assert_eq!(operator("GET", &paths[0]).1["state"], "paid");
     assert_eq!(operator("DELETE", &paths[0]).1["state"], "refund-due");
@@ -122,7 +122,7 @@ fn s9_s13_the_operator_lists_orders_and_ends_them() {
     assert_eq!((&audit["sound"], &audit["units_sold"]), (&true.into(), &1.into()), "{audit}");
 }
 
-/// Half a request keeps neither the service nor its office.
+/// An incomplete request delays neither the shutdown nor the release of the office.
 #[test]
 fn s1_half_a_request_does_not_keep_it_from_ending() {
     let (database, lock) = (Database::postgres(), RedisServer::start(Default::default()).unwrap());
@@ -138,9 +138,9 @@ fn s1_half_a_request_does_not_keep_it_from_ending() {
         std::thread::sleep(Duration::from_millis(20));
     }
     let send = |text: &str| {
-        let mut line = TcpStream::connect(("127.0.0.1", served.port)).unwrap();
-        line.write_all(text.as_bytes()).unwrap();
-        line
+        let mut stream = TcpStream::connect(("127.0.0.1", served.port)).unwrap();
+        stream.write_all(text.as_bytes()).unwrap();
+        stream
     };
     let halves = [
         send("POST /sales HTTP/1.1\r\nhost: x\r\n"),
@@ -148,7 +148,7 @@ fn s1_half_a_request_does_not_keep_it_from_ending() {
             "POST /sales HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\ncontent-length: 99\r\n\r\n{",
         ),
     ];
-    assert_eq!(served.ask("GET", "/health", &[], "").unwrap().0, 200);
+    assert_eq!(served.send("GET", "/health", &[], "").unwrap().0, 200);
     kill_process(Pid::from_child(&served.child), Signal::TERM).unwrap();
     assert!(served.child.wait().unwrap().success());
     assert_eq!(holders(), 0, "another node can repair at once");
@@ -169,28 +169,28 @@ async fn s11_an_audit_gives_no_false_alarm_while_somebody_buys() {
     let id = name("s");
     let audit = || {
         let end = seckill(&["audit", "s"], &database.url(), &url);
-        let said: Value = serde_json::from_slice(&end.stdout).unwrap_or_else(|_| panic!("{end:?}"));
-        (end.status.code(), said)
+        let printed: Value = serde_json::from_slice(&end.stdout).unwrap_or_else(|_| panic!("{end:?}"));
+        (end.status.code(), printed)
     };
     assert_eq!(audit().1["cache_agrees"], Value::Null, "it knows nothing yet");
     let (sale, truth) = (books.sale(&id).await.unwrap(), books.truth(&id).await.unwrap());
     assert!(cache.load(&sale, &truth, None).await.unwrap());
     assert_eq!(audit().1["cache_agrees"], true);
     assert_eq!(cache.take(&tea("ann:1")).await.unwrap(), Taken::Held);
-    let (code, said) = audit();
+    let (code, printed) = audit();
     assert_eq!(
-        (code, &said["sound"], &said["cache_agrees"]),
+        (code, &printed["sound"], &printed["cache_agrees"]),
         (Some(0), &true.into(), &Value::Null),
-        "{said}"
+        "{printed}"
     );
     let open = cache.known(&id).await.unwrap().unwrap().open;
     assert_eq!(open[0].buyer.as_str(), "ann:1");
     assert!(cache.undo(&id, &open[0]).await.unwrap());
     let filled = cache.filled(&id).await.unwrap().unwrap();
     cache.add(&id, &[(name("tea"), 2)], None, filled).await.unwrap();
-    let (code, said) = audit();
-    let what = said["findings"][0]["what"].as_str().unwrap();
-    assert_eq!((code, &said["cache_agrees"]), (Some(1), &false.into()), "{said}");
+    let (code, printed) = audit();
+    let what = printed["findings"][0]["what"].as_str().unwrap();
+    assert_eq!((code, &printed["cache_agrees"]), (Some(1), &false.into()), "{printed}");
     assert!(what.contains("counts 7 of tea") && what.contains("the database 5 of tea"), "{what}");
 }
 
@@ -198,25 +198,25 @@ async fn s11_an_audit_gives_no_false_alarm_while_somebody_buys() {
 fn s15_s17_load_takes_its_sale_away_and_says_at_once_that_nobody_listens() {
     let nobody = format!("http://127.0.0.1:{}", free_port());
     let end = seckill(&["load", &nobody], "", "");
-    let said = String::from_utf8_lossy(&end.stderr);
-    assert!(end.status.code() == Some(69) && said.contains("nobody listens"), "{said}");
+    let printed = String::from_utf8_lossy(&end.stderr);
+    assert!(end.status.code() == Some(69) && printed.contains("nobody listens"), "{printed}");
 
     let (_database, served) = served();
     let end = seckill(&["load", &served.url, "--stock", "5", "--buyers", "50", "--rate", "1000"], "", "");
-    let said: Value = serde_json::from_slice(&end.stdout).unwrap_or_else(|_| panic!("{end:?}"));
-    assert!(end.status.success(), "{said}");
-    let path = format!("/sales/{}", said["sale"].as_str().unwrap());
-    assert_eq!(served.ask("GET", &path, &[], "").unwrap().0, 404, "it left nothing behind");
+    let printed: Value = serde_json::from_slice(&end.stdout).unwrap_or_else(|_| panic!("{end:?}"));
+    assert!(end.status.success(), "{printed}");
+    let path = format!("/sales/{}", printed["sale"].as_str().unwrap());
+    assert_eq!(served.send("GET", &path, &[], "").unwrap().0, 404, "it left nothing behind");
 }
 
-/// The service is there before its database, and sells as soon as that answers. A command that needs it at once says where it looked.
+/// The service starts before its database, and sells as soon as that is up. A command that cannot wait names the address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn s17_the_service_waits_for_its_database() {
     for database in Database::production() {
         database.kill();
         let end = seckill(&["audit", "s"], &database.url(), "");
-        let said = String::from_utf8_lossy(&end.stderr);
-        assert!(said.contains("the database at 127.0.0.1:"), "{said}");
+        let printed = String::from_utf8_lossy(&end.stderr);
+        assert!(printed.contains("the database at 127.0.0.1:"), "{printed}");
 
         let port = free_port();
         let mut command = Command::new(env!("CARGO_BIN_EXE_seckill"));
@@ -224,7 +224,7 @@ async fn s17_the_service_waits_for_its_database() {
         command.env("SECKILL_DB", database.url()).stdin(Stdio::null());
         let url = format!("http://127.0.0.1:{port}");
         let served = Served { child: command.spawn().unwrap(), port, url };
-        let status = |path| served.ask("GET", path, &[], "").map(|(status, _)| status);
+        let status = |path| served.send("GET", path, &[], "").map(|(status, _)| status);
         until("it listens", async || status("/health") == Some(200)).await;
         assert_eq!(status("/ready"), Some(503));
         database.restart();
@@ -247,7 +247,7 @@ fn s15_signatures_made_as_the_manual_shows_are_accepted() {
         .env("SECKILL_ADMIN_TOKEN", "boss\n");
     let served = Served::ready(command, port);
     let operator = "authorization: Bearer boss";
-    assert_eq!(served.ask("POST", "/sales", &[operator], &new("s", &[("tea", 5)], LATE)).unwrap().0, 201);
+    assert_eq!(served.send("POST", "/sales", &[operator], &new("s", &[("tea", 5)], LATE)).unwrap().0, 201);
     let manual = include_str!("../../../../docs/flash-sale.md");
     for (fence, program) in [("```sh\nmessage=", "bash"), ("```python\n", "python3")] {
         let begin = manual.find(fence).unwrap() + fence.find('\n').unwrap() + 1;
@@ -256,7 +256,7 @@ fn s15_signatures_made_as_the_manual_shows_are_accepted() {
         let proof = String::from_utf8(end.stdout).unwrap();
         let basket = r#"[{"item":"tea","quantity":1}]"#;
         let headers = [proof.trim(), "idempotency-key: r"];
-        let (status, order) = served.ask("POST", "/sales/s/orders", &headers, basket).unwrap();
+        let (status, order) = served.send("POST", "/sales/s/orders", &headers, basket).unwrap();
         assert_eq!((status, &order["buyer"]), (201, &"ann@example.com".into()), "{program}: {order}");
     }
 }

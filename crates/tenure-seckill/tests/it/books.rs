@@ -149,7 +149,7 @@ async fn f6_f7_payment_cancellation_and_time_out_race_for_an_order() {
     }
 }
 
-/// Those who read a version that is old by now try again, a few times; then they are told to come again.
+/// Buyers that read an outdated version retry a few times; then they get `Contended`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f16_who_loses_against_others_is_not_told_that_it_is_sold_out() {
     for database in Database::all() {
@@ -168,7 +168,7 @@ async fn f16_who_loses_against_others_is_not_told_that_it_is_sold_out() {
     }
 }
 
-/// Order, stock and ledger change together or not at all, when something is bought and when it is given up.
+/// Order, stock and ledger change together or not at all, on a purchase and on a cancellation.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f24_f27_f31_without_its_ledger_nothing_changes() {
     for database in Database::production() {
@@ -185,8 +185,8 @@ async fn f24_f27_f31_without_its_ledger_nothing_changes() {
     }
 }
 
-/// Whoever gives up in the middle leaves nothing half done, and no open transaction on a connection that others get: on MariaDB they
-/// would read what was true long ago.
+/// A cancelled future leaves nothing half done, and no open transaction on a pooled connection: on MariaDB its next user would
+/// read a stale snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_given_up_in_the_middle_harms_nobody_else() {
     for database in Database::all() {
@@ -211,7 +211,7 @@ async fn what_is_given_up_in_the_middle_harms_nobody_else() {
             if matches!(database, Database::Postgres(_)) {
                 let left = "select count(*) from pg_stat_activity where state like 'idle in transaction%'";
                 let begun = Instant::now();
-                // What was given up is rolled back in the background.
+                // Cancelled transactions are rolled back in the background.
                 while database.value(left).as_deref() != Some("0") {
                     assert!(begun.elapsed() < HANG, "round {round}");
                     tokio::time::sleep(Duration::from_millis(10)).await;
@@ -222,7 +222,7 @@ async fn what_is_given_up_in_the_middle_harms_nobody_else() {
     }
 }
 
-/// Each thing that must not be is found, where somebody has laid hands on the tables.
+/// Each violation is found when the tables are edited by hand.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_audit_finds_what_is_wrong() {
     for database in Database::production() {
@@ -285,7 +285,7 @@ async fn a_database_that_answers_is_not_ready_before_it_has_its_tables() {
 async fn figures_are_those_of_the_books() {
     for database in Database::all() {
         let books = database.selling(Guard::Decrement, 600_000, &[("cup", 1), ("tea", 999)]).await;
-        // The next one counts if this one was so long ago that it does not.
+        // Another order is made if the last one has already left the counted period.
         let mut sold = 0;
         let figures = loop {
             sold += 1;

@@ -1,4 +1,4 @@
-//! What stands around the database breaks.
+//! Faults of the layers around the database.
 
 use std::time::Duration;
 
@@ -53,8 +53,8 @@ async fn the_cache_stops_who_comes_too_late_and_learns_what_comes_back() {
     }
 }
 
-/// Units that are added are for sale at once, though a node died with the last one in its hands and nobody repairs yet; and once,
-/// though the cache was filled with them before it was told.
+/// Added units are for sale at once, although a node died while it had reserved the last one and no repair has run; and they
+/// count once, although the cache was filled with them before `add`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_added_is_for_sale_at_once_and_once() {
     let server = RedisServer::start(Default::default()).unwrap();
@@ -130,7 +130,7 @@ async fn a_database_that_is_away_is_told_as_what_it_is() {
         let buy = |buyer: &str| service.buy(tea(buyer), HERE);
         until("an order", async || buy("ann").await.is_ok()).await;
         database.kill();
-        // The first one shows that it leaves the unit; then so many that the last is not even let through.
+        // The first failure shows that the unit is put back; then so many fail that the breaker refuses the last request.
         let first = buy("bob").await;
         let more = join_all((0..6).map(|_| buy("bob"))).await;
         for refused in more.into_iter().chain([first, buy("bob").await]) {
@@ -142,7 +142,7 @@ async fn a_database_that_is_away_is_told_as_what_it_is() {
     }
 }
 
-/// F22: who finds no place is told to come again before anything was taken, and takes nothing from others by that.
+/// F22: a buyer that finds the queue full is refused with `Overloaded`, and keeps no units from other buyers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f22_who_is_turned_away_leaves_the_units_to_others() {
     let database = Database::postgres();
@@ -162,7 +162,7 @@ async fn f22_who_is_turned_away_leaves_the_units_to_others() {
         if orders == 30 {
             break;
         }
-        // Nobody repairs anything here: what was not bought is there at once.
+        // No reconciler runs here: units that were not bought are available at once.
         let left = service.cache().unwrap().known(&name("s")).await.unwrap().unwrap().available["tea"];
         assert_eq!(left, 30 - orders);
         if left < 10 {
@@ -173,7 +173,7 @@ async fn f22_who_is_turned_away_leaves_the_units_to_others() {
     assert_sound(service.books(), "s", orders, orders).await;
 }
 
-/// Without a cache everybody asks the database, which knows the hours of a sale, too.
+/// Without a cache every request goes to the database, which also checks the hours of a sale.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f20_the_database_alone_is_as_exact() {
     for database in Database::all() {
@@ -214,7 +214,7 @@ async fn f15_without_turns_nobody_buys_twice_either() {
     assert_sound(service.books(), "s", 2, 2).await;
 }
 
-/// Orders that nobody pays end by themselves, and what they had is sold again.
+/// Unpaid orders expire, and their units are sold again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f26_what_is_not_paid_in_time_is_for_sale_again() {
     let database = Database::sqlite();
@@ -228,7 +228,7 @@ async fn f26_what_is_not_paid_in_time_is_for_sale_again() {
     assert_sound(service.books(), "s", 1, 1).await;
 }
 
-/// The reconciler looks again and again while many buy and give up: it changes nothing that is on its way.
+/// The reconciler runs repeatedly while many buy and cancel: it disturbs no request in flight.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f28_repairs_in_the_middle_of_a_sale_do_no_harm() {
     let (server, database) = (RedisServer::start(Default::default()).unwrap(), Database::postgres());
@@ -254,7 +254,7 @@ async fn f28_repairs_in_the_middle_of_a_sale_do_no_harm() {
     }
     until("the cache agrees", async || service.cache_agrees(&name("s")).await == Ok(Some(true))).await;
     repairing.abort();
-    // Somebody who is told to come again, comes again.
+    // Refusals that ask for a retry are retried.
     for buyer in 1000.. {
         match service.buy(tea(buyer), HERE).await {
             Err(Refusal::SoldOut) => break,

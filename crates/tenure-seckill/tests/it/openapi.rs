@@ -1,4 +1,4 @@
-//! `src/openapi.json`, held against what is served: a route that it lacks, and an answer that is not as it says, are named.
+//! Compares `src/openapi.json` with the service: names each missing route, and each response that differs.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -26,16 +26,16 @@ async fn each_route_is_described_and_nothing_else() {
     let service = Service::new(layers(database.books(Guard::Decrement).await));
     let metrics = PrometheusBuilder::new().build_recorder().handle();
     let router = router(App { service, secrets: Secrets { buyers: None, admin: None }, metrics });
-    // It tells its paths to nobody but whoever debugs it, and the methods of each where another one is tried.
-    let told = format!("{router:?}");
+    // The router shows its paths only in `Debug`, and the methods of each only in `Allow`.
+    let debugged = format!("{router:?}");
     let mut routes = BTreeSet::new();
-    for path in told.split('"').filter(|text| text.starts_with('/')) {
+    for path in debugged.split('"').filter(|text| text.starts_with('/')) {
         let allowed = Answer::of(&served, "PROPFIND", &path.replace(['{', '}'], ""), &[], "").header("allow");
         let methods =
             METHODS.into_iter().filter(|method| allowed.split(',').any(|allowed| allowed == *method));
         routes.extend(methods.map(|method| format!("{method} {path}")));
     }
-    assert!(routes.contains("GET /openapi.json"), "the router no longer tells its paths: {told}");
+    assert!(routes.contains("GET /openapi.json"), "the router no longer tells its paths: {debugged}");
     let described = Description::of(&served).operations();
     let lacks: Vec<_> = routes.difference(&described).collect();
     let invents: Vec<_> = described.difference(&routes).collect();
@@ -55,19 +55,19 @@ fn answers_are_as_described() {
         ["--writers", "4", "--queue", "0", "--per-buyer", "1", "--denied", denied.path().to_str().unwrap()];
     let served = Served::guarded(&database.hasty_url(), &few);
     let api = Description::of(&served);
-    let ask = |method: &str, path: &str, headers: &[&str], body: Value| {
+    let send = |method: &str, path: &str, headers: &[&str], body: Value| {
         api.checked(method, path, &Answer::of(&served, method, path, headers, &text(&body)), &body)
     };
-    let get = |path: &str| ask("GET", path, &[OPERATOR], Value::Null);
+    let get = |path: &str| send("GET", path, &[OPERATOR], Value::Null);
     let buy = |buyer: &str, request: &str, sale: &str, item: &str, quantity: u32| {
         let (who, request) = (by(buyer), format!("idempotency-key: {request}"));
         let basket = json!([{ "item": item, "quantity": quantity }]);
-        ask("POST", &format!("/sales/{sale}/orders"), &[&who, &request], basket)
+        send("POST", &format!("/sales/{sale}/orders"), &[&who, &request], basket)
     };
 
-    ask("POST", "/sales", &[OPERATOR], new("s", 0));
-    ask("POST", "/sales", &[OPERATOR], new("later", 9_999_999_999_000));
-    ask(
+    send("POST", "/sales", &[OPERATOR], new("s", 0));
+    send("POST", "/sales", &[OPERATOR], new("later", 9_999_999_999_000));
+    send(
         "POST",
         "/sales/s/stock",
         &[OPERATOR, "idempotency-key: more"],
@@ -76,10 +76,10 @@ fn answers_are_as_described() {
     let order =
         |buyer: &str| format!("/orders/{}", buy(buyer, "r", "s", "tea", 1)["number"].as_str().unwrap());
     let (kept, given_up) = (order("ann"), order("bob"));
-    ask("GET", &kept, &[&by("ann")], Value::Null);
-    ask("POST", &format!("{kept}/payment"), &[OPERATOR], Value::Null);
-    ask("DELETE", &given_up, &[&by("bob")], Value::Null);
-    run_the_sale(ask, &kept, &order("cid"));
+    send("GET", &kept, &[&by("ann")], Value::Null);
+    send("POST", &format!("{kept}/payment"), &[OPERATOR], Value::Null);
+    send("DELETE", &given_up, &[&by("bob")], Value::Null);
+    run_the_sale(send, &kept, &order("cid"));
     api.until(&["key-reused"], |_| drop(buy("ann", "r", "s", "tea", 2)));
     for path in ["/sales/s/stock", "/sales/s/audit", "/health", "/ready", "/metrics", "/openapi.json"] {
         get(path);
@@ -87,9 +87,9 @@ fn answers_are_as_described() {
     get("/operator");
     get("/operator/figures");
 
-    ask("POST", "/sales", &[], new("mine", 0));
-    ask("POST", "/sales/s/orders", &[&by("joe"), "idempotency-key: r"], json!([]));
-    ask("GET", "/orders/none", &[&by("joe")], Value::Null);
+    send("POST", "/sales", &[], new("mine", 0));
+    send("POST", "/sales/s/orders", &[&by("joe"), "idempotency-key: r"], json!([]));
+    send("GET", "/orders/none", &[&by("joe")], Value::Null);
     get("/sales/a%20b/stock");
     for (method, path) in [("GET", "/nowhere"), ("PUT", "/sales")] {
         let answer = Answer::of(&served, method, path, &[], "");
@@ -117,8 +117,8 @@ fn answers_are_as_described() {
     api.assert_all_seen();
 }
 
-/// What only the operator may: terms, lists, what is shipped and paid back.
-fn run_the_sale(ask: impl Fn(&str, &str, &[&str], Value) -> Value, paid: &str, back: &str) {
+/// The operator's routes: terms, lists, shipments and refunds.
+fn run_the_sale(send: impl Fn(&str, &str, &[&str], Value) -> Value, paid: &str, back: &str) {
     let table = [
         ("GET", "/sales/s", Value::Null),
         ("PATCH", "/sales/s", json!({ "most_per_order": 2 })),
@@ -135,10 +135,10 @@ fn run_the_sale(ask: impl Fn(&str, &str, &[&str], Value) -> Value, paid: &str, b
         ("DELETE", "/sales/gone", Value::Null),
     ];
     for (method, path, body) in table {
-        ask(method, path, &[OPERATOR], body);
+        send(method, path, &[OPERATOR], body);
     }
-    // More is announced than comes.
-    ask("POST", "/sales", &[OPERATOR, "content-length: 9999"], new("slow", 0));
+    // The body is shorter than its `content-length`.
+    send("POST", "/sales", &[OPERATOR, "content-length: 9999"], new("slow", 0));
 }
 
 fn new(id: &str, opens_at: i64) -> Value {
@@ -154,7 +154,7 @@ fn text(body: &Value) -> String {
     if body.is_null() { String::new() } else { body.to_string() }
 }
 
-/// An answer as it came.
+/// A raw response.
 struct Answer {
     status: String,
     head: String,
@@ -169,9 +169,10 @@ impl Answer {
         for header in headers {
             curl.args(["-H", header]);
         }
-        let said = curl.arg(format!("{}{path}", served.url)).output().unwrap().stdout;
-        let said = String::from_utf8(said).unwrap();
-        let (head, body) = said.split_once("\r\n\r\n").unwrap_or_else(|| panic!("{method} {path}: {said}"));
+        let received = curl.arg(format!("{}{path}", served.url)).output().unwrap().stdout;
+        let received = String::from_utf8(received).unwrap();
+        let (head, body) =
+            received.split_once("\r\n\r\n").unwrap_or_else(|| panic!("{method} {path}: {received}"));
         let status = head.split(' ').nth(1).unwrap().to_owned();
         Answer { status, head: head.to_owned(), body: body.to_owned() }
     }
@@ -182,10 +183,10 @@ impl Answer {
     }
 }
 
-/// What the service says of itself, and what of it was seen.
+/// The service's OpenAPI description, and which parts of it were seen.
 struct Description {
     api: Value,
-    /// Operations that did what they are for, and codes of those that did not.
+    /// Operations that succeeded, and the codes of those that failed.
     seen: Mutex<BTreeSet<String>>,
 }
 
@@ -204,8 +205,8 @@ impl Description {
         operations
     }
 
-    /// The body of an answer, which is as it is described; so is what was asked, where it was granted.
-    fn checked(&self, method: &str, path: &str, answer: &Answer, asked: &Value) -> Value {
+    /// Checks a response against the description, and the request too if it succeeded. Returns the response's body.
+    fn checked(&self, method: &str, path: &str, answer: &Answer, sent: &Value) -> Value {
         let path = path.split('?').next().unwrap();
         let fits = |template: &str| {
             let mut parts = template.split('/').zip(path.split('/'));
@@ -222,27 +223,27 @@ impl Description {
         let what = format!("{method} {template}, {status}, {kind}");
         let response = operation["responses"].get(status).unwrap_or(&operation["responses"]["default"]);
         let response = match response["$ref"].as_str() {
-            Some(place) => self.api.pointer(&place[1..]).unwrap(),
+            Some(pointer) => self.api.pointer(&pointer[1..]).unwrap(),
             None => response,
         };
-        let said = match kind.ends_with("json") {
+        let received = match kind.ends_with("json") {
             true => serde_json::from_str(&answer.body).unwrap(),
             false => Value::String(answer.body.clone()),
         };
         let is_bare = answer.body.is_empty() && response.is_object() && response["content"].is_null();
         if !is_bare {
-            self.check(&response["content"][kind]["schema"], &said, &what);
+            self.check(&response["content"][kind]["schema"], &received, &what);
         }
         let mut seen = self.seen.lock().unwrap();
         if status.starts_with('2') {
             seen.insert(format!("{method} {template}"));
-            if !asked.is_null() {
+            if !sent.is_null() {
                 let body = &operation["requestBody"]["content"]["application/json"]["schema"];
-                self.check(body, asked, &format!("the body of {method} {template}"));
+                self.check(body, sent, &format!("the body of {method} {template}"));
             }
         }
-        seen.extend(said["code"].as_str().map(str::to_owned));
-        said
+        seen.extend(received["code"].as_str().map(str::to_owned));
+        received
     }
 
     fn check(&self, schema: &Value, value: &Value, what: &str) {
@@ -251,11 +252,11 @@ impl Description {
         assert!(wrong.is_empty(), "{what} is not as src/openapi.json says: {wrong:?} in {value}");
     }
 
-    /// Asks again and again until all these codes came.
-    fn until(&self, codes: &[&str], ask: impl Fn(u32)) {
+    /// Repeats a request until all these codes were seen.
+    fn until(&self, codes: &[&str], send: impl Fn(u32)) {
         let begun = Instant::now();
         for round in 0.. {
-            ask(round);
+            send(round);
             let seen = self.seen.lock().unwrap();
             if codes.iter().all(|code| seen.contains(*code)) {
                 return;
@@ -281,19 +282,19 @@ fn wrong(api: &Value, schema: &Value, value: &Value) -> Vec<String> {
     let size = value.as_f64().or(value.as_str().map(|text| text.len() as f64));
     let size = size.or(value.as_array().map(|parts| parts.len() as f64)).unwrap_or_default();
     let (mut found, mut inside) = (Vec::new(), Vec::new());
-    for (word, said) in schema.as_object().unwrap() {
-        let listed = said.as_array().map_or(vec![said], |said| said.iter().collect());
+    for (word, expected) in schema.as_object().unwrap() {
+        let listed = expected.as_array().map_or(vec![expected], |expected| expected.iter().collect());
         let holds = match word.as_str() {
             "description" | "format" => true,
             "type" => listed.iter().any(|kind| is(kind.as_str().unwrap(), value)),
             "const" | "enum" => listed.contains(&value),
             "oneOf" => listed.iter().filter(|schema| wrong(api, schema, value).is_empty()).count() == 1,
-            "minimum" | "minLength" | "minItems" => size >= said.as_f64().unwrap(),
-            "maximum" | "maxLength" | "maxItems" => size <= said.as_f64().unwrap(),
+            "minimum" | "minLength" | "minItems" => size >= expected.as_f64().unwrap(),
+            "maximum" | "maxLength" | "maxItems" => size <= expected.as_f64().unwrap(),
             "required" => listed.iter().all(|name| value.get(name.as_str().unwrap()).is_some()),
             "properties" => {
                 for (name, field) in fields.clone() {
-                    match said.get(name) {
+                    match expected.get(name) {
                         Some(schema) => inside.push((schema, field)),
                         None => found.push(format!("{name} is not described")),
                     }
@@ -302,16 +303,16 @@ fn wrong(api: &Value, schema: &Value, value: &Value) -> Vec<String> {
             }
             "$ref" | "items" | "additionalProperties" => {
                 match word.as_str() {
-                    "$ref" => inside.push((api.pointer(&said.as_str().unwrap()[1..]).unwrap(), value)),
-                    "items" => inside.extend(parts.clone().map(|part| (said, part))),
-                    _ => inside.extend(fields.clone().map(|(_, field)| (said, field))),
+                    "$ref" => inside.push((api.pointer(&expected.as_str().unwrap()[1..]).unwrap(), value)),
+                    "items" => inside.extend(parts.clone().map(|part| (expected, part))),
+                    _ => inside.extend(fields.clone().map(|(_, field)| (expected, field))),
                 }
                 true
             }
             _ => panic!("this test cannot check {word}: teach it, or say it in other words"),
         };
         if !holds {
-            found.push(format!("{value} against {word}: {said}"));
+            found.push(format!("{value} against {word}: {expected}"));
         }
     }
     found.extend(inside.into_iter().flat_map(|(schema, value)| wrong(api, schema, value)));

@@ -1,4 +1,4 @@
-//! Replies that never arrive: the server has done it, and nobody knows.
+//! Lost replies: the server has carried out the request, and the service does not know.
 
 use tenure_seckill::books::{Books, Guard};
 use tenure_seckill::cache::RedisCache;
@@ -10,7 +10,7 @@ use crate::support::{
     Database, HERE, assert_sound, basket, in_memory, sale, service, tea, until, until_the_cache_agrees,
 };
 
-/// Swallows all replies on the first connection that asks for this.
+/// Swallows all replies on the first connection whose request contains `text`.
 fn swallow(text: &'static str) -> impl FnMut(&Message<'_>) -> Verdict + Send + 'static {
     let mut deaf = None;
     move |message| match message.direction {

@@ -20,7 +20,7 @@ async fn bought(books: &Books, buyer: &str) -> Order {
     }
 }
 
-/// Whoever pays for an order that was given up gets the units, if they are left. What is paid the operator can still end.
+/// A late payment for a cancelled order takes its units again, if they are left. The operator can still end a paid order.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn s12_late_money_takes_the_units_of_a_cancelled_order_again() {
     for database in Database::all() {
@@ -62,7 +62,7 @@ async fn s8_a_sale_is_closed_goes_on_and_gives_stock_back() {
         let wrong = Terms { closes_at: Some(1_796_119_200), ..Terms::default() };
         assert!(matches!(service.change(&sale.id, &wrong).await, Err(Refusal::Invalid(_))));
 
-        // Hours of which the cache was not told.
+        // Gives the cache outdated hours.
         cache.keep(&closed).await.unwrap();
         reconcile::once(&service, std::time::Duration::MAX, false).await.unwrap();
         assert_eq!(cache.known(&sale.id).await.unwrap().unwrap().hours, (sale.opens_at, sale.closes_at));
@@ -87,7 +87,7 @@ async fn s8_a_sale_is_closed_goes_on_and_gives_stock_back() {
     }
 }
 
-/// Nothing that has to do with money is ever removed, whoever buys at that moment.
+/// An order that involves money is never removed, also under concurrent purchases.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn s15_a_sale_is_removed_only_without_orders() {
     for database in Database::all() {

@@ -11,7 +11,7 @@ use tenure_testkit::server::{PgBouncer, PostgresServer, RedisServer};
 use crate::support::served::{Served, free_port, until_ready};
 use crate::support::{Database, patient, redis_url};
 
-/// Wherever it dies, another one goes on: nothing is sold twice, nothing stays unsold, and the same request gets its order.
+/// Wherever a node dies, another takes over: nothing is sold twice or stays unsold, and the same request gets its order.
 #[test]
 fn f2_f3_a_crash_in_the_middle_of_an_order_costs_nothing() {
     std::thread::scope(|scope| {
@@ -31,7 +31,7 @@ fn crashes(database: fn() -> Database) {
         dying.open(2);
         assert_eq!(dying.buy("ann"), None, "{point}: it dies");
         drop(dying);
-        // It repairs what nobody has finished within its patience.
+        // This node repairs requests that were not finished within its patience.
         let next = Served::start_at(
             free_port(),
             &database.url(),
@@ -41,7 +41,7 @@ fn crashes(database: fn() -> Database) {
         );
         let left = if is_sold { 1 } else { 2 };
         let begun = Instant::now();
-        while next.ask("GET", "/sales/s/stock", &[], "").unwrap().1["tea"] != left {
+        while next.send("GET", "/sales/s/stock", &[], "").unwrap().1["tea"] != left {
             assert!(begun.elapsed() < HANG, "{point}: the cache is not repaired");
             std::thread::sleep(Duration::from_millis(100));
         }
@@ -49,7 +49,7 @@ fn crashes(database: fn() -> Database) {
         assert_eq!((status, &order["state"]), (201, &"reserved".into()), "{point}");
         assert_eq!(next.buy("bob").unwrap().0, 201);
         assert_eq!(next.buy("eve").unwrap().1["code"], "sold-out");
-        let audit = next.ask("GET", "/sales/s/audit", &[], "").unwrap().1;
+        let audit = next.send("GET", "/sales/s/audit", &[], "").unwrap().1;
         assert_eq!((&audit["sound"], &audit["orders"]), (&true.into(), &2.into()), "{point}: {audit}");
     }
 }
@@ -62,10 +62,10 @@ fn an_order_over_http_from_its_beginning_to_its_end() {
     let (status, order) = served.buy("ann").unwrap();
     assert_eq!(status, 201, "{order}");
     let path = format!("/orders/{}", order["number"].as_str().unwrap());
-    assert_eq!(served.ask("GET", &path, &["x-buyer: eve"], "").unwrap().0, 404, "it is not hers");
-    let paid = served.ask("POST", &format!("{path}/payment"), &["x-buyer: ann"], "").unwrap().1;
+    assert_eq!(served.send("GET", &path, &["x-buyer: eve"], "").unwrap().0, 404, "it is not hers");
+    let paid = served.send("POST", &format!("{path}/payment"), &["x-buyer: ann"], "").unwrap().1;
     assert_eq!(paid["state"], "paid");
-    let (status, problem) = served.ask("POST", "/sales/s/orders", &["x-buyer: bob"], "[]").unwrap();
+    let (status, problem) = served.send("POST", "/sales/s/orders", &["x-buyer: bob"], "[]").unwrap();
     assert_eq!((status, &problem["code"]), (400, &"invalid".into()), "{problem}");
     assert_eq!(served.buy_of("x", "a", "bob").unwrap().0, 404);
     let metrics = Command::new("curl").args(["-s", &format!("{}/metrics", served.url)]).output().unwrap();
@@ -78,14 +78,18 @@ fn an_order_over_http_from_its_beginning_to_its_end() {
     load.args(["load", &served.url, "--stock", "20", "--items", "3", "--buyers", "400", "--rate", "400"]);
     load.arg("--plot").arg(picture.path());
     let end = load.output().unwrap();
-    let said: Value = serde_json::from_slice(&end.stdout).unwrap_or_else(|_| panic!("{end:?}"));
-    assert!(end.status.success(), "{said}");
-    assert_eq!((&said["audit"]["units_sold"], &said["audit"]["sound"]), (&60.into(), &true.into()), "{said}");
-    // The database refuses nobody for good. That it may be late is a matter of the machine.
-    let count = |of: &str, what: &str| said[of][what].as_u64().unwrap_or(0);
-    assert!(count("stopped_by", "database") <= count("asked_again", "busy"), "{said}");
-    assert!(said["stopped_before_database"].as_f64().unwrap() > 0.0, "{said}");
-    assert!(said["accepted_p50_us"].as_u64().unwrap() > 100, "nothing is as fast: {said}");
+    let printed: Value = serde_json::from_slice(&end.stdout).unwrap_or_else(|_| panic!("{end:?}"));
+    assert!(end.status.success(), "{printed}");
+    assert_eq!(
+        (&printed["audit"]["units_sold"], &printed["audit"]["sound"]),
+        (&60.into(), &true.into()),
+        "{printed}"
+    );
+    // The database refuses no buyer for good. On a busy machine it may time out.
+    let count = |of: &str, what: &str| printed[of][what].as_u64().unwrap_or(0);
+    assert!(count("stopped_by", "database") <= count("asked_again", "busy"), "{printed}");
+    assert!(printed["stopped_before_database"].as_f64().unwrap() > 0.0, "{printed}");
+    assert!(printed["accepted_p50_us"].as_u64().unwrap() > 100, "nothing is as fast: {printed}");
     let picture = std::fs::read_to_string(picture.path()).unwrap();
     assert!(picture.starts_with("<svg") && picture.contains("sold out"), "{picture}");
 }
@@ -103,7 +107,7 @@ fn a_crowd_that_comes_at_once_is_not_dropped_at_the_door() {
     kill_process(Pid::from_child(&served.child), Signal::CONT).unwrap();
 }
 
-/// Told to end in the middle of an order, it finishes it first. The books can be looked at after that.
+/// On SIGTERM the service finishes the order in flight first. The books can be audited after that.
 #[test]
 fn what_was_accepted_is_finished_before_it_ends() {
     let database = Database::postgres();
@@ -111,7 +115,7 @@ fn what_was_accepted_is_finished_before_it_ends() {
     served.open(3);
     let hasty = Served::start(&database.hasty_url(), "none", None);
     database.pause();
-    assert_eq!(hasty.ask("GET", "/ready", &[], "").unwrap().0, 503, "it cannot sell now");
+    assert_eq!(hasty.send("GET", "/ready", &[], "").unwrap().0, 503, "it cannot sell now");
     database.resume();
     until_ready(&hasty);
     assert_eq!(served.buy("bob").unwrap().0, 201);
@@ -120,7 +124,7 @@ fn what_was_accepted_is_finished_before_it_ends() {
         let buying = scope.spawn(|| served.buy("ann"));
         // Her request has passed the cache, and waits for the database.
         let begun = Instant::now();
-        while served.ask("GET", "/sales/s/stock", &[], "").unwrap().1["tea"] != 1 {
+        while served.send("GET", "/sales/s/stock", &[], "").unwrap().1["tea"] != 1 {
             assert!(begun.elapsed() < HANG, "she was not served");
         }
         kill_process(Pid::from_child(&served.child), Signal::TERM).unwrap();
@@ -133,8 +137,8 @@ fn what_was_accepted_is_finished_before_it_ends() {
     let audit = || {
         let mut audit = Command::new(env!("CARGO_BIN_EXE_seckill"));
         let end = audit.args(["audit", "s"]).env("SECKILL_DB", database.url()).output().unwrap();
-        let said: Value = serde_json::from_slice(&end.stdout).unwrap_or_else(|_| panic!("{end:?}"));
-        (end.status.code(), said["units_sold"].clone(), said["findings"][0]["invariant"].clone())
+        let printed: Value = serde_json::from_slice(&end.stdout).unwrap_or_else(|_| panic!("{end:?}"));
+        (end.status.code(), printed["units_sold"].clone(), printed["findings"][0]["invariant"].clone())
     };
     assert_eq!(audit(), (Some(0), 2.into(), Value::Null));
     database.run("update seckill_stock set available = 2");
@@ -156,15 +160,15 @@ fn only_the_operator_says_that_an_order_is_paid() {
     let ann = format!("authorization: {}", tenure_seckill::http::signed("hush", "ann", until));
     let new = r#"{"id":"s","opens_at":0,"closes_at":9999999999999,"most_per_order":1,"pay_within_ms":600000,
         "stock":[{"item":"tea","quantity":1}]}"#;
-    assert_eq!(served.ask("POST", "/sales", &[&ann], new).unwrap().0, 401);
-    assert_eq!(served.ask("POST", "/sales", &[operator], new).unwrap().0, 201);
+    assert_eq!(served.send("POST", "/sales", &[&ann], new).unwrap().0, 401);
+    assert_eq!(served.send("POST", "/sales", &[operator], new).unwrap().0, 201);
     let one = r#"[{"item":"tea","quantity":1}]"#;
-    let unproved = served.ask("POST", "/sales/s/orders", &["x-buyer: ann", "idempotency-key: r"], one);
+    let unproved = served.send("POST", "/sales/s/orders", &["x-buyer: ann", "idempotency-key: r"], one);
     assert_eq!(unproved.unwrap().0, 401);
-    let order = served.ask("POST", "/sales/s/orders", &[&ann, "idempotency-key: r"], one).unwrap().1;
+    let order = served.send("POST", "/sales/s/orders", &[&ann, "idempotency-key: r"], one).unwrap().1;
     let path = format!("/orders/{}/payment", order["number"].as_str().unwrap());
-    assert_eq!(served.ask("POST", &path, &[&ann], "").unwrap().0, 401, "a buyer would never have to pay");
-    assert_eq!(served.ask("POST", &path, &[operator], "").unwrap().1["state"], "paid");
+    assert_eq!(served.send("POST", &path, &[&ann], "").unwrap().0, 401, "a buyer would never have to pay");
+    assert_eq!(served.send("POST", &path, &[operator], "").unwrap().1["state"], "paid");
 }
 
 #[test]
@@ -191,8 +195,8 @@ fn it_sells_behind_a_pooler_of_transactions() {
     let mut load = Command::new(env!("CARGO_BIN_EXE_seckill"));
     let end = load.args(["load", &served.url, "--stock", "10", "--buyers", "30"]).output().unwrap();
     assert!(end.status.success(), "{end:?}");
-    let said: Value = serde_json::from_slice(&end.stdout).unwrap();
-    assert_eq!(said["audit"]["units_sold"], 10, "{said}");
+    let printed: Value = serde_json::from_slice(&end.stdout).unwrap();
+    assert_eq!(printed["audit"]["units_sold"], 10, "{printed}");
     assert!(!server.log().contains("prepared statement \"sqlx"), "{}", server.log());
 }
 
@@ -251,12 +255,12 @@ fn slips_of_the_pen_are_refused_and_an_audit_creates_nothing() {
     );
     let served = Served::guarded(&database.url(), &[]);
     assert_eq!(
-        served.ask("GET", "/sales/s/orders?status=paid", &["authorization: Bearer boss"], "").unwrap().0,
+        served.send("GET", "/sales/s/orders?status=paid", &["authorization: Bearer boss"], "").unwrap().0,
         400
     );
     let in_milliseconds = tenure_seckill::http::signed("hush", "ann", tenure_seckill::now_ms());
     assert_eq!(
-        served.ask("GET", "/orders/1", &[&format!("authorization: {in_milliseconds}")], "").unwrap().0,
+        served.send("GET", "/orders/1", &[&format!("authorization: {in_milliseconds}")], "").unwrap().0,
         401
     );
 }

@@ -9,7 +9,7 @@ use tenure_testkit::server::{EtcdServer, RedisServer, ZookeeperServer};
 
 use crate::support::{Database, HERE, assert_sound, basket, in_memory, patient, sale, service, wish};
 
-/// Everybody asks twice at once, by two requests: all that is there is sold, and each buyer has one at most.
+/// Each buyer sends two requests at once: all units are sold, and each buyer has one at most.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f5_f23_with_turns_of_any_engine_all_is_sold_and_nobody_has_two() {
     let (redis, redlock) = (RedisServer::start(Default::default()).unwrap(), RedlockHarness::of(3));

@@ -19,7 +19,7 @@ use support::served::{Served, free_port};
 #[test]
 fn many_buyers_while_everything_is_killed() {
     for database in Database::production() {
-        // Unoptimised, two cores answer about a thousand requests a second, and whoever is turned away asks again.
+        // Unoptimised, two cores serve about a thousand requests a second, and refused buyers retry.
         sell_while_everything_is_killed(&database, 1000, 10_000, 200);
     }
 }
@@ -64,11 +64,11 @@ fn sell_while_everything_is_killed(database: &Database, stock: u32, buyers: u32,
         troubles += 1;
     }
     let end = load.wait_with_output().unwrap();
-    let said: Value = serde_json::from_slice(&end.stdout).unwrap_or_else(|_| panic!("{end:?}"));
-    assert!(end.status.success(), "{said}");
-    assert_eq!((died, troubles), (3, 3), "everything was killed while it sold: {said}");
+    let printed: Value = serde_json::from_slice(&end.stdout).unwrap_or_else(|_| panic!("{end:?}"));
+    assert!(end.status.success(), "{printed}");
+    assert_eq!((died, troubles), (3, 3), "everything was killed while it sold: {printed}");
 
-    // What came back when nobody wanted it any more is for sale.
+    // Units that came back after the last buyer are for sale.
     let sale = database.value("select id from seckill_sales").unwrap();
     for late in 0.. {
         let (status, answer) = stays.buy_of(&sale, "item-0", &format!("late-{late}")).unwrap();
@@ -77,10 +77,10 @@ fn sell_while_everything_is_killed(database: &Database, stock: u32, buyers: u32,
             break;
         }
     }
-    let audit = stays.ask("GET", &format!("/sales/{sale}/audit"), &[], "").unwrap().1;
+    let audit = stays.send("GET", &format!("/sales/{sale}/audit"), &[], "").unwrap().1;
     assert_eq!((&audit["sound"], &audit["findings"]), (&true.into(), &Value::Array(Vec::new())), "{audit}");
     let counted =
         ["units_given", "units_sold", "orders", "units_left"].map(|name| audit[name].as_u64().unwrap());
     assert_eq!(counted, [stock, stock, stock, 0].map(u64::from), "{audit}");
-    println!("{said}");
+    println!("{printed}");
 }

@@ -17,21 +17,21 @@ fn the_page_shows_what_is_sold_to_who_has_the_key() {
     let operator = "authorization: Bearer boss";
     let new = r#"{"id":"s","opens_at":0,"closes_at":9999999999999,"most_per_order":2,"pay_within_ms":600000,
         "stock":[{"item":"tea","quantity":3}]}"#;
-    assert_eq!(served.ask("POST", "/sales", &[operator], new).unwrap().0, 201);
+    assert_eq!(served.send("POST", "/sales", &[operator], new).unwrap().0, 201);
     let buy = |buyer: &str| {
         let until = tenure_seckill::now_ms() / 1000 + 600;
         let buyer = format!("authorization: {}", tenure_seckill::http::signed("hush", buyer, until));
         let one = r#"[{"item":"tea","quantity":2}]"#;
-        served.ask("POST", "/sales/s/orders", &[&buyer, "idempotency-key: r"], one).unwrap().0
+        served.send("POST", "/sales/s/orders", &[&buyer, "idempotency-key: r"], one).unwrap().0
     };
 
     let mut browser = Browser::start();
     // A small screen, in the dark.
     let screen = json!({ "width": 360, "height": 640, "deviceScaleFactor": 1, "mobile": false });
-    browser.tell("Emulation.setDeviceMetricsOverride", screen);
+    browser.call("Emulation.setDeviceMetricsOverride", screen);
     let dark = json!({ "features": [{ "name": "prefers-color-scheme", "value": "dark" }] });
-    browser.tell("Emulation.setEmulatedMedia", dark);
-    browser.tell("Page.navigate", json!({ "url": format!("{}/operator", served.url) }));
+    browser.call("Emulation.setEmulatedMedia", dark);
+    browser.call("Page.navigate", json!({ "url": format!("{}/operator", served.url) }));
     browser.until("the key is asked for", "document.activeElement.id === 'key'");
     browser.types("wrong");
     browser.until("a wrong key is refused", "document.body.innerText.includes('not the operator')");
@@ -51,18 +51,18 @@ fn the_page_shows_what_is_sold_to_who_has_the_key() {
     assert_eq!(
         browser.look("getComputedStyle(document.body).color"),
         "rgb(255, 255, 255)",
-        "it blinds by night"
+        "it ignores the dark scheme"
     );
 
     let home = served.url.clone();
     drop(served);
     browser.until("it says so when nobody answers", "document.body.innerText.includes('does not answer')");
     assert_eq!(browser.look(&row("tea", "1", "2")), true, "what was known stays");
-    assert!(browser.asked.iter().all(|url| url.starts_with(&home)), "{:?}", browser.asked);
+    assert!(browser.urls.iter().all(|url| url.starts_with(&home)), "{:?}", browser.urls);
     assert!(
-        browser.asked.iter().all(|url| !url.contains("boss") && !url.contains("wrong")),
+        browser.urls.iter().all(|url| !url.contains("boss") && !url.contains("wrong")),
         "{:?}",
-        browser.asked
+        browser.urls
     );
     assert_eq!(browser.complaints, [""; 0], "its own policy hinders it, or its script is wrong");
 }
@@ -76,15 +76,15 @@ fn row(name: &str, first: &str, second: &str) -> String {
     )
 }
 
-/// Chromium without a screen, told what to do by its DevTools protocol through a pipe.
+/// Headless Chromium, driven by its DevTools protocol through a pipe.
 struct Browser {
     child: Child,
     to: Option<ChildStdin>,
     from: BufReader<ChildStdout>,
     session: Option<Value>,
-    told: u64,
+    last_id: u64,
     /// The URLs of all requests.
-    asked: Vec<String>,
+    urls: Vec<String>,
     /// Errors of the page.
     complaints: Vec<String>,
     _profile: tempfile::TempDir,
@@ -93,7 +93,7 @@ struct Browser {
 impl Browser {
     fn start() -> Browser {
         let profile = tempfile::TempDir::new().unwrap();
-        // It reads from 3 and writes to 4. No name leads anywhere, so that it meets nobody but the service.
+        // Chromium reads from 3 and writes to 4. No host name resolves, so that it reaches only the service.
         let mut shell = Command::new("timeout");
         shell.args([
             &(3 * HANG.as_secs()).to_string(),
@@ -117,38 +117,38 @@ impl Browser {
         let mut child =
             shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
         let (to, from) = (child.stdin.take(), BufReader::new(child.stdout.take().unwrap()));
-        let (asked, complaints) = Default::default();
+        let (urls, complaints) = Default::default();
         let mut browser =
-            Browser { child, to, from, session: None, told: 0, asked, complaints, _profile: profile };
-        let page = browser.tell("Target.createTarget", json!({ "url": "about:blank" }))["targetId"].clone();
-        let attached = browser.tell("Target.attachToTarget", json!({ "targetId": page, "flatten": true }));
+            Browser { child, to, from, session: None, last_id: 0, urls, complaints, _profile: profile };
+        let page = browser.call("Target.createTarget", json!({ "url": "about:blank" }))["targetId"].clone();
+        let attached = browser.call("Target.attachToTarget", json!({ "targetId": page, "flatten": true }));
         browser.session = Some(attached["sessionId"].clone());
         for domain in ["Page.enable", "Network.enable", "Log.enable", "Runtime.enable"] {
-            browser.tell(domain, json!({}));
+            browser.call(domain, json!({}));
         }
         browser
     }
 
-    /// What it answers to a command.
-    fn tell(&mut self, method: &str, params: Value) -> Value {
-        self.told += 1;
-        let mut message = json!({ "id": self.told, "method": method, "params": params });
+    /// Sends a command, and returns its result.
+    fn call(&mut self, method: &str, params: Value) -> Value {
+        self.last_id += 1;
+        let mut message = json!({ "id": self.last_id, "method": method, "params": params });
         if let Some(session) = &self.session {
             message["sessionId"] = session.clone();
         }
         self.to.as_mut().unwrap().write_all(format!("{message}\0").as_bytes()).unwrap();
         loop {
-            let mut said = Vec::new();
-            self.from.read_until(0, &mut said).unwrap();
-            let said: Value =
-                serde_json::from_slice(said.strip_suffix(&[0]).expect("the browser ended")).unwrap();
-            let about = &said["params"];
-            match said["method"].as_str() {
+            let mut received = Vec::new();
+            self.from.read_until(0, &mut received).unwrap();
+            let received: Value =
+                serde_json::from_slice(received.strip_suffix(&[0]).expect("the browser ended")).unwrap();
+            let about = &received["params"];
+            match received["method"].as_str() {
                 Some("Network.requestWillBeSent") => {
-                    self.asked.push(about["request"]["url"].as_str().unwrap().to_owned());
+                    self.urls.push(about["request"]["url"].as_str().unwrap().to_owned());
                 }
                 Some("Runtime.exceptionThrown") => self.complaints.push(about.to_string()),
-                // Answers of 401, and none, are what it is tried with.
+                // Network errors are expected: the test provokes 401s and an outage.
                 Some("Log.entryAdded")
                     if about["entry"]["level"] == "error" && about["entry"]["source"] != "network" =>
                 {
@@ -156,16 +156,16 @@ impl Browser {
                 }
                 _ => {}
             }
-            if said["id"] == self.told {
-                assert!(said["error"].is_null(), "{method}: {said}");
-                return said["result"].clone();
+            if received["id"] == self.last_id {
+                assert!(received["error"].is_null(), "{method}: {received}");
+                return received["result"].clone();
             }
         }
     }
 
-    /// What a piece of script comes to.
+    /// Evaluates a script.
     fn look(&mut self, script: &str) -> Value {
-        let answer = self.tell("Runtime.evaluate", json!({ "expression": script, "returnByValue": true }));
+        let answer = self.call("Runtime.evaluate", json!({ "expression": script, "returnByValue": true }));
         answer["result"]["value"].clone()
     }
 
@@ -180,17 +180,17 @@ impl Browser {
 
     /// Text in place of what is selected, and the enter key.
     fn types(&mut self, text: &str) {
-        self.tell("Input.insertText", json!({ "text": text }));
+        self.call("Input.insertText", json!({ "text": text }));
         for (kind, text) in [("keyDown", "\r"), ("keyUp", "")] {
             let key = json!({ "type": kind, "key": "Enter", "code": "Enter", "windowsVirtualKeyCode": 13, "text": text });
-            self.tell("Input.dispatchKeyEvent", key);
+            self.call("Input.dispatchKeyEvent", key);
         }
     }
 }
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // It ends with its pipe.
+        // Chromium exits when its pipe is closed.
         self.to = None;
         let _ = self.child.wait();
     }

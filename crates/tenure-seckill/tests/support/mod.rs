@@ -31,10 +31,10 @@ pub(crate) enum Database {
 
 /// The same for each server, whose types differ.
 macro_rules! server {
-    ($database:expr, $server:ident => $asked:expr) => {
+    ($database:expr, $server:ident => $call:expr) => {
         match $database {
-            Database::Postgres($server) => $asked,
-            Database::Mariadb($server) => $asked,
+            Database::Postgres($server) => $call,
+            Database::Mariadb($server) => $call,
             Database::Sqlite(_) => panic!("a file is no server"),
         }
     };
@@ -63,12 +63,12 @@ impl Database {
         vec![Database::postgres(), Database::mariadb()]
     }
 
-    /// For a database that answers, however late.
+    /// The URL with a long time limit, for a database that is not broken on purpose.
     pub(crate) fn url(&self) -> String {
         patient(self.hasty_url())
     }
 
-    /// With the usual time limits, for one that is made silent.
+    /// The URL with the default time limits, for a database that the test makes unresponsive.
     pub(crate) fn hasty_url(&self) -> String {
         match self {
             Database::Postgres(server) => server.url(),
@@ -77,7 +77,7 @@ impl Database {
         }
     }
 
-    /// A line to it through which everything passes.
+    /// A proxy in front of the database, and the URL through it.
     pub(crate) fn proxy(&self) -> (Proxy, String) {
         server!(self, server => {
             let proxy = Proxy::start(server.address(), Opaque).unwrap();
@@ -86,7 +86,7 @@ impl Database {
         })
     }
 
-    /// Asks the server itself for one value.
+    /// Queries the server directly for one value.
     pub(crate) fn value(&self, sql: &str) -> Option<String> {
         server!(self, server => server.value(sql))
     }
@@ -155,7 +155,7 @@ pub(crate) fn wish(sale: &str, buyer: &str, request: &str, lines: &[(&str, u32)]
     Wish { sale: name(sale), buyer: name(buyer), request: name(request), basket: basket(lines) }
 }
 
-/// Somebody wants a unit of tea, in the sale named `s`.
+/// A request for one unit of tea in the sale named `s`.
 pub(crate) fn tea(buyer: impl Display) -> Wish {
     wish("s", &buyer.to_string(), "r", &[("tea", 1)])
 }
@@ -168,7 +168,7 @@ pub(crate) fn in_memory() -> Arc<dyn Cache> {
     Arc::new(MemoryCache::default())
 }
 
-/// The database alone, before which others can be put.
+/// Only the database: tests add the other layers.
 pub(crate) fn layers(books: Books) -> Layers {
     Layers {
         admission: Admission::new(Rules::default()),
@@ -186,7 +186,6 @@ pub(crate) fn service(books: Books, cache: Arc<dyn Cache>, turns: Option<Turns>)
     Service::new(Layers { cache: Some(cache), sold_out_for, turns, ..layers(books) })
 }
 
-/// Waits until something is so.
 pub(crate) async fn until<F: Future<Output = bool>>(what: &str, mut is_so: impl FnMut() -> F) {
     let begun = std::time::Instant::now();
     while !is_so().await {
@@ -195,7 +194,7 @@ pub(crate) async fn until<F: Future<Output = bool>>(what: &str, mut is_so: impl 
     }
 }
 
-/// What the cache knows is what the database says.
+/// Reconciles until the cache agrees with the database.
 pub(crate) async fn until_the_cache_agrees(service: &Service) {
     until("the cache agrees", async || {
         let _ = reconcile::once(service, Duration::ZERO, true).await;

@@ -1,4 +1,4 @@
-//! The command `seckill serve`, asked over HTTP.
+//! The command `seckill serve`, and a client for it.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -14,13 +14,13 @@ pub(crate) fn free_port() -> u16 {
 
 pub(crate) fn until_ready(served: &Served) {
     let begun = Instant::now();
-    while served.ask("GET", "/ready", &[], "").is_none_or(|(status, _)| status != 200) {
+    while served.send("GET", "/ready", &[], "").is_none_or(|(status, _)| status != 200) {
         assert!(begun.elapsed() < HANG, "it does not get ready");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// A server of the command's own.
+/// A running `seckill serve`.
 pub(crate) struct Served {
     pub(crate) child: Child,
     pub(crate) port: u16,
@@ -50,7 +50,7 @@ impl Served {
         Served::ready(command, port)
     }
 
-    /// One that believes only who has its secrets: `hush` signs buyers, `boss` is the operator's token.
+    /// A server that authenticates: `hush` signs buyers, `boss` is the operator's token.
     pub(crate) fn guarded(database: &str, more: &[&str]) -> Served {
         let port = free_port();
         let mut command = Command::new(env!("CARGO_BIN_EXE_seckill"));
@@ -67,18 +67,24 @@ impl Served {
         served
     }
 
-    /// Status and body; `None`: no answer.
-    pub(crate) fn ask(&self, method: &str, path: &str, headers: &[&str], body: &str) -> Option<(u16, Value)> {
+    /// Returns status and body, or `None` without a response.
+    pub(crate) fn send(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[&str],
+        body: &str,
+    ) -> Option<(u16, Value)> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).ok()?;
         stream.set_read_timeout(Some(HANG)).unwrap();
         let (first, length) =
             (format!("{method} {path} HTTP/1.0"), format!("content-length: {}", body.len()));
         let lines = [&[&*first, "content-type: application/json", &length], headers, &["", body]].concat();
         stream.write_all(lines.join("\r\n").as_bytes()).ok()?;
-        let mut said = String::new();
-        // A server that refuses a body unread resets the connection behind its answer.
-        let _ = stream.read_to_string(&mut said);
-        let (head, body) = said.split_once("\r\n\r\n")?;
+        let mut response = String::new();
+        // A server that refuses a body unread resets the connection after its response.
+        let _ = stream.read_to_string(&mut response);
+        let (head, body) = response.split_once("\r\n\r\n")?;
         let status = head.split(' ').nth(1)?.parse().ok()?;
         Some((status, serde_json::from_str(body).unwrap_or(Value::Null)))
     }
@@ -88,7 +94,7 @@ impl Served {
             r#"{{"id":"s","opens_at":0,"closes_at":9999999999999,"most_per_order":2,"pay_within_ms":600000,
                 "stock":[{{"item":"tea","quantity":{stock}}}]}}"#
         );
-        assert_eq!(self.ask("POST", "/sales", &[], &new).unwrap().0, 201);
+        assert_eq!(self.send("POST", "/sales", &[], &new).unwrap().0, 201);
     }
 
     pub(crate) fn buy(&self, buyer: &str) -> Option<(u16, Value)> {
@@ -99,7 +105,7 @@ impl Served {
     pub(crate) fn buy_of(&self, sale: &str, item: &str, buyer: &str) -> Option<(u16, Value)> {
         let (path, buyer) = (format!("/sales/{sale}/orders"), format!("x-buyer: {buyer}"));
         let one = format!(r#"[{{"item":"{item}","quantity":1}}]"#);
-        self.ask("POST", &path, &[&buyer, "idempotency-key: r"], &one)
+        self.send("POST", &path, &[&buyer, "idempotency-key: r"], &one)
     }
 }
 

@@ -18,7 +18,7 @@ pub(crate) const PERMITS: &[Guise] = &[Guise::OnePermit, Guise::AllPermits];
 const ALL: &[&str] = &[""];
 /// What a store of another shape does in ways of its own; what is above that is the same code for all.
 const CORE: &[&str] = &["claims", "queues", "renewals", "faults"];
-/// The same store behind another line: that it is reached, and reaches us.
+/// The same store behind another transport: requests reach it, and notifications come back.
 const ONE: &[&str] = &["queues::r7_hand_over_is_pushed"];
 
 /// A store that passes all cases, those of the mutex with permits, too.
@@ -33,8 +33,8 @@ const WHOLE: Contender = Contender {
     only: None,
 };
 
-/// One that another row has in full: the same behind another line.
-const OTHER_LINE: Contender = Contender { guises: &[], skips: &OF_THE_STORE, quick: ONE, ..WHOLE };
+/// A store that another row tests in full, behind another transport.
+const OTHER_TRANSPORT: Contender = Contender { guises: &[], skips: &OF_THE_STORE, quick: ONE, ..WHOLE };
 
 pub(crate) const CONTENDERS: &[Contender] = &[
     Contender {
@@ -52,8 +52,8 @@ pub(crate) const CONTENDERS: &[Contender] = &[
         name: "sqlite",
         start: || Box::new(SqliteHarness::default()),
         lacks: &[
-            (Need::Faults, "there is no line and no server: each client writes the file itself"),
-            (Need::Words, "nothing is said: each client writes the file itself"),
+            (Need::Faults, "there is no connection and no server: each client writes the file itself"),
+            (Need::Words, "nothing is sent: each client writes the file itself"),
             (Need::Redis, "not Redis"),
         ],
         ..WHOLE
@@ -68,18 +68,18 @@ pub(crate) const CONTENDERS: &[Contender] = &[
         name: "redis-tls",
         missing: RedisServer::missing,
         start: || Box::new(RedisHarness::dressed()),
-        lacks: &[(Need::Words, "the line is encrypted")],
-        ..OTHER_LINE
+        lacks: &[(Need::Words, "the connection is encrypted")],
+        ..OTHER_TRANSPORT
     },
     Contender {
         name: "redis-unix",
         missing: RedisServer::missing,
         start: || Box::new(RedisHarness::local()),
         lacks: &[
-            (Need::Faults, "the line is the server's own socket: nothing stands between that could be cut"),
-            (Need::Words, "the line is the server's own socket: nothing stands between that could read"),
+            (Need::Faults, "clients use the server's own socket: there is no proxy to cut"),
+            (Need::Words, "clients use the server's own socket: there is no proxy to read it"),
         ],
-        ..OTHER_LINE
+        ..OTHER_TRANSPORT
     },
     Contender {
         name: "cluster",
@@ -87,7 +87,7 @@ pub(crate) const CONTENDERS: &[Contender] = &[
         start: || Box::new(RedisHarness::cluster()),
         lacks: &[(Need::Redis, "not one server")],
         quick: CORE,
-        ..OTHER_LINE
+        ..OTHER_TRANSPORT
     },
     Contender {
         name: "redlock",
@@ -109,15 +109,15 @@ pub(crate) const CONTENDERS: &[Contender] = &[
         name: "postgres-tls",
         missing: PostgresServer::missing,
         start: || Box::new(PostgresHarness::dressed()),
-        lacks: &[(Need::Words, "the line is encrypted"), (Need::Redis, "not Redis")],
-        ..OTHER_LINE
+        lacks: &[(Need::Words, "the connection is encrypted"), (Need::Redis, "not Redis")],
+        ..OTHER_TRANSPORT
     },
     Contender {
         name: "postgres-pooled",
         missing: || PostgresServer::missing().or_else(PgBouncer::missing),
         start: || Box::new(PostgresHarness::pooled()),
         lacks: &[(Need::Redis, "not Redis")],
-        ..OTHER_LINE
+        ..OTHER_TRANSPORT
     },
     Contender {
         name: "postgres-session",
@@ -132,22 +132,22 @@ pub(crate) const CONTENDERS: &[Contender] = &[
         name: "mysql",
         missing: MariadbServer::missing,
         start: || Box::new(MysqlHarness::plain()),
-        lacks: &[(Need::Words, "keys are hexadecimal on the line"), (Need::Redis, "not Redis")],
+        lacks: &[(Need::Words, "keys are hexadecimal on the wire"), (Need::Redis, "not Redis")],
         ..WHOLE
     },
     Contender {
         name: "mysql-tls",
         missing: MariadbServer::missing,
         start: || Box::new(MysqlHarness::dressed()),
-        lacks: &[(Need::Words, "the line is encrypted"), (Need::Redis, "not Redis")],
-        ..OTHER_LINE
+        lacks: &[(Need::Words, "the connection is encrypted"), (Need::Redis, "not Redis")],
+        ..OTHER_TRANSPORT
     },
     Contender {
         name: "etcd",
         missing: EtcdServer::missing,
         start: || Box::new(EtcdHarness::plain()),
         lacks: &[
-            (Need::Words, "what is said at the same time is mixed on the line"),
+            (Need::Words, "concurrent requests are interleaved on the wire"),
             (Need::Redis, "not Redis"),
         ],
         ..WHOLE
@@ -156,8 +156,8 @@ pub(crate) const CONTENDERS: &[Contender] = &[
         name: "etcd-tls",
         missing: EtcdServer::missing,
         start: || Box::new(EtcdHarness::dressed()),
-        lacks: &[(Need::Words, "the line is encrypted"), (Need::Redis, "not Redis")],
-        ..OTHER_LINE
+        lacks: &[(Need::Words, "the connection is encrypted"), (Need::Redis, "not Redis")],
+        ..OTHER_TRANSPORT
     },
     Contender {
         name: "zookeeper",
@@ -170,7 +170,7 @@ pub(crate) const CONTENDERS: &[Contender] = &[
         name: "zookeeper-tls",
         missing: ZookeeperServer::missing,
         start: || Box::new(ZookeeperHarness::dressed()),
-        lacks: &[(Need::Words, "the line is encrypted"), (Need::Redis, "not Redis")],
-        ..OTHER_LINE
+        lacks: &[(Need::Words, "the connection is encrypted"), (Need::Redis, "not Redis")],
+        ..OTHER_TRANSPORT
     },
 ];

@@ -28,7 +28,7 @@ impl Store {
     }
 }
 
-fn ask(owner: u128) -> Claim {
+fn claim_of(owner: u128) -> Claim {
     let key = Key::new("orders/42").expect("a key");
     Claim {
         key,
@@ -55,7 +55,7 @@ async fn a_lost_request_does_nothing_and_a_lost_reply_says_nothing() {
     ] {
         let store = Store::new();
         let began = Instant::now();
-        let error = store.chaos(faults).claim(&ask(1)).await.expect_err("no answer");
+        let error = store.chaos(faults).claim(&claim_of(1)).await.expect_err("no answer");
         assert_eq!((error.kind(), error.may_have_taken_effect()), (ErrorKind::Unavailable, true));
         assert_eq!(began.elapsed(), Duration::from_secs(2), "told at the time limit");
         assert_eq!(store.store.census().holders, held);
@@ -67,9 +67,9 @@ async fn a_cut_line_errs_early_and_the_request_may_come_after_its_undo() {
     let store = Store::new();
     let chaos = store.chaos(Faults { cut: ALWAYS, slow: ALWAYS, ..Faults::none() });
     let began = Instant::now();
-    chaos.claim(&ask(1)).await.expect_err("cut");
+    chaos.claim(&claim_of(1)).await.expect_err("cut");
     assert!(began.elapsed() <= Duration::from_millis(101), "{:?}", began.elapsed());
-    let _ = store.store.release(&ask(1).stake()).await.expect("undone");
+    let _ = store.store.release(&claim_of(1).stake()).await.expect("undone");
     sleep(Duration::from_secs(2)).await;
     assert_eq!(store.store.census().holders, 1, "it came after its undo, and within its time limit");
 }
@@ -78,7 +78,7 @@ async fn a_cut_line_errs_early_and_the_request_may_come_after_its_undo() {
 async fn a_dropped_future_takes_nothing_back() {
     let store = Store::new();
     let chaos = store.chaos(Faults { delay: Duration::from_millis(100), ..Faults::none() });
-    timeout(Duration::from_millis(1), chaos.claim(&ask(1))).await.expect_err("still under way");
+    timeout(Duration::from_millis(1), chaos.claim(&claim_of(1))).await.expect_err("still under way");
     sleep(Duration::from_millis(200)).await;
     assert_eq!(store.store.census().holders, 1);
 }
@@ -87,18 +87,18 @@ async fn a_dropped_future_takes_nothing_back() {
 async fn a_copy_of_a_renewal_comes_late_and_a_copy_of_a_claim_does_not() {
     let store = Store::new();
     let chaos = store.chaos(Faults { duplicate: ALWAYS, ..Faults::none() });
-    chaos.claim(&ask(1)).await.expect("granted");
+    chaos.claim(&claim_of(1)).await.expect("granted");
     assert_eq!(store.store.census().holders, 1);
-    let _ = store.store.release(&ask(1).stake()).await.expect("released");
+    let _ = store.store.release(&claim_of(1).stake()).await.expect("released");
     sleep(Duration::from_secs(5)).await;
     assert_eq!(store.store.census().holders, 0);
 
-    chaos.claim(&ask(2)).await.expect("granted");
-    let renewed = chaos.renew(&[ask(2).stake()]).await;
+    chaos.claim(&claim_of(2)).await.expect("granted");
+    let renewed = chaos.renew(&[claim_of(2).stake()]).await;
     assert!(matches!(renewed.as_slice(), [Renewed::Kept(_)]));
     sleep(Duration::from_secs(3)).await;
-    let view = store.store.look(&ask(2).key).await.expect("a view");
-    assert!(view.holders[0].remaining > TERM - Duration::from_secs(3), "the copy prolonged it once more");
+    let view = store.store.look(&claim_of(2).key).await.expect("a view");
+    assert!(view.holders[0].remaining > TERM - Duration::from_secs(3), "the copy renewed it once more");
 }
 
 #[tokio::test(start_paused = true)]
@@ -108,11 +108,11 @@ async fn pushes_are_lost_after_being_counted_or_find_nobody() {
     {
         let store = Store::new();
         let chaos = store.chaos(faults);
-        store.store.claim(&ask(1)).await.expect("granted");
-        let waiting = busy(&chaos, &ask(2)).await;
+        store.store.claim(&claim_of(1)).await.expect("granted");
+        let waiting = busy(&chaos, &claim_of(2)).await;
         let waiting = tokio::spawn(waiting.wake);
         sleep(Duration::from_secs(1)).await;
-        let _ = store.store.release(&ask(1).stake()).await.expect("released");
+        let _ = store.store.release(&claim_of(1).stake()).await.expect("released");
         sleep(Duration::from_secs(1)).await;
         assert!(!waiting.is_finished());
         assert_eq!(store.store.census().holders, holders);
@@ -124,12 +124,12 @@ async fn pushes_are_lost_after_being_counted_or_find_nobody() {
 async fn a_late_push_is_taken_back_by_the_store_if_nobody_listens_any_more() {
     let store = Store::new();
     let chaos = store.chaos(Faults { late_push: ALWAYS, ..Faults::none() });
-    store.store.claim(&ask(1)).await.expect("granted");
-    let waiting = busy(&chaos, &ask(2)).await;
+    store.store.claim(&claim_of(1)).await.expect("granted");
+    let waiting = busy(&chaos, &claim_of(2)).await;
     let waiting = tokio::spawn(waiting.wake);
-    let mut next = busy(&store.store, &ask(3)).await;
+    let mut next = busy(&store.store, &claim_of(3)).await;
     sleep(Duration::from_millis(1)).await;
-    let _ = store.store.release(&ask(1).stake()).await.expect("released");
+    let _ = store.store.release(&claim_of(1).stake()).await.expect("released");
     assert!(timeout(Duration::ZERO, &mut next.wake).await.is_err());
     waiting.abort();
     let woken = timeout(Duration::from_millis(1), &mut next.wake).await.expect("handed on");
@@ -140,18 +140,18 @@ async fn a_late_push_is_taken_back_by_the_store_if_nobody_listens_any_more() {
 async fn who_is_cut_off_neither_speaks_nor_hears_until_it_is_calm() {
     let store = Store::new();
     let chaos = store.chaos(Faults::none());
-    store.store.claim(&ask(1)).await.expect("granted");
-    let waiting = busy(&chaos, &ask(2)).await;
+    store.store.claim(&claim_of(1)).await.expect("granted");
+    let waiting = busy(&chaos, &claim_of(2)).await;
     let waiting = tokio::spawn(waiting.wake);
     sleep(Duration::from_millis(1)).await;
     chaos.cut_off(Duration::from_secs(60));
-    assert!(matches!(chaos.renew(&[ask(2).stake()]).await.as_slice(), [Renewed::Unknown(_)]));
-    let _ = store.store.release(&ask(1).stake()).await.expect("released");
+    assert!(matches!(chaos.renew(&[claim_of(2).stake()]).await.as_slice(), [Renewed::Unknown(_)]));
+    let _ = store.store.release(&claim_of(1).stake()).await.expect("released");
     sleep(Duration::from_millis(1)).await;
     assert!(!waiting.is_finished(), "the push was counted, and did not come");
     chaos.calm();
-    assert!(matches!(chaos.renew(&[ask(2).stake()]).await.as_slice(), [Renewed::Kept(_)]));
+    assert!(matches!(chaos.renew(&[claim_of(2).stake()]).await.as_slice(), [Renewed::Kept(_)]));
     chaos.die();
-    assert!(chaos.release(&ask(2).stake()).await.is_err());
+    assert!(chaos.release(&claim_of(2).stake()).await.is_err());
     waiting.abort();
 }

@@ -24,7 +24,7 @@ async fn granted(engine: &dyn Engine, claim: &Claim) -> Grant {
     }
 }
 
-/// A place lasts as long as this: who cannot be told is passed over.
+/// Keep the result: a waiter that cannot be notified is skipped.
 async fn busy(engine: &dyn Engine, claim: &Claim) -> Busy {
     match engine.claim(claim).await {
         Ok(Answer::Busy(busy)) => busy,
@@ -39,7 +39,7 @@ async fn held(engine: &dyn Engine, key: &str) -> Vec<(Owner, Mode)> {
     held
 }
 
-/// Who is told by its place that it holds now.
+/// Whether a refresh of the queue entry reports that the waiter holds now.
 async fn is_let_in(engine: &dyn Engine, claim: &Claim) -> bool {
     matches!(engine.renew(&[claim.stake()]).await[..], [Renewed::Kept(_)])
 }
@@ -49,29 +49,29 @@ async fn converts(harness: &dyn Harness) {
     let (me, you, third) = (Owner::from_id(1), Owner::from_id(2), Owner::from_id(3));
     let (alone, shared) = (Mode::Exclusive, Mode::Shared);
 
-    // Down: at once, with another number and the old term; readers who wait come in, and nobody before them.
+    // Downgrade: at once, with a new number and the old term; waiting readers enter, and no other waiter before them.
     let written = granted(&*one, &claim("down", 1, alone)).await;
     let (reader, writer) = (waits("down", 2, shared), waits("down", 3, alone));
-    let places = (busy(&*other, &reader).await, busy(&*other, &writer).await);
-    assert_eq!((places.0.ahead, places.1.ahead), (Some(0), Some(1)));
+    let queued = (busy(&*other, &reader).await, busy(&*other, &writer).await);
+    assert_eq!((queued.0.ahead, queued.1.ahead), (Some(0), Some(1)));
     let read = granted(&*one, &Claim { term: TERM * 2, ..claim("down", 1, shared) }).await;
     assert!(read.raw > written.raw && !read.made && read.term <= TERM, "{read:?} after {written:?}");
     assert_eq!(held(&*one, "down").await, [(me, shared), (you, shared)]);
     assert!(is_let_in(&*other, &reader).await && !is_let_in(&*other, &writer).await);
 
-    // Up: not while another reads, and what is held stays as it is, with its place in nobody's way.
+    // Upgrade: refused while another reader holds. The hold is unchanged, and no queue entry is left.
     assert_eq!(busy(&*one, &waits("down", 1, alone)).await.ahead, None);
     assert_eq!(held(&*one, "down").await, [(me, shared), (you, shared)]);
     assert_eq!(one.look(&reader.key).await.unwrap().waiters, [third]);
     assert_eq!(other.release(&reader.stake()).await.unwrap(), Released::Released);
-    // Alone, it may, though a writer waits: that one was never in.
+    // The only reader may upgrade although a writer waits: that writer never held.
     let again = granted(&*one, &claim("down", 1, alone)).await;
     assert!(again.raw > read.raw && !again.made, "{again:?} after {read:?}");
     assert_eq!(held(&*one, "down").await, [(me, alone)]);
     assert_eq!(one.release(&claim("down", 1, alone).stake()).await.unwrap(), Released::Released);
     assert!(is_let_in(&*other, &writer).await);
 
-    // The same where nobody ever waited.
+    // The same on a key that never had a queue.
     for (from, to) in [(alone, shared), (shared, alone)] {
         let key = format!("quiet {from:?}");
         granted(&*one, &claim(&key, 1, from)).await;
@@ -94,15 +94,15 @@ async fn keeps_large_values(harness: &dyn Harness) {
         granted(&*one, &large(claim(&key, 1, mode))).await;
         let blocker = if mode == Mode::Shared { Mode::Exclusive } else { mode };
         let next = large(waits(&key, 2, blocker));
-        let place = busy(&*other, &next).await;
-        assert_eq!(place.ahead, Some(0));
+        let queued = busy(&*other, &next).await;
+        assert_eq!(queued.ahead, Some(0));
         for owner in [1, 2] {
             let view = one.look(&next.key).await.unwrap();
             assert_eq!(view.holders[0].owner, Some(Owner::from_id(owner)));
             assert!(view.holders[0].value == value, "{} bytes", view.holders[0].value.len());
             let _ = one.release(&claim(&key, owner, mode).stake()).await.unwrap();
         }
-        drop(place);
+        drop(queued);
     }
     if harness.name() != "memory" && harness.name() != "sqlite" {
         let error = one.claim(&Claim { value: vec![0; 65_537], ..claim("more", 1, Mode::Exclusive) }).await;

@@ -12,14 +12,14 @@ use tenure_testkit::server::{EtcdOptions, EtcdServer, free_port};
 
 use crate::on_etcd::*;
 
-/// A client that waits for its answers, however long the server takes to sync.
+/// A client that waits for its replies, however long the server takes to sync.
 async fn client(server: &EtcdServer) -> Tenure {
     tenure::connect(format!("etcd://{}?timeout=60s", server.address())).await.unwrap()
 }
 
-/// Waits until somebody stands behind the holder of `k`.
-async fn in_line(server: &EtcdServer) {
-    until("it waits", HANG, async || leases(server, "k").len() == 2).await;
+/// Waits until a waiter is queued behind the holder of `k`.
+async fn until_queued(server: &EtcdServer) {
+    until("the waiter is queued", HANG, async || leases(server, "k").len() == 2).await;
 }
 
 /// A login that has run out, while the client was idle and while it holds, is renewed without an error.
@@ -52,7 +52,7 @@ async fn a_login_that_has_run_out_is_renewed() {
         tokio::time::sleep(Duration::from_millis(2500)).await;
         assert_eq!(acquire(&tenure, "k", LONG).await.release().await.unwrap(), Released::Released);
         assert!(lease.is_held());
-        // Watches stand on a call that began with the old login.
+        // Watches use a stream that was opened with the old login.
         let first = acquire(&tenure, "w", LONG).await;
         let next = waiting(&other, "w", LONG);
         until("the waiter is queued", HANG, async || !tenure.look("w").await.unwrap().waiters.is_empty())
@@ -74,7 +74,7 @@ impl Drop for Ended {
     }
 }
 
-/// A proxy puts the calls of its clients together: leases are kept, and each waiter hears its own news.
+/// A gRPC proxy merges the calls of its clients: leases are kept, and each waiter receives its own notification.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_are_kept_and_handed_over_behind_a_proxy() {
     let Some(server) = server(EtcdOptions::default()) else { return };
@@ -103,7 +103,7 @@ async fn locks_are_kept_and_handed_over_behind_a_proxy() {
     assert!(kept.is_held() && other.is_held());
 }
 
-/// Whoever revokes a lease ends all that is on it, and all are told before their validity ends.
+/// Revoking an etcd lease ends all holds on it, and each holder is notified before its validity ends.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_that_is_revoked_is_told_to_all_who_had_it() {
     let Some(server) = server(EtcdOptions::default()) else { return };
@@ -121,11 +121,11 @@ async fn a_lease_that_is_revoked_is_told_to_all_who_had_it() {
     }
     assert!(begun.elapsed() < promised(term / 3 + Duration::from_millis(500)), "{:?}", begun.elapsed());
     assert!(other.is_held());
-    // The next one gets a new lease.
+    // The next acquisition gets a new lease.
     assert!(acquire(&tenure, "a", term).await.token() > held[0].token());
 }
 
-/// Compaction forgets old revisions: who waits looks at none.
+/// Compaction drops old revisions: waiters read none of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compaction_costs_no_waiter_its_turn() {
     let Some(server) = server(EtcdOptions::default()) else { return };
@@ -133,7 +133,7 @@ async fn compaction_costs_no_waiter_its_turn() {
     for _ in 0..5 {
         let lease = acquire(&one, "k", LONG).await;
         let next = waiting(&two, "k", LONG);
-        in_line(&server).await;
+        until_queued(&server).await;
         let revision = number(&server.ask("/v3/kv/range", &json!({"key": bytes("k")}))["header"]["revision"]);
         server.ask("/v3/kv/compaction", &json!({"revision": revision.to_string(), "physical": true}));
         let begun = Instant::now();
@@ -143,7 +143,7 @@ async fn compaction_costs_no_waiter_its_turn() {
     }
 }
 
-/// A full store takes nothing new, and says so; what is held is renewed, can be released, and goes to who is next.
+/// A full store refuses new claims and says why; existing holds are renewed, released and handed over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_store_keeps_what_is_held() {
     let extra = vec!["--quota-backend-bytes=2000000".to_owned()];
@@ -152,12 +152,12 @@ async fn a_full_store_keeps_what_is_held() {
     let term = Duration::from_secs(4);
     let held = [acquire(&one, "a", term).await, acquire(&one, "b", term).await];
     let next = waiting(&two, "a", term);
-    until("it waits", HANG, async || leases(&server, "a").len() == 2).await;
+    until("the waiter is queued", HANG, async || leases(&server, "a").len() == 2).await;
     let block = bytes(&"x".repeat(100_000));
     let fill =
         |number| server.try_ask("/v3/kv/put", &json!({"key": bytes(&format!("{number}")), "value": block}));
     assert!((0..100).any(|number| fill(number).is_err()), "it is not full");
-    // Where its lease is there already, 3.4 lets it in. Others on that lease must not suffer from a refusal.
+    // etcd 3.4 accepts a claim whose lease exists already. A refusal must not harm other holds on that lease.
     let _ = one.mutex("other").ttl(term).try_acquire().await;
     let error = one.mutex("new").ttl(LONG).acquire().await.expect_err("it is full");
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
@@ -174,7 +174,7 @@ async fn a_full_store_keeps_what_is_held() {
     }
 }
 
-/// Whoever names the wrong way in is told which is right, and not that anything may have been done.
+/// The error for a wrong scheme or login names the right one, and does not say that the request may have taken effect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_wrong_start_says_what_to_do() {
     let Some(plain) = server(EtcdOptions::default()) else { return };
@@ -191,18 +191,21 @@ async fn each_wrong_start_says_what_to_do() {
         (format!("etcd://app:secret@{}", users.address()), ErrorKind::Denied, "read and write on the keys"),
     ] {
         let error = match tenure::connect(format!("{url}?timeout=60s")).await {
-            // Not a claim: 3.4 lets everybody write in a transaction within another.
+            // Not a claim: 3.4 lets any user write in a nested transaction.
             Ok(tenure) => tenure.look("k").await.expect_err(&url),
             Err(error) => error,
         };
-        let said = error.to_string();
-        assert!(error.kind() == kind && said.contains(advice), "{url}: {said}");
-        assert!(!error.may_have_taken_effect() && said.matches("TLS failed").count() < 2, "{url}: {said}");
+        let message = error.to_string();
+        assert!(error.kind() == kind && message.contains(advice), "{url}: {message}");
+        assert!(
+            !error.may_have_taken_effect() && message.matches("TLS failed").count() < 2,
+            "{url}: {message}"
+        );
     }
 }
 
-/// A key that others are below is a key of its own, also where somebody comes and goes there all the time; and what is
-/// no entry counts for nothing.
+/// A key that is a prefix of others is a key of its own, also while it is taken and released repeatedly. Keys that are no lock
+/// entries are ignored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r9_what_is_below_a_key_does_not_hold_it() {
     let Some(server) = server(EtcdOptions::default()) else { return };
@@ -223,17 +226,17 @@ async fn r9_what_is_below_a_key_does_not_hold_it() {
     assert_eq!(left["count"], "1");
 }
 
-/// A claim that arrives after it was undone, on a line that was slow: nobody knows of what it makes. It ends although the
-/// client lives and keeps other locks of the same term.
+/// A claim that arrives after its undo, over a slow connection, creates an entry that the client does not know of. The entry
+/// expires although the client lives and renews other locks of the same term.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r3_a_claim_that_arrives_after_its_undo_ends_with_its_term() {
     let Some(server) = server(EtcdOptions::default()) else { return };
-    let line = Proxy::start(server.address(), Opaque).unwrap();
-    let tenure = tenure::connect(format!("etcd://{}", line.address())).await.unwrap();
+    let proxy = Proxy::start(server.address(), Opaque).unwrap();
+    let tenure = tenure::connect(format!("etcd://{}", proxy.address())).await.unwrap();
     let term = Duration::from_secs(6);
     let held = acquire(&tenure, "held", term).await;
-    // The first connection carries claims; those that are made later are as quick as ever.
-    line.rule(|message| match (message.connection, message.direction) {
+    // The first connection carries claims; later connections are not delayed.
+    proxy.rule(|message| match (message.connection, message.direction) {
         (0, Direction::Request) => Verdict::Delay(Duration::from_secs(5)),
         _ => Verdict::Pass,
     });
@@ -248,7 +251,7 @@ async fn r3_a_claim_that_arrives_after_its_undo_ends_with_its_term() {
     let _ = held.release().await.unwrap();
 }
 
-// Grants that are none: what etcd's own locks get wrong.
+// False grants: what etcd's own locks get wrong.
 
 /// The entries below a key.
 fn entries(server: &EtcdServer, key: &str) -> Value {
@@ -256,8 +259,8 @@ fn entries(server: &EtcdServer, key: &str) -> Value {
     server.ask("/v3/kv/range", &range)
 }
 
-/// The lease of one who waits ends: it is in line again within a refresh, and what it gets at last is there. (etcd's own
-/// lock says that it is held, without an entry.)
+/// A waiter whose lease is revoked is queued again within a refresh, and its grant has an entry. (etcd's own lock reports success
+/// without an entry.)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_who_waits_and_loses_its_lease_is_let_in_with_an_entry_only() {
     let Some(server) = server(EtcdOptions::default()) else { return };
@@ -265,11 +268,12 @@ async fn one_who_waits_and_loses_its_lease_is_let_in_with_an_entry_only() {
     let held = acquire(&one, "k", LONG).await;
     let holds = leases(&server, "k");
     let next = waiting(&two, "k", LONG);
-    in_line(&server).await;
-    let waits = *leases(&server, "k").iter().find(|lease| !holds.contains(lease)).expect("it waits");
+    until_queued(&server).await;
+    let waits =
+        *leases(&server, "k").iter().find(|lease| !holds.contains(lease)).expect("the waiter is queued");
     server.ask("/v3/lease/revoke", &json!({"ID": waits.to_string()}));
     let soon = promised(Duration::from_millis(1500));
-    until("it is in line again", soon, async || leases(&server, "k").len() == 2).await;
+    until("the waiter is queued again", soon, async || leases(&server, "k").len() == 2).await;
     assert!(!next.is_finished() && held.is_held());
     let _ = held.release().await.unwrap();
     let next = in_time(next).await.unwrap();
@@ -280,7 +284,7 @@ async fn one_who_waits_and_loses_its_lease_is_let_in_with_an_entry_only() {
     let _ = next.release().await.unwrap();
 }
 
-/// The same for one who wants to lead.
+/// The same for a candidate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nobody_is_elected_without_an_entry() {
     let Some(server) = server(EtcdOptions::default()) else { return };
@@ -289,8 +293,9 @@ async fn nobody_is_elected_without_an_entry() {
     let leads = leases(&server, "k");
     let election = two.election("k").ttl(LONG);
     let next = tokio::spawn(async move { election.campaign("two").await.unwrap() });
-    in_line(&server).await;
-    let waits = *leases(&server, "k").iter().find(|lease| !leads.contains(lease)).expect("it waits");
+    until_queued(&server).await;
+    let waits =
+        *leases(&server, "k").iter().find(|lease| !leads.contains(lease)).expect("the waiter is queued");
     server.ask("/v3/lease/revoke", &json!({"ID": waits.to_string()}));
     settle().await;
     let _ = office.resign().await.unwrap();
@@ -300,7 +305,7 @@ async fn nobody_is_elected_without_an_entry() {
     let _ = next.resign().await.unwrap();
 }
 
-/// A try that finds somebody writes nothing, so it holds up nobody, whatever becomes of it.
+/// A try that finds a holder writes nothing, so it blocks no other client, whatever becomes of it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_try_that_fails_writes_nothing() {
     let Some(server) = server(EtcdOptions::default()) else { return };
@@ -317,8 +322,8 @@ async fn a_try_that_fails_writes_nothing() {
     let _ = held.release().await.unwrap();
 }
 
-/// The server remembers each name that a line ever had, until its history is compacted, and whoever asks about the line
-/// waits for that: a lock that is taken over and over must not leave a name each time.
+/// The server remembers every name that a queue ever had until compaction, and each read of the queue pays for them: a lock that
+/// is taken repeatedly must not leave a new name each time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_busy_lock_has_the_same_name_each_time() {
     let Some(server) = server(EtcdOptions::default()) else { return };
@@ -327,7 +332,7 @@ async fn a_busy_lock_has_the_same_name_each_time() {
     let mut names = std::collections::BTreeSet::new();
     for round in 0..20 {
         let mut lock = one.mutex("k").ttl(Duration::from_secs(6));
-        // One that is not renewed is taken away: its name is free after that, and not before.
+        // A hold that is not renewed is removed: its name is free after that, and not before.
         lock = lock.renewal(round != 10);
         let held = in_time(lock.acquire()).await.unwrap();
         names.insert(name());
@@ -341,6 +346,6 @@ async fn a_busy_lock_has_the_same_name_each_time() {
         names.insert(name());
         let _ = next.release().await.unwrap();
     }
-    // Two clients, and a lease each for one who waits and for one who holds.
+    // Two clients, each with one lease for waiting and one for holding.
     assert!(names.len() <= 4, "{names:?}");
 }

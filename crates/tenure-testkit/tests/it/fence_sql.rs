@@ -1,4 +1,4 @@
-//! The SQL guard, on each database: what passes, what is refused, and what two at once come to.
+//! The SQL guard, on each database: what passes, what is refused, and what concurrent transactions do.
 
 use std::fmt::Debug;
 use std::str::FromStr as _;
@@ -55,9 +55,9 @@ fn writer(token: u64) -> Stamp {
 }
 
 /// Enters in a transaction of its own.
-async fn enter<DB: Kind>(bed: &Bed<DB>, name: &str, stamp: &Stamp) -> Result<(), FenceError> {
-    let mut transaction = bed.pool.begin().await.unwrap();
-    let entered = bed.fence.enter(&mut *transaction, name, stamp).await;
+async fn enter<DB: Kind>(db: &TestDb<DB>, name: &str, stamp: &Stamp) -> Result<(), FenceError> {
+    let mut transaction = db.pool.begin().await.unwrap();
+    let entered = db.fence.enter(&mut *transaction, name, stamp).await;
     match entered {
         Ok(()) => transaction.commit().await.unwrap(),
         Err(_) => transaction.rollback().await.unwrap(),
@@ -65,39 +65,39 @@ async fn enter<DB: Kind>(bed: &Bed<DB>, name: &str, stamp: &Stamp) -> Result<(),
     entered
 }
 
-async fn mark<DB: Kind>(bed: &Bed<DB>, name: &str) -> Option<Mark> {
-    let mut connection = bed.pool.acquire().await.unwrap();
-    bed.fence.show(&mut *connection, name).await.unwrap().map(|shown| shown.mark)
+async fn mark<DB: Kind>(db: &TestDb<DB>, name: &str) -> Option<Mark> {
+    let mut connection = db.pool.acquire().await.unwrap();
+    db.fence.show(&mut *connection, name).await.unwrap().map(|shown| shown.mark)
 }
 
 async fn a_stale_holder_is_refused<DB: Kind>() {
-    let bed = Bed::<DB>::new().await;
+    let db = TestDb::<DB>::new().await;
     let tenure = tenure::connect("memory:").await.unwrap();
     let early = tenure.mutex("account/7").acquire().await.unwrap();
     let late_token = early.token().get() + 1024;
     for _ in 0..2 {
-        let mut transaction = bed.pool.begin().await.unwrap();
-        bed.fence.enter(&mut *transaction, "account/7", &early).await.unwrap();
+        let mut transaction = db.pool.begin().await.unwrap();
+        db.fence.enter(&mut *transaction, "account/7", &early).await.unwrap();
         transaction.commit().await.unwrap();
     }
     for _ in 0..2 {
-        enter(&bed, "account/7", &writer(late_token)).await.unwrap();
+        enter(&db, "account/7", &writer(late_token)).await.unwrap();
     }
-    let mut transaction = bed.pool.begin().await.unwrap();
-    let error = bed.fence.enter(&mut *transaction, "account/7", &early).await.unwrap_err();
+    let mut transaction = db.pool.begin().await.unwrap();
+    let error = db.fence.enter(&mut *transaction, "account/7", &early).await.unwrap_err();
     assert!(error.is_stale());
     let FenceError::Stale { name, seen, given, .. } = &error else { panic!("{error:?}") };
     assert_eq!((&**name, *seen, *given), ("account/7", late_token, early.token().get()));
     assert!(error.to_string().starts_with("fence \"account/7\": the token"), "{error}");
-    // It was refused, not the transaction: an answer, no error of the database.
+    // The refusal is no database error: the transaction is still usable.
     assert!(DB::run(&mut *transaction, "select 1").await.is_ok());
-    // Another thing has a mark of its own.
-    bed.fence.enter(&mut *transaction, "account/8", &early).await.unwrap();
+    // Another resource has its own mark.
+    db.fence.enter(&mut *transaction, "account/8", &early).await.unwrap();
 }
 
 /// The numbers of real grants: readers that overlap, and writers between them.
 async fn shared_and_exclusive_leases_follow_the_rule<DB: Kind>() {
-    let bed = Bed::<DB>::new().await;
+    let db = TestDb::<DB>::new().await;
     let background = Background::threads().unwrap();
     let memory = Memory::new(&background);
     let grant = async |mode| {
@@ -115,46 +115,46 @@ async fn shared_and_exclusive_leases_follow_the_rule<DB: Kind>() {
     };
     let (first, first_stake) = grant(Mode::Shared).await;
     let (second, second_stake) = grant(Mode::Shared).await;
-    enter(&bed, "a", &second).await.unwrap();
+    enter(&db, "a", &second).await.unwrap();
     // Readers do not bar each other, in whatever order they come.
-    enter(&bed, "a", &first).await.unwrap();
-    enter(&bed, "a", &second).await.unwrap();
+    enter(&db, "a", &first).await.unwrap();
+    enter(&db, "a", &second).await.unwrap();
     let _ = memory.release(&first_stake).await.unwrap();
     let _ = memory.release(&second_stake).await.unwrap();
     let (third, third_stake) = grant(Mode::Exclusive).await;
-    enter(&bed, "a", &third).await.unwrap();
+    enter(&db, "a", &third).await.unwrap();
     for stale in [&first, &second] {
-        assert!(enter(&bed, "a", stale).await.unwrap_err().is_stale());
+        assert!(enter(&db, "a", stale).await.unwrap_err().is_stale());
     }
     let _ = memory.release(&third_stake).await.unwrap();
     let (fourth, _) = grant(Mode::Shared).await;
-    enter(&bed, "a", &fourth).await.unwrap();
+    enter(&db, "a", &fourth).await.unwrap();
     // A reader relied on what it read: the writer before it must not change that any more.
-    let error = enter(&bed, "a", &third).await.unwrap_err();
+    let error = enter(&db, "a", &third).await.unwrap_err();
     let FenceError::Stale { seen, .. } = error else { panic!("{error:?}") };
     assert_eq!(seen, fourth.token().get());
     let numbers = Mark { writers: third.token().get(), readers: fourth.token().get() };
-    assert_eq!(mark(&bed, "a").await, Some(numbers));
+    assert_eq!(mark(&db, "a").await, Some(numbers));
 }
 
 async fn what_cannot_be_fenced_is_refused<DB: Kind>() {
-    let bed = Bed::<DB>::new().await;
+    let db = TestDb::<DB>::new().await;
     let permits = stamp_of("memory", "k", Mode::Permits { take: 1, of: 3 }, 7);
-    assert!(matches!(enter(&bed, "a", &permits).await, Err(FenceError::Unsupported { .. })));
+    assert!(matches!(enter(&db, "a", &permits).await, Err(FenceError::Unsupported { .. })));
     let degraded = stamp_of("memory", "k", Mode::Exclusive, 0);
-    assert!(matches!(enter(&bed, "a", &degraded).await, Err(FenceError::Degraded { .. })));
+    assert!(matches!(enter(&db, "a", &degraded).await, Err(FenceError::Degraded { .. })));
     for name in ["", "a\nb", &"n".repeat(1025)] {
-        let error = enter(&bed, name, &writer(1)).await.unwrap_err();
+        let error = enter(&db, name, &writer(1)).await.unwrap_err();
         let FenceError::Store(error) = error else { panic!("{error:?}") };
         assert_eq!(error.kind(), ErrorKind::Invalid);
     }
-    assert_eq!(mark(&bed, "a").await, None);
+    assert_eq!(mark(&db, "a").await, None);
 }
 
 async fn another_lock_is_a_mismatch<DB: Kind>() {
-    let bed = Bed::<DB>::new().await;
+    let db = TestDb::<DB>::new().await;
     let ours = writer(5);
-    enter(&bed, "a", &ours).await.unwrap();
+    enter(&db, "a", &ours).await.unwrap();
     let others = [
         stamp_of("redis", "account/7", Mode::Exclusive, 9),
         stamp_of("memory", "account/8", Mode::Exclusive, 9),
@@ -163,15 +163,15 @@ async fn another_lock_is_a_mismatch<DB: Kind>() {
         writer(9).in_realm("eu").unwrap(),
     ];
     for other in &others {
-        let error = enter(&bed, "a", other).await.unwrap_err();
+        let error = enter(&db, "a", other).await.unwrap_err();
         assert!(matches!(error, FenceError::Mismatch { .. }), "{error:?}");
         assert!(error.to_string().contains("belongs to the key \"account/7\" on memory"), "{error}");
     }
-    assert_eq!(mark(&bed, "a").await, Some(Mark { writers: 5, readers: 0 }));
+    assert_eq!(mark(&db, "a").await, Some(Mark { writers: 5, readers: 0 }));
 
     // A realm of the guard counts where the stamp names none.
-    let guard = bed.fence.clone().in_realm("eu").unwrap();
-    let mut transaction = bed.pool.begin().await.unwrap();
+    let guard = db.fence.clone().in_realm("eu").unwrap();
+    let mut transaction = db.pool.begin().await.unwrap();
     guard.enter(&mut *transaction, "b", &writer(5)).await.unwrap();
     guard.enter(&mut *transaction, "b", writer(6).in_realm("eu").unwrap()).await.unwrap();
     let us = writer(7).in_realm("us").unwrap();
@@ -180,63 +180,63 @@ async fn another_lock_is_a_mismatch<DB: Kind>() {
 }
 
 async fn a_rollback_takes_the_mark_back<DB: Kind>() {
-    let bed = Bed::<DB>::new().await;
-    enter(&bed, "a", &writer(5)).await.unwrap();
-    let mut transaction = bed.pool.begin().await.unwrap();
-    bed.fence.enter(&mut *transaction, "a", &writer(9)).await.unwrap();
-    bed.fence.enter(&mut *transaction, "new", &writer(9)).await.unwrap();
+    let db = TestDb::<DB>::new().await;
+    enter(&db, "a", &writer(5)).await.unwrap();
+    let mut transaction = db.pool.begin().await.unwrap();
+    db.fence.enter(&mut *transaction, "a", &writer(9)).await.unwrap();
+    db.fence.enter(&mut *transaction, "new", &writer(9)).await.unwrap();
     transaction.rollback().await.unwrap();
-    assert_eq!(mark(&bed, "a").await, Some(Mark { writers: 5, readers: 0 }));
-    assert_eq!(mark(&bed, "new").await, None);
-    enter(&bed, "a", &writer(6)).await.unwrap();
+    assert_eq!(mark(&db, "a").await, Some(Mark { writers: 5, readers: 0 }));
+    assert_eq!(mark(&db, "new").await, None);
+    enter(&db, "a", &writer(6)).await.unwrap();
 
-    let mut transaction = bed.pool.begin().await.unwrap();
+    let mut transaction = db.pool.begin().await.unwrap();
     let mut inner = transaction.begin().await.unwrap();
-    bed.fence.enter(&mut *inner, "a", &writer(9)).await.unwrap();
+    db.fence.enter(&mut *inner, "a", &writer(9)).await.unwrap();
     inner.rollback().await.unwrap();
-    bed.fence.enter(&mut *transaction, "a", &writer(7)).await.unwrap();
+    db.fence.enter(&mut *transaction, "a", &writer(7)).await.unwrap();
     let mut inner = transaction.begin().await.unwrap();
-    bed.fence.enter(&mut *inner, "a", &writer(8)).await.unwrap();
+    db.fence.enter(&mut *inner, "a", &writer(8)).await.unwrap();
     inner.commit().await.unwrap();
     transaction.commit().await.unwrap();
-    assert_eq!(mark(&bed, "a").await, Some(Mark { writers: 8, readers: 0 }));
+    assert_eq!(mark(&db, "a").await, Some(Mark { writers: 8, readers: 0 }));
 }
 
 async fn outside_a_transaction_it_is_refused<DB: Kind>() {
-    let bed = Bed::<DB>::new().await;
-    let mut connection = alone(&bed).await;
-    let error = bed.fence.enter(&mut connection, "a", &writer(5)).await.unwrap_err();
+    let db = TestDb::<DB>::new().await;
+    let mut connection = alone(&db).await;
+    let error = db.fence.enter(&mut connection, "a", &writer(5)).await.unwrap_err();
     assert!(error.to_string().contains("there is no open transaction"), "{error}");
     let mut transaction = connection.begin().await.unwrap();
-    bed.fence.enter(&mut *transaction, "a", &writer(5)).await.unwrap();
+    db.fence.enter(&mut *transaction, "a", &writer(5)).await.unwrap();
     transaction.commit().await.unwrap();
-    assert!(bed.fence.enter(&mut connection, "a", &writer(5)).await.is_err());
+    assert!(db.fence.enter(&mut connection, "a", &writer(5)).await.is_err());
 }
 
 async fn without_the_table_the_message_says_what_to_do<DB: Kind>() {
-    let bed = Bed::<DB>::bare().await;
-    let error = enter(&bed, "a", &writer(5)).await.unwrap_err();
+    let db = TestDb::<DB>::bare().await;
+    let error = enter(&db, "a", &writer(5)).await.unwrap_err();
     assert!(error.to_string().contains("run: tenure init URL"), "{error}");
     // As often as one likes, and two at once.
-    let (mut one, mut two) = (bed.pool.acquire().await.unwrap(), bed.pool.acquire().await.unwrap());
-    let both = tokio::join!(bed.fence.create(&mut *one), bed.fence.create(&mut *two));
+    let (mut one, mut two) = (db.pool.acquire().await.unwrap(), db.pool.acquire().await.unwrap());
+    let both = tokio::join!(db.fence.create(&mut *one), db.fence.create(&mut *two));
     assert!(both.0.is_ok() && both.1.is_ok(), "{both:?}");
-    bed.fence.create(&mut *one).await.unwrap();
+    db.fence.create(&mut *one).await.unwrap();
     for statement in script(DB::DIALECT, None).unwrap().split_terminator(";\n") {
         DB::run(&mut *two, statement).await.unwrap();
     }
     drop((one, two));
-    enter(&bed, "a", &writer(5)).await.unwrap();
+    enter(&db, "a", &writer(5)).await.unwrap();
 }
 
 async fn marks_are_listed_shown_and_reset<DB: Kind>() {
-    let bed = Bed::<DB>::new().await;
+    let db = TestDb::<DB>::new().await;
     for name in ["b/2", "a", "b/1", "b/3", "c", "b", "b0"] {
-        enter(&bed, name, &writer(5)).await.unwrap();
+        enter(&db, name, &writer(5)).await.unwrap();
     }
-    let mut connection = bed.pool.acquire().await.unwrap();
+    let mut connection = db.pool.acquire().await.unwrap();
     let mut names = async |starts_with: &str, after: Option<&str>, most| {
-        let found = bed.fence.list(&mut *connection, starts_with, after, most).await.unwrap();
+        let found = db.fence.list(&mut *connection, starts_with, after, most).await.unwrap();
         found.into_iter().map(|shown| shown.name).collect::<Vec<_>>()
     };
     assert_eq!(names("b/", None, 2).await, ["b/1", "b/2"]);
@@ -244,28 +244,28 @@ async fn marks_are_listed_shown_and_reset<DB: Kind>() {
     assert_eq!(names("", None, 1000).await, ["a", "b", "b/1", "b/2", "b/3", "b0", "c"]);
     assert!(names("x", None, 10).await.is_empty());
 
-    let shown = bed.fence.reset(&mut *connection, "a").await.unwrap().unwrap();
+    let shown = db.fence.reset(&mut *connection, "a").await.unwrap().unwrap();
     assert_eq!((&*shown.name, &*shown.engine, &*shown.realm, &*shown.key), ("a", "memory", "", "account/7"));
     assert_eq!(shown.mark, Mark { writers: 5, readers: 0 });
-    assert_eq!(bed.fence.reset(&mut *connection, "a").await.unwrap(), None);
+    assert_eq!(db.fence.reset(&mut *connection, "a").await.unwrap(), None);
     drop(connection);
-    enter(&bed, "a", &stamp_of("redis", "other", Mode::Exclusive, 1)).await.unwrap();
+    enter(&db, "a", &stamp_of("redis", "other", Mode::Exclusive, 1)).await.unwrap();
 }
 
 async fn names_are_compared_byte_by_byte<DB: Kind>() {
-    let bed = Bed::<DB>::new().await;
+    let db = TestDb::<DB>::new().await;
     let longest = "ä".repeat(512);
     let names = ["a", "A", "a ", "ä", "a\u{308}", "%", "_", "'; drop table x; --", "\\", &longest];
     for (at, name) in names.iter().enumerate() {
-        enter(&bed, name, &writer(at as u64 + 1)).await.unwrap();
+        enter(&db, name, &writer(at as u64 + 1)).await.unwrap();
     }
     for (at, name) in names.iter().enumerate() {
-        assert_eq!(mark(&bed, name).await, Some(Mark { writers: at as u64 + 1, readers: 0 }), "{name}");
+        assert_eq!(mark(&db, name).await, Some(Mark { writers: at as u64 + 1, readers: 0 }), "{name}");
     }
 }
 
 async fn random_entries_agree_with_the_rule<DB: Kind>() {
-    let bed = Bed::<DB>::new().await;
+    let db = TestDb::<DB>::new().await;
     let seed = rand::rng().random();
     println!("seed {seed}");
     let mut random = StdRng::seed_from_u64(seed);
@@ -274,14 +274,14 @@ async fn random_entries_agree_with_the_rule<DB: Kind>() {
         let mode = if random.random() { Mode::Exclusive } else { Mode::Shared };
         let (token, commits) = (random.random_range(1..12), random.random());
         let stamp = stamp_of("memory", "account/7", mode, token);
-        let mut transaction = bed.pool.begin().await.unwrap();
-        let entered = bed.fence.enter(&mut *transaction, "a", &stamp).await;
+        let mut transaction = db.pool.begin().await.unwrap();
+        let entered = db.fence.enter(&mut *transaction, "a", &stamp).await;
         let expected = model.enter(mode, stamp.token());
         match (entered, expected) {
             (Ok(()), Ok(next)) if commits => {
                 transaction.commit().await.unwrap();
                 model = next;
-                assert_eq!(mark(&bed, "a").await, Some(model));
+                assert_eq!(mark(&db, "a").await, Some(model));
             }
             (Ok(()), Ok(_)) => transaction.rollback().await.unwrap(),
             (Err(FenceError::Stale { seen, .. }), Err(FenceError::Stale { seen: expected, .. })) => {
@@ -291,15 +291,15 @@ async fn random_entries_agree_with_the_rule<DB: Kind>() {
         }
         if token == 11 {
             // Begin again, lest the mark be at its end most of the time.
-            bed.fence.reset(&mut *bed.pool.acquire().await.unwrap(), "a").await.unwrap();
+            db.fence.reset(&mut *db.pool.acquire().await.unwrap(), "a").await.unwrap();
             model = Mark::default();
         }
     }
 }
 
 async fn the_token_in_a_column<DB: Kind>() {
-    let bed = Bed::<DB>::bare().await;
-    let mut connection = bed.pool.acquire().await.unwrap();
+    let db = TestDb::<DB>::bare().await;
+    let mut connection = db.pool.acquire().await.unwrap();
     let create = "create table orders (id bigint primary key, token bigint not null default 0, \
                   readers bigint not null default 0)";
     DB::run(&mut *connection, create).await.unwrap();
@@ -329,8 +329,8 @@ async fn the_token_in_a_column<DB: Kind>() {
 }
 
 async fn a_database_that_cannot_write_is_named<DB: Kind>() {
-    let bed = Bed::<DB>::new().await;
-    let mut connection = alone(&bed).await;
+    let db = TestDb::<DB>::new().await;
+    let mut connection = alone(&db).await;
     let mut transaction = match DB::READ_ONLY {
         "" => {
             DB::run(&mut connection, "pragma query_only = on").await.unwrap();
@@ -338,7 +338,7 @@ async fn a_database_that_cannot_write_is_named<DB: Kind>() {
         }
         begin => connection.begin_with(begin).await.unwrap(),
     };
-    let error = bed.fence.enter(&mut *transaction, "a", &writer(5)).await.unwrap_err();
+    let error = db.fence.enter(&mut *transaction, "a", &writer(5)).await.unwrap_err();
     assert!(error.to_string().contains("the database is read-only"), "{error}");
 }
 
@@ -362,22 +362,22 @@ fn enter_meanwhile<DB: Kind>(
 async fn who_enters_meanwhile_waits_and_is_judged_by_what_was_committed<DB: Kind>() {
     for level in DB::LEVELS {
         for there_already in [true, false] {
-            // The token of the one who is there, whether it commits, that of the other, whether it passes.
+            // The first transaction's token, whether it commits, the second one's token, whether it passes.
             for (open, commits, token, passes) in
                 [(5, true, 9, true), (9, true, 5, false), (9, false, 5, true), (5, false, 9, true)]
             {
-                // Until the other one is surely there, however busy the machine is.
+                // Repeated with longer pauses until the second transaction has overlapped the first.
                 let mut pause = Duration::from_millis(60);
-                let (bed, entered, case) = loop {
-                    let bed = Bed::<DB>::new().await;
-                    let pool = bed.at(level).await;
+                let (db, entered, case) = loop {
+                    let db = TestDb::<DB>::new().await;
+                    let pool = db.at(level).await;
                     let case = format!("{level} {there_already} {open} {commits} {token}");
                     if there_already {
-                        enter_meanwhile(&pool, &bed.fence, 1).await.unwrap().unwrap();
+                        enter_meanwhile(&pool, &db.fence, 1).await.unwrap().unwrap();
                     }
                     let mut transaction = pool.begin().await.unwrap();
-                    bed.fence.enter(&mut *transaction, "a", writer(open)).await.unwrap();
-                    let other = enter_meanwhile(&pool, &bed.fence, token);
+                    db.fence.enter(&mut *transaction, "a", writer(open)).await.unwrap();
+                    let other = enter_meanwhile(&pool, &db.fence, token);
                     tokio::time::sleep(pause).await;
                     assert!(!other.is_finished(), "{case}");
                     match commits {
@@ -386,7 +386,7 @@ async fn who_enters_meanwhile_waits_and_is_judged_by_what_was_committed<DB: Kind
                     }
                     let mut entered = other.await.unwrap();
                     if DB::refuses_by_itself(level) && commits {
-                        // It came when the other had left already.
+                        // The second transaction began after the first had committed.
                         let is_late = entered.as_ref().map_or_else(FenceError::is_stale, |()| true);
                         if is_late && pause < HANG {
                             pause *= 10;
@@ -395,9 +395,9 @@ async fn who_enters_meanwhile_waits_and_is_judged_by_what_was_committed<DB: Kind
                         let error = entered.unwrap_err();
                         assert!(error.is_contended(), "{case}: {error:?}");
                         assert!(error.to_string().contains("run the whole transaction again"), "{error}");
-                        entered = enter_meanwhile(&pool, &bed.fence, token).await.unwrap();
+                        entered = enter_meanwhile(&pool, &db.fence, token).await.unwrap();
                     }
-                    break (bed, entered, case);
+                    break (db, entered, case);
                 };
                 match passes {
                     true => assert!(entered.is_ok(), "{case}: {entered:?}"),
@@ -406,7 +406,7 @@ async fn who_enters_meanwhile_waits_and_is_judged_by_what_was_committed<DB: Kind
                     }
                 }
                 let seen = if commits || !passes { open.max(token) } else { token };
-                assert_eq!(mark(&bed, "a").await, Some(Mark { writers: seen, readers: 0 }), "{case}");
+                assert_eq!(mark(&db, "a").await, Some(Mark { writers: seen, readers: 0 }), "{case}");
             }
         }
     }
@@ -414,8 +414,8 @@ async fn who_enters_meanwhile_waits_and_is_judged_by_what_was_committed<DB: Kind
 
 /// Many tokens in random order from several connections: those that pass, pass in the order of the tokens.
 async fn nobody_gets_through_in_a_crowd<DB: Kind>() {
-    let bed = Bed::<DB>::new().await;
-    let mut connection = bed.pool.acquire().await.unwrap();
+    let db = TestDb::<DB>::new().await;
+    let mut connection = db.pool.acquire().await.unwrap();
     DB::run(&mut *connection, "create table log (token bigint not null)").await.unwrap();
     DB::run(&mut *connection, "create table row_of (id bigint primary key, token bigint not null)")
         .await
@@ -425,14 +425,14 @@ async fn nobody_gets_through_in_a_crowd<DB: Kind>() {
     let order = Arc::new(Mutex::new(Vec::new()));
     let mut tasks = tokio::task::JoinSet::new();
     for task in 0..5u64 {
-        let (pool, fence, order) = (bed.pool.clone(), bed.fence.clone(), order.clone());
+        let (pool, fence, order) = (db.pool.clone(), db.fence.clone(), order.clone());
         tasks.spawn(async move {
             for round in 0..20u64 {
                 let token = 1 + (round * 5 + task) * 37 % 101;
                 let mut transaction = pool.begin().await.unwrap();
                 match fence.enter(&mut *transaction, "a", writer(token)).await {
                     Ok(()) => {
-                        // Under the lock of the mark's row: nobody else is between its entry and its commit.
+                        // Under the lock of the mark's row: no other transaction is between its entry and its commit.
                         order.lock().unwrap().push(token);
                         let write = format!("update row_of set token = {token} where id = 1");
                         assert_eq!(DB::run(&mut *transaction, &write).await.unwrap(), 1);
@@ -447,8 +447,8 @@ async fn nobody_gets_through_in_a_crowd<DB: Kind>() {
     let order = Arc::try_unwrap(order).unwrap().into_inner().unwrap();
     assert!(order.is_sorted(), "{order:?}");
     let last = *order.last().unwrap();
-    assert_eq!(mark(&bed, "a").await, Some(Mark { writers: last, readers: 0 }));
-    let mut connection = bed.pool.acquire().await.unwrap();
+    assert_eq!(mark(&db, "a").await, Some(Mark { writers: last, readers: 0 }));
+    let mut connection = db.pool.acquire().await.unwrap();
     let written = DB::number(&mut *connection, "select token from row_of").await;
     assert_eq!(u64::try_from(written).unwrap(), last);
 }
@@ -468,7 +468,7 @@ impl std::io::Write for Statements {
     }
 }
 
-/// On the databases whose statements are sent from the thread that asks: SQLite has one of its own.
+/// Only on databases whose statements the caller's thread sends: SQLite has a worker thread.
 #[tokio::test]
 async fn it_takes_one_statement() {
     statements_sent::<Postgres>().await;
@@ -476,8 +476,8 @@ async fn it_takes_one_statement() {
 }
 
 async fn statements_sent<DB: Kind>() {
-    let bed = Bed::<DB>::new().await;
-    let mut connection = alone(&bed).await;
+    let db = TestDb::<DB>::new().await;
+    let mut connection = alone(&db).await;
     let mut transaction = connection.begin().await.unwrap();
     let counter = Statements::default();
     let writes = counter.clone();
@@ -486,10 +486,10 @@ async fn statements_sent<DB: Kind>() {
         .with_writer(move || writes.clone())
         .finish();
     let _subscribed = tracing_subscriber::util::SubscriberInitExt::set_default(subscriber);
-    // Where another test's thread is the first to say a line, tracing asks that thread whether anybody
-    // listens, and holds to the answer until it is told to ask again.
+    // If another test's thread reaches a callsite first, tracing caches that thread's lack of a subscriber until the interest
+    // cache is rebuilt.
     for _ in 0..100 {
-        bed.fence.enter(&mut *transaction, "heard", writer(1)).await.unwrap();
+        db.fence.enter(&mut *transaction, "heard", writer(1)).await.unwrap();
         if counter.0.load(Ordering::SeqCst) > 0 {
             break;
         }
@@ -506,7 +506,7 @@ async fn statements_sent<DB: Kind>() {
     ] {
         let before = counter.0.load(Ordering::SeqCst);
         let stamp = stamp_of("memory", "account/7", mode, token);
-        let _ = bed.fence.enter(&mut *transaction, "a", stamp).await;
+        let _ = db.fence.enter(&mut *transaction, "a", stamp).await;
         sent.push(counter.0.load(Ordering::SeqCst) - before);
     }
     assert_eq!(sent, [1, 1, 1, 1, 1, 2]);
@@ -514,51 +514,51 @@ async fn statements_sent<DB: Kind>() {
 
 #[tokio::test]
 async fn an_aborted_transaction_is_named() {
-    let bed = Bed::<Postgres>::new().await;
-    let mut transaction = bed.pool.begin().await.unwrap();
+    let db = TestDb::<Postgres>::new().await;
+    let mut transaction = db.pool.begin().await.unwrap();
     assert!(Postgres::run(&mut transaction, "select 1 / 0").await.is_err());
-    let error = bed.fence.enter(&mut transaction, "a", writer(5)).await.unwrap_err();
+    let error = db.fence.enter(&mut transaction, "a", writer(5)).await.unwrap_err();
     assert!(error.to_string().contains("the transaction was aborted by an earlier error"), "{error}");
     assert!(!error.is_contended());
     transaction.rollback().await.unwrap();
 }
 
-/// A wait for a lock is as long as the database is told, and no refusal.
+/// A wait for a row lock ends at the database's timeout, and is reported as contention.
 #[tokio::test]
 async fn a_lock_timeout_is_no_refusal() {
-    let bed = Bed::<MySql>::new().await;
-    let pool = bed.at("set session innodb_lock_wait_timeout = 1").await;
-    let mut open = bed.pool.begin().await.unwrap();
-    bed.fence.enter(&mut open, "a", writer(9)).await.unwrap();
-    let error = enter_meanwhile(&pool, &bed.fence, 5).await.unwrap().unwrap_err();
+    let db = TestDb::<MySql>::new().await;
+    let pool = db.at("set session innodb_lock_wait_timeout = 1").await;
+    let mut open = db.pool.begin().await.unwrap();
+    db.fence.enter(&mut open, "a", writer(9)).await.unwrap();
+    let error = enter_meanwhile(&pool, &db.fence, 5).await.unwrap().unwrap_err();
     assert!(error.is_contended(), "{error:?}");
 
-    let bed = Bed::<Postgres>::new().await;
-    let pool = bed.at("set lock_timeout = '50ms'").await;
-    let mut open = bed.pool.begin().await.unwrap();
-    bed.fence.enter(&mut open, "a", writer(9)).await.unwrap();
-    let error = enter_meanwhile(&pool, &bed.fence, 5).await.unwrap().unwrap_err();
+    let db = TestDb::<Postgres>::new().await;
+    let pool = db.at("set lock_timeout = '50ms'").await;
+    let mut open = db.pool.begin().await.unwrap();
+    db.fence.enter(&mut open, "a", writer(9)).await.unwrap();
+    let error = enter_meanwhile(&pool, &db.fence, 5).await.unwrap().unwrap_err();
     assert!(error.is_contended(), "{error:?}");
 }
 
-/// Whoever read before the other one wrote must not write: SQLite says so by itself.
+/// A transaction that read before another one wrote must not write: SQLite itself refuses it.
 #[tokio::test]
 async fn a_transaction_of_sqlite_that_has_read_before_is_told_to_begin_anew() {
-    let bed = Bed::<Sqlite>::new().await;
-    let mut early = bed.pool.begin().await.unwrap();
+    let db = TestDb::<Sqlite>::new().await;
+    let mut early = db.pool.begin().await.unwrap();
     Sqlite::number(&mut early, "select count(*) from tenure_marks").await;
-    enter_meanwhile(&bed.pool, &bed.fence, 5).await.unwrap().unwrap();
-    let error = bed.fence.enter(&mut early, "a", writer(9)).await.unwrap_err();
+    enter_meanwhile(&db.pool, &db.fence, 5).await.unwrap().unwrap();
+    let error = db.fence.enter(&mut early, "a", writer(9)).await.unwrap_err();
     assert!(error.is_contended(), "{error:?}");
     early.rollback().await.unwrap();
-    enter_meanwhile(&bed.pool, &bed.fence, 9).await.unwrap().unwrap();
+    enter_meanwhile(&db.pool, &db.fence, 9).await.unwrap().unwrap();
 }
 
 /// A right that is missing is named, and entering needs few.
 #[tokio::test]
 async fn least_privilege() {
-    let bed = Bed::<Postgres>::new().await;
-    let mut admin = alone(&bed).await;
+    let db = TestDb::<Postgres>::new().await;
+    let mut admin = alone(&db).await;
     for sql in [
         "drop role if exists weak",
         "create role weak",
@@ -567,13 +567,13 @@ async fn least_privilege() {
     ] {
         Postgres::run(&mut admin, sql).await.unwrap();
     }
-    let weak = bed.at("set role weak").await;
-    let error = enter_meanwhile(&weak, &bed.fence, 5).await.unwrap().unwrap_err();
+    let weak = db.at("set role weak").await;
+    let error = enter_meanwhile(&weak, &db.fence, 5).await.unwrap().unwrap_err();
     assert!(error.to_string().contains("a right on \"tenure\".\"marks\" is missing"), "{error}");
     Postgres::run(&mut admin, "grant update on tenure.marks to weak").await.unwrap();
-    enter_meanwhile(&weak, &bed.fence, 5).await.unwrap().unwrap();
+    enter_meanwhile(&weak, &db.fence, 5).await.unwrap().unwrap();
     // Where the table is there, to create it again needs no right to create.
-    bed.fence.create(&mut weak.acquire().await.unwrap()).await.unwrap();
+    db.fence.create(&mut weak.acquire().await.unwrap()).await.unwrap();
     weak.close().await;
     for sql in ["drop owned by weak", "drop role weak"] {
         Postgres::run(&mut admin, sql).await.unwrap();
@@ -583,14 +583,14 @@ async fn least_privilege() {
 // The databases that guards are tested on.
 
 /// A database, and what must live as long as it is used.
-struct Bed<DB: Database> {
+struct TestDb<DB: Database> {
     pool: Pool<DB>,
     fence: Fence<DB>,
     url: String,
     _server: Box<dyn Debug + Send + Sync>,
 }
 
-/// A kind of database that can be a bed.
+/// A kind of database for a `TestDb`.
 trait Kind: Database {
     /// Isolation levels, as the statement that sets one for a session says them.
     const LEVELS: &'static [&'static str];
@@ -607,19 +607,19 @@ trait Kind: Database {
     async fn bound(connection: &mut Self::Connection, sql: &str, numbers: &[i64]) -> sqlx::Result<u64>;
 }
 
-impl<DB: Kind> Bed<DB> {
+impl<DB: Kind> TestDb<DB> {
     /// With the table of marks.
-    async fn new() -> Bed<DB> {
-        let bed = Bed::bare().await;
-        bed.fence.create(&mut *bed.pool.acquire().await.unwrap()).await.unwrap();
-        bed
+    async fn new() -> TestDb<DB> {
+        let db = TestDb::bare().await;
+        db.fence.create(&mut *db.pool.acquire().await.unwrap()).await.unwrap();
+        db
     }
 
-    /// Without it.
-    async fn bare() -> Bed<DB> {
+    /// Without the table.
+    async fn bare() -> TestDb<DB> {
         let (url, server) = DB::start();
         let pool = DB::pool(&url, "").await;
-        Bed { pool, fence: Fence::new(), url, _server: server }
+        TestDb { pool, fence: Fence::new(), url, _server: server }
     }
 
     /// Sessions of another isolation level.
@@ -746,6 +746,6 @@ impl Kind for Sqlite {
 }
 
 /// One connection, outside any pool.
-async fn alone<DB: Kind>(bed: &Bed<DB>) -> DB::Connection {
-    DB::Connection::connect(&bed.url).await.unwrap()
+async fn alone<DB: Kind>(db: &TestDb<DB>) -> DB::Connection {
+    DB::Connection::connect(&db.url).await.unwrap()
 }

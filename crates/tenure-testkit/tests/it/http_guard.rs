@@ -1,4 +1,4 @@
-//! The guard for services behind HTTP: each answer, and the client's side.
+//! The guard for services behind HTTP: each response, and the client's side.
 
 use axum::body::Body;
 use axum::response::IntoResponse;
@@ -26,12 +26,12 @@ fn layer() -> FenceLayer {
     })
 }
 
-async fn ask(app: &axum::Router, method: &str, headers: HeaderMap) -> (StatusCode, String, HeaderMap) {
+async fn send(app: &axum::Router, method: &str, headers: HeaderMap) -> (StatusCode, String, HeaderMap) {
     let mut request = Request::builder().method(method).uri("/order/42").body(Body::empty()).unwrap();
     *request.headers_mut() = headers;
-    let answer = app.clone().oneshot(request).await.unwrap().into_response();
-    let (status, headers) = (answer.status(), answer.headers().clone());
-    let body = axum::body::to_bytes(answer.into_body(), 100_000).await.unwrap();
+    let response = app.clone().oneshot(request).await.unwrap().into_response();
+    let (status, headers) = (response.status(), response.headers().clone());
+    let body = axum::body::to_bytes(response.into_body(), 100_000).await.unwrap();
     (status, String::from_utf8(body.to_vec()).unwrap(), headers)
 }
 
@@ -44,17 +44,17 @@ fn with(stamp: Stamp) -> HeaderMap {
 #[tokio::test]
 async fn each_outcome_has_its_status_and_problem() {
     let app = app(layer());
-    let (status, body, _) = ask(&app, "PUT", with(stamp(2048, Mode::Exclusive))).await;
+    let (status, body, _) = send(&app, "PUT", with(stamp(2048, Mode::Exclusive))).await;
     assert_eq!((status, body.as_str()), (StatusCode::OK, "2048"));
     // A later holder was here.
-    let (status, body, headers) = ask(&app, "PUT", with(stamp(1024, Mode::Exclusive))).await;
+    let (status, body, headers) = send(&app, "PUT", with(stamp(1024, Mode::Exclusive))).await;
     assert_eq!(status, StatusCode::PRECONDITION_FAILED);
     assert_eq!(headers["content-type"], "application/problem+json");
     let problem: serde_json::Value = serde_json::from_str(&body).unwrap();
     assert_eq!((&problem["seen"], &problem["given"]), (&"2048".into(), &"1024".into()));
     assert_eq!(problem["status"], 412);
     // None, two, nonsense, too long.
-    let (status, body, _) = ask(&app, "PUT", HeaderMap::new()).await;
+    let (status, body, _) = send(&app, "PUT", HeaderMap::new()).await;
     assert_eq!(status, StatusCode::PRECONDITION_REQUIRED, "{body}");
     let mut twice = with(stamp(4096, Mode::Exclusive));
     let value = twice[FENCING_TOKEN].clone();
@@ -64,27 +64,27 @@ async fn each_outcome_has_its_status_and_problem() {
     let mut long = HeaderMap::new();
     long.insert(FENCING_TOKEN, "9".repeat(9000).parse().unwrap());
     for headers in [twice, nonsense, long] {
-        let (status, body, _) = ask(&app, "PUT", headers).await;
+        let (status, body, _) = send(&app, "PUT", headers).await;
         assert_eq!(status, StatusCode::BAD_REQUEST, "{body}");
         assert!(serde_json::from_str::<serde_json::Value>(&body).is_ok(), "{body}");
     }
     let permits = stamp(4096, Mode::Permits { take: 1, of: 2 });
     for odd in [permits, stamp(0, Mode::Exclusive)] {
-        assert_eq!(ask(&app, "PUT", with(odd)).await.0, StatusCode::UNPROCESSABLE_ENTITY);
+        assert_eq!(send(&app, "PUT", with(odd)).await.0, StatusCode::UNPROCESSABLE_ENTITY);
     }
     let other = Stamp::new("redis", Key::new("else").unwrap(), Mode::Exclusive, "4096".parse().unwrap());
-    assert_eq!(ask(&app, "PUT", with(other.unwrap())).await.0, StatusCode::CONFLICT);
+    assert_eq!(send(&app, "PUT", with(other.unwrap())).await.0, StatusCode::CONFLICT);
     // What needs no token passes without.
-    assert_eq!(ask(&app, "GET", HeaderMap::new()).await.0, StatusCode::OK);
+    assert_eq!(send(&app, "GET", HeaderMap::new()).await.0, StatusCode::OK);
 }
 
-/// A mark that cannot be reached lets nobody in, and tells no stranger why.
+/// If the mark cannot be read the request is refused, and the response does not reveal why.
 #[tokio::test]
 async fn trouble_with_the_mark_is_503() {
     let pool = sqlx::sqlite::SqlitePoolOptions::new().connect_lazy("sqlite:/no/such/place/at-all").unwrap();
     let guard = tenure::fence::sql::Fence::sqlite().over(pool);
     let app = app(FenceLayer::new(guard, |_, uri| Some(uri.path().to_owned())));
-    let (status, body, headers) = ask(&app, "PUT", with(stamp(1024, Mode::Exclusive))).await;
+    let (status, body, headers) = send(&app, "PUT", with(stamp(1024, Mode::Exclusive))).await;
     assert_eq!((status, &headers["retry-after"]), (StatusCode::SERVICE_UNAVAILABLE, &"1".parse().unwrap()));
     assert!(!body.contains("place"), "{body}");
 }
@@ -106,7 +106,7 @@ async fn while_clients_are_changed_the_header_may_be_missing() {
     let app = axum::Router::new()
         .route("/order/{id}", axum::routing::put(async || "done"))
         .layer(layer().optional());
-    assert_eq!(ask(&app, "PUT", HeaderMap::new()).await.0, StatusCode::OK);
-    assert_eq!(ask(&app, "PUT", with(stamp(9, Mode::Exclusive))).await.0, StatusCode::OK);
-    assert_eq!(ask(&app, "PUT", with(stamp(8, Mode::Exclusive))).await.0, StatusCode::PRECONDITION_FAILED);
+    assert_eq!(send(&app, "PUT", HeaderMap::new()).await.0, StatusCode::OK);
+    assert_eq!(send(&app, "PUT", with(stamp(9, Mode::Exclusive))).await.0, StatusCode::OK);
+    assert_eq!(send(&app, "PUT", with(stamp(8, Mode::Exclusive))).await.0, StatusCode::PRECONDITION_FAILED);
 }

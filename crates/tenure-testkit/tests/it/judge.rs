@@ -45,11 +45,11 @@ impl Script {
         self
     }
 
-    fn stay(&mut self, client: u32, id: u128, at: u64, what: impl Fn(Owner) -> What) -> &mut Script {
+    fn owned(&mut self, client: u32, id: u128, at: u64, what: impl Fn(Owner) -> What) -> &mut Script {
         self.event(client, at, what(owner(id)))
     }
 
-    fn ask(&mut self, client: u32, id: u64, mode: Mode, at: u64) -> &mut Script {
+    fn attempt(&mut self, client: u32, id: u64, mode: Mode, at: u64) -> &mut Script {
         self.event(client, at, What::AcquireBegins { attempt: id, mode })
     }
 
@@ -68,11 +68,11 @@ impl Script {
         self.event(client, at, What::Stated { lease, valid_until: ms(until) })
     }
 
-    fn told(&mut self, client: u32, lease: u64, at: u64) -> &mut Script {
+    fn notified(&mut self, client: u32, lease: u64, at: u64) -> &mut Script {
         self.event(client, at, What::ToldLost { lease })
     }
 
-    fn given_back(&mut self, client: u32, lease: u64, at: u64) -> &mut Script {
+    fn released(&mut self, client: u32, lease: u64, at: u64) -> &mut Script {
         self.event(client, at, What::ReleaseBegins { lease }).event(
             client,
             at,
@@ -80,10 +80,10 @@ impl Script {
         )
     }
 
-    /// A lease that is valid for long and given back in time.
+    /// A lease that is valid for long and released in time.
     fn lease(&mut self, client: u32, id: u64, token: u64, from: u64, to: u64) -> &mut Script {
-        self.ask(client, id, Mode::Exclusive, from);
-        self.acquired(client, id, token, from, to + 1000).given_back(client, id, to)
+        self.attempt(client, id, Mode::Exclusive, from);
+        self.acquired(client, id, token, from, to + 1000).released(client, id, to)
     }
 
     fn wrote(&mut self, client: u32, lease: u64, token: u64, accepted: bool, at: u64) -> &mut Script {
@@ -107,21 +107,25 @@ fn one_after_another_is_sound_and_both_at_once_is_not() {
     good.lease(0, 1, 10, 0, 50).lease(1, 2, 11, 50, 90);
     assert!(good.passes(exclusion::check));
     let mut bad = Script::new();
-    bad.ask(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 0, 100).lease(1, 2, 11, 99, 120);
+    bad.attempt(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 0, 100).lease(1, 2, 11, 99, 120);
     let violation = exclusion::check(&bad.history(), &expectations()).unwrap_err();
     assert!(violation.what.contains("client 0 was inside"), "{violation:?}");
 }
 
 #[test]
 fn a_told_loss_or_the_end_of_validity_ends_a_lease_and_a_renewal_prolongs_it() {
-    let mut told = Script::new();
-    told.ask(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 0, 100).told(0, 1, 40).lease(1, 2, 11, 41, 50);
-    assert!(told.passes(exclusion::check));
+    let mut notified = Script::new();
+    notified
+        .attempt(0, 1, Mode::Exclusive, 0)
+        .acquired(0, 1, 10, 0, 100)
+        .notified(0, 1, 40)
+        .lease(1, 2, 11, 41, 50);
+    assert!(notified.passes(exclusion::check));
     let mut expired = Script::new();
-    expired.ask(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 0, 100).lease(1, 2, 11, 100, 110);
+    expired.attempt(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 0, 100).lease(1, 2, 11, 100, 110);
     assert!(expired.passes(exclusion::check));
     let mut renewed = Script::new();
-    renewed.ask(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 0, 100).stated(0, 1, 60, 160);
+    renewed.attempt(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 0, 100).stated(0, 1, 60, 160);
     renewed.lease(1, 2, 11, 110, 120);
     assert!(!renewed.passes(exclusion::check));
 }
@@ -130,8 +134,8 @@ fn a_told_loss_or_the_end_of_validity_ends_a_lease_and_a_renewal_prolongs_it() {
 fn readers_and_permits_fit_together_up_to_the_total() {
     let pair = |mode: Mode, other: Mode| {
         let mut script = Script::new();
-        script.ask(0, 1, mode, 0).acquired(0, 1, 10, 0, 100);
-        script.ask(1, 2, other, 1).acquired(1, 2, 11, 1, 100);
+        script.attempt(0, 1, mode, 0).acquired(0, 1, 10, 0, 100);
+        script.attempt(1, 2, other, 1).acquired(1, 2, 11, 1, 100);
         script.passes(exclusion::check)
     };
     let take = |take| Mode::Permits { take, of: 5 };
@@ -144,17 +148,17 @@ fn readers_and_permits_fit_together_up_to_the_total() {
 fn a_conversion_has_no_gap() {
     let run = |other: Mode| {
         let mut script = Script::new();
-        script.ask(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 0, 100);
+        script.attempt(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 0, 100);
         script.event(0, 20, What::ConversionBegins { attempt: 3, lease: 1, mode: Mode::Shared });
         // In and out again before the converted lease is there.
-        script.ask(1, 2, other, 21).acquired(1, 2, 12, 22, 100).given_back(1, 2, 30);
+        script.attempt(1, 2, other, 21).acquired(1, 2, 12, 22, 100).released(1, 2, 30);
         script.acquired(0, 3, 11, 40, 100);
         script.passes(exclusion::check)
     };
     assert!(run(Mode::Shared) && !run(Mode::Exclusive));
 }
 
-// R8: first come, first served, where the engine promises it, as long as places are refreshed.
+// R8: first come, first served, where the engine promises it, as long as queue entries are refreshed.
 
 fn begins(owner: Owner) -> What {
     What::ClaimBegins { owner, mode: Mode::Exclusive }
@@ -165,14 +169,14 @@ fn readers_may_be_told_in_another_order_but_not_left_behind() {
     let run = |modes: [Mode; 2], still_waits: bool| {
         let mut script = Script::new();
         for (id, mode) in [1, 2].into_iter().zip(modes) {
-            script.stay(0, id, 0, |owner| What::ClaimBegins { owner, mode });
-            script.stay(0, id, 1, |owner| What::Queued { owner, sent: Moment::from_nanos(0) });
+            script.owned(0, id, 0, |owner| What::ClaimBegins { owner, mode });
+            script.owned(0, id, 1, |owner| What::Queued { owner, sent: Moment::from_nanos(0) });
         }
-        script.stay(1, 2, 10, |owner| What::Granted { owner });
+        script.owned(1, 2, 10, |owner| What::Granted { owner });
         if still_waits {
-            script.stay(0, 1, 20, |owner| What::Queued { owner, sent: Moment::from_nanos(15_000_000) });
+            script.owned(0, 1, 20, |owner| What::Queued { owner, sent: Moment::from_nanos(15_000_000) });
         }
-        script.stay(0, 1, 21, |owner| What::Granted { owner });
+        script.owned(0, 1, 21, |owner| What::Granted { owner });
         script.passes(fifo::check)
     };
     let take = |take| Mode::Permits { take, of: 5 };
@@ -183,20 +187,20 @@ fn readers_may_be_told_in_another_order_but_not_left_behind() {
 
 fn two_wait() -> Script {
     let mut script = Script::new();
-    script.stay(0, 1, 0, begins);
-    script.stay(0, 1, 1, |owner| What::Queued { owner, sent: Moment::from_nanos(0) });
-    script.stay(1, 2, 2, begins);
-    script.stay(1, 2, 3, |owner| What::Queued { owner, sent: Moment::from_nanos(2_000_000) });
+    script.owned(0, 1, 0, begins);
+    script.owned(0, 1, 1, |owner| What::Queued { owner, sent: Moment::from_nanos(0) });
+    script.owned(1, 2, 2, begins);
+    script.owned(1, 2, 3, |owner| What::Queued { owner, sent: Moment::from_nanos(2_000_000) });
     script
 }
 
 #[test]
 fn the_first_is_served_first() {
     let mut good = two_wait();
-    good.stay(0, 1, 10, |owner| What::Granted { owner }).stay(1, 2, 20, |owner| What::Granted { owner });
+    good.owned(0, 1, 10, |owner| What::Granted { owner }).owned(1, 2, 20, |owner| What::Granted { owner });
     assert!(good.passes(fifo::check));
     let mut bad = two_wait();
-    bad.stay(1, 2, 10, |owner| What::Granted { owner });
+    bad.owned(1, 2, 10, |owner| What::Granted { owner });
     assert!(!bad.passes(fifo::check));
     let not_promised = Expectations { fifo: false, ..expectations() };
     assert!(fifo::check(&bad.history(), &not_promised).is_ok());
@@ -205,28 +209,28 @@ fn the_first_is_served_first() {
 #[test]
 fn a_holder_that_asks_for_its_number_again_passes_nobody() {
     let mut script = Script::new();
-    script.stay(1, 2, 0, begins).stay(1, 2, 1, |owner| What::Granted { owner });
-    script.stay(0, 1, 2, begins);
-    script.stay(0, 1, 3, |owner| What::Queued { owner, sent: Moment::from_nanos(2_000_000) });
-    script.stay(1, 2, 4, begins).stay(1, 2, 5, |owner| What::Granted { owner });
+    script.owned(1, 2, 0, begins).owned(1, 2, 1, |owner| What::Granted { owner });
+    script.owned(0, 1, 2, begins);
+    script.owned(0, 1, 3, |owner| What::Queued { owner, sent: Moment::from_nanos(2_000_000) });
+    script.owned(1, 2, 4, begins).owned(1, 2, 5, |owner| What::Granted { owner });
     assert!(script.passes(fifo::check));
 }
 
 #[test]
 fn who_left_or_did_not_refresh_may_be_passed() {
     let mut left = two_wait();
-    left.stay(0, 1, 5, |owner| What::GiveBegins { owner }).stay(1, 2, 10, |owner| What::Granted { owner });
+    left.owned(0, 1, 5, |owner| What::GiveBegins { owner }).owned(1, 2, 10, |owner| What::Granted { owner });
     assert!(left.passes(fifo::check));
     let mut late = two_wait();
-    late.stay(1, 2, 300, |owner| What::Granted { owner });
-    assert!(late.passes(fifo::check), "places last 3 H, which is 300 ms here");
+    late.owned(1, 2, 300, |owner| What::Granted { owner });
+    assert!(late.passes(fifo::check), "queue entries last 3 H, which is 300 ms here");
     let mut fresh = two_wait();
-    fresh.stay(0, 1, 200, |owner| What::Queued { owner, sent: Moment::from_nanos(190_000_000) });
-    fresh.stay(1, 2, 300, |owner| What::Granted { owner });
+    fresh.owned(0, 1, 200, |owner| What::Queued { owner, sent: Moment::from_nanos(190_000_000) });
+    fresh.owned(1, 2, 300, |owner| What::Granted { owner });
     assert!(!fresh.passes(fifo::check));
 }
 
-// R2 and R3: once a release was answered, the store does not show that stay as a holder again.
+// R2 and R3: after the reply to a release, the store does not show that acquisition as a holder again.
 
 fn given(sent: u64) -> impl Fn(Owner) -> What {
     move |owner| What::Given { owner, sent: ms(sent), answer: Released::Released }
@@ -240,13 +244,16 @@ fn seen(script: &mut Script, at: u64, id: u128) -> bool {
 #[test]
 fn a_stay_that_was_given_back_is_not_seen_again() {
     let mut script = Script::new();
-    script
-        .stay(0, 1, 0, |owner| What::ClaimBegins { owner, mode: Mode::Exclusive })
-        .stay(0, 1, 1, |owner| What::Granted { owner });
+    script.owned(0, 1, 0, |owner| What::ClaimBegins { owner, mode: Mode::Exclusive }).owned(
+        0,
+        1,
+        1,
+        |owner| What::Granted { owner },
+    );
     assert!(seen(&mut script, 5, 1));
-    script.stay(0, 1, 10, |owner| What::GiveBegins { owner });
+    script.owned(0, 1, 10, |owner| What::GiveBegins { owner });
     assert!(seen(&mut script, 11, 1), "the release is on its way");
-    script.stay(0, 1, 12, given(10));
+    script.owned(0, 1, 12, given(10));
     assert!(seen(&mut script, 13, 2));
     assert!(!seen(&mut script, 14, 1));
 }
@@ -255,16 +262,16 @@ fn a_stay_that_was_given_back_is_not_seen_again() {
 fn an_unknown_claim_may_come_after_its_undo_but_not_after_its_time_limit() {
     // The time limit of a request is 1 s here.
     let mut script = Script::new();
-    script.stay(0, 1, 0, |owner| What::ClaimBegins { owner, mode: Mode::Exclusive });
-    script.stay(0, 1, 50, |owner| What::ClaimUnknown { owner, sent: ms(0) }).stay(0, 1, 60, given(51));
+    script.owned(0, 1, 0, |owner| What::ClaimBegins { owner, mode: Mode::Exclusive });
+    script.owned(0, 1, 50, |owner| What::ClaimUnknown { owner, sent: ms(0) }).owned(0, 1, 60, given(51));
     assert!(seen(&mut script, 900, 1));
-    script.stay(0, 1, 1110, given(1100));
+    script.owned(0, 1, 1110, given(1100));
     assert!(!seen(&mut script, 1200, 1));
 }
 
-// What a lock protects is one thing, though many write to it: each question to the register took effect at one moment.
+// The protected register is linearizable: each request to it took effect at one moment.
 
-/// Lease, which is its token, and what it asks or is told.
+/// Checks events in which each lease's id is also its token.
 fn run(events: &[What]) -> Result<(), Violation> {
     let mut script = Script::new();
     for (at, what) in events.iter().enumerate() {
@@ -326,11 +333,11 @@ fn what_the_dead_asked_may_have_been_done() {
     assert!(run(&events).is_err(), "too late for it");
 }
 
-// R2: whoever loses a lease is told before its stated validity ends.
+// R2: a holder is notified of a loss before its stated validity ends.
 
 fn held_until_100() -> Script {
     let mut script = Script::new();
-    script.ask(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 0, 100);
+    script.attempt(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 0, 100);
     script
 }
 
@@ -339,16 +346,16 @@ fn a_loss_is_told_in_time_or_the_history_is_unsound() {
     let sound = |script: &mut Script| {
         loss_told::check(&script.lease(1, 2, 11, 500, 510).history(), &expectations()).is_ok()
     };
-    assert!(sound(held_until_100().told(0, 1, 99)));
-    assert!(sound(held_until_100().given_back(0, 1, 100)));
+    assert!(sound(held_until_100().notified(0, 1, 99)));
+    assert!(sound(held_until_100().released(0, 1, 100)));
     assert!(sound(held_until_100().stated(0, 1, 50, 600)));
-    assert!(!sound(held_until_100().told(0, 1, 101)));
+    assert!(!sound(held_until_100().notified(0, 1, 101)));
     assert!(!sound(&mut held_until_100()));
     let mut stopped = held_until_100();
-    stopped.event(0, 90, What::StandsStill).event(0, 150, What::GoesOn).told(0, 1, 155);
+    stopped.event(0, 90, What::StandsStill).event(0, 150, What::GoesOn).notified(0, 1, 155);
     assert!(sound(&mut stopped));
     let mut over = Script::new();
-    over.ask(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 101, 100).told(0, 1, 101);
+    over.attempt(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 101, 100).notified(0, 1, 101);
     assert!(!sound(&mut over));
 }
 
@@ -358,24 +365,24 @@ fn a_loss_is_told_in_time_or_the_history_is_unsound() {
 fn a_wake_that_finds_the_key_busy_counts_against_departures() {
     let still_waits = |owner| What::Queued { owner, sent: Moment::from_nanos(0) };
     let mut script = Script::new();
-    script.stay(0, 9, 0, |owner| What::GiveBegins { owner });
-    script.stay(1, 1, 1, |owner| What::Woken { owner }).stay(1, 1, 2, still_waits);
+    script.owned(0, 9, 0, |owner| What::GiveBegins { owner });
+    script.owned(1, 1, 1, |owner| What::Woken { owner }).owned(1, 1, 2, still_waits);
     let allowed = |woken_in_vain| Expectations { woken_in_vain, ..expectations() };
     assert!(no_herd::check(&script.history(), &allowed(0)).is_err());
     assert!(no_herd::check(&script.history(), &allowed(1)).is_ok());
-    script.stay(1, 2, 3, |owner| What::Woken { owner }).stay(1, 2, 4, still_waits);
+    script.owned(1, 2, 3, |owner| What::Woken { owner }).owned(1, 2, 4, still_waits);
     assert!(no_herd::check(&script.history(), &allowed(1)).is_err());
 }
 
 #[test]
 fn a_wake_that_is_granted_is_not_in_vain() {
     let mut script = Script::new();
-    script.stay(1, 1, 1, |owner| What::Woken { owner }).stay(1, 1, 2, |owner| What::Granted { owner });
-    script.stay(1, 1, 3, |owner| What::Queued { owner, sent: Moment::from_nanos(0) });
+    script.owned(1, 1, 1, |owner| What::Woken { owner }).owned(1, 1, 2, |owner| What::Granted { owner });
+    script.owned(1, 1, 3, |owner| What::Queued { owner, sent: Moment::from_nanos(0) });
     assert!(script.passes(no_herd::check));
 }
 
-// The other half of fencing (R17): a register that compares tokens accepts nobody after a later writer.
+// The other half of fencing (R17): a register that compares tokens accepts no write after that of a later holder.
 
 #[test]
 fn an_older_write_after_a_newer_one_must_be_refused() {
@@ -391,8 +398,8 @@ fn an_older_write_after_a_newer_one_must_be_refused() {
 fn readers_do_not_bar_each_other_and_a_writer_comes_after_none() {
     let run = |late: Mode| {
         let mut script = Script::new();
-        script.ask(0, 1, late, 0).acquired(0, 1, 10, 0, 100).given_back(0, 1, 10);
-        script.ask(1, 2, Mode::Shared, 0).acquired(1, 2, 11, 20, 100);
+        script.attempt(0, 1, late, 0).acquired(0, 1, 10, 0, 100).released(0, 1, 10);
+        script.attempt(1, 2, Mode::Shared, 0).acquired(1, 2, 11, 20, 100);
         script.wrote(1, 2, 11, true, 30).wrote(0, 1, 10, true, 31);
         script.passes(no_stale_write::check)
     };
@@ -402,12 +409,12 @@ fn readers_do_not_bar_each_other_and_a_writer_comes_after_none() {
 #[test]
 fn a_valid_holder_must_not_be_refused() {
     let mut script = Script::new();
-    script.ask(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 0, 100).wrote(0, 1, 10, false, 50);
+    script.attempt(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 0, 100).wrote(0, 1, 10, false, 50);
     let violation = no_stale_write::check(&script.history(), &expectations()).unwrap_err();
     assert!(violation.what.contains("which was valid"), "{violation:?}");
 }
 
-// R3: when everybody has left and every term has had its time, the store holds nothing.
+// R3: when all clients have left and every term has expired, the store holds nothing.
 
 #[test]
 fn an_empty_store_is_sound_and_another_is_not() {
@@ -420,12 +427,12 @@ fn an_empty_store_is_sound_and_another_is_not() {
     assert!(!end(1, 0, 0) && !end(0, 1, 0) && !end(0, 0, 1));
 }
 
-// Everyone is served or told, and in the calm part of a run within a stated time (R7, R13).
+// Every attempt ends with a grant or an error, and in the calm part of a run within a stated time (R7, R13).
 
 #[test]
 fn every_attempt_ends_unless_its_client_died() {
     let mut script = Script::new();
-    script.ask(0, 1, Mode::Exclusive, 0);
+    script.attempt(0, 1, Mode::Exclusive, 0);
     assert!(!script.passes(served::check));
     let mut died = script.clone();
     died.event(0, 5, What::Died);
@@ -441,7 +448,7 @@ fn when_nothing_is_broken_nothing_fails_and_nobody_waits_for_ever() {
         if calm {
             script.event(9, 0, What::Calm);
         }
-        script.ask(0, 1, Mode::Exclusive, 1).event(0, at, What::AcquireEnds { attempt: 1, outcome });
+        script.attempt(0, 1, Mode::Exclusive, 1).event(0, at, What::AcquireEnds { attempt: 1, outcome });
         script.passes(served::check)
     };
     let unknown = || Outcome::Unknown("cut".to_owned());
@@ -454,11 +461,11 @@ fn nobody_sleeps_who_fits_beside_the_holders() {
     let run = |held: Mode, wanted: Mode| {
         let mut script = Script::new();
         script.event(9, 0, What::Calm);
-        script.stay(0, 1, 1, |owner| What::ClaimBegins { owner, mode: held });
-        script.stay(0, 1, 1, |owner| What::Granted { owner });
-        script.stay(1, 2, 2, |owner| What::ClaimBegins { owner, mode: wanted });
-        script.stay(1, 2, 2, |owner| What::Queued { owner, sent: ms(1) });
-        script.stay(1, 2, 900, |owner| What::Granted { owner });
+        script.owned(0, 1, 1, |owner| What::ClaimBegins { owner, mode: held });
+        script.owned(0, 1, 1, |owner| What::Granted { owner });
+        script.owned(1, 2, 2, |owner| What::ClaimBegins { owner, mode: wanted });
+        script.owned(1, 2, 2, |owner| What::Queued { owner, sent: ms(1) });
+        script.owned(1, 2, 900, |owner| What::Granted { owner });
         script.passes(served::check)
     };
     let take = |take| Mode::Permits { take, of: 5 };
@@ -472,14 +479,14 @@ fn a_key_that_is_given_back_goes_on_to_a_living_waiter_and_a_dead_one_costs_3_h(
     let run = |dead: bool, granted_at: u64| {
         let mut script = Script::new();
         script.event(9, 0, What::Calm);
-        script.stay(0, 1, 1, |owner| What::Granted { owner });
-        script.stay(1, 2, 2, |owner| What::Queued { owner, sent: ms(1) });
-        script.stay(2, 3, 3, |owner| What::Queued { owner, sent: ms(1) });
+        script.owned(0, 1, 1, |owner| What::Granted { owner });
+        script.owned(1, 2, 2, |owner| What::Queued { owner, sent: ms(1) });
+        script.owned(2, 3, 3, |owner| What::Queued { owner, sent: ms(1) });
         if dead {
             script.event(1, 4, What::Died);
         }
-        script.stay(0, 1, 10, |owner| What::Given { owner, sent: ms(9), answer: Released::Released });
-        script.stay(2, 3, granted_at, |owner| What::Granted { owner });
+        script.owned(0, 1, 10, |owner| What::Given { owner, sent: ms(9), answer: Released::Released });
+        script.owned(2, 3, granted_at, |owner| What::Granted { owner });
         script.passes(served::check)
     };
     assert!(run(false, 150) && !run(false, 200));
@@ -504,22 +511,22 @@ fn tokens_that_grow_are_sound_and_others_are_not() {
 #[test]
 fn one_that_is_told_when_it_is_over_may_come_later() {
     let mut before = Script::new();
-    before.ask(0, 1, Mode::Exclusive, 0).lease(1, 2, 11, 60, 90).acquired(0, 1, 10, 100, 50);
+    before.attempt(0, 1, Mode::Exclusive, 0).lease(1, 2, 11, 60, 90).acquired(0, 1, 10, 100, 50);
     assert!(before.passes(tokens_grow::check));
     let mut after = Script::new();
-    after.lease(1, 2, 11, 60, 90).ask(0, 1, Mode::Exclusive, 95).acquired(0, 1, 10, 100, 50);
+    after.lease(1, 2, 11, 60, 90).attempt(0, 1, Mode::Exclusive, 95).acquired(0, 1, 10, 100, 50);
     assert!(!after.passes(tokens_grow::check));
 }
 
 #[test]
 fn readers_may_be_told_in_another_order_unless_one_asked_afterwards() {
     let mut together = Script::new();
-    together.ask(0, 1, Mode::Shared, 0).ask(1, 2, Mode::Shared, 0);
+    together.attempt(0, 1, Mode::Shared, 0).attempt(1, 2, Mode::Shared, 0);
     together.acquired(1, 2, 12, 5, 100).acquired(0, 1, 11, 6, 100);
     assert!(together.passes(tokens_grow::check));
     let mut after = Script::new();
-    after.ask(0, 1, Mode::Shared, 0).acquired(0, 1, 12, 5, 100);
-    after.ask(1, 2, Mode::Shared, 6).acquired(1, 2, 11, 7, 100);
+    after.attempt(0, 1, Mode::Shared, 0).acquired(0, 1, 12, 5, 100);
+    after.attempt(1, 2, Mode::Shared, 6).acquired(1, 2, 11, 7, 100);
     assert!(!after.passes(tokens_grow::check));
 }
 
@@ -567,8 +574,8 @@ fn golden_line() {
 fn what_was_saved_is_read_again_in_the_order_of_time() {
     let lines: Vec<String> = all().iter().rev().filter_map(line).collect();
     let read = read(lines.iter().map(String::as_str)).unwrap();
-    let said = |events: &[Event]| events.iter().map(Event::to_string).collect::<Vec<_>>();
-    assert_eq!(said(read.events()), said(&all()));
+    let texts = |events: &[Event]| events.iter().map(Event::to_string).collect::<Vec<_>>();
+    assert_eq!(texts(read.events()), texts(&all()));
 }
 
 #[test]

@@ -45,7 +45,7 @@ async fn a_server_has_a_clock_of_its_own() {
     assert!(year() > before);
 }
 
-/// Connections that ended while nobody used them cost no request: neither the first of them nor the next.
+/// Connections that were closed while idle fail no request: neither the first nor the next.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_that_ended_meanwhile_are_not_used() {
     let server = MariadbServer::start(MariadbOptions::default()).unwrap();
@@ -60,8 +60,8 @@ async fn connections_that_ended_meanwhile_are_not_used() {
     engine.look(&key).await.unwrap();
 }
 
-/// Another server is the primary now. The procedures go on writing, where they were made by somebody who may: no client may
-/// believe them, whether they say that the server is read-only, as today's do, or not.
+/// Another server is the primary now. The procedures can still write if a privileged user created them: the client must not trust
+/// their results, whether they report that the server is read-only, as the current ones do, or not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r1_a_demoted_primary_grants_and_renews_nothing() {
     for says_it in [true, false] {
@@ -69,9 +69,9 @@ async fn r1_a_demoted_primary_grants_and_renews_nothing() {
         server.spoil();
         let mut script = tenure::engine::mysql::script(&server.url()).unwrap();
         if !says_it {
-            let told = ", cast(@@global.read_only as char) as read_only";
-            assert_eq!(script.matches(told).count(), 2);
-            script = script.replace(told, "");
+            let column = ", cast(@@global.read_only as char) as read_only";
+            assert_eq!(script.matches(column).count(), 2);
+            script = script.replace(column, "");
         }
         let (_, statements) = script.split_once("delimiter //\n").unwrap();
         let (statements, _) = statements.rsplit_once("\n//\n").unwrap();
@@ -87,7 +87,7 @@ async fn r1_a_demoted_primary_grants_and_renews_nothing() {
     }
 }
 
-/// A server that takes no writes, as replicas are, is refused and named; a client that is connected is told so too.
+/// A read-only server, such as a replica, is refused with that reason, also for a client that is already connected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_only_server_is_refused() {
     let server = MariadbServer::start(MariadbOptions::default()).unwrap();
@@ -121,15 +121,15 @@ async fn connection(server: &MariadbServer) -> MySqlConnection {
 }
 
 fn claim(name: &str, owner: u128, mode: (i64, i64, i64), join: bool) -> Vec<u8> {
-    ask(1, name, owner, mode, join)
+    request(1, name, owner, mode, join)
 }
 
 fn release(name: &str, owner: u128) -> Vec<u8> {
-    ask(2, name, owner, (1, 0, 0), false)
+    request(2, name, owner, (1, 0, 0), false)
 }
 
-/// One question, as the procedure documents it. The value holds what a text could not.
-fn ask(kind: u8, name: &str, owner: u128, mode: (i64, i64, i64), join: bool) -> Vec<u8> {
+/// One request, as the procedure documents it. The value has bytes that are not valid text.
+fn request(kind: u8, name: &str, owner: u128, mode: (i64, i64, i64), join: bool) -> Vec<u8> {
     let ((mode, take, total), join) = (mode, u8::from(join));
     let mut text = format!("{kind}{mode}{join}{take:010}{total:010}{:019}", 10 * SECOND).into_bytes();
     text.extend(owner.to_be_bytes());
@@ -138,16 +138,16 @@ fn ask(kind: u8, name: &str, owner: u128, mode: (i64, i64, i64), join: bool) -> 
     text
 }
 
-async fn fly(connection: &mut MySqlConnection, asks: &[Vec<u8>]) -> sqlx::Result<Vec<Vec<String>>> {
-    let query = sqlx::query("call tenure_fly(0, 'me', ?)").bind(asks.concat());
+async fn send(connection: &mut MySqlConnection, requests: &[Vec<u8>]) -> sqlx::Result<Vec<Vec<String>>> {
+    let query = sqlx::query("call tenure_fly(0, 'me', ?)").bind(requests.concat());
     let rows = query.fetch_all(connection).await?;
-    let said: Vec<u8> = rows[0].try_get_unchecked(0)?;
-    let said = String::from_utf8(said).unwrap();
-    Ok(said.lines().map(|line| line.split(',').map(str::to_owned).collect()).collect())
+    let replies: Vec<u8> = rows[0].try_get_unchecked(0)?;
+    let replies = String::from_utf8(replies).unwrap();
+    Ok(replies.lines().map(|line| line.split(',').map(str::to_owned).collect()).collect())
 }
 
-fn verdicts(said: &[Vec<String>]) -> Vec<&str> {
-    said.iter().map(|line| line[1].as_str()).collect()
+fn verdicts(replies: &[Vec<String>]) -> Vec<&str> {
+    replies.iter().map(|line| line[1].as_str()).collect()
 }
 
 const ALONE: (i64, i64, i64) = (1, 0, 0);
@@ -155,37 +155,37 @@ const ALONE: (i64, i64, i64) = (1, 0, 0);
 #[tokio::test]
 async fn a_flight_grants_queues_and_hands_over() {
     let (server, mut one) = prepared().await;
-    let said = fly(&mut one, &[claim("a", 1, ALONE, true), claim("b", 2, ALONE, true)]).await;
-    let said = said.unwrap_or_else(|error| panic!("{error}: {}", server.log()));
-    assert_eq!(verdicts(&said), ["1", "1"]);
-    let first: i64 = said[0][2].parse().unwrap();
+    let replies = send(&mut one, &[claim("a", 1, ALONE, true), claim("b", 2, ALONE, true)]).await;
+    let replies = replies.unwrap_or_else(|error| panic!("{error}: {}", server.log()));
+    assert_eq!(verdicts(&replies), ["1", "1"]);
+    let first: i64 = replies[0][2].parse().unwrap();
     let now: i64 = server.value("select floor(unix_timestamp(now(6)) * 1000000)").unwrap().parse().unwrap();
     assert!((now - first).abs() < 60 * SECOND, "the number {first} is not the clock {now}");
-    // Another is in the way; a try leaves nothing; asking twice is asking once.
-    let said = fly(&mut one, &[claim("a", 3, ALONE, false)]).await.unwrap();
-    assert_eq!((said[0][1].as_str(), said[0][4].as_str(), said[0][5].as_str()), ("3", "", "6D65"));
+    // The key is held: a try leaves nothing, and a repeated claim changes nothing.
+    let replies = send(&mut one, &[claim("a", 3, ALONE, false)]).await.unwrap();
+    assert_eq!((replies[0][1].as_str(), replies[0][4].as_str(), replies[0][5].as_str()), ("3", "", "6D65"));
     for _ in 0..2 {
-        let said = fly(&mut one, &[claim("a", 4, ALONE, true)]).await.unwrap();
-        assert_eq!((said[0][1].as_str(), said[0][4].as_str()), ("3", "0"));
+        let replies = send(&mut one, &[claim("a", 4, ALONE, true)]).await.unwrap();
+        assert_eq!((replies[0][1].as_str(), replies[0][4].as_str()), ("3", "0"));
     }
-    let said = fly(&mut one, &[claim("a", 5, ALONE, true)]).await.unwrap();
-    assert_eq!(said[0][4], "1");
-    let said = fly(&mut one, &[claim("a", 1, ALONE, true)]).await.unwrap();
-    assert_eq!(said[0][1], "2");
-    // The head has it as soon as it is given back, for a short term.
-    assert_eq!(verdicts(&fly(&mut one, &[release("a", 1), release("b", 7)]).await.unwrap()), ["4", "5"]);
+    let replies = send(&mut one, &[claim("a", 5, ALONE, true)]).await.unwrap();
+    assert_eq!(replies[0][4], "1");
+    let replies = send(&mut one, &[claim("a", 1, ALONE, true)]).await.unwrap();
+    assert_eq!(replies[0][1], "2");
+    // A release hands the key to the head of the queue, for a short term.
+    assert_eq!(verdicts(&send(&mut one, &[release("a", 1), release("b", 7)]).await.unwrap()), ["4", "5"]);
     assert_eq!(
         server.value("select hex(owner) from tenure_held where name = 'a'").unwrap(),
         format!("{:032X}", 4)
     );
     let left = "select until_us div 1000000 - unix_timestamp() from tenure_held where name = 'a'";
     assert!(server.value(left).unwrap().parse::<i64>().unwrap() <= 3);
-    assert_eq!(verdicts(&fly(&mut one, &[release("a", 4)]).await.unwrap()), ["4"]);
-    assert_eq!(verdicts(&fly(&mut one, &[release("a", 5)]).await.unwrap()), ["4"]);
-    assert_eq!(verdicts(&fly(&mut one, &[release("a", 5)]).await.unwrap()), ["5"]);
+    assert_eq!(verdicts(&send(&mut one, &[release("a", 4)]).await.unwrap()), ["4"]);
+    assert_eq!(verdicts(&send(&mut one, &[release("a", 5)]).await.unwrap()), ["4"]);
+    assert_eq!(verdicts(&send(&mut one, &[release("a", 5)]).await.unwrap()), ["5"]);
     // The name stays, and with it its number.
-    let said = fly(&mut one, &[claim("a", 6, ALONE, true)]).await.unwrap();
-    assert!(said[0][2].parse::<i64>().unwrap() > first);
+    let replies = send(&mut one, &[claim("a", 6, ALONE, true)]).await.unwrap();
+    assert!(replies[0][2].parse::<i64>().unwrap() > first);
 }
 
 #[tokio::test]
@@ -193,19 +193,19 @@ async fn modes_are_kept_apart() {
     let (_server, mut one) = prepared().await;
     let shared = (2, 0, 0);
     for owner in 1..3 {
-        assert_eq!(verdicts(&fly(&mut one, &[claim("s", owner, shared, true)]).await.unwrap()), ["1"]);
+        assert_eq!(verdicts(&send(&mut one, &[claim("s", owner, shared, true)]).await.unwrap()), ["1"]);
     }
-    assert_eq!(verdicts(&fly(&mut one, &[claim("s", 3, ALONE, true)]).await.unwrap()), ["3"]);
+    assert_eq!(verdicts(&send(&mut one, &[claim("s", 3, ALONE, true)]).await.unwrap()), ["3"]);
     // Readers behind a writer wait.
-    assert_eq!(verdicts(&fly(&mut one, &[claim("s", 4, shared, true)]).await.unwrap()), ["3"]);
-    let said = fly(&mut one, &[claim("s", 5, (3, 1, 2), true)]).await.unwrap();
-    assert_eq!(said[0][1], "7");
-    assert_eq!(verdicts(&fly(&mut one, &[claim("p", 1, (3, 2, 3), true)]).await.unwrap()), ["1"]);
-    assert_eq!(verdicts(&fly(&mut one, &[claim("p", 2, (3, 2, 3), false)]).await.unwrap()), ["3"]);
-    assert_eq!(verdicts(&fly(&mut one, &[claim("p", 3, (3, 1, 3), false)]).await.unwrap()), ["1"]);
-    let said = fly(&mut one, &[claim("p", 4, (3, 1, 4), false)]).await.unwrap();
-    let detail: i64 = said[0][6].parse().unwrap();
-    assert_eq!((said[0][1].as_str(), detail >> 32, detail & 0xffff_ffff), ("7", 3, 3));
+    assert_eq!(verdicts(&send(&mut one, &[claim("s", 4, shared, true)]).await.unwrap()), ["3"]);
+    let replies = send(&mut one, &[claim("s", 5, (3, 1, 2), true)]).await.unwrap();
+    assert_eq!(replies[0][1], "7");
+    assert_eq!(verdicts(&send(&mut one, &[claim("p", 1, (3, 2, 3), true)]).await.unwrap()), ["1"]);
+    assert_eq!(verdicts(&send(&mut one, &[claim("p", 2, (3, 2, 3), false)]).await.unwrap()), ["3"]);
+    assert_eq!(verdicts(&send(&mut one, &[claim("p", 3, (3, 1, 3), false)]).await.unwrap()), ["1"]);
+    let replies = send(&mut one, &[claim("p", 4, (3, 1, 4), false)]).await.unwrap();
+    let detail: i64 = replies[0][6].parse().unwrap();
+    assert_eq!((replies[0][1].as_str(), detail >> 32, detail & 0xffff_ffff), ("7", 3, 3));
 }
 
 /// What the session of a caller has set changes nothing: not the time, not what is stored.
@@ -220,44 +220,44 @@ async fn neither_time_zone_nor_sql_mode_matters() {
             let set = format!("set session time_zone = '{zone}', sql_mode = '{mode}'");
             one.execute(sqlx::raw_sql(AssertSqlSafe(set))).await.unwrap();
             let name = "trailing  ";
-            let said = fly(&mut one, &[claim(name, 1, ALONE, true)]).await.unwrap();
-            assert_eq!(said[0][1], "1", "{zone} {mode}");
-            let raw: i64 = said[0][2].parse().unwrap();
+            let replies = send(&mut one, &[claim(name, 1, ALONE, true)]).await.unwrap();
+            assert_eq!(replies[0][1], "1", "{zone} {mode}");
+            let raw: i64 = replies[0][2].parse().unwrap();
             assert!(raw > last, "{raw} after {last} with {zone} {mode}");
             assert!(last == 0 || raw < last + 30 * SECOND, "the clock jumped with {zone} {mode}");
             last = raw;
             assert_eq!(
-                verdicts(&fly(&mut one, &[claim("trailing ", 2, ALONE, false)]).await.unwrap()),
+                verdicts(&send(&mut one, &[claim("trailing ", 2, ALONE, false)]).await.unwrap()),
                 ["1"]
             );
             assert_eq!(
-                verdicts(&fly(&mut one, &[claim("TRAILING ", 3, ALONE, false)]).await.unwrap()),
+                verdicts(&send(&mut one, &[claim("TRAILING ", 3, ALONE, false)]).await.unwrap()),
                 ["1"]
             );
             for (name, owner) in [("trailing  ", 1), ("trailing ", 2), ("TRAILING ", 3)] {
-                assert_eq!(verdicts(&fly(&mut one, &[release(name, owner)]).await.unwrap()), ["4"]);
+                assert_eq!(verdicts(&send(&mut one, &[release(name, owner)]).await.unwrap()), ["4"]);
             }
         }
     }
     assert_eq!(server.value("select count(*) from tenure_held").as_deref(), Some("0"));
 }
 
-/// A row that somebody else has locked holds up nobody else's.
+/// A row that another session has locked delays no other key.
 #[tokio::test]
 async fn a_flight_waits_for_no_row() {
     let (server, mut one) = prepared().await;
-    fly(&mut one, &[claim("a", 1, ALONE, true), claim("b", 2, ALONE, true)]).await.unwrap();
+    send(&mut one, &[claim("a", 1, ALONE, true), claim("b", 2, ALONE, true)]).await.unwrap();
     let mut foreign = connection(&server).await;
     foreign.execute("start transaction").await.unwrap();
     foreign.execute("select * from tenure_keys where name = 'a' for update").await.unwrap();
-    let said = fly(&mut one, &[release("a", 1), release("b", 2), claim("c", 3, ALONE, true)]).await.unwrap();
-    assert_eq!(verdicts(&said), ["6", "4", "1"]);
+    let replies =
+        send(&mut one, &[release("a", 1), release("b", 2), claim("c", 3, ALONE, true)]).await.unwrap();
+    assert_eq!(verdicts(&replies), ["6", "4", "1"]);
     foreign.execute("rollback").await.unwrap();
-    assert_eq!(verdicts(&fly(&mut one, &[release("a", 1)]).await.unwrap()), ["4"]);
+    assert_eq!(verdicts(&send(&mut one, &[release("a", 1)]).await.unwrap()), ["4"]);
 }
 
-/// Many at once over the same names: never two holders, numbers that grow, and no wait in a circle that is not told
-/// as such.
+/// Concurrent batches over the same names: never two holders, growing numbers, and no deadlock that is not reported as such.
 #[tokio::test(flavor = "multi_thread")]
 async fn flights_with_names_in_common_exclude() {
     let (server, _one) = prepared().await;
@@ -273,23 +273,23 @@ async fn flights_with_names_in_common_exclude() {
                 }
                 let names: Vec<String> = (0..8).map(|name| format!("n{name}")).collect();
                 let owner = |name: usize| client << 64 | round << 8 | name as u128;
-                let asks: Vec<_> =
+                let requests: Vec<_> =
                     (0..8).map(|name| claim(&names[name], owner(name), ALONE, false)).collect();
-                let Ok(said) = fly(&mut connection, &asks).await else { continue };
+                let Ok(replies) = send(&mut connection, &requests).await else { continue };
                 let mut held = Vec::new();
-                for (name, line) in said.iter().enumerate() {
+                for (name, line) in replies.iter().enumerate() {
                     if line[1] == "1" {
                         grants.push((name, line[2].parse::<i64>().unwrap()));
                         held.push(release(&names[name], owner(name)));
                     }
                 }
                 while !held.is_empty() {
-                    if let Ok(said) = fly(&mut connection, &held).await {
+                    if let Ok(replies) = send(&mut connection, &held).await {
                         held = held
                             .into_iter()
-                            .zip(said)
+                            .zip(replies)
                             .filter(|(_, line)| line[1] == "6")
-                            .map(|(ask, _)| ask)
+                            .map(|(request, _)| request)
                             .collect();
                     }
                 }
@@ -313,15 +313,15 @@ async fn prune_raises_the_floor_first() {
     tenure::engine::mysql::init(&server.url()).await.unwrap();
     let mut one = connection(&server).await;
     server.step_clock(3600).unwrap();
-    let said = fly(&mut one, &[claim("a", 1, ALONE, true), claim("held", 2, ALONE, true)]).await.unwrap();
-    let raw: i64 = said[0][2].parse().unwrap();
-    fly(&mut one, &[release("a", 1)]).await.unwrap();
+    let replies = send(&mut one, &[claim("a", 1, ALONE, true), claim("held", 2, ALONE, true)]).await.unwrap();
+    let raw: i64 = replies[0][2].parse().unwrap();
+    send(&mut one, &[release("a", 1)]).await.unwrap();
     let rows = sqlx::query("call tenure_prune(0, 100)").fetch_all(&mut one).await.unwrap();
     assert_eq!(rows[0].try_get_unchecked::<i64, _>(0).unwrap(), 1, "what is held stays");
     assert_eq!(server.value("select count(*) from tenure_keys where name = 'a'").as_deref(), Some("0"));
     server.step_clock(-3600).unwrap();
-    let said = fly(&mut one, &[claim("a", 3, ALONE, true)]).await.unwrap();
-    assert!(said[0][2].parse::<i64>().unwrap() > raw, "the number restarted");
+    let replies = send(&mut one, &[claim("a", 3, ALONE, true)]).await.unwrap();
+    assert!(replies[0][2].parse::<i64>().unwrap() > raw, "the number restarted");
 }
 
 #[tokio::test]
@@ -345,7 +345,7 @@ async fn init_can_be_repeated_and_run_twice_at_once() {
     one.unwrap();
     other.unwrap();
     let mut open = connection(&server).await;
-    fly(&mut open, &[claim("a", 1, ALONE, true)]).await.unwrap();
+    send(&mut open, &[claim("a", 1, ALONE, true)]).await.unwrap();
     tenure::engine::mysql::init(&url).await.unwrap();
     assert_eq!(server.value("select count(*) from tenure_held").as_deref(), Some("1"));
     server.sql("update tenure_meta set version = 2");

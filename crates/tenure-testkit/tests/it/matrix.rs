@@ -30,7 +30,7 @@ fn every_engine_meets_every_case() {
     }
 }
 
-/// What is for the night alone on one engine is quick on another, but for what is much work.
+/// A case that is nightly on one engine is quick on another, unless it needs many processors.
 #[test]
 fn every_quick_case_runs_each_time_on_an_engine_that_can() {
     let trials = suite::trials(CONTENDERS, true);

@@ -1,4 +1,4 @@
-//! Policies for outages, on a Redis server that really stands still, is away, or loses its lines.
+//! Policies for outages, on a Redis server that is really paused, is down, or loses its connections.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use tenure_testkit::server::{Data, RedisOptions, RedisServer};
 const PAUSE: Duration = Duration::from_secs(1);
 const BREAKER: Policy = Policy::new().breaker(3, PAUSE);
 
-/// Each task wants a key of its own. How many got it, were asked for in vain, and were refused without being asked.
+/// Each task acquires its own key. Counts the grants, the requests that failed, and the refusals without a request.
 async fn attempts(tenure: &Tenure, policy: Policy, tasks: usize) -> (usize, usize, usize) {
     let attempts = (0..tasks).map(|task| {
         let lock = tenure.mutex(format!("k/{task}")).policy(policy);
@@ -68,7 +68,7 @@ async fn r13_the_breaker_opens_in_an_outage_and_closes_after_it() {
     nothing_is_left(&h).await;
 }
 
-/// A service starts while its store is down, fails at once until that is there, and then needs no restart.
+/// A service starts while its store is down, fails fast until the store is up, and then needs no restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_may_begin_before_its_store() {
     let server = RedisServer::start(RedisOptions::default()).unwrap();
@@ -89,7 +89,7 @@ async fn a_client_may_begin_before_its_store() {
     assert!(!waiting.is_finished());
     server.restart(Data::Kept).unwrap();
     let lease = waiting.await.unwrap().unwrap();
-    // It is renewed, and its loss is heard of.
+    // The lease is renewed, and its loss is reported.
     tokio::time::sleep(Duration::from_secs(7)).await;
     assert!(lease.is_held());
     server.raw(0).unwrap().demand(&["DEL", "k"]).unwrap();
@@ -101,7 +101,7 @@ async fn a_client_may_begin_before_its_store() {
     assert_eq!(tenure::connect_lazy("redis:").await.unwrap_err().kind(), ErrorKind::Invalid);
 }
 
-/// A server that ends its connections is there: the next line works, so nobody is refused.
+/// A server that closes its connections is up: the next connection works, so no claim is refused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_that_are_cut_do_not_open_the_breaker() {
     let h = RedisHarness::plain();
@@ -115,7 +115,7 @@ async fn connections_that_are_cut_do_not_open_the_breaker() {
     nothing_is_left(&h).await;
 }
 
-/// The server is away for three seconds: who waits for a minute gets the lock, who waits for half a second gives up then.
+/// The server is down for 3 s: a caller that waits a minute gets the lock, one that waits 0.5 s gives up then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r13_waiting_ends_with_the_outage_or_at_its_limit() {
     let h = RedisHarness::plain();

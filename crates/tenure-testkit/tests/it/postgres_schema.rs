@@ -1,4 +1,4 @@
-//! The functions in the schema of PostgreSQL, asked without the engine.
+//! The functions in the schema of PostgreSQL, called without the engine.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -43,9 +43,9 @@ async fn connect(server: &PostgresServer) -> PgConnection {
     PgConnection::connect_with(&options).await.unwrap()
 }
 
-/// A question of a flight.
+/// A request in a batch.
 #[derive(Clone, Debug)]
-struct Ask {
+struct Request {
     kind: i16,
     key: String,
     owner: u8,
@@ -56,29 +56,29 @@ struct Ask {
     joins: bool,
 }
 
-fn claim(key: impl Into<String>, owner: u8) -> Ask {
-    Ask { kind: 1, key: key.into(), owner, mode: 1, take: 0, total: 0, term: LONG, joins: false }
+fn claim(key: impl Into<String>, owner: u8) -> Request {
+    Request { kind: 1, key: key.into(), owner, mode: 1, take: 0, total: 0, term: LONG, joins: false }
 }
 
-fn join(key: impl Into<String>, owner: u8) -> Ask {
-    Ask { joins: true, ..claim(key, owner) }
+fn join(key: impl Into<String>, owner: u8) -> Request {
+    Request { joins: true, ..claim(key, owner) }
 }
 
-fn shared(ask: Ask) -> Ask {
-    Ask { mode: 2, ..ask }
+fn shared(request: Request) -> Request {
+    Request { mode: 2, ..request }
 }
 
-fn permits(ask: Ask, take: i32, total: i32) -> Ask {
-    Ask { mode: 3, take, total, ..ask }
+fn permits(request: Request, take: i32, total: i32) -> Request {
+    Request { mode: 3, take, total, ..request }
 }
 
-fn release(key: impl Into<String>, owner: u8) -> Ask {
-    Ask { kind: 2, ..claim(key, owner) }
+fn release(key: impl Into<String>, owner: u8) -> Request {
+    Request { kind: 2, ..claim(key, owner) }
 }
 
-/// An answer of a flight, or of a renewal.
+/// The reply to a request in a batch.
 #[derive(Debug, Clone, PartialEq)]
-struct Said {
+struct Reply {
     verdict: i16,
     raw: Option<i64>,
     left: Option<i64>,
@@ -91,34 +91,34 @@ fn bytes(owner: u8) -> Vec<u8> {
     vec![owner; 16]
 }
 
-/// One call; the answers in the order of the questions.
-async fn try_fly(to: &mut PgConnection, alone: bool, asks: &[Ask]) -> sqlx::Result<Vec<Said>> {
+/// One call; the replies are in the order of the requests.
+async fn try_send(to: &mut PgConnection, alone: bool, requests: &[Request]) -> sqlx::Result<Vec<Reply>> {
     let text =
         "select * from tenure.fly($1, 'channel', 'host', $2, $3, $4, $5, $6, $7, $8, $9, $10) order by at";
     let rows = sqlx::query(text)
         .bind(alone)
-        .bind(asks.iter().map(|ask| ask.kind).collect::<Vec<_>>())
-        .bind(asks.iter().map(|ask| ask.key.clone()).collect::<Vec<_>>())
-        .bind(asks.iter().map(|ask| bytes(ask.owner)).collect::<Vec<_>>())
-        .bind(asks.iter().map(|ask| ask.mode).collect::<Vec<_>>())
-        .bind(asks.iter().map(|ask| ask.take).collect::<Vec<_>>())
-        .bind(asks.iter().map(|ask| ask.total).collect::<Vec<_>>())
-        .bind(asks.iter().map(|ask| ask.term).collect::<Vec<_>>())
-        .bind(asks.iter().map(|ask| vec![ask.owner]).collect::<Vec<_>>())
-        .bind(asks.iter().map(|ask| ask.joins).collect::<Vec<_>>())
+        .bind(requests.iter().map(|request| request.kind).collect::<Vec<_>>())
+        .bind(requests.iter().map(|request| request.key.clone()).collect::<Vec<_>>())
+        .bind(requests.iter().map(|request| bytes(request.owner)).collect::<Vec<_>>())
+        .bind(requests.iter().map(|request| request.mode).collect::<Vec<_>>())
+        .bind(requests.iter().map(|request| request.take).collect::<Vec<_>>())
+        .bind(requests.iter().map(|request| request.total).collect::<Vec<_>>())
+        .bind(requests.iter().map(|request| request.term).collect::<Vec<_>>())
+        .bind(requests.iter().map(|request| vec![request.owner]).collect::<Vec<_>>())
+        .bind(requests.iter().map(|request| request.joins).collect::<Vec<_>>())
         .fetch_all(to)
         .await?;
     let ats: Vec<i32> = rows.iter().map(|row| row.get("at")).collect();
     assert_eq!(
         ats,
-        (1..=i32::try_from(asks.len()).unwrap()).collect::<Vec<_>>(),
-        "one answer for each question"
+        (1..=i32::try_from(requests.len()).unwrap()).collect::<Vec<_>>(),
+        "one reply for each request"
     );
-    Ok(rows.iter().map(said).collect())
+    Ok(rows.iter().map(reply).collect())
 }
 
-fn said(row: &PgRow) -> Said {
-    Said {
+fn reply(row: &PgRow) -> Reply {
+    Reply {
         verdict: row.get("verdict"),
         raw: row.get("raw"),
         left: row.get("left_us"),
@@ -128,17 +128,17 @@ fn said(row: &PgRow) -> Said {
     }
 }
 
-async fn fly(to: &mut PgConnection, asks: &[Ask]) -> Vec<Said> {
-    try_fly(to, false, asks).await.unwrap_or_else(|error| panic!("{error}: {asks:?}"))
+async fn send(to: &mut PgConnection, requests: &[Request]) -> Vec<Reply> {
+    try_send(to, false, requests).await.unwrap_or_else(|error| panic!("{error}: {requests:?}"))
 }
 
-/// A flight of one question.
-async fn one(to: &mut PgConnection, ask: Ask) -> Said {
-    fly(to, &[ask]).await.remove(0)
+/// A batch of one request.
+async fn one(to: &mut PgConnection, request: Request) -> Reply {
+    send(to, &[request]).await.remove(0)
 }
 
-async fn verdicts(to: &mut PgConnection, asks: &[Ask]) -> Vec<i16> {
-    fly(to, asks).await.iter().map(|said| said.verdict).collect()
+async fn verdicts(to: &mut PgConnection, requests: &[Request]) -> Vec<i16> {
+    send(to, requests).await.iter().map(|reply| reply.verdict).collect()
 }
 
 /// What became of stakes, and how long they last.
@@ -154,7 +154,7 @@ async fn renew(to: &mut PgConnection, stakes: &[(&str, u8, i64)]) -> Vec<(i16, O
     rows.iter().map(|row| (row.get("verdict"), row.get("left_us"))).collect()
 }
 
-/// Owners in the view of a key: who holds, and who waits.
+/// The holders and the waiters in the view of a key.
 async fn look(to: &mut PgConnection, key: &str) -> (Vec<u8>, Vec<u8>) {
     let rows = sqlx::query("select kind, owner from tenure.look($1)").bind(key).fetch_all(to).await.unwrap();
     let of = |kind: i16| {
@@ -214,18 +214,18 @@ async fn whoever_is_next_is_told() {
     assert_eq!(one(to, claim("a", 4)).await.ahead, None);
     assert_eq!(look(to, "a").await, (vec![1], vec![2, 3]));
     assert_eq!(one(to, release("a", 1)).await.verdict, RELEASED);
-    let told = within(HANG, listener.recv()).await.unwrap();
-    let words: Vec<&str> = told.payload().splitn(5, ':').collect();
+    let notification = within(HANG, listener.recv()).await.unwrap();
+    let fields: Vec<&str> = notification.payload().splitn(5, ':').collect();
     assert_eq!(
-        (words[0], words[1], words[3], words[4]),
+        (fields[0], fields[1], fields[3], fields[4]),
         ("g1", "02020202020202020202020202020202", "3000", "a")
     );
     let held = one(to, claim("a", 2)).await;
     assert_eq!(held.verdict, HELD);
-    assert!(held.raw.unwrap() > words[2].parse().unwrap());
+    assert!(held.raw.unwrap() > fields[2].parse().unwrap());
     assert!(held.left.unwrap() <= 3_000_000, "a grant that was handed over has a short term");
     assert_eq!(renew(to, &[("a", 2, LONG)]).await, [(1, Some(LONG))]);
-    // Who leaves the queue is passed over, and where nobody waits nobody is told.
+    // A waiter that leaves the queue is skipped, and without waiters no notification is sent.
     assert_eq!(one(to, release("a", 3)).await.verdict, RELEASED);
     assert_eq!(one(to, release("a", 2)).await.verdict, RELEASED);
     one(to, claim("a", 5)).await;
@@ -244,11 +244,11 @@ async fn whoever_is_next_is_told() {
 async fn holds_and_places_run_out() {
     let server = server();
     let to = &mut connect(&server).await;
-    let short = |ask: Ask| Ask { term: 3_000_000, ..ask };
+    let short = |request: Request| Request { term: 3_000_000, ..request };
     one(to, short(claim("a", 1))).await;
     assert_eq!(one(to, short(join("a", 2))).await.verdict, BUSY);
     tokio::time::sleep(Duration::from_millis(3050)).await;
-    // The place ran out with the hold.
+    // The queue entry expired with the hold.
     assert_eq!(look(to, "a").await, (vec![], vec![]));
     assert_eq!(renew(to, &[("a", 1, LONG), ("a", 2, LONG)]).await, [(3, None), (3, None)]);
     assert_eq!(one(to, claim("a", 3)).await.verdict, GRANTED);
@@ -256,7 +256,7 @@ async fn holds_and_places_run_out() {
     assert_eq!(one(to, join("b", 2)).await.verdict, BUSY);
     keep_queue_entries(&server);
     tokio::time::sleep(Duration::from_millis(3050)).await;
-    // A newcomer does not pass whoever waits.
+    // A newcomer does not pass a waiter.
     assert_eq!(one(to, claim("b", 3)).await.verdict, BUSY);
     assert_eq!(look(to, "b").await.0, [2]);
 }
@@ -286,7 +286,7 @@ async fn shared_holders_and_permits() {
     let refused = one(to, permits(claim("a", 5), 1, 2)).await;
     assert_eq!((refused.verdict, refused.detail.as_deref()), (OTHER_MODE, Some("shared")));
     one(to, release("a", 1)).await;
-    assert_eq!(one(to, claim("a", 2)).await.verdict, HELD, "a conversion without anybody in the way");
+    assert_eq!(one(to, claim("a", 2)).await.verdict, HELD, "a conversion without other holders");
     one(to, release("a", 2)).await;
     assert_eq!(look(to, "a").await, (vec![3], vec![4]));
     one(to, release("a", 3)).await;
@@ -319,9 +319,9 @@ async fn a_queue_has_an_end_and_so_have_numbers() {
     };
     server.sql(&fill("tenure.clock() + 60000000"));
     assert_eq!(one(to, join("a", 3)).await.verdict, FULL);
-    assert_eq!(one(to, join("a", 2)).await.verdict, BUSY, "whoever is in stays in");
+    assert_eq!(one(to, join("a", 2)).await.verdict, BUSY, "a queued waiter stays queued");
     server.sql("update tenure.places set deadline = 1 where seq > 1");
-    // There is room again. In a long queue places that ran out count as well, up to a bound.
+    // There is room again. In a long queue expired entries count as well, up to a bound.
     assert_eq!(one(to, join("a", 3)).await.ahead, Some(1_024));
 
     one(to, claim("b", 1)).await;
@@ -349,14 +349,14 @@ async fn notes_are_stored_by_holders_only() {
     assert_eq!((seen.len(), seen[0][1].as_deref()), (1, Some("\\x646f6e65")));
 }
 
-// Flights that meet.
+// Concurrent batches.
 
 fn code(error: &sqlx::Error) -> String {
     let code = error.as_database_error().and_then(|error| error.code().map(|code| code.into_owned()));
     code.unwrap_or_else(|| panic!("{error}"))
 }
 
-/// Who holds what, as the clients see it, and the last number of each key.
+/// The holder of each key, as the clients see it, and its last number.
 #[derive(Default)]
 struct Seen {
     held: BTreeMap<String, u8>,
@@ -376,7 +376,7 @@ impl Seen {
     }
 }
 
-/// Flights with overlapping keys, old and new names, waiting and not: no deadlock, and nothing is granted twice.
+/// Batches with overlapping keys, old and new names, waiting and not: no deadlock, and nothing is granted twice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn overlapping_flights_neither_deadlock_nor_grant_twice() {
     let server = server();
@@ -385,7 +385,7 @@ async fn overlapping_flights_neither_deadlock_nor_grant_twice() {
     for owner in 1..=6 {
         let (mut to, seen) = (connect(&server).await, seen.clone());
         clients.spawn(async move {
-            // How soon flights meet, and how many claims win, is luck.
+            // How soon batches collide, and how many claims win, is luck.
             let is_enough = |seen: &Seen| seen.grants > 500 && seen.alone > 0;
             for round in (0..).take_while(|round| *round < 150 || !is_enough(&seen.lock().unwrap())) {
                 // A few new names in each round.
@@ -393,36 +393,36 @@ async fn overlapping_flights_neither_deadlock_nor_grant_twice() {
                     (0..12).map(|n| format!("{n}")).chain((0..4).map(|n| format!("new/{}/{n}", round / 2)));
                 let mut keys = names.choose_multiple(&mut rand::rng(), 8);
                 keys.sort_unstable();
-                let asks: Vec<Ask> = keys.iter().map(|key| claim(key, owner)).collect();
-                let said = match try_fly(&mut to, false, &asks).await {
-                    Ok(said) => said,
+                let requests: Vec<Request> = keys.iter().map(|key| claim(key, owner)).collect();
+                let reply = match try_send(&mut to, false, &requests).await {
+                    Ok(reply) => reply,
                     Err(error) => {
-                        // Two made the same name: the flight is refused as a whole.
+                        // Two batches created the same name: this one is refused as a whole.
                         assert!(["40001", "55P03"].contains(&code(&error).as_str()), "{error}");
                         continue;
                     }
                 };
-                let mine: Vec<Ask> = {
+                let mine: Vec<Request> = {
                     let mut seen = seen.lock().unwrap();
-                    seen.alone += said.iter().filter(|said| said.verdict == ALONE).count();
-                    let granted = asks.iter().zip(&said).filter(|(_, said)| said.verdict == GRANTED);
+                    seen.alone += reply.iter().filter(|reply| reply.verdict == ALONE).count();
+                    let granted = requests.iter().zip(&reply).filter(|(_, reply)| reply.verdict == GRANTED);
                     granted
-                        .map(|(ask, said)| {
-                            seen.granted(&ask.key, owner, said.raw.unwrap());
-                            release(&ask.key, owner)
+                        .map(|(request, reply)| {
+                            seen.granted(&request.key, owner, reply.raw.unwrap());
+                            release(&request.key, owner)
                         })
                         .collect()
                 };
                 tokio::task::yield_now().await;
                 {
                     let mut seen = seen.lock().unwrap();
-                    seen.held.retain(|key, _| !mine.iter().any(|ask| ask.key == *key));
+                    seen.held.retain(|key, _| !mine.iter().any(|request| request.key == *key));
                 }
                 let mut left = mine;
                 while !left.is_empty() {
-                    let said = fly(&mut to, &left).await;
-                    let mut said = said.iter();
-                    left.retain(|_| said.next().unwrap().verdict == ALONE);
+                    let reply = send(&mut to, &left).await;
+                    let mut reply = reply.iter();
+                    left.retain(|_| reply.next().unwrap().verdict == ALONE);
                 }
             }
         });
@@ -436,7 +436,7 @@ async fn overlapping_flights_neither_deadlock_nor_grant_twice() {
     );
 }
 
-/// The same with everybody waiting for everything: each claim is granted in the end, and by one hand-over.
+/// The same with every client queued for every key: each claim is granted in the end, and by one hand-over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn queues_of_overlapping_flights_are_served() {
     let server = server();
@@ -445,31 +445,31 @@ async fn queues_of_overlapping_flights_are_served() {
         let mut to = connect(&server).await;
         clients.spawn(async move {
             for _ in 0..40 {
-                let mut wanted: Vec<Ask> = ["a", "b", "c"].map(|key| join(key, owner)).to_vec();
+                let mut wanted: Vec<Request> = ["a", "b", "c"].map(|key| join(key, owner)).to_vec();
                 let begun = Instant::now();
                 while !wanted.is_empty() {
                     assert!(
                         begun.elapsed() < promised(Duration::from_secs(20)),
                         "{owner} is not served: {wanted:?}"
                     );
-                    let said = match try_fly(&mut to, false, &wanted).await {
-                        Ok(said) => said,
-                        // Two made the same name.
+                    let reply = match try_send(&mut to, false, &wanted).await {
+                        Ok(reply) => reply,
+                        // Two batches created the same name.
                         Err(error) if ["40001", "55P03"].contains(&code(&error).as_str()) => continue,
                         Err(error) => panic!("{error}"),
                     };
                     let (mut mine, mut rest) = (Vec::new(), Vec::new());
-                    for (ask, said) in wanted.iter().zip(&said) {
-                        match said.verdict {
-                            GRANTED | HELD => mine.push(release(&ask.key, owner)),
-                            BUSY | ALONE => rest.push(ask.clone()),
+                    for (request, reply) in wanted.iter().zip(&reply) {
+                        match reply.verdict {
+                            GRANTED | HELD => mine.push(release(&request.key, owner)),
+                            BUSY | ALONE => rest.push(request.clone()),
                             other => panic!("{other}"),
                         }
                     }
                     wanted = rest;
-                    for ask in mine {
-                        let said = try_fly(&mut to, true, &[ask]).await.unwrap();
-                        assert_eq!(said[0].verdict, RELEASED);
+                    for request in mine {
+                        let reply = try_send(&mut to, true, &[request]).await.unwrap();
+                        assert_eq!(reply[0].verdict, RELEASED);
                     }
                 }
             }
@@ -487,72 +487,72 @@ async fn queues_of_overlapping_flights_are_served() {
     }
 }
 
-/// A row that somebody else has locked holds up nobody who wants other keys.
+/// A row that another session has locked delays no request for other keys.
 #[tokio::test]
 async fn a_locked_row_holds_up_its_own_key_only() {
     let server = server();
     let (mut to, mut foreign) = (connect(&server).await, connect(&server).await);
-    fly(&mut to, &[claim("a", 1), claim("b", 1), claim("c", 1)]).await;
+    send(&mut to, &[claim("a", 1), claim("b", 1), claim("c", 1)]).await;
     let lock_row = "begin; select * from tenure.keys where key = 'b' for update";
     execute(&mut foreign, lock_row).await;
-    let flight = [release("a", 1), release("b", 1), release("c", 1), claim("d", 1)];
-    let answers = within(HANG, verdicts(&mut to, &flight)).await;
+    let batch = [release("a", 1), release("b", 1), release("c", 1), claim("d", 1)];
+    let answers = within(HANG, verdicts(&mut to, &batch)).await;
     assert_eq!(answers, [RELEASED, ALONE, RELEASED, GRANTED]);
     let renewed = within(HANG, renew(&mut to, &[("b", 1, LONG), ("d", 1, LONG)])).await;
     assert_eq!(renewed, [(ALONE, None), (1, Some(LONG))].to_vec());
-    // Alone it waits, for a limited time.
+    // A request that is sent alone waits for the row, for a limited time.
     let begun = Instant::now();
-    let error = try_fly(&mut to, true, &[release("b", 1)]).await.unwrap_err();
+    let error = try_send(&mut to, true, &[release("b", 1)]).await.unwrap_err();
     assert_eq!(code(&error), "55P03");
     assert!(
         (Duration::from_secs(1)..promised(Duration::from_secs(3))).contains(&begun.elapsed()),
         "{:?}",
         begun.elapsed()
     );
-    let said = loop {
-        let waiting = try_fly(&mut to, true, &flight[1..2]);
+    let reply = loop {
+        let waiting = try_send(&mut to, true, &batch[1..2]);
         let freeing = async {
             tokio::time::sleep(Duration::from_millis(200)).await;
             execute(&mut foreign, "rollback").await;
         };
-        let (said, ()) = tokio::join!(waiting, freeing);
+        let (reply, ()) = tokio::join!(waiting, freeing);
         // On a busy machine the rollback may come after that limit.
-        if !said.as_ref().is_err_and(|error| code(error) == "55P03") || begun.elapsed() > HANG {
-            break said;
+        if !reply.as_ref().is_err_and(|error| code(error) == "55P03") || begun.elapsed() > HANG {
+            break reply;
         }
         execute(&mut foreign, lock_row).await;
     };
-    assert_eq!(said.unwrap()[0].verdict, RELEASED);
+    assert_eq!(reply.unwrap()[0].verdict, RELEASED);
 }
 
-/// A name that somebody else is making, in a transaction that does not end: the flight is refused, and soon.
+/// Another session creates a name in a transaction that does not end: the batch is refused, and soon.
 #[tokio::test]
 async fn a_name_that_is_being_made_is_waited_for_briefly() {
     let server = server();
     let (mut to, mut foreign) = (connect(&server).await, connect(&server).await);
     execute(&mut foreign, "begin").await;
-    fly(&mut foreign, &[claim("b", 2)]).await;
+    send(&mut foreign, &[claim("b", 2)]).await;
     let begun = Instant::now();
-    let error = try_fly(&mut to, false, &[claim("a", 1), claim("b", 1)]).await.unwrap_err();
+    let error = try_send(&mut to, false, &[claim("a", 1), claim("b", 1)]).await.unwrap_err();
     assert_eq!(code(&error), "55P03");
     assert!(begun.elapsed() < promised(Duration::from_millis(700)), "{:?}", begun.elapsed());
-    assert_eq!(look(&mut to, "a").await, (vec![], vec![]), "a flight that is refused changed something");
+    assert_eq!(look(&mut to, "a").await, (vec![], vec![]), "a batch that is refused changed something");
     // A claim inside a transaction that is rolled back was never made.
     execute(&mut foreign, "rollback").await;
     assert_eq!(verdicts(&mut to, &[claim("a", 1), claim("b", 1)]).await, [GRANTED, GRANTED]);
 }
 
-/// Many at once over all kinds of questions, in one flight.
+/// All kinds of requests, many of each, in one batch.
 #[tokio::test]
 async fn a_flight_of_everything() {
     let server = server();
     let to = &mut connect(&server).await;
     let keys: Vec<String> = (0..300).map(|n| format!("{n:03}")).collect();
-    let all = |ask: fn(String, u8) -> Ask, owner: u8| {
-        keys.iter().map(|key| ask(key.clone(), owner)).collect::<Vec<_>>()
+    let all = |request: fn(String, u8) -> Request, owner: u8| {
+        keys.iter().map(|key| request(key.clone(), owner)).collect::<Vec<_>>()
     };
     assert!(verdicts(to, &all(claim, 1)).await.iter().all(|verdict| *verdict == GRANTED));
-    let mixed: Vec<Ask> = keys
+    let mixed: Vec<Request> = keys
         .iter()
         .enumerate()
         .map(|(n, key)| match n % 6 {
@@ -587,15 +587,15 @@ async fn a_prune_restarts_no_number() {
     let mut last = 0;
     for step in [0, 7200, -7200, -7200, 3600] {
         server.step_clock(step).unwrap();
-        for ask in [claim("a", 1), shared(claim("a", 1)), claim("a", 1)] {
-            let said = one(to, ask).await;
-            assert_eq!(said.verdict, GRANTED);
+        for request in [claim("a", 1), shared(claim("a", 1)), claim("a", 1)] {
+            let reply = one(to, request).await;
+            assert_eq!(reply.verdict, GRANTED);
             assert!(
-                said.raw.unwrap() > last,
+                reply.raw.unwrap() > last,
                 "{} after {last}, the clock stepped by {step}",
-                said.raw.unwrap()
+                reply.raw.unwrap()
             );
-            last = said.raw.unwrap();
+            last = reply.raw.unwrap();
             one(to, release("a", 1)).await;
             if step >= 0 {
                 assert_eq!(server.value("select tenure.prune('0', 100)").as_deref(), Some("1"));
@@ -605,21 +605,21 @@ async fn a_prune_restarts_no_number() {
     }
 }
 
-/// A prune takes no name that somebody has, waits for, or used lately, and at most as many as it is told.
+/// A prune removes no name that is held, waited for or recently used, and no more than its limit.
 #[tokio::test]
 async fn a_prune_takes_dead_names_only() {
     let server = server();
     let to = &mut connect(&server).await;
-    let dead: Vec<Ask> = (0..10).map(|n| claim(format!("dead/{n}"), 1)).collect();
-    fly(to, &dead).await;
-    let gone: Vec<Ask> = dead.iter().map(|ask| release(&ask.key, 1)).collect();
-    fly(to, &gone).await;
+    let dead: Vec<Request> = (0..10).map(|n| claim(format!("dead/{n}"), 1)).collect();
+    send(to, &dead).await;
+    let gone: Vec<Request> = dead.iter().map(|request| release(&request.key, 1)).collect();
+    send(to, &gone).await;
     one(to, claim("held", 1)).await;
     one(to, shared(claim("shared", 1))).await;
-    one(to, Ask { term: 100_000, ..claim("queue", 1) }).await;
+    one(to, Request { term: 100_000, ..claim("queue", 1) }).await;
     one(to, join("queue", 2)).await;
     keep_queue_entries(&server);
-    one(to, Ask { term: 50_000, ..shared(claim("dead/shared", 1)) }).await;
+    one(to, Request { term: 50_000, ..shared(claim("dead/shared", 1)) }).await;
     tokio::time::sleep(Duration::from_millis(150)).await;
     let prune =
         |idle: &str, most: u32| server.value(&format!("select tenure.prune('{idle}', {most})")).unwrap();
@@ -647,13 +647,13 @@ async fn prunes_among_claims() {
             // Each has names of its own, so every claim must be granted, and each release find it.
             let key = format!("{owner}");
             for round in (0..).take_while(|round| *round < 200 || *pruned.lock().unwrap() <= 20) {
-                let ask = if round % 3 == 0 { shared(claim(&key, owner)) } else { claim(&key, owner) };
-                let said = try_fly(&mut to, true, &[ask]).await.unwrap().remove(0);
-                assert_eq!(said.verdict, GRANTED, "round {round}");
-                assert!(said.raw.unwrap() > last, "round {round}: {} after {last}", said.raw.unwrap());
-                last = said.raw.unwrap();
-                let said = try_fly(&mut to, true, &[release(&key, owner)]).await.unwrap().remove(0);
-                assert_eq!(said.verdict, RELEASED, "round {round}");
+                let request = if round % 3 == 0 { shared(claim(&key, owner)) } else { claim(&key, owner) };
+                let reply = try_send(&mut to, true, &[request]).await.unwrap().remove(0);
+                assert_eq!(reply.verdict, GRANTED, "round {round}");
+                assert!(reply.raw.unwrap() > last, "round {round}: {} after {last}", reply.raw.unwrap());
+                last = reply.raw.unwrap();
+                let reply = try_send(&mut to, true, &[release(&key, owner)]).await.unwrap().remove(0);
+                assert_eq!(reply.verdict, RELEASED, "round {round}");
             }
         });
     }
@@ -783,7 +783,7 @@ async fn other_isolation_levels_are_refused() {
     for level in ["serializable", "repeatable read"] {
         let mut to = connect(&server).await;
         execute(&mut to, &format!("set default_transaction_isolation = '{level}'")).await;
-        let error = try_fly(&mut to, false, &[claim("a", 1)]).await.unwrap_err().to_string();
+        let error = try_send(&mut to, false, &[claim("a", 1)]).await.unwrap_err().to_string();
         assert!(error.contains("read committed") && error.contains(level), "{error}");
     }
 }

@@ -177,7 +177,7 @@ fn nothing_outlives_a_run_that_is_killed() {
     }
 }
 
-/// Of several hosts the one that takes writes is found, behind one that takes connections and says nothing, and behind a replica.
+/// Of several hosts the writable one is found, behind one that accepts connections but never replies, and behind a replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_several_hosts_the_one_that_serves_is_found() {
     let server = PostgresServer::start(PostgresOptions::default()).unwrap();
@@ -192,7 +192,7 @@ async fn of_several_hosts_the_one_that_serves_is_found() {
     }
 }
 
-/// As on Aurora, which has no log of its own to ask for.
+/// As on Aurora, where the position in the log cannot be queried.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sessions_hold_where_the_server_tells_nothing_of_its_log() {
     let options = PostgresOptions { password: Some("x".to_owned()), ..PostgresOptions::default() };

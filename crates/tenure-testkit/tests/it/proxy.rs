@@ -1,4 +1,4 @@
-//! The proxy does to the line what its methods say.
+//! The proxy does to connections what its methods say.
 
 use std::io;
 use std::net::TcpStream;
@@ -11,23 +11,23 @@ use tenure_testkit::server::{RedisOptions, RedisServer};
 
 const LIMIT: Duration = Duration::from_millis(300);
 
-struct Line {
+struct Setup {
     server: RedisServer,
     proxy: Proxy,
 }
 
-impl Line {
-    fn new() -> Line {
+impl Setup {
+    fn new() -> Setup {
         let server = RedisServer::start(RedisOptions::default()).unwrap();
         let proxy = Proxy::start(server.address(), Resp).unwrap();
-        Line { server, proxy }
+        Setup { server, proxy }
     }
 
     fn client(&self) -> Raw {
         Raw::connect(self.proxy.address(), None, 0, HANG).unwrap()
     }
 
-    /// A client that has had one answer, and expects silence from now on.
+    /// A client that has had one reply, and expects none from now on.
     fn hasty_client(&self) -> Raw {
         let stream = TcpStream::connect(self.proxy.address()).unwrap();
         stream.set_read_timeout(Some(HANG)).unwrap();
@@ -37,7 +37,7 @@ impl Line {
         client
     }
 
-    /// Waits for the effect of a request whose answer nobody has seen.
+    /// Waits for the effect of a request whose reply was not received.
     fn becomes(&self, key: &str, value: &str) {
         let begun = Instant::now();
         while self.truth(key) != text(value) {
@@ -66,76 +66,74 @@ fn closed(result: &io::Result<Value>) -> bool {
 
 #[test]
 fn messages_pass_and_are_counted() {
-    let line = Line::new();
-    let mut client = line.client();
+    let setup = Setup::new();
+    let mut client = setup.client();
     for _ in 0..100 {
         assert_eq!(client.ask(&["PING"]).unwrap(), text("PONG"));
     }
     let large = "x".repeat(300_000);
     client.demand(&["SET", "a", &large]).unwrap();
     assert_eq!(client.ask(&["GET", "a"]).unwrap(), text(&large));
-    assert_eq!((line.proxy.requests(), line.proxy.replies()), (102, 102));
-    assert_eq!((line.proxy.connections(), line.proxy.open()), (1, 1));
+    assert_eq!((setup.proxy.requests(), setup.proxy.replies()), (102, 102));
+    assert_eq!((setup.proxy.connections(), setup.proxy.open()), (1, 1));
 }
 
 #[test]
 fn cut_ends_connections_and_refuse_ends_new_ones() {
-    let line = Line::new();
-    let mut client = line.client();
+    let setup = Setup::new();
+    let mut client = setup.client();
     client.demand(&["PING"]).unwrap();
-    line.proxy.cut();
+    setup.proxy.cut();
     assert!(closed(&client.ask(&["PING"])));
-    assert_eq!(line.client().ask(&["PING"]).unwrap(), text("PONG"));
-    line.proxy.refuse(true);
-    assert!(closed(&line.client().ask(&["PING"])));
-    line.proxy.refuse(false);
-    assert_eq!(line.client().ask(&["PING"]).unwrap(), text("PONG"));
+    assert_eq!(setup.client().ask(&["PING"]).unwrap(), text("PONG"));
+    setup.proxy.refuse(true);
+    assert!(closed(&setup.client().ask(&["PING"])));
+    setup.proxy.refuse(false);
+    assert_eq!(setup.client().ask(&["PING"]).unwrap(), text("PONG"));
 }
 
 #[test]
 fn a_cut_reply_comes_after_the_request_took_effect() {
-    let line = Line::new();
-    line.proxy.rule(|message| if message.answers("SET") { Verdict::Cut } else { Verdict::Pass });
-    assert!(closed(&line.client().ask(&["SET", "a", "1"])));
-    assert_eq!(line.truth("a"), text("1"));
+    let setup = Setup::new();
+    setup.proxy.rule(|message| if message.answers("SET") { Verdict::Cut } else { Verdict::Pass });
+    assert!(closed(&setup.client().ask(&["SET", "a", "1"])));
+    assert_eq!(setup.truth("a"), text("1"));
 }
 
 #[test]
 fn a_cut_request_never_takes_effect() {
-    let line = Line::new();
-    line.proxy.rule(|message| {
+    let setup = Setup::new();
+    setup.proxy.rule(|message| {
         let cut = message.direction == Direction::Request && message.holds("set");
         if cut { Verdict::Cut } else { Verdict::Pass }
     });
-    assert!(closed(&line.client().ask(&["SET", "a", "1"])));
-    assert_eq!(line.truth("a"), Value::Nil);
+    assert!(closed(&setup.client().ask(&["SET", "a", "1"])));
+    assert_eq!(setup.truth("a"), Value::Nil);
 }
 
 #[test]
 fn a_muted_connection_stays_open_and_silent() {
-    let line = Line::new();
-    line.proxy.rule(
-        |message| {
-            if message.answers("SET") && message.index == 1 { Verdict::Mute } else { Verdict::Pass }
-        },
-    );
-    let mut client = line.hasty_client();
+    let setup = Setup::new();
+    setup.proxy.rule(|message| {
+        if message.answers("SET") && message.index == 1 { Verdict::Mute } else { Verdict::Pass }
+    });
+    let mut client = setup.hasty_client();
     assert!(timed_out(&client.ask(&["SET", "a", "1"])));
     assert!(timed_out(&client.ask(&["PING"])));
-    line.becomes("a", "1");
+    setup.becomes("a", "1");
 }
 
 #[test]
 fn a_dropped_push_is_lost_alone() {
-    let line = Line::new();
-    let mut client = line.client();
+    let setup = Setup::new();
+    let mut client = setup.client();
     client.demand(&["SUBSCRIBE", "c"]).unwrap();
-    line.proxy.rule(
+    setup.proxy.rule(
         |message| {
             if message.is_push() && message.holds("one") { Verdict::Drop } else { Verdict::Pass }
         },
     );
-    let mut other = line.server.raw(0).unwrap();
+    let mut other = setup.server.raw(0).unwrap();
     for word in ["one", "two"] {
         assert_eq!(other.demand(&["PUBLISH", "c", word]).unwrap(), Value::Int(1));
     }
@@ -145,40 +143,40 @@ fn a_dropped_push_is_lost_alone() {
 
 #[test]
 fn held_and_delayed_messages_arrive_later() {
-    let line = Line::new();
-    let mut client = line.hasty_client();
-    line.proxy.hold(Direction::Reply, true);
+    let setup = Setup::new();
+    let mut client = setup.hasty_client();
+    setup.proxy.hold(Direction::Reply, true);
     assert!(timed_out(&client.ask(&["SET", "a", "1"])));
-    line.becomes("a", "1");
-    line.proxy.hold(Direction::Reply, false);
+    setup.becomes("a", "1");
+    setup.proxy.hold(Direction::Reply, false);
 
-    let mut client = line.hasty_client();
-    line.proxy.hold(Direction::Request, true);
+    let mut client = setup.hasty_client();
+    setup.proxy.hold(Direction::Request, true);
     assert!(timed_out(&client.ask(&["SET", "a", "2"])));
-    assert_eq!(line.truth("a"), text("1"));
-    line.proxy.hold(Direction::Request, false);
+    assert_eq!(setup.truth("a"), text("1"));
+    setup.proxy.hold(Direction::Request, false);
 
-    line.proxy.delay(Direction::Reply, Duration::from_millis(100));
+    setup.proxy.delay(Direction::Reply, Duration::from_millis(100));
     let begun = Instant::now();
-    line.client().demand(&["PING"]).unwrap();
+    setup.client().demand(&["PING"]).unwrap();
     assert!(begun.elapsed() >= Duration::from_millis(100));
-    line.becomes("a", "2");
+    setup.becomes("a", "2");
 }
 
 #[test]
 fn a_half_open_connection_hears_nothing_and_new_ones_work() {
-    let line = Line::new();
-    let mut client = line.hasty_client();
-    line.proxy.half_open();
+    let setup = Setup::new();
+    let mut client = setup.hasty_client();
+    setup.proxy.half_open();
     assert!(timed_out(&client.ask(&["SET", "a", "1"])));
-    assert_eq!(line.truth("a"), Value::Nil);
-    line.server.kill();
+    assert_eq!(setup.truth("a"), Value::Nil);
+    setup.server.kill();
     assert!(timed_out(&client.ask(&["PING"])), "it was told that the server is gone");
-    line.server.restart(tenure_testkit::server::Data::Kept).unwrap();
-    assert_eq!(line.client().ask(&["PING"]).unwrap(), text("PONG"));
+    setup.server.restart(tenure_testkit::server::Data::Kept).unwrap();
+    assert_eq!(setup.client().ask(&["PING"]).unwrap(), text("PONG"));
 }
 
-// Where messages end, and what answers what.
+// Where messages end, and which reply belongs to which request.
 
 /// What a client sends in place of a version to cancel a request.
 const CANCEL: u32 = 80_877_102;
@@ -224,7 +222,7 @@ fn untagged(code: u32, body: &[u8]) -> Vec<u8> {
     [&length[..], &code.to_be_bytes(), body].concat()
 }
 
-/// It ends where it ends, whatever follows, and not before.
+/// The end of the message is found whatever follows it, and not before it has arrived.
 fn is_whole(direction: Direction, whole: &[u8]) {
     for cut in 2..whole.len() {
         assert_eq!(Pg.first(direction, &whole[..cut]), None, "{whole:?} cut at {cut}");

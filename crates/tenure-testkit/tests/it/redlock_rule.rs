@@ -16,7 +16,7 @@ use tenure_testkit::sim::votes;
 const TERM: Duration = Duration::from_secs(50);
 const STEPS: usize = 1_000;
 
-/// A question, with ballots as seconds and microseconds from a moment that both know by their own clocks.
+/// A request, with ballots in microseconds from a moment that both servers know by their own clocks.
 struct Step {
     what: u32,
     key: Key,
@@ -43,8 +43,8 @@ impl Step {
         }
     }
 
-    /// What it answers, without what depends on the moment.
-    async fn ask(&self, voter: &Arc<dyn Voter>, start: u64) -> String {
+    /// The voter's reply, without what depends on the time.
+    async fn send(&self, voter: &Arc<dyn Voter>, start: u64) -> String {
         let at = |ballot: i64| start.checked_add_signed(ballot).unwrap();
         let held = |ballot| Held { key: self.key.clone(), owner: self.owner, ballot, term: TERM };
         let some = (!self.again).then(|| at(self.ballot));
@@ -62,7 +62,7 @@ impl Step {
                 };
                 match voter.bid(&[bid]).await.unwrap().says.remove(0) {
                     Says::Held { .. } => "held".to_owned(),
-                    // What it has forgotten depends on the moment.
+                    // What the voter has forgotten depends on the time.
                     Says::Old { last } if last < at(-3_500_000_000) => "long forgotten".to_owned(),
                     Says::Old { last } => format!("old: {}", last.wrapping_sub(start).cast_signed()),
                     other => format!("{other:?}"),
@@ -75,10 +75,10 @@ impl Step {
             }
             _ => {
                 let holder = voter.look(&self.key).await.unwrap();
-                let said = holder.map(|holder| {
+                let seen = holder.map(|holder| {
                     (holder.owner, holder.raw.map(|raw| raw.wrapping_sub(start).cast_signed()))
                 });
-                format!("{said:?}")
+                format!("{seen:?}")
             }
         }
     }
@@ -110,12 +110,12 @@ async fn the_simulated_rule_is_that_of_the_server() {
     let mut answers = std::collections::BTreeSet::new();
     for number in 0..STEPS {
         let step = Step::by_chance(&mut random);
-        let (simulated, real) = (step.ask(&simulated, here).await, step.ask(&real, there).await);
+        let (simulated, real) = (step.send(&simulated, here).await, step.send(&real, there).await);
         let Step { what, key, owner, ballot, last, again } = step;
         assert_eq!(simulated, real, "step {number}: {what} {key} {owner} {ballot} {last} {again}");
         answers.insert(simulated.split([':', '(']).next().unwrap_or_default().to_owned());
     }
-    // All that can be said was said.
+    // Every kind of reply has occurred.
     let expected = ["Far", "None", "Some", "Yes", "held", "long forgotten", "old", "released", "renewed"];
     assert!(answers.iter().eq(expected.iter()), "{answers:?}");
 }

@@ -61,7 +61,7 @@ fn is_caught(broken: Broken, fixed: u64, invariants: &[&str]) {
     if seed != fixed {
         println!("seed {fixed} does not catch {} any more, {seed} does: write that here", broken.name());
     }
-    // With the many seeds of the night.
+    // Only in the nightly tests, which set the number of seeds.
     if std::env::var_os("TENURE_SIM_SEEDS").is_some() {
         assert_sound(&Simulation::new(seed).run());
     }

@@ -1,4 +1,4 @@
-//! The sqlite engine and the processes of a machine: what a death, a copy, a namespace and a full disk come to.
+//! The sqlite engine and the processes of a machine: a death, a copied descriptor, namespaces and a full disk.
 
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ fn folder() -> TempDir {
     tempfile::Builder::new().prefix("tenure-hold-").tempdir().unwrap()
 }
 
-/// A worker, perhaps inside of something else.
+/// A worker, perhaps under a wrapper command.
 fn worker(around: &[&str], task: &str, url: &str, folder: &Path) -> Process {
     let mut words = around.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
     words.extend([env!("CARGO_BIN_EXE_tenure-worker"), task, url, KEY].map(str::to_owned));
@@ -52,7 +52,7 @@ fn namespaces() -> bool {
     can_run((!works).then(|| "namespaces cannot be made here (unshare)".to_owned()))
 }
 
-/// After `kill -9` a waiter has the lock at once, and so has one who comes later; of the dead nothing is left.
+/// After `kill -9` a waiter has the lock at once, and so has a later caller; the dead holder leaves no file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_holder_is_followed_at_once() {
     for waits in [true, false] {
@@ -67,7 +67,7 @@ async fn a_killed_holder_is_followed_at_once() {
                 let waits = lock.clone();
                 let waiting = tokio::spawn(async move { waits.acquire().await.unwrap() });
                 let key = Key::new(KEY).unwrap();
-                until("the place", SOON, async || {
+                until("the waiter", SOON, async || {
                     tenure.engine().look(&key).await.unwrap().waiters.len() == 1
                 })
                 .await;
@@ -116,7 +116,7 @@ async fn a_copied_liveness_keeps_the_hold() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let waiting = tokio::spawn(async move { lock.acquire().await.unwrap() });
-    until("the place", SOON, async || tenure.engine().look(&claim.key).await.unwrap().waiters.len() == 1)
+    until("the waiter", SOON, async || tenure.engine().look(&claim.key).await.unwrap().waiters.len() == 1)
         .await;
     child.kill().unwrap();
     child.wait().unwrap();
@@ -138,7 +138,7 @@ async fn pid_namespaces_share_a_folder() {
     held(one.path()).await;
     let _second = worker(&apart, "hold", &file.url(), two.path());
     let (tenure, key) = (file.tenure().await, Key::new(KEY).unwrap());
-    until("the place", HANG, async || tenure.engine().look(&key).await.unwrap().waiters.len() == 1).await;
+    until("the waiter", HANG, async || tenure.engine().look(&key).await.unwrap().waiters.len() == 1).await;
     assert!(!two.path().join("held").exists(), "both are in");
     let host = tenure.engine().look(&key).await.unwrap().holders[0].host.clone().unwrap();
     assert!(host.starts_with("1@"), "not in a namespace of its own: {host}");
@@ -183,7 +183,7 @@ async fn a_full_disk_is_told() {
     assert!(log.contains("refused: Unavailable") && log.contains("full") && log.contains("again"), "{log}");
 }
 
-/// A disk that cannot be written is told at connect.
+/// A read-only disk is reported at connect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_only_disk_is_told() {
     if !namespaces() {
@@ -208,21 +208,21 @@ async fn a_read_only_disk_is_told() {
 #[tokio::test]
 async fn what_is_no_database_of_ours_is_refused_and_left_alone() {
     let folder = folder();
-    let place = |name: &str| folder.path().join(name);
+    let path_of = |name: &str| folder.path().join(name);
     std::fs::write(
-        place("text"),
+        path_of("text"),
         "important, and no database at all, for it is longer than a head ".repeat(20),
     )
     .unwrap();
-    std::fs::create_dir(place("folder")).unwrap();
-    let made = rusqlite::Connection::open(place("other")).unwrap();
+    std::fs::create_dir(path_of("folder")).unwrap();
+    let made = rusqlite::Connection::open(path_of("other")).unwrap();
     made.execute_batch("CREATE TABLE people (name TEXT); INSERT INTO people VALUES ('Ada')").unwrap();
     drop(made);
-    connect(&place("ours")).await.unwrap().close().await.unwrap();
-    std::fs::copy(place("ours"), place("newer")).unwrap();
-    rusqlite::Connection::open(place("newer")).unwrap().pragma_update(None, "user_version", 2).unwrap();
-    std::fs::copy(place("ours"), place("twice")).unwrap();
-    std::fs::hard_link(place("twice"), place("again")).unwrap();
+    connect(&path_of("ours")).await.unwrap().close().await.unwrap();
+    std::fs::copy(path_of("ours"), path_of("newer")).unwrap();
+    rusqlite::Connection::open(path_of("newer")).unwrap().pragma_update(None, "user_version", 2).unwrap();
+    std::fs::copy(path_of("ours"), path_of("twice")).unwrap();
+    std::fs::hard_link(path_of("twice"), path_of("again")).unwrap();
     for (name, kind, part) in [
         ("text", ErrorKind::Invalid, "no SQLite database"),
         ("folder", ErrorKind::Invalid, "is a folder"),
@@ -231,13 +231,13 @@ async fn what_is_no_database_of_ours_is_refused_and_left_alone() {
         ("newer", ErrorKind::Unsupported, "version 2"),
         ("twice", ErrorKind::Unsupported, "hard links"),
     ] {
-        let before = std::fs::read(place(name)).ok();
-        let error = connect(&place(name)).await.expect_err(name);
+        let before = std::fs::read(path_of(name)).ok();
+        let error = connect(&path_of(name)).await.expect_err(name);
         assert_eq!(error.kind(), kind, "{name}: {error}");
         let text = error.to_string();
         assert!(text.starts_with("connect on sqlite: ") && text.contains(part), "{name}: {text}");
         assert!(!error.may_have_taken_effect(), "{name}: {text}");
-        assert_eq!(std::fs::read(place(name)).ok(), before, "{name} was changed");
+        assert_eq!(std::fs::read(path_of(name)).ok(), before, "{name} was changed");
     }
 }
 
@@ -257,7 +257,8 @@ async fn symbolic_links_lead_to_the_same_store() {
     assert!(two.mutex(KEY).ttl(LONG).try_acquire().await.unwrap().is_none());
     let lock = two.mutex(KEY).ttl(LONG);
     let waiting = tokio::spawn(async move { lock.acquire().await.unwrap() });
-    until("the place", SOON, async || one.engine().look(lease.key()).await.unwrap().waiters.len() == 1).await;
+    until("the waiter", SOON, async || one.engine().look(lease.key()).await.unwrap().waiters.len() == 1)
+        .await;
     let _ = lease.release().await.unwrap();
     let next = tokio::time::timeout(SOON, waiting).await.expect("told").unwrap();
     let _ = next.release().await.unwrap();

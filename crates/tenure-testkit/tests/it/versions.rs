@@ -11,7 +11,7 @@ use tenure_testkit::server::{MariadbOptions, MariadbServer, PostgresOptions, Pos
 
 const TABLE: &str = "create table accounts (id bigint primary key, balance bigint not null, version bigint not null default 0)";
 
-/// Many who read, wait a little, and write: each addition counts once.
+/// Many tasks read, wait a little, and write: each addition counts once.
 macro_rules! additions {
     ($pool:ty, $url:expr, $read:expr, $write:expr) => {{
         let pool = <$pool>::connect($url).await.unwrap();
@@ -91,7 +91,7 @@ async fn no_addition_is_lost_on_mariadb() {
 async fn no_addition_is_lost_on_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     let url = format!("sqlite://{}?mode=rwc", folder.path().join("data.db").display());
-    // There the database itself refuses who has read before another wrote: a conflict before the statement.
+    // SQLite itself refuses a transaction that read before another wrote: the conflict comes before the update.
     additions!(SqlitePool, &url, QUESTION_MARKS.0, QUESTION_MARKS.1);
 }
 
@@ -145,7 +145,7 @@ async fn trying_again_is_bounded_and_pauses() {
     assert!(matches!(answer, Err(VersionError::Conflict)));
     assert_eq!((tries, begun.elapsed().as_millis()), (4, 700));
 
-    // Any other error ends it; so does success.
+    // Any other error ends the retries; so does success.
     let mut tries = 0;
     let answer: Result<(), VersionError> = version::retry(&version::POLICY, || {
         tries += 1;

@@ -50,7 +50,7 @@ fn is_caught(wrong: Wrong, fixed: u64, invariants: &[&str]) {
     if seed != fixed {
         println!("seed {fixed} does not catch {wrong:?} any more, {seed} does: write that here");
     }
-    // With the many seeds of the night.
+    // Only in the nightly tests, which set the number of seeds.
     if std::env::var_os("TENURE_SIM_SEEDS").is_some() {
         assert_sound(&Voting::new(seed).run());
     }

@@ -38,7 +38,7 @@ async fn r6_the_token_is_that_of_the_place() {
     assert_eq!(next.raw_token() - made[1], first_used);
     let years_since_1970 = first_used / 1_000_000 / 86_400 / 365;
     assert!((50..200).contains(&years_since_1970), "{first_used}");
-    // Extended, the entry is another node; its number stays, also for those who look.
+    // An extension creates another node; its number stays, also in the view.
     next.extend(Duration::from_secs(50)).await.unwrap();
     let seen = one.look("a").await.unwrap();
     assert_eq!(seen.holders[0].raw, Some(next.raw_token()));
@@ -62,7 +62,7 @@ async fn nodes_can_be_for_one_user() {
     let _ = lease.release().await.unwrap();
 }
 
-/// Where nobody names a term it is one that the server allows; one that is named is refused if it is not.
+/// The default term is one that the server allows; an explicit term outside its bounds is refused.
 #[tokio::test(flavor = "multi_thread")]
 async fn r5_the_usual_term_fits_the_server() {
     let tick = Duration::from_millis(500);
@@ -79,7 +79,7 @@ async fn r5_the_usual_term_fits_the_server() {
     }
 }
 
-/// Whoever names the wrong way in is told which is right, and not that anything may have been done.
+/// The error for a wrong scheme or login names the right one, and does not say that the request may have taken effect.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_wrong_start_says_what_to_do() {
     let secure = ZookeeperServer::start(ZookeeperOptions { tls: true, ..Default::default() }).unwrap();
@@ -101,9 +101,12 @@ async fn each_wrong_start_says_what_to_do() {
         ),
     ] {
         let error = tenure::connect(&url).await.expect_err(&url);
-        let said = error.to_string();
-        assert!(error.kind() == kind && said.contains(advice), "{url}: {said}");
-        assert!(!error.may_have_taken_effect() && said.matches("TLS failed").count() < 2, "{url}: {said}");
+        let message = error.to_string();
+        assert!(error.kind() == kind && message.contains(advice), "{url}: {message}");
+        assert!(
+            !error.may_have_taken_effect() && message.matches("TLS failed").count() < 2,
+            "{url}: {message}"
+        );
     }
 }
 
@@ -136,10 +139,10 @@ async fn r10_what_would_not_see_us_is_refused() {
     let _ = latch.mutex("a").acquire().await.unwrap().release().await.unwrap();
 }
 
-// What stands in the line of a key: numbers, names of other programs, sessions that end.
+// The entries in the queue of a key: numbers, names of other programs, sessions that end.
 
-/// What a client asks for in the same moment travels together, and yet no two claims of a key get one number, whatever
-/// their modes and terms; and the numbers are in the order of the line.
+/// Concurrent claims of a client are batched, and yet no two claims of a key get the same number, whatever their modes and terms.
+/// The numbers are in the order of the queue.
 #[tokio::test(flavor = "multi_thread")]
 async fn r6_no_two_entries_share_a_number() {
     let server = server();
@@ -187,7 +190,7 @@ async fn r6_no_two_entries_share_a_number() {
     }
 }
 
-/// Each form of name in which another program holds keeps us out, and we enter when it goes.
+/// An entry of another program blocks Tenure, in each form of name, and the waiter enters when it is deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn r10_entries_of_other_programs_are_waited_for() {
     let server = server();
@@ -224,22 +227,22 @@ async fn r10_entries_of_other_programs_are_waited_for() {
     }
 }
 
-/// What was made by a request whose answer was lost, with a session that has ended since, is nobody's hold.
+/// An entry whose reply was lost, and whose session has ended since, is not taken for a hold.
 #[tokio::test(flavor = "multi_thread")]
 async fn r3_an_entry_of_a_session_that_has_ended_is_not_taken_for_ours() {
     let server = server();
-    // The server would remove an empty directory of the client's making, and the answer that says so would be lost, too.
+    // The server would remove an empty directory that the client created, and the reply that says so would be lost, too.
     let mut raw = server.raw().unwrap();
     for directory in ["/locks", "/locks/a"] {
         raw.create(directory, &[], Lives::On).unwrap();
     }
-    let line = Proxy::start(server.address(), Jute).unwrap();
-    let tenure = tenure::connect(format!("zk://{}/locks", line.address())).await.unwrap();
+    let proxy = Proxy::start(server.address(), Jute).unwrap();
+    let tenure = tenure::connect(format!("zk://{}/locks", proxy.address())).await.unwrap();
     let term = Duration::from_secs(3);
     let lock = tenure.mutex("a").ttl(term);
     let _ = lock.acquire().await.unwrap().release().await.unwrap();
-    line.rule(|message| if message.answers("-x-lock-") { Verdict::Mute } else { Verdict::Pass });
-    let asking = tokio::spawn(async move {
+    proxy.rule(|message| if message.answers("-x-lock-") { Verdict::Mute } else { Verdict::Pass });
+    let acquiring = tokio::spawn(async move {
         loop {
             if let Ok(lease) = lock.acquire().await {
                 return lease;
@@ -250,13 +253,13 @@ async fn r3_an_entry_of_a_session_that_has_ended_is_not_taken_for_ours() {
     let entry = format!("/locks/a/{}", raw.children("/locks/a").unwrap()[0]);
     let first = raw.node(&entry).unwrap().expect("it was made").session;
     // Longer than the session lives.
-    line.refuse(true);
-    line.cut();
+    proxy.refuse(true);
+    proxy.cut();
     tokio::time::sleep(term * 2).await;
     until("its session ends", promised(Duration::ZERO), async || raw.node(&entry).unwrap().is_none()).await;
-    line.clear_rule();
-    line.refuse(false);
-    let lease = tokio::time::timeout(HANG, asking).await.expect("in time").unwrap();
+    proxy.clear_rule();
+    proxy.refuse(false);
+    let lease = tokio::time::timeout(HANG, acquiring).await.expect("in time").unwrap();
     let ours = raw.children("/locks/a").unwrap();
     assert_eq!(ours.len(), 1, "{ours:?}");
     let session = raw.node(&format!("/locks/a/{}", ours[0])).unwrap().unwrap().session;
@@ -265,20 +268,20 @@ async fn r3_an_entry_of_a_session_that_has_ended_is_not_taken_for_ours() {
     let _ = lease.release().await.unwrap();
 }
 
-/// An extension moves an entry to a session that lasts longer. Where the answer to that is lost, the lease is proved by
-/// the session that the entry lives with, and by no other.
+/// An extension moves an entry to a session that lasts longer. If the reply is lost, the lease is proved by the session that owns
+/// the entry, and by no other.
 #[tokio::test(flavor = "multi_thread")]
 async fn r3_a_lost_answer_to_an_extension_costs_no_lease() {
     let server = server();
-    let line = Proxy::start(server.address(), Jute).unwrap();
-    let tenure = tenure::connect(format!("zk://{}/locks", line.address())).await.unwrap();
+    let proxy = Proxy::start(server.address(), Jute).unwrap();
+    let tenure = tenure::connect(format!("zk://{}/locks", proxy.address())).await.unwrap();
     let lease = tenure.mutex("a").ttl(Duration::from_secs(6)).acquire().await.unwrap();
     let mut raw = server.raw().unwrap();
     let entry = format!("/locks/a/{}", raw.children("/locks/a").unwrap()[0]);
     let first = raw.node(&entry).unwrap().unwrap().session;
     // Only the new node names the longer term.
     let mut is_lost = false;
-    line.rule(move |message| {
+    proxy.rule(move |message| {
         let cuts = !is_lost && message.answers(":20000:");
         is_lost |= cuts;
         if cuts { Verdict::Cut } else { Verdict::Pass }
@@ -315,11 +318,11 @@ async fn r6_tokens_outlive_the_directory() {
     }
 }
 
-/// A client asks for the shortest session to learn what the server grants. That is no reason to wait less for the answer.
+/// A client requests the shortest session to learn what the server grants. That must not shorten its wait for the reply.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_distant_server_has_the_whole_time_limit_to_connect() {
     let server = server();
-    let line = Proxy::start(server.address(), Jute).unwrap();
-    line.delay(Direction::Request, Duration::from_millis(600));
-    tenure::connect(format!("zk://{}/locks?timeout=60s", line.address())).await.unwrap();
+    let proxy = Proxy::start(server.address(), Jute).unwrap();
+    proxy.delay(Direction::Request, Duration::from_millis(600));
+    tenure::connect(format!("zk://{}/locks?timeout=60s", proxy.address())).await.unwrap();
 }

@@ -22,14 +22,14 @@ async fn in_time<T>(work: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(5), work).await.expect("in time")
 }
 
-async fn told(lease: &Lease) {
+async fn assert_lost(lease: &Lease) {
     assert_eq!(in_time(lease.lost()).await, LossCause::Taken);
     assert!(Moment::now() < lease.valid_until(), "told after validity ended");
     assert!(!lease.is_held());
 }
 
-/// R1, R6: the hold ends at the server before its validity, as `Promises::exclusion` warns. The holder
-/// is told at its next renewal, and whoever comes meanwhile has a larger token.
+/// R1, R6: the hold ends at the server before its validity, as `Promises::exclusion` warns. The holder is notified at its next
+/// renewal, and a holder that enters meanwhile has a larger token.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r1_r6_a_clock_that_steps_forward_under_a_holder() {
     let Some(server) = server() else { return };
@@ -44,8 +44,8 @@ async fn r1_r6_a_clock_that_steps_forward_under_a_holder() {
     // Another client finds it free, though the first one's lease is valid still.
     let second = in_time(two.mutex("clock").ttl(TERM).acquire()).await.unwrap();
     assert!(second.token() > first.token(), "{} after {}", second.token(), first.token());
-    told(&first).await;
-    told(&alone).await;
+    assert_lost(&first).await;
+    assert_lost(&alone).await;
     // From here on all is as ever: it is renewed by the new clock, and excludes.
     tokio::time::sleep(TERM + Duration::from_millis(500)).await;
     assert!(second.is_held());
@@ -65,7 +65,7 @@ async fn r1_r6_a_clock_that_steps_forward_under_a_holder() {
     }
 }
 
-/// A waiter whose place the step has ended claims anew, and nobody is left waiting.
+/// A waiter whose queue entry the step has expired claims again, and no waiter is left behind.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r7_a_clock_that_steps_forward_under_those_who_wait() {
     let Some(server) = server() else { return };
@@ -88,7 +88,7 @@ async fn r7_a_clock_that_steps_forward_under_those_who_wait() {
     for task in waiting {
         tokens.push(in_time(task).await.unwrap());
     }
-    told(&lease).await;
+    assert_lost(&lease).await;
     let first = tokens[0];
     tokens.sort_unstable();
     tokens.dedup();

@@ -40,7 +40,7 @@ async fn waiting(tenure: &Tenure, key: &str, before: usize) -> tokio::task::Join
     task
 }
 
-/// Each node is found by its port for TLS, also by who asked another one.
+/// Each node is reached at its TLS port, also after a redirect from another node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn over_tls() {
     let cluster = RedisCluster::secured(3).unwrap_or_else(|error| panic!("{error}"));
@@ -56,13 +56,13 @@ async fn over_tls() {
     assert_eq!(in_time(moved.release()).await.unwrap(), Released::Released);
 }
 
-/// All lines are opened by the caller's dialer, also to nodes that only the cluster names: none goes around it.
+/// The caller's dialer opens all connections, also those to nodes that only the cluster names.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn by_the_callers_dialer() {
     let cluster = cluster();
     let proxy = Proxy::to_anywhere(Opaque).unwrap();
-    let door = proxy.address();
-    let dial = move |host: String, port| async move { through(door, &host, port).await };
+    let gateway = proxy.address();
+    let dial = move |host: String, port| async move { through(gateway, &host, port).await };
     let background = Background::threads().unwrap();
     let options = Cluster::options(&cluster.url()).unwrap().dialer(dial).request_limit(NODE_TIMEOUT);
     let tenure = Tenure::with_background(Arc::new(options.connect(&background).await.unwrap()), background);
@@ -72,7 +72,7 @@ async fn by_the_callers_dialer() {
     proxy.refuse(true);
     proxy.cut();
     for key in ["a", "b", "c"] {
-        let error = tenure.mutex(key).try_acquire().await.expect_err("no line is left");
+        let error = tenure.mutex(key).try_acquire().await.expect_err("no connection is left");
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{key}: {error}");
     }
     proxy.heal();
@@ -142,7 +142,7 @@ async fn keys_of_every_kind_are_held_at_their_nodes() {
     assert_eq!(raw.demand(&["GET", "a"]).unwrap(), Value::Nil);
     cluster.nodes()[replica].resume().unwrap();
     let _ = acquire(&sure, "a", LONG).await.release().await.unwrap();
-    // A single server is told from a node, and a node from a single server.
+    // The URL of a single server is refused at a node of a cluster.
     let error =
         tenure::connect(cluster.url().replace("redis+cluster:", "redis:").split(',').next().unwrap()).await;
     let error = match error {
@@ -186,7 +186,7 @@ async fn the_rights_on_the_page_are_enough() {
     }
 }
 
-/// A node that has become a replica passes on what its primary says, to clients that were not counted there: no grant.
+/// A node that has become a replica forwards its primary's messages to clients that were not counted there: they are no grants.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_another_node_says_is_no_grant() {
     let harness = RedisHarness::cluster();
@@ -196,16 +196,16 @@ async fn what_another_node_says_is_no_grant() {
     let owner = holder.look("k").await.unwrap().waiters[0];
     let message = format!("{:016x}:g1:{owner}:{}:30000:k", 7, lease.raw_token() + 1);
     let channels = harness.raw().demand(&["PUBSUB", "SHARDCHANNELS"]).unwrap().texts();
-    let heard =
+    let receivers =
         channels.iter().map(|channel| harness.raw().demand(&["SPUBLISH", channel, &message]).unwrap());
-    assert!(heard.filter_map(|heard| heard.int()).sum::<i64>() > 0);
+    assert!(receivers.filter_map(|receivers| receivers.int()).sum::<i64>() > 0);
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert!(!next.is_finished(), "it was believed");
     let _ = in_time(lease.release()).await.unwrap();
     let _ = in_time(next).await.unwrap().release().await.unwrap();
 }
 
-/// A slot moves while one holds and others wait there; and stays half-way for a while before.
+/// A slot moves under a holder and waiters, and stays half-way for a while before.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slot_moves_under_a_holder_and_those_who_wait() {
     let cluster = cluster();
@@ -217,13 +217,13 @@ async fn a_slot_moves_under_a_holder_and_those_who_wait() {
     let (from, slot) = (cluster.pair("{k}").0, cluster.slot("{k}"));
     let to = (from + 1) % 3;
     let errors = || -> u64 {
-        let said = |node: usize| {
+        let count_at = |node: usize| {
             let info =
                 cluster.nodes()[node].raw(0).unwrap().demand(&["INFO", "stats"]).unwrap().text().unwrap();
             let count = info.lines().find_map(|line| line.strip_prefix("total_error_replies:")).unwrap();
             count.trim().parse::<u64>().unwrap()
         };
-        said(from) + said(to)
+        count_at(from) + count_at(to)
     };
 
     cluster.open_slot(&slot, from, to).unwrap();
@@ -236,8 +236,8 @@ async fn a_slot_moves_under_a_holder_and_those_who_wait() {
         "{:?}",
         begun.elapsed()
     );
-    let asked = errors() - before;
-    assert!(asked < 100, "{asked} requests were refused in {:?}", begun.elapsed());
+    let refused = errors() - before;
+    assert!(refused < 100, "{refused} requests were refused in {:?}", begun.elapsed());
 
     cluster.move_slot(&slot, from, to).unwrap();
     tokio::time::sleep(term).await;
@@ -253,8 +253,8 @@ async fn a_slot_moves_under_a_holder_and_those_who_wait() {
     let _ = acquire(&holder, "{k}/new", LONG).await.release().await.unwrap();
 }
 
-/// A primary dies while its replica lacks the last writes: its holder is told in time, the next token is larger, and leases at
-/// other nodes go on. Another one dies whose replica has all: then its holder goes on, too, and who waits gets in after it.
+/// A primary dies while its replica lacks the last writes: its holder is notified in time, the next token is larger, and leases
+/// at other nodes survive. Another dies whose replica is current: its holder keeps the lease, and the waiter follows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_takes_the_place_of_a_primary_that_died() {
     let cluster = cluster();
@@ -273,7 +273,7 @@ async fn a_replica_takes_the_place_of_a_primary_that_died() {
     }
     let _ = acquire(&holder, "k", LONG).await.release().await.unwrap();
     cluster.nodes()[replica].pause().unwrap();
-    // What was sent to it already it would find when it goes on.
+    // Otherwise the replica would receive the buffered writes when it resumes.
     cluster.nodes()[primary].raw(0).unwrap().demand(&["CLIENT", "KILL", "TYPE", "replica"]).unwrap();
     for _ in 0..3 {
         let _ = acquire(&holder, "k", LONG).await.release().await.unwrap();

@@ -32,7 +32,7 @@ pub(crate) fn leader(members: &[EtcdServer]) -> usize {
     }
 }
 
-/// The leader is killed, again and again: leases and places are kept, and whoever waits gets its turn.
+/// The leader is killed repeatedly: leases and queue entries are kept, and the waiter gets its turn.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_killed_costs_nobody_a_lease() {
     let Some(members) = cluster() else { return };
@@ -76,13 +76,13 @@ async fn a_rolling_restart_costs_nobody_a_lease() {
     assert_eq!(in_time(lease.release()).await.unwrap(), Released::Released);
 }
 
-/// The member that a client talks to stands still: the next one is asked, and the lease is kept.
+/// The member that a client talks to is paused: the client switches to the next one, and the lease is kept.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_stands_still_is_left() {
     let Some(members) = cluster() else { return };
     let tenure = connect("", &members).await;
     let lease = acquire(&tenure, "k", TERM).await;
-    // The first one named is the one that is asked.
+    // The client uses the first member in its URL.
     members[0].pause().unwrap();
     tokio::time::sleep(TERM).await;
     assert!(lease.is_held());
@@ -91,7 +91,7 @@ async fn a_member_that_stands_still_is_left() {
     members[0].resume().unwrap();
 }
 
-/// Without a majority nothing can be proved: the holder is told in time, and nobody else gets in. With it, all goes on.
+/// Without a majority nothing can be proved: the holder is notified in time, and claims fail until the majority is back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_majority_the_loss_is_told_in_time() {
     let Some(members) = cluster() else { return };
@@ -105,7 +105,7 @@ async fn without_a_majority_the_loss_is_told_in_time() {
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     members[1].resume().unwrap();
     members[2].resume().unwrap();
-    // Each member hears of the leader at a time of its own.
+    // Each member learns of the leader at a different time.
     let next = tenure.mutex("k").ttl(TERM);
     let next = in_time(next.acquire_retrying(&Retry::new(50, Duration::from_millis(200)))).await.unwrap();
     assert!(next.token() > lease.token());

@@ -1,5 +1,5 @@
-//! All guards: a holder that stood still beyond its term writes too late, and is refused. Without a guard the same
-//! write is a lost update. And every guard follows the same rule.
+//! All guards: a holder that was paused beyond its term writes too late, and is refused. Without a guard the same write is a lost
+//! update. And every guard follows the same rule.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
@@ -21,11 +21,11 @@ use tenure_testkit::server::{
     MariadbOptions, MariadbServer, PostgresOptions, PostgresServer, RedisOptions, RedisServer,
 };
 
-/// Another program that holds the lock and writes when it is told to.
+/// Another process that holds the lock and writes on command.
 struct Writer {
     child: Child,
-    tell: ChildStdin,
-    says: BufReader<ChildStdout>,
+    input: ChildStdin,
+    output: BufReader<ChildStdout>,
 }
 
 impl Writer {
@@ -34,21 +34,21 @@ impl Writer {
         command.args([kind, url, locks, &value.to_string(), how]);
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("the example is built");
-        let (tell, says) = (child.stdin.take().unwrap(), BufReader::new(child.stdout.take().unwrap()));
-        let mut writer = Writer { child, tell, says };
-        assert_eq!(writer.hear(), "holding");
+        let (input, output) = (child.stdin.take().unwrap(), BufReader::new(child.stdout.take().unwrap()));
+        let mut writer = Writer { child, input, output };
+        assert_eq!(writer.receive(), "holding");
         writer
     }
 
-    fn hear(&mut self) -> String {
+    fn receive(&mut self) -> String {
         let mut line = String::new();
-        self.says.read_line(&mut line).unwrap();
+        self.output.read_line(&mut line).unwrap();
         line.trim().to_owned()
     }
 
     fn write(&mut self) -> String {
-        self.tell.write_all(b"write\n").unwrap();
-        self.hear()
+        self.input.write_all(b"write\n").unwrap();
+        self.receive()
     }
 
     fn signal(&self, signal: Signal) {
@@ -63,8 +63,8 @@ impl Drop for Writer {
     }
 }
 
-/// The first is stopped beyond its term, the second takes over and writes, the first wakes and writes. What the first
-/// one's write came to.
+/// The first holder is stopped beyond its term, the second takes over and writes, the first resumes and writes. Returns the
+/// outcome of the first one's write.
 fn overtaken(kind: &str, url: &str, how: &str) -> String {
     let folder = tempfile::tempdir().unwrap();
     let locks = format!("sqlite:{}", folder.path().join("locks").display());
@@ -236,7 +236,7 @@ async fn follows_the_rule(kind: &str, guard: &dyn Guard, seed: u64) {
                 "passed"
             }
         };
-        let said = match guard.enter(&format!("thing/{seed}"), &stamp).await {
+        let outcome = match guard.enter(&format!("thing/{seed}"), &stamp).await {
             Ok(()) => "passed",
             Err(FenceError::Stale { .. }) => "stale",
             Err(FenceError::Mismatch { .. }) => "mismatch",
@@ -244,11 +244,11 @@ async fn follows_the_rule(kind: &str, guard: &dyn Guard, seed: u64) {
             Err(FenceError::Degraded { .. }) => "degraded",
             Err(error) => panic!("{kind}: {error:?}"),
         };
-        assert_eq!(said, expected, "{kind}, seed {seed}, step {step}: {stamp} after {mark:?}");
+        assert_eq!(outcome, expected, "{kind}, seed {seed}, step {step}: {stamp} after {mark:?}");
     }
 }
 
-/// Of many that enter at once, whoever passes last has the largest token.
+/// Of many concurrent writers, the last that passes has the largest token.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_enter_redis_at_once() {
     let server = RedisServer::start(RedisOptions::default()).unwrap();
@@ -258,7 +258,7 @@ async fn many_enter_redis_at_once() {
     for number in 1..=60_u64 {
         let (fence, client) = (fence.clone(), client.clone());
         all.spawn(async move {
-            let mut line = client.get_multiplexed_async_connection().await.unwrap();
+            let mut connection = client.get_multiplexed_async_connection().await.unwrap();
             let stamp = Stamp::new(
                 "redis",
                 Key::new("k").unwrap(),
@@ -266,17 +266,17 @@ async fn many_enter_redis_at_once() {
                 number.to_string().parse().unwrap(),
             );
             tokio::time::sleep(Duration::from_micros(number * 37 % 500)).await;
-            let _ = fence.set(&mut line, "value", number, stamp.unwrap()).await;
+            let _ = fence.set(&mut connection, "value", number, stamp.unwrap()).await;
         });
     }
     all.join_all().await;
-    let mut line = client.get_multiplexed_async_connection().await.unwrap();
-    let value: u64 = redis::cmd("GET").arg("value").query_async(&mut line).await.unwrap();
+    let mut connection = client.get_multiplexed_async_connection().await.unwrap();
+    let value: u64 = redis::cmd("GET").arg("value").query_async(&mut connection).await.unwrap();
     assert_eq!(value, 60);
-    let shown = fence.show(&mut line, "value").await.unwrap().unwrap();
+    let shown = fence.show(&mut connection, "value").await.unwrap().unwrap();
     assert_eq!((shown.mark.writers, shown.engine.as_str(), shown.key.as_str()), (60, "redis", "k"));
-    assert!(fence.reset(&mut line, "value").await.unwrap());
-    assert_eq!(fence.show(&mut line, "value").await.unwrap(), None);
+    assert!(fence.reset(&mut connection, "value").await.unwrap());
+    assert_eq!(fence.show(&mut connection, "value").await.unwrap(), None);
 }
 
 /// A script of the user's own, fields, deletion, slots, and a foreign thing in the place of the mark.
@@ -284,32 +284,34 @@ async fn many_enter_redis_at_once() {
 async fn what_is_written_to_redis_behind_a_mark() {
     let server = RedisServer::start(RedisOptions::default()).unwrap();
     let client = redis::Client::open(format!("redis://{}", server.address())).unwrap();
-    let mut line = client.get_multiplexed_async_connection().await.unwrap();
+    let mut connection = client.get_multiplexed_async_connection().await.unwrap();
     let fence = tenure::fence::redis::Fence::new();
     let stamp = |number: u64| {
         let token = number.to_string().parse().unwrap();
         Stamp::new("redis", Key::new("k").unwrap(), Mode::Exclusive, token).unwrap()
     };
-    assert!(fence.hset(&mut line, "{a}:h", "field", 1, stamp(5)).await.unwrap());
+    assert!(fence.hset(&mut connection, "{a}:h", "field", 1, stamp(5)).await.unwrap());
     let sum = "redis.call('INCRBY', KEYS[2], ARGV[2]) return {#KEYS, #ARGV, ARGV[1]}";
     let script = fence.script(sum).key("{a}:x").key("{a}:y").arg("one").arg(7);
-    let answer: (i64, i64, String) = script.run(&mut line, stamp(6)).await.unwrap();
+    let answer: (i64, i64, String) = script.run(&mut connection, stamp(6)).await.unwrap();
     assert_eq!(answer, (2, 2, "one".to_owned()));
-    fence.set_expiring(&mut line, "short", 1, Duration::from_secs(60), stamp(7)).await.unwrap();
-    let left: i64 = redis::cmd("PTTL").arg("short").query_async(&mut line).await.unwrap();
+    fence.set_expiring(&mut connection, "short", 1, Duration::from_secs(60), stamp(7)).await.unwrap();
+    let left: i64 = redis::cmd("PTTL").arg("short").query_async(&mut connection).await.unwrap();
     assert!(left > 50_000, "{left}");
-    let kept: i64 = redis::cmd("PTTL").arg("tenure:fence:{short}").query_async(&mut line).await.unwrap();
+    let kept: i64 =
+        redis::cmd("PTTL").arg("tenure:fence:{short}").query_async(&mut connection).await.unwrap();
     assert_eq!(kept, -1, "a mark has no expiry");
-    assert!(fence.del(&mut line, "short", stamp(8)).await.unwrap());
+    assert!(fence.del(&mut connection, "short", stamp(8)).await.unwrap());
     assert!(
-        fence.set(&mut line, "short", 1, stamp(7)).await.unwrap_err().is_stale(),
+        fence.set(&mut connection, "short", 1, stamp(7)).await.unwrap_err().is_stale(),
         "the mark outlives the data"
     );
-    let apart = fence.script("").key("a").key("b").run::<()>(&mut line, stamp(9)).await.unwrap_err();
+    let apart = fence.script("").key("a").key("b").run::<()>(&mut connection, stamp(9)).await.unwrap_err();
     assert!(apart.to_string().contains("not in one slot"), "{apart}");
-    let () = redis::cmd("SET").arg("tenure:fence:{taken}").arg("x").query_async(&mut line).await.unwrap();
-    let foreign = fence.set(&mut line, "taken", 1, stamp(9)).await.unwrap_err();
+    let () =
+        redis::cmd("SET").arg("tenure:fence:{taken}").arg("x").query_async(&mut connection).await.unwrap();
+    let foreign = fence.set(&mut connection, "taken", 1, stamp(9)).await.unwrap_err();
     assert!(foreign.to_string().contains("stands no mark"), "{foreign}");
-    let there: Option<String> = redis::cmd("GET").arg("taken").query_async(&mut line).await.unwrap();
+    let there: Option<String> = redis::cmd("GET").arg("taken").query_async(&mut connection).await.unwrap();
     assert_eq!(there, None);
 }

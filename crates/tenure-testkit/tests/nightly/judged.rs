@@ -87,7 +87,7 @@ impl AtWork {
         }
     }
 
-    /// What clients that wait in a line may expect.
+    /// What clients that wait in a queue may expect.
     fn expectations(&self) -> Expectations {
         Expectations {
             fifo: true,
@@ -95,7 +95,7 @@ impl AtWork {
             refresh: refresh_interval(longest_term(self.term)),
             request_limit: Duration::from_secs(2),
             slack: Duration::from_millis(500),
-            // The longest wait when nothing is broken: everybody is in line, and holds for some milliseconds.
+            // The longest wait when nothing is broken: all clients are queued, and each holds for some milliseconds.
             patience: Duration::from_secs(3),
             woken_in_vain: 0,
         }
@@ -117,12 +117,12 @@ async fn pause(millis: u64) {
     tokio::time::sleep(Duration::from_millis(millis)).await;
 }
 
-/// Cuts a client from everybody for a while.
-async fn cut_off(lines: &[Proxy], millis: u64) {
+/// Cuts a client off from all servers for a while.
+async fn cut_off(proxies: &[Proxy], millis: u64) {
     for held in [true, false] {
-        for line in lines {
-            line.hold(Direction::Request, held);
-            line.hold(Direction::Reply, held);
+        for proxy in proxies {
+            proxy.hold(Direction::Request, held);
+            proxy.hold(Direction::Reply, held);
         }
         pause(if held { millis } else { 0 }).await;
     }
@@ -138,26 +138,26 @@ struct Ensemble<S: Store> {
     stop: fn(&Server<S>),
     /// How many hold or wait.
     left: fn(&Server<S>) -> usize,
-    line: fn(&Server<S>) -> Proxy,
-    /// The URL of servers at these places.
+    proxy: fn(&Server<S>) -> Proxy,
+    /// The URL of servers at these addresses.
     url: fn(&str) -> String,
     woken_in_vain: usize,
 }
 
 impl<S: Store> Ensemble<S> {
-    /// The lines of each client can be cut from all servers at once.
+    /// Each client has its own proxies, so that it can be cut off from all servers at once.
     async fn is_sound_while_it_breaks(&self) {
         let (mut at_work, mut cut) = (AtWork::new(self.term), Vec::new());
         for number in 0..4 {
-            let lines: Vec<Proxy> = self.servers.iter().map(self.line).collect();
-            let mut places: Vec<String> = lines.iter().map(|line| line.address().to_string()).collect();
+            let proxies: Vec<Proxy> = self.servers.iter().map(self.proxy).collect();
+            let mut hosts: Vec<String> = proxies.iter().map(|proxy| proxy.address().to_string()).collect();
             // Not all at the same server.
-            places.rotate_left(number % self.servers.len());
-            at_work.begin(&(self.url)(&places.join(",")), &["one", "two"]).await;
-            cut.push(lines);
+            hosts.rotate_left(number % self.servers.len());
+            at_work.begin(&(self.url)(&hosts.join(",")), &["one", "two"]).await;
+            cut.push(proxies);
         }
         self.breaks(&cut[0]).await;
-        // The terms of whoever was given up begin anew with each new leader.
+        // The terms of abandoned holds restart with each new leader.
         at_work.end(self.term + Duration::from_secs(1), Duration::from_secs(3)).await;
         let (begun, left) = (Instant::now(), || (self.left)(&self.servers[0]));
         while left() > 0 && begun.elapsed() < self.term {
@@ -167,20 +167,20 @@ impl<S: Store> Ensemble<S> {
         at_work.is_sound(left(), &expectations, 500);
     }
 
-    async fn breaks(&self, lines: &[Proxy]) {
+    async fn breaks(&self, proxies: &[Proxy]) {
         let (servers, leader) = (&self.servers, || (self.leader)(&self.servers));
         // The leader dies, and comes back.
         let leads = leader();
         servers[leads].kill();
         pause(1500).await;
         (self.start)(&servers[leads]);
-        // A follower stands still.
+        // A follower is paused.
         let follows = (leader() + 1) % servers.len();
         servers[follows].pause().unwrap();
         pause(1500).await;
         servers[follows].resume().unwrap();
-        // One client is cut from everybody for longer than its term.
-        cut_off(lines, u64::try_from(self.term.as_millis()).unwrap() + 500).await;
+        // One client is cut off from all servers for longer than its term.
+        cut_off(proxies, u64::try_from(self.term.as_millis()).unwrap() + 500).await;
         // All are updated, one after another.
         for server in servers {
             (self.stop)(server);
@@ -212,8 +212,8 @@ async fn what_clients_see_of_an_etcd_cluster_that_breaks_is_sound() {
         start: |member| member.restart(Data::Kept).unwrap(),
         stop: EtcdServer::stop,
         left,
-        line: |member| Proxy::start(member.address(), Opaque).unwrap(),
-        url: |places| format!("etcd://{places}"),
+        proxy: |member| Proxy::start(member.address(), Opaque).unwrap(),
+        url: |hosts| format!("etcd://{hosts}"),
         woken_in_vain: 0,
     };
     ensemble.is_sound_while_it_breaks().await;
@@ -232,9 +232,9 @@ async fn what_clients_see_of_a_zookeeper_ensemble_that_breaks_is_sound() {
         start: |server| server.restart(Data::Kept).unwrap(),
         stop: ZookeeperServer::kill,
         left,
-        line: |server| Proxy::start(server.address(), Jute).unwrap(),
-        url: |places| format!("zk://{places}/locks"),
-        // A hold that gets a longer term is made anew, and whoever is next looks.
+        proxy: |server| Proxy::start(server.address(), Jute).unwrap(),
+        url: |hosts| format!("zk://{hosts}/locks"),
+        // A hold that gets a longer term is created anew, which wakes the next waiter.
         woken_in_vain: 1,
     };
     ensemble.is_sound_while_it_breaks().await;
@@ -272,7 +272,7 @@ async fn what_clients_see_of_cluster_slots_that_move_is_sound() {
     cluster.nodes()[primary].restart(Data::Kept).unwrap();
     cluster.agree().unwrap();
     at_work.end(Duration::from_secs(2), Duration::from_secs(2)).await;
-    // A slot that leaves and a line that is made anew let all ask who wait.
+    // A slot that moves and a reconnect make all waiters claim again.
     let expectations = Expectations { fifo: false, woken_in_vain: 100, ..at_work.expectations() };
     let left = KEYS.iter().filter(|key| {
         let mut raw = cluster.nodes()[cluster.pair(key).0].raw(0).unwrap();
@@ -281,21 +281,21 @@ async fn what_clients_see_of_cluster_slots_that_move_is_sound() {
     at_work.is_sound(left.count(), &expectations, 100);
 }
 
-async fn break_voters(servers: &[RedisServer], line: &Proxy) {
+async fn break_voters(servers: &[RedisServer], proxy: &Proxy) {
     // Each loses its data, one after another.
     for server in servers {
         server.restart(Data::Dropped).unwrap();
         pause(400).await;
     }
-    // A majority stands still for longer than a term, and for short.
+    // A majority is paused for longer than a term, and briefly.
     for span in [1300, 200, 600] {
         servers[1..4].iter().for_each(|server| server.pause().unwrap());
         pause(span).await;
         servers[1..4].iter().for_each(|server| server.resume().unwrap());
         pause(300).await;
     }
-    // One client is cut from everybody for longer than its term.
-    cut_off(std::slice::from_ref(line), 1300).await;
+    // One client is cut off from all servers for longer than its term.
+    cut_off(std::slice::from_ref(proxy), 1300).await;
     pause(1300).await;
     // Two die.
     servers[0].kill();
@@ -311,14 +311,14 @@ async fn what_clients_see_of_redlock_servers_that_break_is_sound() {
     const TERM: Duration = Duration::from_secs(1);
     let harness = RedlockHarness::of(5);
     let addresses: Vec<_> = harness.servers().iter().map(RedisServer::address).collect();
-    let (mut at_work, mut lines) = (AtWork::new(TERM), Vec::new());
+    let (mut at_work, mut proxies) = (AtWork::new(TERM), Vec::new());
     for _ in 0..3 {
-        let line = Proxy::in_front_of(&addresses, Resp).unwrap();
-        let places: Vec<String> = line.addresses().iter().map(ToString::to_string).collect();
-        at_work.begin(&format!("redlock://{}?max_ttl=1s", places.join(",")), &["k"]).await;
-        lines.push(line);
+        let proxy = Proxy::in_front_of(&addresses, Resp).unwrap();
+        let hosts: Vec<String> = proxy.addresses().iter().map(ToString::to_string).collect();
+        at_work.begin(&format!("redlock://{}?max_ttl=1s", hosts.join(",")), &["k"]).await;
+        proxies.push(proxy);
     }
-    break_voters(harness.servers(), &lines[0]).await;
+    break_voters(harness.servers(), &proxies[0]).await;
     // Silence, and what was undone late.
     at_work.end(Duration::from_secs(6), Duration::from_secs(2)).await;
     tokio::time::sleep(TERM).await;
@@ -347,7 +347,7 @@ async fn no_grant_that_replicas_have_is_lost_with_sentinels() {
     tokio::time::sleep(TERM).await;
     let mut raw = watched.servers()[successor].raw(0).unwrap();
     let held = ["a", "b"].map(|key| raw.demand(&["EXISTS", key]).unwrap().int().unwrap_or(0));
-    // When lines are made anew, all who wait ask.
+    // After a reconnect all waiters claim again.
     let expectations = Expectations { fifo: false, woken_in_vain: 2, ..at_work.expectations() };
     at_work.is_sound(held.iter().sum::<i64>().try_into().unwrap(), &expectations, 100);
 }

@@ -9,8 +9,7 @@ const LEASES: usize = 10_000;
 const TASKS: usize = 50;
 const TERM: Duration = Duration::from_secs(6);
 
-/// R2: ten thousand leases are renewed, term after term, while one of them is lost, and that one's
-/// holder is told in time.
+/// R2: ten thousand leases are renewed, term after term, while one of them is lost, and that one's holder is notified in time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r2_ten_thousand_leases_are_kept_while_one_is_lost() {
     let server = RedisServer::start(RedisOptions { append_only: false, ..RedisOptions::default() }).unwrap();
@@ -36,7 +35,7 @@ async fn r2_ten_thousand_leases_are_kept_while_one_is_lost() {
     let cause = tokio::time::timeout(TERM, lost.lost()).await.expect("told within a term");
     assert_eq!(cause, LossCause::Taken);
     assert!(Moment::now() < lost.valid_until(), "told after validity ended");
-    // All others, for two terms more: nobody was told, and each hold is there.
+    // All others are held for two more terms, and each hold is at the server.
     let until = Instant::now() + TERM * 2;
     while Instant::now() < until {
         let gone: Vec<_> = leases.iter().filter(|lease| !lease.is_held()).map(|lease| lease.key()).collect();

@@ -91,7 +91,7 @@ fn a_program_with_ring_alone_keeps_its_connections() {
     keeps_its_connections("ring", ring, ", \"tls-ring\"], default-features = false");
 }
 
-/// The public tests and the examples of the first version that anybody may have used.
+/// The public tests and the examples of the first version that may have had users.
 #[test]
 fn what_was_written_for_7c6409b_goes_on() {
     let package = Package::new(
@@ -106,7 +106,7 @@ fn what_was_written_for_7c6409b_goes_on() {
     for part in ["tests", "examples"] {
         std::os::unix::fs::symlink(released.join(part), package.0.path().join(part)).unwrap();
     }
-    // It took an engine that answers nothing for somebody who is in the way.
+    // That version reported an engine that does not reply as a busy key.
     let mended = "policy::who_waits_gives_up_at_the_limit_and_not_before";
     package.cargo(&["test", "--quiet", "--examples", "--test", "it", "--", "--skip", mended]);
 }

@@ -75,8 +75,8 @@ async fn in_time<T>(work: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(10), work).await.expect("in time")
 }
 
-/// The loss is told within this time, and before validity ends.
-async fn told_within(limit: Duration, begun: Instant, lease: &Lease) {
+/// The loss is reported within this time, and before validity ends.
+async fn lost_within(limit: Duration, begun: Instant, lease: &Lease) {
     assert_eq!(in_time(lease.lost()).await, LossCause::Taken);
     assert!(begun.elapsed() < limit, "told after {:?}", begun.elapsed());
     assert!(Moment::now() < lease.valid_until() && !lease.is_held());
@@ -94,8 +94,7 @@ fn backend_of(server: &PostgresServer, key: &str) -> i64 {
     server.value(&sql).expect("it is held").parse().unwrap()
 }
 
-/// Ending the backend of a hold is told at once, to those who hold by it and to nobody else; whoever waits has
-/// the key soon, with a larger token.
+/// Ending a backend notifies at once the holders that use it, and no others; the waiter has the key soon, with a larger token.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn session_a_backend_is_ended_under_a_holder() {
     let Some(server) = server(PostgresOptions::default()) else { return };
@@ -116,7 +115,7 @@ async fn session_a_backend_is_ended_under_a_holder() {
     let begun = Instant::now();
     server.sql(&format!("select pg_terminate_backend({victim})"));
     for (lease, _) in leases.iter().zip(&lost).filter(|(_, lost)| **lost) {
-        told_within(Duration::from_millis(250), begun, lease).await;
+        lost_within(Duration::from_millis(250), begun, lease).await;
     }
     let next = in_time(waiting).await.unwrap();
     assert!(begun.elapsed() < Duration::from_millis(500), "free after {:?}", begun.elapsed());
@@ -128,7 +127,7 @@ async fn session_a_backend_is_ended_under_a_holder() {
     for lease in leases {
         let _ = lease.release().await.unwrap();
     }
-    // The lane works on over another session.
+    // The client continues on a new session.
     for number in 1..16 {
         let lock = tenure.mutex(format!("many/{number}")).ttl(LONG);
         let _ = in_time(lock.acquire()).await.unwrap().release().await.unwrap();
@@ -157,7 +156,7 @@ async fn rows_backends_are_ended_under_a_holder() {
     }
 }
 
-/// Ending the backends of a waiter, its listener among them, costs it its place at worst: it has the lock soon.
+/// Ending the backends of a waiter, its listener among them, costs it its position at worst: it has the lock soon.
 async fn backends_are_ended_under_a_waiter(hold: Hold) {
     let Some(server) = server(PostgresOptions::default()) else { return };
     let holder = hold.connect(&server).await;
@@ -228,8 +227,8 @@ async fn a_waiter_holds_up_no_index(hold: Hold) {
     let _lease = in_time(waiting).await.unwrap();
 }
 
-/// A client that stands still holds for some seconds more than its longest term: then the server ends its session.
-/// What it wakes up to is lost, and it knows.
+/// A paused client holds for some seconds more than its longest term: then the server ends its session. When it resumes, it
+/// learns that the lease is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn session_a_client_that_stands_still_is_ended() {
     let Some(server) = server(PostgresOptions::default()) else { return };

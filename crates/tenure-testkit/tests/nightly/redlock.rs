@@ -19,10 +19,10 @@ async fn connect(servers: &[RedisServer]) -> Tenure {
     tenure::connect(url(servers)).await.unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// The longest term is three seconds: so long is a server silent that starts again.
+/// The longest term is three seconds, which is how long a restarted server is silent.
 fn url(servers: &[RedisServer]) -> String {
-    let places: Vec<String> = servers.iter().map(|server| server.address().to_string()).collect();
-    format!("redlock://{}?max_ttl=3s", places.join(","))
+    let hosts: Vec<String> = servers.iter().map(|server| server.address().to_string()).collect();
+    format!("redlock://{}?max_ttl=3s", hosts.join(","))
 }
 
 async fn in_time<T>(work: impl Future<Output = T>) -> T {
@@ -45,7 +45,7 @@ async fn slowest_turn(tenure: &Tenure, turns: usize) -> Duration {
     slowest
 }
 
-/// One and two that are dead or frozen: what is held is kept, and nobody waits for those that do not answer.
+/// One and two servers are dead or paused: holds are kept, and no request waits for those servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_of_five_may_fail() {
     let servers = five();
@@ -65,8 +65,8 @@ async fn two_of_five_may_fail() {
     let _ = acquire(&late, "held").await.release().await.unwrap();
     servers[0].resume().unwrap();
     servers[1].pause().unwrap();
-    // It had missed all this, and takes part again. Of what it finds in its line it may carry out a bid and never see the
-    // release: that ends with its term.
+    // The resumed server takes part again. Of the requests buffered on its connection it may carry out a bid and never see the
+    // release: that hold ends with its term.
     let thawed = slowest_turn(&tenure, 20).await;
     servers[1].resume().unwrap();
     let soon = Duration::from_millis(500);
@@ -74,8 +74,8 @@ async fn two_of_five_may_fail() {
     assert!(thawed < TERM + soon, "{thawed:?}");
 }
 
-/// Without a majority nobody gets in, and the holder is told in time. What was asked of frozen servers is undone when they
-/// go on.
+/// Without a majority no claim succeeds, and the holder is notified in time. Claims that were sent to paused servers are undone
+/// when they resume.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_majority_leaves_nothing() {
     let harness = five();
@@ -98,8 +98,8 @@ async fn a_frozen_majority_leaves_nothing() {
     until("nothing is left", soon, async || harness.leftovers().await.is_empty()).await;
 }
 
-/// A server of the holder's majority forgets all: with those that the holder never reached it would be a majority for
-/// somebody else. It is silent until the holder's term is over.
+/// A server of the holder's majority loses its data: with those that the holder never reached it would be a majority for another
+/// client. It is silent until the holder's term is over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_forgot_lets_no_second_holder_in() {
     let harness = five();
@@ -108,7 +108,7 @@ async fn a_server_that_forgot_lets_no_second_holder_in() {
     servers[3..].iter().for_each(|server| server.pause().unwrap());
     let lease = acquire(&holder, "k").await;
     servers[2].restart(Data::Dropped).unwrap();
-    // What was asked of them while they stood still is not asked again.
+    // Drops the requests that these servers received while they were paused.
     for server in &servers[3..] {
         server.kill();
         server.restart(Data::Dropped).unwrap();
@@ -132,7 +132,7 @@ async fn a_server_that_forgot_lets_no_second_holder_in() {
     let _ = next.release().await.unwrap();
 }
 
-/// Somebody writes something else over a key: its holder is told, and those that are renewed with it are kept.
+/// Another program overwrites a key: its holder is notified, and leases in the same batch of renewals are kept.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_that_becomes_something_else_takes_no_other_along() {
     let harness = RedlockHarness::of(3);

@@ -1,4 +1,4 @@
-//! A primary that dies, stands still or comes back, while sentinels put another in its place.
+//! A primary that dies, is paused or comes back, while sentinels replace it.
 
 use std::time::{Duration, Instant};
 
@@ -31,12 +31,12 @@ async fn acquire(tenure: &Tenure, key: &str) -> Lease {
     soon(lock.acquire_retrying(&patient)).await.unwrap_or_else(|error| panic!("{error}"))
 }
 
-fn ask(server: &RedisServer, words: &[&str]) -> Value {
+fn command(server: &RedisServer, words: &[&str]) -> Value {
     server.raw(0).and_then(|mut raw| raw.demand(words)).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// The replicas miss the last writes of the primary. What they have heard of is held on; what they have not is lost and told;
-/// tokens grow, though the counter of a new primary is ahead of its clock.
+/// The replicas miss the last writes of the primary. Replicated holds are kept; the others are lost, and their holders notified.
+/// Tokens grow, though the counter of a new primary is ahead of its clock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stale_replica_is_promoted() {
     let watched = watched();
@@ -49,13 +49,13 @@ async fn a_stale_replica_is_promoted() {
         tokio::spawn(async move { (kept.acquire().await, other) })
     };
     until("it waits", SOON, async || !other.look("kept").await.unwrap().waiters.is_empty()).await;
-    // It waits for what its own connection wrote last, and all that was written before.
+    // `WAIT` covers the last write of its own connection, and all writes before it.
     let mut raw = servers[0].raw(0).unwrap();
     raw.demand(&["SET", "mark", "1"]).unwrap();
     assert_eq!(raw.demand(&["WAIT", "2", "5000"]).unwrap(), Value::Int(2));
     servers[1..].iter().for_each(|replica| replica.pause().unwrap());
     // What is on its way to them would still arrive.
-    ask(&servers[0], &["CLIENT", "KILL", "TYPE", "replica"]);
+    command(&servers[0], &["CLIENT", "KILL", "TYPE", "replica"]);
     let late = acquire(&holder, "late").await;
     servers[0].kill();
     servers[1..].iter().for_each(|replica| replica.resume().unwrap());
@@ -89,22 +89,22 @@ async fn one_primary_after_another_fails() {
         let _ = last.release().await.unwrap();
         replicas.iter().for_each(|replica| servers[*replica].pause().unwrap());
         // What is on its way to them would still arrive.
-        ask(&servers[primary], &["CLIENT", "KILL", "TYPE", "replica"]);
-        let unheard = acquire(&holder, "k").await;
-        assert!(unheard.token() > before, "{} after {before}", unheard.token());
+        command(&servers[primary], &["CLIENT", "KILL", "TYPE", "replica"]);
+        let unreplicated = acquire(&holder, "k").await;
+        assert!(unreplicated.token() > before, "{} after {before}", unreplicated.token());
         servers[primary].kill();
         replicas.iter().for_each(|replica| servers[*replica].resume().unwrap());
         primary = watched.successor_of(primary).unwrap();
         replicas.retain(|replica| *replica != primary);
 
         last = acquire(&other, "k").await;
-        assert!(last.token() > unheard.token(), "{} after {}", last.token(), unheard.token());
-        assert_ne!(soon(unheard.release()).await.unwrap(), Released::Released);
+        assert!(last.token() > unreplicated.token(), "{} after {}", last.token(), unreplicated.token());
+        assert_ne!(soon(unreplicated.release()).await.unwrap(), Released::Released);
     }
     let _ = last.release().await.unwrap();
 }
 
-/// A primary that stood still takes itself for one when it goes on, and nothing was asked of it meanwhile.
+/// A paused primary still acts as one when it resumes, and the client has sent it nothing meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_primary_that_was_replaced_is_left_though_it_answers() {
     let watched = watched();
@@ -113,11 +113,15 @@ async fn a_primary_that_was_replaced_is_left_though_it_answers() {
     let _ = acquire(&tenure, "before").await.release().await.unwrap();
     servers[0].pause().unwrap();
     let successor = watched.successor_of(0).unwrap();
-    // The sentinels say so, or are asked, within a second.
+    // The sentinels announce the change, or are polled, within a second.
     tokio::time::sleep(Duration::from_millis(1200)).await;
     servers[0].resume().unwrap();
     let lease = tenure.mutex("after").ttl(TERM).acquire().await.unwrap();
-    assert_ne!(ask(&servers[successor], &["GET", "after"]), Value::Nil, "it was asked of the old primary");
+    assert_ne!(
+        command(&servers[successor], &["GET", "after"]),
+        Value::Nil,
+        "it was asked of the old primary"
+    );
 
     // The same newer configuration counts against a sentinel that knows nothing of it, and a dead one.
     let elsewhere = RedisServer::start(RedisOptions::default()).unwrap();
@@ -160,7 +164,7 @@ async fn each_has_its_own_password() {
     let _ = acquire(&tenure, "k").await.release().await.unwrap();
 }
 
-// Grants that count only when a replica has them, and a replica that stands still.
+// Grants that count only when a replica has them, and a paused replica.
 
 fn primary_and_replica() -> [RedisServer; 2] {
     let start = |extra: &[&str]| {
@@ -202,8 +206,8 @@ async fn without_a_replica_nothing_is_granted_handed_over_or_renewed() {
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     let says = |part| error.to_string().contains(part);
     assert!(says("undone") && says("0 of the 1 replicas") && !error.may_have_taken_effect(), "{error}");
-    assert_eq!(ask(&primary, &["GET", "free"]), Value::Nil);
-    // One is handed over to somebody who goes on waiting, until the replica is back.
+    assert_eq!(command(&primary, &["GET", "free"]), Value::Nil);
+    // The waiter that this key is handed to keeps waiting until the replica is back.
     let _ = one.release().await.unwrap();
     tokio::time::sleep(Duration::from_millis(1000)).await;
     assert!(!first.is_finished(), "it was handed over without a replica");
@@ -219,6 +223,6 @@ async fn without_a_replica_nothing_is_granted_handed_over_or_renewed() {
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     drop((one, held));
     let is_free =
-        async || ["one", "two", "held"].iter().all(|key| ask(&primary, &["GET", key]) == Value::Nil);
+        async || ["one", "two", "held"].iter().all(|key| command(&primary, &["GET", key]) == Value::Nil);
     until("nothing is left", Duration::from_secs(8), is_free).await;
 }

@@ -1,4 +1,4 @@
-//! The cases that [`suite`](../suite.rs) leaves for the night: in guises, behind other lines, and those that are much work.
+//! The cases that [`suite`](../suite.rs) leaves to the nightly tests: in guises, behind other transports, and the expensive ones.
 
 #[path = "../contenders/mod.rs"]
 mod contenders;

@@ -1,4 +1,4 @@
-//! One key, many clients, and lines, scripts and a server that fail all the time.
+//! One key, many clients, and connections, scripts and a server that fail all the time.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ const TASKS: usize = 3;
 const TERM: Duration = Duration::from_millis(300);
 const TIME: Duration = Duration::from_secs(5);
 
-/// What the lock protects: who is in, and the largest token so far.
+/// What the lock protects: the holder inside, and the largest token so far.
 #[derive(Default)]
 struct Protected {
     inside: Option<Token>,
@@ -23,8 +23,8 @@ struct Protected {
     entries: usize,
 }
 
-/// Enters again and again. `excludes`: whether nobody may enter beside a valid lease. A server that
-/// forgets holds cannot promise that; then only what was granted before the acquire began is compared.
+/// Acquires repeatedly. `excludes`: whether a valid lease must exclude all others. A server that forgets holds cannot promise
+/// that; then only what was granted before the acquire began is compared.
 async fn work(tenure: tenure::Tenure, protected: Arc<Mutex<Protected>>, until: Instant, excludes: bool) {
     let lock = tenure.mutex("torn").ttl(TERM);
     while Instant::now() < until {
@@ -38,7 +38,7 @@ async fn work(tenure: tenure::Tenure, protected: Arc<Mutex<Protected>>, until: I
         assert!(Some(token) > before, "{token} was granted after {before:?}");
         let entered = {
             let mut protected = protected.lock().unwrap();
-            // As a resource with a fence does: who comes too late stays out.
+            // As in a resource with a fence, a holder that comes too late stays out.
             let entered = lease.is_held();
             if entered {
                 let largest = protected.largest;
@@ -70,18 +70,18 @@ async fn work(tenure: tenure::Tenure, protected: Arc<Mutex<Protected>>, until: I
 }
 
 /// Spoils something every few milliseconds.
-async fn spoil(server: &RedisServer, lines: &[Proxy], until: Instant, flush: bool) {
+async fn spoil(server: &RedisServer, proxies: &[Proxy], until: Instant, flush: bool) {
     let raw = || -> Raw { server.raw(0).unwrap() };
     while Instant::now() < until {
         tokio::time::sleep(Duration::from_millis(rand::rng().random_range(5..80))).await;
-        let line = &lines[rand::rng().random_range(0..lines.len())];
+        let proxy = &proxies[rand::rng().random_range(0..proxies.len())];
         match rand::rng().random_range(0..10) {
-            0..=4 => line.cut(),
-            5 => line.delay(Direction::Reply, Duration::from_millis(rand::rng().random_range(1..60))),
-            6 => line.heal(),
+            0..=4 => proxy.cut(),
+            5 => proxy.delay(Direction::Reply, Duration::from_millis(rand::rng().random_range(1..60))),
+            6 => proxy.heal(),
             7 => drop(raw().demand(&["SCRIPT", "FLUSH"]).unwrap()),
             8 if flush => drop(raw().demand(&["FLUSHALL"]).unwrap()),
-            8 => line.half_open(),
+            8 => proxy.half_open(),
             _ => {
                 server.pause().unwrap();
                 tokio::time::sleep(Duration::from_millis(rand::rng().random_range(20..400))).await;
@@ -89,23 +89,23 @@ async fn spoil(server: &RedisServer, lines: &[Proxy], until: Instant, flush: boo
             }
         }
     }
-    lines.iter().for_each(Proxy::heal);
+    proxies.iter().for_each(Proxy::heal);
 }
 
 async fn run(flush: bool) {
     let server = RedisServer::start(RedisOptions::default()).unwrap();
     let protected = Arc::new(Mutex::new(Protected::default()));
     let until = Instant::now() + TIME;
-    let (mut lines, mut tasks) = (Vec::new(), Vec::new());
+    let (mut proxies, mut tasks) = (Vec::new(), Vec::new());
     for _ in 0..CLIENTS {
-        let line = Proxy::start(server.address(), Resp).unwrap();
-        let tenure = tenure::connect(format!("redis://{}", line.address())).await.unwrap();
-        lines.push(line);
+        let proxy = Proxy::start(server.address(), Resp).unwrap();
+        let tenure = tenure::connect(format!("redis://{}", proxy.address())).await.unwrap();
+        proxies.push(proxy);
         for _ in 0..if flush { 1 } else { TASKS } {
             tasks.push(tokio::spawn(work(tenure.clone(), protected.clone(), until, !flush)));
         }
     }
-    spoil(&server, &lines, until, flush).await;
+    spoil(&server, &proxies, until, flush).await;
     for task in tasks {
         tokio::time::timeout(Duration::from_secs(10), task).await.expect("nobody hangs").unwrap();
     }
@@ -114,7 +114,7 @@ async fn run(flush: bool) {
     assert!(entries > 30, "only {entries} got in");
 }
 
-/// R1, R3, R6: nobody enters beside a lease that is valid, and tokens grow.
+/// R1, R3, R6: no holder enters beside a valid lease, and tokens grow.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r1_nobody_enters_beside_a_valid_lease_whatever_breaks() {
     run(false).await;

@@ -17,7 +17,7 @@ pub(crate) fn worker(task: &str, url: &str, folder: &Path, ahead: i64) -> Proces
     Process::start(command, &folder.join("log"), None).unwrap()
 }
 
-/// How many additions each of those who have begun has written into its journal.
+/// How many additions each worker that has begun has written into its journal.
 pub(crate) fn additions(folder: &Path) -> Vec<usize> {
     let paths = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
     let journals = paths.filter(|path| path.to_string_lossy().contains("/journal-"));

@@ -8,7 +8,7 @@ use tenure_testkit::server::{Data, ZookeeperOptions, ZookeeperServer};
 
 use crate::on_zookeeper::*;
 
-/// A leader that dies costs neither lease nor place.
+/// The death of the leader costs neither a lease nor a position in the queue.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_dies_costs_nothing() {
     let servers = ZookeeperServer::ensemble(&ZookeeperOptions::default(), 3).unwrap();
@@ -39,8 +39,8 @@ fn lease_token(last: &Option<tenure::Token>) -> tenure::Token {
     last.unwrap_or_else(|| "0".parse().unwrap())
 }
 
-/// A server without its quorum goes on answering reads and signs of life for a while. They prove nothing, and the
-/// lease is told lost in time.
+/// A server without its quorum still replies to reads and pings for a while. Those prove nothing, and the loss of the lease is
+/// reported in time.
 #[tokio::test(flavor = "multi_thread")]
 async fn r1_only_a_quorum_renews() {
     let servers = ZookeeperServer::ensemble(&ZookeeperOptions::default(), 3).unwrap();
@@ -59,7 +59,7 @@ async fn r1_only_a_quorum_renews() {
     others().for_each(|server| server.resume().unwrap());
 }
 
-/// Servers may keep sessions to themselves until something lives with them, if they are allowed to share them then.
+/// A server may keep a session local until it owns a node, provided that it may upgrade the session then.
 #[tokio::test(flavor = "multi_thread")]
 async fn sessions_of_one_server_are_shared_when_a_lock_lives_with_them() {
     for shares in [true, false] {

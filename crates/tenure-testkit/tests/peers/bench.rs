@@ -103,29 +103,29 @@ impl Bench {
         let mut command = (self.peer.command)();
         command.args([self.address(), SECONDS.to_string()]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().expect("it starts");
-        let (asks, said) = (child.stdin.take().expect("piped"), child.stdout.take().expect("piped"));
-        let (tell, answers) = channel();
+        let (input, output) = (child.stdin.take().expect("piped"), child.stdout.take().expect("piped"));
+        let (sender, answers) = channel();
         std::thread::spawn(move || {
-            for line in BufReader::new(said).lines().map_while(Result::ok) {
-                if tell.send(line).is_err() {
+            for line in BufReader::new(output).lines().map_while(Result::ok) {
+                if sender.send(line).is_err() {
                     return;
                 }
             }
         });
-        Running { child, asks, answers }
+        Running { child, input, answers }
     }
 }
 
 /// A running program. It is killed when this is dropped.
 pub(crate) struct Running {
     child: Child,
-    asks: ChildStdin,
+    input: ChildStdin,
     answers: Receiver<String>,
 }
 
 impl Running {
     pub(crate) fn ask(&mut self, request: &Value) {
-        writeln!(self.asks, "{request}").expect("it reads");
+        writeln!(self.input, "{request}").expect("it reads");
     }
 
     pub(crate) fn answer(&mut self) -> Value {

@@ -1,4 +1,4 @@
-//! Tenure beside programs that lock and elect with the recipes of others: they exclude each other and wait in one line.
+//! Tenure beside programs that lock and elect with the recipes of others: they exclude each other and wait in one queue.
 //! One that is not installed here is shown as ignored with the reason; with `TENURE_REQUIRE_ALL=1`, as on CI, it fails.
 
 mod bench;
@@ -84,7 +84,7 @@ fn take_turns_by_the_thousand(bench: &Bench) {
     assert_eq!(counter.read().expect("a number"), TURNS * 4);
 }
 
-/// Each has the lock soon after the one before it, and nobody passes.
+/// Each holder has the lock soon after the one before it, in the order of the queue.
 fn wait_in_one_line(bench: &Bench) {
     let mut program = bench.start();
     bench.run(async {
@@ -95,7 +95,7 @@ fn wait_in_one_line(bench: &Bench) {
         let lock = two.mutex("in/line");
         let last = tokio::spawn(async move { lock.acquire().await.expect("acquired") });
         bench.until_entries("in/line", 3);
-        // Longer than a session: what is renewed keeps its place.
+        // Longer than a session: a waiter that is renewed keeps its position.
         tokio::time::sleep(Duration::from_secs(SECONDS) * 3 / 2).await;
         assert!(program.is_silent() && !last.is_finished(), "two hold it");
         let token = first.raw_token();
@@ -115,7 +115,7 @@ fn wait_in_one_line(bench: &Bench) {
     });
 }
 
-/// Of either kind, by one of the other.
+/// A dead holder of either kind is followed by a waiter of the other.
 fn a_dead_holder_is_followed(bench: &Bench) {
     let (mut program, mut other) = (bench.start(), bench.start());
     program.ask(&json!({"do": "lock", "key": bench.theirs("killed")}));

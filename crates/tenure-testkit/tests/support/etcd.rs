@@ -19,8 +19,8 @@ pub(crate) fn server(options: EtcdOptions) -> Option<EtcdServer> {
 }
 
 pub(crate) async fn connect(login: &str, servers: &[EtcdServer]) -> Tenure {
-    let places: Vec<String> = servers.iter().map(|server| server.address().to_string()).collect();
-    let url = format!("etcd://{login}{}", places.join(","));
+    let hosts: Vec<String> = servers.iter().map(|server| server.address().to_string()).collect();
+    let url = format!("etcd://{login}{}", hosts.join(","));
     tenure::connect(url).await.unwrap_or_else(|error| panic!("{error}"))
 }
 

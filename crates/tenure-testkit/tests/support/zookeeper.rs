@@ -17,7 +17,7 @@ pub(crate) async fn connect(server: &ZookeeperServer, login: &str, rest: &str) -
     tenure::connect(format!("zk://{login}{}{rest}", server.address())).await.unwrap()
 }
 
-/// Another program's entry in the line of a key. The server removes directories that are empty, also just before that.
+/// Creates another program's entry in the queue of a key. The server may remove the empty directory just before that.
 pub(crate) async fn beside(tenure: &Tenure, key: &str, entry: &str, raw: &mut Zk, lives: Lives) -> String {
     for _ in 0..20 {
         let _ = tenure.mutex(key).acquire().await.unwrap().release().await.unwrap();

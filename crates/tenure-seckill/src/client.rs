@@ -1,4 +1,4 @@
-//! What those share who load the service: requests over HTTP, and times.
+//! What `load` and `bench` share: an HTTP client, and histograms of latency.
 
 use std::time::Duration;
 
@@ -13,8 +13,7 @@ use serde_json::Value;
 
 pub(crate) type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// What came back.
-pub(crate) struct Answer {
+pub(crate) struct Reply {
     pub(crate) status: StatusCode,
     pub(crate) retry_after: Option<Duration>,
     pub(crate) body: Value,
@@ -29,32 +28,32 @@ impl Http {
         Http(Client::builder(TokioExecutor::new()).build_http())
     }
 
-    /// Sends JSON, or nothing for `null`, and reads what comes back. Headers without a value are left out.
-    pub(crate) async fn ask(
+    /// Sends JSON, or no body for `null`, and reads the response. Headers without a value are left out.
+    pub(crate) async fn send(
         &self,
         method: Method,
         url: &str,
         headers: &[(&str, &str)],
         body: &Value,
-    ) -> Result<Answer> {
+    ) -> Result<Reply> {
         let mut request =
             Request::builder().method(method).uri(url).header("content-type", "application/json");
         for (name, value) in headers.iter().filter(|(_, value)| !value.is_empty()) {
             request = request.header(*name, *value);
         }
         let body = if body.is_null() { Body::empty() } else { Body::from(Bytes::from(body.to_string())) };
-        let answer = self.0.request(request.body(body)?).await?;
-        let (status, retry_after) = (answer.status(), answer.headers().get(header::RETRY_AFTER));
+        let response = self.0.request(request.body(body)?).await?;
+        let (status, retry_after) = (response.status(), response.headers().get(header::RETRY_AFTER));
         let seconds = retry_after.and_then(|text| text.to_str().ok()?.parse().ok());
-        let said = answer.into_body().collect().await?.to_bytes();
-        let body = serde_json::from_slice(&said).unwrap_or(Value::Null);
-        Ok(Answer { status, retry_after: seconds.map(Duration::from_secs), body })
+        let bytes = response.into_body().collect().await?.to_bytes();
+        let body = serde_json::from_slice(&bytes).unwrap_or(Value::Null);
+        Ok(Reply { status, retry_after: seconds.map(Duration::from_secs), body })
     }
 
     /// Reads a text.
     pub(crate) async fn read(&self, url: &str) -> Result<String> {
-        let answer = self.0.get(url.parse()?).await?;
-        Ok(String::from_utf8_lossy(&answer.into_body().collect().await?.to_bytes()).into_owned())
+        let response = self.0.get(url.parse()?).await?;
+        Ok(String::from_utf8_lossy(&response.into_body().collect().await?.to_bytes()).into_owned())
     }
 }
 

@@ -1,7 +1,7 @@
 //! Where the database is and how to log in there, read from its URL.
 //!
-//! What a URL says in the words of sqlx means what it means there. Certificates, `verify` and several hosts are read as the engines of locks
-//! read them.
+//! Parameters that sqlx knows mean what they mean there. Certificates, `verify` and several hosts are read as the engines of
+//! locks read them.
 
 use std::fmt;
 use std::sync::atomic::AtomicBool;
@@ -18,27 +18,27 @@ use url::{Url, form_urlencoded};
 use super::schema::Dialect;
 
 /// Servers of one database, of which one takes writes.
-pub(super) struct Place {
+pub(super) struct Endpoints {
     pub(super) dialect: Dialect,
     pub(super) servers: Vec<AnyConnectOptions>,
     /// Whether a pooler of transactions stands before them, if the URL says so.
     pub(super) pooler: Option<bool>,
-    /// Whether one may, as far as is known.
+    /// Whether a pooler may be there, as far as is known.
     pub(super) is_pooled: AtomicBool,
-    /// How long a connection or an answer may take, if the URL says so.
+    /// Time limit for connecting and for each reply, if the URL sets one.
     pub(super) limit: Option<Duration>,
 }
 
-impl fmt::Debug for Place {
+impl fmt::Debug for Endpoints {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Place({})", self.name())
+        write!(f, "Endpoints({})", self.name())
     }
 }
 
-impl Place {
+impl Endpoints {
     /// # Errors
     /// What is wrong with the URL, without what may be secret in it.
-    pub(super) fn of(text: &str) -> Result<Place, Error> {
+    pub(super) fn of(text: &str) -> Result<Endpoints, Error> {
         let text = &tenure::spelled(text);
         let unknown =
             || Error::Configuration("--db or SECKILL_DB: write postgres://, mysql:// or sqlite:PATH".into());
@@ -46,14 +46,14 @@ impl Place {
         let wrong = |error: tenure::Error| Error::Configuration(error.into());
         tenure::check_login(text).map_err(wrong)?;
         let (ref text, limit) = crate::limit::take(text);
-        let (place, query) = text.split_once('?').unwrap_or((text, ""));
+        let (base, query) = text.split_once('?').unwrap_or((text, ""));
         let servers = match dialect {
-            Dialect::Sqlite if query.is_empty() => vec![format!("{place}?mode=rwc").parse()?],
-            Dialect::Postgres if is_ours(place, query) => {
+            Dialect::Sqlite if query.is_empty() => vec![format!("{base}?mode=rwc").parse()?],
+            Dialect::Postgres if is_ours(base, query) => {
                 let servers = Postgres::options(text).map_err(wrong)?.for_sqlx();
                 servers.into_iter().map(|server| postgres(server, query)).collect::<Result<_, _>>()?
             }
-            Dialect::Mysql if is_ours(place, query) => {
+            Dialect::Mysql if is_ours(base, query) => {
                 let login = Mysql::options(text).map_err(wrong)?.login();
                 let mode = match login.get_ssl_mode() {
                     MySqlSslMode::Disabled => "disabled",
@@ -63,7 +63,7 @@ impl Place {
                 };
                 let (user, socket) = (login.get_username().to_owned(), login.get_socket().cloned());
                 let mut url = login.username("user").to_url_lossy();
-                speak(&mut url, &user, mode, query);
+                complete_url(&mut url, &user, mode, query);
                 if let Some(path) = socket {
                     url.query_pairs_mut().append_pair("socket", &path.to_string_lossy());
                 }
@@ -72,8 +72,8 @@ impl Place {
             _ => vec![text.parse()?],
         };
         let pooler = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "pgbouncer");
-        let pooler = pooler.map(|(_, said)| said == "true");
-        Ok(Place {
+        let pooler = pooler.map(|(_, value)| value == "true");
+        Ok(Endpoints {
             dialect,
             servers,
             pooler,
@@ -82,7 +82,7 @@ impl Place {
         })
     }
 
-    /// For people.
+    /// The addresses, for messages.
     pub(super) fn name(&self) -> String {
         let name = |server: &AnyConnectOptions| {
             let url = &server.database_url;
@@ -94,8 +94,8 @@ impl Place {
 }
 
 /// Whether a URL says something that sqlx does not know.
-fn is_ours(place: &str, query: &str) -> bool {
-    let hosts = place.rsplit('@').next().unwrap_or_default();
+fn is_ours(base: &str, query: &str) -> bool {
+    let hosts = base.rsplit('@').next().unwrap_or_default();
     hosts.contains(',')
         || form_urlencoded::parse(query.as_bytes()).any(|(name, value)| {
             matches!(&*name, "ca" | "cert" | "key" | "verify") || (name == "sslrootcert" && value == "system")
@@ -112,17 +112,17 @@ fn postgres(server: PgConnectOptions, query: &str) -> Result<AnyConnectOptions, 
     let (user, host) = (server.get_username().to_owned(), server.get_host().to_owned());
     let server = if host.contains(':') { server.host(&format!("[{host}]")) } else { server };
     let mut url = server.username("user").to_url_lossy();
-    speak(&mut url, &user, mode, query);
+    complete_url(&mut url, &user, mode, query);
     AnyConnectOptions::from_url(&url)
 }
 
 /// Adds what the URL that sqlx writes has not, or not as sqlx reads it.
-fn speak(url: &mut Url, user: &str, mode: &str, query: &str) {
+fn complete_url(url: &mut Url, user: &str, mode: &str, query: &str) {
     // It fails only where there is no host.
     let _ = url.set_username(user);
     url.set_query(None);
-    let mut said = url.query_pairs_mut();
-    said.append_pair("sslmode", mode);
+    let mut parameters = url.query_pairs_mut();
+    parameters.append_pair("sslmode", mode);
     let find = |names: [&str; 2]| {
         let mut all = form_urlencoded::parse(query.as_bytes());
         all.find(|(name, value)| names.contains(&&**name) && value != "system").map(|(_, value)| value)
@@ -132,7 +132,7 @@ fn speak(url: &mut Url, user: &str, mode: &str, query: &str) {
     let ca = find(["ca", "sslrootcert"]);
     for (name, file) in [("ssl-ca", ca), ("ssl-cert", cert), ("ssl-key", key)] {
         if let Some(file) = file {
-            said.append_pair(name, &file);
+            parameters.append_pair(name, &file);
         }
     }
 }
@@ -155,10 +155,15 @@ mod tests {
             ),
             ("mariadb://shop:pw@db/shop?verify=no", &["mysql://shop:pw@db:3306/shop?sslmode=required"]),
         ] {
-            let place = Place::of(url).unwrap_or_else(|error| panic!("{url}: {error}"));
-            let urls: Vec<&str> = place.servers.iter().map(|server| server.database_url.as_str()).collect();
+            let endpoints = Endpoints::of(url).unwrap_or_else(|error| panic!("{url}: {error}"));
+            let urls: Vec<&str> =
+                endpoints.servers.iter().map(|server| server.database_url.as_str()).collect();
             assert_eq!(urls, read, "{url}");
-            assert!(!place.name().contains("pw") && !place.name().contains("shop"), "{}", place.name());
+            assert!(
+                !endpoints.name().contains("pw") && !endpoints.name().contains("shop"),
+                "{}",
+                endpoints.name()
+            );
         }
         let server = tenure_testkit::server::RedisServer::start(tenure_testkit::server::RedisOptions {
             tls: true,
@@ -166,11 +171,11 @@ mod tests {
         })
         .unwrap();
         let (cert, key) = (server.certificate(), server.folder().join("key.pem"));
-        let place =
-            Place::of(&format!("mysql://db/shop?cert={}&key={}", cert.display(), key.display())).unwrap();
-        let said: Vec<_> = place.servers[0].database_url.query_pairs().skip(1).collect();
+        let endpoints =
+            Endpoints::of(&format!("mysql://db/shop?cert={}&key={}", cert.display(), key.display())).unwrap();
+        let parameters: Vec<_> = endpoints.servers[0].database_url.query_pairs().skip(1).collect();
         assert_eq!(
-            said,
+            parameters,
             [("ssl-cert".into(), cert.to_string_lossy()), ("ssl-key".into(), key.to_string_lossy())]
         );
         for wrong in [
@@ -179,7 +184,7 @@ mod tests {
             "postgres://u:57?secret@db/d",
             "secret",
         ] {
-            let error = Place::of(wrong).unwrap_err().to_string();
+            let error = Endpoints::of(wrong).unwrap_err().to_string();
             assert!(!error.contains("secret"), "{error}");
         }
     }

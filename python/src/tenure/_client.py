@@ -1,4 +1,4 @@
-"""Where locks are kept."""
+"""The client of one store."""
 
 from __future__ import annotations
 
@@ -46,32 +46,32 @@ class Client:
         on_lost: str | None = None,
         grace: float | None = None,
     ) -> Lock:
-        """A lock of this key, or of several at once, which nobody holds yet.
+        """A lock of this key, or of several at once, not yet acquired.
 
-        :param wait: for how many seconds; 0 tries once. For ever unless said.
-        :param ttl: how many seconds it lasts when this process stands still or the store is away.
-        :param shared: together with all who say so, too.
-        :param permits: so many permits of the number ``of``.
-        :param slot: with permits, also the lowest number that nobody else has: :attr:`Lease.slot`.
+        :param wait: seconds to wait; 0 tries once. No limit by default.
+        :param ttl: seconds that the lock lasts if this process pauses or the store is down.
+        :param shared: share the lock with other shared holders.
+        :param permits: the number of permits to take, out of the total ``of``.
+        :param slot: with permits, also the lowest free number: :attr:`Lease.slot`.
         :param value: what ``tenure who`` shows beside the holder.
         :param on_lost: the signal that ends this process when the lock is lost, such as ``"TERM"``; after ``grace`` seconds it
             is killed, before another can hold the lock. That happens also while the interpreter is blocked.
         """
-        words: list[str] = []
+        args: list[str] = []
         for name, seconds in (("--wait", wait), ("--ttl", ttl), ("--grace", grace)):
             if seconds is not None:
-                words += [name, f"{round(seconds * 1000)}ms"]
+                args += [name, f"{round(seconds * 1000)}ms"]
         if shared:
-            words.append("--shared")
+            args.append("--shared")
         if slot:
-            words.append("--slot")
+            args.append("--slot")
         for name, number in (("--permits", permits), ("--of", of)):
             if number is not None:
-                words += [name, str(number)]
+                args += [name, str(number)]
         if value:
-            words.append(f"--value={value}")
-        words += [f"--and={other}" for other in others]
-        return Lock(self, [*words, "--", key], on_lost)
+            args.append(f"--value={value}")
+        args += [f"--and={other}" for other in others]
+        return Lock(self, [*args, "--", key], on_lost)
 
     def close(self) -> None:
         """Releases all locks, and waits until that is done. The next lock connects again."""
@@ -86,29 +86,29 @@ class Client:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self.close()
 
-    def _hold(self, words: Sequence[str], on_lost: str | None) -> tuple[Helper, Request]:
+    def _hold(self, args: Sequence[str], on_lost: str | None) -> tuple[Helper, Request]:
         if on_lost is not None:
-            words = ["--program", str(os.getpid()), "--on-lost", on_lost, *words]
-        # What the helper cannot read it cannot answer by its number.
+            args = ["--program", str(os.getpid()), "--on-lost", on_lost, *args]
+        # The helper cannot reply by id to a request that it cannot parse.
         try:
-            "".join(words).encode()
+            "".join(args).encode()
         except (TypeError, UnicodeError) as error:
             raise Invalid(f"keys, values and signals are text: {error}") from error
-        if len(json.dumps(list(words))) > 65_000:
+        if len(json.dumps(list(args))) > 65_000:
             raise Invalid("these keys and this value are too long for one request")
         with self._lock:
             if self._helper is None or not self._helper.is_alive:
                 self._helper = Helper(self._url)
-                # It ends with its client.
+                # The helper exits when its client is collected.
                 weakref.finalize(self, self._helper.end).atexit = False
-            request = self._helper.hold(list(words))
+            request = self._helper.hold(list(args))
             # The client lives for as long as something is held.
             request.client = self
             request.on_lost = on_lost
             return self._helper, request
 
     def _forked(self) -> None:
-        # Another thread may have held it at that moment.
+        # Another thread may have held the lock at the fork.
         self._lock = threading.RLock()
         helper, self._helper = self._helper, None
         if helper is not None:

@@ -1,4 +1,4 @@
-"""What can go wrong, as exceptions."""
+"""The exceptions of this package."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ class Error(Exception):
 
 
 class Busy(Error):
-    """Somebody else held the lock for as long as the wait lasted."""
+    """Another client held the lock until the wait timed out."""
 
 
 class Lost(Error):
-    """The lock was lost: another may hold it, or may soon."""
+    """The lock was lost: another client may hold it, or may soon."""
 
 
 class Unavailable(Error):
@@ -20,7 +20,7 @@ class Unavailable(Error):
 
 
 class Invalid(Error, ValueError):
-    """What was asked for cannot be: a key, a time, the URL of the store."""
+    """An argument is invalid: a key, a duration, or the URL of the store."""
 
 
 def of_code(code: int, message: str) -> Error:

@@ -37,26 +37,26 @@ def command() -> str:
 
 
 class Request:
-    """A lock that was asked for."""
+    """One ``hold`` request to the helper."""
 
     def __init__(self, number: int) -> None:
         self.number = number
         self.granted: Future[Lease] = Future()
-        #: The last event, once it was granted.
+        #: The last event, once the lock was granted.
         self.ended: Future[dict[str, Any]] = Future()
         self.client: object = None
-        #: The signal that ends this process with the lock, until that is given back.
+        #: The signal that ends this process if the lock is lost; cleared on release.
         self.on_lost: str | None = None
 
 
 class Helper:
-    """One process for all locks of a client. It releases them when this process ends, however it ends."""
+    """One process for all locks of a client. It releases them when this process ends for any reason."""
 
     def __init__(self, url: str | None) -> None:
         environment = dict(os.environ)
         if url is not None:
             environment["TENURE_URL"] = url
-        # In a session of its own: what is typed to end this process must not take its locks away before it has ended.
+        # In a session of its own: Ctrl-C must not release the locks before this process has exited.
         self._process = subprocess.Popen(
             [command(), "hold", "--many"],
             bufsize=0,
@@ -65,57 +65,57 @@ class Helper:
             env=environment,
             start_new_session=True,
         )
-        # There are such, since they were asked for.
+        # Not None: both were opened as pipes.
         self._input = cast("IO[bytes]", self._process.stdin)
         self._output = cast("IO[bytes]", self._process.stdout)
         self._requests: dict[int, Request] = {}
         self._numbers = itertools.count(1)
         self._lock = threading.Lock()
-        # Another one: the helper may read no further until its events are heard.
+        # A separate lock: a write can block until the listener, which needs _lock, has read the helper's events.
         self._writing = threading.Lock()
         self._failure: Exception | None = None
         threading.Thread(target=self._listen, name="tenure", daemon=True).start()
 
     @property
     def is_alive(self) -> bool:
-        """Whether locks can be asked for."""
+        """Whether the helper accepts requests."""
         return self._failure is None
 
-    def hold(self, words: list[str]) -> Request:
-        """Asks for a lock."""
+    def hold(self, args: list[str]) -> Request:
+        """Sends a request for a lock."""
         with self._lock:
             request = Request(next(self._numbers))
             failure = self._failure
             if failure is None:
                 self._requests[request.number] = request
         if failure is None:
-            self._write({"id": request.number, "hold": words})
+            self._write({"id": request.number, "hold": args})
         else:
             request.granted.set_exception(failure)
         return request
 
     def release(self, request: Request) -> None:
-        """Gives a lock back, or asks for it no longer."""
-        # Also after its loss: the helper spares a program that says so in time.
+        """Releases a lock, or cancels the wait for it."""
+        # Sent after a loss, too: the helper does not kill a program that releases in time.
         self._write({"id": request.number, "release": True})
 
     def close(self) -> None:
-        """Releases all, and waits until that is done."""
+        """Releases all locks, and waits for the helper to exit."""
         self.end()
         self._process.wait()
 
     def end(self) -> None:
-        """Lets it release all and end."""
+        """Closes the helper's input, so that it releases all locks and exits."""
         with self._writing:
             self._input.close()
 
     def forget(self) -> None:
-        """For a process that was forked: the locks, and the lines to the helper, are its parent's."""
-        # Another thread may have held it at that moment.
+        """Called in a forked child: the locks and the pipes to the helper belong to the parent."""
+        # Another thread may have held the lock at the fork.
         self._writing = threading.Lock()
         self._input.close()
         self._output.close()
-        # Nobody waits for another's child.
+        # The helper is the parent's child, so Popen must not wait for it.
         self._process.returncode = 0
 
     def _write(self, request: dict[str, Any]) -> None:
@@ -123,7 +123,7 @@ class Helper:
             with self._writing:
                 self._input.write(json.dumps(request).encode() + b"\n")
         except (OSError, ValueError):
-            # It has ended, which the other thread tells.
+            # The helper has exited; the listener thread reports that.
             return
 
     def _listen(self) -> None:
@@ -131,7 +131,7 @@ class Helper:
         while chunk := output.read(65536):
             *lines, rest = (rest + chunk).split(b"\n")
             for line in lines:
-                self._hear(json.loads(line))
+                self._handle_event(json.loads(line))
         code = self._process.wait()
         with self._lock:
             self._failure = self._failure or Unavailable(f"tenure hold has ended with {code}")
@@ -141,17 +141,17 @@ class Helper:
             is_held = request.granted.done()
             _end(request, {"event": "failed", "code": code, "message": why})
             if is_held and request.on_lost is not None:
-                # Nobody else does it any more.
+                # The helper is gone and cannot send the signal.
                 os.kill(os.getpid(), signal.Signals["SIG" + request.on_lost.upper().replace("SIG", "")])
 
-    def _hear(self, event: dict[str, Any]) -> None:
+    def _handle_event(self, event: dict[str, Any]) -> None:
         name, number = event["event"], event.get("id")
         with self._lock:
             request = self._requests.get(number) if isinstance(number, int) else None
             if request is not None and name in ("lost", "released", "failed"):
                 del self._requests[request.number]
             if name == "failed" and number is None:
-                # It cannot reach the store, and ends.
+                # The helper cannot reach the store, and exits.
                 self._failure = of_code(event["code"], event["message"])
         if request is None:
             return

@@ -25,7 +25,7 @@ class Lease:
         self.tokens: dict[str, int] = {
             key: int(token) for key, token in granted.get("tokens", {self.key: granted["token"]}).items()
         }
-        #: Its number among the holders of permits, if one was asked for.
+        #: This holder's number among the holders of permits, if one was requested.
         self.slot: int | None = granted.get("slot")
         self._valid_until: int = granted["valid_until_boot_ms"]
         self._ended = ended
@@ -36,30 +36,30 @@ class Lease:
 
     @property
     def valid_for(self) -> float:
-        """For how many seconds nobody else can hold it, also if nothing is heard of the store any more."""
+        """Seconds for which no other client can hold the lock, even if the store stops replying."""
         if self._ended.done() or self._process != os.getpid():
             return 0.0
         return max(0.0, self._valid_until / 1000 - time.clock_gettime(time.CLOCK_BOOTTIME))
 
     @property
     def is_held(self) -> bool:
-        """Whether it is certainly held now."""
+        """Whether the lock is certainly held now."""
         return self.valid_for > 0
 
     def check(self) -> None:
-        """Raises :class:`Lost` unless it is certainly held now."""
+        """Raises :class:`Lost` unless the lock is certainly held now."""
         if not self.is_held:
             raise Lost(self._why())
 
     def on_lost(self, call: Callable[[], object]) -> None:
-        """Calls this when the lock is lost, from another thread; at once if it is lost already."""
+        """Calls ``call`` when the lock is lost, from another thread; at once if it is lost already."""
 
-        def tell(ended: Future[dict[str, Any]]) -> None:
+        def notify(ended: Future[dict[str, Any]]) -> None:
             if _is_lost(ended):
-                # Not from the one that hears of all locks: this may wait for another.
+                # Not on the listener thread, which serves all locks: the callback may wait for another lock.
                 threading.Thread(target=call, name="tenure-lost", daemon=True).start()
 
-        self._ended.add_done_callback(tell)
+        self._ended.add_done_callback(notify)
 
     def _renewed(self, valid_until_boot_ms: int) -> None:
         self._valid_until = valid_until_boot_ms

@@ -20,9 +20,9 @@ if TYPE_CHECKING:
 class Lock:
     """Holds a lock while a block runs; one block at a time."""
 
-    def __init__(self, client: Client, words: Sequence[str], on_lost: str | None) -> None:
+    def __init__(self, client: Client, args: Sequence[str], on_lost: str | None) -> None:
         self._client = client
-        self._words = words
+        self._args = args
         self._on_lost = on_lost
         self._process = 0
         self._held: tuple[Helper, Request] | None = None
@@ -30,17 +30,17 @@ class Lock:
         self._cancelled = False
 
     def acquire(self) -> Lease:
-        """Waits for the lock; :meth:`release` gives it back."""
-        request = self._ask()
+        """Waits for the lock; :meth:`release` releases it."""
+        request = self._request()
         try:
             return request.granted.result()
         except BaseException:
-            self._give_back()
+            self._send_release()
             raise
 
     def release(self) -> None:
-        """Gives it back, and waits until that is done. A store that does not answer keeps it until its term is over."""
-        request = self._give_back()
+        """Releases the lock, and waits until that is done. If the store does not reply, the lock expires with its term."""
+        request = self._send_release()
         if request is not None and request.granted.done() and request.granted.exception() is None:
             request.ended.result()
 
@@ -48,18 +48,18 @@ class Lock:
         return self.acquire()
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        lost, request = self._lost(), self._give_back()
-        lost = lost if request is None else _at_last(request, request.ended.result(), lost)
+        lost, request = self._lost(), self._send_release()
+        lost = lost if request is None else _final_loss(request, request.ended.result(), lost)
         if lost is not None and kind is None:
             raise lost
 
     async def __aenter__(self) -> Lease:
-        request = self._ask()
+        request = self._request()
         self._task, self._cancelled = asyncio.current_task(), False
         try:
             lease = await asyncio.shield(asyncio.wrap_future(request.granted))
         except BaseException:
-            self._give_back()
+            self._send_release()
             raise
         loop = asyncio.get_running_loop()
         lease.on_lost(lambda: None if loop.is_closed() else loop.call_soon_threadsafe(self._cancel, request))
@@ -67,26 +67,26 @@ class Lock:
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         lost, cancelled, task, self._task = self._lost(), self._cancelled, self._task, None
-        request = self._give_back()
+        request = self._send_release()
         if cancelled and task is not None and hasattr(task, "uncancel"):
             task.uncancel()
         if request is not None:
-            lost = _at_last(request, await asyncio.shield(asyncio.wrap_future(request.ended)), lost)
+            lost = _final_loss(request, await asyncio.shield(asyncio.wrap_future(request.ended)), lost)
         if lost is not None and (kind is None or (cancelled and kind is asyncio.CancelledError)):
             raise lost from error
 
-    def _ask(self) -> Request:
-        # Two threads may ask at once.
+    def _request(self) -> Request:
+        # Two threads may acquire at once.
         with self._client._lock:
             if self._held is not None and self._process == os.getpid():
                 raise RuntimeError("this lock is in use; make another one by Client.lock")
             self._process = os.getpid()
-            self._held = self._client._hold(self._words, self._on_lost)
+            self._held = self._client._hold(self._args, self._on_lost)
             return self._held[1]
 
-    def _give_back(self) -> Request | None:
+    def _send_release(self) -> Request | None:
         held, self._held = self._held, None
-        # What was held before a fork is the parent's.
+        # A lock held before a fork belongs to the parent.
         if held is None or self._process != os.getpid():
             return None
         helper, request = held
@@ -106,8 +106,8 @@ class Lock:
             self._task.cancel()
 
 
-def _at_last(request: Request, event: dict[str, object], lost: Lost | None) -> Lost | None:
-    """Whether it was lost, by the answer to its release: what was heard before may be old."""
+def _final_loss(request: Request, event: dict[str, object], lost: Lost | None) -> Lost | None:
+    """Whether the lock was lost, judged by the reply to its release: earlier events may be out of date."""
     if event["event"] == "released":
         return None
     return Lost(request.granted.result()._why()) if event["event"] == "lost" else lost

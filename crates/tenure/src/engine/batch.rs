@@ -215,7 +215,7 @@ impl Batched {
 }
 
 /// Releases a key that was handed to a waiter that has gone.
-fn release_unwanted(batcher: &Arc<Batcher>, background: &Background) -> super::mailboxes::HandBack {
+fn release_unwanted(batcher: &Arc<Batcher>, background: &Background) -> super::mailboxes::ReleaseUnwanted {
     let (batcher, background) = (Arc::downgrade(batcher), background.clone());
     Box::new(move |(key, owner)| {
         let Some(batcher) = batcher.upgrade() else { return };

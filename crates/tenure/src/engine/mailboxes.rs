@@ -17,7 +17,7 @@ use crate::key::{Key, Owner};
 /// The key and owner of a hold that has no waiter in this client.
 pub(in crate::engine) type Unwanted = (Key, Owner);
 /// Releases such a hold.
-pub(in crate::engine) type HandBack = Box<dyn Fn(Unwanted) + Send + Sync>;
+pub(in crate::engine) type ReleaseUnwanted = Box<dyn Fn(Unwanted) + Send + Sync>;
 
 pub(in crate::engine) struct Mailboxes {
     prefix: String,
@@ -30,7 +30,7 @@ pub(in crate::engine) struct Mailboxes {
     /// The length of `replied`, readable without the lock.
     replied_count: AtomicUsize,
     next_id: AtomicU64,
-    hand_back: HandBack,
+    release_unwanted: ReleaseUnwanted,
 }
 
 struct Mailbox {
@@ -59,7 +59,7 @@ pub(in crate::engine) struct Registration {
 }
 
 impl Mailboxes {
-    pub(in crate::engine) fn new(prefix: &str, hand_back: HandBack) -> Mailboxes {
+    pub(in crate::engine) fn new(prefix: &str, release_unwanted: ReleaseUnwanted) -> Mailboxes {
         Mailboxes {
             prefix: prefix.to_owned(),
             boxes: Mutex::default(),
@@ -67,7 +67,7 @@ impl Mailboxes {
             replied: Mutex::default(),
             replied_count: AtomicUsize::new(0),
             next_id: AtomicU64::new(1),
-            hand_back,
+            release_unwanted,
         }
     }
 
@@ -176,7 +176,7 @@ impl Mailboxes {
         if unwanted {
             let key = message.lock.strip_prefix(self.prefix.as_str()).and_then(|key| Key::new(key).ok());
             if let Some(key) = key {
-                (self.hand_back)((key, message.owner));
+                (self.release_unwanted)((key, message.owner));
             }
         }
     }
@@ -256,7 +256,7 @@ impl Drop for Registration {
             mailbox.filter(|mailbox| matches!(mailbox.notification, Some(Woken::Granted(_))))
         };
         if let Some(mailbox) = unwanted {
-            (self.mailboxes.hand_back)((mailbox.key, self.owner));
+            (self.mailboxes.release_unwanted)((mailbox.key, self.owner));
         }
     }
 }

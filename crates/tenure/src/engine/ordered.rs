@@ -22,7 +22,7 @@ pub(super) struct Ordered<E> {
 
 /// Where in the queue an entry is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum Position {
     /// The entry holds the key.
     In,
     /// The entry waits behind this many waiters.
@@ -45,11 +45,11 @@ impl<E: Entry> Ordered<E> {
         &self.entries[self.held..]
     }
 
-    pub(super) fn place(&self, at: Option<usize>) -> Place {
+    pub(super) fn position(&self, at: Option<usize>) -> Position {
         match at {
-            None => Place::Gone,
-            Some(at) if at < self.held => Place::In,
-            Some(at) => Place::Waits(at - self.held),
+            None => Position::Gone,
+            Some(at) if at < self.held => Position::In,
+            Some(at) => Position::Waits(at - self.held),
         }
     }
 
@@ -146,9 +146,9 @@ mod tests {
 
     #[test]
     fn each_has_its_place_and_is_kept_out_by_the_nearest_who_leave_no_room() {
-        use Place::{In, Waits};
+        use Position::{In, Waits};
         // Modes in order of arrival; the position of the last entry, and its blockers.
-        for (modes, place, blockers) in [
+        for (modes, position, blockers) in [
             (&[X][..], In, &[][..]),
             (&[X, X], Waits(0), &[0]),
             (&[X, X, X], Waits(1), &[1]),
@@ -162,11 +162,11 @@ mod tests {
         ] {
             let (queue, last) = (queue(modes), modes.len() - 1);
             let found: Vec<_> = queue.blockers(last).iter().map(|entry| entry.0).collect();
-            assert_eq!((queue.place(Some(last)), &found[..]), (place, blockers), "{modes:?}");
+            assert_eq!((queue.position(Some(last)), &found[..]), (position, blockers), "{modes:?}");
             assert_eq!((queue.before(Some(last)).len(), queue.before(None).len()), (last, modes.len()));
             assert_eq!(queue.holders().len() + queue.waiters().len(), modes.len());
         }
-        assert_eq!(queue(&[X]).place(None), Place::Gone);
+        assert_eq!(queue(&[X]).position(None), Position::Gone);
     }
 
     #[test]
@@ -187,7 +187,7 @@ mod tests {
     #[test]
     fn those_who_came_first_say_how_a_key_is_used() {
         let mixed = queue(&[X, P]);
-        assert!(mixed.check(X, Some(0)).is_ok() && mixed.place(Some(0)) == Place::In);
+        assert!(mixed.check(X, Some(0)).is_ok() && mixed.position(Some(0)) == Position::In);
         assert_eq!(mixed.check(P, Some(1)).unwrap_err().kind(), ErrorKind::Invalid);
         assert_eq!(mixed.check(P, None).unwrap_err().kind(), ErrorKind::Invalid);
         assert_eq!(mixed.admits(P).unwrap_err().kind(), ErrorKind::Invalid);
@@ -208,7 +208,7 @@ mod tests {
         #[test]
         fn nobody_enters_past_those_it_watches(modes in modes(), leaves in proptest::collection::vec(any::<bool>(), 12)) {
             let (queue, last) = (queue(&modes), modes.len() - 1);
-            let (holds, blockers) = (queue.place(Some(last)) == Place::In, queue.blockers(last));
+            let (holds, blockers) = (queue.position(Some(last)) == Position::In, queue.blockers(last));
             prop_assert_eq!(holds, blockers.is_empty());
             let stay = queue.entries[..last].iter().zip(&leaves)
                 .filter(|(entry, leaves)| !**leaves || blockers.contains(entry))

@@ -29,7 +29,7 @@ use self::watches::Watches;
 pub use super::Credentials;
 use super::batch::{Batched, Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use super::mailboxes::Mailboxes;
-use super::ordered::Place;
+use super::ordered::Position;
 use super::{
     Answer, Claim, Cursor, Doubt, Engine, Holder, Mode, Page, Record, Released, Renewed, Stake, View,
 };
@@ -570,15 +570,15 @@ impl Store {
         &self,
         claim: &Claim,
         (name, created): (&[u8], i64),
-        position: Place,
+        position: Position,
         queue: &Queue,
         sent: Moment,
     ) -> Option<Reply> {
         self.owned.change(claim.owner, |own| own.created = created)?;
         queue.order.check(claim.mode, queue.find(name)).ok()?;
         match position {
-            Place::In => self.granted(claim, created, sent),
-            Place::Waits(ahead) if ahead < LONGEST_QUEUE => {
+            Position::In => self.granted(claim, created, sent),
+            Position::Waits(ahead) if ahead < LONGEST_QUEUE => {
                 self.owned.change(claim.owner, |own| {
                     // The entry may have been notified already.
                     if !own.holds {
@@ -596,7 +596,7 @@ impl Store {
                 self.follow((claim.owner, claim.mode), before, is_notified);
                 Some(Reply::Busy(queue.blocker(Some(ahead))))
             }
-            Place::Waits(_) | Place::Gone => None,
+            Position::Waits(_) | Position::Gone => None,
         }
     }
 
@@ -909,12 +909,12 @@ impl Store {
 
     fn still_waits(&self, stake: &Stake, own: &Own, queue: &Queue, now: Moment) -> RenewReply {
         match queue.position(&own.name) {
-            Place::Gone => RenewReply::Lost,
-            Place::In => {
+            Position::Gone => RenewReply::Lost,
+            Position::In => {
                 self.owned.change(stake.owner, |own| own.holds = true);
                 self.kept(stake, true, now)
             }
-            Place::Waits(ahead) => {
+            Position::Waits(ahead) => {
                 let is_there = self.owned.change(stake.owner, |own| {
                     own.sent = own.sent.max(now);
                     !own.is_gone()

@@ -21,7 +21,7 @@ use std::time::SystemTime;
 use super::messages::{KeyValue, RangeResponse};
 use crate::engine::Mode;
 use crate::engine::batch::Blocker;
-use crate::engine::ordered::{self, Ordered, Place, read_word, word};
+use crate::engine::ordered::{self, Ordered, Position, read_word, word};
 use crate::key::{Key, Owner};
 
 /// Below which names the entries of a key are.
@@ -232,15 +232,15 @@ impl Queue {
         self.order.entries.iter().position(|entry| entry.name == name)
     }
 
-    pub(super) fn position(&self, name: &[u8]) -> Place {
-        self.order.place(self.find(name))
+    pub(super) fn position(&self, name: &[u8]) -> Position {
+        self.order.position(self.find(name))
     }
 
     /// The position of an entry that was created as the queue was read: if it is not among the oldest, it is the last.
-    pub(super) fn position_of_newest(&self, name: &[u8]) -> Place {
+    pub(super) fn position_of_newest(&self, name: &[u8]) -> Position {
         let waiting = self.order.waiters().len();
         match (self.position(name), self.beyond) {
-            (Place::Gone, Some(beyond @ 1..)) if waiting > 0 => Place::Waits(waiting + beyond - 1),
+            (Position::Gone, Some(beyond @ 1..)) if waiting > 0 => Position::Waits(waiting + beyond - 1),
             (position, _) => position,
         }
     }
@@ -423,17 +423,17 @@ mod tests {
     fn the_oldest_is_in_and_keys_below_do_not_count() {
         let (queue, names) = queue(&[Mode::Exclusive, Mode::Exclusive, Mode::Shared]);
         let positions: Vec<_> = names.iter().map(|name| queue.position(name)).collect();
-        assert_eq!(positions, [Place::In, Place::Waits(0), Place::Waits(1)]);
+        assert_eq!(positions, [Position::In, Position::Waits(0), Position::Waits(1)]);
         assert_eq!((queue.order.holders().len(), queue.order.waiters().len()), (1, 2));
         assert_eq!(queue.before(&names[1]).len(), 1);
-        assert_eq!(queue.position(b"k/5.x"), Place::Gone);
+        assert_eq!(queue.position(b"k/5.x"), Position::Gone);
     }
 
     #[test]
     fn those_who_share_are_in_together_and_do_not_pass_a_writer() {
         let (queue, names) = queue(&[Mode::Shared, Mode::Shared, Mode::Exclusive, Mode::Shared]);
         let positions: Vec<_> = names.iter().map(|name| queue.position(name)).collect();
-        assert_eq!(positions, [Place::In, Place::In, Place::Waits(0), Place::Waits(1)]);
+        assert_eq!(positions, [Position::In, Position::In, Position::Waits(0), Position::Waits(1)]);
         assert!(!queue.order.admits(Mode::Shared).unwrap());
         assert!(queue.order.check(Mode::Permits { take: 1, of: 2 }, None).is_err());
     }

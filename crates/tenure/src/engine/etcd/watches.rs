@@ -38,7 +38,7 @@ use super::names::{self, Entry, Queue, end_of};
 use super::{LOOK, Store};
 use crate::engine::Mode;
 use crate::engine::admission;
-use crate::engine::ordered::Place;
+use crate::engine::ordered::Position;
 use crate::error::Error;
 use crate::key::Owner;
 use crate::time::pushed_term;
@@ -371,9 +371,9 @@ impl Store {
                 let Ok(queue) = store.queue(&own.key, head).await else { return };
                 let is_it = !local || queue.created(&own.name) == Some(own.created);
                 match queue.position(&own.name) {
-                    Place::In if is_it => return store.enters(owner, &queue),
+                    Position::In if is_it => return store.enters(owner, &queue),
                     // The predecessor gave up: no entry is left that would notify this one.
-                    Place::Waits(_) if !local => {
+                    Position::Waits(_) if !local => {
                         store.owned.stop_following(owner);
                         store.follow((owner, own.mode), queue.before(&own.name), false);
                     }

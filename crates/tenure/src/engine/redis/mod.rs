@@ -106,7 +106,7 @@ impl Options {
         let counter = lock::counter(&options.prefix);
         let channel = lock::channel(&options.prefix, background.owner());
         let mailboxes =
-            Arc::new(Mailboxes::new(&options.prefix, hand_back(&commands, &options.prefix, &counter)));
+            Arc::new(Mailboxes::new(&options.prefix, release_unwanted(&commands, &options.prefix, &counter)));
         let first = connect(background.requests(), &options, Some(channel.clone())).await?;
         let second = connect(background.renewals(), &options, None).await?;
         let third = match options.min_replicas {
@@ -125,7 +125,7 @@ impl Options {
 }
 
 /// Releases a grant that has no waiter, on the command connection that delivered it.
-fn hand_back(commands: &Connection, prefix: &str, counter: &[u8]) -> mailboxes::HandBack {
+fn release_unwanted(commands: &Connection, prefix: &str, counter: &[u8]) -> mailboxes::ReleaseUnwanted {
     let (commands, prefix, counter) = (Arc::clone(commands), prefix.to_owned(), counter.to_vec());
     Box::new(move |(key, owner)| {
         let Ok(names) = Names::new(&prefix, &key) else { return };

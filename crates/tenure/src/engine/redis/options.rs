@@ -91,7 +91,7 @@ pub struct Options {
 impl fmt::Debug for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Options")
-            .field("place", &self.address())
+            .field("address", &self.address())
             .field("database", &self.database)
             .field("tls", &self.tls.is_some())
             .field("prefix", &self.prefix)

@@ -21,7 +21,7 @@ use super::sessions::{Changed, Dispatch, Outcome, Reservation, Session, Sessions
 use super::{LONGEST_QUEUE, Layout, Options};
 use crate::Token;
 use crate::background::Background;
-use crate::engine::ordered::{Ordered, Place};
+use crate::engine::ordered::{Ordered, Position};
 use crate::engine::{
     Answer, Busy, Claim, Cursor, Doubt, Grant, Holder, Page, Record, Released, Renewed, Stake, View, Wake,
     Woken,
@@ -489,13 +489,13 @@ fn waiting_index(queue: &Ordered<Entry>, claim: &Claim) -> Result<Option<usize>>
         return Err(Error::new(ErrorKind::Unavailable, what));
     };
     queue.check(claim.mode, Some(at))?;
-    match queue.place(Some(at)) {
-        Place::Waits(LONGEST_QUEUE..) => {
+    match queue.position(Some(at)) {
+        Position::Waits(LONGEST_QUEUE..) => {
             let what = format!("{LONGEST_QUEUE} clients wait for this key already");
             Err(Error::new(ErrorKind::Full, what))
         }
-        Place::Waits(_) => Ok(Some(at)),
-        Place::In | Place::Gone => Ok(None),
+        Position::Waits(_) => Ok(Some(at)),
+        Position::In | Position::Gone => Ok(None),
     }
 }
 
@@ -559,7 +559,7 @@ impl Store {
             let queue = self.queue(&session, &directory).await?;
             let Some(at) = find(&queue, node.owner) else { return Ok(Standing::Gone) };
             queue.check(node.mode, Some(at))?;
-            if queue.place(Some(at)) == Place::In {
+            if queue.position(Some(at)) == Position::In {
                 let entered = node.change(|state| !std::mem::replace(&mut state.holds, true));
                 if entered {
                     self.nodes.extend(node.owner, self.now() + pushed_term(state.term));

@@ -62,7 +62,7 @@ struct Known {
 impl Nodes {
     pub(super) fn new(seeds: Vec<Address>, options: Options, background: &Background) -> Arc<Nodes> {
         Arc::new_cyclic(|nodes| Nodes {
-            mailboxes: Arc::new(Mailboxes::new(&options.prefix, hand_back(nodes.clone(), background))),
+            mailboxes: Arc::new(Mailboxes::new(&options.prefix, release_unwanted(nodes.clone(), background))),
             options,
             background: background.clone(),
             seeds,
@@ -276,7 +276,7 @@ fn given_up(slot: u16, error: &Error, limit: Duration) -> Error {
 }
 
 /// Releases a grant that has no waiter, on the node that has the key by now.
-fn hand_back(nodes: Weak<Nodes>, background: &Background) -> mailboxes::HandBack {
+fn release_unwanted(nodes: Weak<Nodes>, background: &Background) -> mailboxes::ReleaseUnwanted {
     let runtime = background.requests().clone();
     Box::new(move |(key, owner)| {
         let Some(nodes) = nodes.upgrade() else { return };

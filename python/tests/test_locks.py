@@ -125,6 +125,7 @@ class Locks(unittest.TestCase):
             async with self.locks.lock(self.key, ttl=3):
                 await asyncio.to_thread(lose)
                 await asyncio.sleep(HANG)
+                self.fail("the loss did not cancel the task")
 
         with self.assertRaises(tenure.Lost):
             asyncio.run(work())

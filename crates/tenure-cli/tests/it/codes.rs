@@ -6,7 +6,7 @@ use tenure_testkit::patience::promised;
 use tenure_testkit::raw::Value;
 use tenure_testkit::server::Data;
 
-use crate::support::{Bench, end_of, tenure};
+use crate::support::{Bench, end_of, tenure, until_queued};
 
 #[test]
 fn the_childs_own_code_and_output_pass_through() {
@@ -125,9 +125,9 @@ fn an_outage_can_be_outlasted() {
         assert!(end.err.contains("trying again for 1m"), "{}", end.err);
     }
 
-    bench.ask(&["SET", "k", "somebody", "PX", "60000"]);
+    bench.ask(&["SET", "k", "somebody", "PX", "3600000"]);
     let waits = bench.run_on(&bench.bare_url(), &["--outlast", "1m", "k", "--", "echo", "ran"]);
-    std::thread::sleep(Duration::from_millis(500));
+    until_queued(&bench.url(), "k");
     bench.server.pause().unwrap();
     std::thread::sleep(Duration::from_secs(5));
     bench.server.resume().unwrap();

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use tenure_testkit::server::{Data, can_run};
 
 use crate::piped::{Piped, Raw};
-use crate::support::{Bench, Running, end_of, runs, tenure, until, until_written};
+use crate::support::{Bench, Running, end_of, runs, tenure, until, until_queued, until_written};
 
 /// Writes down who it is and whether the leader before it still runs, and leads until it is ended.
 const LEAD: &str = "\
@@ -39,7 +39,7 @@ fn a_killed_leaders_command_is_dead_before_the_next_one_leads() {
         let one = start("one");
         until_leaders(&bench, "one ");
         let two = start("two");
-        std::thread::sleep(Duration::from_millis(300));
+        until_queued(&url, "k");
         until_leaders(&bench, "one ");
         let pid = until_written(&bench.file("last"));
         one.signal(Signal::KILL);
@@ -125,7 +125,7 @@ fn a_line_runs_before_the_command_and_one_after_it_before_another_leads() {
         let one = start();
         until("it works", || log().contains("work"));
         let two = start();
-        std::thread::sleep(Duration::from_millis(300));
+        until_queued(&url, "k");
         one.signal(Signal::TERM);
         let end = one.end();
         assert_eq!((end.code(), end.err.as_str()), (143, ""));
@@ -304,13 +304,13 @@ fn an_observer_tells_of_an_outage_and_ends_when_nobody_reads() {
     bench.server.resume().unwrap();
     observer.event("nobody");
 
-    let mut observer = Raw::tenure(&["observe", "--engine", &bench.bare_url(), "k"]);
+    let mut observer = Raw::tenure(&["observe", "--engine", &bench.url(), "k"]);
     assert!(observer.line().contains("nobody"));
     observer.close_output();
     assert_eq!(observer.code(), Some(141));
 
     // What waiting does not mend ends it.
     bench.ask(&["LPUSH", "list", "x"]);
-    let end = end_of(tenure(&["observe", "--engine", &bench.bare_url(), "list"]));
+    let end = end_of(tenure(&["observe", "--engine", &bench.url(), "list"]));
     assert_eq!((end.code(), end.out.lines().count()), (69, 1), "{end:?}");
 }

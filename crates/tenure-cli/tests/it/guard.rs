@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use rustix::process::Signal;
 use tenure_testkit::patience::promised;
 
-use crate::support::{Bench, End, end_of, guard_of, kill, runs, tenure, until, until_written};
+use crate::support::{Bench, End, end_of, guard_of, kill, runs, tenure, until, until_queued, until_written};
 
 /// A job that takes no notice of TERM but writes down when it came, with a process in its group and one
 /// that has left it. Each writes its number; the job goes on writing the time.
@@ -16,6 +16,10 @@ const STUBBORN: &str = "\
     sh -c 'trap \"\" TERM; echo $$ > near; while :; do sleep 0.2; done' & \
     trap 'date +%s%N > asked' TERM; echo $$ > leader; \
     while :; do date +%s%N > beat && mv beat last; sleep 0.05; done";
+
+/// The next holder's job: writes the time, and prints which processes of [`STUBBORN`] still run.
+const NEXT: &str =
+    "date +%s%N > entered; for name in leader near far; do kill -0 $(cat $name) && echo $name; done";
 
 struct Job([String; 3]);
 
@@ -59,12 +63,10 @@ fn a_killed_tenure_takes_its_job_along_within_half_a_second() {
 fn the_next_one_enters_after_the_job_of_a_killed_tenure_is_gone() {
     let bench = Bench::new();
     let url = format!("sqlite:{}", bench.file("locks.sqlite").display());
-    let run = bench.run_on(&url, &["k", "--", "sh", "-c", STUBBORN]);
+    let run = bench.run_on(&url, &["--ttl", "1h", "k", "--", "sh", "-c", STUBBORN]);
     let job = Job::started(&bench);
-    let script =
-        "date +%s%N > entered; for name in leader near far; do kill -0 $(cat $name) && echo $name; done";
-    let next = bench.run_on(&url, &["k", "--", "sh", "-c", script]);
-    std::thread::sleep(Duration::from_millis(300));
+    let next = bench.run_on(&url, &["k", "--", "sh", "-c", NEXT]);
+    until_queued(&url, "k");
     assert!(!bench.file("entered").exists());
     let killed = now();
     run.signal(Signal::KILL);
@@ -84,9 +86,7 @@ fn the_next_one_enters_after_the_job_of_a_stopped_tenure_is_gone() {
     let url = bench.url();
     let run = bench.run_on(&url, &["--ttl", "10s", "k", "--", "sh", "-c", STUBBORN]);
     let job = Job::started(&bench);
-    let script =
-        "date +%s%N > entered; for name in leader near far; do kill -0 $(cat $name) && echo $name; done";
-    let next = bench.run_on(&url, &["k", "--", "sh", "-c", script]);
+    let next = bench.run_on(&url, &["k", "--", "sh", "-c", NEXT]);
     run.stop_at_rest();
     let stopped = now();
     let end = next.end();
@@ -140,8 +140,9 @@ fn a_stopped_tenure_keeps_no_job_past_its_validity() {
     let job = Job::started(&bench);
     let stopped = now();
     run.signal(Signal::STOP);
-    until("the job is gone", || !job.runs());
-    assert_eq!(bench.ask(&["EXISTS", "k"]).int(), Some(1), "the lock was free before the job had ended");
+    let next = bench.run(&["k", "--", "sh", "-c", NEXT]).end();
+    assert_eq!((next.code(), next.out.as_str()), (1, ""), "the job still ran: {next:?}");
+    assert!(!job.runs());
     // It was asked a grace before, and wrote until it was killed.
     let (asked, last) = (written(&bench.file("asked")), written(&bench.file("last")));
     assert!(last - asked > Duration::from_millis(900), "{:?}", last - asked);
@@ -170,7 +171,7 @@ fn a_lost_key_ends_the_whole_family() {
     let run = bench.run(&["--ttl", "3s", "--grace", "300ms", "k", "--", "sh", "-c", STUBBORN]);
     let job = Job::started(&bench);
     let taken = Instant::now();
-    bench.ask(&["SET", "k", "somebody else", "PX", "60000"]);
+    bench.ask(&["SET", "k", "somebody else", "PX", "3600000"]);
     let end = run.end();
     assert!(!job.runs());
     assert_eq!(end.code(), 76, "{}", end.err);

@@ -9,7 +9,7 @@ use tenure_testkit::raw::Value;
 use tenure_testkit::server::RedisOptions;
 
 use crate::piped::{Piped, Raw, urls};
-use crate::support::{Bench, answered, end_of, tenure, until};
+use crate::support::{Bench, answered, end_of, tenure, until, until_queued};
 
 /// Who holds a key, asked by another process: lines of `tenure who`.
 fn holders(url: &str, key: &str) -> Vec<serde_json::Value> {
@@ -103,6 +103,7 @@ fn it_tells_who_is_in_the_way() {
         let waiting = second.waiting_with("pid");
         assert_eq!(waiting["pid"], first.pid(), "{waiting}");
         assert!(waiting["host"].is_string() && waiting["at"].is_string(), "{waiting}");
+        until_queued(&url, "k");
         let mut third = Piped::hold(&url, &["k"]);
         assert_eq!(third.waiting_with("ahead")["ahead"], 1);
         first.close_input();
@@ -127,7 +128,7 @@ fn a_loss_is_told_and_ends_it_with_76() {
     let bench = Bench::new();
     let mut hold = Piped::hold(&bench.url(), &["--ttl", "9s", "k"]);
     let granted = hold.event("granted");
-    bench.ask(&["SET", "k", "somebody-else", "PX", "30000"]);
+    bench.ask(&["SET", "k", "somebody-else", "PX", "3600000"]);
     let lost = hold.event("lost");
     assert_eq!((&lost["cause"], &lost["token"]), (&"taken".into(), &granted["token"]));
     assert_eq!(hold.end().code(), 76);
@@ -179,15 +180,15 @@ fn a_reader_that_does_not_read_is_no_trouble() {
     std::thread::sleep(Duration::from_secs(13));
     assert_eq!(bench.ask(&["EXISTS", "k"]), Value::Int(1));
     hold.close_input();
-    bench.until_held("k", false);
     assert_eq!(hold.code(), Some(0));
+    assert_eq!(bench.ask(&["EXISTS", "k"]), Value::Int(0), "released, not left to expire");
 }
 
 #[test]
 fn output_that_nobody_reads_any_more_releases() {
     let bench = Bench::new();
     let url = bench.url();
-    let mut hold = Raw::tenure(&["hold", "--engine", &url, "k"]);
+    let mut hold = Raw::tenure(&["hold", "--engine", &url, "--ttl", "1h", "k"]);
     hold.granted();
     let mut waiter = Raw::tenure(&["hold", "--engine", &url, "k"]);
     assert!(waiter.line().contains("waiting"));
@@ -208,7 +209,7 @@ fn output_that_nobody_reads_any_more_releases() {
 #[test]
 fn it_releases_when_its_user_is_killed() {
     let bench = Bench::new();
-    let script = r#""$0" hold --engine "$1" k < fifo & exec 3> fifo; wait"#;
+    let script = r#""$0" hold --engine "$1" --ttl 1h k < fifo & exec 3> fifo; wait"#;
     let mut user = std::process::Command::new("sh");
     user.args(["-c", &format!("mkfifo fifo; {script}"), env!("CARGO_BIN_EXE_tenure"), &bench.url()]);
     user.current_dir(bench.file(".")).stdout(std::process::Stdio::null());

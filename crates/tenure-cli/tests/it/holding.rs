@@ -44,7 +44,9 @@ fn a_hold_has_its_longest_time() {
     let end = run.end();
     assert_eq!(end.code(), 76, "{}", end.err);
     assert!(end.err.contains("--max-hold"), "{}", end.err);
-    assert!(begun.elapsed() >= Duration::from_millis(800), "{:?}", begun.elapsed());
+    // On a busy machine TERM may come before the shell has set its trap, and the grace is not used.
+    let least = if bench.file("started").exists() { 800 } else { 500 };
+    assert!(begun.elapsed() >= Duration::from_millis(least), "{:?}", begun.elapsed());
     assert!(begun.elapsed() < promised(Duration::from_secs(5)), "{:?}", begun.elapsed());
     assert_eq!(bench.traces(), [""; 0], "released at once");
 
@@ -106,8 +108,10 @@ fn a_command_does_not_wait_for_the_one_that_has_started_it() {
         assert!(end.code() == 64 && end.err.contains("which would wait for ever"), "{outer:?}: {end:?}");
     }
     // A service that was started under a lock may take it later.
-    let service = format!("setsid sh -c 'sleep 1; {inner} k -- touch ran' & echo");
+    let wait = "for i in $(seq 1200); do [ -e go ] && break; sleep 0.2; done";
+    let service = format!("setsid sh -c '{wait}; {inner} k -- touch ran' & echo");
     assert_eq!(bench.run(&["k", "--", "sh", "-c", &service]).end().code(), 0);
+    std::fs::write(bench.file("go"), "").unwrap();
     until("it has run", || bench.file("ran").exists());
 }
 
@@ -141,8 +145,8 @@ fn a_loss_that_kills_asks_nobody() {
     let run = bench.run(&["--ttl", "3s", "--on-lost", "kill", "k", "--", "sh", "-c", script]);
     let pid = until_written(&bench.file("started"));
     run.signal(Signal::STOP);
-    until("it is killed", || !crate::support::runs(&pid));
-    assert_eq!(bench.ask(&["EXISTS", "k"]), Value::Int(1), "before its validity ended");
+    let next = bench.run(&["k", "--", "sh", "-c", &format!("kill -0 {pid} && echo it still runs")]).end();
+    assert_eq!((next.code(), next.out.as_str()), (1, ""), "killed before the next holder enters: {next:?}");
     run.signal(Signal::CONT);
     assert_eq!(run.end().code(), 76);
     assert!(!bench.file("asked").exists());

@@ -44,12 +44,12 @@ fn keys_and_durations_are_checked_before_anything_is_sent() {
 #[test]
 fn the_ttl_of_the_url_counts_unless_the_option_is_there() {
     let bench = Bench::new();
-    let url = format!("{}&ttl=8s", bench.url());
-    for (option, at_most) in [(&[][..], 8_000), (&["--ttl", "20s"][..], 20_000)] {
+    let url = format!("{}&ttl=1h", bench.url());
+    for (option, at_most) in [(&[][..], 3_600_000), (&["--ttl", "2h"][..], 7_200_000)] {
         let running = bench.run_on(&url, &[option, &["k", "--", "sleep", "600"]].concat());
         bench.until_held("k", true);
         let term = bench.ask(&["PTTL", "k"]).int().unwrap();
-        assert!((at_most - 4_000..=at_most).contains(&term), "{option:?}: {term}");
+        assert!((at_most - 60_000..=at_most).contains(&term), "{option:?}: {term}");
         drop(running);
         bench.until_held("k", false);
     }

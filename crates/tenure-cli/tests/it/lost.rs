@@ -27,7 +27,7 @@ fn a_key_that_somebody_else_took_stays_theirs() {
     let bench = Bench::new();
     let run = bench.run(&["--ttl", "3s", "k", "--", "sh", "-c", &format!("{WRITE_PID} exec sleep 600")]);
     until_written(&bench.file("pid"));
-    bench.ask(&["SET", "k", "somebody else", "PX", "30000"]);
+    bench.ask(&["SET", "k", "somebody else", "PX", "3600000"]);
     assert_eq!(run.end().code(), 76);
     assert_eq!(bench.ask(&["GET", "k"]).text().as_deref(), Some("somebody else"));
 }

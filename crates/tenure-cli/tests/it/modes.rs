@@ -8,7 +8,7 @@ use serde_json::json;
 use tenure_testkit::patience::promised;
 
 use crate::piped::{Piped, urls};
-use crate::support::{Bench, Running, answered, end_of, runs, tenure, until, until_written};
+use crate::support::{Bench, Running, answered, end_of, runs, tenure, until, until_queued, until_written};
 
 /// Says that it runs, and runs until somebody says to stop.
 const WORK: &str = "echo > $0; until [ -f stop ]; do sleep 0.2; done";
@@ -23,7 +23,7 @@ fn readers_run_side_by_side_and_a_writer_alone() {
     let stores = bench.stores();
     for url in [sqlite(&bench), bench.apart(&stores.postgres.url()), bench.apart(&stores.mariadb.url())] {
         // Each waits for the other: in turns they would never end.
-        let meet = "echo > $0; until [ -f a ] && [ -f b ] && [ -f stop ]; do sleep 0.2; done";
+        let meet = "echo > $0; until [ -f a ] && [ -f b ] && [ -f stop ]; do sleep 0.2; done; echo > $0.done";
         let readers =
             ["a", "b"].map(|name| bench.run_on(&url, &["--shared", "k", "--", "sh", "-c", meet, name]));
         for name in ["a", "b"] {
@@ -34,13 +34,14 @@ fn readers_run_side_by_side_and_a_writer_alone() {
         let shown = end_of(tenure(&["who", "--engine", &url, "k"])).out;
         assert_eq!(shown.matches(" shared ").count(), 2, "{shown}");
 
-        let writer = bench.run_on(&url, &["k", "--", "sh", "-c", "! [ -f working ]"]);
+        let writer = bench.run_on(&url, &["k", "--", "sh", "-c", "[ -f a.done ] && [ -f b.done ]"]);
+        until_queued(&url, "k");
         std::fs::write(bench.file("stop"), "").unwrap();
         for run in readers.into_iter().chain([writer]) {
             let end = run.end();
             assert_eq!((end.code(), end.err.as_str()), (0, ""), "{url}");
         }
-        for name in ["a", "b", "stop"] {
+        for name in ["a", "b", "a.done", "b.done", "stop"] {
             std::fs::remove_file(bench.file(name)).unwrap();
         }
         assert!(!bench.file("ran").exists());
@@ -65,6 +66,7 @@ fn of_three_jobs_for_two_permits_one_waits() {
         until_written(&bench.file(name));
     }
     let third = start("c");
+    until_queued(&url, "gpu");
     let busy = bench.run_on(&url, &["--no-wait", "--permits=1", "--of=2", "gpu", "--", "true"]).end();
     assert_eq!(busy.code(), 75, "{busy:?}");
     assert!(busy.err.contains("too few permits are free; the command was not run"), "{busy:?}");

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::support::{Bench, End, answered, end_of, guard_of, runs, tenure, until, until_written};
+use crate::support::{Bench, End, answered, end_of, guard_of, kill, runs, tenure, until, until_written};
 
 fn urls(bench: &Bench) -> [String; 2] {
     [format!("sqlite:{}", bench.file("locks.sqlite").display()), bench.url()]
@@ -192,7 +192,9 @@ fn nothing_is_said_of_what_is_no_failure() {
 fn quiet_keeps_notices_back() {
     let bench = Bench::new();
     for (how, said) in [("-v", "detached from the command"), ("-q", "")] {
-        let end = bench.run(&[how, "k", "--", "setsid", "sleep", "2"]).end();
+        let end = bench.run(&[how, "k", "--", "setsid", "sh", "-c", "echo $$ > far; exec sleep 600"]).end();
+        kill(&until_written(&bench.file("far")), Signal::KILL);
+        std::fs::remove_file(bench.file("far")).unwrap();
         assert!(
             end.code() == 0 && end.err.contains(said) && end.err.is_empty() == said.is_empty(),
             "{end:?}"
@@ -273,7 +275,7 @@ fn a_lock_is_held_for_as_long_as_is_said() {
 
     // How it went is known at once; a signal ends the rest, and a loss changes nothing any more.
     for (tick, ends) in [("1", "a signal"), ("2", "a loss")] {
-        let words = ["--ttl=9s", "--tick", tick, "--hold-at-least=30s", "job", "--", "true"];
+        let words = ["--ttl=9s", "--tick", tick, "--hold-at-least=1h", "job", "--", "true"];
         let run = bench.run(&words);
         until("it is written down", || {
             let last = last_run(&bench.url(), "job");

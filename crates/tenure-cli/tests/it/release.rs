@@ -62,7 +62,7 @@ fn a_run_loses_its_lock_and_the_next_token_is_greater() {
 #[test]
 fn a_holder_that_is_not_ours_is_left_alone() {
     let bench = Bench::new();
-    bench.ask(&["SET", "k", "go-program", "PX", "30000"]);
+    bench.ask(&["SET", "k", "go-program", "PX", "3600000"]);
     let end = end_of(tenure(&["release", "--force", "--engine", &bench.url(), "k"]));
     assert_eq!((end.code(), end.out.as_str()), (69, ""), "{end:?}");
     assert!(end.err.contains("delete \"k\" in the store by hand"), "{end:?}");

@@ -46,7 +46,7 @@ fn the_lock_is_held_until_a_child_that_takes_its_time_has_ended() {
 fn the_whole_group_gets_the_signal() {
     let bench = Bench::new();
     let script = "sh -c 'trap \"echo > grandchild; exit\" TERM; echo > started; for i in $(seq 1200); do sleep 0.2; done' & wait $!; wait";
-    let run = bench.run(&["k", "--", "sh", "-c", script]);
+    let run = bench.run(&["--ttl=1h", "--grace=10m", "k", "--", "sh", "-c", script]);
     until_written(&bench.file("started"));
     run.signal(Signal::TERM);
     assert_eq!(run.end().code(), 143);
@@ -115,11 +115,13 @@ fn a_signal_that_was_ignored_stays_ignored() {
         "--engine",
         &bench.url(),
     ]);
-    command.args(["k", "--", "sh", "-c", "echo > started; sleep 0.7; exit 3"]).current_dir(bench.file("."));
+    let script = "echo > started; until [ -e go ]; do sleep 0.1; done; sleep 0.5; exit 3";
+    command.args(["k", "--", "sh", "-c", script]).current_dir(bench.file("."));
     let run = Running::start(command);
     until_written(&bench.file("started"));
     run.signal(Signal::HUP);
     run.signal(Signal::INT);
+    std::fs::write(bench.file("go"), "").unwrap();
     let end = run.end();
     assert_eq!(end.code(), 3, "{}", end.err);
 }

@@ -8,7 +8,7 @@ use std::process::Command;
 use rustix::process::{Signal, geteuid};
 use tempfile::TempDir;
 
-use crate::support::{Running, end_of, tenure, until};
+use crate::support::{Running, end_of, tenure, until_queued};
 
 const PAGE: &str = include_str!("../../../../docs/engines/sqlite.md");
 const ROOT: u32 = 0;
@@ -59,14 +59,11 @@ fn two_users_share_a_lock_as_the_page_says() {
     }
     let file = place.join("locks.sqlite");
     for (one, other) in [(ROOT, OTHER), (OTHER, ROOT)] {
-        let holder = run(one, &file, &["-v", "k", "--", "sleep", "600"]);
+        let holder = run(one, &file, &["-v", "--ttl=1h", "k", "--", "sleep", "600"]);
         holder.until_said("granted");
         assert_eq!(run(other, &file, &["--no-wait", "k", "--", "true"]).end().code(), 75);
         let next = run(other, &file, &["--ttl=1h", "k", "--", "true"]);
-        until("it waits", || {
-            let url = format!("sqlite:{}", file.display());
-            end_of(tenure(&["who", "--json", "--engine", &url, "k"])).out.contains("\"waiting\":1")
-        });
+        until_queued(&format!("sqlite:{}", file.display()), "k");
         // Its death is seen by the other user, too.
         holder.signal(Signal::KILL);
         let next = next.end();

@@ -39,7 +39,10 @@ fn whoever_waits_for_long_is_told_for_whom() {
     let holder = bench.run(&["k", "--", "sleep", "600"]);
     bench.until_held("k", true);
     let waiting = bench.run(&["k", "--", "true"]);
-    waiting.until_said("waiting 30s for \"k\" on redis; held by ");
+    waiting.until_said("s for \"k\" on redis; held by ");
+    // The message is due after 30 s, and shows the time that has really passed.
+    let mut on_time = 30..promised(Duration::from_secs(31)).as_secs();
+    assert!(on_time.any(|seconds| waiting.has_said(&format!("waiting {seconds}s for"))));
     holder.signal(Signal::TERM);
     assert_eq!(holder.end().code(), 143);
     let end = waiting.end();
@@ -49,7 +52,7 @@ fn whoever_waits_for_long_is_told_for_whom() {
 #[test]
 fn a_lock_that_becomes_free_in_time_is_acquired() {
     let bench = Bench::new();
-    let holder = bench.run(&["k", "--", "sh", "-c", "until [ -e go ]; do sleep 0.2; done"]);
+    let holder = bench.run(&["--ttl", "1h", "k", "--", "sh", "-c", "until [ -e go ]; do sleep 0.2; done"]);
     bench.until_held("k", true);
     let begun = Instant::now();
     let waiter = bench.run(&["--wait", "1h", "k", "--", "echo", "ran"]);
@@ -76,7 +79,7 @@ fn five_at_once_run_one_after_another() {
     let bench = Bench::new();
     std::fs::write(bench.file("n"), "0\n").unwrap();
     let script = "n=$(cat n); sleep 0.05; echo $((n + 1)) > n; echo $TENURE_TOKEN >> tokens";
-    let all: Vec<_> = (0..5).map(|_| bench.run(&["k", "--", "sh", "-c", script])).collect();
+    let all: Vec<_> = (0..5).map(|_| bench.run(&["--ttl", "1h", "k", "--", "sh", "-c", script])).collect();
     for one in all {
         let end = one.end();
         assert_eq!(end.code(), 0, "{}", end.err);

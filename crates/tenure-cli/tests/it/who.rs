@@ -106,7 +106,7 @@ fn the_names_in_the_store_are_shown_where_that_is_wanted() {
 #[test]
 fn other_holders_are_shown_and_what_is_no_lock_is_69() {
     let bench = Bench::new();
-    bench.ask(&["SET", "k", "go-program", "PX", "30000"]);
+    bench.ask(&["SET", "k", "go-program", "PX", "3600000"]);
     let table = who(&bench.url(), &["k"]);
     assert!(table.out.contains("(no client of Tenure's)"), "{table:?}");
     assert_eq!(rows(&who(&bench.url(), &["--json", "k"]))[0]["holders"][0]["owner"], Value::Null);
@@ -119,7 +119,7 @@ fn other_holders_are_shown_and_what_is_no_lock_is_69() {
 fn what_a_terminal_would_act_upon_is_made_visible() {
     let bench = Bench::new();
     let value = "t1:000000000000000000000000000000ab:7@h\u{1b}[31m:1764500000000";
-    bench.ask(&["SET", "k\u{202e}", value, "PX", "30000"]);
+    bench.ask(&["SET", "k\u{202e}", value, "PX", "3600000"]);
     let table = who(&bench.url(), &[]);
     assert!(table.out.contains("$'k\\u202e'") && !table.out.contains(['\u{1b}', '\u{202e}']), "{table:?}");
     let end = end_of(tenure(&["release", "--force", "--engine", &bench.url(), "k\u{202e}"]));

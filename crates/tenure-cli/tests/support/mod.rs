@@ -281,6 +281,13 @@ pub(crate) fn until_within(limit: Duration, what: &str, mut is_so: impl FnMut() 
     }
 }
 
+/// Waits until exactly one waiter is in the queue of `key`.
+pub(crate) fn until_queued(url: &str, key: &str) {
+    until("a waiter is in the queue", || {
+        end_of(tenure(&["who", "--json", "--engine", url, key])).out.contains("\"waiting\":1")
+    });
+}
+
 /// Waits until a file is there, and reads it.
 pub(crate) fn until_written(path: &Path) -> String {
     let mut text = String::new();

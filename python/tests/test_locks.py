@@ -13,7 +13,7 @@ import uuid
 
 import tenure
 
-# Ends what hangs, and judges nothing.
+# A timeout for hangs only: no test asserts on elapsed time.
 HANG = 60
 
 
@@ -30,14 +30,14 @@ def program(text: str, *words: str) -> subprocess.Popen[str]:
     return subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
 
-def said(of: subprocess.Popen[str]) -> str:
-    """Its next line."""
+def read_line(of: subprocess.Popen[str]) -> str:
+    """Reads the next line of its output."""
     assert of.stdout is not None
     return of.stdout.readline().strip()
 
 
 def end(of: subprocess.Popen[str]) -> int:
-    """Waits for its end."""
+    """Waits for the process, and returns its exit code."""
     of.communicate(timeout=HANG)
     return of.returncode
 
@@ -149,7 +149,7 @@ class Locks(unittest.TestCase):
 
     def test_a_killed_program_holds_nothing(self) -> None:
         killed = program("locks.lock(sys.argv[1], ttl=3600).acquire(); print('held', flush=True); input()", self.key)
-        self.assertEqual(said(killed), "held")
+        self.assertEqual(read_line(killed), "held")
         killed.kill()
         with self.locks.lock(self.key):
             self.assertEqual(end(killed), -signal.SIGKILL)
@@ -164,7 +164,7 @@ print("held", flush=True)
 3 ** (10 ** 10)
 """
         still = program(text, self.key)
-        self.assertEqual(said(still), "held")
+        self.assertEqual(read_line(still), "held")
         command("release", "--force", "--yes", self.key)
         self.assertEqual(end(still), -signal.SIGKILL)
 

@@ -1,4 +1,4 @@
-//! What can be said on the command line.
+//! The command-line interface.
 
 use clap::{Parser, Subcommand};
 
@@ -37,8 +37,8 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Run a command while holding a lock.
     ///
-    /// The lock is released when the command has ended, and all that it started and that has not detached. The command finds TENURE_KEY,
-    /// TENURE_TOKEN, TENURE_OWNER and TENURE_ENGINE in its environment, and TENURE_TOKENS: a line for each key
+    /// The lock is released when the command has ended, and all that it started and that has not detached. The command finds
+    /// TENURE_KEY, TENURE_TOKEN, TENURE_OWNER and TENURE_ENGINE in its environment, and TENURE_TOKENS: a line for each key
     /// it holds, token, space, key. If `tenure` is
     /// killed or stopped, or cannot renew the lock, the command is ended before the lock can be somebody
     /// else's; if the lock is taken away (`tenure release --force`), as soon as that is noticed.
@@ -66,9 +66,9 @@ pub(crate) enum Command {
 
     /// Break what can break while processes work under locks, and see whether all holds that is promised.
     ///
-    /// Worker processes take locks and write to what these protect. They are stopped for longer than their terms, killed,
-    /// cut off; what they are answered is lost, and their clocks are moved. The store is left alone, unless it was started
-    /// for this by --local; it needs no more rights than `tenure run`, on names of its own, tenure-torture/...
+    /// Worker processes take locks and write to what these protect. They are stopped for longer than their terms, killed and
+    /// disconnected; replies to them are lost, and their clocks are moved. The store is left alone, unless --local started it.
+    /// The run needs no more rights than `tenure run`, on names of its own, tenure-torture/...
     #[command(after_help = torture::HELP)]
     #[cfg(feature = "lab")]
     Torture(Torture),

@@ -27,8 +27,8 @@ pub(crate) struct Elect {
     #[command(flatten)]
     engine: EngineArgs,
 
-    /// How long nobody leads after a leader's machine has died; prolonged while the leader lives. Unless said:
-    /// the ttl of the URL, or 30s.
+    /// How long there is no leader after a leader's machine has died; renewed while the leader lives. Default: the ttl of the
+    /// URL, or 30s.
     #[arg(long, value_name = "DURATION", value_parser = duration::above_zero, allow_hyphen_values = true)]
     ttl: Option<Duration>,
 
@@ -38,8 +38,8 @@ pub(crate) struct Elect {
 
     /// A line for the shell, run each time it comes to lead, before COMMAND: to label a pod, to take an address.
     ///
-    /// It knows TENURE_TOKEN and the others, and has 10s. That it fails is told, and COMMAND runs all the same. Should the
-    /// office be lost meanwhile, it is ended as COMMAND would be.
+    /// It gets TENURE_TOKEN and the other variables, and has 10s. A failure is reported, and COMMAND runs all the same. If the
+    /// office is lost meanwhile, it is ended as COMMAND would be.
     #[arg(long, value_name = "LINE")]
     on_gain: Option<String>,
 
@@ -58,7 +58,7 @@ pub(crate) struct Elect {
     command: CommandArgs,
 }
 
-/// Leads as often as it can until the command ends, and says how `tenure` should end.
+/// Runs `tenure elect`: campaigns again after each loss, until the command ends.
 pub(crate) async fn elect(args: Elect) -> Exit {
     let (keys, verbose) = ([&args.key], args.command.verbose);
     let opened = Session::open_for_a_command(&args.engine, keys, verbose, Patience::ENDLESS).await;
@@ -83,13 +83,13 @@ async fn until_it_ends<'a>(args: &'a Elect, session: &mut Session) -> Exit {
     }
     let election = session.tenure.election(&args.key).ttl(term).class("elect").policy(Policy::new());
     loop {
-        // The outage that cost the office must not cost the candidate, too.
+        // An outage that ended the leadership must not end the candidacy, too.
         let mut patience = Patience::ENDLESS;
-        let campaign = patience.ask(|_| election.campaign(&args.value));
+        let campaign = patience.retry(|_| election.campaign(&args.value));
         let elected = tokio::select! {
             // Dropping the other branch ends the candidacy.
             signal = session.signals.next_end() => return Exit::of_signal(signal.as_raw()),
-            elected = waiting::told(&session.tenure, For::Key(&args.key), campaign) => elected,
+            elected = waiting::reporting(&session.tenure, For::Key(&args.key), campaign) => elected,
         };
         let office = match elected {
             Ok(office) => office,

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use clap::Args;
 use tenure::engine::{Url, sqlite};
 
-/// Which engine, as every subcommand that needs one is told.
+/// The engine option of every subcommand that needs one.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct EngineArgs {
     /// The engine's URL, such as redis://127.0.0.1:6379.
@@ -99,7 +99,7 @@ impl EngineArgs {
     }
 }
 
-/// A URL whose servers are spoken to without TLS.
+/// Parses a URL, unless it uses TLS.
 #[cfg(feature = "lab")]
 pub(crate) fn plain(url: &str) -> Option<Url> {
     Url::read(url).ok().filter(|url| url.is_secure().is_ok_and(|is_secure| !is_secure))
@@ -112,7 +112,7 @@ pub(crate) fn first_server(url: &Url, usual_port: u16) -> Option<String> {
     Some(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
 }
 
-/// The folder of the user's own engine, made if it is not there: for nobody else to read.
+/// The folder of the default engine. If it is missing, it is created with access for its owner only.
 fn state_folder() -> Result<PathBuf, String> {
     const ADVICE: &str = "say --engine URL, or set TENURE_URL or TENURE_URL_FILE";
     let state = match (variable("XDG_STATE_HOME")?, variable("HOME")?) {
@@ -134,7 +134,7 @@ impl EngineUrl {
         &self.url
     }
 
-    /// The same for a command that holds or waits: one connection to a database does.
+    /// The URL for a command that holds or waits for one lock, which needs only one connection to a database.
     pub(crate) fn for_one_lock(&self) -> String {
         let is_database =
             ["postgres:", "postgresql:", "mysql:"].iter().any(|scheme| self.url.starts_with(scheme));
@@ -176,7 +176,7 @@ impl fmt::Display for EngineUrl {
             // A path, in which nothing is secret.
             _ if scheme == "sqlite" => rest,
             Some((login, _)) if login.contains(['?', '#', '/']) => "...",
-            Some((_, place)) => place,
+            Some((_, address)) => address,
             None => rest,
         };
         let end = shown.find(['?', '#']).unwrap_or(shown.len());

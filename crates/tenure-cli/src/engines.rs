@@ -77,7 +77,7 @@ impl From<Known> for Row {
     }
 }
 
-/// Shows them, and says how `tenure` should end.
+/// Runs `tenure engines`.
 pub(crate) fn engines(args: &Engines) -> Exit {
     let rows: Vec<Row> = engine::known().into_iter().map(Row::from).collect();
     let text = match args.json {

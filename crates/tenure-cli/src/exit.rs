@@ -52,7 +52,7 @@ impl Exit {
         match error.kind() {
             ErrorKind::Invalid | ErrorKind::Unsupported => Exit::Usage,
             ErrorKind::NotALock | ErrorKind::Denied | ErrorKind::Unavailable => Exit::CouldNotRun,
-            // A full queue is somebody else's turn, too: try later.
+            // A full queue also means that the lock is busy: try later.
             ErrorKind::TimedOut | ErrorKind::Full => Exit::NotAcquired,
             ErrorKind::Lost => Exit::Lost,
             _ => Exit::Bug,

@@ -1,4 +1,4 @@
-//! What is held while somebody works: locks, an office, or the run of a job.
+//! What a command holds: locks, an office, or the run of a job.
 
 use std::slice;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use tenure::{Key, Lease, LeaseSet, LossCause, Moment, Office, Released, Run};
 use tokio::time;
 
-/// How often it is looked whether a lease has its full term.
+/// How often to check whether a lease has its full term.
 const LOOK_AGAIN: Duration = Duration::from_millis(5);
 
 /// What is held. All of it is lost with one of its leases.
@@ -31,7 +31,7 @@ impl Held {
         self.leases().iter().find(|lease| lease.key().as_str() == key)
     }
 
-    /// The number of permits, with its lease.
+    /// The slot number, with its lease.
     pub(crate) fn slot(&self) -> Option<(u32, &Lease)> {
         match self {
             Held::Locks(leases) => leases.slot(),
@@ -39,7 +39,7 @@ impl Held {
         }
     }
 
-    /// The lease whose token a resource checks: that of the number, or else of the key.
+    /// The lease whose token a resource checks: that of the slot, or else of the key.
     pub(crate) fn fenced(&self, key: &str) -> Option<&Lease> {
         self.slot().map(|(_, lease)| lease).or_else(|| self.of(key))
     }
@@ -54,7 +54,7 @@ impl Held {
         self.leases().iter().map(Lease::remaining).min().unwrap_or_default()
     }
 
-    /// Resolves when the first of its leases is lost, and says which.
+    /// Completes when the first lease is lost, with its key and the cause.
     pub(crate) async fn lost(&self) -> (&Key, LossCause) {
         match self {
             Held::Locks(leases) => leases.lost().await,
@@ -63,15 +63,14 @@ impl Held {
         }
     }
 
-    /// Waits until each lease has its full term, less a fifth for the way to the engine and clocks, or has
-    /// been prolonged. A grant that was handed over starts with a short one, which the renewer prolongs at
-    /// once. Ends with the cause if something is lost before that.
+    /// Waits until each lease has been renewed or has its full term, less a fifth for latency and clock drift. A grant that was
+    /// handed over starts with a short term, which the renewer extends at once. Fails with the cause if a lease is lost first.
     pub(crate) async fn full_term(&self, term: Duration) -> Result<(), (&Key, LossCause)> {
         let is_short = |lease: &Lease| lease.remaining() < term - term / 5;
         for lease in self.leases() {
-            // Those that were granted while another was waited for have used up some of theirs.
+            // A lease that was granted before the wait for another key has used up part of its term.
             if self.leases().len() > 1 && is_short(lease) {
-                // Whatever comes of it shows below.
+                // The checks below detect a failure.
                 let _ = lease.extend(term).await;
             }
             let at_first = lease.valid_until();
@@ -85,7 +84,7 @@ impl Held {
         if self.leases().iter().all(Lease::is_held) { Ok(()) } else { Err(self.lost().await) }
     }
 
-    /// Says how the work went, where that is written down, and proves that everything is still ours.
+    /// Records the outcome of a run, and proves that all leases are still held.
     pub(crate) async fn settle(&self, well: bool, term: Duration) -> tenure::Result<()> {
         if let Held::Run(run) = self {
             run.tell(well).await?;
@@ -96,8 +95,8 @@ impl Held {
         Ok(())
     }
 
-    /// Gives it back, and says how the work went, where that is written down.
-    pub(crate) async fn give_back(self, well: bool) -> tenure::Result<Released> {
+    /// Releases all leases, and records the outcome of a run.
+    pub(crate) async fn release(self, well: bool) -> tenure::Result<Released> {
         match self {
             Held::Locks(leases) => leases.release().await,
             Held::Office(office) => office.resign().await,

@@ -1,8 +1,8 @@
-//! Who a holder is: `pid@host`, as engines tell it.
+//! The identity of a holder, which engines report as `pid@host`.
 
 use tenure::engine::{Holder, Mode};
 
-/// Host and process, where the holder told them.
+/// Host and process, if the holder recorded them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Host {
     pub(crate) host: Option<String>,
@@ -10,12 +10,12 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    pub(crate) fn of(told: Option<&str>) -> Host {
-        let Some(told) = told else { return Host::default() };
-        let parts = told.split_once('@').and_then(|(pid, host)| Some((pid.parse().ok()?, host)));
+    pub(crate) fn of(identity: Option<&str>) -> Host {
+        let Some(identity) = identity else { return Host::default() };
+        let parts = identity.split_once('@').and_then(|(pid, host)| Some((pid.parse().ok()?, host)));
         match parts {
             Some((pid, host)) => Host { host: Some(host.to_owned()), pid: Some(pid) },
-            None => Host { host: Some(told.to_owned()), pid: None },
+            None => Host { host: Some(identity.to_owned()), pid: None },
         }
     }
 

@@ -63,7 +63,7 @@ struct Line<'a> {
     needed: bool,
 }
 
-/// Makes it ready, and says how `tenure` should end.
+/// Runs `tenure init`.
 pub(crate) async fn init(args: Init) -> Exit {
     match session::once(args.url.named(), "init", async |url| carry_out(&args, url).await).await {
         Err(exit) => exit,
@@ -74,7 +74,7 @@ pub(crate) async fn init(args: Init) -> Exit {
     }
 }
 
-/// What is to be printed.
+/// Returns the text to print.
 async fn carry_out(args: &Init, url: &EngineUrl) -> Result<String> {
     let only_fence = args.only == Some(Part::Fence);
     if args.print {
@@ -93,7 +93,7 @@ async fn carry_out(args: &Init, url: &EngineUrl) -> Result<String> {
     if ready == Ready::Schema {
         let mut open = Store::of(url.secret())?.open().await?;
         if let Err(error) = open.create().await {
-            // Whoever may use what is there need not be one who may create it, and locks need no marks.
+            // A user may have the right to use the table but not to create it, and locks need no marks.
             marks = open.list("", None, 1).await.is_ok();
             if !marks && (only_fence || error.kind() != ErrorKind::Denied) {
                 return Err(error);
@@ -104,7 +104,7 @@ async fn carry_out(args: &Init, url: &EngineUrl) -> Result<String> {
     // To connect to a file would create it.
     if ready == Ready::NothingNeeded && !url.secret().starts_with("sqlite:") {
         say::warnings();
-        // Whoever cannot connect yet needs nothing all the same.
+        // The engine needs no setup even if it cannot be reached yet.
         if let Ok(client) = tenure::connect(url.secret()).await {
             client.close().await?;
         }

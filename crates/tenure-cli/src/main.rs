@@ -12,7 +12,6 @@ use crate::exit::Exit;
 compile_error!("the command tenure needs Linux: its guard is a subreaper, and reads /proc");
 
 mod args;
-mod ask;
 #[cfg(feature = "lab")]
 mod bench;
 mod columns;
@@ -35,6 +34,7 @@ mod names;
 mod observe;
 #[cfg(feature = "lab")]
 mod progress;
+mod prompt;
 mod prune;
 mod ran;
 mod release;

@@ -28,19 +28,19 @@ pub(crate) struct Completions {
 /// `tenure man`.
 #[derive(Args)]
 pub(crate) struct Man {
-    /// Write the page of every command into this folder. Unless said, tenure(1) goes to standard output.
+    /// Write the page of every command into this folder. By default tenure(1) goes to standard output.
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 }
 
-/// Writes completions, and says how `tenure` should end.
+/// Runs `tenure completions`.
 pub(crate) fn completions(args: &Completions) -> Exit {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Cli::command(), "tenure", &mut script);
     written(streams::print(String::from_utf8_lossy(&script).trim_end()))
 }
 
-/// Writes manual pages, and says how `tenure` should end.
+/// Runs `tenure man`.
 pub(crate) fn man(args: &Man) -> Exit {
     let Some(folder) = &args.dir else {
         let mut page = Vec::new();

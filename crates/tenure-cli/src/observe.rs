@@ -98,7 +98,7 @@ impl More {
     }
 }
 
-/// Tells who leads, and says how `tenure` should end.
+/// Runs `tenure observe`.
 pub(crate) async fn observe(args: Observe) -> Exit {
     let mut session = match Session::open(&args.engine, [&args.key], Patience::ENDLESS).await {
         Ok(session) => session,
@@ -108,20 +108,20 @@ pub(crate) async fn observe(args: Observe) -> Exit {
         Ok(mut ended) => tokio::select! {
             signal = session.signals.next_end() => Exit::of_signal(signal.as_raw()),
             _ = &mut ended => streams::failed(&io::ErrorKind::BrokenPipe.into()),
-            exit = tell(&session.tenure, &args.key) => exit,
+            exit = print_changes(&session.tenure, &args.key) => exit,
         },
         Err(error) => say::because(Exit::Bug, &format!("no thread can be started: {error}")),
     };
     session.close(exit).await
 }
 
-/// A line for each change, until something that waiting does not mend.
-async fn tell(tenure: &Tenure, key: &str) -> Exit {
+/// Writes a line for each change, until an error occurs that retrying cannot fix.
+async fn print_changes(tenure: &Tenure, key: &str) -> Exit {
     let engine = tenure.promises().engine;
     let mut changes = pin!(tenure.election(key).observe());
     let mut last = None;
     while let Some(seen) = changes.next().await {
-        // A reader that makes no room must not keep us from hearing a signal.
+        // A full pipe must not block the handling of signals.
         streams::room().await;
         if let Err(error) = streams::print(&json::line(&Line::of(&seen, json::now(), key, engine))) {
             return streams::failed(&error);

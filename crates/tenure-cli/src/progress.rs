@@ -3,7 +3,7 @@
 use std::io::{IsTerminal, Write};
 use std::time::Instant;
 
-/// Says nothing where standard error is no terminal.
+/// Prints nothing unless standard error is a terminal.
 pub(crate) struct Progress {
     is_shown: bool,
     began: Instant,
@@ -14,7 +14,7 @@ impl Progress {
         Progress { is_shown: std::io::stderr().is_terminal(), began: Instant::now() }
     }
 
-    /// In place of what stood there.
+    /// Replaces the previous text.
     pub(crate) fn show(&self, what: &str) {
         let seconds = self.began.elapsed().as_secs();
         self.write(&format!("\r\x1b[2K{seconds:>3} s  {what} "));

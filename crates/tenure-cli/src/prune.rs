@@ -52,7 +52,7 @@ struct Line<'a> {
     removed: u64,
 }
 
-/// Prunes, and says how `tenure` should end.
+/// Runs `tenure prune`.
 pub(crate) async fn prune(args: Prune) -> Exit {
     match session::once(args.url.named(), "prune", async |url| carry_out(&args, url).await).await {
         Err(exit) => exit,
@@ -63,7 +63,7 @@ pub(crate) async fn prune(args: Prune) -> Exit {
     }
 }
 
-/// What is to be printed.
+/// Returns the text to print.
 async fn carry_out(args: &Prune, url: &EngineUrl) -> Result<String> {
     let is_database = tenure::init_script(url.secret())?.is_some();
     let mut removed = 0;

@@ -1,4 +1,4 @@
-//! The last run of a job that runs once, as people and programs are told of it.
+//! The last run of a job that runs once, as text and as JSON.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::host::Host;
 use crate::names::{quoted, shown};
 use crate::{duration, json};
 
-/// Who ran it, when, and how it ended.
+/// The host, the start and the outcome of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Ran {
     /// `running`, `done` or `failed`.

@@ -6,11 +6,11 @@ use clap::Args;
 use tenure::engine::{Holder, View};
 use tenure::{ErrorKind, Tenure};
 
-use crate::ask;
 use crate::engine_url::EngineArgs;
 use crate::exit::Exit;
 use crate::host::{self, Host};
 use crate::names::{quoted, shown};
+use crate::prompt;
 use crate::session::{Patience, Session};
 use crate::signals::Signals;
 use crate::{json, say, streams};
@@ -38,8 +38,7 @@ pub(crate) struct Release {
     #[command(flatten)]
     engine: EngineArgs,
 
-    /// Yes, take it from a holder that may be at work. There is no release without it: only who holds a
-    /// lock can give it back.
+    /// Take the lock from a holder that may be at work. Required, because normally only the holder can release a lock.
     #[arg(long)]
     force: bool,
 
@@ -52,7 +51,7 @@ pub(crate) struct Release {
     key: String,
 }
 
-/// Releases it, and says how `tenure` should end.
+/// Runs `tenure release`.
 pub(crate) async fn release(args: Release) -> Exit {
     if !args.force {
         let what = "only the holder gives a lock back, and a holder that died loses it with its term; to take \
@@ -86,15 +85,15 @@ async fn forced(
         return Ok(say::because(Exit::Own(1), &format!("nobody holds {key} on {engine}")));
     }
     if !args.yes && io::stdin().is_terminal() && io::stderr().is_terminal() {
-        match ask::ask(&question(&key, engine, &seen), signals).await {
+        match prompt::confirm(&question(&key, engine, &seen), signals).await {
             Ok(true) => {}
             Ok(false) => return Ok(say::because(Exit::of_signal(2), &format!("{key} was left alone"))),
             Err(exit) => return Ok(exit),
         }
     }
-    // What has been asked for is carried out, whatever comes now.
+    // Signals do not cancel the release once it is confirmed.
     let gone =
-        tenure.force_release(&args.key, &seen.holders).await.map_err(|error| told_where(error, &seen))?;
+        tenure.force_release(&args.key, &seen.holders).await.map_err(|error| add_advice(error, &seen))?;
     if gone.is_empty() {
         say::line(&format!("{key} had been given back already"));
         return Ok(Exit::Own(0));
@@ -108,8 +107,8 @@ async fn forced(
     Ok(Exit::Own(0))
 }
 
-/// Where a foreign hold is found by hand.
-fn told_where(error: tenure::Error, seen: &View) -> tenure::Error {
+/// Adds the physical name of a foreign hold to the error, so that the user can delete it by hand.
+fn add_advice(error: tenure::Error, seen: &View) -> tenure::Error {
     match (error.kind(), seen.physical.first()) {
         (ErrorKind::NotALock, Some(name)) => error.advice(format!(
             "make sure that it is gone, then delete \"{}\" in the store by hand",

@@ -1,14 +1,14 @@
-//! What `tenure` says: one line each, on standard error, after its name.
+//! Messages to the user: one line each on standard error, prefixed with `tenure:`.
 
 use std::io::{IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::exit::Exit;
 
-/// Whether notices are kept back.
+/// Whether notices are suppressed.
 static QUIET: AtomicBool = AtomicBool::new(false);
 
-/// From now on no notices: only why something failed, did not run or was ended.
+/// Suppresses notices. The reason why something failed, did not run or was ended is still printed.
 pub(crate) fn hush() {
     QUIET.store(true, Ordering::Relaxed);
 }
@@ -17,34 +17,34 @@ pub(crate) fn is_hushed() -> bool {
     QUIET.load(Ordering::Relaxed)
 }
 
-/// Says it. That nobody can hear it is no reason to end.
+/// Prints a message. A write error is ignored, because it is no reason to exit.
 pub(crate) fn line(what: &str) {
     let _ = writeln!(std::io::stderr(), "tenure: {what}");
 }
 
-/// Says what is worth knowing, and no failure.
+/// Prints a message that is not about a failure, unless notices are suppressed.
 pub(crate) fn notice(what: &str) {
     if !is_hushed() {
         line(what);
     }
 }
 
-/// Says what was to be expected: to a person at a terminal, or who asked for it. Cron would send it by mail each time.
+/// Prints an expected outcome, only on a terminal or if `verbose`: cron would mail it each time.
 pub(crate) fn aside(verbose: bool, what: &str) {
     if verbose || std::io::stderr().is_terminal() {
         notice(what);
     }
 }
 
-/// From now on also what the library warns of.
+/// Also prints the library's warnings from now on.
 pub(crate) fn warnings() {
     let format = tracing_subscriber::fmt().with_max_level(tracing_subscriber::filter::LevelFilter::WARN);
     let format = format.without_time().with_target(false).with_ansi(false).with_writer(std::io::stderr);
-    // Once is enough.
+    // A second call fails, which is harmless.
     let _ = format.try_init();
 }
 
-/// Says why `tenure` ends as it does.
+/// Prints the reason for an exit code, and returns the code.
 pub(crate) fn because(exit: Exit, what: &str) -> Exit {
     line(what);
     exit

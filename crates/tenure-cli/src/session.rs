@@ -12,11 +12,11 @@ use crate::exit::Exit;
 use crate::signals::Signals;
 use crate::{duration, say};
 
-/// How often an engine that is away is looked for.
+/// The retry interval while the engine is unavailable.
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
-/// The first pause of one that has no connection to spare, and the longest.
+/// The first and the longest retry pause while the server has no connection to spare.
 const CROWDED: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
-/// How long saying goodbye to the engine may take when nothing depends on it any more.
+/// The time limit for closing the client, when the exit code is already decided.
 const GOODBYE: Duration = Duration::from_secs(2);
 
 /// For commands that live as long as a service.
@@ -29,15 +29,15 @@ pub(crate) struct Session {
     pub(crate) url: EngineUrl,
     /// The engine's name and URL, without secrets.
     pub(crate) engine: String,
-    /// What is left of it.
+    /// The retry budget that is left after connecting.
     pub(crate) patience: Patience,
 }
 
-/// Says why it ends.
-pub(crate) type Tell = fn(Exit, &str) -> Exit;
+/// Reports the reason for an exit code, and returns the code.
+pub(crate) type Reporter = fn(Exit, &str) -> Exit;
 
 impl Session {
-    /// Connects, with patience. Keys are checked before anything is sent.
+    /// Connects, and retries as `patience` allows. Keys are checked before anything is sent.
     pub(crate) async fn open(
         args: &EngineArgs,
         keys: impl IntoIterator<Item: AsRef<str>>,
@@ -47,13 +47,13 @@ impl Session {
         Session::connect(url.for_one_lock(), url, say::because, patience).await
     }
 
-    /// For a command that holds many locks, whose program hears what goes wrong.
-    pub(crate) async fn open_for_many(args: &EngineArgs, tell: Tell) -> Result<Session, Exit> {
-        let url = choose(args, [""; 0], tell)?;
-        Session::connect(url.secret().to_owned(), url, tell, Patience::NONE).await
+    /// For `hold --many`, which reports errors to its program as events.
+    pub(crate) async fn open_for_many(args: &EngineArgs, report: Reporter) -> Result<Session, Exit> {
+        let url = choose(args, [""; 0], report)?;
+        Session::connect(url.secret().to_owned(), url, report, Patience::NONE).await
     }
 
-    /// The same for `run` and `elect`: what goes wrong also says that the command was not run.
+    /// For `run` and `elect`, whose errors add that the command was not run.
     pub(crate) async fn open_for_a_command(
         args: &EngineArgs,
         keys: impl IntoIterator<Item: AsRef<str>>,
@@ -61,7 +61,7 @@ impl Session {
         patience: Patience,
     ) -> Result<Session, Exit> {
         let url = choose(args, keys, not_run)?;
-        // Servers that vote may have to be waited for, for a minute and by everybody: that is said wherever it happens.
+        // Redlock servers may keep all clients waiting for a minute, so their warnings are printed without a terminal too.
         let concerns = std::io::stderr().is_terminal() || url.secret().starts_with("redlock");
         if verbose || concerns && !say::is_hushed() {
             say::warnings();
@@ -75,58 +75,58 @@ impl Session {
     async fn connect(
         address: String,
         url: EngineUrl,
-        tell: Tell,
+        report: Reporter,
         mut patience: Patience,
     ) -> Result<Session, Exit> {
-        // Somebody who typed no URL has to be told where a wrong one came from.
+        // A user who passed no URL needs to know where a wrong one came from.
         let from = if url.source == Source::Option { String::new() } else { format!("{}: ", url.source) };
         let mut signals = caught()?;
         let tenure = tokio::select! {
-            connected = patience.ask(|_| tenure::connect(&address)) => connected
-                .map_err(|error| tell(Exit::of_error(&error), &format!("{from}{error}")))?,
+            connected = patience.retry(|_| tenure::connect(&address)) => connected
+                .map_err(|error| report(Exit::of_error(&error), &format!("{from}{error}")))?,
             signal = signals.next() => return Err(Exit::of_signal(signal.as_raw())),
         };
         let engine = format!("{} ({url})", tenure.promises().engine);
         Ok(Session { tenure, signals, url, engine, patience })
     }
 
-    /// Gives back what is left and ends as told.
+    /// Releases what is still held, and returns `exit`.
     pub(crate) async fn close(self, exit: Exit) -> Exit {
         let _ = time::timeout(GOODBYE, self.tenure.close()).await;
         exit
     }
 }
 
-/// For how long a command goes on asking.
+/// How long a command retries.
 #[derive(Clone, Copy)]
 pub(crate) struct Patience {
-    /// While the engine is away.
+    /// The limit while the engine is unavailable.
     pub(crate) outlast: Duration,
-    /// While it has no connection to spare: as long as the lock may be waited for. What that takes is gone from the wait.
+    /// The limit while the server has no connection to spare: the wait for the lock, from which these retries are deducted.
     pub(crate) wait: Duration,
 }
 
 impl Patience {
     /// For a command that waits as long as it lives.
     pub(crate) const ENDLESS: Patience = Patience { outlast: ALWAYS, wait: ALWAYS };
-    /// For one that asks and ends.
+    /// For a command that does not retry.
     pub(crate) const NONE: Patience = Patience { outlast: Duration::ZERO, wait: Duration::ZERO };
 
-    /// Asks, and asks again. The question is told how much of the wait is left.
-    pub(crate) async fn ask<T, F: Future<Output = tenure::Result<T>>>(
+    /// Runs an operation, and retries it. The operation gets the remaining wait as its argument.
+    pub(crate) async fn retry<T, F: Future<Output = tenure::Result<T>>>(
         &mut self,
-        ask: impl Fn(Duration) -> F,
+        attempt: impl Fn(Duration) -> F,
     ) -> tenure::Result<T> {
-        let (until, mut told, mut pause) = (Moment::now() + self.outlast, false, CROWDED.0);
+        let (until, mut notified, mut pause) = (Moment::now() + self.outlast, false, CROWDED.0);
         loop {
-            let (error, limit) = match ask(self.wait).await {
+            let (error, limit) = match attempt(self.wait).await {
                 Err(error) if error.is_crowded() && !self.wait.is_zero() => (error, self.wait),
                 Err(error) if error.kind() == ErrorKind::Unavailable && Moment::now() < until => {
                     (error, self.outlast)
                 }
                 done => return done,
             };
-            if !std::mem::replace(&mut told, true) {
+            if !std::mem::replace(&mut notified, true) {
                 let until = match limit {
                     ALWAYS => "until it answers".to_owned(),
                     _ => format!("for {}", duration::brief(limit)),
@@ -147,7 +147,7 @@ impl Patience {
     }
 }
 
-/// By up to a half, at random, so that commands that were refused together do not come again together.
+/// Shortens a pause at random by up to half, so that commands that were refused together do not retry together.
 fn shortened(pause: Duration) -> Duration {
     let chance = u32::try_from(RandomState::new().build_hasher().finish() % 1024).unwrap_or(0);
     pause - pause / 2048 * chance
@@ -176,9 +176,9 @@ fn caught() -> Result<Signals, Exit> {
 fn choose(
     args: &EngineArgs,
     keys: impl IntoIterator<Item: AsRef<str>>,
-    tell: Tell,
+    report: Reporter,
 ) -> Result<EngineUrl, Exit> {
-    let wrong = |what: String| tell(Exit::Usage, &what);
+    let wrong = |what: String| report(Exit::Usage, &what);
     for key in keys {
         let key = Key::new(key).map_err(|error| wrong(error.to_string()))?;
         // It would be the name of a lock on this machine, password and all.

@@ -8,10 +8,10 @@ use tokio::signal::unix::{self, SignalKind};
 
 use crate::exit::Exit;
 
-/// Those that end a program, caught from now on; others once there is somebody to pass them on to.
+/// Catches the terminating signals from now on, and others once there is a command to forward them to.
 ///
-/// One that was ignored when we were started (`nohup`, a job in the background of a script) stays
-/// ignored: the child inherits that, and it would not survive our catching it.
+/// A signal that was ignored at the start (`nohup`, a background job of a script) stays ignored: the child inherits that, which
+/// it would not if this process installed a handler.
 pub(crate) struct Signals {
     caught: Vec<(Signal, unix::Signal)>,
     /// What was ignored when we were started, one bit each.
@@ -30,7 +30,7 @@ impl Signals {
         Ok(signals)
     }
 
-    /// From now on also those that end nothing: a window's new size, and stopping and going on.
+    /// Also catches the signals that do not terminate: window resize, stop and continue.
     pub(crate) fn catch_more(&mut self) -> io::Result<()> {
         self.add(&[Signal::WINCH, Signal::TSTP, Signal::CONT])
     }
@@ -45,8 +45,8 @@ impl Signals {
         Ok(())
     }
 
-    /// The next one that ends a program. For when there is nobody to pass it on to, be it again: what else is caught
-    /// by then does what it does to any program.
+    /// Waits for the next terminating signal, while there is no command to forward signals to. Other signals that are caught by
+    /// then get their default action.
     pub(crate) async fn next_end(&mut self) -> Signal {
         loop {
             match self.next().await {
@@ -59,7 +59,7 @@ impl Signals {
         }
     }
 
-    /// The next one. Cancelling loses none.
+    /// Waits for the next signal. Cancel safe.
     pub(crate) async fn next(&mut self) -> Signal {
         std::future::poll_fn(|context| {
             for (signal, stream) in &mut self.caught {
@@ -73,7 +73,7 @@ impl Signals {
     }
 }
 
-/// The set of ignored signals, one bit each. Where the system does not say, none.
+/// The set of ignored signals, one bit each. Empty if the system does not report it.
 fn ignored_at_start() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

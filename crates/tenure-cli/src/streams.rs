@@ -13,7 +13,7 @@ use crate::exit::Exit;
 
 /// How often a job in the background looks whether it came to the foreground.
 const FOREGROUND: Duration = Duration::from_millis(500);
-/// How often it is looked whether a reader has made room for a line.
+/// How often to check whether the reader has made room for a line.
 const ROOM: Duration = Duration::from_millis(20);
 
 /// Which stream came to its end.
@@ -21,14 +21,14 @@ const ROOM: Duration = Duration::from_millis(20);
 pub(crate) enum Ended {
     /// Nothing more comes in.
     Input,
-    /// Nobody reads what is written any more.
+    /// The reader has closed the output.
     Output,
 }
 
 /// Writes a line at once.
 ///
 /// # Errors
-/// Those of writing; `BrokenPipe` if nobody reads it.
+/// Any write error; `BrokenPipe` if the reader is gone.
 pub(crate) fn print(line: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(line.as_bytes())?;
@@ -51,13 +51,12 @@ pub(crate) async fn room() {
     }
 }
 
-/// Writes a line, or leaves it out where the reader makes no room for it: one that does not read must not make
-/// us stand still.
+/// Writes a line, or drops it if the pipe is full: a reader that does not read must not block this process.
 pub(crate) fn offer(line: &str) -> io::Result<()> {
     if has_room() { print(line) } else { Ok(()) }
 }
 
-/// How to end when writing failed: as a program does that `SIGPIPE` ended, if nobody reads any more.
+/// The exit code for a write error. If the reader is gone, it is that of a program that `SIGPIPE` ended.
 pub(crate) fn failed(error: &io::Error) -> Exit {
     match error.kind() {
         io::ErrorKind::BrokenPipe => Exit::of_signal(rustix::process::Signal::PIPE.as_raw()),
@@ -65,20 +64,20 @@ pub(crate) fn failed(error: &io::Error) -> Exit {
     }
 }
 
-/// Tells of the first end: of the output, and if `input` says so, of the input, whose contents are passed
-/// over. Never tells if neither ends.
+/// Returns a channel that receives the first stream to close: the output or, if `input` is set, the input, whose contents are
+/// discarded. The channel stays pending if neither closes.
 pub(crate) fn ends(input: bool) -> io::Result<oneshot::Receiver<Ended>> {
-    let (tell, told) = oneshot::channel();
-    // A thread, since reading a terminal or a file cannot be waited for otherwise.
+    let (sender, receiver) = oneshot::channel();
+    // On a thread, because a terminal or a file cannot be read asynchronously.
     std::thread::Builder::new().name("tenure-streams".to_owned()).spawn(move || {
         if let Some(ended) = watch(input) {
-            let _ = tell.send(ended);
+            let _ = sender.send(ended);
         } else {
             // The receiver must not take this for an end.
-            std::mem::forget(tell);
+            std::mem::forget(sender);
         }
     })?;
-    Ok(told)
+    Ok(receiver)
 }
 
 fn watch(input: bool) -> Option<Ended> {

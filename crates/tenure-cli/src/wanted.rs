@@ -1,4 +1,4 @@
-//! What is to be held, as `run` and `hold` are told: which keys, together with whom, and how long to wait.
+//! The options that `run` and `hold` share: the keys, their mode, and how long to wait.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use crate::session::{ALWAYS, Patience};
 /// Keys, their mode, and the wait.
 #[derive(Args)]
 pub(crate) struct Wanted {
-    /// How long the lock lasts unless renewed; it is renewed for as long as it is held. Unless said: the
+    /// How long the lock lasts unless renewed; it is renewed for as long as it is held. Default: the
     /// ttl of the URL, or 30s.
     #[arg(long, value_name = "DURATION", value_parser = duration::above_zero, allow_hyphen_values = true)]
     ttl: Option<Duration>,
 
-    /// Wait at most so long for the lock; 0 tries once. Waits for ever unless said.
+    /// Wait at most so long for the lock; 0 tries once. Waits for ever by default.
     #[arg(long, value_name = "DURATION", conflicts_with = "no_wait", value_parser = duration::any,
           allow_hyphen_values = true)]
     pub(crate) wait: Option<Duration>,
@@ -27,7 +27,7 @@ pub(crate) struct Wanted {
     #[arg(long)]
     no_wait: bool,
 
-    /// Hold it together with all who say --shared. Who does not say it holds it alone.
+    /// Hold the lock together with other holders that use --shared. Without this option the lock is exclusive.
     #[arg(long)]
     shared: bool,
 
@@ -41,7 +41,7 @@ pub(crate) struct Wanted {
           value_parser = clap::value_parser!(u32).range(1..))]
     of: Option<u32>,
 
-    /// Also hold a number from 0 on, below --of, that nobody else has who says --slot: the lowest that is free.
+    /// Also hold a number from 0 on, below --of, that no other holder with --slot has: the lowest that is free.
     ///
     /// The command finds it in TENURE_SLOT, for the id of a worker or the number of a shard, and in TENURE_TOKEN a
     /// token that grows with each holder of that number. The number of a holder that died is free when its term is over.
@@ -66,7 +66,6 @@ impl Wanted {
         std::iter::once(&self.key).chain(&self.and)
     }
 
-    /// The term.
     pub(crate) fn term(&self, tenure: &Tenure) -> Duration {
         self.ttl.unwrap_or(tenure.default_term())
     }
@@ -89,13 +88,13 @@ impl Wanted {
         }
     }
 
-    /// How long the engine is asked again.
+    /// How long failed requests are retried.
     pub(crate) fn patience(&self, outlast: Duration) -> Patience {
         let wait = if self.no_wait { Duration::ZERO } else { self.wait.unwrap_or(ALWAYS) };
         Patience { outlast, wait }
     }
 
-    /// Waits as long as is said, of which `left` is left. `None`: one try was said, and somebody is in the way.
+    /// Acquires the locks. `left` is what remains of `--wait`. Returns `None` if a key is busy with `--no-wait`.
     pub(crate) async fn acquire(&self, locks: &LockSet, left: Duration) -> tenure::Result<Option<LeaseSet>> {
         match self.wait {
             _ if self.no_wait => locks.try_acquire().await,
@@ -120,7 +119,7 @@ impl Wanted {
         }
     }
 
-    /// Says who is in the way of one try.
+    /// The message for a single try that found a key busy.
     pub(crate) fn busy(&self, locks: &LockSet, engine: &str) -> String {
         let key = locks.waits_for().and_then(|lock| lock.key().ok());
         let why = if self.permits.is_some() { "too few permits are free" } else { "somebody else holds it" };

@@ -18,7 +18,7 @@ from celery.exceptions import WorkerLostError
 
 import tenure
 
-# Ends what hangs, and judges nothing.
+# A timeout for hangs only: no test asserts on elapsed time.
 HANG = 120
 REDIS = os.environ["REDIS_URL"]
 SALES = 40

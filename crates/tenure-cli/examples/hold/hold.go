@@ -65,7 +65,7 @@ func Acquire(ctx context.Context, key string, options ...string) (*Hold, error) 
 		held, lost := context.WithCancel(ctx)
 		hold := &Hold{held, token, command, input, make(chan error, 1)}
 		go func() {
-			// Also when tenure ends: nobody renews the lock any more.
+			// Also when tenure ends: the lock is no longer renewed.
 			defer lost()
 			for events.Decode(&said) == nil && said.Event != "lost" {
 			}
@@ -75,7 +75,7 @@ func Acquire(ctx context.Context, key string, options ...string) (*Hold, error) 
 	}
 }
 
-// Release gives the lock back. An error means that it had been lost, or that this could not be told.
+// Release releases the lock. An error means that the lock had been lost, or that its state is unknown.
 func (hold *Hold) Release() error {
 	return errors.Join(hold.input.Close(), <-hold.done)
 }

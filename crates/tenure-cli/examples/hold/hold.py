@@ -35,7 +35,7 @@ class Hold:
         for line in self.process.stdout:
             if json.loads(line)["event"] == "lost":
                 break
-        # Also when `tenure` ends: nobody renews the lock any more.
+        # Also when `tenure` ends: the lock is no longer renewed.
         self.lost.set()
 
     def __enter__(self):

@@ -1,5 +1,5 @@
-//! The limits of etcd, asked by hand: single transactions that make and delete a name, its own lock service, and how
-//! soon a watch sees a deletion. As much of its protocol as that takes: gRPC on one connection of HTTP/2.
+//! The raw limits of etcd: single transactions that create and delete a key, its own lock service, and the time until a watch
+//! sees a deletion. Implements only the part of gRPC that this takes, on one HTTP/2 connection.
 
 use std::time::Duration;
 
@@ -11,18 +11,18 @@ use prost::{Message, Oneof};
 use tokio::net::TcpStream;
 
 use super::Result;
-use super::load::{Contender, Load, Timed, closed_loop, from_sent_to_heard};
+use super::load::{Contender, Load, Timed, closed_loop, delivery_time};
 use super::sql::connections;
 use crate::engine_url::{first_server, plain};
 
-/// The term of what is made, in seconds.
+/// The TTL of the leases, in seconds.
 const TERM: i64 = 60;
-/// What stands before a message: whether it is compressed, and its length.
+/// The length of a gRPC message header: the compression flag and the message length.
 const HEAD: usize = 5;
-/// That revisions of creation are compared.
+/// The compare target for the create revision.
 const CREATED: i32 = 1;
 
-/// A server of etcd, spoken to without Tenure.
+/// An etcd server, accessed without Tenure.
 #[derive(Clone)]
 pub(super) struct Etcd {
     address: String,
@@ -39,20 +39,19 @@ impl Etcd {
     }
 
     async fn lease(&self, connection: &Connection) -> Result<i64> {
-        let granted: Granted = connection.ask("etcdserverpb.Lease/LeaseGrant", &Grant { ttl: TERM }).await?;
-        Ok(granted.id)
+        Ok(connection.unary::<Granted>("etcdserverpb.Lease/LeaseGrant", &Grant { ttl: TERM }).await?.id)
     }
 
     /// Pairs of so many tasks: each makes a name if it is not there, and deletes it.
     pub(super) async fn raw(&self, tasks: usize, span: Duration) -> Result<Load> {
-        let mut lines = Vec::new();
+        let mut pool = Vec::new();
         for _ in 0..connections(tasks) {
-            lines.push(Connection::open(&self.address).await?);
+            pool.push(Connection::open(&self.address).await?);
         }
-        let lease = self.lease(&lines[0]).await?;
+        let lease = self.lease(&pool[0]).await?;
         let task = |task: usize| {
             let key = format!("{}raw:{task}", self.prefix).into_bytes();
-            Named { line: lines[task % lines.len()].clone(), key, lease }
+            Named { connection: pool[task % pool.len()].clone(), key, lease }
         };
         closed_loop((0..tasks).map(task), Timed::Pair, span).await
     }
@@ -61,33 +60,34 @@ impl Etcd {
     pub(super) async fn service(&self, clients: usize, span: Duration) -> Result<Load> {
         let mut served = Vec::new();
         for _ in 0..clients {
-            let line = Connection::open(&self.address).await?;
-            let lease = self.lease(&line).await?;
+            let connection = Connection::open(&self.address).await?;
+            let lease = self.lease(&connection).await?;
             served.push(Served {
-                line,
+                connection,
                 lock: Lock { name: format!("{}service", self.prefix).into_bytes(), lease },
             });
         }
         closed_loop(served, Timed::Wait, span).await
     }
 
-    /// From deleting a name to hearing of it by a watch on another connection, after a while of quiet.
+    /// The time from a deletion to its watch event on another connection, after an idle period.
     pub(super) async fn sight(&self, quiet: Duration) -> Result<Duration> {
-        let (line, other) = (Connection::open(&self.address).await?, Connection::open(&self.address).await?);
+        let (connection, other) =
+            (Connection::open(&self.address).await?, Connection::open(&self.address).await?);
         let key = format!("{}sight", self.prefix).into_bytes();
-        make(&line, &key, 0).await?;
+        make(&connection, &key, 0).await?;
         let watch = Watch { create: Some(Create { key: key.clone() }) };
         let mut events = other.call("etcdserverpb.Watch/Watch", &watch, false).await?;
-        // The first answer says that it watches.
+        // The first reply confirms the watch.
         events.next::<Anything>().await?;
-        let hear = async move { events.next::<Anything>().await };
-        Ok(from_sent_to_heard(quiet, hear, delete(&line, &key)).await?.0)
+        let receive = async move { events.next::<Anything>().await };
+        Ok(delivery_time(quiet, receive, delete(&connection, &key)).await?.0)
     }
 
     /// The server's version.
     pub(super) async fn facts(&self) -> Result<String> {
-        let line = Connection::open(&self.address).await?;
-        let status: StatusAnswer = line.ask("etcdserverpb.Maintenance/Status", &Status {}).await?;
+        let connection = Connection::open(&self.address).await?;
+        let status: StatusResponse = connection.unary("etcdserverpb.Maintenance/Status", &Status {}).await?;
         Ok(format!("etcd {}", status.version))
     }
 
@@ -95,60 +95,60 @@ impl Etcd {
     pub(super) async fn remove_all(&self) -> Result<()> {
         let key = self.prefix.clone().into_bytes();
         let mut range_end = key.clone();
-        // It ends with a colon: there is a next letter.
+        // The prefix ends with a colon, so the increment cannot overflow.
         if let Some(last) = range_end.last_mut() {
             *last += 1;
         }
-        let line = Connection::open(&self.address).await?;
-        line.ask::<Anything>("etcdserverpb.KV/DeleteRange", &Delete { key, range_end }).await?;
+        let connection = Connection::open(&self.address).await?;
+        connection.unary::<Anything>("etcdserverpb.KV/DeleteRange", &Delete { key, range_end }).await?;
         Ok(())
     }
 }
 
 /// A task with a name of its own.
 struct Named {
-    line: Connection,
+    connection: Connection,
     key: Vec<u8>,
     lease: i64,
 }
 
 impl Contender for Named {
     async fn turn(&mut self, _: impl FnMut() + Send) -> Result<()> {
-        if !make(&self.line, &self.key, self.lease).await? {
+        if !make(&self.connection, &self.key, self.lease).await? {
             return Err("a name of the raw limits was there already".into());
         }
-        delete(&self.line, &self.key).await
+        delete(&self.connection, &self.key).await
     }
 }
 
 /// A client of the server's own lock service.
 struct Served {
-    line: Connection,
+    connection: Connection,
     lock: Lock,
 }
 
 impl Contender for Served {
     async fn turn(&mut self, mut entered: impl FnMut() + Send) -> Result<()> {
-        let Locked { key } = self.line.ask("v3lockpb.Lock/Lock", &self.lock).await?;
+        let Locked { key } = self.connection.unary("v3lockpb.Lock/Lock", &self.lock).await?;
         entered();
-        self.line.ask::<Anything>("v3lockpb.Lock/Unlock", &Unlock { key }).await.map(drop)
+        self.connection.unary::<Anything>("v3lockpb.Lock/Unlock", &Unlock { key }).await.map(drop)
     }
 }
 
-/// Makes a name if it is not there; whether it did.
-async fn make(line: &Connection, key: &[u8], lease: i64) -> Result<bool> {
+/// Creates a key unless it exists. Returns whether it was created.
+async fn make(connection: &Connection, key: &[u8], lease: i64) -> Result<bool> {
     let put = Put { key: key.to_vec(), value: Vec::new(), lease };
     let txn = Txn {
         compare: vec![Compare { target: CREATED, key: key.to_vec(), created: Some(0) }],
         success: vec![Do { operation: Some(Operation::Put(put)) }],
         failure: vec![Do { operation: Some(Operation::Range(Range { key: key.to_vec() })) }],
     };
-    Ok(line.ask::<TxnAnswer>("etcdserverpb.KV/Txn", &txn).await?.succeeded)
+    Ok(connection.unary::<TxnResponse>("etcdserverpb.KV/Txn", &txn).await?.succeeded)
 }
 
-async fn delete(line: &Connection, key: &[u8]) -> Result<()> {
+async fn delete(connection: &Connection, key: &[u8]) -> Result<()> {
     let delete = Delete { key: key.to_vec(), range_end: Vec::new() };
-    line.ask::<Anything>("etcdserverpb.KV/DeleteRange", &delete).await.map(drop)
+    connection.unary::<Anything>("etcdserverpb.KV/DeleteRange", &delete).await.map(drop)
 }
 
 /// Declares messages by the names and numbers of their fields.
@@ -164,7 +164,7 @@ macro_rules! messages {
 messages! {
     Compare { target: i32 = "2" (int32), key: Vec<u8> = "3" (bytes = "vec"), created: Option<i64> = "5" (int64, optional), }
     Txn { compare: Vec<Compare> = "1" (message, repeated), success: Vec<Do> = "2" (message, repeated), failure: Vec<Do> = "3" (message, repeated), }
-    TxnAnswer { succeeded: bool = "2" (bool), }
+    TxnResponse { succeeded: bool = "2" (bool), }
     Range { key: Vec<u8> = "1" (bytes = "vec"), }
     Put { key: Vec<u8> = "1" (bytes = "vec"), value: Vec<u8> = "2" (bytes = "vec"), lease: i64 = "3" (int64), }
     Delete { key: Vec<u8> = "1" (bytes = "vec"), range_end: Vec<u8> = "2" (bytes = "vec"), }
@@ -176,7 +176,7 @@ messages! {
     Watch { create: Option<Create> = "1" (message, optional), }
     Create { key: Vec<u8> = "1" (bytes = "vec"), }
     Status { }
-    StatusAnswer { version: String = "2" (string), }
+    StatusResponse { version: String = "2" (string), }
     Anything { }
 }
 
@@ -195,60 +195,59 @@ enum Operation {
     Put(Put),
 }
 
-/// A connection. Clones share it.
+/// Clones share one connection.
 #[derive(Clone)]
 struct Connection {
     send: SendRequest<Bytes>,
     address: String,
 }
 
-/// Answers, as they come.
-struct Answers {
+/// The reply stream of a call.
+struct Replies {
     stream: RecvStream,
     buffer: BytesMut,
-    /// Kept, so that the call goes on.
-    _questions: SendStream<Bytes>,
+    /// Dropping this would end the call.
+    _requests: SendStream<Bytes>,
 }
 
 impl Connection {
     async fn open(address: &str) -> Result<Connection> {
-        let line = TcpStream::connect(address).await?;
-        line.set_nodelay(true)?;
-        let (send, connection) = handshake(line).await?;
-        // It ends with the last of those who ask.
+        let stream = TcpStream::connect(address).await?;
+        stream.set_nodelay(true)?;
+        let (send, connection) = handshake(stream).await?;
+        // The task ends when the last request handle is dropped.
         tokio::spawn(connection);
         Ok(Connection { send, address: address.to_owned() })
     }
 
-    /// One question, one answer.
-    async fn ask<A: Message + Default>(&self, method: &str, question: &impl Message) -> Result<A> {
-        let mut answers = self.call(method, question, true).await?;
-        let answer = answers.next().await?;
-        while answers.next::<Anything>().await?.is_some() {}
-        Ok(answer.ok_or("etcd ended a call without an answer")?)
+    async fn unary<A: Message + Default>(&self, method: &str, message: &impl Message) -> Result<A> {
+        let mut replies = self.call(method, message, true).await?;
+        let reply = replies.next().await?;
+        while replies.next::<Anything>().await?.is_some() {}
+        Ok(reply.ok_or("etcd ended a call without an answer")?)
     }
 
-    /// Begins a call. `last`: nothing else is asked on it.
-    async fn call(&self, method: &str, question: &impl Message, last: bool) -> Result<Answers> {
+    /// Starts a call. If `last` is set, no further request is sent on it.
+    async fn call(&self, method: &str, message: &impl Message, last: bool) -> Result<Replies> {
         let mut send = self.send.clone().ready().await?;
         let request = http::Request::post(format!("http://{}/{method}", self.address))
             .header("content-type", "application/grpc")
             .header("te", "trailers")
             .body(())?;
-        let (response, mut questions) = send.send_request(request, false)?;
-        let mut bytes = BytesMut::with_capacity(HEAD + question.encoded_len());
+        let (response, mut requests) = send.send_request(request, false)?;
+        let mut bytes = BytesMut::with_capacity(HEAD + message.encoded_len());
         bytes.put_u8(0);
-        bytes.put_u32(u32::try_from(question.encoded_len())?);
-        question.encode(&mut bytes)?;
-        questions.send_data(bytes.freeze(), last)?;
+        bytes.put_u32(u32::try_from(message.encoded_len())?);
+        message.encode(&mut bytes)?;
+        requests.send_data(bytes.freeze(), last)?;
         let response = response.await?;
         check(response.headers())?;
-        Ok(Answers { stream: response.into_body(), buffer: BytesMut::new(), _questions: questions })
+        Ok(Replies { stream: response.into_body(), buffer: BytesMut::new(), _requests: requests })
     }
 }
 
-impl Answers {
-    /// `None`: the call has ended well.
+impl Replies {
+    /// Returns `None` when the call has ended successfully.
     async fn next<A: Message + Default>(&mut self) -> Result<Option<A>> {
         loop {
             if let Some(head) = self.buffer.get(1..HEAD) {
@@ -270,13 +269,13 @@ impl Answers {
     }
 }
 
-/// How a call ended, if that is said here.
+/// Fails if the headers carry a gRPC error status.
 fn check(headers: &HeaderMap) -> Result<()> {
-    let said = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    match said("grpc-status") {
+    let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    match header("grpc-status") {
         None | Some("0") => Ok(()),
         Some(status) => {
-            let what = said("grpc-message").unwrap_or_default();
+            let what = header("grpc-message").unwrap_or_default();
             Err(format!("etcd refused a raw request: {what} (status {status})").into())
         }
     }

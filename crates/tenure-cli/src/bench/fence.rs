@@ -14,11 +14,11 @@ use super::load::{Times, Window};
 use super::{Bench, Result};
 use crate::fence::store::{Open, Store};
 
-/// Without, and with.
+/// The times without the fence, and with it.
 type Both = [Times; 2];
 
-/// Where it is measured: a table of its own and marks of its own; for SQLite in a file beside that of the locks.
-pub(super) struct Ground {
+/// The table and the marks of this measurement. For SQLite they are in a file beside that of the locks.
+pub(super) struct Fixture {
     /// For connecting only: it may hold a password.
     url: String,
     table: String,
@@ -28,11 +28,11 @@ pub(super) struct Ground {
     is_used: AtomicBool,
 }
 
-impl Ground {
+impl Fixture {
     /// `own`: what names of this measurement begin with.
-    pub(super) fn of(url: &str, own: &str) -> Option<Ground> {
+    pub(super) fn of(url: &str, own: &str) -> Option<Fixture> {
         let table = format!("{}_rows", own.trim_end_matches(':').replace([':', '-'], "_"));
-        let ground = |url, file| Ground {
+        let fixture = |url, file| Fixture {
             url,
             table,
             names: format!("{own}fence:"),
@@ -41,17 +41,17 @@ impl Ground {
         };
         let (scheme, rest) = url.split_once(':')?;
         match scheme {
-            "postgres" | "postgresql" | "mysql" => Some(ground(url.to_owned(), None)),
+            "postgres" | "postgresql" | "mysql" => Some(fixture(url.to_owned(), None)),
             "sqlite" => {
                 let path = rest.split(['?', '#']).next().filter(|path| !path.is_empty())?;
                 let file = format!("{path}.{}", own.trim_end_matches(':').replace(':', "-"));
-                Some(ground(format!("sqlite:{file}"), Some(PathBuf::from(file))))
+                Some(fixture(format!("sqlite:{file}"), Some(PathBuf::from(file))))
             }
             _ => None,
         }
     }
 
-    /// Makes the table. That of the marks is made by `tenure init`; in a file of ours, here.
+    /// Creates the table. `tenure init` creates the table of marks, except in the SQLite file of this measurement.
     pub(super) async fn prepare(&self) -> Result<()> {
         let store = Store::of(&self.url)?;
         self.is_used.store(true, Ordering::Relaxed);
@@ -75,7 +75,6 @@ impl Ground {
         Ok(())
     }
 
-    /// Removes what was made.
     pub(super) async fn remove(&self) -> Result<()> {
         if !self.is_used.swap(false, Ordering::Relaxed) {
             return Ok(());
@@ -112,20 +111,20 @@ async fn run(open: &mut Open, sql: String) -> sqlx::Result<()> {
 
 /// So many tasks, each with a row, a mark, a lease and a connection of its own.
 pub(super) async fn measure(bench: &Bench, tasks: usize, span: Duration) -> Result<Figures> {
-    let ground = bench.target.ground.clone().ok_or("there is no guard for this engine's store")?;
-    let (tenure, store) = (bench.connect().await?, Store::of(&ground.url)?);
+    let fixture = bench.target.fixture.clone().ok_or("there is no guard for this engine's store")?;
+    let (tenure, store) = (bench.connect().await?, Store::of(&fixture.url)?);
     let mut ready = Vec::new();
     for who in 0..tasks {
-        let name = format!("{}{who}", ground.names);
+        let name = format!("{}{who}", fixture.names);
         let lease = tenure.mutex(bench.target.key(&format!("fence:{who}"))).acquire().await?;
         ready.push((store.open().await?, name, lease));
     }
     let window = Window::after_warming_up(span);
     let mut set: JoinSet<Result<Both>> = JoinSet::new();
     for (open, name, lease) in ready {
-        let ground = ground.clone();
+        let fixture = fixture.clone();
         set.spawn(async move {
-            let (table, name) = (&ground.table, name.as_str());
+            let (table, name) = (&fixture.table, name.as_str());
             in_turns(open, table, name, &lease, window).await
         });
     }
@@ -147,7 +146,7 @@ pub(super) async fn measure(bench: &Bench, tasks: usize, span: Duration) -> Resu
 
 /// The same transaction without the fence and with it, again and again.
 async fn in_turns(open: Open, table: &str, name: &str, lease: &Lease, window: Window) -> Result<Both> {
-    // The same for each database, whose types differ.
+    // A macro, because the types differ for each database.
     macro_rules! measured {
         ($connection:ident, $fence:ident, $begin:literal, $one:literal) => {{
             let delete = format!("delete from {table} where name = {}", $one);

@@ -131,7 +131,7 @@ pub(super) fn medians(runs: &[Vec<Row>]) -> Vec<Row> {
     first.iter().map(of_row).collect()
 }
 
-/// Three digits that count, and groups of three.
+/// Formats with three significant digits and thousands separators.
 pub(super) fn shown(value: f64) -> String {
     if !value.is_finite() {
         return if value.is_infinite() { "inf".to_owned() } else { "-".to_owned() };
@@ -160,7 +160,7 @@ fn grouped(digits: &str) -> String {
     text
 }
 
-/// What stands over the rows of a table.
+/// The title of each table, and the kinds of its rows.
 const GROUPS: [(&str, &[Kind]); 6] = [
     (
         "Uncontended: each task acquires and releases a key of its own",
@@ -216,11 +216,11 @@ const TITLES: [(&str, &str); 39] = [
     ("commands_per_s", "commands/s"),
 ];
 
-/// What it is called, the row and the figure, whether it is a least, and how much.
+/// The name, the row and its figure, whether the bound is a minimum, and the bound.
 type Goal = (&'static str, Kind, usize, &'static str, bool, f64);
 
-/// What the project asks of itself. Told, not enforced: other machines have other figures. Databases
-/// have none: what a commit costs there decides most of them. Clients have pollers beside them on Redis only.
+/// The project's goals. They are reported, not enforced, because figures depend on the machine. Databases have none: the cost of
+/// a commit decides most of their figures. Clients are compared with pollers on Redis only.
 static GOALS: [Goal; 8] = [
     ("one key, 64 tasks: grants/s", Kind::OneKey, 64, "grants_per_s", true, 500_000.0),
     ("one key, 64 tasks: most/fewest", Kind::OneKey, 64, "most_over_fewest", false, 1.2),
@@ -347,7 +347,7 @@ pub(super) fn lines(results: &Results) -> String {
     for row in &results.rows {
         let mut fields = json!({ row.kind.unit(): row.size });
         for (name, value) in &row.figures {
-            // A ratio to nothing is null.
+            // A ratio with a zero denominator becomes null.
             fields[*name] = json!(value);
         }
         add(json!(row.kind), fields);

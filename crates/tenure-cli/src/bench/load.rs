@@ -1,4 +1,4 @@
-//! Tasks that acquire and release again and again, whatever they do it with, and what that came to.
+//! A closed loop of tasks that acquire and release through any client, and its statistics.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -12,7 +12,7 @@ use super::Result;
 use super::figures::Figures;
 use super::machine::process_cpu;
 
-/// Longer than this, and it is counted as so long.
+/// Longer times are recorded as this.
 const LONGEST: Duration = Duration::from_secs(600);
 
 /// Times to within one percent.
@@ -75,15 +75,15 @@ impl Window {
 /// Which time is recorded.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Timed {
-    /// From asking to having: tasks that want the same key.
+    /// From the call to the grant, for tasks that contend for one key.
     Wait,
-    /// From asking to having given back: tasks that meet nobody.
+    /// From the call to the end of the release, for uncontended tasks.
     Pair,
 }
 
-/// Somebody who acquires and releases again and again.
+/// A client that acquires and releases in a loop.
 pub(super) trait Contender: Send + 'static {
-    /// Acquires, says so where waiting is timed, and releases.
+    /// Acquires, calls `entered` if waiting is timed, and releases.
     fn turn(&mut self, entered: impl FnMut() + Send) -> impl Future<Output = Result<()>> + Send;
 }
 
@@ -100,7 +100,7 @@ impl Contender for Lock {
     }
 }
 
-/// Counts how often the one who is in is another than the last one.
+/// Counts how often the holder changes.
 struct Changes {
     last: AtomicUsize,
     count: AtomicU64,
@@ -127,7 +127,7 @@ pub(super) async fn until_counted<M: Future<Output = Result<Load>>>(
     }
 }
 
-/// What all of them came to.
+/// The totals of all tasks.
 pub(super) struct Load {
     grants: u64,
     most: u64,
@@ -139,7 +139,7 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// As pairs that meet nobody.
+    /// The figures of uncontended pairs.
     pub(super) fn pairs(&self) -> Figures {
         vec![
             ("pairs_per_s", self.per_second(self.grants)),
@@ -150,21 +150,21 @@ impl Load {
         ]
     }
 
-    /// As turns at one key.
+    /// The figures of contention for one key.
     pub(super) fn turns(&self) -> Figures {
         vec![
             ("grants_per_s", self.per_second(self.grants)),
             ("hand_overs_per_s", self.per_second(self.changes)),
             ("wait_p50_ms", self.times.quantile(0.5)),
             ("wait_p99_ms", self.times.quantile(0.99)),
-            // Somebody who got nothing makes it infinite.
+            // Infinite if a task got no grant.
             ("most_over_fewest", self.most as f64 / self.fewest as f64),
             ("fewest_grants", self.fewest as f64),
             ("client_cpu_us", self.cpu_us()),
         ]
     }
 
-    /// How many were granted in a second, where each counts for so many.
+    /// Grants per second, where each turn counts as `each` grants.
     pub(super) fn rate(&self, each: usize) -> f64 {
         self.per_second(self.grants) * each as f64
     }
@@ -239,17 +239,17 @@ async fn one_task(
     Ok(counted)
 }
 
-/// How long after something was sent it was heard of in another task, after a while of quiet; and what was heard.
-pub(super) async fn from_sent_to_heard<T: Send + 'static>(
+/// Sends after an idle period. Returns the time until another task has received the message, and what it received.
+pub(super) async fn delivery_time<T: Send + 'static>(
     quiet: Duration,
-    hear: impl Future<Output = Result<T>> + Send + 'static,
+    receive: impl Future<Output = Result<T>> + Send + 'static,
     send: impl Future<Output = Result<()>>,
 ) -> Result<(Duration, T)> {
     let mut listening = JoinSet::new();
-    listening.spawn(async move { hear.await.map(|heard| (Instant::now(), heard)) });
+    listening.spawn(async move { receive.await.map(|received| (Instant::now(), received)) });
     tokio::time::sleep(quiet).await;
     let sent = Instant::now();
     send.await?;
-    let (at, heard) = listening.join_next().await.ok_or("the listener is gone")???;
-    Ok((at.saturating_duration_since(sent), heard))
+    let (at, received) = listening.join_next().await.ok_or("the listener is gone")???;
+    Ok((at.saturating_duration_since(sent), received))
 }

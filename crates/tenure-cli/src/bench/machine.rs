@@ -1,10 +1,10 @@
-//! What it was measured on, and what this process uses.
+//! The machine's description, and the resource usage of this process.
 
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// The machine and the versions, as names and values for people. What the system does not tell is left out.
+/// The machine and the versions, as names and values for display. Facts that the system does not report are left out.
 pub(super) fn facts() -> Vec<(&'static str, String)> {
     let mut facts = vec![("tenure", env!("CARGO_PKG_VERSION").to_owned())];
     if cfg!(debug_assertions) {
@@ -38,7 +38,7 @@ fn cpu_of(clock: ClockId) -> Duration {
     Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
 }
 
-/// The memory of this process; zero where the system does not tell.
+/// The resident memory of this process, or zero if the system does not report it.
 pub(super) fn resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));

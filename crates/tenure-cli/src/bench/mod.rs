@@ -1,7 +1,7 @@
 //! `tenure bench`: what locks cost on an engine, beside the raw limits of the same server in the same run.
 //!
-//! Each measurement has a runtime and clients of its own, on a thread of its own, so that the one that
-//! hears signals can end it and remove what it left.
+//! Each measurement has its own thread, runtime and clients, so that the thread that receives signals can cancel it and remove
+//! what it left.
 
 mod etcd;
 mod fence;
@@ -39,7 +39,7 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>
 
 /// The most leases that are held at a time.
 const MOST_LEASES: usize = 100_000;
-/// How long saying goodbye may take.
+/// The time limit for shutting a measurement down.
 const GOODBYE: Duration = Duration::from_secs(8);
 
 /// `tenure bench`.
@@ -139,7 +139,7 @@ struct Results {
     notes: Vec<&'static str>,
 }
 
-/// One measurement: what it may use.
+/// The resources of one measurement.
 struct Bench {
     target: Target,
     place: Place,
@@ -154,12 +154,12 @@ impl Bench {
         Ok(tenure)
     }
 
-    /// Gives everything back.
+    /// Closes all clients, which releases their leases.
     async fn close(&self) -> tenure::Result<()> {
         let clients = std::mem::take(&mut *self.clients.lock().unwrap_or_else(PoisonError::into_inner));
         let closing = clients.into_iter().map(|client| tokio::spawn(client.close()));
         for one in closing.collect::<Vec<_>>() {
-            // A panic would have been told; a runtime that ends has nothing left to close.
+            // A panic has been printed already, and a runtime that shuts down has nothing left to close.
             one.await.unwrap_or(Ok(()))?;
         }
         Ok(())
@@ -179,7 +179,7 @@ impl<E: Into<Box<dyn std::error::Error + Send + Sync>>> From<E> for Ended {
     }
 }
 
-/// Measures, and says how `tenure` should end.
+/// Runs `tenure bench`.
 pub(crate) fn run(args: BenchArgs) -> Exit {
     let url = match (EngineArgs { engine: args.url.named() }).choose() {
         Ok(url) => url,
@@ -245,7 +245,7 @@ fn measure_all(args: &BenchArgs, target: &Target) -> std::result::Result<Results
             results = all_runs(args, target, &stopped) => results,
         };
         let _ = stop.send(true);
-        // The measurement that was interrupted gives back what it holds; it ends when nobody can stop it.
+        // An interrupted measurement releases its leases, then drops the last receiver.
         drop(stopped);
         let _ = tokio::time::timeout(GOODBYE, stop.closed()).await;
         ended
@@ -258,7 +258,7 @@ async fn all_runs(
     stop: &watch::Receiver<bool>,
 ) -> std::result::Result<Results, Ended> {
     let place = if args.beside { Place::Beside } else { Place::Own };
-    // A wrong URL is told of before anything else.
+    // Report a wrong URL before anything else.
     let promises = {
         let tenure = target.connect(Place::Own).await?;
         let promises = tenure.promises().clone();
@@ -319,8 +319,7 @@ fn notes(target: &Target) -> Vec<&'static str> {
     notes
 }
 
-/// Carries out a step on a runtime of its own. If nobody waits for it any more, it goes on until it
-/// has given back what it holds.
+/// Runs a step on a runtime of its own. If this future is dropped, the thread continues until the step has released its leases.
 async fn on_a_thread(step: Step, target: Target, place: Place, stop: watch::Receiver<bool>) -> Result<Row> {
     let (done, outcome) = oneshot::channel();
     std::thread::Builder::new().name("tenure-bench".to_owned()).spawn(move || {
@@ -335,7 +334,7 @@ fn carry_out(step: &Step, bench: &Bench, mut stop: watch::Receiver<bool>) -> Res
     let row = runtime.block_on(async {
         let row = tokio::select! {
             biased;
-            // Also when nobody can say so any more.
+            // Also completes when the sender is dropped.
             _ = stop.wait_for(|stop| *stop) => Err("interrupted".into()),
             row = step.measure(bench) => row,
         };

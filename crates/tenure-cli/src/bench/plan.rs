@@ -7,13 +7,13 @@ use tenure::{Lease, Tenure};
 use tokio::task::JoinSet;
 
 use super::figures::{Figures, Kind, Row};
-use super::load::{Timed, Times, closed_loop, from_sent_to_heard};
+use super::load::{Timed, Times, closed_loop, delivery_time};
 use super::machine::{process_cpu, resident_bytes, thread_cpu};
 use super::redis::Pairs;
 use super::target::{Store, Target};
 use super::{Bench, BenchArgs, Part, Result, fence};
 
-/// How many requests the raw limits keep under way.
+/// How many requests the raw limits keep in flight.
 const DEPTH: usize = 64;
 const HAND_OVERS: usize = 100;
 const TERM: Duration = Duration::from_secs(30);
@@ -89,8 +89,8 @@ pub(super) async fn steps(args: &BenchArgs, target: &Target) -> Result<Vec<Step>
     if is_wanted(Part::HandOver) {
         add(Kind::HandOver, if args.quick { 5 } else { HAND_OVERS }, span);
     }
-    let ground = target.ground.as_ref().filter(|_| is_wanted(Part::Fence));
-    if ground.is_some() {
+    let fixture = target.fixture.as_ref().filter(|_| is_wanted(Part::Fence));
+    if fixture.is_some() {
         // SQLite lets one write at a time.
         let tasks: &[usize] = if target.is_sql() && !args.quick { &[1, 8] } else { &[1] };
         tasks.iter().for_each(|tasks| add(Kind::Fence, *tasks, span));
@@ -103,8 +103,8 @@ pub(super) async fn steps(args: &BenchArgs, target: &Target) -> Result<Vec<Step>
     if let Some(store) = target.store.as_ref().filter(|_| is_wanted(Part::Pairs)) {
         store.prepare().await?;
     }
-    if let Some(ground) = ground {
-        ground.prepare().await?;
+    if let Some(fixture) = fixture {
+        fixture.prepare().await?;
     }
     for step in steps.iter_mut().filter(|step| step.kind == Kind::Replay) {
         step.recorded = match &target.store {
@@ -137,7 +137,7 @@ impl Step {
         matches!(self.kind, Kind::Clients | Kind::Poller | Kind::Service)
     }
 
-    /// Carries it out. What it acquires is given back when its clients are closed, at the latest.
+    /// Runs the measurement. Its leases are released at the latest when its clients are closed.
     pub(super) async fn measure(&self, bench: &Bench) -> Result<Row> {
         let (size, span) = (self.size, self.span);
         let store = || bench.target.store.as_ref().ok_or("there is no server to ask");
@@ -225,12 +225,12 @@ async fn one_hand_over(holder: Tenure, waiter: Tenure, key: String, quiet: Durat
     let lock = waiter.mutex(&key);
     let acquire = async move { Ok(lock.acquire().await?) };
     let release = async { Ok(lease.release().await.map(drop)?) };
-    let (took, lease) = from_sent_to_heard(quiet, acquire, release).await?;
+    let (took, lease) = delivery_time(quiet, acquire, release).await?;
     let _ = lease.release().await?;
     Ok(took)
 }
 
-/// Acquires many leases, watches what renewing them costs and how near any comes to its end, and gives them back.
+/// Acquires many leases, measures the cost of renewal and the lowest remaining validity, and releases them.
 async fn held(bench: &Bench, count: usize, watched: Duration) -> Result<Figures> {
     let tenure = bench.connect().await?;
     let (memory, began) = (resident_bytes(), Instant::now());
@@ -258,7 +258,7 @@ async fn held(bench: &Bench, count: usize, watched: Duration) -> Result<Figures>
     let cpu = process_cpu().saturating_sub(cpu).saturating_sub(looking);
     let after = commands(bench).await?;
     let lost = leases.iter().flatten().filter(|lease| !lease.is_held()).count();
-    give_back(leases).await?;
+    release_all(leases).await?;
 
     let mut figures = vec![
         ("acquired_in_ms", acquired_in.as_secs_f64() * 1e3),
@@ -285,7 +285,7 @@ async fn acquire(
     Ok(leases)
 }
 
-async fn give_back(leases: Vec<Vec<Lease>>) -> Result<()> {
+async fn release_all(leases: Vec<Vec<Lease>>) -> Result<()> {
     let mut tasks = JoinSet::new();
     for some in leases {
         tasks.spawn(async move {

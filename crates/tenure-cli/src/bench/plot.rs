@@ -12,13 +12,13 @@ const LEFT: f64 = 80.0;
 const RIGHT: f64 = 170.0;
 const TOP: f64 = 50.0;
 const BOTTOM: f64 = 55.0;
-/// Told apart by people who see few colours, too.
+/// A palette that colour-blind readers can distinguish.
 const COLOURS: [&str; 6] = ["#0072b2", "#d55e00", "#009e73", "#cc79a7", "#56b4e9", "#555555"];
 
-/// A line: its name, and a value for each place on the horizontal axis that it has one for.
+/// A line: its name, and an optional value for each position on the horizontal axis.
 type Series = (String, Vec<Option<f64>>);
 
-/// Writes the charts of what was measured; their names.
+/// Writes the charts, and returns their file names.
 pub(super) fn write(folder: &Path, rows: &[Row]) -> std::io::Result<Vec<&'static str>> {
     std::fs::create_dir_all(folder)?;
     let mut written = Vec::new();
@@ -74,11 +74,11 @@ fn charts(rows: &[Row]) -> Vec<(&'static str, String)> {
     charts
 }
 
-/// A chart over places at equal distances.
-fn chart(title: &str, below: &str, places: &[usize], series: &[Series], logarithmic: bool) -> String {
+/// A chart with evenly spaced positions on the horizontal axis.
+fn chart(title: &str, below: &str, positions: &[usize], series: &[Series], logarithmic: bool) -> String {
     let values = series.iter().flat_map(|(_, values)| values.iter().flatten().copied());
     let axis = Axis::over(values.filter(|value| *value > 0.0), logarithmic);
-    let x = |at: usize| LEFT + (WIDTH - LEFT - RIGHT) / places.len() as f64 * (at as f64 + 0.5);
+    let x = |at: usize| LEFT + (WIDTH - LEFT - RIGHT) / positions.len() as f64 * (at as f64 + 0.5);
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" \
          font-family=\"sans-serif\" font-size=\"13\" fill=\"#222\">\n\
@@ -91,8 +91,8 @@ fn chart(title: &str, below: &str, places: &[usize], series: &[Series], logarith
         let _ = write!(svg, "<path d=\"M{LEFT} {y:.1}H{right:.1}\" stroke=\"#ddd\"/>");
         svg += &text(LEFT - 8.0, y + 4.0, "end", &shown(*tick));
     }
-    for (at, place) in places.iter().enumerate() {
-        svg += &text(x(at), HEIGHT - BOTTOM + 20.0, "middle", &place.to_string());
+    for (at, position) in positions.iter().enumerate() {
+        svg += &text(x(at), HEIGHT - BOTTOM + 20.0, "middle", &position.to_string());
     }
     svg += &text((LEFT + WIDTH - RIGHT) / 2.0, HEIGHT - 12.0, "middle", below);
     let drawn = series.iter().filter(|(_, values)| values.iter().flatten().any(|value| *value > 0.0));

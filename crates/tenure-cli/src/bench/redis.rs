@@ -1,5 +1,5 @@
-//! The limits of Redis, asked by hand: locks as most programs make them, the engine's own requests once more, and how soon
-//! a message is heard.
+//! The raw limits of Redis: locks as most programs make them, a replay of the engine's own requests, and the latency of a
+//! published message.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use url::Url;
 
-use super::load::{Contender, Load, Timed, closed_loop, from_sent_to_heard};
+use super::load::{Contender, Load, Timed, closed_loop, delivery_time};
 use super::target::Target;
 use super::{Place, Result};
 use crate::engine_url::plain;
@@ -19,16 +19,16 @@ use crate::engine_url::plain;
 const COMPARE_AND_DELETE: &str =
     "if redis.call('GET',KEYS[1])==ARGV[1] then return redis.call('DEL',KEYS[1]) else return 0 end";
 const PATIENCE: Duration = Duration::from_secs(5);
-/// How often a program asks that polls.
+/// The interval of a polling client.
 const EACH: Duration = Duration::from_millis(1);
-/// Nothing was sent for so long: nothing is under way.
+/// After this long without a request, nothing is in flight.
 const QUIET: Duration = Duration::from_millis(20);
 /// The digits of a ballot, a time in microseconds, until the year 2286.
 const DIGITS: usize = 16;
-/// An answer that is a yes.
+/// A reply that grants a vote.
 const YES: &[u8] = b"\n:1\r";
 
-/// A Redis server, spoken to without Tenure.
+/// A Redis server, accessed without Tenure.
 #[derive(Clone)]
 pub(super) struct Server {
     pub(super) url: Url,
@@ -53,8 +53,8 @@ impl Server {
         Some(Server { url, address, prefix })
     }
 
-    /// The engine by another way to the same server.
-    fn by_way_of(&self, address: SocketAddr) -> Result<Target> {
+    /// The same engine, reached through another address.
+    fn via(&self, address: SocketAddr) -> Result<Target> {
         let mut url = self.url.clone();
         let refused = "the address of the server cannot be replaced";
         url.set_ip_host(address.ip()).map_err(|()| refused)?;
@@ -66,7 +66,7 @@ impl Server {
     async fn open(&self) -> Result<Connection> {
         let stream = timeout(PATIENCE, TcpStream::connect(self.address)).await??;
         stream.set_nodelay(true)?;
-        let mut connection = Connection { stream, heard: Vec::with_capacity(1 << 16) };
+        let mut connection = Connection { stream, received: Vec::with_capacity(1 << 16) };
         let url = tenure::engine::Url::read(self.url.as_str())?;
         if let Some(password) = &url.password {
             let words: &[&str] =
@@ -125,7 +125,7 @@ impl Server {
             claims.extend(request(&["SET", &key, &value, "NX", "PX", "30000"]));
             releases.extend(request(&["EVALSHA", &hash, "1", &key, &value]));
         }
-        Ok((connection, Pairs { claims: Flight::of(claims), releases: Flight::of(releases), count }))
+        Ok((connection, Pairs { claims: Batch::of(claims), releases: Batch::of(releases), count }))
     }
 
     /// Pairs per second of locks as most programs make them, without a token.
@@ -134,8 +134,8 @@ impl Server {
         Replay { connections: vec![connection], pairs, ballots: None }.rate(span).await
     }
 
-    /// What most programs do to wait: they ask each millisecond. Each has a connection of its own, in tasks on the same
-    /// runtime as our clients.
+    /// Clients that wait as most programs do, by retrying each millisecond. Each has its own connection, and runs on the same
+    /// runtime as Tenure's clients.
     pub(super) async fn pollers(&self, clients: usize, span: Duration) -> Result<Load> {
         let mut pollers = Vec::new();
         for who in 0..clients {
@@ -147,7 +147,7 @@ impl Server {
 
     /// What the engine sends for so many pairs.
     pub(super) async fn record(&self, pairs: usize) -> Result<Pairs> {
-        record(self.address, |address| self.by_way_of(address), pairs).await
+        record(self.address, |address| self.via(address), pairs).await
     }
 
     /// Pairs per second of what the engine sends.
@@ -157,15 +157,15 @@ impl Server {
         Replay { connections: vec![connection], pairs, ballots: None }.rate(span).await
     }
 
-    /// From publishing to hearing of it on another connection, after a while of quiet.
+    /// The time from `PUBLISH` to its delivery on another connection, after an idle period.
     pub(super) async fn publish(&self, quiet: Duration) -> Result<Duration> {
         let channel = format!("{}channel", self.prefix);
         let (mut subscriber, mut publisher) = (self.open().await?, self.open().await?);
         subscriber.ask(&["SUBSCRIBE", &channel]).await?;
         publisher.ask(&["PING"]).await?;
-        let hear = async move { subscriber.hear(1).await.map(drop) };
+        let receive = async move { subscriber.receive(1).await.map(drop) };
         let send = async { publisher.ask(&["PUBLISH", &channel, "x"]).await.map(drop) };
-        Ok(from_sent_to_heard(quiet, hear, send).await?.0)
+        Ok(delivery_time(quiet, receive, send).await?.0)
     }
 }
 
@@ -183,35 +183,35 @@ fn escape_glob(text: &str) -> String {
 /// A connection on which requests are sent as they are, and replies are counted.
 struct Connection {
     stream: TcpStream,
-    heard: Vec<u8>,
+    received: Vec<u8>,
 }
 
 impl Connection {
     /// Sends one request and reads its reply.
     async fn ask(&mut self, words: &[&str]) -> Result<&[u8]> {
         self.stream.write_all(&request(words)).await?;
-        self.hear(1).await
+        self.receive(1).await
     }
 
     /// Reads so many replies. Returns the last bytes read.
-    async fn hear(&mut self, replies: usize) -> Result<&[u8]> {
-        self.heard.clear();
+    async fn receive(&mut self, replies: usize) -> Result<&[u8]> {
+        self.received.clear();
         let (mut seen, mut parsed) = (0, 0);
         while seen < replies {
-            if timeout(PATIENCE, self.stream.read_buf(&mut self.heard)).await?? == 0 {
+            if timeout(PATIENCE, self.stream.read_buf(&mut self.received)).await?? == 0 {
                 return Err("the server closed the connection".into());
             }
             while seen < replies {
-                let Some(length) = value_length(&self.heard[parsed..]) else { break };
-                if self.heard[parsed] == b'-' {
-                    let words = String::from_utf8_lossy(&self.heard[parsed + 1..parsed + length]);
+                let Some(length) = value_length(&self.received[parsed..]) else { break };
+                if self.received[parsed] == b'-' {
+                    let words = String::from_utf8_lossy(&self.received[parsed + 1..parsed + length]);
                     return Err(format!("the server refused a raw request: {}", words.trim()).into());
                 }
                 parsed += length;
                 seen += 1;
             }
         }
-        Ok(&self.heard)
+        Ok(&self.received)
     }
 }
 
@@ -246,28 +246,28 @@ fn bulk_strings(mut bytes: &[u8]) -> Vec<String> {
     strings
 }
 
-/// Requests that travel together.
+/// Requests that are sent in one write.
 #[derive(Clone)]
-struct Flight {
+struct Batch {
     bytes: Vec<u8>,
     requests: usize,
 }
 
-impl Flight {
-    fn of(bytes: Vec<u8>) -> Flight {
+impl Batch {
+    fn of(bytes: Vec<u8>) -> Batch {
         let (mut requests, mut at) = (0, 0);
         while let Some(length) = value_length(&bytes[at..]) {
             (requests, at) = (requests + 1, at + length);
         }
-        Flight { bytes, requests }
+        Batch { bytes, requests }
     }
 }
 
 /// The requests of so many pairs.
 #[derive(Clone)]
 pub(super) struct Pairs {
-    claims: Flight,
-    releases: Flight,
+    claims: Batch,
+    releases: Batch,
     count: usize,
 }
 
@@ -275,7 +275,7 @@ pub(super) struct Pairs {
 struct Replay {
     connections: Vec<Connection>,
     pairs: Pairs,
-    /// Where ballots stand in claims and releases: they have to be new ones each time.
+    /// The offsets of the ballots in claims and releases, which need new ballots each time.
     ballots: Option<[Vec<usize>; 2]>,
 }
 
@@ -304,15 +304,15 @@ impl Contender for Replay {
     }
 }
 
-/// One write to each server, then the answers of all: how often they say yes.
-async fn send(connections: &mut [Connection], flight: &Flight) -> Result<usize> {
+/// Writes the batch to each server, then reads all replies. Returns the number of votes granted.
+async fn send(connections: &mut [Connection], batch: &Batch) -> Result<usize> {
     for connection in &mut *connections {
-        connection.stream.write_all(&flight.bytes).await?;
+        connection.stream.write_all(&batch.bytes).await?;
     }
     let mut found = 0;
     for connection in connections {
-        let heard = connection.hear(flight.requests).await?;
-        found += heard.windows(YES.len()).filter(|some| *some == YES).count();
+        let received = connection.receive(batch.requests).await?;
+        found += received.windows(YES.len()).filter(|some| *some == YES).count();
     }
     Ok(found)
 }
@@ -327,21 +327,21 @@ impl Contender for Poller {
         let Poller { connection, pairs } = self;
         loop {
             connection.stream.write_all(&pairs.claims.bytes).await?;
-            if connection.hear(1).await?.starts_with(b"+") {
+            if connection.receive(1).await?.starts_with(b"+") {
                 break;
             }
             sleep(EACH).await;
         }
         entered();
         connection.stream.write_all(&pairs.releases.bytes).await?;
-        connection.hear(1).await.map(drop)
+        connection.receive(1).await.map(drop)
     }
 }
 
-/// Has the engine make so many pairs with a server by way of a proxy, and writes down what it sends.
+/// Runs `count` pairs through the engine and a proxy, and records the engine's requests.
 async fn record(
     server: SocketAddr,
-    by_way_of: impl FnOnce(SocketAddr) -> Result<Target>,
+    via: impl FnOnce(SocketAddr) -> Result<Target>,
     count: usize,
 ) -> Result<Pairs> {
     let (proxy, tape) = (Proxy::start(server, Resp)?, Arc::new(Mutex::new(Vec::new())));
@@ -352,7 +352,7 @@ async fn record(
         }
         Verdict::Pass
     });
-    let target = by_way_of(proxy.address())?;
+    let target = via(proxy.address())?;
     let tenure = target.connect(Place::Own).await?;
     // The first pair uploads the script, so that the recorded ones call it by its hash.
     let _ = tenure.mutex(target.key("warm")).acquire().await?.release().await?;
@@ -370,14 +370,14 @@ async fn record(
     Ok(Pairs { claims, releases, count })
 }
 
-/// Takes what was written down, once nothing comes any more: some of it may have been sent while nobody waited.
-async fn at_rest(tape: &Mutex<Vec<u8>>) -> Flight {
+/// Takes the recorded requests once the traffic has stopped: the engine may send some in the background.
+async fn at_rest(tape: &Mutex<Vec<u8>>) -> Batch {
     let mut before = lock(tape).len();
     loop {
         sleep(QUIET).await;
         let now = lock(tape).len();
         if now == before {
-            return Flight::of(std::mem::take(&mut *lock(tape)));
+            return Batch::of(std::mem::take(&mut *lock(tape)));
         }
         before = now;
     }
@@ -387,7 +387,7 @@ fn lock(tape: &Mutex<Vec<u8>>) -> MutexGuard<'_, Vec<u8>> {
     tape.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The servers of one URL that vote, spoken to without Tenure.
+/// The Redlock servers of one URL, accessed without Tenure.
 #[derive(Clone)]
 pub(super) struct Voters {
     /// What stands before and after the hosts: it may hold a password.
@@ -403,8 +403,8 @@ impl Voters {
     /// Only without TLS.
     pub(super) fn of(url: &str, own: &str) -> Option<Voters> {
         let rest = url.strip_prefix("redlock://")?;
-        let (place, after) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-        let (login, hosts) = place.split_at(place.rfind('@').map_or(0, |at| at + 1));
+        let (authority, after) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+        let (login, hosts) = authority.split_at(authority.rfind('@').map_or(0, |at| at + 1));
         let hosts: Vec<String> = hosts.split(',').map(str::to_owned).collect();
         let server = |host| Server::of(&format!("redis://{login}{host}{after}"), own);
         Some(Voters {
@@ -416,7 +416,7 @@ impl Voters {
         })
     }
 
-    /// What the engine sends to each server for so many pairs: the first one is reached by another way.
+    /// Records what the engine sends to each server for so many pairs, through a proxy in front of the first.
     pub(super) async fn record(&self, pairs: usize) -> Result<Pairs> {
         let others = self.hosts[1..].join(",");
         let url = |address| format!("{}{address},{others}{}", self.before, self.after);
@@ -442,7 +442,7 @@ impl Voters {
     }
 }
 
-/// Where ballots stand: numbers of so many digits that end a word.
+/// The offsets of the ballots: numbers of [`DIGITS`] digits at the end of an argument.
 fn ballots(bytes: &[u8]) -> Vec<usize> {
     let is_one = |at: &usize| {
         let (before, after) = (bytes[*at], bytes[at + 1 + DIGITS]);
@@ -454,10 +454,10 @@ fn ballots(bytes: &[u8]) -> Vec<usize> {
 }
 
 /// Each pair has a ballot of its own, as often as it stands in its requests.
-fn write(bytes: &mut [u8], places: &[usize], pairs: usize, now: u64) {
-    for (pair, places) in places.chunks(places.len().div_ceil(pairs).max(1)).enumerate() {
+fn write(bytes: &mut [u8], offsets: &[usize], pairs: usize, now: u64) {
+    for (pair, offsets) in offsets.chunks(offsets.len().div_ceil(pairs).max(1)).enumerate() {
         let ballot = format!("{:0DIGITS$}", now + pair as u64);
-        for at in places {
+        for at in offsets {
             bytes[*at..at + DIGITS].copy_from_slice(ballot.as_bytes());
         }
     }
@@ -482,8 +482,8 @@ mod tests {
     #[test]
     fn commands_are_counted() {
         let bytes = [request(&["SET", "a", "*1\r\n$1"]), request(&["GET", "a"])].concat();
-        assert_eq!(Flight::of(bytes).requests, 2);
-        assert_eq!(Flight::of(Vec::new()).requests, 0);
+        assert_eq!(Batch::of(bytes).requests, 2);
+        assert_eq!(Batch::of(Vec::new()).requests, 0);
     }
 
     #[test]
@@ -503,9 +503,9 @@ mod tests {
     fn ballots_are_replaced_pair_by_pair() {
         let one = "$16\r\n1764500000000001\r\n$20\r\nabc:1764500000000001\r\n$5\r\n30000\r\n";
         let mut bytes = format!("{one}{}", one.replace("00001", "00002")).into_bytes();
-        let places = ballots(&bytes);
-        assert_eq!(places.len(), 4);
-        write(&mut bytes, &places, 2, 1_800_000_000_000_000);
+        let offsets = ballots(&bytes);
+        assert_eq!(offsets.len(), 4);
+        write(&mut bytes, &offsets, 2, 1_800_000_000_000_000);
         let text = String::from_utf8(bytes).unwrap();
         assert_eq!(text.matches("1800000000000000\r").count(), 2, "{text}");
         assert_eq!(text.matches("1800000000000001\r").count(), 2, "{text}");

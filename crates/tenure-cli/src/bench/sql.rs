@@ -66,14 +66,14 @@ impl Postgres {
         );
         let made = self.open().await?.batch_execute(&make).await;
         let advice = "the raw limits need a table of their own, in the first schema of the search path";
-        // The server's own words; the driver's say only that it was the server.
+        // Prefer the server's message: the driver's says only that the server failed.
         let described = |error: tokio_postgres::Error| {
             error.as_db_error().map_or_else(|| error.to_string(), |error| error.message().to_owned())
         };
         Ok(made.map_err(|error| format!("{}: {advice}", described(error)))?)
     }
 
-    /// Pairs of tasks that share the connections: each waits for its own answer only.
+    /// Pairs of tasks that share the connections. Each task waits only for its own reply.
     pub(super) async fn raw(&self, tasks: usize, span: Duration) -> Result<Load> {
         let table = &self.table;
         let (claim, release) = match self.by_session {
@@ -86,30 +86,30 @@ impl Postgres {
                 "select pg_advisory_unlock($1)".to_owned(),
             ),
         };
-        let mut lanes = Vec::new();
+        let mut pool = Vec::new();
         for _ in 0..connections(tasks) {
             let client = self.open().await?;
             let (claim, release) = (client.prepare(&claim).await?, client.prepare(&release).await?);
-            lanes.push(Arc::new((client, claim, release)));
+            pool.push(Arc::new((client, claim, release)));
         }
         let task = |who: usize| InPostgres {
-            lane: lanes[who % lanes.len()].clone(),
+            connection: pool[who % pool.len()].clone(),
             key: format!("raw:{who}"),
             number: self.by_session.then(|| i64::MAX - who as i64),
         };
         closed_loop((0..tasks).map(task), Timed::Pair, span).await
     }
 
-    /// From sending a message to hearing of it on another connection, after a while of quiet.
+    /// The time from `NOTIFY` to its delivery on another connection, after an idle period.
     pub(super) async fn message(&self, quiet: Duration) -> Result<Duration> {
         let (listener, mut connection) = self.config.connect(NoTls).await?;
-        let (tell, told) = oneshot::channel();
+        let (arrived, arrival) = oneshot::channel();
         let mut listening = JoinSet::new();
         listening.spawn(async move {
-            let mut tell = Some(tell);
+            let mut arrived = Some(arrived);
             while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await {
-                if let (AsyncMessage::Notification(_), Some(tell)) = (message, tell.take()) {
-                    let _ = tell.send(Instant::now());
+                if let (AsyncMessage::Notification(_), Some(arrived)) = (message, arrived.take()) {
+                    let _ = arrived.send(Instant::now());
                 }
             }
         });
@@ -119,7 +119,7 @@ impl Postgres {
         tokio::time::sleep(quiet).await;
         let sent = Instant::now();
         sender.execute(&notify, &[&self.table, &"x"]).await?;
-        Ok(told.await?.saturating_duration_since(sent))
+        Ok(arrival.await?.saturating_duration_since(sent))
     }
 
     pub(super) async fn facts(&self) -> Result<String> {
@@ -143,15 +143,15 @@ impl Postgres {
 /// A task with a row of its own, or with a lock of its session.
 struct InPostgres {
     /// With the statements of a pair.
-    lane: Arc<(Client, Statement, Statement)>,
+    connection: Arc<(Client, Statement, Statement)>,
     key: String,
-    /// Names of a session are numbers. Nobody else's is near these.
+    /// Advisory locks are named by numbers. No other client uses one near these.
     number: Option<i64>,
 }
 
 impl Contender for InPostgres {
     async fn turn(&mut self, _: impl FnMut() + Send) -> Result<()> {
-        let (client, claim, release) = &*self.lane;
+        let (client, claim, release) = &*self.connection;
         match self.number {
             None => {
                 let owner = [0u8; 16].as_slice();
@@ -194,15 +194,15 @@ impl Mysql {
 
     /// Pairs of tasks that take turns on the connections.
     pub(super) async fn raw(&self, tasks: usize, span: Duration) -> Result<Load> {
-        let mut lanes = Vec::new();
+        let mut pool = Vec::new();
         for _ in 0..connections(tasks) {
-            lanes.push(Arc::new(Mutex::new(self.options.connect().await?)));
+            pool.push(Arc::new(Mutex::new(self.options.connect().await?)));
         }
         let sql = |text: String| AssertSqlSafe(text).into_sql_str();
         let claim = sql(format!("insert into {} (name, owner, until) values (?, ?, ?)", self.table));
         let release = sql(format!("delete from {} where name = ? and owner = ?", self.table));
         let task = |who: usize| InMysql {
-            lane: lanes[who % lanes.len()].clone(),
+            connection: pool[who % pool.len()].clone(),
             key: format!("raw:{who}").into_bytes(),
             claim: claim.clone(),
             release: release.clone(),
@@ -225,7 +225,7 @@ impl Mysql {
 
 /// A task with a row of its own.
 struct InMysql {
-    lane: Arc<Mutex<MySqlConnection>>,
+    connection: Arc<Mutex<MySqlConnection>>,
     key: Vec<u8>,
     claim: SqlStr,
     release: SqlStr,
@@ -235,9 +235,9 @@ impl Contender for InMysql {
     async fn turn(&mut self, _: impl FnMut() + Send) -> Result<()> {
         let owner = [0u8; 16].as_slice();
         let insert = sqlx::query(self.claim.clone()).bind(&self.key).bind(owner).bind(i64::MAX);
-        insert.execute(&mut *self.lane.lock().await).await?;
+        insert.execute(&mut *self.connection.lock().await).await?;
         let delete = sqlx::query(self.release.clone()).bind(&self.key).bind(owner);
-        delete.execute(&mut *self.lane.lock().await).await?;
+        delete.execute(&mut *self.connection.lock().await).await?;
         Ok(())
     }
 }

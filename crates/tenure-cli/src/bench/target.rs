@@ -1,4 +1,4 @@
-//! What is measured: the engine behind a URL, and names that nobody else uses.
+//! The engine under test, and names that are unique to this measurement.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use tenure::Tenure;
 
 use super::etcd::Etcd;
-use super::fence::Ground;
+use super::fence::Fixture;
 use super::load::Load;
 use super::redis::{Server, Voters};
 use super::sql::{self, Mysql, Postgres};
@@ -27,7 +27,7 @@ pub(super) struct Target {
     /// The store itself, where the raw limits can be measured.
     pub(super) store: Option<Store>,
     /// Where fences are measured, if there is a guard for the store.
-    pub(super) ground: Option<Arc<Ground>>,
+    pub(super) fixture: Option<Arc<Fixture>>,
     /// Whether two clients of this URL see each other's locks.
     pub(super) is_shared: bool,
 }
@@ -43,14 +43,14 @@ impl Target {
         }
         Target {
             store,
-            ground: Ground::of(url, &own).map(Arc::new),
+            fixture: Fixture::of(url, &own).map(Arc::new),
             is_shared: !url.starts_with("memory:"),
             url: url.to_owned(),
             keys: own,
         }
     }
 
-    /// An engine by another way, with the same names and without raw limits.
+    /// An engine behind a proxy, with the same names and without raw limits.
     pub(super) fn behind(url: String, keys: &str) -> Target {
         Target { url, keys: keys.to_owned(), is_shared: true, ..Target::default() }
     }
@@ -62,7 +62,7 @@ impl Target {
         }
     }
 
-    /// The Redis server, where it can be asked by hand.
+    /// The Redis server, if raw requests can be sent to it.
     pub(super) fn redis(&self) -> Option<&Server> {
         match &self.store {
             Some(Store::Redis(server)) => Some(server),
@@ -77,10 +77,10 @@ impl Target {
 
     /// Removes what is left of this measurement where it can be told from the rest.
     pub(super) async fn remove_all(&self) -> Result<()> {
-        if let Some(ground) = &self.ground {
-            ground.remove().await?;
+        if let Some(fixture) = &self.fixture {
+            fixture.remove().await?;
         }
-        // A request that was under way may come after the first look.
+        // A request in flight may arrive after the first pass.
         for _ in 0..2 {
             if let Some(store) = &self.store {
                 store.remove_all().await?;
@@ -96,7 +96,7 @@ impl Target {
     }
 }
 
-/// A store, spoken to without Tenure.
+/// A store, accessed without Tenure.
 #[derive(Clone)]
 pub(super) enum Store {
     Redis(Server),
@@ -137,8 +137,8 @@ impl Store {
         }
     }
 
-    /// The names of the figures of a message, if the store has something like it: half of them, 99 of 100, and how much longer a
-    /// hand-over takes.
+    /// The names of the notification figures, if the store has notifications: p50, p99, and the ratio of a hand-over to a
+    /// notification.
     pub(super) fn messages(&self) -> Option<[&'static str; 3]> {
         match self {
             Store::Redis(_) => Some(["publish_p50_ms", "publish_p99_ms", "over_publish"]),
@@ -148,7 +148,7 @@ impl Store {
         }
     }
 
-    /// From sending a message to hearing of it on another connection, after a while of quiet.
+    /// The time from sending a notification to its delivery on another connection, after an idle period.
     pub(super) async fn message(self, quiet: Duration) -> Result<Duration> {
         match self {
             Store::Redis(server) => server.publish(quiet).await,
@@ -178,7 +178,7 @@ impl Store {
             Store::Voters(servers) => servers.remove_all().await,
             Store::Postgres(database) => within(database.remove_all()).await,
             Store::Mysql(database) => within(database.remove_all()).await,
-            // What it has ends with the sessions.
+            // The nodes are ephemeral, and end with their sessions.
             Store::Zookeeper(_) => Ok(()),
             Store::Etcd(server) => server.remove_all().await,
         }

@@ -1,5 +1,4 @@
-//! The limits of ZooKeeper, asked by hand: a node of a session that is made and deleted, and how soon a watch sees a
-//! deletion.
+//! The raw limits of ZooKeeper: creating and deleting an ephemeral node, and the time until a watch sees a deletion.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -15,16 +14,16 @@ use crate::engine_url::{first_server, plain};
 
 /// How long a session lives on without its client. No measurement is silent for so long.
 const TIMEOUT_MS: i32 = 10_000;
-/// The number of all requests. The server sends it back and does not look at it.
+/// The xid of all requests. The server only echoes it.
 const ANY: i32 = 1;
-/// The number of messages that tell of a change.
+/// The xid of watch events.
 const EVENT: i32 = -1;
 const CREATE: i32 = 1;
 const DELETE: i32 = 2;
 const GET_DATA: i32 = 4;
 const CLOSE: i32 = -11;
 
-/// A server, spoken to without Tenure.
+/// A server, accessed without Tenure.
 #[derive(Clone)]
 pub(super) struct Zookeeper {
     address: String,
@@ -42,27 +41,27 @@ impl Zookeeper {
 
     /// Pairs of so many tasks: each makes a node that lives with the session, and deletes it.
     pub(super) async fn raw(&self, tasks: usize, span: Duration) -> Result<Load> {
-        let mut lines = Vec::new();
+        let mut sessions = Vec::new();
         for _ in 0..connections(tasks) {
-            lines.push(Line::open(&self.address).await?.0);
+            sessions.push(Session::open(&self.address).await?.0);
         }
         let task = |task: usize| InTree {
-            line: lines[task % lines.len()].clone(),
+            session: sessions[task % sessions.len()].clone(),
             path: format!("{}raw:{task}", self.prefix),
         };
         closed_loop((0..tasks).map(task), Timed::Pair, span).await
     }
 
-    /// From deleting a node to hearing of it by a watch on another connection, after a while of quiet.
+    /// The time from a deletion to its watch event on another connection, after an idle period.
     pub(super) async fn sight(&self, quiet: Duration) -> Result<Duration> {
-        let (line, other) = (Line::open(&self.address).await?.0, Line::open(&self.address).await?);
+        let (session, other) = (Session::open(&self.address).await?.0, Session::open(&self.address).await?);
         let path = format!("{}sight", self.prefix);
-        line.create(&path).await?;
+        session.create(&path).await?;
         let (watcher, mut seen) = other;
-        watcher.ask(GET_DATA, &[&text(&path), &[1]]).await?;
+        watcher.call(GET_DATA, &[&text(&path), &[1]]).await?;
         tokio::time::sleep(quiet).await;
         let sent = Instant::now();
-        line.delete(&path).await?;
+        session.delete(&path).await?;
         Ok(seen.recv().await.ok_or("the watcher is gone")?.saturating_duration_since(sent))
     }
 
@@ -70,36 +69,37 @@ impl Zookeeper {
     pub(super) async fn facts(&self) -> Result<String> {
         let mut stream = TcpStream::connect(&self.address).await?;
         stream.write_all(b"srvr").await?;
-        let mut said = String::new();
-        stream.read_to_string(&mut said).await?;
-        let version = said.strip_prefix("Zookeeper version: ").and_then(|rest| rest.split(['-', ',']).next());
+        let mut reply = String::new();
+        stream.read_to_string(&mut reply).await?;
+        let version =
+            reply.strip_prefix("Zookeeper version: ").and_then(|rest| rest.split(['-', ',']).next());
         Ok(format!("zookeeper {}", version.unwrap_or("of a version that it does not tell")))
     }
 }
 
 /// A task with a node of its own.
 struct InTree {
-    line: Line,
+    session: Session,
     path: String,
 }
 
 impl Contender for InTree {
     async fn turn(&mut self, _: impl FnMut() + Send) -> Result<()> {
-        self.line.create(&self.path).await?;
-        self.line.delete(&self.path).await
+        self.session.create(&self.path).await?;
+        self.session.delete(&self.path).await
     }
 }
 
-/// A request, and who waits for the code of its answer.
-type Ask = (Vec<u8>, oneshot::Sender<i32>);
+/// A request, and the channel for the error code of its reply.
+type Call = (Vec<u8>, oneshot::Sender<i32>);
 
 /// A connection with a session of its own. Clones share it; it ends with the last of them.
 #[derive(Clone)]
-struct Line(mpsc::UnboundedSender<Ask>);
+struct Session(mpsc::UnboundedSender<Call>);
 
-impl Line {
-    /// And when it hears of changes.
-    async fn open(address: &str) -> Result<(Line, mpsc::UnboundedReceiver<Instant>)> {
+impl Session {
+    /// Also returns a channel with the arrival times of watch events.
+    async fn open(address: &str) -> Result<(Session, mpsc::UnboundedReceiver<Instant>)> {
         let mut stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         // Version, last change that was seen, timeout, no session yet, its password.
@@ -108,15 +108,15 @@ impl Line {
         stream.write_all(&bytes(&hello)).await?;
         let length = stream.read_u32().await?;
         stream.read_exact(&mut vec![0; length as usize]).await?;
-        let ((asks, asked), (tell, seen)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
-        tokio::spawn(serve(stream, asked, tell));
-        Ok((Line(asks), seen))
+        let ((calls, incoming), (notify, seen)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+        tokio::spawn(serve(stream, incoming, notify));
+        Ok((Session(calls), seen))
     }
 
-    async fn ask(&self, operation: i32, body: &[&[u8]]) -> Result<()> {
-        let (done, answer) = oneshot::channel();
+    async fn call(&self, operation: i32, body: &[&[u8]]) -> Result<()> {
+        let (done, reply) = oneshot::channel();
         let _ = self.0.send((request(operation, body), done));
-        match answer.await {
+        match reply.await {
             Ok(0) => Ok(()),
             Ok(code) => Err(format!("zookeeper refused a raw request with code {code}").into()),
             Err(_) => Err("zookeeper closed the connection of the raw limits".into()),
@@ -124,35 +124,35 @@ impl Line {
     }
 
     async fn create(&self, path: &str) -> Result<()> {
-        // One right for all: everything, to everybody. It lives with the session.
+        // One ACL entry that gives anyone all permissions. The node is ephemeral.
         let everybody =
             [&1_i32.to_be_bytes()[..], &31_i32.to_be_bytes(), &text("world"), &text("anyone")].concat();
-        self.ask(CREATE, &[&text(path), &text(""), &everybody, &1_i32.to_be_bytes()]).await
+        self.call(CREATE, &[&text(path), &text(""), &everybody, &1_i32.to_be_bytes()]).await
     }
 
     async fn delete(&self, path: &str) -> Result<()> {
-        self.ask(DELETE, &[&text(path), &(-1_i32).to_be_bytes()]).await
+        self.call(DELETE, &[&text(path), &(-1_i32).to_be_bytes()]).await
     }
 }
 
-/// Writes what is asked at the same time at once, and hands out the answers in order.
+/// Sends all pending requests in one write, and dispatches the replies in order.
 async fn serve(
     mut stream: TcpStream,
-    mut asks: mpsc::UnboundedReceiver<Ask>,
+    mut calls: mpsc::UnboundedReceiver<Call>,
     seen: mpsc::UnboundedSender<Instant>,
 ) {
     let (mut reader, mut writer) = stream.split();
-    let (mut heard, mut waiting) = (Vec::new(), VecDeque::new());
+    let (mut received, mut waiting) = (Vec::new(), VecDeque::new());
     loop {
         tokio::select! {
-            ask = asks.recv() => {
+            call = calls.recv() => {
                 let mut out = Vec::new();
-                let is_over = ask.is_none();
-                let mut next = ask;
+                let is_over = call.is_none();
+                let mut next = call;
                 while let Some((message, done)) = next {
                     out.extend(message);
                     waiting.push_back(done);
-                    next = asks.try_recv().ok();
+                    next = calls.try_recv().ok();
                 }
                 if is_over {
                     out = request(CLOSE, &[]);
@@ -161,14 +161,14 @@ async fn serve(
                     return;
                 }
             }
-            read = reader.read_buf(&mut heard) => {
+            read = reader.read_buf(&mut received) => {
                 if !matches!(read, Ok(1..)) {
                     return;
                 }
                 let mut at = 0;
-                while let Some(length) = int(&heard, at) {
+                while let Some(length) = int(&received, at) {
                     let end = at + 4 + usize::try_from(length).unwrap_or_default();
-                    let Some(message) = heard.get(at + 4..end) else { break };
+                    let Some(message) = received.get(at + 4..end) else { break };
                     if int(message, 0) == Some(EVENT) {
                         let _ = seen.send(Instant::now());
                     } else if let Some(done) = waiting.pop_front() {
@@ -176,7 +176,7 @@ async fn serve(
                     }
                     at = end;
                 }
-                heard.drain(..at);
+                received.drain(..at);
             }
         }
     }

@@ -8,37 +8,37 @@ use super::finding::Finding;
 pub(super) const APART: Duration = Duration::from_secs(1);
 /// Half of what holders allow for clocks that differ.
 const MOST_DRIFT: f64 = 0.01;
-/// A difference that somebody will correct one day, by a step.
+/// An offset that an operator will one day correct by stepping the clock.
 const MOST_APART: Duration = Duration::from_secs(10);
 
-/// What a store said of the time, and when.
+/// A reading of the store's clock, and when it was taken.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reading {
     sent: Instant,
-    heard: Instant,
+    received: Instant,
     here: Duration,
     there: Duration,
 }
 
 impl Reading {
-    /// `sent`: from before the store was asked. `there`: what it said, since 1970.
+    /// `sent` is taken before the request. `there` is the store's time since 1970.
     pub(super) fn new(sent: Instant, there: Duration) -> Reading {
         let here = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Reading { sent, heard: Instant::now(), here, there }
+        Reading { sent, received: Instant::now(), here, there }
     }
 
-    /// How long to wait until the next reading says something.
+    /// How long to wait until a second reading is meaningful.
     pub(super) fn wait(&self) -> Duration {
-        APART.saturating_sub(self.heard.elapsed())
+        APART.saturating_sub(self.received.elapsed())
     }
 
-    /// What two readings say.
+    /// Compares the store's clock with this machine's, over two readings.
     pub(super) fn judge(&self, later: &Reading) -> Finding {
-        let (shortest, longest) = (later.sent - self.heard, later.heard - self.sent);
+        let (shortest, longest) = (later.sent - self.received, later.received - self.sent);
         let passed = later.there.as_secs_f64() - self.there.as_secs_f64();
         let drift = (passed - longest.as_secs_f64()).max(shortest.as_secs_f64() - passed).max(0.0)
             / shortest.as_secs_f64();
-        let apart = later.there.abs_diff(later.here).saturating_sub(later.heard - later.sent);
+        let apart = later.there.abs_diff(later.here).saturating_sub(later.received - later.sent);
         if drift > MOST_DRIFT {
             return Finding::error(
                 "clock",
@@ -69,7 +69,7 @@ mod tests {
         let now = Instant::now();
         let reading = |at: Duration, there: Duration| Reading {
             sent: now + at,
-            heard: now + at + Duration::from_millis(1),
+            received: now + at + Duration::from_millis(1),
             here: Duration::from_secs(1000) + at,
             there: Duration::from_secs(1000) + ahead + there,
         };

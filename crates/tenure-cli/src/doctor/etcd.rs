@@ -19,7 +19,7 @@ const SLOW_SYNC: f64 = 0.1;
 /// What the tests run on.
 const TESTED: [&str; 3] = ["3.4", "3.6", "3.7"];
 
-/// A member, spoken to in HTTP.
+/// A member, accessed over HTTP.
 struct Member {
     server: Server,
     token: Option<String>,
@@ -27,27 +27,27 @@ struct Member {
 
 pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
     let url = Url::read(url)?;
-    let mut findings = vec![Finding::line(&url, "Use TLS (etcds://), or a network that nobody else is in.")];
+    let mut findings = vec![Finding::tls(&url, "Use TLS (etcds://), or a network that nobody else is in.")];
     let (mut answered, mut asked) = (Vec::new(), false);
     for server in Server::all_of(&url, 2379)? {
-        let place = server.place();
+        let address = server.address();
         match Member::open(server, &url)
             .and_then(|member| Ok((member.ask("maintenance/status", &json!({}))?, member)))
         {
             Ok((status, member)) => answered.push((status, member)),
-            Err(error) => findings.push(Finding::unreachable(format!("{place}: {error}"))),
+            Err(error) => findings.push(Finding::unreachable(format!("{address}: {error}"))),
         }
     }
     for (status, member) in &answered {
         if !asked {
-            // What the whole cluster says is asked once.
+            // Cluster-wide facts are queried only once.
             findings.extend(of_the_cluster(member)?);
             asked = true;
         }
         let mut found = of_a_member(status);
         found.extend(of_metrics(&member.get("/metrics").unwrap_or_default(), status));
-        let several = answered.len() > 1;
-        findings.extend(found.into_iter().map(|it| if several { it.of(&member.server.place()) } else { it }));
+        let (several, address) = (answered.len() > 1, member.server.address());
+        findings.extend(found.into_iter().map(|it| if several { it.of(&address) } else { it }));
     }
     Ok(findings)
 }
@@ -57,8 +57,8 @@ impl Member {
         let mut member = Member { server, token: None };
         if let Some(password) = &url.password {
             let login = json!({ "name": url.user, "password": password });
-            let said = member.ask("auth/authenticate", &login)?;
-            member.token = said["token"].as_str().map(str::to_owned);
+            let reply = member.ask("auth/authenticate", &login)?;
+            member.token = reply["token"].as_str().map(str::to_owned);
         }
         Ok(member)
     }
@@ -67,37 +67,37 @@ impl Member {
         let body = body.to_string();
         // An empty token is refused, even where none is needed.
         let token = self.token.as_ref().map_or(String::new(), |token| format!("Authorization: {token}\r\n"));
-        let said = self.talk(&format!(
+        let reply = self.round_trip(&format!(
             "POST /v3/{what} HTTP/1.0\r\nHost: {}\r\n{token}Content-Type: application/json\r\n\
              Content-Length: {}\r\n\r\n{body}",
-            self.server.place(),
+            self.server.address(),
             body.len()
         ))?;
-        let said: Value = serde_json::from_str(&said)?;
-        match said["error"].as_str() {
+        let reply: Value = serde_json::from_str(&reply)?;
+        match reply["error"].as_str() {
             Some(refusal) => Err(refusal.to_owned().into()),
-            None => Ok(said),
+            None => Ok(reply),
         }
     }
 
     fn get(&self, path: &str) -> Result<String> {
-        self.talk(&format!("GET {path} HTTP/1.0\r\nHost: {}\r\n\r\n", self.server.place()))
+        self.round_trip(&format!("GET {path} HTTP/1.0\r\nHost: {}\r\n\r\n", self.server.address()))
     }
 
-    /// One question over one connection: HTTP 1.0 ends with it, and knows no chunks.
-    fn talk(&self, request: &str) -> Result<String> {
-        let mut line = self.server.line()?;
-        line.write_all(request.as_bytes())?;
-        let mut said = String::new();
-        line.read_to_string(&mut said)?;
-        let (_, body) = said.split_once("\r\n\r\n").ok_or("that was no HTTP")?;
+    /// One request per connection: HTTP 1.0 closes it after the reply, and has no chunked encoding.
+    fn round_trip(&self, request: &str) -> Result<String> {
+        let mut stream = self.server.connect()?;
+        stream.write_all(request.as_bytes())?;
+        let mut reply = String::new();
+        stream.read_to_string(&mut reply)?;
+        let (_, body) = reply.split_once("\r\n\r\n").ok_or("that was no HTTP")?;
         Ok(body.to_owned())
     }
 }
 
 fn of_the_cluster(member: &Member) -> Result<Vec<Finding>> {
-    let said = member.ask("cluster/member/list", &json!({}))?;
-    let count = said["members"].as_array().map_or(0, Vec::len);
+    let reply = member.ask("cluster/member/list", &json!({}))?;
+    let count = reply["members"].as_array().map_or(0, Vec::len);
     let members = match count {
         1 => Finding::warning(
             "members",
@@ -166,7 +166,7 @@ fn of_version(version: &str) -> Finding {
     }
 }
 
-/// What a member says for Prometheus. Somebody may have closed that.
+/// Findings from a member's Prometheus metrics. The endpoint may be disabled.
 fn of_metrics(text: &str, status: &Value) -> Vec<Finding> {
     let value =
         |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());

@@ -22,11 +22,11 @@ pub(crate) enum Level {
 /// Above this share of a limit it is nearly reached.
 pub(super) const NEARLY: f64 = 0.9;
 
-/// Something that was looked at.
+/// The result of one check.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Finding {
     pub(super) level: Level,
-    /// What was looked at: a name that stays.
+    /// The name of the check, which is stable.
     pub(super) check: &'static str,
     pub(super) found: String,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -83,8 +83,8 @@ impl Finding {
         Finding::error("reachable", what, "One failure more may stop all locks.", advice)
     }
 
-    /// A line that is not encrypted is well only within this machine.
-    pub(super) fn line(url: &Url, advice: &'static str) -> Finding {
+    /// An unencrypted connection is acceptable only within this machine.
+    pub(super) fn tls(url: &Url, advice: &'static str) -> Finding {
         if url.is_secure().unwrap_or(false) {
             return Finding::ok("line", "encrypted");
         }

@@ -24,7 +24,7 @@ use crate::{duration, session, streams};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// How long a question to a server may take.
+/// The time limit of a request to a server.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Shown below `--help`.
@@ -60,7 +60,6 @@ pub(crate) struct Doctor {
     json: bool,
 }
 
-/// What was found out.
 struct Report {
     url: String,
     engine: &'static str,
@@ -69,7 +68,7 @@ struct Report {
     term: Duration,
 }
 
-/// Looks at everything, and says how `tenure` should end.
+/// Runs `tenure doctor`.
 pub(crate) async fn doctor(args: Doctor) -> Exit {
     let examining = async |url: &EngineUrl| examine(url, args.ttl).await;
     let report = match session::once(args.url.named(), "doctor", examining).await {
@@ -101,7 +100,7 @@ async fn examine(url: &EngineUrl, term: Option<Duration>) -> std::result::Result
     Ok(Report { url: url.to_string(), engine, findings, pace, term })
 }
 
-/// What the settings of the store say. That it cannot be asked is a finding, too: locks may work all the same.
+/// Checks the store's settings. A failure to read them is only a finding, because locks may work regardless.
 async fn of_the_store(url: &str, tenure: &Tenure) -> Vec<Finding> {
     let scheme = url.split_once(':').map_or("", |(scheme, _)| scheme);
     let found = match scheme {
@@ -127,7 +126,7 @@ async fn of_the_store(url: &str, tenure: &Tenure) -> Vec<Finding> {
     })
 }
 
-/// Questions that block, on a thread of their own.
+/// Runs blocking checks on a thread of their own.
 async fn blocking(url: &str, examine: fn(&str) -> Result<Vec<Finding>>) -> Result<Vec<Finding>> {
     let url = url.to_owned();
     tokio::task::spawn_blocking(move || examine(&url)).await?

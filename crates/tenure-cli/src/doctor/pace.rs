@@ -12,10 +12,10 @@ use super::finding::Finding;
 const SPAN: Duration = Duration::from_secs(2);
 /// A renewal can then be repeated many times before validity ends.
 const ROUNDTRIPS_IN_A_TERM: u32 = 30;
-/// What stood still once will do so again, and longer.
+/// A store that stalled once will stall again, and for longer.
 const PAUSES_IN_A_TERM: u32 = 3;
 
-/// Times of one request, by taking a lock and giving it back.
+/// The latency of one request, measured by acquiring and releasing a lock.
 pub(super) struct Pace {
     pub(super) typical: Duration,
     pub(super) slow: Duration,
@@ -33,7 +33,7 @@ pub(super) async fn measure(tenure: &Tenure, findings: &mut Vec<Finding>) -> Res
         let asked = Instant::now();
         let lease = match lock.try_acquire().await {
             Ok(Some(lease)) => lease,
-            // Nobody else knows the name: it is what a lost answer left behind.
+            // No other client knows the key, so this hold is left from a lost reply.
             Ok(None) => continue,
             Err(error) if error.kind() == ErrorKind::Denied => {
                 findings.push(Finding::error(
@@ -59,7 +59,7 @@ pub(super) async fn measure(tenure: &Tenure, findings: &mut Vec<Finding>) -> Res
 }
 
 fn record(times: &mut Histogram<u64>, time: Duration) {
-    // It grows as it needs to.
+    // The histogram resizes itself.
     let _ = times.record(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
 }
 

@@ -9,7 +9,7 @@ use tenure_testkit::raw::{Raw, Value};
 use super::Result;
 use super::clock::Reading;
 use super::finding::{Finding, NEARLY};
-use super::server::{Line, Server};
+use super::server::{Server, Stream};
 
 /// The versions that are tested, as `docs/reference.md` has them.
 const TESTED: [(&str, &str); 7] = [
@@ -22,20 +22,20 @@ const TESTED: [(&str, &str); 7] = [
     ("Valkey", "9.1"),
 ];
 
-/// How its servers stand to each other.
+/// The topology of the deployment.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Form {
     /// One server, or one with replicas.
     Alone,
     Sentinel,
     Cluster,
-    /// Each by itself; most of them decide.
+    /// Independent servers, of which a majority decides.
     Voters,
 }
 
-type Connection = Raw<Box<dyn Line>>;
+type Connection = Raw<Box<dyn Stream>>;
 
-/// A server that answers, and what it says of itself.
+/// A reachable server, with its `INFO` and its settings.
 struct Node {
     name: String,
     connection: Connection,
@@ -56,7 +56,7 @@ pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
         "redlock" | "redlocks" => Form::Voters,
         _ => Form::Alone,
     };
-    let mut findings = vec![of_the_line(&url)];
+    let mut findings = vec![of_transport(&url)];
     let servers = match form {
         Form::Alone | Form::Voters => Server::all_of(&url, 6379)?,
         Form::Sentinel => vec![primary(&url, &mut findings)?],
@@ -69,7 +69,7 @@ pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
     for server in servers {
         match Node::open(&server, &url) {
             Ok(node) => nodes.push(node),
-            Err(error) => findings.push(Finding::unreachable(format!("{}: {error}", server.place()))),
+            Err(error) => findings.push(Finding::unreachable(format!("{}: {error}", server.address()))),
         }
     }
     findings.extend(of_nodes(nodes, form, &url));
@@ -77,7 +77,7 @@ pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
 }
 
 fn connect(server: &Server, user: Option<&str>, password: Option<&str>) -> Result<Connection> {
-    let mut connection = Raw::over(server.line()?);
+    let mut connection = Raw::over(server.connect()?);
     match (user.filter(|user| !user.is_empty()), password) {
         (Some(user), Some(password)) => drop(connection.demand(&["AUTH", user, password])?),
         (None, Some(password)) => drop(connection.demand(&["AUTH", password])?),
@@ -86,9 +86,9 @@ fn connect(server: &Server, user: Option<&str>, password: Option<&str>) -> Resul
     Ok(connection)
 }
 
-/// Names and values in turns.
-fn pairs(said: Value) -> BTreeMap<String, String> {
-    said.texts().chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect()
+/// Parses a reply of alternating names and values.
+fn pairs(reply: Value) -> BTreeMap<String, String> {
+    reply.texts().chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect()
 }
 
 impl Node {
@@ -98,7 +98,7 @@ impl Node {
         let info = info.lines().filter_map(|line| line.split_once(':'));
         let info = info.map(|(name, value)| (name.to_owned(), value.trim().to_owned())).collect();
         let config = pairs(connection.ask(&["CONFIG", "GET", "*"])?);
-        Ok(Node { name: server.place(), connection, info, config })
+        Ok(Node { name: server.address(), connection, info, config })
     }
 
     fn says(&self, name: &str) -> &str {
@@ -115,14 +115,14 @@ impl Node {
 
     fn clock(&mut self) -> Result<Reading> {
         let sent = Instant::now();
-        let said = self.connection.demand(&["TIME"])?.texts();
-        let [seconds, micros] = &said[..] else { return Err("TIME answers two numbers".into()) };
+        let reply = self.connection.demand(&["TIME"])?.texts();
+        let [seconds, micros] = &reply[..] else { return Err("TIME answers two numbers".into()) };
         let time = Duration::from_secs(seconds.parse()?) + Duration::from_micros(micros.parse()?);
         Ok(Reading::new(sent, time))
     }
 }
 
-/// Each of several by its name.
+/// Checks each node. If there are several, each finding names its node.
 fn of_nodes(mut nodes: Vec<Node>, form: Form, url: &Url) -> Vec<Finding> {
     let before: Vec<_> = nodes.iter_mut().map(|server| server.clock().ok()).collect();
     let several = nodes.len() > 1;
@@ -152,7 +152,7 @@ fn of_nodes(mut nodes: Vec<Node>, form: Form, url: &Url) -> Vec<Finding> {
     findings
 }
 
-fn of_the_line(url: &Url) -> Finding {
+fn of_transport(url: &Url) -> Finding {
     if url.is_secure().unwrap_or(false) && url.password.is_none() && !url.is_local() {
         return Finding::warning(
             "line",
@@ -161,7 +161,7 @@ fn of_the_line(url: &Url) -> Finding {
             "Give clients a user of their own (ACL SETUSER).",
         );
     }
-    Finding::line(url, "Use TLS (rediss://), or a network that nobody else is in.")
+    Finding::tls(url, "Use TLS (rediss://), or a network that nobody else is in.")
 }
 
 fn of_version(server: &Node, form: Form) -> Finding {
@@ -299,14 +299,14 @@ fn primary(url: &Url, findings: &mut Vec<Finding>) -> Result<Server> {
         let (user, password) = (url.parameter("sentinel_user"), url.parameter("sentinel_password"));
         let asked = connect(&server, user, password)
             .and_then(|mut sentinel| Ok(pairs(sentinel.demand(&["SENTINEL", "MASTER", master])?)));
-        let said = match asked {
-            Ok(said) => said,
+        let reply = match asked {
+            Ok(reply) => reply,
             Err(error) => {
                 last = error;
                 continue;
             }
         };
-        let number = |name: &str| said.get(name).and_then(|value| value.parse::<u32>().ok()).unwrap_or(0);
+        let number = |name: &str| reply.get(name).and_then(|value| value.parse::<u32>().ok()).unwrap_or(0);
         let (all, quorum) = (number("num-other-sentinels") + 1, number("quorum"));
         findings.push(match all {
             3.. if quorum * 2 > all => Finding::ok("sentinels", format!("{all}, {quorum} decide")),
@@ -323,7 +323,7 @@ fn primary(url: &Url, findings: &mut Vec<Finding>) -> Result<Server> {
                 "Use three, on machines of their own.",
             ),
         });
-        let host = said.get("ip").map_or("", String::as_str);
+        let host = reply.get("ip").map_or("", String::as_str);
         return Ok(Server::at(host, u16::try_from(number("port"))?, url));
     }
     Err(last)
@@ -340,8 +340,8 @@ fn primaries(url: &Url, findings: &mut Vec<Finding>) -> Result<Vec<Server>> {
                 continue;
             }
         };
-        let said = node.connection.demand(&["CLUSTER", "INFO"])?.text().unwrap_or_default();
-        let says = |name: &str| said.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        let reply = node.connection.demand(&["CLUSTER", "INFO"])?.text().unwrap_or_default();
+        let says = |name: &str| reply.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         findings.push(match (says("cluster_state"), says("cluster_slots_ok")) {
             (Some("ok"), Some("16384")) => Finding::ok("cluster", "all slots are served"),
             (state, slots) => Finding::error(

@@ -1,4 +1,4 @@
-//! The servers of a URL, and connections to them for questions that block.
+//! The servers of a URL, and blocking connections to them.
 
 use std::io::{Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
@@ -12,14 +12,14 @@ use tenure_testkit::raw::tls::secure_with;
 use super::{PATIENCE, Result};
 
 /// Plain, or over TLS.
-pub(super) trait Line: Read + Write {}
-impl<T: Read + Write> Line for T {}
+pub(super) trait Stream: Read + Write {}
+impl<T: Read + Write> Stream for T {}
 
 pub(super) enum Server {
     Tcp {
         host: String,
         port: u16,
-        /// It says whether TLS is spoken, and how.
+        /// Determines whether and how TLS is used.
         url: Box<Url>,
     },
     Socket(PathBuf),
@@ -36,7 +36,7 @@ impl Server {
     }
 
     /// `host:port`, or the path of a socket.
-    pub(super) fn place(&self) -> String {
+    pub(super) fn address(&self) -> String {
         match self {
             Server::Tcp { host, port, .. } if host.contains(':') => format!("[{host}]:{port}"),
             Server::Tcp { host, port, .. } => format!("{host}:{port}"),
@@ -44,7 +44,7 @@ impl Server {
         }
     }
 
-    pub(super) fn line(&self) -> Result<Box<dyn Line>> {
+    pub(super) fn connect(&self) -> Result<Box<dyn Stream>> {
         let (host, port, url) = match self {
             Server::Tcp { host, port, url } => (host, *port, url),
             Server::Socket(path) => {

@@ -11,7 +11,7 @@ use super::finding::Finding;
 use super::{PATIENCE, Result};
 use crate::fence::store::{Open, Store};
 
-/// What is asked of PostgreSQL: settings, and what is no setting.
+/// The query for PostgreSQL's settings and state.
 const POSTGRES: &str =
     "select name, setting from pg_settings where name in ('server_version', 'server_version_num',
         'fsync', 'synchronous_commit', 'synchronous_standby_names', 'full_page_writes', 'max_connections',
@@ -20,7 +20,7 @@ const POSTGRES: &str =
     union all select 'clients', count(*)::text from pg_stat_activity where backend_type = 'client backend'
     union all select 'replicas', count(*)::text from pg_stat_replication";
 
-/// What is asked of MySQL and MariaDB. Neither knows all of it.
+/// The query for the settings of MySQL and MariaDB. Neither has all of them.
 const MYSQL: &str =
     "show global variables where variable_name in ('version', 'innodb_flush_log_at_trx_commit',
     'sync_binlog', 'log_bin', 'read_only', 'max_connections', 'wait_timeout', 'rpl_semi_sync_master_enabled',
@@ -37,7 +37,7 @@ const SHORTEST_IDLE: f64 = 60.0;
 /// A claim may wait for a row for so long, in milliseconds.
 const LONGEST_WAIT: f64 = 2000.0;
 
-type Said = BTreeMap<String, String>;
+type Settings = BTreeMap<String, String>;
 
 pub(super) async fn examine(url: &str, promises: &Promises) -> Result<Vec<Finding>> {
     let looking = async {
@@ -55,23 +55,23 @@ pub(super) async fn examine(url: &str, promises: &Promises) -> Result<Vec<Findin
 
 async fn postgres(connection: &mut PgConnection, promises: &Promises) -> Result<Vec<Finding>> {
     let sent = Instant::now();
-    // In one step each: a pooler gives the next one to another session.
+    // Simple queries only: a pooler may send the second step of a prepared one to another session.
     let clock = sqlx::raw_sql(POSTGRES_CLOCK).fetch_one(&mut *connection).await?;
     let before = Reading::new(sent, since_1970(clock.get(0)));
     let rows = sqlx::raw_sql(POSTGRES).fetch_all(&mut *connection).await?;
-    let said: Said = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
+    let settings: Settings = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
     let mut findings = vec![
-        Finding::version(text(&said, "server_version"), &["15", "18"]),
-        postgres_commits(&said),
-        postgres_limits(&said),
-        isolation(text(&said, "default_transaction_isolation")),
-        clients(number(&said, "clients"), number(&said, "max_connections")),
+        Finding::version(text(&settings, "server_version"), &["15", "18"]),
+        postgres_commits(&settings),
+        postgres_limits(&settings),
+        isolation(text(&settings, "default_transaction_isolation")),
+        clients(number(&settings, "clients"), number(&settings, "max_connections")),
     ];
-    if text(&said, "in_recovery") == "true" {
+    if text(&settings, "in_recovery") == "true" {
         findings.push(replica());
     }
-    if number(&said, "replicas") > 0.0 {
-        findings.push(replicas(!text(&said, "synchronous_standby_names").is_empty()));
+    if number(&settings, "replicas") > 0.0 {
+        findings.push(replicas(!text(&settings, "synchronous_standby_names").is_empty()));
     }
     findings.push(match promises.wakes {
         Wakes::Poll => Finding::note(
@@ -90,8 +90,8 @@ async fn postgres(connection: &mut PgConnection, promises: &Promises) -> Result<
     Ok(findings)
 }
 
-fn postgres_commits(said: &Said) -> Finding {
-    if text(said, "fsync") == "off" {
+fn postgres_commits(settings: &Settings) -> Finding {
+    if text(settings, "fsync") == "off" {
         return Finding::error(
             "commits",
             "fsync is off",
@@ -99,7 +99,7 @@ fn postgres_commits(said: &Said) -> Finding {
             "Set fsync on.",
         );
     }
-    match text(said, "synchronous_commit") {
+    match text(settings, "synchronous_commit") {
         "off" => Finding::warning(
             "commits",
             "synchronous_commit is off",
@@ -110,9 +110,9 @@ fn postgres_commits(said: &Said) -> Finding {
     }
 }
 
-fn postgres_limits(said: &Said) -> Finding {
-    let (idle, statement) = (number(said, "idle_session_timeout"), number(said, "statement_timeout"));
-    let lock = number(said, "lock_timeout");
+fn postgres_limits(settings: &Settings) -> Finding {
+    let (idle, statement) = (number(settings, "idle_session_timeout"), number(settings, "statement_timeout"));
+    let lock = number(settings, "lock_timeout");
     if idle > 0.0 && idle < SHORTEST_IDLE * 1000.0 {
         return Finding::warning(
             "limits",
@@ -138,34 +138,34 @@ async fn mysql(connection: &mut MySqlConnection) -> Result<Vec<Finding>> {
     let sent = Instant::now();
     let before =
         Reading::new(sent, since_1970(sqlx::query_scalar(MYSQL_CLOCK).fetch_one(&mut *connection).await?));
-    let mut said = Said::new();
-    for question in [MYSQL, MYSQL_STATUS] {
-        let rows = sqlx::query(question).fetch_all(&mut *connection).await?;
-        said.extend(rows.iter().map(|row| (row.get::<String, _>(0), row.get::<String, _>(1))));
+    let mut settings = Settings::new();
+    for query in [MYSQL, MYSQL_STATUS] {
+        let rows = sqlx::query(query).fetch_all(&mut *connection).await?;
+        settings.extend(rows.iter().map(|row| (row.get::<String, _>(0), row.get::<String, _>(1))));
     }
     let semi_sync = ["rpl_semi_sync_master_enabled", "rpl_semi_sync_source_enabled"];
-    let semi_sync = semi_sync.into_iter().any(|name| text(&said, name) == "ON");
+    let semi_sync = semi_sync.into_iter().any(|name| text(&settings, name) == "ON");
     let mut findings = vec![
-        Finding::version(text(&said, "version"), &["10.11", "8.0"]),
-        mysql_commits(&said),
+        Finding::version(text(&settings, "version"), &["10.11", "8.0"]),
+        mysql_commits(&settings),
         isolation(
             ["transaction_isolation", "tx_isolation"]
-                .map(|name| text(&said, name))
+                .map(|name| text(&settings, name))
                 .iter()
                 .max()
                 .unwrap_or(&""),
         ),
-        clients(number(&said, "Threads_connected"), number(&said, "max_connections")),
+        clients(number(&settings, "Threads_connected"), number(&settings, "max_connections")),
     ];
-    if !["", "OFF"].contains(&text(&said, "read_only")) {
+    if !["", "OFF"].contains(&text(&settings, "read_only")) {
         findings.push(replica());
     }
-    // Who may not see replicas is told nothing of them.
+    // A user without the right to list replicas gets no finding about them.
     let replicas_of = sqlx::query("show slave hosts").fetch_all(&mut *connection).await.unwrap_or_default();
     if !replicas_of.is_empty() {
         findings.push(replicas(semi_sync));
     }
-    if text(&said, "wsrep_on") == "ON" {
+    if text(&settings, "wsrep_on") == "ON" {
         findings.push(Finding::warning(
             "replicas",
             "this is a node of a Galera cluster",
@@ -173,7 +173,7 @@ async fn mysql(connection: &mut MySqlConnection) -> Result<Vec<Finding>> {
             "Let all clients of the locks use the same node.",
         ));
     }
-    let idle = number(&said, "wait_timeout");
+    let idle = number(&settings, "wait_timeout");
     if idle < SHORTEST_IDLE {
         findings.push(Finding::warning(
             "limits",
@@ -189,8 +189,8 @@ async fn mysql(connection: &mut MySqlConnection) -> Result<Vec<Finding>> {
     Ok(findings)
 }
 
-fn mysql_commits(said: &Said) -> Finding {
-    let flush = text(said, "innodb_flush_log_at_trx_commit");
+fn mysql_commits(settings: &Settings) -> Finding {
+    let flush = text(settings, "innodb_flush_log_at_trx_commit");
     if flush != "1" {
         return Finding::warning(
             "commits",
@@ -209,7 +209,7 @@ fn clients(count: f64, most: f64) -> Finding {
     Finding::connections(count, most, "Raise max_connections, or find out who leaves connections open.")
 }
 
-/// Locks have their own; this is about transactions that check tokens.
+/// Locks set their own isolation level. This check is about transactions that check tokens.
 fn isolation(level: &str) -> Finding {
     let level = level.to_lowercase().replace('-', " ");
     if level.starts_with("read committed") {
@@ -239,12 +239,12 @@ fn replicas(waits_for_them: bool) -> Finding {
     )
 }
 
-fn text<'a>(said: &'a Said, name: &str) -> &'a str {
-    said.get(name).map_or("", String::as_str)
+fn text<'a>(settings: &'a Settings, name: &str) -> &'a str {
+    settings.get(name).map_or("", String::as_str)
 }
 
-fn number(said: &Said, name: &str) -> f64 {
-    text(said, name).parse().unwrap_or(0.0)
+fn number(settings: &Settings, name: &str) -> f64 {
+    text(settings, name).parse().unwrap_or(0.0)
 }
 
 fn since_1970(micros: i64) -> Duration {

@@ -1,4 +1,4 @@
-//! ZooKeeper, by its words of four letters and a session of its own.
+//! ZooKeeper, checked through its four-letter commands and a session.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tenure_testkit::raw::zookeeper::{Zk, word_over};
 
 use super::Result;
 use super::finding::Finding;
-use super::server::{Line, Server};
+use super::server::{Server, Stream};
 
 /// What the tests run on.
 const TESTED: [&str; 2] = ["3.8", "3.9"];
@@ -23,24 +23,24 @@ const MANY_EMPTY: usize = 900;
 
 pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
     let url = Url::read(url)?;
-    let mut findings = vec![Finding::line(&url, "Use TLS (zks://), or a network that nobody else is in.")];
+    let mut findings = vec![Finding::tls(&url, "Use TLS (zks://), or a network that nobody else is in.")];
     let several = url.servers(2181)?.len() > 1;
     let mut reached = None;
     for server in Server::all_of(&url, 2181)? {
-        let place = server.place();
+        let address = server.address();
         let found = match word(&server, "srvr") {
-            Ok(said) => {
-                let found = of_a_server(&server, &said, several);
+            Ok(reply) => {
+                let found = of_a_server(&server, &reply, several);
                 reached = reached.or(Some(server));
                 found
             }
             Err(error) => vec![Finding::unreachable(error.to_string())],
         };
-        findings.extend(found.into_iter().map(|it| if several { it.of(&place) } else { it }));
+        findings.extend(found.into_iter().map(|it| if several { it.of(&address) } else { it }));
     }
     if let Some(server) = reached {
         findings.push(of_long_requests(&server)?);
-        // Who may not read is told nothing.
+        // A user without read access gets no findings about directories.
         findings
             .extend(of_directories(&server, &format!("/{}", url.path.trim_matches('/'))).unwrap_or_default());
     }
@@ -48,15 +48,15 @@ pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
 }
 
 fn word(server: &Server, word: &str) -> Result<String> {
-    Ok(word_over(server.line()?, word)?)
+    Ok(word_over(server.connect()?, word)?)
 }
 
-fn session(server: &Server) -> Result<Zk<Box<dyn Line>>> {
-    Ok(Zk::begin(server.line()?, Duration::from_secs(10))?)
+fn session(server: &Server) -> Result<Zk<Box<dyn Stream>>> {
+    Ok(Zk::begin(server.connect()?, Duration::from_secs(10))?)
 }
 
-fn of_a_server(server: &Server, said: &str, several: bool) -> Vec<Finding> {
-    let says = |name: &str| said.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+fn of_a_server(server: &Server, reply: &str, several: bool) -> Vec<Finding> {
+    let says = |name: &str| reply.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
     let version = says("Zookeeper version:").and_then(|text| text.split(['-', ',']).next()).unwrap_or("?");
     let numbers: Vec<u32> = version.split('.').filter_map(|number| number.parse().ok()).collect();
     let mut found = vec![match numbers[..] {
@@ -159,13 +159,13 @@ mod tests {
 
     #[test]
     fn sessions_that_are_shorter_than_two_ticks_are_found() {
-        let said = |least: u32| {
+        let reply = |least: u32| {
             format!(
                 "clientPort=2181\ntickTime=2000\nmaxClientCnxns=60\nminSessionTimeout={least}\nmaxSessionTimeout=40000\n"
             )
         };
-        assert_eq!(of_sessions(&said(4000)).level, Level::Ok);
-        assert_eq!(of_sessions(&said(2000)).level, Level::Error);
+        assert_eq!(of_sessions(&reply(4000)).level, Level::Ok);
+        assert_eq!(of_sessions(&reply(2000)).level, Level::Error);
         assert_eq!(
             of_sessions("conf is not executed because it is not in the whitelist.").level,
             Level::Note

@@ -7,11 +7,11 @@ use serde::Serialize;
 use tenure::Result;
 
 use self::store::{Kept, Open, Store};
-use crate::ask;
 use crate::columns;
 use crate::engine_url::{EngineArgs, EngineUrl};
 use crate::exit::Exit;
 use crate::names::{quoted, word};
+use crate::prompt;
 use crate::signals::Signals;
 use crate::{json, say, streams};
 
@@ -110,7 +110,7 @@ struct Line<'a> {
     readers: String,
 }
 
-/// Carries it out, and says how `tenure` should end.
+/// Runs `tenure fence`.
 pub(crate) async fn fence(args: Fence) -> Exit {
     let mut signals = match Signals::catch() {
         Ok(signals) => signals,
@@ -242,7 +242,7 @@ async fn reset(args: &Reset, store: &Store, url: &EngineUrl, signals: &mut Signa
              Forget it? [y/N] ",
             about(&seen)
         );
-        match ask::ask(&question, signals).await {
+        match prompt::confirm(&question, signals).await {
             Ok(true) => {}
             Ok(false) => {
                 return Ok(say::because(Exit::of_signal(2), &format!("{resource} was left alone")));
@@ -250,7 +250,7 @@ async fn reset(args: &Reset, store: &Store, url: &EngineUrl, signals: &mut Signa
             Err(exit) => return Ok(exit),
         }
     }
-    // What has been asked for is carried out, whatever comes now.
+    // Signals do not cancel the reset once it is confirmed.
     let gone = open.reset(&args.resource).await?;
     open.close().await;
     match gone {

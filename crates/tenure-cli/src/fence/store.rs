@@ -19,7 +19,7 @@ use url::form_urlencoded;
 
 use super::tunnel;
 
-/// How long connecting may take, and then each question.
+/// The time limit for connecting, and for each query.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// A mark, whatever keeps it.
@@ -42,7 +42,7 @@ impl From<tenure::fence::sql::Shown> for Kept {
     }
 }
 
-/// A store of marks by its URL, connected to only when it is asked.
+/// A store of marks, parsed from its URL. No connection is made until it is opened.
 pub(crate) enum Store {
     /// Of several servers the one that takes writes is meant.
     Postgres {
@@ -94,7 +94,6 @@ impl Store {
         }
     }
 
-    /// Connects.
     pub(crate) async fn open(&self) -> Result<Open> {
         let opening = async {
             Ok(match self {
@@ -149,7 +148,7 @@ fn postgres(url: &str) -> Result<Store> {
 
 /// As the engine reads it; `tls` is an older name of `sslmode`.
 fn mysql(url: &str) -> Result<Store> {
-    let (place, query) = url.split_once('?').unwrap_or((url, ""));
+    let (address, query) = url.split_once('?').unwrap_or((url, ""));
     let mut known = form_urlencoded::Serializer::new(String::new());
     for (name, value) in form_urlencoded::parse(query.as_bytes()) {
         let (name, value) = match (&*name, &*value) {
@@ -162,7 +161,7 @@ fn mysql(url: &str) -> Result<Store> {
         };
         known.append_pair(name, value);
     }
-    Ok(Store::Mysql(Box::new(Mysql::options(&format!("{place}?{}", known.finish()))?)))
+    Ok(Store::Mysql(Box::new(Mysql::options(&format!("{address}?{}", known.finish()))?)))
 }
 
 /// Removes what the engine of a URL keeps in its database of keys that begin so. Other engines keep nothing that could be
@@ -179,13 +178,15 @@ pub(crate) async fn forget_keys(url: &str, starts_with: &str) -> Result<()> {
     forgotten
 }
 
-/// The same for each database, whose types differ.
+/// A macro, because the types differ for each database.
 macro_rules! ask {
     ($open:expr, $connection:ident, $fence:ident => $asked:expr) => {
         match $open {
-            Open::Postgres($connection, _, $fence) => within(async { $asked.await.map_err(told) }).await,
-            Open::Mysql($connection, $fence) => within(async { $asked.await.map_err(told) }).await,
-            Open::Sqlite($connection, $fence) => within(async { $asked.await.map_err(told) }).await,
+            Open::Postgres($connection, _, $fence) => {
+                within(async { $asked.await.map_err(into_error) }).await
+            }
+            Open::Mysql($connection, $fence) => within(async { $asked.await.map_err(into_error) }).await,
+            Open::Sqlite($connection, $fence) => within(async { $asked.await.map_err(into_error) }).await,
         }
     };
 }
@@ -196,9 +197,9 @@ impl Open {
         ask!(self, connection, fence => fence.create(connection))
     }
 
-    /// Says something to PostgreSQL alone. A pooler gives each transaction to another session, and a question with values takes
-    /// two steps in one.
-    async fn say(&mut self, word: &'static str) -> Result<()> {
+    /// Executes a statement on PostgreSQL only. A pooler may give each transaction to another session, and a query with
+    /// parameters takes two steps that need the same one.
+    async fn on_postgres(&mut self, word: &'static str) -> Result<()> {
         match self {
             Open::Postgres(connection, ..) => {
                 within(async { connection.execute(word).await.map(drop).map_err(unreachable) }).await
@@ -209,9 +210,9 @@ impl Open {
 
     /// One mark.
     pub(crate) async fn show(&mut self, resource: &str) -> Result<Option<Kept>> {
-        self.say("begin").await?;
+        self.on_postgres("begin").await?;
         let shown = ask!(self, connection, fence => fence.show(connection, resource));
-        self.say("commit").await?;
+        self.on_postgres("commit").await?;
         Ok(shown?.map(Kept::from))
     }
 
@@ -222,21 +223,21 @@ impl Open {
         after: Option<&str>,
         most: u16,
     ) -> Result<Vec<Kept>> {
-        self.say("begin").await?;
+        self.on_postgres("begin").await?;
         let found = ask!(self, connection, fence => fence.list(connection, starts_with, after, most));
-        self.say("commit").await?;
+        self.on_postgres("commit").await?;
         Ok(found?.into_iter().map(Kept::from).collect())
     }
 
-    /// Forgets a mark; what it was.
+    /// Deletes a mark, and returns it.
     pub(crate) async fn reset(&mut self, resource: &str) -> Result<Option<Kept>> {
-        self.say("begin").await?;
+        self.on_postgres("begin").await?;
         let reset = ask!(self, connection, fence => fence.reset(connection, resource));
-        self.say("commit").await?;
+        self.on_postgres("commit").await?;
         Ok(reset?.map(Kept::from))
     }
 
-    /// Removes names of locks that nobody has used for so long, at most so many; how many there were.
+    /// Removes at most `most` keys that were unused for `idle`, and returns their number.
     pub(crate) async fn prune(&mut self, idle: Duration, most: i32) -> Result<u64> {
         let idle = i64::try_from(idle.as_micros()).unwrap_or(i64::MAX);
         let pruning = async {
@@ -260,7 +261,7 @@ impl Open {
         within(pruning).await
     }
 
-    /// Removes all that the engine keeps of names that begin so. For names that nobody will use again: tokens would restart.
+    /// Removes all rows of the keys with this prefix. Only for keys that are never used again: their tokens would restart.
     #[cfg(feature = "lab")]
     pub(crate) async fn forget(&mut self, starts_with: &str) -> Result<()> {
         let forgetting = async {
@@ -289,7 +290,7 @@ impl Open {
                         delete.bind(starts_with.as_bytes()).execute(&mut *connection).await?;
                     }
                 }
-                // It keeps nothing of a name that nobody holds or waits for.
+                // SQLite keeps no row for a key without holders or waiters.
                 Open::Sqlite(..) => {}
             }
             Ok(())
@@ -297,9 +298,8 @@ impl Open {
         within(async { forgetting.await.map_err(not_pruned) }).await
     }
 
-    /// Says goodbye.
     pub(crate) async fn close(self) {
-        // Nothing depends on it.
+        // A failure to close is harmless.
         let _ = match self {
             Open::Postgres(connection, ..) => connection.close().await,
             Open::Mysql(connection, _) => connection.close().await,
@@ -316,7 +316,7 @@ async fn within<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::time::timeout(PATIENCE, work).await.map_err(silent)?
 }
 
-fn told(error: FenceError) -> Error {
+fn into_error(error: FenceError) -> Error {
     error.into()
 }
 
@@ -324,7 +324,7 @@ fn unreachable(error: sqlx::Error) -> Error {
     unreachable_at("", &error)
 }
 
-fn unreachable_at(place: &str, error: &sqlx::Error) -> Error {
+fn unreachable_at(address: &str, error: &sqlx::Error) -> Error {
     let (kind, why, advice) = match error {
         // SQLSTATE class 28: the login.
         sqlx::Error::Database(refusal) if refusal.code().is_some_and(|code| code.starts_with("28")) => (
@@ -341,7 +341,7 @@ fn unreachable_at(place: &str, error: &sqlx::Error) -> Error {
         }
         other => (ErrorKind::Unavailable, other.to_string(), "check host and port"),
     };
-    let plain = || Error::new(kind, format!("the database{place} cannot be opened: {why}")).advice(advice);
+    let plain = || Error::new(kind, format!("the database{address} cannot be opened: {why}")).advice(advice);
     tls_refused(&why).unwrap_or_else(plain).operation("connect")
 }
 

@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::UnixListener;
 use tokio_rustls::TlsConnector;
 
-/// What a client says first to ask for TLS: a length, and the code 1234 5679.
+/// The message by which a client requests TLS: a length, and the code 1234 5679.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 
 /// Connects and logs in.
@@ -43,7 +43,7 @@ pub(super) async fn connect(
     let mut carrying = tokio::spawn(async move {
         loop {
             let (mut near, _) = listener.accept().await?;
-            // Anybody can find the name, and the other end may be logged in by our certificate.
+            // Any process can find the name, and the far end may be logged in by our certificate.
             if near.peer_cred()?.pid() == i32::try_from(std::process::id()).ok() {
                 return copy_bidirectional(&mut near, &mut far).await;
             }

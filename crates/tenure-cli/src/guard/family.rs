@@ -16,7 +16,7 @@ pub(crate) struct Family {
     strangers: HashSet<Pid>,
     /// Processes that run on without the lock, with all that is below them.
     free: HashSet<Pid>,
-    /// Which ones outside of the group have been asked to end.
+    /// The processes outside of the group that were sent TERM.
     asked: HashSet<Pid>,
 }
 
@@ -31,17 +31,17 @@ impl Family {
         self.leader = Some(leader);
     }
 
-    /// The command, unless it has been collected.
+    /// The command, unless it has been reaped.
     pub(crate) fn leader(&self) -> Option<Pid> {
         self.leader
     }
 
-    /// From now on it is none of ours.
+    /// Lets a process and its descendants run on without the lock.
     pub(crate) fn let_go(&mut self, pid: Pid) {
         self.free.insert(pid);
     }
 
-    /// Sends a signal to the group. That nobody is left to take it is no failure.
+    /// Sends a signal to the group. An empty group is not an error.
     pub(crate) fn signal(&self, signal: Signal) {
         if let Some(group) = self.leader {
             let _ = process::kill_process_group(group, signal);
@@ -55,7 +55,7 @@ impl Family {
         self.signal(Signal::CONT);
     }
 
-    /// Asks, once, those to end that have left the group: those that lost their parents, or all.
+    /// Sends TERM, once each, to processes outside of the group: to orphans only, or to `all`.
     pub(crate) fn ask_others(&mut self, all: bool) {
         let (me, group) = (raw(process::getpid()), self.leader.map(raw));
         for one in self.left() {
@@ -67,8 +67,8 @@ impl Family {
         }
     }
 
-    /// Kills the group and everything else. Who is being started meanwhile is found the next time: call it again until
-    /// nothing is left.
+    /// Kills the group and all other descendants. A process that is forked meanwhile is missed, so the caller must repeat this
+    /// until none is left.
     pub(crate) fn kill(&self) {
         self.signal(Signal::KILL);
         for one in self.left() {
@@ -76,13 +76,13 @@ impl Family {
         }
     }
 
-    /// Whether something is left after the leader has ended: whoever lost his parents is a child of ours.
+    /// Whether any process is left after the leader has ended. Every orphan is a child of this process.
     pub(crate) fn has_others(&self) -> bool {
         // The kernel's list of children may leave one out while another one ends.
         !self.others().is_empty() || !self.others().is_empty()
     }
 
-    /// Children of ours that belong to it, the leader not counted.
+    /// The children of this process that belong to the family, except the leader.
     fn others(&self) -> Vec<Pid> {
         let mut all = children();
         all.retain(|pid| {
@@ -91,14 +91,14 @@ impl Family {
         all
     }
 
-    /// What runs of it, the leader not counted. It is empty only if that is sure.
+    /// The running processes of the family, except the leader. The list is empty only if none is left.
     pub(crate) fn left(&self) -> Vec<Process> {
         let left = self.look();
-        // While one ends and its children become ours, a single look may miss them.
+        // A single scan may miss the children of an exiting process while they are reparented.
         if left.is_empty() { self.look() } else { left }
     }
 
-    /// From child to child: how many others there are on the machine does not matter.
+    /// Walks the tree of descendants, so the cost does not depend on the number of processes on the machine.
     fn look(&self) -> Vec<Process> {
         let Some(us) = Process::in_folder(Path::new("/proc/self")) else { return Vec::new() };
         let (mut below, mut left) = (children_of(us.pid), Vec::new());
@@ -106,7 +106,7 @@ impl Family {
             if self.strangers.contains(&pid) || self.free.contains(&pid) {
                 continue;
             }
-            // One that the kernel does not show (`hidepid`) runs as another user, or has just ended.
+            // A process that the kernel hides (`hidepid`) runs as another user, or has just ended.
             let hidden = Process { pid, parent: raw(us.pid), group: 0, ..us };
             let one = Process::in_folder(&folder_of(pid)).unwrap_or(hidden);
             if one.runs && Some(pid) != self.leader {
@@ -117,12 +117,12 @@ impl Family {
         left
     }
 
-    /// Collects those that lost their parents and have ended since: they would stay as long as we do. `but`: a child
-    /// that somebody else waits for.
+    /// Reaps orphans that have exited, which would otherwise stay zombies as long as this process lives. `but` is a child that
+    /// other code waits for.
     pub(crate) fn reap_others(&mut self, but: Option<Pid>) {
         for pid in children() {
             if Some(pid) != self.leader && Some(pid) != but && reaped(pid) {
-                // Its number may be somebody else's from now on.
+                // The pid may be reused from now on.
                 for known in [&mut self.asked, &mut self.free, &mut self.strangers] {
                     known.remove(&pid);
                 }
@@ -138,13 +138,13 @@ impl Family {
         Some(code.or(status.terminating_signal()).unwrap_or(0))
     }
 
-    /// The signal that has stopped the leader, told once for each time.
+    /// The signal that has stopped the leader. Each stop is returned once.
     pub(crate) fn stopped(&self) -> Option<i32> {
         let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG;
         process::waitid(WaitId::Pid(self.leader?), options).ok().flatten()?.stopping_signal()
     }
 
-    /// Collects the leader. From then on its number may be somebody else's.
+    /// Reaps the leader. Its pid may be reused afterwards.
     pub(crate) fn reap(&mut self) {
         if let Some(leader) = self.leader.take() {
             reaped(leader);
@@ -152,7 +152,7 @@ impl Family {
     }
 }
 
-/// Collects a child if it has ended. True if it is no child of ours any more.
+/// Reaps a child if it has exited. Returns true if it is no longer a child of this process.
 pub(crate) fn reaped(pid: Pid) -> bool {
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG;
     matches!(process::waitid(WaitId::Pid(pid), options), Ok(Some(_)) | Err(rustix::io::Errno::CHILD))
@@ -175,7 +175,7 @@ fn children_of(pid: Pid) -> Vec<Pid> {
             Ok(list) => found.extend(list.split_ascii_whitespace().filter_map(number)),
             // The thread has ended.
             Err(_) if !thread.path().exists() => {}
-            // A kernel without these lists: look at everybody's parent.
+            // The kernel has no such lists: check the parent of every process.
             Err(_) => {
                 return processes().filter(|one| one.parent == raw(pid)).map(|one| one.pid).collect();
             }
@@ -189,7 +189,7 @@ fn children_of(pid: Pid) -> Vec<Pid> {
 pub(crate) struct Process {
     pub(crate) pid: Pid,
     runs: bool,
-    /// The kernel says 0 where it is outside of our container, for these three.
+    /// These three are 0 if they refer to a process outside of this container.
     parent: i32,
     group: i32,
     session: i32,
@@ -214,7 +214,7 @@ impl Process {
     }
 }
 
-/// Also of one that has ended and was not collected yet. Where it cannot be read, it does not.
+/// Also works for a zombie. Returns false if the status cannot be read.
 pub(crate) fn ignores_hup(pid: Pid) -> bool {
     let status = fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero())).unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

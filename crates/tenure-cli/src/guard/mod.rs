@@ -1,12 +1,11 @@
 //! The guard: the process between `tenure` and its command, which ends the command in time whatever
 //! becomes of `tenure`.
 //!
-//! `tenure` starts itself anew as the guard, with one end of a pair of sockets as standard input, and
-//! sends it what it needs to know together with what only it may have: the command's standard input, and
-//! with sqlite the open file on which the lock's life rests. The guard is the parent of the command and a
-//! subreaper, so it becomes the parent of whatever the command leaves behind. When `tenure` dies, the
-//! other end of the sockets is closed, and the guard knows. When `tenure` stands still, validity is not
-//! prolonged, and the guard ends the command by its own clock.
+//! `tenure` starts itself again as the guard, with one end of a socket pair as standard input. Over it `tenure` sends the terms,
+//! and the file descriptors that only the guard may have: the command's standard input, and with sqlite the open file that keeps
+//! the lock alive. The guard is the parent of the command and a subreaper, so it inherits whatever the command leaves behind. If
+//! `tenure` dies, the guard reads end of file from the socket. If `tenure` stalls, validity is not extended, and the guard ends
+//! the command by its own clock.
 
 use std::ffi::OsString;
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
@@ -35,23 +34,23 @@ use crate::say;
 
 pub(crate) mod family;
 pub(crate) mod program;
-pub(crate) mod talk;
+pub(crate) mod protocol;
 
 use family::{Family, Process};
-use talk::{OnLost, Order, Report, Terms};
+use protocol::{OnLost, Order, Report, Terms};
 
-/// The first word of the guard's command line. Nobody else needs it, so no help tells of it.
+/// The first argument of the guard's command line. It is internal, so `--help` does not list it.
 pub(crate) const WORD: &str = "guard--";
 
 /// After `tenure` has died, the group is dead within half a second: killing it takes a moment, too.
 const ORPHANED: Duration = Duration::from_millis(400);
-/// How often it is looked whether something is left.
+/// How often the guard checks for remaining processes.
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
-/// The same while it is being killed, when little time is left.
+/// The same interval while the processes are being killed, when little time is left.
 const LOOK_AGAIN_SOON: Duration = Duration::from_millis(1);
-/// The same at last, after the command has ended and while others of it run on.
+/// The longest interval, reached after the command has ended while its descendants run on.
 const LOOK_AGAIN_LATE: Duration = Duration::from_millis(250);
-/// How long after the command's end those are named that run on.
+/// How long after the command's exit the remaining processes are reported.
 const NAMED_AFTER: Duration = Duration::from_secs(10);
 
 /// Sends the terms, and the open files that only the guard may have: the command's standard input first.
@@ -65,7 +64,7 @@ pub(crate) fn arm(channel: &UnixStream, terms: Terms, files: &[BorrowedFd<'_>]) 
     Ok(())
 }
 
-/// What [`arm`] sent. Nobody inherits these files.
+/// Receives what [`arm`] sent. The files are close-on-exec.
 fn armed(channel: &UnixStream) -> io::Result<(Terms, Vec<OwnedFd>)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -82,7 +81,7 @@ fn armed(channel: &UnixStream) -> io::Result<(Terms, Vec<OwnedFd>)> {
     Ok((line.parse().map_err(|()| io::ErrorKind::InvalidData)?, files))
 }
 
-/// The guard's whole life.
+/// The entry point of the guard process.
 pub(crate) fn main(command: &[OsString]) -> Exit {
     match serve(command) {
         Ok(()) => Exit::Own(0),
@@ -120,7 +119,7 @@ fn start(line: &[OsString], input: OwnedFd) -> io::Result<Pid> {
     };
     let no_program = Some(rustix::io::Errno::NOEXEC.raw_os_error());
     let child = match begin(&mut Command::new(program)) {
-        // A script whose first line does not say so, which shells run all the same.
+        // A script without a shebang, which shells run all the same.
         Err(error) if error.raw_os_error() == no_program => {
             begin(Command::new("/bin/sh").arg(program::text_of(program).ok_or(error)?))?
         }
@@ -129,11 +128,11 @@ fn start(line: &[OsString], input: OwnedFd) -> io::Result<Pid> {
     i32::try_from(child.id()).ok().and_then(Pid::from_raw).ok_or_else(|| io::ErrorKind::Other.into())
 }
 
-/// How far the end has come.
+/// The stage of ending the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Running,
-    /// Asked to end.
+    /// TERM was sent.
     Ending {
         kill_at: Moment,
     },
@@ -143,22 +142,22 @@ enum Phase {
 /// How the command itself ended.
 struct Ended {
     at: Moment,
-    /// It was not ended by a signal, and nobody had asked for its end: what has detached may run on.
+    /// The command exited without a signal and without a request to end, so detached processes may run on.
     by_itself: bool,
     ignored_hup: bool,
-    /// Whether those were named that run on.
+    /// Whether the remaining processes were reported.
     named: bool,
 }
 
 struct Guard {
     channel: UnixStream,
-    /// What of the next order has been read.
-    heard: Vec<u8>,
+    /// The bytes of the next order that were read so far.
+    buffer: Vec<u8>,
     is_orphan: bool,
     terms: Terms,
     family: Family,
     phase: Phase,
-    /// Somebody asked the command to end.
+    /// The command received a signal that asks it to end.
     asked: bool,
     ended: Option<Ended>,
     children: SignalFd,
@@ -167,8 +166,8 @@ struct Guard {
 
 impl Guard {
     fn new(channel: UnixStream, terms: Terms, family: Family) -> io::Result<Guard> {
-        // Blocked only now: the command would inherit it. What a terminal or a person sends to end us is
-        // for `tenure`; its end is ours.
+        // Signals are blocked only now, because the command would inherit the mask. Signals from a terminal or a user are meant
+        // for `tenure`, and the guard ends when `tenure` does.
         let mut mask = SigSet::all();
         mask.remove(signal::Signal::SIGABRT);
         mask.thread_block()?;
@@ -177,7 +176,7 @@ impl Guard {
         channel.set_nonblocking(true)?;
         Ok(Guard {
             channel,
-            heard: Vec::new(),
+            buffer: Vec::new(),
             is_orphan: false,
             terms,
             family,
@@ -189,12 +188,12 @@ impl Guard {
         })
     }
 
-    /// That `tenure` cannot hear it shows when its orders are read.
+    /// A write error is ignored: the next read of orders detects that `tenure` is gone.
     fn report(&self, report: Report) {
         let _ = (&self.channel).write_all(format!("{report}\n").as_bytes());
     }
 
-    /// Until nothing is left.
+    /// Runs until no process of the command is left.
     fn watch(&mut self) -> io::Result<()> {
         if let Some(leader) = self.family.leader() {
             self.report(Report::Started(leader.as_raw_nonzero().get()));
@@ -203,14 +202,14 @@ impl Guard {
             self.look_at_the_leader();
             self.look_at_the_clock();
             if self.is_done() {
-                // Others would still find those that were just killed.
+                // Processes that were just killed would still be visible as zombies.
                 self.family.reap_others(None);
                 break;
             }
             self.set_timer()?;
             self.wait()?;
             self.family.reap_others(None);
-            self.hear();
+            self.read_orders();
         }
         self.family.reap();
         self.report(Report::Gone);
@@ -248,7 +247,7 @@ impl Guard {
         if ended.by_itself && self.phase == Phase::Running {
             left.retain(|one| one.is_detached(ended.ignored_hup));
             self.let_go(&left);
-            // What is below them is free, too.
+            // Their descendants are free, too.
             left = self.family.left();
         }
         let Some(ended) = &mut self.ended else { return false };
@@ -285,7 +284,7 @@ impl Guard {
         if self.phase == Phase::Running && self.begin_at().is_some_and(|begin| now >= begin) {
             self.report(Report::Late);
             match self.terms.on_lost {
-                // Nobody is asked first.
+                // No TERM comes first.
                 OnLost::Kill => self.kill(),
                 OnLost::Terminate | OnLost::Ignore => self.end(self.terms.grace),
             }
@@ -302,7 +301,7 @@ impl Guard {
         }
     }
 
-    /// Asks everything to end, and has it killed when `patience` is over. It never gets more time by this.
+    /// Sends TERM, and schedules KILL after `patience`. A KILL that is already scheduled is never postponed.
     fn end(&mut self, patience: Duration) {
         let mut kill_at = Moment::now() + patience;
         if self.terms.on_lost != OnLost::Ignore {
@@ -318,17 +317,16 @@ impl Guard {
         };
     }
 
-    /// Has everything killed, from now on.
     fn kill(&mut self) {
         self.phase = Phase::Killing;
     }
 
-    /// Rings when something is to be done next. This clock runs on while the machine is suspended.
+    /// Sets the timer to the next deadline. Its clock keeps running while the machine is suspended.
     fn set_timer(&self) -> io::Result<()> {
         let soon = |pause| Some(Moment::now() + pause);
         let next = match self.phase {
             Phase::Running => {
-                // It shows by nothing that somebody detaches.
+                // No event signals that a process has detached, so the guard polls.
                 let look = self.ended.as_ref().map(|ended| {
                     let pause = Moment::now().since(ended.at) / 8;
                     Moment::now() + pause.clamp(LOOK_AGAIN, LOOK_AGAIN_LATE)
@@ -339,7 +337,7 @@ impl Guard {
             Phase::Killing => soon(LOOK_AGAIN_SOON),
         };
         let zero = Timespec { tv_sec: 0, tv_nsec: 0 };
-        // Zero would switch it off; a moment that is over rings at once.
+        // Zero would disarm the timer. A time in the past fires at once.
         let value = next.map_or(zero, |next| timespec(next.as_nanos().max(1)));
         let times = Itimerspec { it_interval: zero, it_value: value };
         timerfd_settime(&self.timer, TimerfdTimerFlags::ABSTIME, &times)?;
@@ -363,20 +361,19 @@ impl Guard {
         Ok(())
     }
 
-    /// Reads what `tenure` says.
-    fn hear(&mut self) {
+    fn read_orders(&mut self) {
         let mut chunk = [0; 1024];
         while !self.is_orphan {
             match (&self.channel).read(&mut chunk) {
                 Ok(0) => self.is_orphan = true,
-                Ok(length) => self.heard.extend_from_slice(&chunk[..length]),
+                Ok(length) => self.buffer.extend_from_slice(&chunk[..length]),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(_) => self.is_orphan = true,
             }
         }
-        while let Some(length) = self.heard.iter().position(|byte| *byte == b'\n') {
-            let line: Vec<u8> = self.heard.drain(..=length).collect();
+        while let Some(length) = self.buffer.iter().position(|byte| *byte == b'\n') {
+            let line: Vec<u8> = self.buffer.drain(..=length).collect();
             if let Ok(order) = String::from_utf8_lossy(&line).trim_end().parse() {
                 self.obey(order);
             }
@@ -390,7 +387,7 @@ impl Guard {
         match order {
             Order::Valid(until) => self.terms.valid_until = self.terms.valid_until.max(until),
             Order::Signal(signal) => match signal {
-                // Of a command that has ended all is meant that is left.
+                // After the command's exit, the signal applies to all remaining processes.
                 Signal::HUP | Signal::INT | Signal::QUIT | Signal::TERM if self.ended.is_some() => {
                     self.end(self.terms.grace);
                 }

@@ -1,4 +1,4 @@
-//! The file of a command, where the system would not start it or does not say what is missing.
+//! Inspects the command's file when the system refuses to start it, or does not report what is missing.
 
 use std::env;
 use std::ffi::OsStr;
@@ -18,7 +18,7 @@ fn file_of(program: &OsStr) -> Option<PathBuf> {
     env::split_paths(&folders).map(|folder| folder.join(program)).find(|path| path.is_file())
 }
 
-/// The file of a command that is a text, which a shell can read.
+/// The command's file, if it is text that a shell can read.
 pub(super) fn text_of(program: &OsStr) -> Option<PathBuf> {
     let file = file_of(program)?;
     let mut begin = Vec::new();
@@ -26,7 +26,7 @@ pub(super) fn text_of(program: &OsStr) -> Option<PathBuf> {
     (!begin.contains(&0)).then_some(file)
 }
 
-/// Why a command is not found whose file is there: what its first line names is not.
+/// Explains a "not found" error for a file that exists: the interpreter in its shebang is missing.
 pub(crate) fn missing_interpreter(program: &OsStr) -> Option<String> {
     let interpreter = interpreter(&file_of(program)?)?;
     let name = interpreter.split_ascii_whitespace().next()?;

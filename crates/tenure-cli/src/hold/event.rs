@@ -1,11 +1,10 @@
-//! What `tenure hold` tells, an event a line.
+//! The events that `tenure hold` writes, one per line.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 use serde_json::Value;
 
-/// What happened; a line.
 #[derive(Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub(super) enum Event {
@@ -15,7 +14,7 @@ pub(super) enum Event {
         #[serde(flatten)]
         about: About,
         #[serde(flatten)]
-        in_the_way: InTheWay,
+        blocker: Blocker,
     },
     Granted {
         #[serde(flatten)]
@@ -26,7 +25,7 @@ pub(super) enum Event {
         term_ms: u64,
         valid_ms: u64,
         valid_until_boot_ms: u64,
-        /// The number of permits.
+        /// The slot number, with `--slot`.
         #[serde(skip_serializing_if = "Option::is_none")]
         slot: Option<u32>,
         /// Of each key, where there are several.
@@ -53,7 +52,7 @@ pub(super) enum Event {
         #[serde(skip_serializing_if = "Option::is_none")]
         token: Option<String>,
     },
-    /// With `--many`, where `tenure hold` itself ends with this code and says why.
+    /// With `--many`: the exit code and the message with which a single `tenure hold` would have ended.
     Failed {
         #[serde(skip_serializing_if = "Option::is_none")]
         id: Option<Value>,
@@ -73,9 +72,9 @@ pub(super) struct About {
     pub(super) engine: &'static str,
 }
 
-/// Who holds it, since when, and how many wait before us, as far as is known.
+/// The holder, since when it holds, and how many waiters are ahead, as far as is known.
 #[derive(Clone, Default, PartialEq, Serialize)]
-pub(super) struct InTheWay {
+pub(super) struct Blocker {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) host: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -101,7 +100,7 @@ mod tests {
             format!(r#"{{"v":1,"event":"{event}","at":"2025-12-01T02:30:05.007Z","key":"k","engine":"redis""#)
         };
         let token = || "9".to_owned();
-        let in_the_way = InTheWay {
+        let blocker = Blocker {
             host: Some("db-1".to_owned()),
             pid: Some(42),
             since: Some("2025-12-01T02:30:00.000Z".to_owned()),
@@ -110,11 +109,11 @@ mod tests {
         let (raw_token, owner) = ("1".to_owned(), "00".to_owned());
         let table = [
             (
-                Event::Waiting { about: about(), in_the_way },
+                Event::Waiting { about: about(), blocker },
                 "waiting",
                 r#","host":"db-1","pid":42,"since":"2025-12-01T02:30:00.000Z","ahead":0}"#,
             ),
-            (Event::Waiting { about: about(), in_the_way: InTheWay::default() }, "waiting", "}"),
+            (Event::Waiting { about: about(), blocker: Blocker::default() }, "waiting", "}"),
             (
                 Event::Granted {
                     about: about(),
@@ -153,7 +152,7 @@ mod tests {
         let id = Some(Value::from(7));
         let failed = Event::Failed { id: id.clone(), code: 75, message: "busy".to_owned() };
         assert_eq!(json::line(&failed), r#"{"v":1,"event":"failed","id":7,"code":75,"message":"busy"}"#);
-        let told = json::line(&Event::Released { about: About { id, ..about() }, token: None });
-        assert!(told.starts_with(r#"{"v":1,"event":"released","id":7,"at":"#), "{told}");
+        let written = json::line(&Event::Released { about: About { id, ..about() }, token: None });
+        assert!(written.starts_with(r#"{"v":1,"event":"released","id":7,"at":"#), "{written}");
     }
 }

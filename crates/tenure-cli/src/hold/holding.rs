@@ -1,4 +1,4 @@
-//! One hold, from the claim to its end, told in events.
+//! One hold from its claim to its end, and the events that report it.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -12,7 +12,7 @@ use tenure::{LockSet, LossCause, Moment, Released, Tenure};
 use tokio::sync::oneshot;
 use tokio::time;
 
-use super::event::{About, Event, InTheWay};
+use super::event::{About, Blocker, Event};
 use super::output::Output;
 use super::program::{Program, ProgramArgs};
 use crate::exit::Exit;
@@ -22,9 +22,9 @@ use crate::session::Patience;
 use crate::wanted::Wanted;
 use crate::{json, say, streams};
 
-/// A lock that comes so soon was not waited for.
+/// A lock that is granted within this time causes no `waiting` event.
 const SOON: Duration = Duration::from_millis(100);
-/// How often it is looked who is in the way.
+/// How often a waiter looks up the holder.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// What is asked of a hold.
@@ -50,7 +50,7 @@ impl Options {
         self.wanted.keys()
     }
 
-    /// How long the store is asked again.
+    /// How long failed requests are retried.
     pub(super) fn patience(&self) -> Patience {
         self.wanted.patience(Duration::ZERO)
     }
@@ -58,25 +58,25 @@ impl Options {
 
 /// How a hold ended.
 pub(super) enum End {
-    /// The last event has told it.
-    Told(Exit),
-    /// It was ended from outside before it was granted.
+    /// The last event has reported the outcome.
+    Reported(Exit),
+    /// The hold was cancelled before it was granted.
     Before(Exit),
-    /// Why it was not had, or not given back.
+    /// The lock could not be acquired or released, for this reason.
     Failed(Exit, String),
 }
 
 impl End {
-    /// How `tenure` ends, after it has said what no event tells.
-    pub(super) fn said(self) -> Exit {
+    /// Prints a failure that no event has reported, and returns the exit code.
+    pub(super) fn report(self) -> Exit {
         match self {
-            End::Told(exit) | End::Before(exit) => exit,
+            End::Reported(exit) | End::Before(exit) => exit,
             End::Failed(exit, why) => say::because(exit, &why),
         }
     }
 }
 
-/// A hold and whom it is told.
+/// A hold, and the output for its events.
 pub(super) struct Holding<'a> {
     tenure: &'a Tenure,
     id: Option<Value>,
@@ -89,7 +89,7 @@ impl<'a> Holding<'a> {
         Holding { tenure, id, options, output }
     }
 
-    /// Acquires, holds, and releases when `end` says how to end.
+    /// Acquires the locks, and releases them when `end` delivers an exit code.
     pub(super) async fn until_the_end(
         &self,
         mut patience: Patience,
@@ -107,8 +107,8 @@ impl<'a> Holding<'a> {
         let held = tokio::select! {
             // Dropping the other branch leaves the queue.
             exit = ended(&mut end) => return End::Before(exit),
-            acquired = self.told(&locks, patience.ask(|left| wanted.acquire(&locks, left))) => match acquired {
-                Err(error) => return End::Told(streams::failed(&error)),
+            acquired = self.reporting(&locks, patience.retry(|left| wanted.acquire(&locks, left))) => match acquired {
+                Err(error) => return End::Reported(streams::failed(&error)),
                 Ok(Err(error)) => return End::Failed(Exit::of_error(&error), error.to_string()),
                 Ok(Ok(None)) => {
                     let busy = wanted.busy(&locks, self.tenure.promises().engine);
@@ -128,17 +128,17 @@ impl<'a> Holding<'a> {
         }
     }
 
-    /// Tells of the grant once it has its full term: one that was handed over has a short term at first, and whoever reads of
-    /// it should have a whole one.
+    /// Reports the grant once it has its full term: a grant that was handed over starts with a short term, and the program should
+    /// get a whole one.
     async fn granted_in_full(&self, held: &Held, term: Duration) -> Result<io::Result<()>, LossCause> {
         held.full_term(term).await.map_err(|(_, cause)| cause)?;
         tokio::select! {
             (_, cause) = held.lost() => Err(cause),
-            told = self.output.tell(|| self.granted(held, term)) => Ok(told),
+            written = self.output.emit(|| self.granted(held, term)) => Ok(written),
         }
     }
 
-    /// Holds it until something ends it.
+    /// Holds the locks until they are lost or the hold is ended.
     async fn keep(
         &self,
         held: Held,
@@ -154,15 +154,15 @@ impl<'a> Holding<'a> {
                 (_, cause) = held.lost() => {
                     let ending = async {
                         let Some(mut program) = program else { return };
-                        // Asked before, unless the lock was taken away.
+                        // The program was signalled already, unless the lock was taken away.
                         let grace = if cause == LossCause::Taken { program.ask() } else { Duration::ZERO };
                         if time::timeout(grace, ended(&mut end)).await.is_err() {
                             program.kill();
                         }
                     };
-                    // A program that stands still may make no room for the event.
-                    let ((), told) = tokio::join!(ending, self.lost(&held, cause));
-                    return told;
+                    // A stalled program may not read its pipe, which would block the event.
+                    let ((), written) = tokio::join!(ending, self.lost(&held, cause));
+                    return written;
                 }
                 exit = ended(&mut end) => return self.release(held, exit).await,
                 () = time::sleep(due.min(term / 12)), if self.options.renewals || program.is_some() => {}
@@ -181,25 +181,25 @@ impl<'a> Holding<'a> {
         }
     }
 
-    /// Acquires, and tells who is in the way whenever that changes.
-    async fn told<T>(&self, locks: &LockSet, acquiring: impl Future<Output = T>) -> io::Result<T> {
+    /// Drives `acquiring`, and writes a `waiting` event whenever the blocker changes.
+    async fn reporting<T>(&self, locks: &LockSet, acquiring: impl Future<Output = T>) -> io::Result<T> {
         let mut acquiring = pin!(acquiring);
         let mut last = None;
         let mut pause = SOON;
         loop {
             let looking = async {
                 time::sleep(pause).await;
-                self.in_the_way(locks).await
+                self.blocker(locks).await
             };
-            let in_the_way = tokio::select! {
+            let blocker = tokio::select! {
                 biased;
                 acquired = &mut acquiring => return Ok(acquired),
-                in_the_way = looking => in_the_way,
+                blocker = looking => blocker,
             };
-            if last.as_ref() != Some(&in_the_way) {
+            if last.as_ref() != Some(&blocker) {
                 let about = self.about();
-                self.output.offer(&Event::Waiting { about, in_the_way: in_the_way.clone() })?;
-                last = Some(in_the_way);
+                self.output.offer(&Event::Waiting { about, blocker: blocker.clone() })?;
+                last = Some(blocker);
             }
             pause = LOOK_AGAIN;
         }
@@ -214,17 +214,17 @@ impl<'a> Holding<'a> {
         About { id: self.id.clone(), at: json::now(), key: self.key().to_owned(), engine }
     }
 
-    /// Of the key that is waited for at the moment.
-    async fn in_the_way(&self, locks: &LockSet) -> InTheWay {
+    /// The holder of the key that is currently waited for.
+    async fn blocker(&self, locks: &LockSet) -> Blocker {
         let Some((lock, Ok(key))) = locks.waits_for().map(|lock| (lock, lock.key())) else {
-            return InTheWay::default();
+            return Blocker::default();
         };
         let view = self.tenure.look(key).await.ok();
         let holder = view.and_then(|view| view.holders.into_iter().next());
         let ahead = lock.ahead();
-        let Some(holder) = holder else { return InTheWay { ahead, ..InTheWay::default() } };
+        let Some(holder) = holder else { return Blocker { ahead, ..Blocker::default() } };
         let Host { host, pid } = Host::of_holder(&holder);
-        InTheWay { host, pid, since: holder.since_unix_ms.and_then(json::stamp), ahead }
+        Blocker { host, pid, since: holder.since_unix_ms.and_then(json::stamp), ahead }
     }
 
     /// The token that a resource checks.
@@ -257,14 +257,14 @@ impl<'a> Holding<'a> {
         }
     }
 
-    /// The last event of this hold. One of many must be told; for a single one, the end of the output tells the same.
+    /// Writes the last event. With `--many` it must not be dropped. For a single hold, the end of the output implies it.
     async fn last(&self, event: Event) {
-        let told = match self.id {
-            Some(_) => self.output.tell(|| event).await,
+        let written = match self.id {
+            Some(_) => self.output.emit(|| event).await,
             None => self.output.offer(&event),
         };
-        // Nobody may read it any more.
-        drop(told);
+        // The reader may be gone.
+        drop(written);
     }
 
     async fn lost(&self, held: &Held, cause: LossCause) -> End {
@@ -274,21 +274,21 @@ impl<'a> Holding<'a> {
             _ => "closed",
         };
         self.last(Event::Lost { about: self.about(), token: self.token(held), cause }).await;
-        End::Told(Exit::Lost)
+        End::Reported(Exit::Lost)
     }
 
-    /// Releases, tells of it, and ends as told, unless the lock had been lost.
+    /// Releases and reports it. The result has the code `exit`, unless the lock had been lost.
     async fn release(&self, held: Held, exit: Exit) -> End {
         let token = self.token(&held);
         let cause = if held.remaining().is_zero() { "expired" } else { "taken" };
-        match held.give_back(true).await {
+        match held.release(true).await {
             Ok(Released::Released) => {
                 self.last(Event::Released { about: self.about(), token: Some(token) }).await;
-                End::Told(exit)
+                End::Reported(exit)
             }
             Ok(Released::WasLost) => {
                 self.last(Event::Lost { about: self.about(), token, cause }).await;
-                End::Told(Exit::Lost)
+                End::Reported(Exit::Lost)
             }
             Err(error) => End::Failed(exit, format!("{error}; the lock may stay until its term is over")),
         }
@@ -300,7 +300,7 @@ fn by_the_clock(moment: Moment) -> u64 {
     moment.as_nanos() / 1_000_000
 }
 
-/// Waits for the word to end. Who goes away without it wants an end, too.
+/// Waits for the request to end the hold. Dropping the sender is such a request, too.
 async fn ended(end: &mut oneshot::Receiver<Exit>) -> Exit {
     end.await.unwrap_or(Exit::Own(0))
 }

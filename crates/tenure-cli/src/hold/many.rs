@@ -33,15 +33,15 @@ const MAX_HOLDS: usize = 10_000;
 struct Request {
     /// A number or a text, which each event of the hold has, too.
     id: Value,
-    /// Begins a hold: the words of `tenure hold`.
+    /// Begins a hold, with the arguments of `tenure hold`.
     #[serde(default)]
     hold: Option<Vec<String>>,
-    /// Ends it, also while it waits.
+    /// Ends the hold, also while it waits.
     #[serde(default)]
     release: bool,
 }
 
-/// The words of a request.
+/// The arguments of a request.
 #[derive(Parser)]
 #[command(name = "hold", no_binary_name = true, disable_help_flag = true)]
 struct Words {
@@ -49,19 +49,19 @@ struct Words {
     options: Options,
 }
 
-/// What each hold can be ended by, by the text of its id. `None`: it has been told to.
+/// The sender that ends each hold, by the text of its id. `None` if its release was requested already.
 type Holds = HashMap<String, Option<oneshot::Sender<Exit>>>;
 
-/// Holds what is asked for until standard input ends; then it releases everything.
+/// Serves requests until standard input ends, then releases everything.
 pub(super) async fn many(engine: &EngineArgs) -> Exit {
-    let tell = |exit: Exit, why: &str| {
+    let report = |exit: Exit, why: &str| {
         let failed = Event::Failed { id: None, code: exit.code(), message: why.to_owned() };
         match streams::print(&json::line(&failed)) {
             Ok(()) => exit,
             Err(error) => streams::failed(&error),
         }
     };
-    let mut session = match Session::open_for_many(engine, tell).await {
+    let mut session = match Session::open_for_many(engine, report).await {
         Ok(session) => session,
         Err(exit) => return exit,
     };
@@ -84,10 +84,10 @@ pub(super) async fn many(engine: &EngineArgs) -> Exit {
     session.close(exit).await
 }
 
-/// Waits for what somebody types. Other signals are sent to all processes of a service at once, and its locks must last until the
-/// program has ended.
+/// Waits for a signal from the keyboard. Other signals are sent to all processes of a service at once, and its locks must last
+/// until the program has ended.
 async fn typed(signals: &mut Signals) -> Signal {
-    // Nobody types where there is no terminal, and supervisors end services by INT and QUIT, too.
+    // Without a terminal, INT and QUIT come from a supervisor that ends the service.
     let has_terminal = std::fs::File::open("/dev/tty").is_ok();
     loop {
         let signal = signals.next().await;
@@ -101,7 +101,7 @@ struct Many {
     tenure: Tenure,
     output: Output,
     holds: Holds,
-    /// They end with the text of their id.
+    /// Each task returns the text of its id.
     tasks: JoinSet<String>,
 }
 
@@ -116,7 +116,7 @@ impl Many {
         mut requests: mpsc::Receiver<String>,
     ) -> Exit {
         let engine = self.tenure.promises().engine;
-        if let Err(error) = self.output.tell(|| Event::Ready { engine }).await {
+        if let Err(error) = self.output.emit(|| Event::Ready { engine }).await {
             return streams::failed(&error);
         }
         let mut ended = std::pin::pin!(ended);
@@ -134,7 +134,7 @@ impl Many {
                 },
             }
         };
-        // Each hold learns that nobody wants it any more.
+        // Dropping the senders ends all holds.
         self.holds.clear();
         while self.tasks.join_next().await.is_some() {}
         exit
@@ -154,7 +154,7 @@ impl Many {
                 self.refuse(None, "an id is a number or a text").await;
             }
             None if request.release => {
-                // One that has ended meanwhile has told so. It ends when its sender is gone.
+                // Dropping the sender ends the hold. A hold that has ended already has written its last event.
                 self.holds.get_mut(&id).map(Option::take);
             }
             Some(words) if !request.release => match self.checked(&id, words) {
@@ -165,7 +165,7 @@ impl Many {
         }
     }
 
-    /// What the words of a request ask for, or why it cannot be.
+    /// Parses and validates the arguments of a request.
     fn checked(&self, id: &str, words: Vec<String>) -> Result<Options, String> {
         if self.holds.contains_key(id) {
             return Err("this id is in use".to_owned());
@@ -181,12 +181,12 @@ impl Many {
 
     async fn refuse(&self, id: Option<Value>, why: &str) {
         let message = why.to_owned();
-        // Where nobody reads, the command ends.
-        let _ = self.output.tell(|| Event::Failed { id, code: Exit::Usage.code(), message }).await;
+        // If the reader is gone, the main loop ends the command.
+        let _ = self.output.emit(|| Event::Failed { id, code: Exit::Usage.code(), message }).await;
     }
 
     fn begin(&mut self, id: Value, text: String, mut options: Options) {
-        // A program that stands still must see afterwards how long it did.
+        // After a stall, the program needs the renewals to know whether its lease is still valid.
         options.renewals = true;
         let (end, ends) = oneshot::channel();
         self.holds.insert(text.clone(), Some(end));
@@ -194,7 +194,7 @@ impl Many {
         self.tasks.spawn(async move {
             let holding = Holding::new(&tenure, Some(id.clone()), &options, output.clone());
             let last = match holding.until_the_end(options.patience(), ends).await {
-                End::Told(_) => return text,
+                End::Reported(_) => return text,
                 End::Before(_) => {
                     let key = options.keys().next().cloned().unwrap_or_default();
                     let about =
@@ -203,13 +203,13 @@ impl Many {
                 }
                 End::Failed(exit, message) => Event::Failed { id: Some(id), code: exit.code(), message },
             };
-            let _ = output.tell(|| last).await;
+            let _ = output.emit(|| last).await;
             text
         });
     }
 }
 
-/// What is wrong, without the advice for who sits at a terminal.
+/// The error of clap in one line, without its usage hints.
 fn in_a_line(error: &str) -> String {
     let what = error.split("\n\n").next().unwrap_or(error).trim_start_matches("error: ");
     what.split_whitespace().collect::<Vec<_>>().join(" ")
@@ -217,18 +217,18 @@ fn in_a_line(error: &str) -> String {
 
 /// The lines of standard input, until it ends.
 fn requests() -> io::Result<mpsc::Receiver<String>> {
-    let (tell, told) = mpsc::channel(READ_AHEAD);
+    let (sender, receiver) = mpsc::channel(READ_AHEAD);
     let read = move || {
         let mut input = io::stdin().lock();
         loop {
             let mut line = Vec::new();
             match input.by_ref().take(MAX_REQUEST_BYTES).read_until(b'\n', &mut line) {
-                Ok(1..) if tell.blocking_send(String::from_utf8_lossy(&line).into_owned()).is_ok() => {}
+                Ok(1..) if sender.blocking_send(String::from_utf8_lossy(&line).into_owned()).is_ok() => {}
                 _ => return,
             }
         }
     };
-    // A thread, since a file or a terminal cannot be waited for otherwise.
+    // On a thread, because a file or a terminal cannot be read asynchronously.
     std::thread::Builder::new().name("tenure-requests".to_owned()).spawn(read)?;
-    Ok(told)
+    Ok(receiver)
 }

@@ -1,4 +1,4 @@
-//! `tenure hold`: locks for a program in any language, told in lines of JSON.
+//! `tenure hold`: locks for a program in any language, reported in lines of JSON.
 
 mod event;
 mod holding;
@@ -51,8 +51,8 @@ pub(crate) struct Hold {
 
     /// Hold many locks for one program: requests come as lines of JSON on standard input.
     ///
-    /// {"id": 1, "hold": ["--wait", "5s", "jobs/nightly"]} takes the words that `tenure hold` takes, and {"id": 1, "release": true}
-    /// ends it. Each event has the id of its request.
+    /// {"id": 1, "hold": ["--wait", "5s", "jobs/nightly"]} takes the words that `tenure hold` takes, and
+    /// {"id": 1, "release": true} ends it. Each event has the id of its request.
     #[arg(long, conflicts_with_all = ["ttl", "wait", "no_wait", "shared", "permits", "and", "key", "value", "renewals", "program"])]
     many: bool,
 
@@ -60,7 +60,7 @@ pub(crate) struct Hold {
     options: Options,
 }
 
-/// Holds it, and says how `tenure` should end.
+/// Runs `tenure hold`.
 pub(crate) async fn hold(args: Hold) -> Exit {
     if args.many {
         return many::many(&args.engine).await;
@@ -71,15 +71,15 @@ pub(crate) async fn hold(args: Hold) -> Exit {
     };
     let exit = match streams::ends(true) {
         Ok(streams) => {
-            let (tell, end) = oneshot::channel();
+            let (sender, end) = oneshot::channel();
             let (tenure, patience) = (session.tenure.clone(), session.patience);
             let holding = Holding::new(&tenure, None, &args.options, Output::default());
             let ended = async {
-                let _ = tell.send(ended(&mut session.signals, streams).await);
+                let _ = sender.send(ended(&mut session.signals, streams).await);
                 future::pending().await
             };
             tokio::select! {
-                end = holding.until_the_end(patience, end) => end.said(),
+                end = holding.until_the_end(patience, end) => end.report(),
                 exit = ended => exit,
             }
         }
@@ -88,7 +88,7 @@ pub(crate) async fn hold(args: Hold) -> Exit {
     session.close(exit).await
 }
 
-/// Waits for what ends the command from outside, and says how to end then.
+/// Waits for a signal or a closed stream, and returns the exit code for it.
 async fn ended(signals: &mut Signals, streams: oneshot::Receiver<Ended>) -> Exit {
     tokio::select! {
         signal = signals.next() => Exit::of_signal(signal.as_raw()),

@@ -13,14 +13,14 @@ use crate::{json, streams};
 pub(super) struct Output(Arc<Mutex<()>>);
 
 impl Output {
-    /// Writes it as soon as the reader makes room, as things stand then. Meanwhile other holds go on.
-    pub(super) async fn tell(&self, event: impl FnOnce() -> Event) -> io::Result<()> {
+    /// Waits for room in the pipe, then builds and writes the event. Other holds continue meanwhile.
+    pub(super) async fn emit(&self, event: impl FnOnce() -> Event) -> io::Result<()> {
         let _turn = self.0.lock().await;
         streams::room().await;
         streams::print(&json::line(&event()))
     }
 
-    /// Writes it, or leaves it out where the reader makes no room.
+    /// Writes the event, or drops it if the pipe is full.
     pub(super) fn offer(&self, event: &Event) -> io::Result<()> {
         match self.0.try_lock() {
             Ok(_turn) => streams::offer(&json::line(event)),

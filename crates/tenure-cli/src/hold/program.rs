@@ -17,8 +17,8 @@ const GRACE: Duration = Duration::from_secs(2);
 pub(super) struct ProgramArgs {
     /// The process that works under the lock: ended when the lock is lost, before another can get in.
     ///
-    /// It gets the signal of --on-lost, and KILL when --grace is over, unless it has released the lock by then. So a program whose
-    /// threads all stand still does no harm. If the lock is taken away (`tenure release --force`), as soon as that is noticed.
+    /// It gets the signal of --on-lost, and KILL when --grace is over, unless it has released the lock by then. So a program
+    /// whose threads all stall does no harm. If the lock is taken away (`tenure release --force`), as soon as that is noticed.
     #[arg(long, value_name = "PID", value_parser = clap::value_parser!(i32).range(2..))]
     program: Option<i32>,
 
@@ -26,7 +26,7 @@ pub(super) struct ProgramArgs {
     #[arg(long, value_name = "SIGNAL", default_value = "TERM", requires = "program", value_parser = signal)]
     on_lost: Signal,
 
-    /// How long it has to release the lock; at most a third of the term. Unless said: 2s, or a third of the term.
+    /// How long it has to release the lock; at most a third of the term. Default: 2s, or a third of the term.
     #[arg(long, value_name = "DURATION", requires = "program", value_parser = duration::any, allow_hyphen_values = true)]
     grace: Option<Duration>,
 }
@@ -50,7 +50,7 @@ pub(super) struct Program {
 }
 
 impl Program {
-    /// The one that is named, if one is. It fails if that does not run, or if the grace does not fit the term.
+    /// Opens the process of `--program`, if given. Fails if it does not run, or if the grace does not fit the term.
     pub(super) fn named(args: &ProgramArgs, term: Duration) -> Result<Option<Program>, String> {
         let Some(pid) = args.program else { return Ok(None) };
         let most = term / 3;
@@ -62,7 +62,7 @@ impl Program {
                 duration::brief(term)
             ));
         }
-        // By its file, since a number may be another process's later.
+        // A pidfd, because the pid may be reused later.
         let process = Pid::from_raw(pid)
             .ok_or(rustix::io::Errno::SRCH)
             .and_then(|pid| process::pidfd_open(pid, PidfdFlags::empty()))
@@ -70,7 +70,7 @@ impl Program {
         Ok(Some(Program { process, signal: args.on_lost, term, grace, is_asked: false }))
     }
 
-    /// When it must be gone: 2 % of the term before validity ends, as below `tenure run`.
+    /// When the program must be gone: 2 % of the term before validity ends, as with `tenure run`.
     fn latest(&self, valid_until: Moment) -> Moment {
         valid_until - self.term / 50
     }
@@ -92,7 +92,7 @@ impl Program {
         }
     }
 
-    /// Sends the signal, once. How long it may take from then on.
+    /// Sends the signal, once. Returns the grace period.
     pub(super) fn ask(&mut self) -> Duration {
         if !std::mem::replace(&mut self.is_asked, true) {
             let _ = process::pidfd_send_signal(&self.process, self.signal);

@@ -17,7 +17,7 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
 use crate::guard::family::{Family, reaped};
-use crate::guard::talk::{Order, Report, Terms};
+use crate::guard::protocol::{Order, Report, Terms};
 use crate::guard::{WORD, arm};
 
 /// The program that runs now, also when its file was replaced meanwhile.
@@ -25,7 +25,7 @@ const MYSELF: &str = "/proc/self/exe";
 /// How long a killed process may take to be gone before we say so and leave.
 const KILLED: Duration = Duration::from_secs(1);
 
-/// A guard and its command. Dropping it before the end is told makes the guard end the command.
+/// A guard and its command. If this is dropped before the last report, the guard ends the command.
 pub(crate) struct Guarded {
     guard: Child,
     reports: Lines<BufReader<OwnedReadHalf>>,
@@ -34,8 +34,8 @@ pub(crate) struct Guarded {
 }
 
 impl Guarded {
-    /// Starts the guard, which starts the command with `input` as its standard input. `life` is what keeps the lock as
-    /// long as anybody has it open.
+    /// Starts the guard, which starts the command with `input` as its standard input. `life` is a file that keeps the lock alive
+    /// as long as any process has it open.
     pub(crate) fn start(
         line: &[OsString],
         variables: &[(&str, String)],
@@ -43,7 +43,7 @@ impl Guarded {
         input: BorrowedFd<'_>,
         life: Option<BorrowedFd<'_>>,
     ) -> io::Result<Guarded> {
-        // Should the guard die, what it was the parent of comes to us.
+        // If the guard dies, this process inherits its children.
         process::set_child_subreaper(Some(process::getpid()))?;
         let family = Family::new();
         let (ours, its) = Socket::pair()?;
@@ -64,7 +64,7 @@ impl Guarded {
         Ok(Guarded { guard, reports: BufReader::new(reports).lines(), orders, family })
     }
 
-    /// What the guard tells next. `None`: it is dead. Cancelling loses nothing.
+    /// The guard's next report, or `None` if the guard is dead. Cancel safe.
     pub(crate) async fn next(&mut self) -> Option<Report> {
         loop {
             let line = self.reports.next_line().await.ok()??;
@@ -89,15 +89,15 @@ impl Guarded {
         self.family.leader()
     }
 
-    /// Tells the guard. An order is short and the guard reads at once; if it does not, it stands still, and
-    /// that shows in time ([`take_over`](Guarded::take_over)).
+    /// Sends an order. Orders are short and the guard reads them at once. If it does not, it has stalled, which is detected in
+    /// time ([`take_over`](Guarded::take_over)).
     pub(crate) fn order(&self, order: Order) {
         // Not by tokio, which refuses to write until its next poll has found the new socket writable.
         let _ = send(self.orders.as_ref(), format!("{order}\n").as_bytes(), SendFlags::NOSIGNAL);
     }
 
-    /// A guard that somebody stopped would see neither the command's end nor the clock: it goes on. What an earlier
-    /// command left behind is collected when it has ended.
+    /// Resumes a stopped guard, which would notice neither the command's exit nor a deadline. Also reaps the processes of an
+    /// earlier command that have exited.
     pub(crate) fn keep_going(&mut self) {
         let Some(guard) = i32::try_from(self.guard.id()).ok().and_then(Pid::from_raw) else { return };
         self.family.reap_others(Some(guard));
@@ -107,13 +107,12 @@ impl Guarded {
         }
     }
 
-    /// Waits for the guard's own end, which comes right after its last words.
+    /// Waits for the guard's exit, which follows its last report at once.
     pub(crate) fn finish(mut self) {
         let _ = self.guard.wait();
     }
 
-    /// The guard is dead, or stands still: ends it and everything that it had to see to, at once. False if
-    /// something is left all the same.
+    /// Kills a dead or stalled guard and all of its processes at once. Returns false if a process is left all the same.
     pub(crate) fn take_over(mut self) -> bool {
         let _ = self.guard.kill();
         let _ = self.guard.wait();
@@ -121,7 +120,7 @@ impl Guarded {
         loop {
             self.family.kill();
             self.family.reap_others(None);
-            // The leader has come to us like the others.
+            // The leader was reparented to this process, like the others.
             if self.family.left().is_empty() && self.family.leader().is_none_or(reaped) {
                 return true;
             }

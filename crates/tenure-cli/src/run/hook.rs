@@ -13,14 +13,14 @@ use tokio::time;
 
 use super::job::Job;
 use crate::exit::Exit;
-use crate::guard::talk::{OnLost, Order, Report, Terms};
+use crate::guard::protocol::{OnLost, Order, Report, Terms};
 use crate::held::Held;
 use crate::say;
 use crate::session::Session;
 
-/// How long it may take: nobody leads meanwhile.
+/// The time limit of a hook. No command leads while it runs.
 const LIMIT: Duration = Duration::from_secs(10);
-/// How often it is looked whether it may go on.
+/// How often the hook's deadline is updated.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 /// How long a guard may take for its work before we do it ourselves.
 const OVERDUE: Duration = Duration::from_secs(1);
@@ -28,14 +28,14 @@ const OVERDUE: Duration = Duration::from_secs(1);
 /// A line for the shell.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Hook<'a> {
-    /// The option that says it, for messages.
+    /// The option that named the hook, for messages.
     pub(crate) option: &'static str,
     pub(crate) line: &'a str,
 }
 
 impl Hook<'_> {
-    /// Runs it, in time, under a guard of its own; if `needs_it`, only for as long as that is held. A failure is told and
-    /// changes nothing. Answers the signal by which somebody asked for the end meanwhile.
+    /// Runs the hook under its own guard, within the time limit and, if `needs_it`, only while `held` is valid. A failure is
+    /// reported and changes nothing. Returns the terminating signal that arrived meanwhile, if any.
     pub(super) async fn run(
         &self,
         job: &Job<'_>,
@@ -54,7 +54,7 @@ impl Hook<'_> {
         let mut guarded = match started {
             Ok(guarded) => guarded,
             Err(error) => {
-                self.tell(&format!("could not be started: {error}"));
+                self.warn(&format!("could not be started: {error}"));
                 return None;
             }
         };
@@ -68,17 +68,17 @@ impl Hook<'_> {
                     Some(Report::Late) => is_late = true,
                     Some(Report::Failed(errno)) => {
                         guarded.finish();
-                        self.tell(&format!("could not be started: {}", std::io::Error::from_raw_os_error(errno)));
+                        self.warn(&format!("could not be started: {}", std::io::Error::from_raw_os_error(errno)));
                         return asked;
                     }
                     Some(_) => {}
                     None => break false,
                 },
                 signal = session.signals.next() => {
-                    // The others are meant for the command, and would end a line that knows nothing of them.
+                    // Other signals are meant for the command, and would kill a hook that does not handle them.
                     if [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM].contains(&signal) {
                         asked = asked.or(Some(signal));
-                        // What is to be taken back goes all the same, in time.
+                        // The hook of `--on-loss` must finish its cleanup regardless, within its time limit.
                         if needs_it {
                             guarded.order(Order::Signal(signal));
                         }
@@ -100,21 +100,21 @@ impl Hook<'_> {
             guarded.take_over();
         }
         if !needs_it || asked.is_none() {
-            self.tell_of_the_end(status, is_late);
+            self.report_end(status, is_late);
         }
         asked
     }
 
-    fn tell_of_the_end(&self, status: Option<ExitStatus>, is_late: bool) {
+    fn report_end(&self, status: Option<ExitStatus>, is_late: bool) {
         match status {
-            _ if is_late => self.tell("was not done in time and was ended"),
+            _ if is_late => self.warn("was not done in time and was ended"),
             Some(status) if status.success() => {}
-            Some(status) => self.tell(&format!("ended with {}", Exit::of_child(status).code())),
-            None => self.tell("was killed"),
+            Some(status) => self.warn(&format!("ended with {}", Exit::of_child(status).code())),
+            None => self.warn("was killed"),
         }
     }
 
-    fn tell(&self, what: &str) {
+    fn warn(&self, what: &str) {
         say::line(&format!("{} {what}; all else goes on", self.option));
     }
 }

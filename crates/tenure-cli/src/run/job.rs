@@ -22,13 +22,13 @@ use super::watch::{Outcome, Watch, Why};
 use crate::duration;
 use crate::exit::Exit;
 use crate::guard::program::missing_interpreter;
-use crate::guard::talk::{OnLost, Terms};
+use crate::guard::protocol::{OnLost, Terms};
 use crate::held::Held;
 use crate::names::quoted;
 use crate::say;
 use crate::session::Session;
 
-/// How long a command may take to end after it was asked to, unless said; at most a third of the term.
+/// How long a command may take to end after TERM, by default; at most a third of the term.
 const GRACE: Duration = Duration::from_secs(2);
 
 /// The command.
@@ -41,7 +41,7 @@ pub(crate) struct CommandArgs {
 
     /// Release the lock as soon as the command itself has ended, whatever it has started.
     ///
-    /// Unless said the lock covers all that the command has started, but for what has detached (setsid, nohup).
+    /// By default the lock covers all that the command has started, but for what has detached (setsid, nohup).
     #[arg(long)]
     release_at_exit: bool,
 
@@ -67,20 +67,20 @@ pub(crate) struct Job<'a> {
     pub(crate) at_least: Duration,
     /// What runs before the command.
     pub(crate) before: Option<Hook<'a>>,
-    /// What runs after it, whatever it ended by.
+    /// The hook that runs after the command, however that ended.
     pub(crate) after: Option<Hook<'a>>,
 }
 
-/// How it went.
+/// The outcome of a job.
 pub(crate) enum End {
     /// `tenure` should end so.
     Exit(Exit),
-    /// What was held was lost, and nothing is left of the command. With the signal by which somebody asked it to end.
+    /// The hold was lost, and no process of the command is left. Has the terminating signal, if one was received.
     Lost(Option<Signal>),
 }
 
 impl End {
-    /// For who ends in each case.
+    /// The exit code, for a caller that also exits after a loss.
     pub(crate) fn exit(self) -> Exit {
         match self {
             End::Exit(exit) => exit,
@@ -107,7 +107,7 @@ impl<'a> Job<'a> {
         Ok(Job { key, args, term, grace, on_lost, max_hold, at_least, before: None, after: None })
     }
 
-    /// Runs the command while that is held, and gives it back when nothing is left of the command.
+    /// Runs the command under `held`, and releases that when no process of the command is left.
     pub(crate) async fn under(&self, held: Held, session: &mut Session) -> End {
         let granted = Moment::now();
         match self.begin(&held, session).await {
@@ -128,14 +128,14 @@ impl<'a> Job<'a> {
             Err(error) => Outcome::NotStarted(error),
         };
         let asked = self.finish(&held, session).await;
-        match self.give_back(held, outcome, granted, session).await {
+        match self.conclude(held, outcome, granted, session).await {
             End::Lost(None) => End::Lost(asked),
             end => end,
         }
     }
 
-    /// Waits until it has its full term, and does what comes before the command. Fails if that is not to be run: it is lost,
-    /// or somebody asked for the end by this signal.
+    /// Waits for the full term, and runs the `before` hook. Fails if the command must not run: with `None` after a loss, or with
+    /// the terminating signal that was received.
     async fn begin(&self, held: &Held, session: &mut Session) -> Result<(), Option<Signal>> {
         let lost = |(key, cause): (&Key, LossCause)| -> Option<Signal> {
             say::line(&format!("lost {}: {}; the command was not run", quoted(key.as_str()), why(cause)));
@@ -162,7 +162,7 @@ impl<'a> Job<'a> {
         Err(asked.or(self.finish(held, session).await))
     }
 
-    /// Does what comes after the command.
+    /// Runs the `after` hook.
     async fn finish(&self, held: &Held, session: &mut Session) -> Option<Signal> {
         match &self.after {
             Some(after) => after.run(self, held, false, session).await,
@@ -175,7 +175,7 @@ impl<'a> Job<'a> {
         self.guarded(&self.args.command, session, held, terms, input.as_fd())
     }
 
-    /// Starts a command that knows what is held, under a guard.
+    /// Starts a command under a guard, with the keys and tokens in its environment.
     pub(super) fn guarded(
         &self,
         line: &[OsString],
@@ -201,15 +201,15 @@ impl<'a> Job<'a> {
         Guarded::start(line, &variables, terms, input, life(&session.tenure))
     }
 
-    /// Gives back what is held after nothing is left of the command.
-    async fn give_back(&self, held: Held, outcome: Outcome, granted: Moment, session: &mut Session) -> End {
+    /// Releases the hold after the command is gone, and maps the outcome to an [`End`].
+    async fn conclude(&self, held: Held, outcome: Outcome, granted: Moment, session: &mut Session) -> End {
         End::Exit(match outcome {
             Outcome::NotStarted(error) => {
                 self.release(held, false).await;
                 self.could_not_start(&error)
             }
             Outcome::Ended(status) => self.ended(held, status, granted, session).await,
-            // If it is ours after all it is given back in the background, and the goodbye waits for that.
+            // If the lock is still held, the drop releases it in the background, and `Session::close` waits for that.
             Outcome::Forced(Why::Lost(_) | Why::Late, asked) => return End::Lost(asked),
             Outcome::Forced(Why::MaxHold, _) => {
                 self.release(held, false).await;
@@ -226,7 +226,7 @@ impl<'a> Job<'a> {
         })
     }
 
-    /// Gives it back after the command has ended by itself, and after the shortest hold.
+    /// Releases the hold after the command has exited by itself and `--hold-at-least` has passed.
     async fn ended(&self, held: Held, status: ExitStatus, granted: Moment, session: &mut Session) -> Exit {
         let (exit, well) = (Exit::of_child(status), status.success());
         let rest = || (granted + self.at_least).since(Moment::now());
@@ -238,7 +238,7 @@ impl<'a> Job<'a> {
                 settled = held.settle(well, self.term) => settled.is_err_and(|error| error.is_lost()),
                 _ = session.signals.next_end() => false,
             };
-            // What is lost from here on was held for as long as the command ran.
+            // A loss from here on is harmless: the lock was held for as long as the command ran.
             tokio::select! {
                 biased;
                 () = std::future::ready(()), if was_lost => {}
@@ -260,9 +260,9 @@ impl<'a> Job<'a> {
         }
     }
 
-    /// Releases; a failure is told, and costs one term at most.
+    /// Releases the hold. A failure is reported, and leaves the lock held for one term at most.
     async fn release(&self, held: Held, well: bool) -> Option<Released> {
-        match held.give_back(well).await {
+        match held.release(well).await {
             Ok(released) => {
                 if self.args.verbose {
                     say::line(&format!("released {}", quoted(self.key)));
@@ -301,7 +301,7 @@ impl<'a> Job<'a> {
     }
 }
 
-/// With sqlite, the open file on which the lock's life rests.
+/// With sqlite, the open file that keeps the lock alive.
 fn life(tenure: &Tenure) -> Option<BorrowedFd<'_>> {
     let engine: &dyn Any = &**tenure.engine();
     engine.downcast_ref::<Sqlite>().map(Sqlite::liveness)

@@ -1,4 +1,4 @@
-//! What came of a run, in a file for the textfile collector of Prometheus' node exporter.
+//! The outcome of a run, in a file for the textfile collector of Prometheus' node exporter.
 
 use std::cell::Cell;
 use std::fmt::Write as _;
@@ -14,7 +14,7 @@ use crate::say;
 const STARTED: &str = "tenure_run_last_start_timestamp_seconds";
 const SUCCEEDED: &str = "tenure_run_last_success_timestamp_seconds";
 
-/// Figures, each with what it says. The first two outlast runs that did not start the command.
+/// The metrics and their help texts. The first two keep their values across runs that did not start the command.
 const FIGURES: [(&str, &str); 6] = [
     (STARTED, "When the command was last started here."),
     (SUCCEEDED, "When the command last ended with 0 here."),
@@ -44,7 +44,7 @@ impl RunMetrics {
         self.granted.set(Some((Moment::now(), SystemTime::now())));
     }
 
-    /// Writes the file, or says why it cannot: the run is what it was.
+    /// Writes the file. A failure is reported, and does not change the exit code.
     pub(super) fn write(&self, path: &Path, key: &str, exit: Exit) {
         let before = std::fs::read_to_string(path).unwrap_or_default();
         let text = self.text(&before, key, exit, SystemTime::now());

@@ -9,7 +9,7 @@ use tenure::Tenure;
 use crate::duration;
 use crate::engine_url::EngineArgs;
 use crate::exit::Exit;
-use crate::guard::talk::OnLost;
+use crate::guard::protocol::OnLost;
 use crate::held::Held;
 use crate::say;
 use crate::session::{Patience, Session, not_run};
@@ -100,7 +100,7 @@ pub(crate) struct Run {
     pub(crate) command: CommandArgs,
 }
 
-/// Runs it, and says how `tenure` should end.
+/// Runs `tenure run`.
 pub(crate) async fn run(args: Run) -> Exit {
     if args.quiet {
         say::hush();
@@ -124,7 +124,7 @@ async fn carry_out(args: &Run, metrics: &RunMetrics) -> Exit {
         Err(exit) => return exit,
     };
     let exit = under_lock(args, &mut session, metrics).await;
-    // Nothing waits for this any more, yet what is left at the engine should go.
+    // The exit code is decided, but remaining claims should still be removed from the engine.
     session.close(exit).await
 }
 
@@ -140,7 +140,7 @@ async fn under_lock(args: &Run, session: &mut Session, metrics: &RunMetrics) -> 
     if args.max_hold.is_some_and(|most| most < at_least) {
         return not_run(Exit::Usage, "--max-hold is shorter than --hold-at-least");
     }
-    // What cannot start must not be the one run of the night.
+    // A program that cannot start must not use up the period's only run.
     if args.once.job(&session.tenure, key, term).is_some()
         && let Err(error) = job.look_for_the_program()
     {
@@ -166,14 +166,14 @@ async fn acquire(args: &Run, tenure: &Tenure, mut patience: Patience, term: Dura
         return Err(not_run(Exit::Usage, &what));
     }
     if let Some(job) = args.once.job(tenure, key, term) {
-        let beginning = patience.ask(|left| once::begin(&job, args.wanted.wait.map(|_| left)));
-        let begun = waiting::told(tenure, For::Key(key), beginning).await;
+        let beginning = patience.retry(|left| once::begin(&job, args.wanted.wait.map(|_| left)));
+        let begun = waiting::reporting(tenure, For::Key(key), beginning).await;
         let begun = begun.map_err(|error| args.not_run(Exit::of_error(&error), &error.to_string()))?;
         return args.once.begun(key, begun, args.command.verbose);
     }
     let locks = args.wanted.locks(tenure, "run", "");
-    let acquiring = patience.ask(|left| args.wanted.acquire(&locks, left));
-    match waiting::told(tenure, For::Locks(&locks), acquiring).await {
+    let acquiring = patience.retry(|left| args.wanted.acquire(&locks, left));
+    match waiting::reporting(tenure, For::Locks(&locks), acquiring).await {
         Ok(Some(leases)) => Ok(Held::Locks(leases)),
         Ok(None) => Err(args.not_run(Exit::NotAcquired, &args.wanted.busy(&locks, tenure.promises().engine))),
         Err(error) => Err(args.not_run(Exit::of_error(&error), &error.to_string())),
@@ -181,7 +181,7 @@ async fn acquire(args: &Run, tenure: &Tenure, mut patience: Patience, term: Dura
 }
 
 impl Run {
-    /// Says why the command was not run, unless that is what the user has called no failure.
+    /// Reports why the command was not run. With `--busy-code 0`, a busy lock is only an aside.
     fn not_run(&self, exit: Exit, what: &str) -> Exit {
         if exit != Exit::NotAcquired || self.busy_code != Some(0) {
             return not_run(exit, what);

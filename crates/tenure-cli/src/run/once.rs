@@ -13,8 +13,8 @@ use crate::names::quoted;
 use crate::ran::Ran;
 use crate::say;
 
-/// What asks for another kind of hold, or for none. Each option names them: one that only requires another is let
-/// through where the other one is in conflict with something.
+/// The options that select another kind of hold, or no wait. Each option here lists them: clap accepts an option that only
+/// requires another if that other one conflicts with something.
 const NOT_WITH_IT: [&str; 6] = ["and", "shared", "permits", "of", "slot", "no_wait"];
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -111,7 +111,7 @@ pub(super) async fn begin(job: &Once, wait: Option<Duration>) -> tenure::Result<
 }
 
 impl OnceArgs {
-    /// What came of it: a run that is to be made, or the end with 0 if there was one.
+    /// Returns the run to make, or exit code 0 if the job has run already.
     pub(super) fn begun(&self, key: &str, begun: Begun, verbose: bool) -> Result<Held, Exit> {
         let last = match begun {
             Begun::Now(run) => return Ok(Held::Run(run)),

@@ -12,7 +12,7 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetpgrp, tcsetattr,
 /// The terminal that controls this process.
 pub(crate) struct Terminal {
     file: File,
-    /// How it was set before somebody else had it.
+    /// The settings from before the terminal was lent.
     settings: Option<Termios>,
     lent: bool,
 }
@@ -35,7 +35,7 @@ impl Terminal {
         self.lent
     }
 
-    /// Gives it to the command's group, if it is ours to give. True if the command may use it now.
+    /// Makes the command's group the foreground group, if this process is in the foreground. Returns true if the command is now.
     pub(crate) fn lend(&mut self, to: Pid) -> bool {
         if self.is_ours() {
             if self.settings.is_none() {
@@ -46,7 +46,7 @@ impl Terminal {
         tcgetpgrp(&self.file).is_ok_and(|group| group == to)
     }
 
-    /// Takes it back from a command that has ended; with its settings, if the command had no time for that.
+    /// Takes the terminal back from a command that has ended. `restore` resets its settings, which a killed command could not do.
     pub(crate) fn take_back(&mut self, restore: bool) {
         if !std::mem::take(&mut self.lent) || self.is_ours() {
             return;
@@ -57,7 +57,7 @@ impl Terminal {
         }
     }
 
-    /// Who is not in front is stopped when it changes that, unless it blocks the signal.
+    /// A background process that changes the foreground group is stopped, unless it blocks SIGTTOU.
     fn hand(&self, to: Pid) -> bool {
         let mut mask = SigSet::empty();
         mask.add(Signal::SIGTTOU);

@@ -1,4 +1,4 @@
-//! What is said while the lock is somebody else's.
+//! The progress messages while another client holds the lock.
 
 use std::future::Future;
 use std::io::{IsTerminal, Write, stderr};
@@ -12,11 +12,11 @@ use tokio::time;
 use crate::names::{quoted, shown};
 use crate::{duration, say};
 
-/// A lock that comes so soon needs no line.
+/// A lock that is granted within this time causes no message.
 const SOON: Duration = Duration::from_millis(250);
-/// How often it is drawn at most.
+/// The shortest interval between two redraws.
 const REDRAW: Duration = Duration::from_secs(1);
-/// The first line where nobody looks, and the next ones: services that build end a job that is silent for ten minutes.
+/// Without a terminal, the delays of the first and of later messages: CI services kill a job that is silent for ten minutes.
 const FIRST: Duration = Duration::from_secs(30);
 const NEXT: Duration = Duration::from_secs(300);
 /// The most characters of a key that it shows.
@@ -42,8 +42,8 @@ impl For<'_> {
     }
 }
 
-/// Waits, and says who is in the way: on a terminal in a line that is drawn again, elsewhere now and then.
-pub(crate) async fn told<T>(tenure: &Tenure, what: For<'_>, acquiring: impl Future<Output = T>) -> T {
+/// Drives `acquiring`, and reports the holder: on a terminal in a line that is redrawn, elsewhere now and then.
+pub(crate) async fn reporting<T>(tenure: &Tenure, what: For<'_>, acquiring: impl Future<Output = T>) -> T {
     if say::is_hushed() {
         return acquiring.await;
     }

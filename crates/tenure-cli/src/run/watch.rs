@@ -13,7 +13,7 @@ use super::guarded::Guarded;
 use super::job::{Job, why};
 use super::terminal::{self, Terminal};
 use crate::guard::family::shares_its_group;
-use crate::guard::talk::{OnLost, Order, Report, Terms};
+use crate::guard::protocol::{OnLost, Order, Report, Terms};
 use crate::held::Held;
 use crate::names::{quoted, shown};
 use crate::say;
@@ -31,11 +31,11 @@ pub(crate) enum Why {
     MaxHold,
 }
 
-/// What became of the command. Nothing of it is left, unless it says so.
+/// What became of the command. None of its processes is left, except with `StillThere`.
 pub(crate) enum Outcome {
     NotStarted(io::Error),
     Ended(ExitStatus),
-    /// The lock was lost or held for too long. With the signal by which somebody asked the command to end.
+    /// The lock was lost or held for too long. Has the terminating signal, if one was received.
     Forced(Why, Option<Signal>),
     /// The guard was dead, and the command was ended by us.
     Unguarded,
@@ -50,15 +50,15 @@ pub(crate) struct Watch<'a> {
     granted: Moment,
     guarded: Guarded,
     terminal: Option<Terminal>,
-    /// It was stopped because it wanted the terminal while that was not ours.
+    /// The command was stopped because it used the terminal while `tenure` was in the background.
     wants_terminal: bool,
     status: Option<ExitStatus>,
     why: Option<Why>,
-    /// Somebody asked the command to end.
+    /// The terminating signal that was passed on to the command.
     asked: Option<Signal>,
     /// When the guard should have finished.
     overdue: Option<Moment>,
-    /// What has detached, by name.
+    /// The names of the detached processes.
     free: Vec<String>,
 }
 
@@ -86,7 +86,7 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// Tells the guard how long the lock is ours, and what else happens, until nothing is left.
+    /// Forwards renewals, losses and signals to the guard, until no process of the command is left.
     pub(crate) async fn until_gone(mut self, signals: &mut Signals) -> Outcome {
         if let Err(error) = signals.catch_more() {
             say::line(&format!("some signals cannot be passed on: {error}"));
@@ -101,7 +101,7 @@ impl<'a> Watch<'a> {
                         self.guarded.finish();
                         return Outcome::NotStarted(io::Error::from_raw_os_error(errno));
                     }
-                    Some(report) => self.hear(report),
+                    Some(report) => self.on_report(report),
                     None => return self.take_over(),
                 },
                 (key, cause) = self.held.lost(), if self.why.is_none() => self.lost(key, cause),
@@ -115,7 +115,7 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// How long nothing needs to be looked at.
+    /// The time until the next check.
     fn pause(&self) -> Duration {
         let now = Moment::now();
         let tick = (self.terms.term / 16).clamp(Duration::from_millis(5), Duration::from_secs(1));
@@ -146,7 +146,7 @@ impl<'a> Watch<'a> {
         }
     }
 
-    fn hear(&mut self, report: Report) {
+    fn on_report(&mut self, report: Report) {
         match report {
             Report::Started(_) if terminal::is_input() && !shares_its_group() => {
                 self.lend_terminal();
@@ -224,7 +224,7 @@ impl<'a> Watch<'a> {
             self.asked = Some(signal);
         }
         match signal {
-            // Stopped, we could not renew.
+            // A stopped `tenure` could not renew.
             Signal::TSTP => say::notice("it is not stopped while its command holds a lock"),
             Signal::CONT => {
                 if std::mem::take(&mut self.wants_terminal) {

@@ -15,7 +15,7 @@ use tenure_testkit::server::{Process, set_clock, use_clock};
 
 use super::worker::{self, Job};
 
-/// How long workers may take to end when they are told to.
+/// How long workers may take to exit after the stop request.
 const GOODBYE: Duration = Duration::from_secs(20);
 
 pub(super) struct Crew {
@@ -29,7 +29,7 @@ pub(super) struct Crew {
 pub(super) struct Member {
     pub(super) number: u32,
     process: Process,
-    pub(super) line: Option<Proxy>,
+    pub(super) proxy: Option<Proxy>,
 }
 
 impl Crew {
@@ -51,8 +51,8 @@ impl Crew {
     fn bear(&mut self) -> io::Result<Member> {
         let number = self.born;
         self.born += 1;
-        let (line, url) = match worker::by_proxy(&self.url)? {
-            Some((line, url)) => (Some(line), url),
+        let (proxy, url) = match worker::by_proxy(&self.url)? {
+            Some((proxy, url)) => (Some(proxy), url),
             None => (None, self.url.clone()),
         };
         let clock = self.clock_of(number);
@@ -62,12 +62,12 @@ impl Crew {
         command.arg("torture-worker").arg(self.folder.path()).arg(number.to_string());
         // Not as an argument: it may hold a password.
         command.env("TENURE_URL", url);
-        if let Some(line) = &line {
-            command.env(worker::PROXY, line.address().to_string());
+        if let Some(proxy) = &proxy {
+            command.env(worker::PROXY, proxy.address().to_string());
         }
         use_clock(&mut command, &clock);
         let process = Process::start(command, &self.folder.path().join("log"), None)?;
-        Ok(Member { number, process, line })
+        Ok(Member { number, process, proxy })
     }
 
     fn clock_of(&self, number: u32) -> std::path::PathBuf {
@@ -97,12 +97,12 @@ impl Crew {
         last_line(&tape).is_ok_and(|line| line.contains(r#""what":"acquired""#))
     }
 
-    /// Kills one, and puts another in its place.
+    /// Kills a worker, and starts a new one.
     pub(super) fn replace(&mut self, member: usize) -> io::Result<()> {
         let fresh = self.bear()?;
         let old = std::mem::replace(&mut self.members[member], fresh);
         let number = old.number;
-        // From before it is dead: what it did until then it may not have told.
+        // Recorded before the kill: the worker may not have logged its last actions.
         self.note(number, What::Died);
         drop(old);
         Ok(())
@@ -112,7 +112,7 @@ impl Crew {
         set_clock(&self.clock_of(self.members[member].number), ahead)
     }
 
-    /// Lets everybody end by itself. Those that do not are killed; how they ended, if not well.
+    /// Requests all workers to exit, and waits. Returns a message if one failed or hung. Those left are killed on drop.
     pub(super) async fn end(&mut self) -> io::Result<Option<String>> {
         worker::stop(self.folder.path())?;
         let deadline = Instant::now() + GOODBYE;
@@ -133,7 +133,7 @@ impl Crew {
         Ok(None)
     }
 
-    /// What all saw, and what was done to them.
+    /// The events of all workers, and the faults.
     pub(super) fn history(&self) -> io::Result<History> {
         let mut lines: Vec<String> =
             self.recorder.history().events().iter().filter_map(saved::line).collect();
@@ -144,7 +144,7 @@ impl Crew {
     }
 }
 
-/// Who is killed holds nothing any more, and some stores see that at once.
+/// Adds a release for each lease of a killed worker, because some stores detect the death at once.
 fn with_the_dead(history: History) -> History {
     let mut events = history.events().to_vec();
     let died = |event: &Event| (event.what == What::Died).then_some((event.client, event.at));
@@ -168,10 +168,10 @@ fn last_line(path: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&end).trim_end().lines().last().unwrap_or_default().to_owned())
 }
 
-/// One that was killed may have been writing.
+/// Drops a partial last line, which a killed worker may have left.
 fn whole_lines(tape: &Path) -> io::Result<Vec<String>> {
     let text = match std::fs::read_to_string(tape) {
-        // It never came so far.
+        // The worker died before it created the file.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         text => text?,
     };

@@ -19,15 +19,15 @@ use super::{STEP, name_of};
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Fault {
-    /// Processes stand still for longer than their terms.
+    /// Processes are paused for longer than their terms.
     Pause,
     /// Processes are killed, and others take their places.
     Kill,
     /// Connections are cut.
     Cut,
-    /// What is sent and answered comes late.
+    /// Requests and replies are delayed.
     Delay,
-    /// What was asked is done, and the answer never comes.
+    /// Requests are carried out, but their replies never arrive.
     Swallow,
     /// Clocks are an hour off.
     Clock,
@@ -38,14 +38,13 @@ pub(crate) enum Fault {
 }
 
 impl Fault {
-    /// Those that are meant.
+    /// The selected faults, with `All` expanded.
     pub(super) fn chosen(wanted: &[Fault]) -> Vec<Fault> {
         let is_meant = |kind: &Fault| wanted.contains(kind) || wanted.contains(&Fault::All);
         Fault::value_variants().iter().copied().filter(|kind| *kind != Fault::All && is_meant(kind)).collect()
     }
 
-    /// Whether it needs a line that can be broken.
-    pub(super) fn is_of_lines(self) -> bool {
+    pub(super) fn needs_proxy(self) -> bool {
         matches!(self, Fault::Cut | Fault::Delay | Fault::Swallow)
     }
 }
@@ -56,7 +55,7 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Whom it hits.
+/// The target of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Victim {
     Worker(usize),
@@ -109,7 +108,7 @@ impl Trouble {
         let is_server = |victim: Victim| matches!(victim, Victim::Server(_));
         let taken =
             |broken: &Broken| broken.victim == victim || (is_server(victim) && is_server(broken.victim));
-        // Where most stand still, nothing happens that could go wrong.
+        // If most workers are stalled, too little happens to expose a bug.
         if self.now.iter().any(taken) || self.now.len() > crew.members.len() / 3 {
             return Ok(());
         }
@@ -119,7 +118,7 @@ impl Trouble {
         Ok(())
     }
 
-    /// Mostly one that holds a lock is stopped: the others have nothing to be stale with.
+    /// Picks a worker. Pauses mostly hit a holder, because only a holder can become stale.
     fn worker(&mut self, kind: Fault, crew: &Crew) -> usize {
         let any = self.random.random_range(0..crew.members.len());
         if kind != Fault::Pause || self.random.random_bool(0.2) {
@@ -135,7 +134,7 @@ impl Trouble {
         any
     }
 
-    /// For how long it lasts.
+    /// Injects a fault, and returns its duration.
     fn begin(
         &mut self,
         kind: Fault,
@@ -163,20 +162,20 @@ impl Trouble {
             Victim::Worker(worker) => {
                 let number = crew.members[worker].number;
                 note(crew, format!("worker {number}: {kind} for {lasts:?}"));
-                match (kind, &crew.members[worker].line) {
+                match (kind, &crew.members[worker].proxy) {
                     (Fault::Pause, _) => crew.stop(worker)?,
                     (Fault::Kill, _) => crew.replace(worker)?,
                     (Fault::Clock, _) => {
                         let ahead = if self.random.random_bool(0.5) { 3600 } else { -3600 };
                         crew.set_clock(worker, ahead)?;
                     }
-                    (Fault::Cut, Some(line)) => line.cut(),
-                    (Fault::Delay, Some(line)) => {
+                    (Fault::Cut, Some(proxy)) => proxy.cut(),
+                    (Fault::Delay, Some(proxy)) => {
                         let late = self.term.mul_f64(self.random.random_range(0.0..0.1));
-                        line.delay(Direction::Request, late);
-                        line.delay(Direction::Reply, late);
+                        proxy.delay(Direction::Request, late);
+                        proxy.delay(Direction::Reply, late);
                     }
-                    (Fault::Swallow, Some(line)) => line.hold(Direction::Reply, true),
+                    (Fault::Swallow, Some(proxy)) => proxy.hold(Direction::Reply, true),
                     _ => {}
                 }
             }
@@ -196,12 +195,12 @@ impl Trouble {
                 (Fault::Wipe, Victim::Server(server)) => servers[server].start_again(Data::Dropped)?,
                 (Fault::Clock, Victim::Worker(worker)) => crew.set_clock(worker, 0)?,
                 (_, Victim::Worker(worker)) => {
-                    if let Some(line) = &crew.members[worker].line {
-                        // What was held goes with the connection, and is never heard.
+                    if let Some(proxy) = &crew.members[worker].proxy {
+                        // The withheld replies are dropped with the connection, and never arrive.
                         if kind == Fault::Swallow {
-                            line.cut();
+                            proxy.cut();
                         }
-                        line.heal();
+                        proxy.heal();
                     }
                 }
                 _ => {}

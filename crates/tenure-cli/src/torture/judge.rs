@@ -1,5 +1,5 @@
-//! `tenure judge`: what `tenure torture --save` kept, judged again. And what a run came to, as text, as JSON, and as one page that
-//! needs nothing else, for somebody who was not there.
+//! `tenure judge`, which checks a history of `tenure torture --save` again. Also the report of a run: as text, as JSON, and as a
+//! self-contained HTML page.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
@@ -48,7 +48,7 @@ pub(crate) struct Judge {
     json: bool,
 }
 
-/// Judges, and says how `tenure` should end.
+/// Runs `tenure judge`.
 pub(crate) fn judge(args: &Judge) -> Exit {
     let judged = About::load(&args.file).map_err(Into::into);
     let judged =
@@ -91,7 +91,7 @@ impl About {
     pub(super) fn expectations(&self) -> Expectations {
         let term = longest_term(Duration::from_millis(self.term_ms));
         Expectations {
-            // Who is stopped or cut off loses its place.
+            // A waiter that is paused or disconnected loses its position.
             fifo: false,
             term,
             refresh: refresh_interval(term),
@@ -108,13 +108,13 @@ struct Seen {
     turns: usize,
     failed: usize,
     told: usize,
-    /// How long before the end of their validity losses were told, the shortest first.
+    /// How long before the end of its validity each loss was reported, the shortest first.
     told_before: Vec<Duration>,
     accepted: usize,
     refused: usize,
     waits: Histogram<u64>,
     hand_overs: Histogram<u64>,
-    /// The longest wait of those who asked when nothing was broken any more.
+    /// The longest wait among the acquires that began after the last fault had ended.
     longest_calm: Duration,
 }
 
@@ -154,7 +154,7 @@ impl Seen {
             if lease.asked_at > calm {
                 seen.longest_calm = seen.longest_calm.max(waited);
             }
-            // Who waited already when the one before gave back.
+            // A hand-over: this client was already waiting when the previous holder released.
             let before = given_back.get(&lease.key).copied().flatten();
             if let Some(before) = before.filter(|before| *before > asked && lease.mode == Mode::Exclusive) {
                 record(&mut seen.hand_overs, lease.acquired.since(before));
@@ -171,7 +171,7 @@ impl Seen {
         seen
     }
 
-    /// How long before the end of their validity half of the losses were told, or longer.
+    /// The median of how long before the end of its validity a loss was reported.
     fn usually_told(&self) -> Option<Duration> {
         self.told_before.get(self.told_before.len() / 2).copied()
     }
@@ -199,7 +199,7 @@ impl Seen {
     }
 }
 
-/// It grows as it needs to; what is beyond all bounds is left out.
+/// The histogram resizes itself. A value beyond its bounds is dropped.
 fn record(times: &mut Histogram<u64>, time: Duration) {
     let _ = times.record(micros(time));
 }
@@ -208,7 +208,7 @@ fn micros(span: Duration) -> u64 {
     u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Judges a run, and says what it came to; on a page, too, if one is wanted.
+/// Judges a run and prints the result. Also writes the HTML page, if requested.
 pub(super) fn show(about: &About, history: &History, json: bool, page: Option<&Path>) -> Result<Exit> {
     let verdict = verdict_on(history, &about.expectations());
     let report = Report { about, seen: Seen::in_history(history), verdict };
@@ -221,7 +221,6 @@ pub(super) fn show(about: &About, history: &History, json: bool, page: Option<&P
     Ok(Exit::Own(u8::from(!report.verdict.is_sound())))
 }
 
-/// Everything that is said at the end.
 struct Report<'a> {
     about: &'a About,
     seen: Seen,
@@ -357,7 +356,7 @@ fn data(history: &History, leases: &[Lease], begun: Moment, violation: Option<Mo
                 ends.push(Vec::new());
                 names.len() - 1
             });
-            // Those who are in together are drawn below each other.
+            // Concurrent holders are drawn in separate rows.
             let free = ends[key].iter().position(|end| *end <= lease.acquired);
             let row = free.unwrap_or_else(|| {
                 ends[key].push(lease.end());
@@ -379,7 +378,7 @@ fn data(history: &History, leases: &[Lease], begun: Moment, violation: Option<Mo
     })
 }
 
-/// What was broken, and who stood still from when to when.
+/// The faults, and the intervals in which workers were paused.
 fn troubles(history: &History, micros: impl Fn(Moment) -> u64) -> (Vec<Value>, Vec<Value>) {
     let (mut faults, mut still, mut since) = (Vec::new(), Vec::new(), HashMap::new());
     for event in history.events() {

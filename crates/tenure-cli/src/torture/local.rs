@@ -41,7 +41,7 @@ pub(crate) enum Local {
 
 /// A server that can be broken.
 pub(super) trait Server {
-    fn place(&self) -> SocketAddr;
+    fn addr(&self) -> SocketAddr;
     fn stop(&self) -> io::Result<()>;
     fn go_on(&self) -> io::Result<()>;
     fn die(&self);
@@ -52,7 +52,7 @@ pub(super) trait Server {
 macro_rules! servers {
     ($($server:ident),+) => {$(
         impl Server for $server {
-            fn place(&self) -> SocketAddr {
+            fn addr(&self) -> SocketAddr {
                 self.address()
             }
 
@@ -115,13 +115,13 @@ impl Local {
             Ok(Store { url, servers, outlives_wipes: self == Local::Redlock, _rest: None })
         };
         let at_all = |scheme: &str, servers: Vec<Box<dyn Server>>, parameters: &str| {
-            let places: Vec<String> = servers.iter().map(|server| server.place().to_string()).collect();
-            store(format!("{scheme}://{}{parameters}", places.join(",")), servers)
+            let addrs: Vec<String> = servers.iter().map(|server| server.addr().to_string()).collect();
+            store(format!("{scheme}://{}{parameters}", addrs.join(",")), servers)
         };
         match self {
             Local::Redis => at_all("redis", boxed([RedisServer::start(RedisOptions::default())?]), ""),
             Local::Redlock => {
-                // So long is one silent that starts again.
+                // A restarted server does not vote for this long.
                 let silent = format!("?max_ttl={}ms", term.as_millis());
                 at_all("redlock", boxed(RedlockHarness::of(3).into_servers()), &silent)
             }

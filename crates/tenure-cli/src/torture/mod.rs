@@ -1,5 +1,5 @@
-//! `tenure torture`: clients that work under locks while processes, lines, clocks and servers are broken, and whether all
-//! held that was promised.
+//! `tenure torture`: runs clients under locks while processes, connections, clocks and servers are broken, and checks that all
+//! promises held.
 
 mod crew;
 mod faults;
@@ -91,7 +91,7 @@ pub(crate) struct Torture {
     #[arg(long)]
     seed: Option<u64>,
 
-    /// Protect what is worked on by the lock alone: a process that stands still for too long then destroys what others wrote.
+    /// Protect the data by the lock alone: a process that pauses for too long then destroys what others wrote.
     #[arg(long)]
     without_fence: bool,
 
@@ -144,7 +144,7 @@ impl Kind {
     }
 }
 
-/// Tortures, and says how `tenure` should end.
+/// Runs `tenure torture`.
 pub(crate) async fn torture(args: Torture) -> Exit {
     match run(&args).await {
         Ok(exit) => exit,
@@ -178,7 +178,7 @@ async fn run(args: &Torture) -> Result<Exit> {
 }
 
 async fn run_on(url: &str, store: Option<Store>, args: &Torture, signals: &mut Signals) -> Result<Exit> {
-    // A wrong URL is told of before anything else.
+    // Report a wrong URL before anything else.
     let tenure = tenure::connect(url).await?;
     let promises = tenure.promises().clone();
     let kinds_of_keys = args.kind.known_to(&promises);
@@ -208,7 +208,7 @@ async fn run_on(url: &str, store: Option<Store>, args: &Torture, signals: &mut S
         history = run.course(args.span) => Ok(history),
     };
     let Run { crew, trouble, store, own, .. } = run;
-    // With the workers: what they leave on the way is removed, too.
+    // End the workers first, so that the rows that they write meanwhile are removed too.
     drop(crew);
     if store.is_none()
         && let Err(error) = forget_keys(url, &own).await
@@ -246,8 +246,8 @@ fn what_can_be_broken(wanted: &[Fault], url: &str, outlives_wipes: bool) -> (Vec
             );
         }
     }
-    if kinds.iter().any(|kind| kind.is_of_lines()) && !worker::can_be_broken(url) {
-        kinds.retain(|kind| !kind.is_of_lines());
+    if kinds.iter().any(|kind| kind.needs_proxy()) && !worker::can_be_broken(url) {
+        kinds.retain(|kind| !kind.needs_proxy());
         spared.push("lines: what goes to this store is encrypted, or there is no line".to_owned());
     }
     if kinds.contains(&Fault::Clock) && clock_library().is_none() {
@@ -312,7 +312,7 @@ impl Run {
         }
         progress.show("nothing is broken any more; all work on for a while");
         self.trouble.end(&self.crew, servers)?;
-        // What the dead held ends with its term, and who was cut off finds back.
+        // The leases of killed workers expire, and disconnected workers reconnect.
         tokio::time::sleep(self.term * 2 + Duration::from_secs(1)).await;
         self.crew.note(u32::MAX, What::Calm);
         tokio::time::sleep(PEACE.max(span / 10)).await;

@@ -44,7 +44,7 @@ pub(super) async fn run(args: &Torture, url: &str) -> Result<Exit> {
         next += reports.len() as u64;
         found = reports.into_iter().find(|report| !report.verdict.is_sound());
     }
-    let text = told(args, is_memory, next - first, found.as_ref());
+    let text = summary(args, is_memory, next - first, found.as_ref());
     std::io::stdout().lock().write_all(text.as_bytes())?;
     Ok(Exit::Own(u8::from(found.is_some())))
 }
@@ -61,8 +61,8 @@ async fn together(url: &str, first: u64, broken: Option<Broken>) -> Result<Vec<R
     Ok(futures_util::future::try_join_all(runs).await?)
 }
 
-/// What so many runs came to. `found`: the first one that was not sound.
-fn told(args: &Torture, is_memory: bool, runs: u64, found: Option<&Report>) -> String {
+/// The summary of all runs. `found` is the first one that was not sound.
+fn summary(args: &Torture, is_memory: bool, runs: u64, found: Option<&Report>) -> String {
     let (engine, url) = if is_memory { ("memory", "memory:") } else { ("redis", "URL") };
     let mistake = args.broken.map(Broken::name);
     let flag = mistake.map_or(String::new(), |mistake| format!(" --broken {mistake}"));

@@ -1,5 +1,5 @@
-//! A worker of `tenure torture`: a process of its own, so that it can be stopped and killed, and with a way of its own to the
-//! store: by a proxy, where there is a line that can lead there.
+//! A worker of `tenure torture`. It is a separate process, so that it can be stopped and killed, and it has its own proxy if the
+//! connections to the store can go through one.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -25,12 +25,12 @@ use crate::say;
 
 /// The variable that says where its proxy listens, if it has one.
 pub(super) const PROXY: &str = "TENURE_TORTURE_PROXY";
-/// When it tries again to connect, and how often: it may be born while the line is cut.
+/// The interval and the number of connection attempts: a worker may start while its connections are cut.
 const AGAIN: Duration = Duration::from_millis(100);
 const TRIES: u32 = 600;
 
-/// Schemes whose hosts are spoken to in plain text, and the port unless said: the URL names the proxy instead. Over TLS
-/// they would have to prove an address that a proxy does not have.
+/// The plain-text schemes and their default ports. For these the URL names the proxy instead of the hosts. With TLS the
+/// certificate would not match the proxy's address.
 const PORTS: [(&str, u16); 5] =
     [("postgres", 5432), ("postgresql", 5432), ("mysql", 3306), ("etcd", 2379), ("zk", 2181)];
 
@@ -76,7 +76,7 @@ pub(super) fn protected(folder: &Path, key: usize) -> PathBuf {
     folder.join(format!("key-{key}"))
 }
 
-/// Tells the workers to end.
+/// Creates the stop file, which makes the workers exit.
 pub(super) fn stop(folder: &Path) -> io::Result<()> {
     std::fs::write(folder.join("stop"), "")
 }
@@ -85,7 +85,7 @@ fn is_stopped(folder: &Path) -> bool {
     folder.join("stop").exists()
 }
 
-/// Works until it is told to stop, or killed.
+/// Works until the stop file exists, or the process is killed.
 pub(crate) async fn work(args: WorkerArgs) -> Exit {
     match work_on(&args.folder, args.number).await {
         Ok(()) => Exit::Own(0),
@@ -99,11 +99,11 @@ async fn work_on(folder: &Path, number: u32) -> Result<(), Box<dyn std::error::E
     let mut tape = Journal::open(&tape(folder, number))?;
     let recorder = Recorder::of_process(number, move |event| {
         if let Some(line) = saved::line(event) {
-            // Without a tape there is no run. A worker that ends is told of.
+            // The run cannot be judged without this log. The parent reports a worker that panics.
             tape.note(&line).unwrap_or_else(|error| panic!("what was seen cannot be written: {error}"));
         }
     });
-    let proxy = std::env::var(PROXY).ok().map(|place| place.parse()).transpose()?;
+    let proxy = std::env::var(PROXY).ok().map(|address| address.parse()).transpose()?;
     let mut tries = 1;
     let tenure = loop {
         match connect(&url, proxy).await {
@@ -157,7 +157,7 @@ struct Parts<'a> {
     after: &'a str,
 }
 
-/// Whether lines to this store can be broken.
+/// Whether a proxy can break the connections to this store.
 pub(super) fn can_be_broken(url: &str) -> bool {
     is_dialed(url) || parts(url).is_some()
 }
@@ -188,7 +188,7 @@ async fn connect(url: &str, proxy: Option<SocketAddr>) -> tenure::Result<Tenure>
     Ok(Tenure::with_background(engine, background))
 }
 
-/// Whether its engine lets others open the lines: the proxy is told where each should lead.
+/// Whether the engine accepts a custom dialer, which passes each connection's destination to the proxy.
 fn is_dialed(url: &str) -> bool {
     url.starts_with("redis") && !url.starts_with("redis+unix:") || url.starts_with("redlock")
 }
@@ -196,14 +196,14 @@ fn is_dialed(url: &str) -> bool {
 fn parts(url: &str) -> Option<Parts<'_>> {
     let (scheme, rest) = url.split_once("://")?;
     let (_, port) = PORTS.iter().find(|(known, _)| *known == scheme)?;
-    let (place, after) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-    let hosts = place.rfind('@').map_or(place, |at| &place[at + 1..]);
+    let (authority, after) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+    let hosts = authority.rfind('@').map_or(authority, |at| &authority[at + 1..]);
     let before = &url[..url.len() - after.len() - hosts.len()];
-    // A name that is not known is left for the engine to tell of.
+    // An unknown host name is left for the engine to report.
     let address = |host: &str| {
         let has_port = host.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-        let place = if has_port { host.to_owned() } else { format!("{host}:{port}") };
-        place.to_socket_addrs().ok()?.find(SocketAddr::is_ipv4).or(place.to_socket_addrs().ok()?.next())
+        let address = if has_port { host.to_owned() } else { format!("{host}:{port}") };
+        address.to_socket_addrs().ok()?.find(SocketAddr::is_ipv4).or(address.to_socket_addrs().ok()?.next())
     };
     Some(Parts { before, servers: hosts.split(',').map(address).collect::<Option<_>>()?, after })
 }
@@ -216,8 +216,8 @@ mod tests {
     fn hosts_are_found_in_urls() {
         let parts = parts("etcd://u:p@127.0.0.1,127.0.0.2:7000/2?prefix=a").unwrap();
         assert_eq!((parts.before, parts.after), ("etcd://u:p@", "/2?prefix=a"));
-        let places: Vec<String> = parts.servers.iter().map(SocketAddr::to_string).collect();
-        assert_eq!(places, ["127.0.0.1:2379", "127.0.0.2:7000"]);
+        let addresses: Vec<String> = parts.servers.iter().map(SocketAddr::to_string).collect();
+        assert_eq!(addresses, ["127.0.0.1:2379", "127.0.0.2:7000"]);
         for (url, breaks) in [
             ("rediss+cluster://db.example:7000", true),
             ("redis+sentinel://h?master=m", true),

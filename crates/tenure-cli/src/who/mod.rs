@@ -76,16 +76,16 @@ pub(crate) struct Who {
     watch: bool,
 }
 
-/// What is held at a time, by key. A key that was asked for is there even if nobody holds it.
+/// What is held at one time, by key. A key that was named is included even if it is free.
 pub(crate) struct Snapshot {
     rows: BTreeMap<Key, Row>,
     /// Whether the limit left something out.
     complete: bool,
-    /// Of a key that was asked for: when looking again may be worthwhile.
+    /// For a named key: completes when the key may have changed.
     wake: Option<tenure::engine::Wake>,
 }
 
-/// Shows it, and says how `tenure` should end.
+/// Runs `tenure who`.
 pub(crate) async fn who(args: Who) -> Exit {
     let mut session = match Session::open(&args.engine, args.key.as_deref(), Patience::NONE).await {
         Ok(session) => session,
@@ -134,11 +134,11 @@ async fn take(args: &Who, tenure: &Tenure) -> Result<Snapshot, Exit> {
     while let Some((key, view)) = looks.next().await {
         let view = match view {
             Ok(view) => view,
-            // It became something else since it was listed.
+            // The key has become something other than a lock since it was listed.
             Err(error) if error.kind() == tenure::ErrorKind::NotALock => continue,
             Err(error) => return Err(failed(error)),
         };
-        // It may have been given back since it was listed.
+        // The key may have been released since it was listed.
         if !view.holders.is_empty() {
             rows.extend([row(key, &view)]);
         }

@@ -1,4 +1,4 @@
-//! `tenure who --watch`: what is held, and every change, until somebody ends it.
+//! `tenure who --watch`: shows what is held and every change, until it is interrupted.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
@@ -9,15 +9,14 @@ use crate::session::Session;
 use crate::streams::{self, Ended};
 use crate::{json, say};
 
-/// No two looks follow each other faster.
+/// The shortest interval between two lookups.
 const LEAST: Duration = Duration::from_millis(100);
-/// How late a change of one key is seen that the engine tells nobody of.
+/// The polling interval of one key, for changes that the engine sends no notification of.
 const ONE_KEY: Duration = Duration::from_secs(1);
 /// The same of a listing, which costs the engine more.
 const LISTING: Duration = Duration::from_secs(2);
 
-/// Shows what changes, and says how `tenure` should end. A look that fails ends it: a display that stands still
-/// would look like one where nothing happens.
+/// Runs `tenure who --watch`. A failed lookup ends it, because a frozen display would look like one where nothing changes.
 pub(super) async fn watch(args: &Who, session: &mut Session) -> Exit {
     let mut ends = match streams::ends(false) {
         Ok(ends) => ends,

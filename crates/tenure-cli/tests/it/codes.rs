@@ -17,7 +17,7 @@ fn the_childs_own_code_and_output_pass_through() {
         assert_eq!(end.code(), code);
         assert_eq!((end.out.as_str(), end.err.as_str()), ("out\n", "err\n"));
     }
-    assert_eq!(bench.ask(&["EXISTS", "jobs/1"]), Value::Int(0), "released at the end");
+    assert_eq!(bench.redis(&["EXISTS", "jobs/1"]), Value::Int(0), "released at the end");
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn the_key_is_held_while_the_child_runs() {
     assert!(held.is_running());
     std::fs::write(bench.file("go"), "").unwrap();
     assert_eq!(held.end().code(), 0);
-    assert_eq!(bench.ask(&["EXISTS", "k"]), Value::Int(0));
+    assert_eq!(bench.redis(&["EXISTS", "k"]), Value::Int(0));
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn a_command_that_cannot_be_started_is_told_as_shells_tell_it() {
     let end = bench.run(&["k", "--", "./plain"]).end();
     assert_eq!(end.code(), 126, "{}", end.err);
     assert_eq!(bench.run(&["k", "--", "/"]).end().code(), 126);
-    // As people write them, and as Windows saves them.
+    // A script without a shebang, a binary file, a missing interpreter, and Windows line endings.
     for (script, code, said) in [
         ("echo \"$1 ran\"", 0, ""),
         ("\0", 126, "could not be started"),
@@ -97,7 +97,7 @@ fn a_command_that_cannot_be_started_is_told_as_shells_tell_it() {
         );
         assert!(end.err.contains(said), "{end:?}");
     }
-    assert_eq!(bench.ask(&["EXISTS", "k"]), Value::Int(0), "released again");
+    assert_eq!(bench.redis(&["EXISTS", "k"]), Value::Int(0), "released again");
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn an_engine_that_cannot_be_reached_is_69() {
     assert!(end.err.starts_with("tenure: connect"), "{}", end.err);
 }
 
-/// While it connects, and while it waits for somebody else's lock.
+/// The outage comes first while the command connects, then while it waits for another holder's lock.
 #[test]
 fn an_outage_can_be_outlasted() {
     let bench = Bench::new();
@@ -116,8 +116,8 @@ fn an_outage_can_be_outlasted() {
     let plain = bench.run_on(&bench.bare_url(), &["--outlast", "1m", "k", "--", "echo", "ran"]);
     let once = bench
         .run_on(&bench.bare_url(), &["--outlast", "1m", "--once-per", "1h", "once", "--", "echo", "ran"]);
-    plain.until_said("trying again");
-    once.until_said("trying again");
+    plain.until_stderr_has("trying again");
+    once.until_stderr_has("trying again");
     bench.server.restart(Data::Kept).unwrap();
     for running in [plain, once] {
         let end = running.end();
@@ -125,13 +125,13 @@ fn an_outage_can_be_outlasted() {
         assert!(end.err.contains("trying again for 1m"), "{}", end.err);
     }
 
-    bench.ask(&["SET", "k", "somebody", "PX", "3600000"]);
+    bench.redis(&["SET", "k", "somebody", "PX", "3600000"]);
     let waits = bench.run_on(&bench.bare_url(), &["--outlast", "1m", "k", "--", "echo", "ran"]);
     until_queued(&bench.url(), "k");
     bench.server.pause().unwrap();
     std::thread::sleep(Duration::from_secs(5));
     bench.server.resume().unwrap();
-    bench.ask(&["DEL", "k"]);
+    bench.redis(&["DEL", "k"]);
     let end = waits.end();
     assert_eq!((end.code(), end.out.as_str()), (0, "ran\n"), "{}", end.err);
 }
@@ -151,12 +151,12 @@ fn an_engine_that_does_not_answer_is_69_after_a_while() {
 #[test]
 fn a_key_that_is_no_lock_is_69_and_stays() {
     let bench = Bench::new();
-    bench.ask(&["HSET", "k", "field", "value"]);
+    bench.redis(&["HSET", "k", "field", "value"]);
     let end = bench.run(&["k", "--", "true"]).end();
     assert_eq!(end.code(), 69, "{}", end.err);
     assert!(end.err.starts_with("tenure: acquire \"k\" on redis: the key holds a hash"), "{}", end.err);
     assert!(end.err.contains("the command was not run"), "{}", end.err);
-    assert_eq!(bench.ask(&["HGET", "k", "field"]).text().as_deref(), Some("value"));
+    assert_eq!(bench.redis(&["HGET", "k", "field"]).text().as_deref(), Some("value"));
 }
 
 #[test]

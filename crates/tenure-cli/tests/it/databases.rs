@@ -1,14 +1,14 @@
-//! What commands cost a database, and how they meet one that has too little to give.
+//! The connections and rights that commands need on a database, and the errors when those are missing.
 
 use tenure_testkit::patience::HANG;
 use tenure_testkit::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
 
 use crate::support::{Bench, end_of, patient, tenure, until, until_written};
 
-/// Runs while the file is not there.
-const UNTIL_TOLD: &str = "while [ ! -e go ]; do sleep 0.1; done";
+/// Runs until the file `go` exists.
+const UNTIL_GO: &str = "while [ ! -e go ]; do sleep 0.1; done";
 
-/// A database, and what it says of the connections that clients have there.
+/// A database, and a query for its number of client connections.
 struct Database {
     url: String,
     count: Box<dyn Fn() -> String>,
@@ -40,11 +40,11 @@ fn a_command_that_holds_or_waits_costs_one_connection() {
     let bench = Bench::new();
     for database in [postgres(&[]), mariadb(&[])] {
         let run = |command: &str| bench.run_on(&patient(&database.url), &["k", "--", "sh", "-c", command]);
-        let holder = run(&format!("touch held; {UNTIL_TOLD}"));
+        let holder = run(&format!("touch held; {UNTIL_GO}"));
         until("it holds", || bench.file("held").exists());
         let waiters: Vec<_> = (0..3).map(|_| run("true")).collect();
         until("each has one", || (database.count)() == "4");
-        // Also after places were refreshed for a while.
+        // The count stays the same after the queue entries were refreshed for a while.
         std::thread::sleep(std::time::Duration::from_secs(2));
         until("each has one", || (database.count)() == "4");
         std::fs::write(bench.file("go"), "").unwrap();
@@ -57,7 +57,7 @@ fn a_command_that_holds_or_waits_costs_one_connection() {
     }
 }
 
-/// More want the lock than the server has connections.
+/// More commands want the lock than the server has connections.
 #[test]
 fn who_finds_no_connection_to_spare_asks_again_as_long_as_it_may_wait() {
     let bench = Bench::new();
@@ -65,11 +65,11 @@ fn who_finds_no_connection_to_spare_asks_again_as_long_as_it_may_wait() {
         let run = |words: &[&str], command: &str| {
             bench.run_on(&database.url, &[words, &["k", "--", "sh", "-c", command]].concat())
         };
-        let holder = run(&[], &format!("touch held; {UNTIL_TOLD}"));
+        let holder = run(&[], &format!("touch held; {UNTIL_GO}"));
         until("it holds", || bench.file("held").exists());
         let waiters: Vec<_> = (0..12).map(|_| run(&[], "echo x >> ran")).collect();
         let refused = "trying again until it answers";
-        until("one is refused", || waiters.iter().any(|waiter| waiter.has_said(refused)));
+        until("one is refused", || waiters.iter().any(|waiter| waiter.stderr_has(refused)));
         let end = run(&["--no-wait"], "true").end();
         assert!(end.code() == 75 || end.code() == 69 && end.err.contains("max_connections"), "{end:?}");
         std::fs::write(bench.file("go"), "").unwrap();
@@ -84,7 +84,7 @@ fn who_finds_no_connection_to_spare_asks_again_as_long_as_it_may_wait() {
     }
 }
 
-/// What a page says under *Rights*, for a database and two users of this test.
+/// The statements that a page lists under *Rights*, for a database and two users of this test.
 fn rights(page: &str, database: &str) -> Vec<String> {
     let block = page.split("**Rights.**").nth(1).unwrap().split("```").nth(1).unwrap();
     let lines =
@@ -96,7 +96,7 @@ fn rights(page: &str, database: &str) -> Vec<String> {
     lines.filter(|line| !line.is_empty()).map(named).collect()
 }
 
-/// By the very lines of the pages: one who makes it ready, and one who uses it.
+/// Runs the exact statements of the pages, for one user who runs `init` and one who takes locks.
 #[test]
 fn the_rights_that_a_page_names_are_enough_and_a_missing_one_is_named() {
     let bench = Bench::new();
@@ -138,7 +138,7 @@ fn the_rights_that_a_page_names_are_enough_and_a_missing_one_is_named() {
         assert!(end.code() == 69 && end.err.contains("denied"), "{end:?}");
         assert!(end.err.to_lowercase().contains("rights"), "{end:?}");
         rights[1..].iter().for_each(|right| ask(right));
-        // As a container says it at each start.
+        // A container runs `init` at each start, as the unprivileged user.
         for words in
             [&["init", &app][..], &["run", "--engine", &app, "k", "--", "true"], &["who", "--engine", &app]]
         {
@@ -148,7 +148,7 @@ fn the_rights_that_a_page_names_are_enough_and_a_missing_one_is_named() {
     }
 }
 
-/// One sentence for each, with what to do, in the words of people.
+/// Each error is one plain sentence, with advice.
 #[test]
 fn a_wrong_start_is_told_with_the_way_out() {
     let bench = Bench::new();

@@ -17,19 +17,19 @@ fn redis(extra: &[&str]) -> RedisServer {
 #[test]
 fn redis_that_forgets_is_found_and_one_that_does_not_is_well() {
     let good = redis(&["--appendfsync", "always"]);
-    let (said, code) =
+    let (json, code) =
         examined(&[&format!("redis://{}?timeout=60s", good.address()), "--ttl", "1h", "--fail-on", "note"]);
     let well = ["line", "version", "eviction", "persistence", "connections", "clock", "term"];
-    assert_levels(&said, &well.map(|check| (check, "ok")));
-    assert_eq!((code, &said["kind"], &said["engine"]), (0, &json!("doctor"), &json!("redis")), "{said:#}");
-    assert!(said["roundtrip_p50_us"].as_u64().unwrap() > 0, "{said:#}");
+    assert_levels(&json, &well.map(|check| (check, "ok")));
+    assert_eq!((code, &json["kind"], &json["engine"]), (0, &json!("doctor"), &json!("redis")), "{json:#}");
+    assert!(json["roundtrip_p50_us"].as_u64().unwrap() > 0, "{json:#}");
 
     let bad = redis(&["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru", "--appendonly", "no"]);
     let url = format!("redis://{}?timeout=60s", bad.address());
-    let (said, code) = examined(&[&url]);
-    assert_levels(&said, &[("eviction", "error"), ("persistence", "warning")]);
+    let (json, code) = examined(&[&url]);
+    assert_levels(&json, &[("eviction", "error"), ("persistence", "warning")]);
     assert_eq!(code, 1);
-    assert_eq!(said["findings"][0]["check"], "eviction", "the worst comes first");
+    assert_eq!(json["findings"][0]["check"], "eviction", "the worst comes first");
     let end = end_of(tenure(&["doctor", &url]));
     assert!(end.out.contains("\nERROR    eviction: maxmemory-policy is allkeys-lru\n"), "{}", end.out);
     assert!(end.out.contains("\n         Set maxmemory-policy noeviction"), "{}", end.out);
@@ -41,9 +41,9 @@ fn a_file_that_everybody_may_write_is_found() {
     let bench = Bench::new();
     let path = bench.file("locks.sqlite");
     let url = format!("sqlite:{}", path.display());
-    let (said, code) = examined(&[&url]);
-    assert_levels(&said, &[("place", "ok"), ("access", "ok")]);
-    assert_eq!(code, 0, "{said:#}");
+    let (json, code) = examined(&[&url]);
+    assert_levels(&json, &[("place", "ok"), ("access", "ok")]);
+    assert_eq!(code, 0, "{json:#}");
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o666);
     std::fs::set_permissions(&path, mode).unwrap();
     assert_levels(&examined(&[&url]).0, &[("access", "warning")]);
@@ -53,9 +53,9 @@ fn a_file_that_everybody_may_write_is_found() {
 fn what_cannot_be_examined_is_said_and_secrets_are_not() {
     let options = RedisOptions { password: Some("hush".to_owned()), ..RedisOptions::default() };
     let bench = Bench::with(options);
-    let place = bench.server.address();
+    let address = bench.server.address();
     for (url, code) in [
-        (format!("redis://:wrongly@{place}"), 69),
+        (format!("redis://:wrongly@{address}"), 69),
         ("redis://127.0.0.1:1".to_owned(), 69),
         ("gopher://x".to_owned(), 64),
     ] {
@@ -63,20 +63,20 @@ fn what_cannot_be_examined_is_said_and_secrets_are_not() {
         assert_eq!((end.code(), end.out.as_str()), (code, ""), "{end:?}");
         assert!(!end.err.contains("wrongly") && end.err.starts_with("tenure: "), "{end:?}");
     }
-    let (said, code) =
-        examined(&[&format!("redis://:hush@{place}?timeout=60s"), "--ttl", "100ms", "--fail-on", "error"]);
-    assert_eq!(said["term_ms"], 100);
-    assert_eq!(levels(&said, "term") == ["error"], code == 1, "{said:#}");
-    assert!(!said.to_string().contains("hush"), "{said:#}");
+    let (json, code) =
+        examined(&[&format!("redis://:hush@{address}?timeout=60s"), "--ttl", "100ms", "--fail-on", "error"]);
+    assert_eq!(json["term_ms"], 100);
+    assert_eq!(levels(&json, "term") == ["error"], code == 1, "{json:#}");
+    assert!(!json.to_string().contains("hush"), "{json:#}");
 
-    let running = Running::start(tenure(&["doctor", &format!("redis://:hush@{place}?timeout=60s")]));
+    let running = Running::start(tenure(&["doctor", &format!("redis://:hush@{address}?timeout=60s")]));
     running.until_it_catches_signals();
     std::thread::sleep(std::time::Duration::from_millis(500));
     running.signal(Signal::INT);
     assert_eq!(running.end().code(), 130);
 }
 
-/// What a URL says of certificates counts for each command, and not only for those that lock.
+/// The certificate parameters of a URL apply to every command, not only to those that lock.
 #[test]
 fn all_commands_read_the_same_certificates() {
     let extra = ["--tls-auth-clients", "yes"].map(str::to_owned).to_vec();
@@ -84,9 +84,9 @@ fn all_commands_read_the_same_certificates() {
     let (port, ca) = (redis.tls_address().unwrap().port(), redis.certificate());
     let (ca, key) = (ca.display(), ca.with_file_name("key.pem"));
     let url = format!("rediss://localhost:{port}?ca={ca}&cert={ca}&key={}&timeout=60s", key.display());
-    let (said, code) = examined(&[&url]);
-    assert_levels(&said, &[("line", "ok"), ("version", "ok")]);
-    assert_eq!((code, levels(&said, "settings").len()), (0, 0), "{said:#}");
+    let (json, code) = examined(&[&url]);
+    assert_levels(&json, &[("line", "ok"), ("version", "ok")]);
+    assert_eq!((code, levels(&json, "settings").len()), (0, 0), "{json:#}");
 
     let postgres = PostgresServer::start(PostgresOptions { tls: true, ..Default::default() }).unwrap();
     let mariadb = MariadbServer::start(MariadbOptions { tls: true, ..Default::default() }).unwrap();
@@ -100,8 +100,8 @@ fn all_commands_read_the_same_certificates() {
                 let end = end_of(tenure(&[command, &[&url]].concat()));
                 assert_eq!(end.code(), 0, "{command:?}: {end:?}");
             }
-            let (said, _) = examined(&[&url]);
-            assert_levels(&said, &[("version", "ok")]);
+            let (json, _) = examined(&[&url]);
+            assert_levels(&json, &[("version", "ok")]);
         }
     }
 }

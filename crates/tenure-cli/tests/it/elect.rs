@@ -1,4 +1,4 @@
-//! `tenure elect` and `tenure observe`: a command that runs only while it leads, and who that is.
+//! `tenure elect`, whose command runs only on the leader, and `tenure observe`, which shows the leader.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use tenure_testkit::server::{Data, can_run};
 use crate::piped::{Piped, Raw};
 use crate::support::{Bench, Running, end_of, runs, tenure, until, until_queued, until_written};
 
-/// Writes down who it is and whether the leader before it still runs, and leads until it is ended.
+/// A job that logs its name and whether the previous leader's job still runs, then runs until it is ended.
 const LEAD: &str = "\
     [ -f last ] && kill -0 $(cat last) 2>/dev/null && echo \"$0 beside another\" >> beside; \
     echo $$ > last; echo $0 >> leaders; while :; do sleep 0.2; done";
@@ -65,7 +65,7 @@ fn one_that_stood_still_for_longer_than_the_term_is_a_candidate_again() {
         until_leaders(&bench, "one two ");
         one.signal(Signal::CONT);
         std::thread::sleep(Duration::from_millis(500));
-        // What ends no program does not end a candidate either.
+        // A signal that is ignored by default does not end a candidate either.
         one.signal(Signal::WINCH);
         std::thread::sleep(Duration::from_millis(200));
         assert!(one.is_running(), "{:?}", one.end());
@@ -107,7 +107,7 @@ fn a_command_that_ends_resigns_and_says_how() {
     assert!(!bench.file("led").exists());
 }
 
-/// Each writes down what it is, and whose token it has.
+/// Each hook logs its name and its token.
 const HOOKS: [&str; 4] = [
     "--on-gain",
     "echo \"gain $TENURE_TOKEN\" >> log",
@@ -146,7 +146,7 @@ fn a_line_runs_before_the_command_and_one_after_it_before_another_leads() {
     }
 }
 
-/// Also where it was lost: then it leads again.
+/// The hooks also run after a loss, and the candidate then leads again.
 #[test]
 fn a_loss_runs_the_line_for_it_and_a_failure_of_one_is_told_and_changes_nothing() {
     let bench = Bench::new();
@@ -163,7 +163,7 @@ fn a_loss_runs_the_line_for_it_and_a_failure_of_one_is_told_and_changes_nothing(
     ];
     let run = elect(&bench, &bench.url(), &words);
     until_leaders(&bench, "one ");
-    bench.ask(&["DEL", "k"]);
+    bench.redis(&["DEL", "k"]);
     until_leaders(&bench, "one one ");
     run.signal(Signal::TERM);
     let end = run.end();
@@ -195,7 +195,7 @@ fn a_line_that_hangs_ends_with_a_signal_or_in_time() {
     assert!(end.code() == 0 && end.err.contains("--on-loss was not done in time"), "{end:?}");
     assert!(!runs(&until_written(&bench.file("hangs"))));
 
-    // The command is killed with the line that it waits for.
+    // Killing `tenure` also ends the hook that it waits for.
     std::fs::remove_file(bench.file("hangs")).unwrap();
     let run = elect(&bench, &bench.url(), &["--on-gain", hangs, "k", "--", "touch", "ran"]);
     let pid = until_written(&bench.file("hangs"));
@@ -229,7 +229,7 @@ fn an_address_moves_as_the_page_says() {
     assert!(until_written(&bench.file("seen")).contains("192.0.2.10/24"), "{end:?}");
 }
 
-/// The outage costs the office, and not the candidate.
+/// The outage ends the leadership, but the process stays a candidate.
 #[test]
 fn an_outage_ends_the_command_and_not_the_candidacy() {
     let bench = Bench::new();
@@ -258,7 +258,7 @@ fn candidates_and_observers_wait_for_the_store_from_the_start() {
     observing.current_dir(bench.file("."));
     let observer = Running::start(observing);
     for waiting in [&run, &observer] {
-        waiting.until_said("trying again until it answers");
+        waiting.until_stderr_has("trying again until it answers");
     }
     bench.server.restart(Data::Dropped).unwrap();
     until_leaders(&bench, "one ");
@@ -309,8 +309,8 @@ fn an_observer_tells_of_an_outage_and_ends_when_nobody_reads() {
     observer.close_output();
     assert_eq!(observer.code(), Some(141));
 
-    // What waiting does not mend ends it.
-    bench.ask(&["LPUSH", "list", "x"]);
+    // An error that retrying cannot fix ends the observer.
+    bench.redis(&["LPUSH", "list", "x"]);
     let end = end_of(tenure(&["observe", "--engine", &bench.url(), "list"]));
     assert_eq!((end.code(), end.out.lines().count()), (69, 1), "{end:?}");
 }

@@ -15,7 +15,7 @@ fn stamp(key: &str, mode: Mode, token: u64) -> Stamp {
     Stamp::new("redis", Key::new(key).unwrap(), mode, token.to_string().parse().unwrap()).unwrap()
 }
 
-/// Enters as a program does.
+/// Enters the fence through the library, as an application does.
 async fn enter<DB>(url: &str, name: &str, stamp: Stamp) -> Result<(), FenceError>
 where
     DB: Database,
@@ -37,7 +37,7 @@ async fn entered(url: &str, name: &str, stamp: Stamp) -> Result<(), FenceError> 
     }
 }
 
-/// Databases without anything in them.
+/// Empty databases.
 struct Databases {
     folder: TempDir,
     postgres: PostgresServer,
@@ -58,7 +58,7 @@ impl Databases {
     }
 }
 
-/// What ends well.
+/// Runs a command that must exit with 0.
 fn well(words: &[&str]) -> End {
     let end = end_of(tenure(words));
     assert_eq!(end.code(), 0, "{words:?}: {end:?}");
@@ -110,7 +110,7 @@ fn marks_are_seen_and_reset() {
     }
 }
 
-/// What is printed is what would be run: a database that somebody else prepared by it is ready.
+/// The printed SQL is what `init` would run: a database that an administrator prepared with it is ready.
 #[test]
 fn the_printed_sql_is_enough_and_printing_asks_nobody() {
     let postgres = PostgresServer::start(Default::default()).unwrap();

@@ -1,4 +1,4 @@
-//! The first command on a Redis server: what is wrong there is said in one sentence, and servers that vote are ready when it is safe.
+//! The first command on a Redis server: a setup error takes one sentence, and Redlock servers vote as soon as that is safe.
 
 use tenure_testkit::harness::RedisHarness;
 use tenure_testkit::server::{RedisOptions, RedisServer, Sentinel};
@@ -36,7 +36,7 @@ fn a_wrong_start_is_told_in_one_sentence() {
         (format!("redis://{}", mute.address()), 64, "has no command EVAL", "let it be used"),
         (format!("redis://{}", replica.address()), 69, "READONLY", "connect to the primary"),
     ] {
-        // Where only one side speaks TLS, it may be the limit that ends it.
+        // If only one side speaks TLS, the attempt may end only by its timeout.
         let url = if found.is_empty() { url } else { patient(&url) };
         let end = run(&url, &["--no-wait"]);
         let said = end.err.trim_end();
@@ -46,12 +46,12 @@ fn a_wrong_start_is_told_in_one_sentence() {
     }
 }
 
-/// Three servers that nobody has asked yet. Each may be set ahead, which is as if it had been up for so long.
+/// Three unused servers. Stepping a server's clock forward simulates that much uptime.
 fn voters() -> (Vec<RedisServer>, String) {
     let options = RedisOptions { own_clock: true, ..RedisOptions::default() };
     let servers: Vec<_> = (0..3).map(|_| RedisServer::start(options.clone()).unwrap()).collect();
-    let places: Vec<String> = servers.iter().map(|server| server.address().to_string()).collect();
-    (servers, format!("redlock://{}?max_ttl=1h&timeout=60s", places.join(",")))
+    let addresses: Vec<String> = servers.iter().map(|server| server.address().to_string()).collect();
+    (servers, format!("redlock://{}?max_ttl=1h&timeout=60s", addresses.join(",")))
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn servers_that_have_been_up_for_long_vote_at_once() {
     servers.iter().for_each(|server| server.step_clock(2 * 3600).unwrap());
     let end = run(&url, &["--no-wait"]);
     assert_eq!(end.code(), 0, "{end:?}");
-    // Also where nobody has used this prefix yet, but not where one of them was emptied meanwhile.
+    // A new prefix works at once too, unless one of the servers was flushed meanwhile.
     assert_eq!(run(&format!("{url}&prefix=new:"), &["--no-wait"]).code(), 0);
     servers[0].raw(0).unwrap().demand(&["FLUSHALL"]).unwrap();
     assert_eq!(run(&url, &["--no-wait"]).code(), 0, "the others are a majority");

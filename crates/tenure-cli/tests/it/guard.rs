@@ -1,4 +1,4 @@
-//! The guard: whatever becomes of `tenure`, the command is gone before its lock can be somebody else's.
+//! The guard: whatever happens to `tenure`, the command is gone before another client can acquire its lock.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,8 +9,8 @@ use tenure_testkit::patience::promised;
 
 use crate::support::{Bench, End, end_of, guard_of, kill, runs, tenure, until, until_queued, until_written};
 
-/// A job that takes no notice of TERM but writes down when it came, with a process in its group and one
-/// that has left it. Each writes its number; the job goes on writing the time.
+/// A job that survives TERM but records when it came, with one process in its group and one outside of it. Each process writes
+/// its pid, and the job keeps writing the time.
 const STUBBORN: &str = "\
     setsid sh -c 'trap \"\" TERM; echo $$ > far; while :; do sleep 0.2; done' & \
     sh -c 'trap \"\" TERM; echo $$ > near; while :; do sleep 0.2; done' & \
@@ -58,7 +58,7 @@ fn a_killed_tenure_takes_its_job_along_within_half_a_second() {
     until("the guard is gone", || !runs(&guard));
 }
 
-/// On sqlite the next one does not wait for the term: it enters once nothing of the job is left, at once then.
+/// On sqlite the waiter does not wait for the term: it enters as soon as the whole job is gone.
 #[test]
 fn the_next_one_enters_after_the_job_of_a_killed_tenure_is_gone() {
     let bench = Bench::new();
@@ -99,7 +99,7 @@ fn the_next_one_enters_after_the_job_of_a_stopped_tenure_is_gone() {
     assert_eq!(run.end().code(), 76);
 }
 
-/// A lock of one machine, as that machine sleeps: nobody else could want it, and the job goes on.
+/// Simulates a suspended machine: no other client can want its local lock meanwhile, so the job continues.
 #[test]
 fn a_local_lock_outlasts_a_stop_that_is_longer_than_its_term() {
     let bench = Bench::new();
@@ -111,7 +111,7 @@ fn a_local_lock_outlasts_a_stop_that_is_longer_than_its_term() {
         let seen: serde_json::Value = serde_json::from_str(seen.lines().next().unwrap_or("{}")).unwrap();
         seen["holders"][0]["remaining_ms"].as_u64().is_some_and(|left| left > 10_000)
     });
-    // The guard is told a little later.
+    // The guard receives the new deadline a little later.
     std::thread::sleep(Duration::from_secs(1));
     run.signal(Signal::STOP);
     std::thread::sleep(Duration::from_secs(4));
@@ -122,7 +122,7 @@ fn a_local_lock_outlasts_a_stop_that_is_longer_than_its_term() {
     assert_eq!(end.code(), 3, "{}", end.err);
 }
 
-/// A job that ends when it is asked to is not killed.
+/// A job that exits on TERM is not killed.
 #[test]
 fn a_killed_tenure_lets_its_job_tidy_up() {
     let bench = Bench::new();
@@ -143,7 +143,7 @@ fn a_stopped_tenure_keeps_no_job_past_its_validity() {
     let next = bench.run(&["k", "--", "sh", "-c", NEXT]).end();
     assert_eq!((next.code(), next.out.as_str()), (1, ""), "the job still ran: {next:?}");
     assert!(!job.runs());
-    // It was asked a grace before, and wrote until it was killed.
+    // The job received TERM one grace period earlier, and wrote until it was killed.
     let (asked, last) = (written(&bench.file("asked")), written(&bench.file("last")));
     assert!(last - asked > Duration::from_millis(900), "{:?}", last - asked);
     assert!(last - stopped < promised(Duration::from_millis(14_700)), "{:?}", last - stopped);
@@ -171,19 +171,19 @@ fn a_lost_key_ends_the_whole_family() {
     let run = bench.run(&["--ttl", "3s", "--grace", "300ms", "k", "--", "sh", "-c", STUBBORN]);
     let job = Job::started(&bench);
     let taken = Instant::now();
-    bench.ask(&["SET", "k", "somebody else", "PX", "3600000"]);
+    bench.redis(&["SET", "k", "somebody else", "PX", "3600000"]);
     let end = run.end();
     assert!(!job.runs());
     assert_eq!(end.code(), 76, "{}", end.err);
     assert!(taken.elapsed() < promised(Duration::from_secs(3)), "{:?}", taken.elapsed());
 }
 
-/// Runs a script of bash under a lock; it ends by itself.
+/// Runs a bash script under a lock, until it exits.
 fn script(bench: &Bench, options: &[&str], text: &str) -> End {
     bench.run(&[options, &["k", "--", "bash", "-c", text]].concat()).end()
 }
 
-/// What reads the output of a command ends a little later than the command.
+/// A process that reads the command's output ends a little later than the command.
 #[test]
 fn what_finishes_after_the_command_is_waited_for() {
     let bench = Bench::new();
@@ -202,9 +202,9 @@ fn the_lock_covers_what_a_command_has_started() {
     let job = "(trap '' TERM; echo $BASHPID > near; until [ -e go ]; do sleep 0.2; done) & until [ -s near ]; do sleep 0.2; done; exit 7";
     let run = bench.run(&["--grace", "400ms", "k", "--", "bash", "-c", job]);
     let near = until_written(&bench.file("near"));
-    // Longer than the grace: nobody ends it.
+    // Longer than the grace period, to show that the process is not killed.
     std::thread::sleep(Duration::from_secs(1));
-    assert!(runs(&near) && bench.ask(&["EXISTS", "k"]).int() == Some(1));
+    assert!(runs(&near) && bench.redis(&["EXISTS", "k"]).int() == Some(1));
     std::fs::write(bench.file("go"), "").unwrap();
     assert_eq!(run.end().code(), 7);
     assert!(!runs(&near));
@@ -215,22 +215,22 @@ fn what_stays_is_named_and_ends_with_a_signal() {
     let bench = Bench::new();
     let run = bench.run(&["--ttl", "9s", "k", "--", "bash", "-c", "sleep 600 & echo $! > left"]);
     let left = until_written(&bench.file("left"));
-    run.until_said(&format!("sleep ({left})"));
-    assert!(runs(&left) && bench.ask(&["EXISTS", "k"]).int() == Some(1));
+    run.until_stderr_has(&format!("sleep ({left})"));
+    assert!(runs(&left) && bench.redis(&["EXISTS", "k"]).int() == Some(1));
     run.signal(Signal::TERM);
     let end = run.end();
     assert!(!runs(&left) && end.err.contains("--release-at-exit"), "{}", end.err);
     assert_eq!(bench.traces(), [""; 0]);
 }
 
-/// As a service that a deployment starts.
+/// A deployment starts a service in these ways.
 #[test]
 fn what_detaches_runs_on_without_the_lock() {
     let bench = Bench::new();
     for start in [
         "nohup sleep 600 > /dev/null 2>&1 & echo $! > far",
         "setsid bash -c 'echo $$ > far; exec sleep 600' &",
-        // It takes a while to leave.
+        // This process detaches only after a delay.
         "(sleep 0.2; exec setsid bash -c 'echo $$ > far; exec sleep 600') &",
     ] {
         let end = script(&bench, &[], start);
@@ -252,7 +252,7 @@ fn a_signal_ends_other_sessions_too_before_the_lock_is_free() {
     let far = until_written(&bench.file("far"));
     run.signal(Signal::TERM);
     until("the lock is released", || {
-        let held = bench.ask(&["EXISTS", "k"]).int() == Some(1);
+        let held = bench.redis(&["EXISTS", "k"]).int() == Some(1);
         assert!(held || !runs(&far), "released before the job had ended");
         !held
     });
@@ -282,7 +282,7 @@ fn a_killed_guard_ends_the_job_and_is_told() {
     assert_eq!(bench.traces(), [""; 0]);
 }
 
-/// A guard that stands still does not keep the job alive past a loss.
+/// A stopped guard does not keep the job alive past a loss.
 #[test]
 fn a_stopped_guard_is_relieved_in_time() {
     let bench = Bench::new();
@@ -298,7 +298,7 @@ fn a_stopped_guard_is_relieved_in_time() {
     assert_eq!(end.code(), 76, "{}", end.err);
 }
 
-/// A guard that was stopped for no reason goes on, so the command's end is seen.
+/// `tenure` resumes a stopped guard, so the command's exit is noticed.
 #[test]
 fn a_stopped_guard_goes_on() {
     let bench = Bench::new();
@@ -311,7 +311,7 @@ fn a_stopped_guard_goes_on() {
     assert_eq!(bench.traces(), [""; 0]);
 }
 
-/// Nobody else collects those whose parents have ended: a service would pile them up for as long as it lives.
+/// Only the guard can reap orphans: a long-running service would otherwise pile up zombies.
 #[test]
 fn what_a_command_leaves_behind_does_not_stay_as_zombies() {
     let bench = Bench::new();
@@ -325,7 +325,7 @@ fn what_a_command_leaves_behind_does_not_stay_as_zombies() {
     assert_eq!(run.end().code(), 143);
 }
 
-/// The command never sees what only the guard has.
+/// The command does not inherit the guard's file descriptors.
 #[test]
 fn the_command_inherits_no_open_file() {
     let bench = Bench::new();

@@ -11,7 +11,7 @@ use tenure_testkit::server::RedisOptions;
 use crate::piped::{Piped, Raw, urls};
 use crate::support::{Bench, answered, end_of, tenure, until, until_queued};
 
-/// Who holds a key, asked by another process: lines of `tenure who`.
+/// The holders of a key, according to `tenure who`.
 fn holders(url: &str, key: &str) -> Vec<serde_json::Value> {
     let end = end_of(tenure(&["who", "--json", "--engine", url, key]));
     assert_eq!(end.code(), 0, "{end:?}");
@@ -41,9 +41,9 @@ fn it_holds_until_its_input_ends() {
         assert_eq!(holders[0]["pid"], hold.pid());
         assert_eq!(holders[0]["value"], "build 7");
 
-        // What comes in is passed over, however much it is.
+        // Input is discarded, however long it is.
         hold.input().write_all(&vec![b'x'; 1_000_000]).unwrap();
-        assert_eq!(hold.heard(Duration::from_millis(300)), None, "one event, one line");
+        assert_eq!(hold.line_within(Duration::from_millis(300)), None, "one event, one line");
         hold.close_input();
         let released = hold.event("released");
         assert_eq!(released["token"], granted["token"]);
@@ -65,7 +65,7 @@ fn input_that_has_ended_already_releases_at_once() {
     assert_eq!(bench.traces(), [""; 0]);
 }
 
-/// Also where the first ones have to make the store.
+/// This includes a store that the first clients have to create.
 #[test]
 fn many_that_start_at_once_all_come_in() {
     let bench = Bench::new();
@@ -95,7 +95,7 @@ fn a_signal_releases() {
 #[test]
 fn it_tells_who_is_in_the_way() {
     let bench = Bench::new();
-    // Nobody has a place where there is no queue.
+    // Redlock has no queue.
     for url in urls(&bench).into_iter().filter(|url| !url.starts_with("redlock:")) {
         let mut first = Piped::hold(&url, &["k"]);
         let token = first.event("granted")["token"].clone();
@@ -112,7 +112,7 @@ fn it_tells_who_is_in_the_way() {
         assert!(granted["valid_ms"].as_u64().unwrap() > 20_000, "it waited for its full term: {granted}");
         let number = |token: &serde_json::Value| token.as_str().unwrap().parse::<u64>().unwrap();
         assert!(number(&granted["token"]) > number(&token));
-        // A third one learns that somebody else is in the way now.
+        // The third client is notified of the new holder.
         let pid = second.pid();
         while third.event("waiting")["pid"] != pid {}
         third.signal(Signal::INT);
@@ -128,12 +128,12 @@ fn a_loss_is_told_and_ends_it_with_76() {
     let bench = Bench::new();
     let mut hold = Piped::hold(&bench.url(), &["--ttl", "9s", "k"]);
     let granted = hold.event("granted");
-    bench.ask(&["SET", "k", "somebody-else", "PX", "3600000"]);
+    bench.redis(&["SET", "k", "somebody-else", "PX", "3600000"]);
     let lost = hold.event("lost");
     assert_eq!((&lost["cause"], &lost["token"]), (&"taken".into(), &granted["token"]));
     assert_eq!(hold.end().code(), 76);
 
-    bench.ask(&["DEL", "k"]);
+    bench.redis(&["DEL", "k"]);
     let mut hold = Piped::hold(&bench.bare_url(), &["--ttl", "3s", "k"]);
     hold.event("granted");
     bench.server.pause().unwrap();
@@ -168,7 +168,7 @@ fn renewals_are_told_where_that_is_wanted() {
     }
 }
 
-/// A pipe that is full makes it neither lose the lock nor keep it for too long.
+/// A full pipe makes `tenure hold` neither lose the lock nor keep it for too long.
 #[test]
 fn a_reader_that_does_not_read_is_no_trouble() {
     let bench = Bench::new();
@@ -178,10 +178,10 @@ fn a_reader_that_does_not_read_is_no_trouble() {
     hold.fill_output();
     // Longer than the term of the first renewal that finds no room.
     std::thread::sleep(Duration::from_secs(13));
-    assert_eq!(bench.ask(&["EXISTS", "k"]), Value::Int(1));
+    assert_eq!(bench.redis(&["EXISTS", "k"]), Value::Int(1));
     hold.close_input();
     assert_eq!(hold.code(), Some(0));
-    assert_eq!(bench.ask(&["EXISTS", "k"]), Value::Int(0), "released, not left to expire");
+    assert_eq!(bench.redis(&["EXISTS", "k"]), Value::Int(0), "released, not left to expire");
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn output_that_nobody_reads_any_more_releases() {
     assert_eq!(hold.code(), Some(141));
 }
 
-/// The program that holds dies without a word: the pipe tells.
+/// The program is killed, which closes the pipe.
 #[test]
 fn it_releases_when_its_user_is_killed() {
     let bench = Bench::new();

@@ -1,4 +1,4 @@
-//! What the options say while the lock is held, and what the command sees.
+//! The options that apply while the lock is held, and the command's environment.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
@@ -22,7 +22,7 @@ fn the_command_knows_key_token_owner_and_engine_and_no_secret() {
     command.env("TENURE_URL", &url).current_dir(bench.file("."));
     let run = crate::support::Running::start(command);
     until_written(&bench.file("started"));
-    let value = bench.ask(&["GET", "a key"]).text().unwrap();
+    let value = bench.redis(&["GET", "a key"]).text().unwrap();
     std::fs::write(bench.file("go"), "").unwrap();
     let end = run.end();
     let seen: Vec<_> = end.out.lines().collect();
@@ -67,7 +67,7 @@ fn codes_of_ones_own_take_the_place_of_two() {
         5
     );
     assert!(!bench.file("ran").exists());
-    bench.ask(&["DEL", "k"]);
+    bench.redis(&["DEL", "k"]);
     assert_eq!(holder.end().code(), 17);
     let wrong = bench.run(&["--busy-code", "256", "k", "--", "true"]).end();
     assert_eq!(wrong.code(), 64, "{}", wrong.err);
@@ -121,14 +121,14 @@ fn a_loss_that_is_ignored_is_told_and_the_command_runs_on() {
     let script = "echo > started; sleep 4; until [ -e go ]; do sleep 0.2; done; echo > done; exit 3";
     let run = bench.run(&["--ttl", "3s", "--on-lost", "ignore", "k", "--", "sh", "-c", script]);
     until_written(&bench.file("started"));
-    bench.ask(&["DEL", "k"]);
-    run.until_said("runs on without it");
+    bench.redis(&["DEL", "k"]);
+    run.until_stderr_has("runs on without it");
     std::fs::write(bench.file("go"), "").unwrap();
     let end = run.end();
     assert_eq!(end.code(), 76, "{}", end.err);
     assert!(end.err.contains("runs on without it"), "{}", end.err);
     assert!(bench.file("done").exists());
-    assert_eq!(bench.ask(&["EXISTS", "k"]), Value::Int(0));
+    assert_eq!(bench.redis(&["EXISTS", "k"]), Value::Int(0));
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn a_loss_that_kills_asks_nobody() {
     let script = "trap 'echo > asked' TERM; echo $$ > started; while :; do sleep 0.2; done";
     let run = bench.run(&["--ttl", "3s", "--on-lost", "kill", "k", "--", "sh", "-c", script]);
     until_written(&bench.file("started"));
-    bench.ask(&["DEL", "k"]);
+    bench.redis(&["DEL", "k"]);
     assert_eq!(run.end().code(), 76);
     assert!(!bench.file("asked").exists());
 
@@ -184,7 +184,7 @@ fn signals_that_end_nothing_are_passed_on_too() {
     assert_eq!(until_written(&bench.file("seen")), "USR1\nUSR2\nWINCH");
 }
 
-/// Nobody reads what is said: the command runs and its code counts.
+/// With its output pipes closed, `tenure` still runs the command and returns its exit code.
 #[test]
 fn a_closed_pipe_harms_nothing() {
     let bench = Bench::new();
@@ -194,7 +194,7 @@ fn a_closed_pipe_harms_nothing() {
     drop((run.stdout.take(), run.stderr.take()));
     assert_eq!(run.wait().unwrap().code(), Some(5));
 
-    // The command itself dies of it, as it would without us.
+    // The command itself dies of SIGPIPE, as it would without `tenure`.
     let mut command =
         tenure(&["run", "-v", "--engine", &url, "k", "--", "sh", "-c", "while :; do echo; done"]);
     let mut run = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();

@@ -48,7 +48,7 @@ fn the_ttl_of_the_url_counts_unless_the_option_is_there() {
     for (option, at_most) in [(&[][..], 3_600_000), (&["--ttl", "2h"][..], 7_200_000)] {
         let running = bench.run_on(&url, &[option, &["k", "--", "sleep", "600"]].concat());
         bench.until_held("k", true);
-        let term = bench.ask(&["PTTL", "k"]).int().unwrap();
+        let term = bench.redis(&["PTTL", "k"]).int().unwrap();
         assert!((at_most - 60_000..=at_most).contains(&term), "{option:?}: {term}");
         drop(running);
         bench.until_held("k", false);
@@ -71,7 +71,7 @@ fn an_engine_that_is_not_understood_is_refused() {
     }
 }
 
-/// Pieces of it would be taken for a host, and shown.
+/// Parts of such a password would be parsed as the host, and shown.
 #[test]
 fn a_password_that_is_not_encoded_is_refused_by_each_command_and_never_shown() {
     for url in [
@@ -132,7 +132,7 @@ fn the_option_counts_before_the_variable_before_the_file() {
     refused(&named(None, Some(""), None), "TENURE_URL is set and empty");
 }
 
-/// Where none is named, it is a file of the user's own.
+/// The default engine is a file that only the user can read.
 #[test]
 fn the_engine_is_sqlite_in_the_state_folder_unless_said() {
     use std::os::unix::fs::PermissionsExt;

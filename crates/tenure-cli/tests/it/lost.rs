@@ -14,12 +14,12 @@ fn a_key_that_is_deleted_ends_the_command_with_76() {
     let bench = Bench::new();
     let run = bench.run(&["--ttl", "3s", "k", "--", "sh", "-c", &format!("{WRITE_PID} exec sleep 600")]);
     let pid = until_written(&bench.file("pid"));
-    bench.ask(&["DEL", "k"]);
+    bench.redis(&["DEL", "k"]);
     let end = run.end();
     assert_eq!(end.code(), 76, "{}", end.err);
     assert!(end.err.contains("lost \"k\""), "{}", end.err);
     assert!(!runs(&pid));
-    assert_eq!(bench.ask(&["EXISTS", "k"]), Value::Int(0), "renewal did not create it again");
+    assert_eq!(bench.redis(&["EXISTS", "k"]), Value::Int(0), "renewal did not create it again");
 }
 
 #[test]
@@ -27,13 +27,13 @@ fn a_key_that_somebody_else_took_stays_theirs() {
     let bench = Bench::new();
     let run = bench.run(&["--ttl", "3s", "k", "--", "sh", "-c", &format!("{WRITE_PID} exec sleep 600")]);
     until_written(&bench.file("pid"));
-    bench.ask(&["SET", "k", "somebody else", "PX", "3600000"]);
+    bench.redis(&["SET", "k", "somebody else", "PX", "3600000"]);
     assert_eq!(run.end().code(), 76);
-    assert_eq!(bench.ask(&["GET", "k"]).text().as_deref(), Some("somebody else"));
+    assert_eq!(bench.redis(&["GET", "k"]).text().as_deref(), Some("somebody else"));
 }
 
-/// The server stands still past the term: the command, and all it started, has ended before the
-/// validity of its lease has, though it takes no notice of TERM.
+/// The server is paused past the term. The command and its children ignore TERM, yet are gone before the validity of the lease
+/// ends.
 #[test]
 fn a_server_that_stands_still_ends_the_command_before_the_term() {
     let bench = Bench::new();
@@ -73,19 +73,19 @@ fn a_short_pause_of_the_server_costs_nothing() {
     assert_eq!(end.code(), 4, "{}", end.err);
 }
 
-/// A command that tidies up when it is asked to end has the time for it.
+/// A command that cleans up on TERM has time to do so.
 #[test]
 fn term_comes_first_and_what_the_command_started_may_tidy_up_too() {
     let bench = Bench::new();
     let script = "sh -c 'trap \"sleep 0.3; echo > tidied; exit\" TERM; echo > pid; for i in $(seq 1200); do sleep 0.2; done' & wait";
     let run = bench.run(&["--ttl", "12s", "--grace", "4s", "k", "--", "sh", "-c", script]);
     until_written(&bench.file("pid"));
-    bench.ask(&["DEL", "k"]);
+    bench.redis(&["DEL", "k"]);
     assert_eq!(run.end().code(), 76);
     assert!(bench.file("tidied").exists());
 }
 
-/// The lock went while the command ran, and nobody noticed before it ended.
+/// The lock is lost while the command runs, and `tenure` notices only at the release.
 #[test]
 fn a_loss_that_shows_at_the_release_is_76_too() {
     let bench = Bench::new();
@@ -99,7 +99,7 @@ fn a_loss_that_shows_at_the_release_is_76_too() {
         &format!("{WRITE_PID} until [ -e go ]; do sleep 0.2; done; exit 0"),
     ]);
     until_written(&bench.file("pid"));
-    bench.ask(&["DEL", "k"]);
+    bench.redis(&["DEL", "k"]);
     std::fs::write(bench.file("go"), "").unwrap();
     let end = run.end();
     assert_eq!(end.code(), 76, "{}", end.err);

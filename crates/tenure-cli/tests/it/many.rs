@@ -8,18 +8,18 @@ use serde_json::{Value, json};
 use crate::piped::Piped;
 use crate::support::Bench;
 
-/// One that is ready.
+/// Starts `tenure hold --many`, and waits until it is ready.
 fn many(bench: &Bench) -> Piped {
     let mut many = Piped::tenure(&["hold", "--many", "--engine", &bench.url()]);
     assert_eq!(many.event("ready")["engine"], "redis");
     many
 }
 
-fn ask(many: &mut Piped, request: &Value) {
+fn send(many: &mut Piped, request: &Value) {
     writeln!(many.input(), "{request}").unwrap();
 }
 
-/// The next event of one request, which no other may be between.
+/// Skips to the next event of this name, which must belong to request `id`.
 fn event(many: &mut Piped, id: &Value, name: &str) -> Value {
     let event = many.until_event(name);
     assert_eq!(&event["id"], id, "{event}");
@@ -31,21 +31,21 @@ fn requests_are_answered_by_their_ids_and_the_end_releases_all() {
     let bench = Bench::new();
     let mut many = many(&bench);
     let [first, second] = [json!(1), json!("two")];
-    ask(&mut many, &json!({"id": first, "hold": ["--ttl", "1h", "k"]}));
+    send(&mut many, &json!({"id": first, "hold": ["--ttl", "1h", "k"]}));
     let token = event(&mut many, &first, "granted")["token"].clone();
-    ask(&mut many, &json!({"id": second, "hold": ["--ttl", "1h", "k"]}));
+    send(&mut many, &json!({"id": second, "hold": ["--ttl", "1h", "k"]}));
     event(&mut many, &second, "waiting");
-    ask(&mut many, &json!({"id": first, "release": true}));
+    send(&mut many, &json!({"id": first, "release": true}));
     assert_eq!(event(&mut many, &first, "released")["token"], token);
     event(&mut many, &second, "granted");
-    // An id that has ended is free, and one that waits can give up.
-    ask(&mut many, &json!({"id": first, "hold": ["k"]}));
+    // The id of a finished request can be reused, and a waiting request can be cancelled.
+    send(&mut many, &json!({"id": first, "hold": ["k"]}));
     event(&mut many, &first, "waiting");
-    ask(&mut many, &json!({"id": first, "release": true}));
+    send(&mut many, &json!({"id": first, "release": true}));
     assert!(event(&mut many, &first, "released")["token"].is_null());
-    // Sent to all processes of a service, whose program still works.
+    // A supervisor sends TERM to all processes of a service, while the program is still working.
     many.signal(Signal::TERM);
-    ask(&mut many, &json!({"id": first, "hold": ["--no-wait", "k"]}));
+    send(&mut many, &json!({"id": first, "hold": ["--no-wait", "k"]}));
     assert_eq!(event(&mut many, &first, "failed")["code"], 75);
     many.close_input();
     event(&mut many, &second, "released");
@@ -58,7 +58,7 @@ fn requests_are_answered_by_their_ids_and_the_end_releases_all() {
 fn wrong_requests_are_refused_and_harm_no_other() {
     let bench = Bench::new();
     let mut many = many(&bench);
-    ask(&mut many, &json!({"id": 1, "hold": ["--ttl", "1h", "k"]}));
+    send(&mut many, &json!({"id": 1, "hold": ["--ttl", "1h", "k"]}));
     event(&mut many, &json!(1), "granted");
     let table = [
         (r#"{"id":2}"#, json!(2), "either \"hold\" or \"release\""),
@@ -78,11 +78,11 @@ fn wrong_requests_are_refused_and_harm_no_other() {
         assert_eq!(failed["code"], 64, "{failed}");
         assert!(failed["message"].as_str().unwrap().contains(why), "{request}: {failed}");
     }
-    ask(&mut many, &json!({"id": 1, "release": true}));
+    send(&mut many, &json!({"id": 1, "release": true}));
     event(&mut many, &json!(1), "released");
 }
 
-/// A program that does nothing about it is ended, and one that releases in time is not.
+/// A program that ignores TERM is killed after the grace period. Any other program dies of TERM.
 #[test]
 fn a_loss_ends_the_program_that_works_under_the_lock() {
     let bench = Bench::new();
@@ -92,12 +92,12 @@ fn a_loss_ends_the_program_that_works_under_the_lock() {
         let mut program = program.args(["-c", says]).stdout(std::process::Stdio::piped()).spawn().unwrap();
         std::io::Read::read_exact(program.stdout.as_mut().unwrap(), &mut [0]).unwrap();
         let pid = program.id().to_string();
-        ask(
+        send(
             &mut many,
             &json!({"id": signal, "hold": ["--ttl", "9s", "--grace", "1s", "--program", pid, "k"]}),
         );
         event(&mut many, &json!(signal), "granted");
-        bench.ask(&["DEL", "k"]);
+        bench.redis(&["DEL", "k"]);
         assert_eq!(event(&mut many, &json!(signal), "lost")["cause"], "taken");
         let status = program.wait().unwrap();
         assert_eq!(std::os::unix::process::ExitStatusExt::signal(&status), Some(signal));

@@ -10,7 +10,7 @@ use tenure_testkit::patience::promised;
 use crate::piped::{Piped, urls};
 use crate::support::{Bench, Running, answered, end_of, runs, tenure, until, until_queued, until_written};
 
-/// Says that it runs, and runs until somebody says to stop.
+/// Creates the file `$0`, and runs until the file `stop` exists.
 const WORK: &str = "echo > $0; until [ -f stop ]; do sleep 0.2; done";
 
 fn sqlite(bench: &Bench) -> String {
@@ -22,7 +22,7 @@ fn readers_run_side_by_side_and_a_writer_alone() {
     let bench = Bench::new();
     let stores = bench.stores();
     for url in [sqlite(&bench), bench.apart(&stores.postgres.url()), bench.apart(&stores.mariadb.url())] {
-        // Each waits for the other: in turns they would never end.
+        // Each reader waits for the other, so they would hang if they ran one after the other.
         let meet = "echo > $0; until [ -f a ] && [ -f b ] && [ -f stop ]; do sleep 0.2; done; echo > $0.done";
         let readers =
             ["a", "b"].map(|name| bench.run_on(&url, &["--shared", "k", "--", "sh", "-c", meet, name]));
@@ -74,7 +74,7 @@ fn of_three_jobs_for_two_permits_one_waits() {
     assert_eq!(shown.matches(" 1 of 2 ").count(), 2, "{shown}");
     assert!(!bench.file("c").exists(), "three at once");
 
-    // What does not fit the others is wrong input.
+    // A mode that conflicts with the holders' is a usage error.
     for (words, why) in [
         (&["--permits=1", "--of=3"][..], "a total of 2 permits, not 3"),
         (&["--permits=3", "--of=2"], "3 permits of 2 cannot be taken"),
@@ -91,7 +91,7 @@ fn of_three_jobs_for_two_permits_one_waits() {
     assert!(bench.file("c").exists());
 }
 
-/// Workers that are killed and replaced: the kernel says whether two have one number, and when a killed one's command is gone.
+/// Workers are killed and replaced. `flock` detects two commands with one slot, also if one belongs to a killed worker.
 #[test]
 fn no_two_workers_have_one_number_whoever_is_killed() {
     const WORK: &str = "exec 9> slot-$TENURE_SLOT; flock -n 9 || echo $TENURE_SLOT >> twice; \
@@ -118,7 +118,7 @@ fn no_two_workers_have_one_number_whoever_is_killed() {
                         std::thread::sleep(Duration::from_millis(50 * round));
                         next.signal(Signal::KILL);
                     }
-                    // A busy machine may cost it the lock, or its turn.
+                    // On a busy machine the worker may lose the lock or its queue entry, so its exit code is not checked.
                     next.end();
                     workers.push_back(start());
                 }
@@ -174,7 +174,7 @@ fn what_an_engine_cannot_do_is_wrong_usage_and_says_so() {
     assert!(!bench.file("ran").exists());
 }
 
-/// Three workers that want the same keys in different orders; each adds one to a number by hand.
+/// Three workers want the same keys in different orders. Each increments a counter non-atomically.
 #[test]
 fn several_keys_in_any_order_never_wait_in_a_circle() {
     let rounds = tenure_testkit::patience::rounds(15);
@@ -210,13 +210,13 @@ fn the_command_knows_the_token_of_each_key() {
     let [first, a, k] = lines[..] else { panic!("{lines:?}") };
     assert!(a.starts_with("[a key] ") && k.starts_with("[k] "), "{lines:?}");
     assert_eq!(first.replace("k ", "[k] "), k);
-    // Alone there is one, also where another `tenure` around it had left more.
+    // With one key there is one token, also if an enclosing `tenure` had set more.
     let end = bench.run(&["k", "--", "sh", "-c", "echo \"$TENURE_TOKENS\"; echo \"$TENURE_TOKEN k\""]).end();
     let lines: Vec<_> = end.out.lines().collect();
     assert!(lines.len() == 2 && lines[0] == lines[1], "{lines:?}");
 }
 
-/// One that is taken keeps out the whole set, and leaves nothing of it behind.
+/// One busy key fails the whole set, and no other key stays held.
 #[test]
 fn all_of_them_or_none() {
     let bench = Bench::new();
@@ -242,7 +242,7 @@ fn losing_one_of_them_ends_the_command() {
     let script = "echo $$ > pid; exec sleep 600";
     let run = bench.run(&["--ttl", "9s", "--and", "l", "k", "--", "sh", "-c", script]);
     let pid = until_written(&bench.file("pid"));
-    bench.ask(&["DEL", "l"]);
+    bench.redis(&["DEL", "l"]);
     let end = run.end();
     assert_eq!(end.code(), 76, "{end:?}");
     assert!(end.err.contains("lost \"l\"") && !runs(&pid), "{end:?}");
@@ -273,7 +273,7 @@ fn a_stopped_tenure_keeps_no_job_past_the_validity_of_any_key() {
     assert_eq!(run.end().code(), 76);
 }
 
-/// The keys before the one that was waited for have used up a part of their terms. That costs no time.
+/// The keys acquired before the contended one have used up part of their terms. That must not delay the command.
 #[test]
 fn the_command_starts_as_soon_as_the_last_key_is_there() {
     let bench = Bench::new();

@@ -11,7 +11,7 @@ fn urls(bench: &Bench) -> [String; 2] {
     [format!("sqlite:{}", bench.file("locks.sqlite").display()), bench.url()]
 }
 
-/// The last run, as `tenure who` tells it.
+/// The last run, according to `tenure who`.
 fn last_run(url: &str, key: &str) -> Value {
     let end = end_of(tenure(&["who", "--json", "--engine", url, key]));
     let row: Value = serde_json::from_str(&end.out).unwrap();
@@ -179,7 +179,7 @@ fn nothing_is_said_of_what_is_no_failure() {
     assert_eq!((busy.code(), busy.err.as_str()), (0, ""), "{busy:?}");
     let late = answered(|| bench.run(&["--wait", "100ms", "--busy-code", "0", "k", "--", "true"]).end());
     assert_eq!((late.code(), late.err.as_str()), (0, ""), "{late:?}");
-    // Why it did not run is told, however quiet it is.
+    // The reason why the command did not run is printed even with `--quiet`.
     for words in [&["--no-wait"][..], &["--no-wait", "--quiet"]] {
         let busy = bench.run(&[words, &["k", "--", "true"]].concat()).end();
         assert!(busy.code() == 75 && busy.err.contains("was not run"), "{busy:?}");
@@ -187,7 +187,7 @@ fn nothing_is_said_of_what_is_no_failure() {
     drop(holder);
 }
 
-/// Notices are kept back by `--quiet`, and never why a command was ended.
+/// `--quiet` suppresses notices, but never the reason why a command was ended.
 #[test]
 fn quiet_keeps_notices_back() {
     let bench = Bench::new();
@@ -206,7 +206,7 @@ fn quiet_keeps_notices_back() {
     assert!(end.code() == 64 && end.err.contains("cannot be used with"), "{end:?}");
 }
 
-/// So that somebody is told when a job has not run for a day.
+/// These metrics allow an alert when a job has not run for a day.
 #[test]
 fn what_came_of_a_run_is_written_for_prometheus() {
     let bench = Bench::new();
@@ -255,7 +255,7 @@ fn a_lost_lock_is_a_failed_run() {
     let script = "echo > started; exec sleep 600";
     let run = bench.run(&["--ttl", "3s", "--once-per", "1h", "job", "--", "sh", "-c", script]);
     until_written(&bench.file("started"));
-    bench.ask(&["DEL", "job"]);
+    bench.redis(&["DEL", "job"]);
     assert_eq!(run.end().code(), 76);
     assert_eq!(last_run(&bench.url(), "job")["state"], "failed");
 }
@@ -271,9 +271,9 @@ fn a_lock_is_held_for_as_long_as_is_said() {
     assert!(other.code() == 75 || other.code() == 0 && may_be_over, "{other:?}");
     assert_eq!(run.end().code(), 3);
     assert!(begun.elapsed() >= Duration::from_millis(1500), "{:?}", begun.elapsed());
-    assert_eq!(bench.ask(&["EXISTS", "job"]).int(), Some(0));
+    assert_eq!(bench.redis(&["EXISTS", "job"]).int(), Some(0));
 
-    // How it went is known at once; a signal ends the rest, and a loss changes nothing any more.
+    // The outcome is recorded at once. A signal ends the rest of the hold, and a later loss does not change the outcome.
     for (tick, ends) in [("1", "a signal"), ("2", "a loss")] {
         let words = ["--ttl=9s", "--tick", tick, "--hold-at-least=1h", "job", "--", "true"];
         let run = bench.run(&words);
@@ -281,11 +281,11 @@ fn a_lock_is_held_for_as_long_as_is_said() {
             let last = last_run(&bench.url(), "job");
             last["tick"] == tick && last["state"] == "done"
         });
-        assert_eq!(bench.ask(&["EXISTS", "job"]).int(), Some(1));
+        assert_eq!(bench.redis(&["EXISTS", "job"]).int(), Some(1));
         std::thread::sleep(Duration::from_millis(200));
         match ends {
             "a signal" => run.signal(Signal::TERM),
-            _ => drop(bench.ask(&["DEL", "job"])),
+            _ => drop(bench.redis(&["DEL", "job"])),
         }
         let end = run.end();
         assert_eq!(end.code(), 0, "{ends}: {end:?}");
@@ -312,7 +312,7 @@ fn what_makes_no_sense_is_refused() {
     assert!(!bench.file("ran").exists());
 }
 
-/// A machine without the program must not be the one that ran it.
+/// A machine that lacks the program must not use up the period's run.
 #[test]
 fn what_cannot_start_is_no_run() {
     let bench = Bench::new();

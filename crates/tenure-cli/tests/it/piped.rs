@@ -1,4 +1,4 @@
-//! Commands whose input and output a test holds in its hands.
+//! Commands whose standard input and output are pipes to the test.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Seek, SeekFrom};
@@ -12,7 +12,7 @@ use tenure_testkit::patience::HANG;
 
 use crate::support::{Bench, End, patient, tenure, until};
 
-/// A command with a line to each end. Ended when dropped.
+/// A command with piped input and output. Dropping it ends the command.
 pub(crate) struct Piped {
     child: Child,
     input: Option<ChildStdin>,
@@ -21,19 +21,18 @@ pub(crate) struct Piped {
 }
 
 impl Piped {
-    /// `tenure` with these words.
     pub(crate) fn tenure(words: &[&str]) -> Piped {
         let (child, err) = start(tenure(words));
         Piped::of(child, err)
     }
 
     fn of(mut child: Child, err: File) -> Piped {
-        let (told, lines) = channel();
+        let (sender, lines) = channel();
         let output = BufReader::new(child.stdout.take().unwrap());
         std::thread::spawn(move || {
             for line in output.lines() {
                 let Ok(line) = line else { return };
-                if told.send(line).is_err() {
+                if sender.send(line).is_err() {
                     return;
                 }
             }
@@ -41,7 +40,6 @@ impl Piped {
         Piped { input: child.stdin.take(), child, lines, err }
     }
 
-    /// `tenure hold` with these words, on the server of the test.
     pub(crate) fn hold(url: &str, words: &[&str]) -> Piped {
         Piped::tenure(&[&["hold", "--engine", url], words].concat())
     }
@@ -50,9 +48,8 @@ impl Piped {
         self.child.id()
     }
 
-    /// The next line.
     pub(crate) fn line(&mut self) -> String {
-        self.lines.recv_timeout(HANG).unwrap_or_else(|error| panic!("no line: {error}: {}", self.said()))
+        self.lines.recv_timeout(HANG).unwrap_or_else(|error| panic!("no line: {error}: {}", self.stderr()))
     }
 
     /// The next line, which is JSON of this version.
@@ -64,8 +61,8 @@ impl Piped {
         value
     }
 
-    /// The next event of a hold, which must be this one. A busy machine may need so long for a free lock that the
-    /// hold says that it waits; that is passed over.
+    /// The next event, which must have this name. On a busy machine even a free lock may take long enough for a `waiting` event,
+    /// which is skipped before `granted`.
     pub(crate) fn event(&mut self, name: &str) -> Value {
         let mut event = self.json();
         while name == "granted" && event["event"] == "waiting" {
@@ -85,7 +82,7 @@ impl Piped {
         }
     }
 
-    /// The first event `waiting` that knows this field. It is told before the store has answered, where that is slow.
+    /// The first `waiting` event that has this field. With a slow store, earlier events are written before its reply.
     pub(crate) fn waiting_with(&mut self, field: &str) -> Value {
         loop {
             let event = self.event("waiting");
@@ -95,8 +92,8 @@ impl Piped {
         }
     }
 
-    /// What was written within a while; most often nothing should be.
-    pub(crate) fn heard(&mut self, within: Duration) -> Option<String> {
+    /// The next line, if one arrives in time. Most callers expect none.
+    pub(crate) fn line_within(&mut self, within: Duration) -> Option<String> {
         self.lines.recv_timeout(within).ok()
     }
 
@@ -112,20 +109,20 @@ impl Piped {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
-    /// What it said on standard error so far.
-    pub(crate) fn said(&mut self) -> String {
+    /// Standard error so far.
+    pub(crate) fn stderr(&mut self) -> String {
         let mut text = String::new();
         self.err.seek(SeekFrom::Start(0)).unwrap();
         self.err.read_to_string(&mut text).unwrap();
         text
     }
 
-    /// Waits for its end, with what it wrote since the last line that was read.
+    /// Waits for the exit. The result has the output that was not read yet.
     pub(crate) fn end(mut self) -> End {
         until("it ends", || self.child.try_wait().unwrap().is_some());
         let status = self.child.wait().unwrap();
         let out = self.lines.iter().map(|line| line + "\n").collect();
-        End { status, out, err: self.said() }
+        End { status, out, err: self.stderr() }
     }
 }
 
@@ -168,7 +165,7 @@ impl Raw {
         line
     }
 
-    /// Reads the grant of a hold, which on a busy machine may first say that it waits.
+    /// Reads the `granted` event, which on a busy machine may follow `waiting` events.
     pub(crate) fn granted(&mut self) {
         let mut line = self.line();
         while line.contains("waiting") {

@@ -9,26 +9,25 @@ use tenure_testkit::server::{
 
 use crate::support::{end_of, tenure};
 
-/// What comes of a URL.
 #[derive(Clone, Copy)]
 enum Outcome {
-    /// It connects; where there is TLS, by an authority that the system trusts.
+    /// The client connects. With TLS, the system trusts the certificate authority.
     Works,
-    /// The provider has an authority of its own: one sentence, and both ways out that it names work.
+    /// The provider has its own authority: the error is one sentence, and both fixes that it names work.
     Untrusted,
-    /// One sentence, with this way out.
-    Told(&'static str),
+    /// The error is one sentence, with this advice.
+    Refused(&'static str),
 }
-use Outcome::{Told, Untrusted, Works};
+use Outcome::{Refused, Untrusted, Works};
 
 const REDIS: [(&str, &str, Outcome); 11] = [
     ("Heroku", "rediss://:p%2Fw%3D@TLS", Untrusted),
-    ("Heroku, for Celery", "rediss://:p%2Fw%3D@TLS/0?ssl_cert_reqs=none", Told("verify=no")),
+    ("Heroku, for Celery", "rediss://:p%2Fw%3D@TLS/0?ssl_cert_reqs=none", Refused("verify=no")),
     ("Azure", "rediss://:p%2Fw=@TLS", Works),
-    ("Azure, the key as it is", "rediss://:p/w=@TLS", Told("%2F")),
-    ("Azure, for .NET", "TLS,password=p/w=,ssl=True", Told("redis:")),
+    ("Azure, the key as it is", "rediss://:p/w=@TLS", Refused("%2F")),
+    ("Azure, for .NET", "TLS,password=p/w=,ssl=True", Refused("redis:")),
     ("Upstash", "rediss://default:p%2Fw%3D@TLS", Works),
-    ("Upstash, for redis-cli --tls", "redis://default:p%2Fw%3D@TLS", Told("rediss://")),
+    ("Upstash, for redis-cli --tls", "redis://default:p%2Fw%3D@TLS", Refused("rediss://")),
     ("ElastiCache", "redis://:p%2Fw%3D@TLS?ssl=true", Works),
     ("Redis Cloud", "redis://default:p%2Fw%3D@PLAIN", Works),
     ("Aiven", "valkeys://default:p%2Fw%3D@TLS", Works),
@@ -42,7 +41,7 @@ const POSTGRES: [(&str, &str, Outcome); 8] = [
     ("Supabase, its pooler", "postgresql://app:pw@PLAIN/DB?pgbouncer=true", Works),
     ("Prisma", "postgresql://app:pw@TLS/DB?schema=public&connection_limit=1&connect_timeout=10", Works),
     ("Django", "postgis://app:pw@TLS/DB?application_name=shop&target_session_attrs=read-write", Works),
-    ("Django, as libpq would", "postgres://app:pw@TLS/DB?sslmode=prefer", Told("sslmode=verify-full")),
+    ("Django, as libpq would", "postgres://app:pw@TLS/DB?sslmode=prefer", Refused("sslmode=verify-full")),
     ("Spring", "jdbc:postgresql://TLS/DB?user=app&password=pw&ssl=true", Works),
 ];
 
@@ -50,12 +49,12 @@ const MYSQL: [(&str, &str, Outcome); 4] = [
     ("Aiven", "mysql://app:pw@TLS/DB?ssl-mode=REQUIRED", Untrusted),
     ("Prisma", "mysql://app:pw@TLS/DB?sslaccept=strict&connection_limit=5", Works),
     ("Spring", "jdbc:mysql://TLS/DB?user=app&password=pw&useSSL=true&serverTimezone=UTC", Works),
-    ("Spring, with replicas", "jdbc:mariadb://TLS,TLS/DB", Told("name the primary")),
+    ("Spring, with replicas", "jdbc:mariadb://TLS,TLS/DB", Refused("name the primary")),
 ];
 
 fn try_all(table: &[(&str, &str, Outcome)], (tls, plain): (u16, u16), database: &str, certificate: &Path) {
     for (provider, url, outcome) in table {
-        // In capitals it leads here, and counts as another machine.
+        // In capitals the name resolves to this machine, but counts as a remote host.
         let url =
             url.replace("TLS", &format!("LOCALHOST:{tls}")).replace("PLAIN", &format!("localhost:{plain}"));
         let url = format!(
@@ -75,18 +74,18 @@ fn try_all(table: &[(&str, &str, Outcome)], (tls, plain): (u16, u16), database: 
             let refused = (!database.is_empty()).then(|| run(&["init"])).filter(|end| end.code() != 0);
             refused.unwrap_or_else(|| run(&["run", "k", "--", "true"]))
         };
-        let (told, working) = match outcome {
+        let (advice, working) = match outcome {
             Works => (vec![], vec![url.clone()]),
             Untrusted => (
                 vec!["ca=PATH", "verify=no"],
                 vec![format!("{url}&ca={}", certificate.display()), format!("{url}&verify=no")],
             ),
-            Told(way_out) => (vec![*way_out], vec![]),
+            Refused(fix) => (vec![*fix], vec![]),
         };
-        if !told.is_empty() {
+        if !advice.is_empty() {
             let end = first_commands(&url);
             assert!([64, 69].contains(&end.code()) && end.err.lines().count() == 1, "{provider}: {end:?}");
-            assert!(told.iter().all(|way_out| end.err.contains(way_out)), "{provider}: {end:?}");
+            assert!(advice.iter().all(|fix| end.err.contains(fix)), "{provider}: {end:?}");
             assert!(!end.err.contains("w=") && !end.err.contains("pw"), "{provider}: {end:?}");
         }
         for url in working {
@@ -98,7 +97,7 @@ fn try_all(table: &[(&str, &str, Outcome)], (tls, plain): (u16, u16), database: 
 
 #[test]
 fn redis_urls_connect_or_name_the_way_out() {
-    // Providers keep the settings to themselves.
+    // Providers disable `CONFIG`.
     let extra = ["--rename-command", "CONFIG", ""].map(str::to_owned).into();
     let options = RedisOptions { password: Some("p/w=".to_owned()), tls: true, extra, ..Default::default() };
     let server = RedisServer::start(options).unwrap();

@@ -12,7 +12,7 @@ use crate::support::{Bench, Running, end_of, until};
 const PAGE: &str = include_str!("../../../../docs/recipes.md");
 /// Where the page has programs. In the test they are in a folder of its own.
 const PROGRAMS: &str = "/usr/local/bin/";
-/// What each of them does there: it writes its name down, and whether it was alone.
+/// The stand-in for each program: it logs its name, and whether another one ran at the same time.
 const PROGRAM: &str = r#"#!/bin/sh
 case ${0##*/} in
 serve) exit 0 ;;
@@ -45,7 +45,7 @@ fn commands() -> Vec<String> {
             let words: Vec<String> = serde_json::from_str(list).expect(list);
             commands.push(words.iter().map(|word| format!("'{word}'")).collect::<Vec<_>>().join(" "));
         } else if let Some(start) = line.find("tenure run").filter(|_| !line.starts_with('#')) {
-            // With the path before it, and without what tells a scheduler that a command follows.
+            // Keeps the path of `tenure`, and drops the scheduler's syntax before it.
             let start = line[..start].rfind(' ').map_or(0, |space| space + 1);
             let command = line[start..].trim_start_matches("ExecStart=");
             commands.push(command.to_owned());
@@ -110,11 +110,11 @@ fn each_command_does_on_three_machines_what_the_page_says() {
     }
 }
 
-/// Until it is gone; then another one does.
+/// One machine leads until it is ended, then another one does.
 fn one_leads(bench: &Bench, mut machines: Vec<Running>) {
     for terms in 1..=2 {
         until("somebody leads", || log(bench).len() >= terms);
-        let pid = bench.ask(&["GET", "scheduler"]).text().unwrap();
+        let pid = bench.redis(&["GET", "scheduler"]).text().unwrap();
         let leads = |machine: &Running| pid.contains(&format!(":{}@", machine.pid()));
         let leader = machines.remove(machines.iter().position(leads).expect("one of them"));
         assert_eq!(log(bench).len(), terms, "two lead");

@@ -50,7 +50,7 @@ fn a_run_loses_its_lock_and_the_next_token_is_greater() {
         waiter.close_input();
         waiter.event("released");
     };
-    // The two ways of PostgreSQL share a server, so each store has a key of its own.
+    // The two PostgreSQL engines share a server, so each store has a key of its own.
     std::thread::scope(|scope| {
         for (store, url) in urls(&bench).into_iter().enumerate() {
             scope.spawn(move || on(format!("k{store}"), url));
@@ -62,14 +62,14 @@ fn a_run_loses_its_lock_and_the_next_token_is_greater() {
 #[test]
 fn a_holder_that_is_not_ours_is_left_alone() {
     let bench = Bench::new();
-    bench.ask(&["SET", "k", "go-program", "PX", "3600000"]);
+    bench.redis(&["SET", "k", "go-program", "PX", "3600000"]);
     let end = end_of(tenure(&["release", "--force", "--engine", &bench.url(), "k"]));
     assert_eq!((end.code(), end.out.as_str()), (69, ""), "{end:?}");
     assert!(end.err.contains("delete \"k\" in the store by hand"), "{end:?}");
-    assert_eq!(bench.ask(&["GET", "k"]).text().as_deref(), Some("go-program"));
+    assert_eq!(bench.redis(&["GET", "k"]).text().as_deref(), Some("go-program"));
 }
 
-/// On a terminal it asks, and takes a yes for a yes and nothing else.
+/// On a terminal the command prompts, and releases only after a yes.
 #[test]
 fn on_a_terminal_it_asks() {
     let bench = Bench::new();
@@ -83,11 +83,11 @@ fn on_a_terminal_it_asks() {
         let mut child = command.spawn().unwrap();
         terminal.until_shown("[y/N] ");
         assert!(terminal.shown.contains(&format!("process {pid} on ")), "{}", terminal.shown);
-        assert_eq!(bench.ask(&["EXISTS", "k"]), Value::Int(1), "nothing is done before the answer");
+        assert_eq!(bench.redis(&["EXISTS", "k"]), Value::Int(1), "nothing is done before the answer");
         terminal.master.write_all(answer.as_bytes()).unwrap();
         until("it ends", || child.try_wait().unwrap().is_some());
         assert_eq!(child.wait().unwrap().code(), Some(code), "{answer:?}");
-        assert_eq!(bench.ask(&["EXISTS", "k"]), Value::Int(i64::from(code != 0)));
+        assert_eq!(bench.redis(&["EXISTS", "k"]), Value::Int(i64::from(code != 0)));
     }
     let mut command = tenure(&["release", "--force", "--yes", "--engine", &bench.url(), "k"]);
     let terminal = Terminal::open();

@@ -35,7 +35,7 @@ fn the_lock_is_held_until_a_child_that_takes_its_time_has_ended() {
     until_written(&bench.file("started"));
     run.signal(Signal::TERM);
     until_written(&bench.file("told"));
-    assert_eq!(bench.ask(&["EXISTS", "k"]), Value::Int(1), "still held");
+    assert_eq!(bench.redis(&["EXISTS", "k"]), Value::Int(1), "still held");
     std::fs::write(bench.file("go"), "").unwrap();
     assert_eq!(run.end().code(), 5);
     assert!(bench.file("done").exists());
@@ -53,7 +53,7 @@ fn the_whole_group_gets_the_signal() {
     until_written(&bench.file("grandchild"));
 }
 
-/// As one that reads from the terminal is.
+/// A background process that reads from the terminal is stopped in the same way.
 #[test]
 fn a_child_that_was_stopped_gets_the_signal_too() {
     let bench = Bench::new();
@@ -92,7 +92,7 @@ fn an_interrupt_while_connecting_ends_it_at_once() {
     let bench = Bench::new();
     bench.server.pause().unwrap();
     let waiter = bench.run(&["-v", "k", "--", "touch", "ran"]);
-    waiter.until_said("engine ");
+    waiter.until_stderr_has("engine ");
     waiter.until_it_catches_signals();
     std::thread::sleep(Duration::from_millis(200));
     let interrupted = Instant::now();

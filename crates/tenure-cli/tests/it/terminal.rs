@@ -7,7 +7,7 @@ use rustix::process::Signal;
 
 use crate::support::{Bench, until, until_written};
 
-/// A terminal of its own server, ended when dropped.
+/// A terminal on its own tmux server, which is killed on drop.
 struct Terminal<'a> {
     bench: &'a Bench,
 }
@@ -17,7 +17,7 @@ impl Terminal<'_> {
     fn open(bench: &Bench) -> Terminal<'_> {
         let terminal = Terminal { bench };
         terminal.tmux(&["-f", "/dev/null", "new-session", "-d", "-x", "150", "-y", "40", "bash --norc"]);
-        terminal.say("PS1='ready> '");
+        terminal.type_line("PS1='ready> '");
         until("the shell is ready", || terminal.shows().lines().any(|line| line.starts_with("ready>")));
         terminal
     }
@@ -33,7 +33,7 @@ impl Terminal<'_> {
     }
 
     /// Types a line.
-    fn say(&self, line: &str) {
+    fn type_line(&self, line: &str) {
         self.tmux(&["send-keys", "-l", line]);
         self.key("Enter");
     }
@@ -46,11 +46,11 @@ impl Terminal<'_> {
         self.tmux(&["capture-pane", "-p"])
     }
 
-    /// Types `tenure run` with these words; its exit code is written to a file.
+    /// Types `tenure run` with these arguments. The shell writes its exit code to a file.
     fn run(&self, words: &str) {
         let url = self.bench.url();
         let after = "PROMPT_COMMAND='echo $? > code; unset PROMPT_COMMAND'";
-        self.say(&format!("{after}; {} run --engine {url} {words}", env!("CARGO_BIN_EXE_tenure")));
+        self.type_line(&format!("{after}; {} run --engine {url} {words}", env!("CARGO_BIN_EXE_tenure")));
     }
 
     fn code(&self) -> String {
@@ -117,14 +117,14 @@ fn a_command_reads_from_the_terminal_and_gets_ctrl_c() {
     let terminal = Terminal::open(&bench);
     terminal.run("k -- sh -c 'echo name?; read name; echo $name > name; echo > asked; exec sleep 600'");
     waits_for(&terminal, "name?");
-    terminal.say("Ada");
+    terminal.type_line("Ada");
     assert_eq!(until_written(&bench.file("name")), "Ada");
     until_written(&bench.file("asked"));
     terminal.key("C-c");
     assert_eq!(terminal.code(), "130");
     assert_eq!(bench.traces(), [""; 0], "released");
     // The shell has its terminal again.
-    terminal.say("echo > again");
+    terminal.type_line("echo > again");
     until_written(&bench.file("again"));
 }
 
@@ -139,11 +139,11 @@ fn a_command_in_a_script_reads_from_the_terminal_too() {
         format!("{line} 'echo name?; read name; echo $name > name'; read other; echo $other > other\n"),
     )
     .unwrap();
-    terminal.say("sh ./script");
+    terminal.type_line("sh ./script");
     waits_for(&terminal, "name?");
-    terminal.say("Ada");
+    terminal.type_line("Ada");
     assert_eq!(until_written(&bench.file("name")), "Ada");
-    terminal.say("Grace");
+    terminal.type_line("Grace");
     assert_eq!(until_written(&bench.file("other")), "Grace");
 }
 
@@ -161,7 +161,7 @@ fn ctrl_z_does_not_stop_a_command_that_holds_a_lock() {
     });
     terminal.key("C-z");
     waits_for(&terminal, "it goes on");
-    // On a thread, since it blocks for as long as nobody reads.
+    // On a thread, because writing to a FIFO blocks until it has a reader.
     let go = bench.file("go");
     std::thread::spawn(move || std::fs::write(go, "\n"));
     assert_eq!(terminal.code(), "3");
@@ -177,7 +177,7 @@ fn ctrl_c_ends_the_script_around_it_and_the_shortest_hold() {
         format!("{run} -- sh -c 'echo > started; exec sleep 600'\ntouch next"),
     )
     .unwrap();
-    terminal.say("PROMPT_COMMAND='echo $? > code'; bash deploy");
+    terminal.type_line("PROMPT_COMMAND='echo $? > code'; bash deploy");
     until_written(&bench.file("started"));
     terminal.key("C-c");
     assert_eq!(terminal.code(), "130");

@@ -1,4 +1,4 @@
-//! What the command tells about itself: engines, help, completions, manual pages.
+//! The command's own documentation: engines, help, completions, manual pages.
 
 use std::process::Command;
 
@@ -100,7 +100,7 @@ fn manual_pages_are_of_the_same_definitions() {
     assert_eq!(end.code(), 69, "{end:?}");
 }
 
-/// What the runbook tells people to type is understood.
+/// No command of the runbook is a usage error.
 #[test]
 fn the_commands_of_the_runbook_are_ones_of_ours() {
     let bench = Bench::new();

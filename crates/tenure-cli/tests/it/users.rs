@@ -60,11 +60,11 @@ fn two_users_share_a_lock_as_the_page_says() {
     let file = place.join("locks.sqlite");
     for (one, other) in [(ROOT, OTHER), (OTHER, ROOT)] {
         let holder = run(one, &file, &["-v", "--ttl=1h", "k", "--", "sleep", "600"]);
-        holder.until_said("granted");
+        holder.until_stderr_has("granted");
         assert_eq!(run(other, &file, &["--no-wait", "k", "--", "true"]).end().code(), 75);
         let next = run(other, &file, &["--ttl=1h", "k", "--", "true"]);
         until_queued(&format!("sqlite:{}", file.display()), "k");
-        // Its death is seen by the other user, too.
+        // The other user's process detects the holder's death, too.
         holder.signal(Signal::KILL);
         let next = next.end();
         assert_eq!((next.code(), next.err.as_str()), (0, ""));

@@ -32,17 +32,17 @@ fn a_held_lock_is_75_without_waiting_and_after_the_wait() {
     assert!(holder.is_running());
 }
 
-/// Services that build end a job that says nothing for long.
+/// CI services kill a job that prints nothing for a long time.
 #[test]
 fn whoever_waits_for_long_is_told_for_whom() {
     let bench = Bench::new();
     let holder = bench.run(&["k", "--", "sleep", "600"]);
     bench.until_held("k", true);
     let waiting = bench.run(&["k", "--", "true"]);
-    waiting.until_said("s for \"k\" on redis; held by ");
+    waiting.until_stderr_has("s for \"k\" on redis; held by ");
     // The message is due after 30 s, and shows the time that has really passed.
     let mut on_time = 30..promised(Duration::from_secs(31)).as_secs();
-    assert!(on_time.any(|seconds| waiting.has_said(&format!("waiting {seconds}s for"))));
+    assert!(on_time.any(|seconds| waiting.stderr_has(&format!("waiting {seconds}s for"))));
     holder.signal(Signal::TERM);
     assert_eq!(holder.end().code(), 143);
     let end = waiting.end();
@@ -89,11 +89,11 @@ fn five_at_once_run_one_after_another() {
     let tokens: Vec<u64> = tokens.lines().map(|token| token.parse().unwrap()).collect();
     assert_eq!(tokens.len(), 5);
     assert!(tokens.is_sorted_by(|a, b| a < b), "tokens grow in the order of the holds: {tokens:?}");
-    assert_eq!(bench.ask(&["EXISTS", "k"]), Value::Int(0));
+    assert_eq!(bench.redis(&["EXISTS", "k"]), Value::Int(0));
 }
 
-/// A grant that is handed over has a short term at first. The command starts when it has been
-/// prolonged, not before.
+/// A grant that is handed over has a short term at first. The command starts only after the grant has been renewed to the full
+/// term.
 #[test]
 fn the_command_starts_when_a_grant_that_was_handed_over_has_its_full_term() {
     let bench = Bench::new();
@@ -106,7 +106,7 @@ fn the_command_starts_when_a_grant_that_was_handed_over_has_its_full_term() {
     until("it waits", || bench.traces().len() > 1);
 
     proxy.hold(Direction::Request, true);
-    let left = || bench.ask(&["PTTL", "k"]).int().unwrap();
+    let left = || bench.redis(&["PTTL", "k"]).int().unwrap();
     holder.signal(Signal::TERM);
     assert_eq!(holder.end().code(), 143);
     assert!((1..=3000).contains(&left()), "handed over with a short term: {}", left());
@@ -132,7 +132,7 @@ fn the_command_starts_when_a_short_grant_that_was_handed_over_has_been_prolonged
     let waiter = bench.run_on(&url, &["--ttl", "3s", "k", "--", "sh", "-c", "echo > started; sleep 0.3"]);
     until("it waits", || bench.traces().len() > 1);
 
-    // From here on its place is not refreshed, so that what it can prove of the grant is a while old.
+    // From here on the queue entry is not refreshed, so the grant's validity counts from a while ago.
     proxy.hold(Direction::Request, true);
     std::thread::sleep(Duration::from_millis(700));
     holder.signal(Signal::TERM);
@@ -160,7 +160,7 @@ fn a_queue_with_short_terms_is_served_in_full() {
     assert_eq!(until_written(&bench.file("log")), ["in\nout"; 5].join("\n"));
 }
 
-/// It cannot be prolonged: the command never starts.
+/// The grant cannot be renewed, so the command never starts.
 #[test]
 fn a_grant_that_is_lost_before_its_full_term_starts_no_command() {
     let bench = Bench::new();

@@ -1,10 +1,10 @@
-//! `tenure who`: who holds what, once and from then on.
+//! `tenure who`: the holders of keys, as a snapshot and with `--watch`.
 
 use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use tenure_testkit::raw::Value as Answer;
+use tenure_testkit::raw::Value as Reply;
 
 use crate::piped::{Piped, Raw, urls};
 use crate::support::{Bench, End, end_of, tenure, until};
@@ -42,12 +42,12 @@ fn it_shows_who_holds_and_how_many_wait() {
         let since = holder["since"].take();
         assert!(since.as_str().unwrap() <= granted["at"].as_str().unwrap(), "{since} {granted}");
         assert!(holder["host"].take().is_string());
-        // Only where the store keeps it; then it is the one of the grant.
+        // Only some stores keep the raw token. If present, it is that of the grant.
         let raw = holder["raw_token"].take();
         assert!(raw.is_null() || raw == granted["raw_token"], "{raw}");
         let holder = json!({ "owner": granted["owner"], "mode": "exclusive", "host": null, "pid": hold.pid(),
             "since": null, "remaining_ms": null, "raw_token": null });
-        // Servers that vote keep no queue, so nobody can be seen there.
+        // Redlock keeps no queue, so it shows no waiters.
         let waiting = u64::from(granted["engine"] != "redlock");
         let wanted = json!({ "v": 1, "key": "jobs/a key", "engine": granted["engine"], "holders": [holder],
             "waiting": waiting });
@@ -98,7 +98,7 @@ fn the_names_in_the_store_are_shown_where_that_is_wanted() {
     assert!(table.out.contains("\n  kept as app:k\n  kept as app:tenure:{app:k}:queue\n"), "{table:?}");
     let names = &rows(&who(&url, &["--physical", "--json"]))[0]["physical"];
     assert_eq!(names[0], "app:k");
-    assert_eq!(bench.ask(&["EXISTS", names[0].as_str().unwrap()]), Answer::Int(1));
+    assert_eq!(bench.redis(&["EXISTS", names[0].as_str().unwrap()]), Reply::Int(1));
     let free = who(&url, &["--physical", "free"]);
     assert!(free.out.contains("kept as app:free") && free.out.contains("nobody"), "{free:?}");
 }
@@ -106,11 +106,11 @@ fn the_names_in_the_store_are_shown_where_that_is_wanted() {
 #[test]
 fn other_holders_are_shown_and_what_is_no_lock_is_69() {
     let bench = Bench::new();
-    bench.ask(&["SET", "k", "go-program", "PX", "3600000"]);
+    bench.redis(&["SET", "k", "go-program", "PX", "3600000"]);
     let table = who(&bench.url(), &["k"]);
     assert!(table.out.contains("(no client of Tenure's)"), "{table:?}");
     assert_eq!(rows(&who(&bench.url(), &["--json", "k"]))[0]["holders"][0]["owner"], Value::Null);
-    bench.ask(&["HSET", "h", "a", "b"]);
+    bench.redis(&["HSET", "h", "a", "b"]);
     let end = end_of(tenure(&["who", "--engine", &bench.url(), "h"]));
     assert_eq!(end.code(), 69, "{end:?}");
 }
@@ -119,7 +119,7 @@ fn other_holders_are_shown_and_what_is_no_lock_is_69() {
 fn what_a_terminal_would_act_upon_is_made_visible() {
     let bench = Bench::new();
     let value = "t1:000000000000000000000000000000ab:7@h\u{1b}[31m:1764500000000";
-    bench.ask(&["SET", "k\u{202e}", value, "PX", "3600000"]);
+    bench.redis(&["SET", "k\u{202e}", value, "PX", "3600000"]);
     let table = who(&bench.url(), &[]);
     assert!(table.out.contains("$'k\\u202e'") && !table.out.contains(['\u{1b}', '\u{202e}']), "{table:?}");
     let end = end_of(tenure(&["release", "--force", "--engine", &bench.url(), "k\u{202e}"]));
@@ -163,13 +163,13 @@ fn tells_every_change(url: &str) {
         let mut hold = Piped::hold(url, &["--ttl", "9s", "k"]);
         let owner = hold.event("granted")["owner"].clone();
         let mut held = watch.json();
-        // It may have been seen while it still waited for an answer of the store.
+        // The watch may have seen the client while it still waited for the store's reply.
         while held["holders"] == json!([]) {
             held = watch.json();
         }
         assert_eq!((&held["key"], &held["holders"][0]["owner"]), (&json!("k"), &owner), "{url}: {held}");
         assert_eq!(
-            watch.heard(Duration::from_millis(4500)),
+            watch.line_within(Duration::from_millis(4500)),
             None,
             "{url}: time that passes is no change from {held}"
         );

@@ -23,7 +23,7 @@ fn names(object: &Value) -> String {
     names.join(" ")
 }
 
-/// What is said of fenced transactions.
+/// The JSON fields of fenced transactions.
 const FENCE: &str =
     "added_p50_ms fenced_p50_ms fenced_p99_ms kind over_unfenced tasks unfenced_p50_ms unfenced_p99_ms v";
 
@@ -34,7 +34,7 @@ fn of_kind<'a>(objects: &'a [Value], kind: &str) -> &'a Value {
 
 /// Everything on the server, the counter of tokens too.
 fn all_keys(bench: &Bench) -> Vec<String> {
-    bench.ask(&["KEYS", "*"]).texts()
+    bench.redis(&["KEYS", "*"]).texts()
 }
 
 /// Programs read these names.
@@ -132,7 +132,7 @@ fn a_file_is_measured_and_left_empty() {
     is_clean();
 }
 
-/// Goals are told, whether they are met or not.
+/// Goals are reported, whether they are met or not.
 #[test]
 fn goals_are_told_with_what_was_measured() {
     let line = ["bench", "memory:", "--only", "one-key", "--runs", "1", "--span", "50ms"];
@@ -180,7 +180,7 @@ fn a_table_a_page_and_charts() {
     assert!(end.out.contains("\n| --- | ---: |"), "{}", end.out);
 }
 
-/// Whatever it was doing: held leases, a queue of waiters, raw requests.
+/// The signal arrives during each kind of measurement: held leases, a queue of waiters, raw requests.
 #[test]
 fn an_interrupt_leaves_nothing_behind() {
     let bench = Bench::new();
@@ -247,8 +247,8 @@ fn what_is_no_engine_is_refused_with_a_reason() {
 #[test]
 fn a_login_and_a_prefix_are_kept() {
     let bench = Bench::new();
-    bench.ask(&["SET", "app:mine", "1"]);
-    bench.ask(&[
+    bench.redis(&["SET", "app:mine", "1"]);
+    bench.redis(&[
         "ACL",
         "SETUSER",
         "bench",

@@ -12,7 +12,7 @@ use tenure_testkit::server::{
 
 use crate::support::{Bench, end_of, tenure};
 
-/// `own` is made by the recipe of PostgreSQL's manual; `client` is signed by it, and `stranger` by nobody.
+/// `own` is made by the recipe of PostgreSQL's manual; `client` is signed by it, and `stranger` is self-signed.
 const MAKE: &str = r"set -e
 new='openssl req -new -x509 -days 2 -nodes -newkey rsa:2048'
 $new -text -out own.crt -keyout own.key -subj /CN=dbhost
@@ -35,7 +35,7 @@ impl Files {
         Files(folder)
     }
 
-    /// Words in which `~` is their folder.
+    /// Splits `text` into arguments, and replaces `~` with the folder of the files.
     fn words(&self, text: &str) -> Vec<String> {
         text.split_whitespace().map(|word| word.replace('~', &self.0.path().to_string_lossy())).collect()
     }

@@ -103,7 +103,7 @@ fn tick_scheduler() {
     }
 }
 
-/// Its last words, which say that all is well; and that it was put to the proof.
+/// Checks that the example reports success, and that it really made transfers and met faults.
 fn money_is_safe(end: &End) {
     assert_eq!(end.code(), 0, "{end:?}");
     let lines: Vec<_> = end.out.lines().collect();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::support::Running;
 
-/// The first version that anybody may have used.
+/// The first released version.
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../released/7c6409b");
 
 fn passes(script: &str, words: &[&str]) {

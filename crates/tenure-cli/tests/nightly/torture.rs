@@ -1,4 +1,4 @@
-//! `tenure torture`: what holds is said to hold, and what does not is found.
+//! `tenure torture`: sound runs pass, and violations are found.
 
 use std::path::Path;
 use std::process::Command;
@@ -20,20 +20,20 @@ fn golden_json_of_a_run_that_holds() {
     let words = ["torture", "--local", "redis", "--for", "4s", "--kind", "mixed", "--seed", "1", "--json"];
     let end = end_of(tenure(&words));
     assert_eq!(end.code(), 0, "{end:?}");
-    let said = object(&end);
-    let names: Vec<&str> = said.as_object().unwrap().keys().map(String::as_str).collect();
+    let json = object(&end);
+    let names: Vec<&str> = json.as_object().unwrap().keys().map(String::as_str).collect();
     let expected = "again engine failed faults hand_over kind longest_wait_after_us sound told told_half_before_us told_least_before_us turns v \
         violation wait writes_accepted writes_refused";
     assert_eq!(names.join(" "), expected);
-    assert_eq!((&said["v"], &said["engine"], &said["sound"]), (&1.into(), &"redis".into(), &true.into()));
-    assert!(said["turns"].as_u64().unwrap() > 50, "{said}");
-    let made = said["faults"].as_object().unwrap().values().filter_map(Value::as_u64).sum::<u64>();
-    assert!(made > 3, "{said}");
+    assert_eq!((&json["v"], &json["engine"], &json["sound"]), (&1.into(), &"redis".into(), &true.into()));
+    assert!(json["turns"].as_u64().unwrap() > 50, "{json}");
+    let made = json["faults"].as_object().unwrap().values().filter_map(Value::as_u64).sum::<u64>();
+    assert!(made > 3, "{json}");
 }
 
 macro_rules! holds {
     ($($name:ident, $seed:literal;)*) => {
-        /// A little of everything on each store; hours of it by night.
+        /// Every kind of lock and fault on each store, for as long as `TENURE_TORTURE_FOR` says.
         mod holds_on {
             $(#[test] fn $name() { super::holds_on(stringify!($name), $seed); })*
         }
@@ -61,7 +61,7 @@ fn holds_on(store: &str, seed: u32) {
     assert_eq!(end.code(), 0, "{}{}", end.out, end.err);
 }
 
-/// What it kept in somebody's database is removed, also if it is interrupted.
+/// The run removes its rows from the user's database, also if it is interrupted.
 #[test]
 fn databases_are_left_without_its_rows() {
     let (postgres, mariadb) = (
@@ -84,7 +84,7 @@ fn databases_are_left_without_its_rows() {
     }
 }
 
-/// There is no server, and no line: the workers are what breaks.
+/// SQLite has no server and no connection, so faults hit only the workers.
 #[test]
 fn killed_and_stopped_processes_lose_nothing_on_a_file() {
     let words =
@@ -94,7 +94,7 @@ fn killed_and_stopped_processes_lose_nothing_on_a_file() {
     assert!(object(&end)["writes_accepted"].as_u64().unwrap() > 100, "{}", end.out);
 }
 
-/// No lock can stop a process that goes on after its term: only what it writes to can.
+/// No lock can stop a process that resumes after its term: only the resource that it writes to can.
 #[test]
 fn without_a_fence_a_stopped_holder_destroys_what_others_wrote() {
     let bench = Bench::new();
@@ -117,7 +117,7 @@ fn without_a_fence_a_stopped_holder_destroys_what_others_wrote() {
         let (seed, file) = (seed.to_string(), file.to_str().unwrap());
         end_of(tenure(&[&["torture", &url], &words[..], &[file, "--seed", &seed]].concat()))
     };
-    // That the one who holds is hit is likely, and no more.
+    // A pause is likely to hit the holder, but not certain to.
     let end = (0..5).map(run).find(|end| end.code() != 0).expect("a lost write is found");
     assert_eq!(
         (end.code(), &object(&end)["violation"]["invariant"]),
@@ -133,7 +133,7 @@ fn without_a_fence_a_stopped_holder_destroys_what_others_wrote() {
     assert_eq!(bench.traces(), [""; 0]);
 }
 
-/// A browser draws it without help: nothing is fetched, and its script counts what it drew.
+/// The page is self-contained: the browser fetches nothing, and the page's script counts what it drew.
 fn assert_shown(page: &Path, verdict: &str, text: &str) {
     let source = std::fs::read_to_string(page).unwrap();
     assert!(
@@ -188,13 +188,13 @@ fn every_mistake_is_found_in_memory() {
     for (name, seed) in MISTAKES {
         let end =
             end_of(tenure(&["torture", "memory:", "--json", "--broken", name, "--seed", &seed.to_string()]));
-        let said = object(&end);
+        let json = object(&end);
         assert_eq!(
-            (end.code(), &said["kind"], &said["broken"]),
+            (end.code(), &json["kind"], &json["broken"]),
             (1, &"torture-simulated".into(), &name.into()),
-            "{said}"
+            "{json}"
         );
-        assert!(said["violation"]["invariant"].is_string(), "{said}");
+        assert!(json["violation"]["invariant"].is_string(), "{json}");
     }
     let end = end_of(tenure(&["torture", "memory:", "--for", "2s"]));
     assert!(end.code() == 0 && end.out.contains("All that was promised held"), "{end:?}");
@@ -265,7 +265,7 @@ fn what_cannot_run_says_why() {
     }
 }
 
-/// Workers and servers end with it.
+/// Workers and servers end with `tenure torture`.
 #[test]
 fn an_interrupt_leaves_nobody_behind() {
     let run = Running::start(tenure(&["torture", "--local", "redis", "--for", "60s"]));

@@ -1,4 +1,4 @@
-//! A server, commands against it, and their ends. Not every test binary uses all of it.
+//! Test servers, and helpers that run commands against them. Not every test binary uses all of them.
 
 #![allow(dead_code)]
 
@@ -34,7 +34,7 @@ pub(crate) struct Stores {
     pub(crate) cluster: RedisHarness,
 }
 
-/// How a command ended, and what it said.
+/// The exit status and the output of a command.
 #[derive(Debug)]
 pub(crate) struct End {
     pub(crate) status: ExitStatus,
@@ -42,7 +42,7 @@ pub(crate) struct End {
     pub(crate) err: String,
 }
 
-/// The end of a command with a short `--wait`, in which the store has answered: a wait in which it said nothing is an outage.
+/// Repeats a command with a short `--wait` until the store replies: a wait without any reply counts as an outage.
 pub(crate) fn answered(mut run: impl FnMut() -> End) -> End {
     let begun = Instant::now();
     loop {
@@ -54,7 +54,7 @@ pub(crate) fn answered(mut run: impl FnMut() -> End) -> End {
 }
 
 impl End {
-    /// Its exit code. A command that a signal ended has none, and fails the test.
+    /// The exit code. Panics if a signal ended the command.
     pub(crate) fn code(&self) -> i32 {
         self.status.code().unwrap_or_else(|| panic!("ended by a signal: {self:?}"))
     }
@@ -70,12 +70,12 @@ impl Bench {
         Bench { server, redlock: OnceLock::new(), folder: TempDir::new().unwrap() }
     }
 
-    /// Servers that vote, of this test's own: what they know of themselves is theirs under each prefix.
+    /// Redlock servers for this test alone: their own state is shared by all prefixes.
     pub(crate) fn redlock(&self) -> &RedlockHarness {
         self.redlock.get_or_init(|| RedlockHarness::of(3))
     }
 
-    /// The same URL, with a prefix that nobody else uses.
+    /// The same URL, with a prefix that no other test uses.
     pub(crate) fn apart(&self, url: &str) -> String {
         format!("{}&prefix=at-{}/", patient(url), self.server.address().port())
     }
@@ -109,15 +109,15 @@ impl Bench {
         self.folder.path().join(name)
     }
 
-    /// Makes a program, by another process. A file that we write stays open in what other tests are just starting,
-    /// and cannot be run meanwhile ("Text file busy").
+    /// Writes an executable from another process. A file that this process writes is inherited by the children that other tests
+    /// are spawning, and cannot be executed meanwhile ("Text file busy").
     pub(crate) fn install(&self, name: &str, text: &str) {
         let source = self.file("source");
         std::fs::write(&source, text).unwrap();
         assert!(Command::new("install").arg(source).arg(self.file(name)).status().unwrap().success());
     }
 
-    /// `tenure run` with these words, in this test's folder.
+    /// Starts `tenure run` with these arguments, in this test's folder.
     pub(crate) fn run(&self, words: &[&str]) -> Running {
         self.run_on(&self.url(), words)
     }
@@ -129,20 +129,20 @@ impl Bench {
         Running::start(command)
     }
 
-    /// Asks the server itself.
-    pub(crate) fn ask(&self, words: &[&str]) -> Value {
+    /// Sends a command directly to the Redis server.
+    pub(crate) fn redis(&self, words: &[&str]) -> Value {
         self.server.raw(0).unwrap().demand(words).unwrap()
     }
 
     /// All keys of the server, besides the counter of tokens, which each client sets as it connects.
     pub(crate) fn traces(&self) -> Vec<String> {
-        let keys = self.ask(&["KEYS", "*"]).texts();
+        let keys = self.redis(&["KEYS", "*"]).texts();
         keys.into_iter().filter(|key| !key.starts_with("tenure:token")).collect()
     }
 
     /// Waits until a key is there, or gone.
     pub(crate) fn until_held(&self, key: &str, held: bool) {
-        until(&format!("{key} held: {held}"), || self.ask(&["EXISTS", key]) == Value::Int(i64::from(held)));
+        until(&format!("{key} held: {held}"), || self.redis(&["EXISTS", key]) == Value::Int(i64::from(held)));
     }
 }
 
@@ -161,12 +161,11 @@ pub(crate) fn tenure(words: &[&str]) -> Command {
     command
 }
 
-/// Runs to the end.
 pub(crate) fn end_of(command: Command) -> End {
     Running::start(command).end()
 }
 
-/// A command that runs. Ended when dropped, so that its own child ends too.
+/// A running command. Dropping it sends TERM, so that its child ends too.
 pub(crate) struct Running {
     child: Child,
     // Files and not pipes: what a command leaves behind could keep a pipe open for ever.
@@ -185,14 +184,14 @@ impl Running {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
-    /// Stops it while it writes nothing, a moment after it has begun: it writes then, and again after a third of its term. In the
-    /// middle of a write to SQLite it would stop everybody else, too, which is another matter.
+    /// Sends STOP between two writes: `tenure` writes when it starts, and again after a third of its term. Stopping it in the
+    /// middle of a write to SQLite would block all other clients, which is not what these tests are about.
     pub(crate) fn stop_at_rest(&self) {
         std::thread::sleep(Duration::from_millis(200));
         self.signal(Signal::STOP);
     }
 
-    /// Waits until it has a handler for INT: the one for TERM comes after that.
+    /// Waits until the process has a handler for TERM. The handler for INT is installed before that.
     pub(crate) fn until_it_catches_signals(&self) {
         until("it catches signals", || {
             let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
@@ -201,15 +200,14 @@ impl Running {
         });
     }
 
-    /// Waits until it has said that on standard error.
-    pub(crate) fn until_said(&self, part: &str) {
-        until("it is said", || self.has_said(part));
+    /// Waits until standard error contains `part`.
+    pub(crate) fn until_stderr_has(&self, part: &str) {
+        until(&format!("standard error has {part:?}"), || self.stderr_has(part));
     }
 
-    /// Whether it has said that on standard error.
-    pub(crate) fn has_said(&self, part: &str) -> bool {
+    pub(crate) fn stderr_has(&self, part: &str) -> bool {
         let mut text = [0; 8192];
-        // Not by a seek: the place in the file is where the command writes next.
+        // No seek: the file offset is shared with the command, which writes there next.
         let length = std::os::unix::fs::FileExt::read_at(&self.err, &mut text, 0).unwrap();
         String::from_utf8_lossy(&text[..length]).contains(part)
     }
@@ -222,12 +220,10 @@ impl Running {
         self.child.try_wait().unwrap().is_none()
     }
 
-    /// Waits for its end.
     pub(crate) fn end(self) -> End {
         self.end_within(HANG)
     }
 
-    /// The same for what takes long.
     pub(crate) fn end_within(mut self, limit: Duration) -> End {
         let deadline = Instant::now() + limit;
         while self.is_running() {
@@ -241,12 +237,12 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // The number of one that has ended may be another's by now.
+        // The pid of a reaped process may have been reused.
         if matches!(self.child.try_wait(), Ok(None)) {
             let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
         }
         let begun = Instant::now();
-        // One that is killed leaves its lock behind, which matters only to a test that goes on.
+        // A killed command leaves its lock behind, which matters only to a test that continues.
         let deadline = begun + if std::thread::panicking() { Duration::from_secs(2) } else { HANG };
         while matches!(self.child.try_wait(), Ok(None)) && Instant::now() < deadline {
             std::thread::sleep(pause(begun));
@@ -268,7 +264,7 @@ fn read(file: &mut File) -> String {
     text
 }
 
-/// Waits until something is so.
+/// Polls until the condition holds.
 pub(crate) fn until(what: &str, is_so: impl FnMut() -> bool) {
     until_within(HANG, what, is_so);
 }
@@ -310,7 +306,6 @@ pub(crate) fn guard_of(run: &Running) -> String {
     std::fs::read_to_string(path).unwrap().trim().to_owned()
 }
 
-/// Kills one process.
 pub(crate) fn kill(pid: &str, signal: Signal) {
     kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap(), signal).unwrap();
 }

@@ -1,4 +1,4 @@
-//! What `tenure` and its guard tell each other: a line of text each, over a pair of sockets.
+//! The messages between `tenure` and its guard: one line of text each, over a socket pair.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,7 +16,7 @@ pub(crate) struct Terms {
     pub(crate) term: Duration,
     /// How long the group may take to end after it was asked to.
     pub(crate) grace: Duration,
-    /// What happens when validity ends, whatever `tenure` says or does not say.
+    /// What the guard does when validity ends, even without an order from `tenure`.
     pub(crate) on_lost: OnLost,
     /// Whether the lock ends with the command itself, and not with all that it has started.
     pub(crate) at_exit: bool,
@@ -33,12 +33,12 @@ pub(crate) enum OnLost {
     Ignore,
 }
 
-/// What `tenure` tells the guard.
+/// A message from `tenure` to the guard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
     /// The lock is ours until then.
     Valid(Moment),
-    /// Send it to the group.
+    /// Send this signal to the group.
     Signal(Signal),
     /// End everything: TERM now, KILL after the grace.
     End,
@@ -46,24 +46,24 @@ pub(crate) enum Order {
     Kill,
 }
 
-/// What the guard tells `tenure`.
+/// A message from the guard to `tenure`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Report {
     /// The command runs, as the leader of this group.
     Started(i32),
-    /// It could not be started, for this reason (`errno`).
+    /// The command could not be started, with this `errno`.
     Failed(i32),
     /// The command was stopped by this signal.
     Stopped(i32),
     /// The validity that the guard knows of is about to end: the group is being ended.
     Late,
-    /// The command has ended, with this status as `wait` tells it. What it has started may be left.
+    /// The command has ended, with this `wait` status. Its descendants may still run.
     Ended(i32),
-    /// These are still there, long after the command has ended.
+    /// These processes still run, long after the command has ended.
     Left(Vec<i32>),
-    /// These have detached, and run on without the lock.
+    /// These processes have detached, and run on without the lock.
     Free(Vec<i32>),
-    /// Nothing is left that the guard had to see to. Its last words.
+    /// No guarded process is left. This is the last report.
     Gone,
 }
 

@@ -8,15 +8,15 @@ use crate::exit::Exit;
 use crate::say;
 use crate::signals::Signals;
 
-/// Asks on the terminal. Anything but a yes is a no.
-pub(crate) async fn ask(question: &str, signals: &mut Signals) -> Result<bool, Exit> {
+/// Prompts on the terminal. Any answer but yes means no.
+pub(crate) async fn confirm(question: &str, signals: &mut Signals) -> Result<bool, Exit> {
     let _ = write!(io::stderr(), "{question}");
-    let (tell, told) = oneshot::channel();
-    // A thread: a terminal cannot be waited for otherwise.
+    let (sender, receiver) = oneshot::channel();
+    // On a thread, because a terminal cannot be read asynchronously.
     let reading = std::thread::Builder::new().name("tenure-answer".to_owned()).spawn(move || {
         let mut answer = String::new();
         let _ = io::stdin().read_line(&mut answer);
-        let _ = tell.send(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"));
+        let _ = sender.send(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"));
     });
     if let Err(error) = reading {
         return Err(say::because(Exit::Bug, &format!("no thread can be started: {error}")));
@@ -26,6 +26,6 @@ pub(crate) async fn ask(question: &str, signals: &mut Signals) -> Result<bool, E
             let _ = writeln!(io::stderr());
             Err(Exit::of_signal(signal.as_raw()))
         }
-        yes = told => Ok(yes.unwrap_or(false)),
+        yes = receiver => Ok(yes.unwrap_or(false)),
     }
 }

@@ -34,10 +34,11 @@ pub(super) const MOST_OUTSTANDING: usize = if cfg!(test) { 4096 } else { 65_536 
 const MOST_UNSENT: usize = 1 << 20;
 /// The most requests in one write: the server works on these while the next are written. Measured; without a bound, client and
 /// server wait for each other.
-const BATCH: usize = 32;
-/// The same if callers and the connection's task share a thread. They cannot run in parallel, so the callers write the batches
-/// themselves, and smaller ones.
-const BATCH_ON_ONE_THREAD: usize = 16;
+const BATCH: usize = 16;
+/// A server on this machine replies about as soon as a sleeping thread wakes up. So after [`QUICK_STREAK`] lone requests in a row
+/// were answered within this time, the next caller polls for so long before it sleeps.
+const QUICK: Duration = Duration::from_micros(250);
+const QUICK_STREAK: u8 = 8;
 /// How long a server's run id or replication id is trusted. A node that was demoted and promoted again behind an open socket has
 /// a new replication id, and may lack numbers that another node issued meanwhile.
 const IDENTITY_CHECK_EVERY: Duration = Duration::from_secs(10);
@@ -98,18 +99,18 @@ impl Drop for Connection {
 
 impl Connection {
     /// Accepts requests at once, and sends them after [`start`](Connection::start).
-    pub(super) fn new(options: &Options, one_thread: bool) -> Connection {
+    pub(super) fn new(options: &Options) -> Connection {
         // A slightly late reply shows that the socket is alive, which benefits later requests.
-        Connection::with(options.limit, options.limit / 2, one_thread)
+        Connection::with(options.limit, options.limit / 2)
     }
 
     /// A connection that abandons its socket at the first timeout.
     pub(super) fn for_renewals(options: &Options) -> Connection {
-        Connection::with(options.limit, Duration::ZERO, false)
+        Connection::with(options.limit, Duration::ZERO)
     }
 
-    fn with(limit: Duration, grace: Duration, one_thread: bool) -> Connection {
-        let pipeline = Pipeline { limit, grace, one_thread, ..Pipeline::default() };
+    fn with(limit: Duration, grace: Duration) -> Connection {
+        let pipeline = Pipeline { limit, grace, ..Pipeline::default() };
         Connection(Arc::new(Shared { pipeline: Mutex::new(pipeline), minimum: AtomicU64::new(0) }))
     }
 
@@ -196,9 +197,11 @@ impl Shared {
     ) -> impl Future<Output = Result<Vec<Value>>> + Send + use<> {
         let (answer, answered) = oneshot::channel();
         request.answer = Some(answer);
-        let sent = self.send(request);
+        let sent = self.submit(request);
         async move {
-            sent?;
+            if sent? {
+                poll_briefly(&answered).await;
+            }
             answered.await.unwrap_or_else(|_| Err(closed().maybe()))
         }
     }
@@ -217,7 +220,13 @@ impl Shared {
 
     /// Enqueues a request, and writes it if it need not wait.
     pub(super) fn send(&self, request: Request) -> Result<()> {
+        self.submit(request).map(drop)
+    }
+
+    /// As [`send`](Shared::send); true if a quick reply is expected.
+    fn submit(&self, request: Request) -> Result<bool> {
         let mut pipeline = self.lock();
+        let is_quick = pipeline.expects_quick_reply();
         pipeline.enqueue(request)?;
         while let Some(mut socket) = pipeline.socket_to_write_now() {
             pipeline.fill(&mut socket);
@@ -229,7 +238,7 @@ impl Shared {
         let task = pipeline.task_if_needed();
         drop(pipeline);
         task.into_iter().for_each(Waker::wake);
-        Ok(())
+        Ok(is_quick)
     }
 
     /// For the task: writes the buffered bytes; with `all`, also the queued requests, batch by batch. If a caller is writing at
@@ -272,6 +281,15 @@ impl Shared {
         drop(pipeline);
         notify(completions);
         task.into_iter().for_each(Waker::wake);
+    }
+}
+
+/// Keeps the caller's thread awake until the reply is there, for at most [`QUICK`]. Other tasks of its runtime run meanwhile.
+async fn poll_briefly<T>(reply: &oneshot::Receiver<T>) {
+    // Not the runtime's clock, which may be paused.
+    let begun = std::time::Instant::now();
+    while reply.is_empty() && begun.elapsed() < QUICK {
+        tokio::task::yield_now().await;
     }
 }
 
@@ -429,7 +447,10 @@ pub(super) struct Pipeline {
     identity_checked: Option<Instant>,
     /// The shard channels to which this socket is subscribed, on a cluster.
     pub(super) subscribed: HashSet<Vec<u8>>,
-    one_thread: bool,
+    /// Whether the server is on this machine.
+    is_local: bool,
+    /// How many lone requests in a row were answered within [`QUICK`].
+    quick_replies: u8,
     limit: Duration,
     /// How long a reply may be overdue before the socket is abandoned.
     grace: Duration,
@@ -473,14 +494,14 @@ impl Pipeline {
 
     /// Takes the socket for the caller to write, if nothing is in flight or a batch is full.
     fn socket_to_write_now(&mut self) -> Option<Socket> {
-        let complete = (self.one_thread && self.waiting.len() >= self.batch_limit())
-            || (self.in_flight.is_empty() && !self.waiting.is_empty());
+        let complete = self.waiting.len() >= BATCH || (self.in_flight.is_empty() && !self.waiting.is_empty());
         let sound = complete && self.broken.is_none();
         self.socket.take_if(|socket| sound && socket.writer.takes_at_once() && socket.unsent() == 0)
     }
 
-    fn batch_limit(&self) -> usize {
-        if self.one_thread { BATCH_ON_ONE_THREAD } else { BATCH }
+    /// Whether the next request is alone, and will likely be answered within [`QUICK`].
+    fn expects_quick_reply(&self) -> bool {
+        self.is_local && self.quick_replies >= QUICK_STREAK && self.is_empty()
     }
 
     fn put_back(&mut self, socket: Socket, written: io::Result<()>) {
@@ -500,9 +521,11 @@ impl Pipeline {
 
     /// The task's waker, if the task must write the rest, start its timer, or handle a broken socket.
     fn task_if_needed(&mut self) -> Option<Waker> {
+        // Behind a full batch in flight the next one may go on filling: the first reply wakes the task anyway.
+        let is_filling = self.in_flight.len() >= BATCH && self.waiting.len() < BATCH;
+        let is_due = self.waits() && !is_filling;
         // If a writer has the socket, that writer calls this again after its write.
-        let unsent =
-            self.socket.as_ref().is_some_and(|socket| socket.unsent() > 0 || !self.waiting.is_empty());
+        let unsent = self.socket.as_ref().is_some_and(|socket| socket.unsent() > 0 || is_due);
         let needed = !self.ticks || unsent || self.broken.is_some();
         if !needed {
             return None;
@@ -537,13 +560,14 @@ impl Pipeline {
         self.begun = Some(Instant::now());
         (self.repl_id, self.identity_checked) = (repl_id, self.begun);
         self.sockets += 1;
+        self.is_local = writer.is_local();
         self.socket = Some(Socket::new(writer, self.sockets));
     }
 
     /// Moves one batch of queued requests into the socket's buffer.
     fn fill(&mut self, socket: &mut Socket) {
         let mut size: u16 = 0;
-        while socket.unsent() < MOST_UNSENT && usize::from(size) < self.batch_limit() {
+        while socket.unsent() < MOST_UNSENT && usize::from(size) < BATCH {
             let Some(request) = self.waiting.pop_front() else { break };
             if !request.must && request.answer.as_ref().is_some_and(|answer| answer.is_closed()) {
                 // The caller cancelled before the request was sent, so nothing would undo it.
@@ -573,7 +597,10 @@ impl Pipeline {
         let timed_out = self.timed_out > 0;
         self.timed_out = self.timed_out.saturating_sub(1);
         if let Some(deadline) = request.deadline {
-            self.meters.roundtrip.record((now + self.limit - deadline).as_secs_f64());
+            let took = now + self.limit - deadline;
+            self.meters.roundtrip.record(took.as_secs_f64());
+            let is_quick = took < QUICK && self.is_empty();
+            self.quick_replies = if is_quick { self.quick_replies.saturating_add(1) } else { 0 };
         }
         if let (Some(script), [reply]) = (request.script, &got[..]) {
             // The script did not run. A caller that timed out or cancelled may have undone it, so it must not run late.

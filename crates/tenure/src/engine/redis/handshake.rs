@@ -83,6 +83,14 @@ pub(super) enum Writer {
 }
 
 impl Writer {
+    /// Whether the server is on this machine, and reached without TLS.
+    pub(super) fn is_local(&self) -> bool {
+        match self {
+            Writer::Plain(stream) => stream.peer_addr().is_ok_and(|peer| peer.ip().is_loopback()),
+            _ => self.takes_at_once(),
+        }
+    }
+
     /// Whether [`write_now`](Writer::write_now) can succeed.
     pub(super) fn takes_at_once(&self) -> bool {
         matches!(self, Writer::Plain(_) | Writer::Local(_))

@@ -102,7 +102,7 @@ impl Options {
     /// As [`open`].
     pub async fn connect(self, background: &Background) -> Result<Redis> {
         let options = Arc::new(self);
-        let commands = Connection::new(&options, background.is_on_the_callers_thread());
+        let commands = Connection::new(&options);
         let counter = lock::counter(&options.prefix);
         let channel = lock::channel(&options.prefix, background.owner());
         let mailboxes =

@@ -44,7 +44,7 @@ pub(super) fn start(
         return None;
     }
     let options = Arc::new(options.for_acks());
-    let connection = Connection::new(&options, false);
+    let connection = Connection::new(&options);
     let (replicas, within) = (options.min_replicas, options.ack_timeout);
     // On the runtime of the renewals, which need it too: other code may block the runtime of the requests.
     connection.start(background.renewals(), sockets, options, None, first);

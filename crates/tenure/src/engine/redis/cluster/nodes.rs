@@ -306,7 +306,7 @@ impl Node {
         background: &Background,
     ) -> Node {
         let options = Arc::new(Options { host: address.host.clone(), port: address.port, ..options.clone() });
-        let commands = Connection::new(&options, background.is_on_the_callers_thread());
+        let commands = Connection::new(&options);
         let (scope, first) = (Scope::Slots { client }, [None, None, None]);
         let redis = Redis::start(&options, scope, commands, mailboxes.clone(), background, first);
         Node { address: address.clone(), redis, options }

@@ -107,7 +107,7 @@ impl Server {
             prefix: options.prefix.clone(),
             identity: lock::identity(),
             silence: silence(longest_term),
-            requests: Connection::new(&options, background.is_on_the_callers_thread()),
+            requests: Connection::new(&options),
             renewals: Connection::for_renewals(&renewal_options),
         };
         let (first, second) = futures_util::future::join(

@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 import unittest
 import uuid
 
@@ -69,6 +70,7 @@ class Locks(unittest.TestCase):
             for _ in range(5):
                 with self.locks.lock(self.key):
                     alone.append(inside.acquire(blocking=False))
+                    time.sleep(0.01)  # lets the other threads run
                     inside.release()
 
         threads = [threading.Thread(target=work) for _ in range(4)]

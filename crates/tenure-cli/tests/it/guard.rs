@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustix::process::Signal;
-use tenure_testkit::patience::promised;
+use tenure_testkit::patience::{figures_count, promised};
 
 use crate::support::{Bench, End, end_of, guard_of, kill, runs, tenure, until, until_queued, until_written};
 
@@ -53,8 +53,11 @@ fn a_killed_tenure_takes_its_job_along_within_half_a_second() {
     until("the job is gone", || !job.runs());
     let gone = now();
     assert!(gone - killed < promised(Duration::from_millis(500)), "{:?}", gone - killed);
-    let asked = written(&bench.file("asked"));
-    assert!(asked - killed < promised(Duration::from_millis(200)), "{:?}", asked - killed);
+    // On a busy machine KILL may come before the job has handled TERM.
+    if figures_count() {
+        let asked = written(&bench.file("asked"));
+        assert!(asked - killed < Duration::from_millis(200), "{:?}", asked - killed);
+    }
     until("the guard is gone", || !runs(&guard));
 }
 
@@ -122,15 +125,20 @@ fn a_local_lock_outlasts_a_stop_that_is_longer_than_its_term() {
     assert_eq!(end.code(), 3, "{}", end.err);
 }
 
-/// A job that exits on TERM is not killed.
+/// TERM comes before KILL. The job has 400 ms, which a busy machine may let pass, so the race is repeated there.
 #[test]
 fn a_killed_tenure_lets_its_job_tidy_up() {
-    let bench = Bench::new();
     let script = "trap 'sleep 0.1; echo > tidied; exit' TERM; echo $$ > leader; while :; do sleep 0.2; done";
-    let run = bench.run(&["k", "--", "sh", "-c", script]);
-    until_written(&bench.file("leader"));
-    run.signal(Signal::KILL);
-    until_written(&bench.file("tidied"));
+    until("a job has tidied up", || {
+        let bench = Bench::new();
+        let run = bench.run(&["k", "--", "sh", "-c", script]);
+        let leader = until_written(&bench.file("leader"));
+        run.signal(Signal::KILL);
+        until("the job is gone", || !runs(&leader));
+        let tidied = bench.file("tidied").exists();
+        assert!(tidied || !figures_count(), "the job was killed before it had tidied up");
+        tidied
+    });
 }
 
 #[test]

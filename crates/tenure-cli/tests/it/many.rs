@@ -36,8 +36,16 @@ fn requests_are_answered_by_their_ids_and_the_end_releases_all() {
     send(&mut many, &json!({"id": second, "hold": ["--ttl", "1h", "k"]}));
     event(&mut many, &second, "waiting");
     send(&mut many, &json!({"id": first, "release": true}));
-    assert_eq!(event(&mut many, &first, "released")["token"], token);
-    event(&mut many, &second, "granted");
+    // Events of different requests have no order.
+    let events = std::iter::repeat_with(|| many.json()).filter(|event| event["event"] != "waiting");
+    let mut events: Vec<Value> = events.take(2).collect();
+    events.sort_by_key(|event| event["id"] == second);
+    let [released, granted] = &events[..] else { unreachable!("two were taken") };
+    assert_eq!(
+        [&released["event"], &released["id"], &released["token"]],
+        [&json!("released"), &first, &token]
+    );
+    assert_eq!([&granted["event"], &granted["id"]], [&json!("granted"), &second]);
     // The id of a finished request can be reused, and a waiting request can be cancelled.
     send(&mut many, &json!({"id": first, "hold": ["k"]}));
     event(&mut many, &first, "waiting");

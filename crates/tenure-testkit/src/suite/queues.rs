@@ -87,14 +87,17 @@ async fn r7_a_pushed_grant_is_prolonged_or_ends(h) needs [Queue] {
 async fn r7_a_departure_wakes_only_whom_it_admits(h) needs [Queue] {
     let (engine, key) = (h.engine().await, key("herd"));
     let mut holder = take(&*engine, &key, LONG).await;
-    let mut waiting = std::collections::VecDeque::new();
+    let mut waiting = Vec::new();
     for _ in 0..4 {
-        waiting.push_back(wait_for(&*engine, &key, LONG).await);
+        let (stake, busy) = wait_for(&*engine, &key, LONG).await;
+        waiting.push((engine.clone(), stake, busy));
     }
-    while let Some((next, busy)) = waiting.pop_front() {
+    while !waiting.is_empty() {
+        refresh(&mut waiting).await;
+        let (_, next, busy) = waiting.remove(0);
         release(&*engine, &holder).await;
         handed(&*engine, &next, busy).await;
-        for (_, busy) in &mut waiting {
+        for (_, _, busy) in &mut waiting {
             let woken = tokio::time::timeout(Duration::from_millis(20), &mut busy.wake).await;
             assert!(woken.is_err(), "somebody behind was woken: {woken:?}");
         }

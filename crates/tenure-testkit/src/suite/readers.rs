@@ -47,13 +47,15 @@ async fn readers_share_and_writers_do_not(h) needs [Shared] {
 async fn a_writer_is_alone(h) needs [Shared] {
     let key = key("alone");
     let (readers, writing, met) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
+    // Where waiters poll, short reads need not overlap. Elsewhere the rounds go on until two have.
+    met.store(polls(h).await, Ordering::SeqCst);
     let mut tasks = tokio::task::JoinSet::new();
     for client in 0..4 {
         let lock = h.tenure().await.rw_lock(&key);
         for task in 0..3 {
             let (lock, readers, writing, met) = (lock.clone(), readers.clone(), writing.clone(), met.clone());
             tasks.spawn(async move {
-                for round in 0..rounds(10) {
+                for round in (0..).take_while(|round| *round < rounds(10) || !met.load(Ordering::SeqCst)) {
                     if (client + task + round) % 4 == 0 {
                         let lease = lock.write().ttl(LONG).acquire().await.expect("acquired");
                         assert!(!writing.swap(true, Ordering::SeqCst), "two write");
@@ -74,9 +76,7 @@ async fn a_writer_is_alone(h) needs [Shared] {
             });
         }
     }
-    tasks.join_all().await;
-    // Where waiters poll, short reads need not overlap.
-    assert!(polls(h).await || met.load(Ordering::SeqCst), "no two readers met");
+    within(HANG, "two readers at once", tasks.join_all()).await;
     nothing_is_left(h).await;
 }
 

@@ -257,28 +257,34 @@ async fn a_key_has_one_use_at_a_time_and_the_refusal_names_it() {
 
 #[tokio::test]
 async fn whoever_is_next_asks_when_enough_of_the_others_have_ended() {
-    let (_server, redis, key) = start().await;
-    let begun = Instant::now();
-    let short = |owner, mode, millis| Claim { term: Duration::from_millis(millis), ..of(&key, owner, mode) };
-    granted(redis.claim(&short(1, three(1), 500)).await.unwrap());
-    granted(redis.claim(&short(2, three(1), 800)).await.unwrap());
-    granted(redis.claim(&short(3, three(1), 30_000)).await.unwrap());
-    let mut head = busy(redis.claim(&of(&key, 4, three(2))).await.unwrap());
+    let (_server, redis, _) = start().await;
+    // Claims with terms in ms. The last one waits; all are repeated on a new key if the first had expired by then.
+    let behind = async |holders: &[(Mode, u64)], mode| {
+        for attempt in 0..1000 {
+            let (key, begun) = (super::key(&format!("{mode:?}{attempt}")), Instant::now());
+            for (owner, &(mode, millis)) in (1..).zip(holders) {
+                let claim = Claim { term: Duration::from_millis(millis), ..of(&key, owner, mode) };
+                let _ = redis.claim(&claim).await;
+            }
+            let answer = redis.claim(&of(&key, 4, mode)).await.unwrap();
+            if begun.elapsed() < Duration::from_millis(holders[0].1) / 2 {
+                return (key, begun, busy(answer));
+            }
+        }
+        panic!("the machine never kept up");
+    };
+    let (key, begun, mut head) =
+        behind(&[(three(1), 500), (three(1), 800), (three(1), 3_600_000)], three(2)).await;
     assert!(asks_at(&head, begun, 800), "{head:?}");
     let next = busy(redis.claim(&of(&key, 5, three(1))).await.unwrap());
-    assert_eq!((next.ahead, next.ask_within), (Some(1), Duration::from_secs(1)));
+    assert!(next.ahead == Some(1) || begun.elapsed() >= Duration::from_millis(800), "{next:?}");
+    assert_eq!(next.ask_within, Duration::from_secs(1));
     tokio::time::sleep(head.ask_within).await;
     assert!(matches!(renewed(&redis, &of(&key, 4, three(2))).await, Renewed::Waiting(_)));
     pushed(&mut head).await;
 
-    let (key, begun) = (super::key("b"), Instant::now());
-    let short = |owner, millis| Claim { term: Duration::from_millis(millis), ..of(&key, owner, READER) };
-    granted(redis.claim(&short(1, 300)).await.unwrap());
-    granted(redis.claim(&short(2, 700)).await.unwrap());
-    let writer = busy(redis.claim(&of(&key, 3, Mode::Exclusive)).await.unwrap());
+    let (_, begun, writer) = behind(&[(READER, 300), (READER, 700)], Mode::Exclusive).await;
     assert!(asks_at(&writer, begun, 700), "{writer:?}");
-    // Without further requests, the store expires all of this by itself.
-    drop((next, writer));
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ if [ ! -x "$program" ]; then
         go mod init server
         go get "go.etcd.io/etcd/server/v3@v$version"
         go mod tidy
-        # Built beside it and moved: one that was interrupted is not taken for a program.
+        # Built under another name and moved, so that an interrupted build is not taken for the program.
         nice go build -o "$folder/new-$version" .
     } >&2
     mv "$folder/new-$version" "$program"

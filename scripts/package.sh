@@ -68,7 +68,7 @@ image=$out/image blobs=$out/image/blobs/sha256
 mkdir -p "$blobs"
 install -D "$command" "$out/root/usr/local/bin/tenure"
 install -D -m 644 /etc/ssl/certs/ca-certificates.crt "$out/root/etc/ssl/certs/ca-certificates.crt"
-# Keeps a blob and says its digest and size, as a descriptor has them.
+# Stores a blob and prints its digest and size, as a descriptor has them.
 blob() {
     local digest
     digest=$(sha256sum "$2" | cut -d' ' -f1)
@@ -105,7 +105,7 @@ tar -C "$tried" -xf "$blobs/$(grep -oE '[0-9a-f]{64}' <<<"$layer")"
 python3 -m zipfile -e "$out"/*.whl "$tried"
 for place in "$name" usr/bin usr/local/bin "tenure-$version.data/scripts"; do
     chmod +x "$tried/$place/tenure"
-    # Not `run`: its guard is the same program started anew, which an emulator leaves to the kernel.
+    # Not `run`: its guard is the same program executed again, which an emulator leaves to the kernel.
     hold=("${runs[@]}" "$tried/$place/tenure" hold --engine "sqlite:$tried/locks" --no-wait key)
     coproc HOLDER { "${hold[@]}"; }
     holder=$! input=${HOLDER[1]} code=0

@@ -10,7 +10,7 @@ check() { echo "$1  $2" | sha256sum --check --quiet; }
 
 if [ ! -d "$servers/$server" ]; then
     mkdir -p "$servers"
-    # Unpacked beside it and moved: one that was interrupted is not taken for a server.
+    # Unpacked under another name and moved, so that an interrupted run leaves no partial server.
     new=$(mktemp -d "$servers/new.XXXXXX")
     trap 'rm -rf "$new"' EXIT
     chmod 755 "$new"

@@ -56,7 +56,7 @@ END
     rm -r "$folder/apt"
 }
 
-# It runs by the C library that it was built for.
+# The server runs with the C library that it was built for.
 wrap() {
     local loader libraries
     loader=$(find "$folder/root" -path '*-linux-gnu/ld-linux*.so.*' | head -n 1)

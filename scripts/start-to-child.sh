@@ -2,7 +2,7 @@
 # How long it takes from the start of `tenure run` on sqlite until its command runs, beside flock(1) in the
 # same run: the medians of 50 alternating starts, and their ratio.
 #
-#   scripts/start-to-child.sh [PATH OF tenure]     target/release/tenure unless said
+#   scripts/start-to-child.sh [PATH OF tenure]     target/release/tenure by default
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -10,7 +10,7 @@ tenure=$(realpath "${1:-target/release/tenure}")
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 
-# Microseconds until the command, which is `date`, tells the time.
+# Microseconds until the command, which is `date`, prints the time.
 start() {
     local begun child
     begun=$(date +%s%N)

@@ -18,7 +18,7 @@ has_postgres() {
     return 1
 }
 
-# Some servers are in /usr/sbin, which is not on everybody's path.
+# Some servers are in /usr/sbin, which is not on every user's path.
 has_server() { PATH="${TENURE_MARIADB_BIN:-/usr/sbin}:$PATH:/usr/local/sbin:/usr/sbin" command -v "$1" >/dev/null 2>&1; }
 
 # What the tests call, and the package that has it. Some packages start a service of the machine, on its
@@ -83,7 +83,7 @@ find_cargo() {
     fi
 }
 
-# Reads what `cargo test` says: something must have run, and nothing may have been skipped. What failed is said
+# Reads the output of `cargo test`: something must have run, and nothing may have been skipped. Failures are printed
 # again, because only the end of a long output may be kept.
 judge() {
     awk '
@@ -128,7 +128,7 @@ log= folder=
 trap 'rm -rf "$log" "$log.beside" "$log.taken" "$folder"' EXIT
 log=$(mktemp)
 export TENURE_REQUIRE_ALL=1
-# Much of the time they wait. The suite has a number of its own.
+# Tests wait much of the time. The suite sets its own number of threads.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-12}
 words=()
 while [ $# -gt 0 ] && [ "$1" != -- ]; do
@@ -152,7 +152,7 @@ building=$((SECONDS - begun))
 find_memory
 begun=$SECONDS passed=yes
 if [ ${#beside[@]} -gt 0 ]; then
-    # Two programs at a time, since each ends with a few tests that wait. Whoever comes to one first runs it.
+    # Two programs at a time, since each ends with a few tests that wait. The first free job runs the next program.
     mkdir "$log.taken"
     export TENURE_TAKEN=$log.taken
     first='mark=$TENURE_TAKEN/${0##*/}; mkdir "$mark" 2>/dev/null && exec "$0" "$@"; [ -d "$mark" ]'

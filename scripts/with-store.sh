@@ -3,7 +3,7 @@
 #
 #   scripts/with-store.sh STORE COMMAND...
 #
-# It listens from PORT on, 7399 unless said. Databases refuse to run as root: for root they run as the users postgres and
+# The store listens from PORT on, 7399 by default. Databases refuse to run as root: for root they run as the users postgres and
 # mysql, whom the packages made.
 set -euo pipefail
 stores="memory sqlite redis cluster redlock postgres postgres-session mysql etcd zookeeper"
@@ -12,7 +12,7 @@ if [ $# -lt 2 ] || [[ " $stores " != *" $1 "* ]]; then
     exit 64
 fi
 port=${PORT:-7399}
-# Else somebody else's server would be taken for ours, and written to.
+# Otherwise an unrelated server would be taken for ours, and written to.
 for place in $(seq "$port" $((port + 4))); do
     if (: <>"/dev/tcp/127.0.0.1/$place") 2>/dev/null; then
         echo "with-store.sh: port $place is in use; name five free ones by PORT" >&2
@@ -26,7 +26,7 @@ server=
 stop() {
     local one
     for one in $server; do
-        # What a script starts in the background does not hear INT.
+        # A script's background processes ignore INT.
         { kill -TERM "$one" && wait "$one"; } || true
     done
 }
@@ -59,7 +59,7 @@ cluster() {
     url="redis+cluster://127.0.0.1:$port"
 }
 
-# Five servers, which say that they are new: else they are silent for a minute.
+# Five servers, marked as new: otherwise they do not vote for a minute.
 redlock() {
     local at place places=
     for at in 0 1 2 3 4; do

@@ -75,7 +75,7 @@ public class CuratorPeer {
         held.acquire();
     }
 
-    /** Whoever else is inside takes a number away, or adds one too few. */
+    /** A second holder at the same time would cause a lost update. */
     static void addOne(Path file) throws Exception {
         int number = Integer.parseInt(Files.readString(file));
         Files.writeString(file, Integer.toString(number + 1));

@@ -11,7 +11,7 @@ OTHERS = ["-lock-"]
 
 
 def add_one(path):
-    """Whoever else is inside takes a number away, or adds one too few."""
+    """A second holder at the same time would cause a lost update."""
     with open(path) as file:
         number = int(file.read())
     with open(path, "w") as file:
@@ -25,7 +25,7 @@ class Peer:
         self.held = None
 
     def take(self, key, value=""):
-        # A directory that nobody uses is removed by the servers, perhaps between kazoo's look and its entry.
+        # The servers remove an unused directory, perhaps after kazoo checked it and before it creates its entry.
         while True:
             self.held = self.client.Lock(key, value, extra_lock_patterns=OTHERS)
             try:

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Instant;
 
-/// All of them at once are seen to with the workspace.
+/// The check of the workspace covers all features together.
 const FEATURE_SETS: [&[&str]; 3] = [
     &["--no-default-features"],
     &["--no-default-features", "--features", "redis-plain"],
@@ -17,7 +17,7 @@ const FEATURES: &str = "--features=tenure/full,tenure/tls-ring,tenure-cli/lab";
 const OF_THE_SUITE: [&str; 9] =
     ["memory", "sqlite", "redis", "cluster", "redlock", "postgres", "mysql", "etcd", "zookeeper"];
 
-/// Tests of the night that take all processors, or that judge terms of a fraction of a second.
+/// Nightly tests that take all processors, or that judge terms of a fraction of a second.
 const ALONE: [&str; 4] = ["outside::", "many::", "many_buyers", "sim::"];
 
 /// What CI runs is one script, so that both are the same.
@@ -53,7 +53,7 @@ pub(crate) fn package_tools(root: &Path) -> Result<(), String> {
 
 /// Everything CI runs besides the tests.
 pub(crate) fn checks(root: &Path) -> Result<(), String> {
-    // `--all-targets` leaves out the suite, and the tests of the night.
+    // `--all-targets` leaves out the suite, and the nightly tests.
     let lints = ["clippy", "--workspace", "--no-default-features", FEATURES, "--locked"];
     let lints = ["--all-targets", "--test=*"]
         .map(|targets| Step::cargo(&[&lints[..], &[targets, "--", "-Dwarnings"]].concat()));
@@ -77,7 +77,7 @@ pub(crate) fn checks(root: &Path) -> Result<(), String> {
     ];
     list.push(Step::cargo(&documentation).with("RUSTDOCFLAGS", "-Dwarnings"));
     let beside = [
-        // It has all that depends on the system; the other stores are for the night.
+        // This covers all system-specific code; the other stores are checked nightly.
         Step::new("scripts/check-targets.sh", &["redis"]),
         Step::new("scripts/check-python.sh", &[]),
         Step::cargo(&["fmt", "--all", "--check"]),
@@ -123,7 +123,7 @@ pub(crate) fn nightly(root: &Path, part: Option<&str>) -> Result<(), String> {
     );
     for (store, variable, program) in other_servers(root) {
         if part.iter().all(|part| *part == store) {
-            // Databases were built without TLS, or speak it in a way that nobody else does any more.
+            // Databases were built without TLS, or support only obsolete variants of it.
             let skip: &[_] = if variable.ends_with("_BIN") { &["--skip", "tls"] } else { &[] };
             let on_it = [&named(&["suite", "it"])[..], &[store], skip].concat();
             list.push(Step::new("scripts/test.sh", &on_it).with(variable, &program));
@@ -205,7 +205,7 @@ impl Step {
     }
 }
 
-/// Runs them all, even after a failure, so that one run tells everything.
+/// Runs them all, even after a failure, so that one run reports all failures.
 fn steps(root: &Path, list: &[Step]) -> Result<(), String> {
     let mut failed = Vec::new();
     let mut table = String::new();

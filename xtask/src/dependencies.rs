@@ -1,4 +1,4 @@
-//! What all dependencies together ask of whoever uses us: their licences and their Rust version.
+//! What all dependencies together require of Tenure's users: their licences and their Rust version.
 
 use std::path::Path;
 use std::process::Command;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
-/// What a process that is in the way does: it computes, or it writes and syncs. It ends with its standard input.
+/// The load of a busy process: it computes, or it writes and syncs. The process ends with its standard input.
 pub(crate) const WORK: [&str; 2] = ["busy", "sync"];
 
 /// Runs the tests again and again beside as many busy processes as there are processors, and one that writes and syncs; an
@@ -77,7 +77,7 @@ impl Drop for InTheWay {
     }
 }
 
-/// Is in the way until the standard input ends.
+/// Generates load until the standard input ends.
 pub(crate) fn be_in_the_way(task: &str) -> Result<(), String> {
     std::thread::spawn(|| {
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
@@ -88,7 +88,7 @@ pub(crate) fn be_in_the_way(task: &str) -> Result<(), String> {
             std::hint::spin_loop();
         }
     }
-    // It has no name: nothing is left of it.
+    // The file has no name, so nothing is left behind.
     let place = std::env::current_dir()
         .map_err(|error| error.to_string())?
         .join(format!("steady-{}", std::process::id()));

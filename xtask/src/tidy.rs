@@ -1,4 +1,4 @@
-//! Rules of the source tree that no compiler checks. Each is a function that answers complaints.
+//! Rules of the source tree that no compiler checks. Each is a function that returns complaints.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,7 +9,7 @@ mod engines;
 
 const MOST_LINES_OF_A_FUNCTION: usize = 70;
 
-/// Time and chance come from `Background` and `Moment`, so that the simulator rules over both.
+/// Time and chance come from `Background` and `Moment`, so that the simulator controls both.
 const BANNED: [&str; 8] = [
     "Instant::now",
     "SystemTime::now",
@@ -41,7 +41,7 @@ const WHERE_ALLOWED: [(&str, &[&str], &str); 4] = [
     ("crates/tenure/src/engine/etcd/names.rs", &["SystemTime::now", "UNIX_EPOCH"], "as in redis/lock.rs"),
 ];
 
-/// What the library stands on, from below. A folder uses those below it and itself, so that there is no circle.
+/// The layers of the library, lowest first. A folder uses those below it and itself, so that there is no cycle.
 const BASE: [&str; 7] = ["background", "error", "key", "observe", "promises", "saved", "time"];
 const FLOORS: [(&str, &[&str]); 3] = [("engine", &[]), ("policy", &[]), ("core", &["engine", "policy"])];
 
@@ -117,7 +117,7 @@ fn bans(name: &str, text: &str) -> Vec<String> {
     complaints
 }
 
-/// Tests stand at the end of a file; their own clocks and imports harm nobody.
+/// Tests are at the end of a file; their own clocks and imports are harmless.
 fn without_tests(code: &str) -> &str {
     code.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! How soon a waiter has a lock that is given back: by the recipe of the Rust client `zookeeper-client`, and by Tenure, in
+//! How soon a waiter acquires a released lock: by the recipe of the Rust client `zookeeper-client`, and by Tenure, in
 //! turns on the same server.
 //!
 //!     cargo run --release -- HOST:PORT [ROUNDS]
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use tenure::Tenure;
 use zookeeper_client::{Acls, Client, CreateMode, LockOptions, LockPrefix, OwnedLockClient};
 
-/// Long enough for the other one to wait.
+/// Long enough for the waiter to join the queue.
 const HELD: Duration = Duration::from_millis(30);
 
 type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;

@@ -40,8 +40,8 @@ pub(crate) enum Command {
     /// The lock is released when the command has ended, and all that it started and that has not detached. The command finds
     /// TENURE_KEY, TENURE_TOKEN, TENURE_OWNER and TENURE_ENGINE in its environment, and TENURE_TOKENS: a line for each key
     /// it holds, token, space, key. If `tenure` is
-    /// killed or stopped, or cannot renew the lock, the command is ended before the lock can be somebody
-    /// else's; if the lock is taken away (`tenure release --force`), as soon as that is noticed.
+    /// killed or stopped, or cannot renew the lock, the command is ended before the lock can pass to another
+    /// holder; if the lock is taken away (`tenure release --force`), as soon as that is noticed.
     #[command(after_help = format!("{}\n\n{}", run::EXAMPLES, exit::HELP))]
     Run(Run),
 
@@ -53,7 +53,7 @@ pub(crate) enum Command {
     #[command(after_help = format!("{}\n\n{}", elect::EXAMPLES, exit::HELP))]
     Elect(Elect),
 
-    /// Show who leads, now and after every change, until a signal comes or nobody reads it any more.
+    /// Show who leads, now and after every change, until a signal comes or the output is closed.
     #[command(after_help = observe::HELP)]
     Observe(Observe),
 
@@ -104,7 +104,7 @@ pub(crate) enum Command {
     #[command(after_help = init::HELP)]
     Init(Init),
 
-    /// Remove names that nobody has used for long from the tables of a database.
+    /// Remove names that have long been unused from the tables of a database.
     #[command(after_help = prune::HELP)]
     Prune(Prune),
 

@@ -16,7 +16,7 @@ pub(crate) struct EngineArgs {
     /// sqlite:PATH is a file on this machine; redis:, rediss: and redis+unix: are one Redis server, redis+sentinel: is the one
     /// that its sentinels name, redis+cluster: is a Redis Cluster, redlock: are Redis servers that vote; etcd: and etcds: are
     /// a cluster of etcd; zk: and zks: are one of ZooKeeper; postgres: and mysql: are databases (see `tenure init`); memory:
-    /// excludes nobody and is for trying.
+    /// excludes no other process and is for trying.
     ///
     /// Without it TENURE_URL counts, then the first line of the file named by TENURE_URL_FILE. A
     /// password belongs in that file: others on the machine can read arguments. Without any of them it is

@@ -14,12 +14,12 @@ use crate::{json, say, session, streams};
 pub(crate) const HELP: &str = "\
 Examples:
   tenure init postgres://admin@db/app                  as a user who may create tables
-  tenure init postgres://db/app --print > schema.sql   for somebody else to read and run
+  tenure init postgres://db/app --print > schema.sql   for an administrator to read and run
   tenure init mysql://db/app --only fence              marks alone, beside the data they protect
   tenure init redlock://a,b,c                          for new servers, on which nothing was ever locked
 
 For a database it may be run again, also while locks are held. What clients need less than that is on the engine's page. \
-Engines without a schema need nothing; that is said and is no failure. Settings of the server that cost locks are told.
+Engines without a schema need nothing; that is reported and is no failure. Server settings that can lose locks are reported.
 
 Exit codes:
   0    ready, printed, or nothing is needed

@@ -21,15 +21,15 @@ pub(crate) const HELP: &str = "\
 Examples:
   tenure observe scheduler                                      who leads now, then every change
   tenure observe scheduler | head -n 1                          who leads now
-  tenure observe scheduler | jq --unbuffered -r '.value // \"\"'  what the leader said with --value
+  tenure observe scheduler | jq --unbuffered -r '.value // \"\"'  what the leader set with --value
 
-It writes one JSON object a line: leader, nobody, or unknown while the engine does not answer. Every one has v, \
-event, at, key and engine. Changes that follow each other quickly may be told as one.
+The command writes one JSON object a line: leader, nobody, or unknown while the engine does not answer. Every one has v, \
+event, at, key and engine. Changes that follow each other quickly may be reported as one.
 
 Exit codes:
   64   wrong usage or input: an option, the key, the engine's URL
   69   the engine could not be reached or refused, or the key holds something that is no lock
-  128 + a signal's number: ended by it; 141 if nobody read the output";
+  128 + a signal's number: ended by it; 141 if the output was closed";
 
 /// `tenure observe`.
 #[derive(Args)]

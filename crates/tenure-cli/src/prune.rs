@@ -1,4 +1,4 @@
-//! `tenure prune`: removes names that nobody has used for long from the tables of a database.
+//! `tenure prune`: removes names that have long been unused from the tables of a database.
 
 use std::time::Duration;
 
@@ -18,8 +18,8 @@ Examples:
   tenure prune mysql://db/app --idle 7d --json
 
 A database keeps a row for each name that was ever held, so that its tokens go on growing. Where names come and \
-go (orders/1, orders/2, ...) that is a row for each. Before they are removed the floor of all tokens is raised \
-above theirs, so no token restarts. It may run while locks are held, which it leaves alone; nobody takes a lock of a \
+go (orders/1, orders/2, ...) that is a row for each. Before they are removed the minimum token is raised \
+above theirs, so no token restarts. It may run while locks are held, which it leaves alone; no client can lock a \
 new name while a batch is removed. Other engines need no pruning.
 
 Exit codes:
@@ -36,7 +36,7 @@ pub(crate) struct Prune {
     #[command(flatten)]
     url: UrlArgs,
 
-    /// Only names that nobody has held or waited for in so long.
+    /// Only names that have had no holder or waiter for this long.
     #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = duration::any)]
     idle: Duration,
 

@@ -42,7 +42,7 @@ impl Ran {
 impl fmt::Display for Ran {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ago = duration::brief(Duration::from_millis(self.started_ago_ms));
-        let host = self.host.as_deref().map_or_else(|| "somebody".to_owned(), shown);
+        let host = self.host.as_deref().map_or_else(|| "an unknown client".to_owned(), shown);
         write!(f, "began {ago} ago, by ")?;
         match self.pid {
             Some(pid) => write!(f, "process {pid} on {host}")?,

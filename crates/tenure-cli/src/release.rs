@@ -21,13 +21,13 @@ Examples:
   tenure release --force jobs/nightly         shows the holder and asks first, on a terminal
   tenure release --force --yes jobs/nightly   does not ask
 
-Whoever waits gets the lock at once, with a greater token. A holder that is alive learns of it with its next \
+The next waiter gets the lock at once, with a greater token. A holder that is alive learns of it with its next \
 renewal, within a third of its term, and works on until then: stop it first where you can. A holder that \
 only stopped its work needs no force; its lock ends with its term.
 
 Exit codes:
   0    released
-  1    nobody held it
+  1    the lock was not held
   64   wrong usage or input, such as no --force
   69   the engine could not be reached or refused, or the holder is no client of Tenure's
   130  the question was answered with no (128 + the signal's number if one came)";
@@ -54,7 +54,7 @@ pub(crate) struct Release {
 /// Runs `tenure release`.
 pub(crate) async fn release(args: Release) -> Exit {
     if !args.force {
-        let what = "only the holder gives a lock back, and a holder that died loses it with its term; to take \
+        let what = "only the holder releases a lock, and a holder that died loses it with its term; to take \
                     it from a holder that may be at work, say --force; `tenure who` shows who holds what";
         return say::because(Exit::Usage, what);
     }
@@ -82,7 +82,7 @@ async fn forced(
         seen = tenure.look(&args.key) => seen?,
     };
     if seen.holders.is_empty() {
-        return Ok(say::because(Exit::Own(1), &format!("nobody holds {key} on {engine}")));
+        return Ok(say::because(Exit::Own(1), &format!("no client holds {key} on {engine}")));
     }
     if !args.yes && io::stdin().is_terminal() && io::stderr().is_terminal() {
         match prompt::confirm(&question(&key, engine, &seen), signals).await {
@@ -95,7 +95,7 @@ async fn forced(
     let gone =
         tenure.force_release(&args.key, &seen.holders).await.map_err(|error| add_advice(error, &seen))?;
     if gone.is_empty() {
-        say::line(&format!("{key} had been given back already"));
+        say::line(&format!("{key} had been released already"));
         return Ok(Exit::Own(0));
     }
     for holder in &gone {
@@ -124,9 +124,9 @@ fn question(key: &str, engine: &str, seen: &View) -> String {
         text.push_str(&format!("  {}\n", about(holder)));
     }
     let waiting = match seen.waiters.len() {
-        0 => "Nobody waits for it.".to_owned(),
-        1 => "One waits for it.".to_owned(),
-        many => format!("{many} wait for it."),
+        0 => "No client waits for it.".to_owned(),
+        1 => "One client waits for it.".to_owned(),
+        many => format!("{many} clients wait for it."),
     };
     text + &format!("{waiting} Its holder may be at work. Take it away? [y/N] ")
 }

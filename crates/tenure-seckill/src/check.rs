@@ -21,7 +21,7 @@ pub(crate) struct Audit {
     #[arg(long, env = "SECKILL_DB", hide_env_values = true, default_value = "sqlite:seckill.sqlite")]
     db: String,
 
-    /// A cache that should agree with it, once nobody buys any more.
+    /// A cache that should agree with it, once buying has stopped.
     #[arg(long, env = "SECKILL_CACHE", hide_env_values = true)]
     cache: Option<String>,
 }

@@ -149,7 +149,7 @@ impl Load {
         if let Some((why, _)) = seen.outcomes.iter().max_by_key(|(_, count)| **count)
             && !seen.outcomes.contains_key("accepted")
         {
-            return Err(format!("nobody got an order, so nothing was tried: most were told \"{why}\"; see SECKILL_SECRET, and the service's limits").into());
+            return Err(format!("no buyer got an order, so nothing was tried: the most frequent answer was \"{why}\"; see SECKILL_SECRET, and the service's limits").into());
         }
         let given = u64::from(self.stock) * u64::from(self.items);
         Ok(audit["sound"] == true && audit["cache_agrees"] != false && audit["units_given"] == given)
@@ -284,8 +284,9 @@ impl Shop {
             match timeout(PATIENCE, self.http.read(&format!("{node}/health"))).await {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(_)) => {
-                    failed =
-                        format!("nobody listens at {node} for HTTP: start seckill serve, or name where it is")
+                    failed = format!(
+                        "no server listens at {node} for HTTP: start seckill serve, or name where it is"
+                    )
                 }
                 Err(_) => failed = format!("{node} does not answer"),
             }
@@ -394,7 +395,7 @@ impl Shop {
             // Not all at the same moment.
             sleep(wait.unwrap_or(AGAIN).mul_f64(rand::random_range(0.5..1.0))).await;
         }
-        unreachable!("nobody has so much patience")
+        unreachable!("the retries never run out")
     }
 
     /// Gives an order up, if the service answers in time.
@@ -408,7 +409,7 @@ impl Shop {
             }
             sleep(AGAIN).await;
         }
-        unreachable!("nobody has so much patience")
+        unreachable!("the retries never run out")
     }
 
     /// Another node each time.

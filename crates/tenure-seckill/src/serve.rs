@@ -90,7 +90,7 @@ pub(crate) struct Serve {
     #[arg(long, value_name = "SECONDS", default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..))]
     patience: u64,
 
-    /// Believe anybody who they say they are. Without it SECKILL_SECRET and SECKILL_ADMIN_TOKEN must be set.
+    /// Trust the identity that each client states. Without it SECKILL_SECRET and SECKILL_ADMIN_TOKEN must be set.
     #[arg(long)]
     dev: bool,
 }
@@ -155,9 +155,7 @@ impl Serve {
             service.finish().await;
         };
         if timeout(patience, finishing).await.is_err() {
-            tracing::warn!(
-                "some requests did not end in time: whoever asks again finds out what became of them"
-            );
+            tracing::warn!("some requests did not end in time: a client that retries learns their outcome");
         }
         if let Some(tenure) = locks.get() {
             let left = patience.saturating_sub(begun.elapsed()).max(GOODBYE);
@@ -169,7 +167,7 @@ impl Serve {
     fn secrets(&self) -> Result<Secrets> {
         if self.dev {
             tracing::warn!(
-                "DEVELOPMENT MODE: ANYBODY MAY BUY AS ANYBODY, AND OPEN SALES. NEVER SERVE THE PUBLIC LIKE THIS."
+                "DEVELOPMENT MODE: ANY CLIENT MAY BUY AS ANY BUYER, AND OPEN SALES. NEVER SERVE THE PUBLIC LIKE THIS."
             );
             return Ok(Secrets { buyers: None, admin: None });
         }
@@ -204,7 +202,7 @@ fn denied(text: &[u8]) -> std::result::Result<HashSet<Name>, String> {
         .map(|(number, name)| {
             name.parse().map_err(|error| {
                 format!(
-                    ", line {number}: \"{}\" names nobody: {error}; take a heading away",
+                    ", line {number}: \"{}\" names no buyer: {error}; take a heading away",
                     name.escape_debug()
                 )
             })
@@ -218,7 +216,7 @@ fn denied(text: &[u8]) -> std::result::Result<HashSet<Name>, String> {
 /// Permanent errors, such as a refused login.
 async fn prepare(books: Books) -> Result<JoinHandle<()>> {
     match books.prepare().await {
-        Err(error) if error.is_away() => tracing::warn!(%error, "nobody can buy until it answers"),
+        Err(error) if error.is_away() => tracing::warn!(%error, "purchases fail until the database answers"),
         prepared => {
             prepared?;
             return Ok(tokio::spawn(async {}));
@@ -229,7 +227,7 @@ async fn prepare(books: Books) -> Result<JoinHandle<()>> {
         while let Err(error) = books.prepare().await {
             let message = error.to_string();
             if !error.is_away() && message != logged {
-                tracing::error!(error = %message, "nobody can buy");
+                tracing::error!(error = %message, "purchases fail: the database cannot be prepared");
                 logged = message;
             }
             tokio::time::sleep(LOOK_AGAIN).await;

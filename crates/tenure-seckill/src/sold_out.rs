@@ -145,12 +145,15 @@ mod tests {
             assert!(!flag.refuses(&wish("bob")));
             flag.learn(&wish("bob"), &cache).await;
             assert!(flag.refuses(&wish("bob")) && flag.refuses(&wish("eve")));
-            assert!(!flag.refuses(&wish("ann")), "she has one, and is told so");
+            assert!(!flag.refuses(&wish("ann")), "a buyer who has an order gets that answer");
             match end {
                 0 => {
                     tokio::time::sleep(Duration::from_millis(60)).await;
-                    assert!(!flag.refuses(&wish("bob")), "one looks whether it is still so");
-                    assert!(flag.refuses(&wish("eve")), "the others hear of it");
+                    assert!(
+                        !flag.refuses(&wish("bob")),
+                        "one request checks whether the item is still sold out"
+                    );
+                    assert!(flag.refuses(&wish("eve")), "the other buyers are still refused");
                     tokio::time::sleep(Duration::from_millis(200)).await;
                 }
                 1 => flag.found(&wish("bob")),

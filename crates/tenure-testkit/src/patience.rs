@@ -17,7 +17,7 @@ pub fn promised(figure: Duration) -> Duration {
     if figures_count() { figure } else { HANG.max(figure) }
 }
 
-/// How often a test does again what it is about: races are looked for by night (`TENURE_NIGHT=1`), by day it is a third.
+/// How often a test repeats its scenario: in full in the nightly tests (`TENURE_NIGHT=1`), which look for races, else a third.
 #[must_use]
 pub fn rounds<T: From<u8> + std::ops::Div<Output = T> + Ord>(most: T) -> T {
     let by_night = std::env::var_os("TENURE_NIGHT").is_some_and(|value| value == "1");

@@ -242,7 +242,7 @@ impl Tenure {
         let patience = core.background.now() + CLOSE_PATIENCE;
         while !core.background.is_idle() {
             if core.background.now() > patience {
-                return Err(Error::new(ErrorKind::Unavailable, "something could not be given back in time")
+                return Err(Error::new(ErrorKind::Unavailable, "a lock could not be released in time")
                     .operation("close")
                     .engine(core.promises.engine)
                     .advice("it ends with its term"));

@@ -327,7 +327,7 @@ pub enum Renewed {
 
 /// The reply to a release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[must_use = "it may have been lost before, and the work have overlapped with somebody else's: see `or_lost`"]
+#[must_use = "the lease may have been lost before, and the work have overlapped with another holder's: see `or_lost`"]
 pub enum Released {
     /// The hold was released, or the queue entry removed.
     Released,
@@ -346,7 +346,7 @@ impl Released {
             Released::Released => Ok(()),
             Released::WasLost => Err(crate::Error::new(
                 crate::ErrorKind::Lost,
-                "the lease was lost before it was given back; what was done under it may have overlapped with somebody else's work",
+                "the lease was lost before it was released; what was done under it may have overlapped with another holder's work",
             )),
         }
     }

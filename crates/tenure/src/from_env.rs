@@ -63,7 +63,7 @@ pub fn url_in_file(path: &str) -> Result<String> {
     let url = url.ok_or_else(|| wrong("holds no URL").advice("write the engine's URL there"))?;
     let mode = path.metadata().map_or(0, |about| about.permissions().mode());
     if mode & 0o004 != 0 && url.contains('@') {
-        tracing::warn!(path = %path.display(), "everybody on this machine may read the file of the engine's URL");
+        tracing::warn!(path = %path.display(), "every user of this machine may read the file of the engine's URL");
     }
     Ok(url.to_owned())
 }

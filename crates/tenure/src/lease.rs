@@ -230,7 +230,7 @@ impl Lease {
         match converted {
             Ok(turn) => Ok(Lease::new(tenure, turn)),
             Err(error) => {
-                Err(error.called("downgrade").key(&key).engine(engine).advice("this lease was given back"))
+                Err(error.called("downgrade").key(&key).engine(engine).advice("this lease was released"))
             }
         }
     }

@@ -201,7 +201,7 @@ impl Once {
                 if left.is_zero() {
                     return Err(Error::new(
                         ErrorKind::TimedOut,
-                        "somebody else held it until the wait was over",
+                        "another holder had the lock until the wait was over",
                     ));
                 }
                 drop(tokio::time::timeout(left.min(LOOK_AGAIN), view.wake).await);
@@ -223,12 +223,12 @@ impl Once {
     fn check(&self) -> Result<()> {
         let refuse = |what: &str| Err(Error::new(ErrorKind::Invalid, what));
         if !self.lock.tenure().promises().notes {
-            let what = "this engine keeps no records, so nobody could tell whether the job ran";
+            let what = "this engine keeps no records, so no client could tell whether the job ran";
             return Err(Error::new(ErrorKind::Unsupported, what)
                 .advice("Redis, PostgreSQL, MySQL, ZooKeeper and SQLite keep them"));
         }
         match &self.rule {
-            Rule::Unset => refuse("it is not said how often the job runs: say a period or a tick"),
+            Rule::Unset => refuse("the job has no schedule: set a period or a tick"),
             Rule::Every(period) if period.is_zero() => refuse("a period is longer than zero"),
             Rule::Every(period) if self.slack.is_some_and(|slack| slack >= *period) => {
                 refuse("the slack is as long as the period or longer")

@@ -11,7 +11,7 @@ pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     match File::open(path)?.take(MOST_BYTES + 1).read_to_end(&mut bytes)? as u64 {
         ..=MOST_BYTES => Ok(bytes),
-        _ => Err(io::Error::other("it has more than 16 MiB")),
+        _ => Err(io::Error::other("the file has more than 16 MiB")),
     }
 }
 

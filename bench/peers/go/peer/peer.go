@@ -1,4 +1,4 @@
-// Package peer speaks the protocol of ../../README.md for a recipe of somebody's library.
+// Package peer speaks the protocol of ../../README.md for a recipe of a third-party library.
 package peer
 
 import (
@@ -14,7 +14,7 @@ import (
 
 // Recipe is what a library offers. It holds one lock, or one office, at a time.
 type Recipe interface {
-	// Lock answers a fencing token, or nothing if the recipe has none.
+	// Lock returns a fencing token, or nothing if the recipe has none.
 	Lock(key string) (string, error)
 	Unlock() error
 	Campaign(key, value string) error
@@ -83,7 +83,7 @@ func do(recipe Recipe, asked request) (said answer, err error) {
 	return said, err
 }
 
-// Whoever else is inside takes a number away, or adds one too few.
+// A second holder at the same time would cause a lost update.
 func turn(recipe Recipe, asked request) error {
 	if _, err := recipe.Lock(asked.Key); err != nil {
 		return err

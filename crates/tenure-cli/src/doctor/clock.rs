@@ -43,7 +43,7 @@ impl Reading {
             return Finding::error(
                 "clock",
                 format!("within {longest:.1?} the store's clock went {passed:.3} s"),
-                "It is stepped, or runs too fast or too slow. Terms end by it: a lock may be given away while it is held.",
+                "The clock is stepped, or runs too fast or too slow. Terms end by it: a held lock may be granted again.",
                 "Let NTP slew that machine's clock and never step it (chrony: makestep only at boot).",
             );
         }
@@ -51,11 +51,11 @@ impl Reading {
             return Finding::warning(
                 "clock",
                 format!("the store's clock and this machine's are {apart:.0?} apart"),
-                "No lock depends on that, until somebody corrects the store's clock by a step forward: then locks end early.",
+                "No lock depends on that, until the store's clock is corrected by a step forward: then locks end early.",
                 "Let NTP keep both. Correct the store's clock while no lock is held.",
             );
         }
-        Finding::ok("clock", "it goes as fast as this machine's")
+        Finding::ok("clock", "the store's clock runs as fast as this machine's")
     }
 }
 

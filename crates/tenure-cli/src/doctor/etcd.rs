@@ -27,7 +27,7 @@ struct Member {
 
 pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
     let url = Url::read(url)?;
-    let mut findings = vec![Finding::tls(&url, "Use TLS (etcds://), or a network that nobody else is in.")];
+    let mut findings = vec![Finding::tls(&url, "Use TLS (etcds://), or a private network.")];
     let (mut answered, mut asked) = (Vec::new(), false);
     for server in Server::all_of(&url, 2379)? {
         let address = server.address();
@@ -159,7 +159,7 @@ fn of_version(version: &str) -> Finding {
         [3, ..4, _] | [3, 4, ..38] | [3, 5, ..23] | [3, 6, ..5] => Finding::warning(
             "version",
             version,
-            "A leader that stood still may end leases that were renewed: two hold a lock until the first is told.",
+            "A leader that stalled may end leases that were renewed: two clients hold a lock until the first is notified.",
             "Use 3.4.38, 3.5.23, 3.6.5 or later.",
         ),
         _ => Finding::version(version, &TESTED),

@@ -28,8 +28,8 @@ pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
         0 => Finding::ok("access", format!("mode {:o}", mode & 0o777)),
         _ => Finding::warning(
             "access",
-            "everybody may write the file",
-            "Whoever does can free locks.",
+            "every user may write the file",
+            "Any user of this machine can free locks.",
             "Take that right away (chmod o-w), and share it by a group.",
         ),
     };

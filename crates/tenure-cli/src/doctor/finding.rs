@@ -89,10 +89,10 @@ impl Finding {
             return Finding::ok("line", "encrypted");
         }
         if url.is_local() {
-            return Finding::ok("line", "it does not leave this machine");
+            return Finding::ok("line", "traffic does not leave this machine");
         }
-        let why = "Whoever is on the way can read passwords, and take or free locks.";
-        Finding::warning("line", "what is said to the servers is not encrypted", why, advice)
+        let why = "An attacker on the network can read passwords, and take or free locks.";
+        Finding::warning("line", "traffic to the servers is not encrypted", why, advice)
     }
 
     /// How many connections there are, of how many.
@@ -102,7 +102,7 @@ impl Finding {
             return Finding::ok("connections", found);
         }
         let why =
-            "When they are used up, nobody can connect, and holders that must connect anew lose their locks.";
+            "When they are used up, no client can connect, and holders that must reconnect lose their locks.";
         Finding::warning("connections", found, why, advice)
     }
 

@@ -86,9 +86,9 @@ async fn examine(url: &EngineUrl, term: Option<Duration>) -> std::result::Result
     let tenure = tenure::connect(url.secret()).await?;
     let mut findings = of_the_store(url.secret(), &tenure).await;
     if tenure::engine::Url::read(url.secret()).is_ok_and(|url| url.parameter("verify") == Some("no")) {
-        let why = "Whoever stands in between can pose as the server, read the password, and grant any lock.";
+        let why = "An attacker on the network can pose as the server, read the password, and grant any lock.";
         let advice = "Name the server's certificate, or its authority, by ca=PATH in place of verify=no.";
-        findings.push(Finding::warning("certificate", "it is not checked", why, advice));
+        findings.push(Finding::warning("certificate", "the certificate is not checked", why, advice));
     }
     let term = term.unwrap_or(tenure.default_term());
     let pace = pace::measure(&tenure, &mut findings).await?;
@@ -110,7 +110,7 @@ async fn of_the_store(url: &str, tenure: &Tenure) -> Vec<Finding> {
         "zk" | "zks" => blocking(url, zookeeper::examine).await,
         "memory" => Ok(vec![Finding::error(
             "store",
-            "memory: excludes nobody but the tasks of one client",
+            "memory: excludes only the tasks of one client",
             "Each process has a store of its own.",
             "Name a store that your processes share.",
         )]),
@@ -120,8 +120,8 @@ async fn of_the_store(url: &str, tenure: &Tenure) -> Vec<Finding> {
         vec![Finding::note(
             "settings",
             format!("they could not be read: {error}"),
-            "Locks work without that right, but nobody has looked at what they rest on.",
-            "Ask whoever runs the server, or use a user who may read its settings.",
+            "Locks work without that right, but the settings that they depend on were not checked.",
+            "Ask the server's administrator, or use a user who may read its settings.",
         )]
     })
 }

@@ -85,7 +85,7 @@ impl Pace {
                 "term",
                 format!("{found}, and should not be below {:?}", self.shortest_term),
                 "Leases will be lost though nothing is broken.",
-                "Use a longer term (ttl= in the URL, --ttl, .ttl()), or find out why the store stands still.",
+                "Use a longer term (ttl= in the URL, --ttl, .ttl()), or find out why the store stalls.",
             )
         } else {
             Finding::ok("term", format!("{found}, and could be as short as {:?}", self.shortest_term))

@@ -135,7 +135,7 @@ fn of_nodes(mut nodes: Vec<Node>, form: Form, url: &Url) -> Vec<Finding> {
             Finding::connections(
                 server.number("connected_clients"),
                 server.number("maxclients"),
-                "Raise maxclients, or find out who leaves connections open.",
+                "Raise maxclients, or find out which client leaves connections open.",
             ),
         ];
         found.extend(of_writes(server));
@@ -157,11 +157,11 @@ fn of_transport(url: &Url) -> Finding {
         return Finding::warning(
             "line",
             "no password is needed",
-            "Whoever reaches the server can free locks.",
+            "Any client that reaches the server can free locks.",
             "Give clients a user of their own (ACL SETUSER).",
         );
     }
-    Finding::tls(url, "Use TLS (rediss://), or a network that nobody else is in.")
+    Finding::tls(url, "Use TLS (rediss://), or a private network.")
 }
 
 fn of_version(server: &Node, form: Form) -> Finding {
@@ -176,7 +176,7 @@ fn of_version(server: &Node, form: Form) -> Finding {
         ..7 if form == Form::Cluster => Finding::error(
             "version",
             found,
-            "Waiters are told by sharded publish, which came with 7.0.",
+            "Waiters are notified by sharded publish, which came with 7.0.",
             "Use Redis 7.0 or later.",
         ),
         _ if TESTED.iter().any(is_tested) => Finding::ok("version", found),
@@ -232,7 +232,7 @@ fn of_persistence(server: &Node, form: Form) -> Finding {
         (false, _) => Finding::warning(
             "persistence",
             "appendonly is off",
-            "A restart forgets who holds locks: others get in while the first still believes that they hold.",
+            "A restart loses all locks: other clients acquire them while their holders are still at work.",
             "Set appendonly yes, and let the resource check the token.",
         ),
     }
@@ -247,7 +247,7 @@ fn of_writes(server: &Node) -> Vec<Finding> {
         found.push(Finding::error(
             "writes",
             "the server could not save its data the last time",
-            "It refuses writes for that: no lock is granted.",
+            "The server therefore refuses writes: no lock is granted.",
             "Look at its log and its disk.",
         ));
     }
@@ -255,7 +255,7 @@ fn of_writes(server: &Node) -> Vec<Finding> {
         found.push(Finding::error(
             "role",
             "this server is a replica",
-            "It takes no writes.",
+            "A replica accepts no writes.",
             "Name the primary, or its sentinels (redis+sentinel://).",
         ));
     }
@@ -278,13 +278,13 @@ fn of_replicas(server: &Node, form: Form, url: &Url) -> Option<Finding> {
         (_, true) => Some(Finding::warning(
             "replicas",
             format!("{count}, and grants do not wait for them"),
-            "One that takes over may not have heard of the last grants: two may hold then.",
+            "A promoted replica may lack the last grants: two clients may then hold one lock.",
             "Say min_replicas=1 in the URL, and let the resource check the token.",
         )),
         (Form::Sentinel | Form::Cluster, false) => Some(Finding::warning(
             "replicas",
             if refuses { "none, so it refuses writes" } else { "none" },
-            "Nobody can take over when this server fails.",
+            "No replica can take over when this server fails.",
             "Start a replica.",
         )),
         _ => None,
@@ -359,7 +359,7 @@ fn primaries(url: &Url, findings: &mut Vec<Finding>) -> Result<Vec<Server>> {
             count => Finding::warning(
                 "primaries",
                 format!("{count}"),
-                "When one fails, the others are no majority that could put a replica in its place.",
+                "When one fails, the others are no majority that could promote its replica.",
                 "Use three or more.",
             ),
         });

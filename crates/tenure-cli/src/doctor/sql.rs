@@ -32,7 +32,7 @@ const POSTGRES_CLOCK: &str = "select (extract(epoch from clock_timestamp()) * 10
 const MYSQL_CLOCK: &str =
     "select timestampdiff(microsecond, timestamp'1970-01-01 00:00:00', utc_timestamp(6))";
 
-/// Connections that end sooner make clients connect anew all the time.
+/// Connections that end sooner make clients reconnect all the time.
 const SHORTEST_IDLE: f64 = 60.0;
 /// A claim may wait for a row for so long, in milliseconds.
 const LONGEST_WAIT: f64 = 2000.0;
@@ -117,7 +117,7 @@ fn postgres_limits(settings: &Settings) -> Finding {
         return Finding::warning(
             "limits",
             format!("idle_session_timeout is {idle} ms"),
-            "Clients lose their connections while they only hold or wait, and connect anew all the time.",
+            "Clients lose their connections while they only hold or wait, and reconnect all the time.",
             "Switch it off for the user of the locks (ALTER ROLE … SET idle_session_timeout = 0).",
         );
     }
@@ -178,7 +178,7 @@ async fn mysql(connection: &mut MySqlConnection) -> Result<Vec<Finding>> {
         findings.push(Finding::warning(
             "limits",
             format!("wait_timeout is {idle} s"),
-            "Clients lose their connections while they only hold or wait, and connect anew all the time.",
+            "Clients lose their connections while they only hold or wait, and reconnect all the time.",
             "Set wait_timeout to a minute or more.",
         ));
     }
@@ -206,7 +206,11 @@ const LOST_COMMITS: &str =
     "If the machine fails, the last grants may be lost: two may hold then, until the first renews.";
 
 fn clients(count: f64, most: f64) -> Finding {
-    Finding::connections(count, most, "Raise max_connections, or find out who leaves connections open.")
+    Finding::connections(
+        count,
+        most,
+        "Raise max_connections, or find out which client leaves connections open.",
+    )
 }
 
 /// Locks set their own isolation level. This check is about transactions that check tokens.
@@ -218,13 +222,13 @@ fn isolation(level: &str) -> Finding {
     Finding::note(
         "isolation",
         level,
-        "A transaction that has read something goes on with what was there then, also after somebody else's turn.",
+        "A transaction that has read something goes on with what was there then, also after another holder's turn.",
         "In transactions that check a token, enter the fence before anything is read.",
     )
 }
 
 fn replica() -> Finding {
-    Finding::error("role", "this server is a replica", "It takes no writes.", "Name the primary.")
+    Finding::error("role", "this server is a replica", "A replica accepts no writes.", "Name the primary.")
 }
 
 fn replicas(waits_for_them: bool) -> Finding {
@@ -234,7 +238,7 @@ fn replicas(waits_for_them: bool) -> Finding {
     Finding::warning(
         "replicas",
         "commits do not wait for them",
-        "One that takes over may not have heard of the last grants: two may hold then.",
+        "A promoted replica may lack the last grants: two clients may then hold one lock.",
         "Replicate synchronously, and let the resource check the token.",
     )
 }

@@ -23,7 +23,7 @@ const MANY_EMPTY: usize = 900;
 
 pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
     let url = Url::read(url)?;
-    let mut findings = vec![Finding::tls(&url, "Use TLS (zks://), or a network that nobody else is in.")];
+    let mut findings = vec![Finding::tls(&url, "Use TLS (zks://), or a private network.")];
     let several = url.servers(2181)?.len() > 1;
     let mut reached = None;
     for server in Server::all_of(&url, 2181)? {
@@ -87,7 +87,7 @@ fn of_sessions(conf: &str) -> Finding {
     let (Some(tick), Some(least), Some(most)) = (tick, least, most) else {
         return Finding::note(
             "sessions",
-            "their bounds are not told",
+            "the server does not report their bounds",
             "They bound the terms of locks.",
             "Allow the word: 4lw.commands.whitelist=srvr,conf",
         );
@@ -113,7 +113,7 @@ fn of_long_requests(server: &Server) -> Result<Finding> {
         Err(_) => Finding::warning(
             "jute.maxbuffer",
             "less than 1 MB",
-            "A key with many waiters cannot be listed any more: its locks stand still.",
+            "A key with many waiters cannot be listed any more: its locks stall.",
             "Leave jute.maxbuffer as it is delivered.",
         ),
     })
@@ -136,7 +136,7 @@ fn of_directories(server: &Server, path: &str) -> Result<Vec<Finding>> {
             "numbers",
             format!("{fullest:?} has had {most} entries"),
             "After two billion the server's numbers end, and its locks are refused.",
-            "Delete that directory while nobody uses it.",
+            "Delete that directory while no client uses it.",
         ),
         _ => Finding::ok("numbers", format!("at most {most} of two billion are used")),
     };

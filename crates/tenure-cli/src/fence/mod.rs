@@ -163,7 +163,7 @@ async fn show(args: &Show, store: &Store, url: &EngineUrl) -> Result<Exit> {
         ));
     } else if marks.is_empty() {
         let what = match &args.resource {
-            Some(resource) => format!("nobody has entered {}", quoted(resource)),
+            Some(resource) => format!("no holder has entered {}", quoted(resource)),
             None if args.starts_with.is_empty() => "there are no marks".to_owned(),
             None => format!("there are no marks that start with {}", quoted(&args.starts_with)),
         };
@@ -233,7 +233,7 @@ async fn reset(args: &Reset, store: &Store, url: &EngineUrl, signals: &mut Signa
         opened = opened => opened?,
     };
     let Some(seen) = seen else {
-        say::line(&format!("nobody has entered {resource} on {url}: there was nothing to reset"));
+        say::line(&format!("no holder has entered {resource} on {url}: there was nothing to reset"));
         return Ok(Exit::Own(0));
     };
     if !args.yes && io::stdin().is_terminal() && io::stderr().is_terminal() {

@@ -336,9 +336,11 @@ fn unreachable_at(address: &str, error: &sqlx::Error) -> Error {
             (ErrorKind::Unavailable, refusal.message().to_owned(), "check its name in the URL")
         }
         sqlx::Error::Io(error) => (ErrorKind::Unavailable, error.to_string(), "check host and port"),
-        sqlx::Error::Protocol(_) => {
-            (ErrorKind::Unavailable, "it does not speak as PostgreSQL does".to_owned(), "check host and port")
-        }
+        sqlx::Error::Protocol(_) => (
+            ErrorKind::Unavailable,
+            "the server does not speak as PostgreSQL does".to_owned(),
+            "check host and port",
+        ),
         other => (ErrorKind::Unavailable, other.to_string(), "check host and port"),
     };
     let plain = || Error::new(kind, format!("the database{address} cannot be opened: {why}")).advice(advice);

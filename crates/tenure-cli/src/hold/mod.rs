@@ -29,9 +29,9 @@ Examples:
   coproc LOCK { tenure hold jobs/nightly; }    from bash; closing its input releases
   tenure hold --many                    many locks, as lines of JSON on standard input ask for them
 
-It writes one JSON object a line: waiting, granted, renewed (with --renewals), lost, released. Every one has \
-v, event, at, key and engine. It ends when its standard input ends, when a signal comes, or when nobody \
-reads its output any more; then it releases the lock. If that fails it says so; the term ends it then.
+The command writes one JSON object a line: waiting, granted, renewed (with --renewals), lost, released. Every one has \
+v, event, at, key and engine. It ends when its standard input ends, when a signal comes, or when its \
+output is closed; then it releases the lock. If the release fails, that is reported and the lock ends with its term.
 
 Exit codes:
   0    released after the input's end
@@ -39,7 +39,7 @@ Exit codes:
   69   the engine could not be reached or refused, or the lock could not be used
   75   not acquired in time
   76   the lock was lost
-  128 + a signal's number: released after it, or never acquired; 141 if nobody read the output";
+  128 + a signal's number: released after it, or never acquired; 141 if the output was closed";
 
 /// `tenure hold`.
 #[derive(Args)]

@@ -33,12 +33,12 @@ use waiting::For;
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   tenure run jobs/nightly -- ./nightly.sh            wait for the lock, run, release it
-  tenure run --no-wait jobs/nightly -- ./nightly.sh  only if nobody else runs it; else 75
+  tenure run --no-wait jobs/nightly -- ./nightly.sh  only if the lock is free; else 75
   tenure run --wait 10m --max-hold 1h k -- make      wait ten minutes, run for an hour at most
   tenure run --busy-code 0 --no-wait k -- ./job      for cron: that it runs elsewhere is no failure
   tenure run --daily-at 02:00 nightly -- ./job       each night, on one of many machines
   tenure run --once-per 1h sync -- ./sync.sh         each hour, on one of many machines
-  tenure run --shared index -- ./search              beside others who say --shared
+  tenure run --shared index -- ./search              beside other runs with --shared
   tenure run --permits 1 --of 4 gpu -- ./render      four at a time
   tenure run --permits 1 --of 8 --slot ids -- ./app  a number for each worker, in TENURE_SLOT
   tenure run --and account/7 account/3 -- ./pay      both keys or none

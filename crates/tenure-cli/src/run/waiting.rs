@@ -77,7 +77,7 @@ fn text(key: &Key, engine: &str, holders: &[Holder], ahead: Option<usize>, waite
     let mut text = format!("waiting {} for {} on {engine}", duration::brief(waited), quoted(&key));
     if let Some(holder) = holders.first() {
         let host = holder.host.as_deref().map(shown);
-        text.push_str(&format!("; held by {}", host.as_deref().unwrap_or("somebody")));
+        text.push_str(&format!("; held by {}", host.as_deref().unwrap_or("an unknown client")));
         if let Some(since) = holder.since_unix_ms {
             text.push_str(&format!(" {}", since_when(since / 1000)));
         }

@@ -225,7 +225,7 @@ impl<'a> Watch<'a> {
         }
         match signal {
             // A stopped `tenure` could not renew.
-            Signal::TSTP => say::notice("it is not stopped while its command holds a lock"),
+            Signal::TSTP => say::notice("tenure cannot be suspended while its command holds a lock"),
             Signal::CONT => {
                 if std::mem::take(&mut self.wants_terminal) {
                     self.wants_terminal = !self.lend_terminal();

@@ -230,7 +230,7 @@ struct Report<'a> {
 impl Report<'_> {
     /// What was measured, and its name.
     fn times(&self) -> [(&'static str, &Histogram<u64>); 2] {
-        [("to wait", &self.seen.waits), ("from one who gives back to one who waited", &self.seen.hand_overs)]
+        [("to wait", &self.seen.waits), ("from a release to the waiter's grant", &self.seen.hand_overs)]
     }
 
     fn text(&self) -> String {

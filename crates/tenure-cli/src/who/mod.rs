@@ -37,13 +37,13 @@ Examples:
 
 SINCE is by the holder's clock. TOKEN is the store's own number of the grant (raw_token of `tenure hold`), where \
 the store keeps it with the holder. For a KEY that was used with `tenure run --once-per` or `--tick` the last run is \
-shown, too. That nothing is held is said on standard error and is no failure.
+shown, too. If nothing is held, that is reported on standard error and is no failure.
 
 Exit codes:
   0    shown, or nothing is held
   64   wrong usage or input
   69   the engine could not be reached or refused, or the key holds something that is no lock
-  128 + a signal's number: ended by it; 141 if nobody read the output";
+  128 + a signal's number: ended by it; 141 if the output was closed";
 
 /// `tenure who`.
 #[derive(Args)]
@@ -71,7 +71,7 @@ pub(crate) struct Who {
     #[arg(long)]
     physical: bool,
 
-    /// Go on showing what changes, until a signal comes or nobody reads it any more.
+    /// Go on showing what changes, until a signal comes or the output is closed.
     #[arg(long)]
     watch: bool,
 }
@@ -169,7 +169,7 @@ impl Snapshot {
             return None;
         }
         let what = match &args.key {
-            Some(key) => format!("nobody holds {}", quoted(key)),
+            Some(key) => format!("no client holds {}", quoted(key)),
             None if args.starts_with.is_empty() => "nothing is held".to_owned(),
             None => format!("nothing is held that starts with {}", quoted(&args.starts_with)),
         };

@@ -182,8 +182,8 @@ fn a_wrong_start_is_told_with_the_way_out() {
         (mariadb.url() + tls, 69, "speaks no TLS", "sslmode=disable"),
         (safe.url() + tls, 69, "TLS failed", "verify=no"),
         (read_only.url(), 69, "read-only", "connect to the primary"),
-        ("postgres://u:x@127.0.0.1:1/d".to_owned(), 69, "nobody listens there", "check host and port"),
-        ("mysql://u:x@127.0.0.1:1/d".to_owned(), 69, "nobody listens there", "check host and port"),
+        ("postgres://u:x@127.0.0.1:1/d".to_owned(), 69, "no server listens there", "check host and port"),
+        ("mysql://u:x@127.0.0.1:1/d".to_owned(), 69, "no server listens there", "check host and port"),
     ];
     for (url, code, found, advice) in table {
         let end = bench.run_on(&patient(&url), &["--no-wait", "k", "--", "true"]).end();

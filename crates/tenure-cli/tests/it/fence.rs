@@ -106,7 +106,9 @@ fn marks_are_seen_and_reset() {
         let end = well(&["fence", "reset", &url, "account/7", "--force"]);
         assert!(end.out.is_empty() && end.err.contains("there was nothing to reset"), "{end:?}");
         entered(&url, "account/7", early()).unwrap();
-        assert!(well(&["fence", "show", &url, "account/9"]).err.contains("nobody has entered \"account/9\""));
+        assert!(
+            well(&["fence", "show", &url, "account/9"]).err.contains("no holder has entered \"account/9\"")
+        );
     }
 }
 

@@ -127,7 +127,7 @@ fn no_two_workers_have_one_number_whoever_is_killed() {
                 assert!(!folder.join("slot-3").exists() && !folder.join("slot-").exists(), "{url}");
                 for number in 0..3 {
                     let tokens = std::fs::read_to_string(folder.join(format!("tokens-{number}")));
-                    assert!(number > 0 || tokens.is_ok(), "{url}: nobody has worked");
+                    assert!(number > 0 || tokens.is_ok(), "{url}: no command has run");
                     let tokens = tokens.unwrap_or_default();
                     let tokens: Vec<u64> = tokens.lines().map(|token| token.parse().unwrap()).collect();
                     assert!(tokens.is_sorted_by(|one, next| one < next), "{url}: {tokens:?}");
@@ -246,7 +246,7 @@ fn losing_one_of_them_ends_the_command() {
     let end = run.end();
     assert_eq!(end.code(), 76, "{end:?}");
     assert!(end.err.contains("lost \"l\"") && !runs(&pid), "{end:?}");
-    assert_eq!(bench.traces(), [""; 0], "the other one is given back");
+    assert_eq!(bench.traces(), [""; 0], "the other key is released");
 }
 
 /// The guard knows the deadline of the key that ends first, also after one of them was held for a while.

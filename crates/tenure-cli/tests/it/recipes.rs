@@ -113,7 +113,7 @@ fn each_command_does_on_three_machines_what_the_page_says() {
 /// One machine leads until it is ended, then another one does.
 fn one_leads(bench: &Bench, mut machines: Vec<Running>) {
     for terms in 1..=2 {
-        until("somebody leads", || log(bench).len() >= terms);
+        until("a candidate leads", || log(bench).len() >= terms);
         let pid = bench.redis(&["GET", "scheduler"]).text().unwrap();
         let leads = |machine: &Running| pid.contains(&format!(":{}@", machine.pid()));
         let leader = machines.remove(machines.iter().position(leads).expect("one of them"));

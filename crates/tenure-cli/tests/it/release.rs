@@ -14,7 +14,7 @@ use crate::support::{Bench, end_of, tenure, until};
 fn without_force_it_explains() {
     let end = end_of(tenure(&["release", "--engine", "memory:", "k"]));
     assert_eq!((end.code(), end.out.as_str()), (64, ""));
-    assert!(end.err.contains("only the holder gives a lock back") && end.err.contains("--force"), "{end:?}");
+    assert!(end.err.contains("only the holder releases a lock") && end.err.contains("--force"), "{end:?}");
 }
 
 #[test]
@@ -23,7 +23,7 @@ fn a_release_that_finds_nothing_says_so() {
     for url in urls(&bench) {
         let end = end_of(tenure(&["release", "--force", "--engine", &url, "k"]));
         assert_eq!((end.code(), end.out.as_str()), (1, ""));
-        assert!(end.err.starts_with("tenure: nobody holds \"k\" on "), "{end:?}");
+        assert!(end.err.starts_with("tenure: no client holds \"k\" on "), "{end:?}");
     }
 }
 

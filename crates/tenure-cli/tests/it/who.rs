@@ -82,7 +82,7 @@ fn nothing_held_is_said_and_no_failure() {
         assert!(end.err.starts_with("tenure: nothing is held on "), "{end:?}");
         assert!(who(&url, &["--starts-with", "x\u{7f}"]).err.contains("starts with $'x\\u007f'"));
         let free = who(&url, &["k"]);
-        assert!(free.out.is_empty() && free.err.starts_with("tenure: nobody holds \"k\" on "), "{free:?}");
+        assert!(free.out.is_empty() && free.err.starts_with("tenure: no client holds \"k\" on "), "{free:?}");
         let free = rows(&who(&url, &["--json", "k"]));
         assert_eq!((&free[0]["holders"], &free[0]["waiting"]), (&json!([]), &json!(0)));
     }

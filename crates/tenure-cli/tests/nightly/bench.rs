@@ -145,7 +145,7 @@ fn goals_are_told_with_what_was_measured() {
     assert_eq!(end.code(), 0, "{}", end.err);
     assert!(end.out.contains("Goals of the project"), "{}", end.out);
     assert!(end.out.contains(">= 500,000"), "{}", end.out);
-    assert_eq!(end.err, "", "no progress where nobody sees it");
+    assert_eq!(end.err, "", "no progress without a terminal");
 }
 
 #[test]

@@ -698,7 +698,7 @@ async fn reach(server: &AnyConnectOptions, dialect: Dialect) -> Result<bool, sql
         let query = sqlx::raw_sql("select pg_is_in_recovery(), current_setting('port')::int");
         let row = query.fetch_one(&mut connection).await?;
         if row.try_get(0)? {
-            return Err(io::Error::other("it takes no writes").into());
+            return Err(io::Error::other("the server accepts no writes").into());
         }
         is_elsewhere = row.try_get::<i32, _>(1)? != i32::from(server.database_url.port().unwrap_or(5432));
     }

@@ -134,7 +134,7 @@ fn client_of(text: &str) -> Result<Client, CacheError> {
         let _ = url.set_scheme("rediss");
     }
     if find("verify") == Some("no") {
-        tracing::warn!("verify=no: whoever stands in between can pose as the cache");
+        tracing::warn!("verify=no: an attacker on the network can pose as the cache");
         url.set_fragment(Some("insecure"));
     }
     let text = url.as_str();

@@ -134,7 +134,7 @@ fn s1_half_a_request_does_not_keep_it_from_ending() {
     let holders = || runtime.block_on(tenure.look("seckill/reconciler")).unwrap().holders.len();
     let begun = Instant::now();
     while holders() == 0 {
-        assert!(begun.elapsed() < HANG, "nobody repairs");
+        assert!(begun.elapsed() < HANG, "the repair never runs");
         std::thread::sleep(Duration::from_millis(20));
     }
     let send = |text: &str| {
@@ -199,7 +199,7 @@ fn s15_s17_load_takes_its_sale_away_and_says_at_once_that_nobody_listens() {
     let nobody = format!("http://127.0.0.1:{}", free_port());
     let end = seckill(&["load", &nobody], "", "");
     let printed = String::from_utf8_lossy(&end.stderr);
-    assert!(end.status.code() == Some(69) && printed.contains("nobody listens"), "{printed}");
+    assert!(end.status.code() == Some(69) && printed.contains("no server listens"), "{printed}");
 
     let (_database, served) = served();
     let end = seckill(&["load", &served.url, "--stock", "5", "--buyers", "50", "--rate", "1000"], "", "");

@@ -64,7 +64,7 @@ async fn f8_f9_f32_an_order_of_several_items_is_whole_or_not_at_all() {
         assert_eq!(truth.available.into_values().collect::<Vec<_>>(), [98, 99, 0]);
         let failed = bought.iter().position(Result::is_err).unwrap();
         let order = books.order_of(&name("s"), &wishes[failed].buyer, &wishes[failed].request).await;
-        assert_eq!(order.unwrap(), None, "what was never taken cannot be given back");
+        assert_eq!(order.unwrap(), None, "what was never taken cannot be returned");
         assert_sound(&books, "s", 4, 1).await;
     }
 }
@@ -85,14 +85,14 @@ async fn f6_f7_f29_units_come_back_once_and_late_money_takes_them_again_or_is_du
         let ended = tokio::join!(books.end(&order, State::Cancelled), books.end(&order, State::Cancelled));
         assert!(ended.0.unwrap() ^ ended.1.unwrap(), "once");
         let other = buy("joe", "r1").await;
-        assert_eq!(books.pay(&order.number).await.unwrap().state, State::RefundDue, "somebody else has it");
+        assert_eq!(books.pay(&order.number).await.unwrap().state, State::RefundDue, "it was resold");
         assert!(books.end(&other, State::Cancelled).await.unwrap());
 
         assert!(books.change(&books.sale(&name("s")).await.unwrap(), &sale("s", 1)).await.unwrap());
         let late = buy("ann", "r2").await;
         tokio::time::sleep(Duration::from_millis(50)).await;
         assert_eq!(books.overdue(10).await.unwrap(), std::slice::from_ref(&late.number));
-        assert_eq!(books.pay(&late.number).await.unwrap().state, State::Paid, "nobody else wanted it");
+        assert_eq!(books.pay(&late.number).await.unwrap().state, State::Paid, "the unit was free");
         assert_eq!(books.pay(&late.number).await.unwrap().state, State::Paid, "again");
         assert_sound(&books, "s", 1, 1).await;
 
@@ -102,7 +102,7 @@ async fn f6_f7_f29_units_come_back_once_and_late_money_takes_them_again_or_is_du
         tokio::time::sleep(Duration::from_millis(50)).await;
         assert!(books.end(&later, State::Expired).await.unwrap());
         buy("eve", "r1").await;
-        assert_eq!(books.pay(&later.number).await.unwrap().state, State::RefundDue, "somebody else has it");
+        assert_eq!(books.pay(&later.number).await.unwrap().state, State::RefundDue, "it was resold");
         assert_sound(&books, "s", 2, 2).await;
     }
 }

@@ -41,7 +41,7 @@ async fn each_route_is_described_and_nothing_else() {
     let invents: Vec<_> = described.difference(&routes).collect();
     assert!(
         lacks.is_empty() && invents.is_empty(),
-        "src/openapi.json lacks {lacks:?}, and has {invents:?}, which nobody serves"
+        "src/openapi.json lacks {lacks:?}, and has {invents:?}, which no route serves"
     );
 }
 

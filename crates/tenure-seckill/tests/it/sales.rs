@@ -27,7 +27,7 @@ async fn s12_late_money_takes_the_units_of_a_cancelled_order_again() {
         let books = database.selling(Guard::Decrement, 600_000, &[("tea", 1)]).await;
         let order = bought(&books, "ann").await;
         assert!(books.end(&order, State::Cancelled).await.unwrap());
-        assert_eq!(books.pay(&order.number).await.unwrap().state, State::Paid, "nobody else wanted it");
+        assert_eq!(books.pay(&order.number).await.unwrap().state, State::Paid, "the unit was free");
         assert_sound(&books, "s", 1, 1).await;
         let ended = join_all((0..3).map(|_| books.end(&order, State::RefundDue))).await;
         assert_eq!(ended.into_iter().filter(|ended| *ended.as_ref().unwrap()).count(), 1, "once");
@@ -35,7 +35,7 @@ async fn s12_late_money_takes_the_units_of_a_cancelled_order_again() {
         let other = bought(&books, "bob").await;
         assert!(books.end(&other, State::Cancelled).await.unwrap());
         bought(&books, "eve").await;
-        assert_eq!(books.pay(&other.number).await.unwrap().state, State::RefundDue, "somebody else has it");
+        assert_eq!(books.pay(&other.number).await.unwrap().state, State::RefundDue, "it was resold");
         assert_eq!(books.settle(&other.number, State::Refunded).await.unwrap().state, State::Refunded);
         assert_sound(&books, "s", 1, 1).await;
     }
@@ -162,7 +162,7 @@ async fn certificates_are_read_as_for_locks() {
     let server = RedisServer::start(RedisOptions { tls: true, ..Default::default() }).unwrap();
     let url = format!("rediss://{}", server.tls_address().unwrap());
     let stranger = RedisCache::connect(&url).await.unwrap();
-    assert!(stranger.ping().await.is_err(), "nobody knows its certificate");
+    assert!(stranger.ping().await.is_err(), "the server's certificate is not trusted");
     let cache = RedisCache::connect(&format!("{url}?timeout=60s&ca={}", server.certificate().display()))
         .await
         .unwrap();

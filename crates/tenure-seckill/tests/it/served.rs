@@ -213,7 +213,7 @@ fn a_load_that_is_interrupted_or_refused_says_so_and_leaves_nothing() {
     let (refused, interrupted, begun) =
         (load("wrong", "3").wait_with_output(), load("hush", "1000"), Instant::now());
     while database.value("select number from seckill_orders").is_none() {
-        assert!(begun.elapsed() < HANG, "nobody buys");
+        assert!(begun.elapsed() < HANG, "no purchase arrives");
         std::thread::sleep(Duration::from_millis(50));
     }
     kill_process(Pid::from_child(&interrupted), Signal::INT).unwrap();
@@ -237,7 +237,7 @@ fn a_node_with_books_of_its_own_keeps_nobody_from_repairing() {
     database.run("update seckill_orders set pay_until = 0");
     let begun = Instant::now();
     while database.value("select state from seckill_orders").unwrap() != "expired" {
-        assert!(begun.elapsed() < HANG, "nobody ends the order");
+        assert!(begun.elapsed() < HANG, "the order never ends");
         std::thread::sleep(Duration::from_millis(100));
     }
 }

@@ -56,7 +56,7 @@ fn the_page_shows_what_is_sold_to_who_has_the_key() {
 
     let home = served.url.clone();
     drop(served);
-    browser.until("it says so when nobody answers", "document.body.innerText.includes('does not answer')");
+    browser.until("the page reports the outage", "document.body.innerText.includes('does not answer')");
     assert_eq!(browser.look(&row("tea", "1", "2")), true, "what was known stays");
     assert!(browser.urls.iter().all(|url| url.starts_with(&home)), "{:?}", browser.urls);
     assert!(

@@ -59,7 +59,7 @@ fn every_attempt_ends(history: &History, expectations: &Expectations) -> Result<
     match forgotten {
         None => Ok(()),
         Some((at, client, _)) => {
-            Err(Violation::new(*at, format!("an attempt of client {client} was neither served nor told")))
+            Err(Violation::new(*at, format!("an attempt of client {client} was neither served nor notified")))
         }
     }
 }
@@ -177,7 +177,7 @@ fn overdue(
         let free: Duration = now.since(since);
         if free > limit {
             let what = format!(
-                "{key:?} could go on at {since:?}, and nobody of those who wait knows of a grant {free:?} later; \
+                "{key:?} could go on at {since:?}, and no waiter knows of a grant {free:?} later; \
                  {dead_waiters} dead waiters allow {limit:?}"
             );
             return Err(Violation::new(at, what));

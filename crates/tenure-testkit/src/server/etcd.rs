@@ -241,7 +241,7 @@ impl EtcdServer {
     }
 
     /// Kills it if it runs, and starts it again on the same ports. Where the data is dropped, the revision goes on
-    /// all the same: whoever makes a cluster anew in the place of one that is lost has to see to that.
+    /// all the same: an operator who replaces a lost cluster has to ensure that.
     ///
     /// # Errors
     /// If it does not start.

@@ -29,7 +29,7 @@ pub struct Mariadb;
 /// How a server is set up.
 pub type MariadbOptions = SqlOptions;
 
-/// A running server, and a database in it that nobody else uses.
+/// A running server, and a database in it that no other test uses.
 pub type MariadbServer = Database<Mariadb>;
 
 impl Dialect for Mariadb {

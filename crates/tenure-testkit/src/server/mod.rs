@@ -2,7 +2,7 @@
 //!
 //! A server belongs to one test: it listens on loopback on a port of its own, and keeps its data and
 //! its log in a temporary folder. It is killed, by its process id, when it is dropped, and also when the process
-//! of the tests is killed. Those that take long to start are given back and used again ([`PostgresServer`]).
+//! of the tests is killed. Servers that take long to start are pooled and reused ([`PostgresServer`]).
 
 pub mod etcd;
 mod mariadb;

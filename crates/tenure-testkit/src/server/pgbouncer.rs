@@ -18,7 +18,7 @@ pub struct Pooler {
     extra: String,
 }
 
-/// A pooler in transaction mode. Everybody comes in without a password, as whom they say they are.
+/// A pooler in transaction mode. Clients log in as any user, without a password.
 pub type PgBouncer = Server<Pooler>;
 
 impl Store for Pooler {

@@ -1,4 +1,4 @@
-//! Servers that nobody uses at the moment: to start one takes longer than most tests.
+//! Idle servers: starting one takes longer than most tests.
 
 use std::sync::{Mutex, PoisonError};
 

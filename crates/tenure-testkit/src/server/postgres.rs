@@ -40,7 +40,7 @@ pub struct Postgres;
 /// How a server is set up.
 pub type PostgresOptions = SqlOptions;
 
-/// A running server, and a database in it that nobody else uses.
+/// A running server, and a database in it that no other test uses.
 pub type PostgresServer = Database<Postgres>;
 
 impl Dialect for Postgres {
@@ -158,7 +158,7 @@ impl Dialect for Postgres {
     }
 }
 
-/// Whoever clients come in as owns the database.
+/// The user that clients log in as owns the database.
 fn owner(server: &Server<Sql<Postgres>>) -> &'static str {
     if server.store.options.password.is_some() { USER } else { SUPERUSER }
 }

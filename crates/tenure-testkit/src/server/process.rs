@@ -1,5 +1,4 @@
-//! What the servers of all stores have in common: a process, ports that nobody else takes, a folder with a log, and a
-//! clock.
+//! What the servers of all stores have in common: a process, reserved ports, a folder with a log, and a clock.
 
 use std::fmt::Debug;
 use std::fs::{File, Permissions};
@@ -308,8 +307,8 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts a program whose output goes to the end of a file. `home`: a folder that is deleted where nobody is
-    /// left who could do it.
+    /// Starts a program whose output goes to the end of a file. `home`: a folder that is deleted if no process is
+    /// left to delete it.
     ///
     /// # Errors
     /// If the program cannot be started.
@@ -426,7 +425,7 @@ fn children(id: u32) -> Vec<Pid> {
     numbers.filter_map(|number| Pid::from_raw(number.parse().ok()?)).collect()
 }
 
-/// Waits until processes that were killed are gone, or only wait for somebody to notice: what they shared is free.
+/// Waits until processes that were killed are gone, or only wait to be reaped: what they shared is free.
 fn wait_for(killed: &[Pid]) {
     let lives = |id: &Pid| {
         let status = std::fs::read_to_string(format!("/proc/{}/stat", id.as_raw_nonzero()));

@@ -20,7 +20,7 @@ pub enum Member {
     OfNone,
     /// The only node, which has all slots.
     Alone,
-    /// A node that has no slots and knows nobody yet.
+    /// A node that has no slots and knows no other node yet.
     New,
 }
 
@@ -208,7 +208,7 @@ impl RedisServer {
         said.ok().and_then(Value::text).unwrap_or_default()
     }
 
-    /// A primary serves nobody for two seconds after its start. So one that is alone starts as the replica of nobody,
+    /// A primary serves no client for two seconds after its start. So a lone node starts as a replica without a primary,
     /// and [takes over](RedisServer::takes_over) at once. Valkey dies of a message in a node without a shard.
     fn follows_nobody(&self) -> String {
         let ([own, other], port, bus) = (IDS, self.address().port(), self.bus_port());
@@ -329,7 +329,7 @@ impl RedisCluster {
         until(what, || self.nodes.iter().filter(|node| node.process_id().is_some()).all(&holds))
     }
 
-    /// The servers, for whoever has to own them.
+    /// The servers, for a caller that has to own them.
     #[must_use]
     pub fn into_nodes(self) -> Vec<RedisServer> {
         self.nodes
@@ -385,7 +385,7 @@ impl RedisCluster {
                 let half = self.nodes.len() / 2;
                 return (primary, (primary + half) % self.nodes.len());
             }
-            assert!(Instant::now() < deadline, "nobody has {name}");
+            assert!(Instant::now() < deadline, "no node has {name}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -591,7 +591,7 @@ impl WatchedRedis {
         self.servers[0].info("").matches("state=online").count() == 2
     }
 
-    /// The servers and the sentinels, for whoever has to own them.
+    /// The servers and the sentinels, for a caller that has to own them.
     #[must_use]
     pub fn into_parts(self) -> (Vec<RedisServer>, Vec<Sentinel>) {
         (self.servers, self.sentinels)

@@ -1,6 +1,6 @@
 //! What the servers of SQL databases have in common.
 //!
-//! To start one takes a second or more, so a server that was only used is given back and taken again by the next test,
+//! To start one takes a second or more, so a server that was only used returns to the pool and is reused by the next test,
 //! with another database in it. One whose clock or settings were changed is not.
 
 use std::fmt;
@@ -101,7 +101,7 @@ pub trait Dialect: fmt::Debug + Send + Sync + Sized + 'static {
     /// Ends the connections of clients, and deletes all rows of locks.
     fn empty(database: &Database<Self>);
 
-    /// Drops a database, whoever still uses it.
+    /// Drops a database, even if it is in use.
     ///
     /// # Errors
     /// If the server refuses.
@@ -114,7 +114,7 @@ type Template<D> = Result<(Server<Sql<D>>, Watchdog), String>;
 /// What servers of one kind share.
 #[derive(Debug)]
 pub struct Shared<D: Dialect> {
-    /// Those that nobody uses.
+    /// The idle servers.
     free: Pool<Server<Sql<D>>>,
     /// One that never runs: the data of all others are copies of its own.
     template: OnceLock<Template<D>>,
@@ -128,7 +128,7 @@ impl<D: Dialect> Shared<D> {
     fn template(&self) -> io::Result<PathBuf> {
         let make = || {
             let server = Server::new(Sql::new(SqlOptions::default()))?;
-            // It is kept for the life of the process, and nobody drops it at its end.
+            // The server is kept for the life of the process, and is never dropped.
             let watchdog = Watchdog::start(None, Some(server.folder()))?;
             let mut command = D::install(&server.data());
             server.as_account(&mut command);
@@ -198,7 +198,7 @@ impl<D: Dialect> Server<Sql<D>> {
     }
 }
 
-/// A running server, and a database in it that nobody else uses.
+/// A running server, and a database in it that no other test uses.
 #[derive(Debug)]
 pub struct Database<D: Dialect> {
     // Before the server: connections end before it.
@@ -228,7 +228,7 @@ impl<D: Dialect> Database<D> {
         Server::<Sql<D>>::clock_missing()
     }
 
-    /// A server of one's own with an empty database: one that was given back, or a new one.
+    /// A server of one's own with an empty database: one from the pool, or a new one.
     ///
     /// # Errors
     /// If it does not start; the message carries the end of its log.
@@ -327,7 +327,7 @@ impl<D: Dialect> Database<D> {
         self.sql(sql).into_iter().next()?.into_iter().next()?
     }
 
-    /// From now on it is not given back: the test changes what others would find.
+    /// Keeps the server out of the pool: the test changes what other tests would find.
     pub fn spoil(&self) {
         self.spoilt.store(true, Ordering::SeqCst);
     }
@@ -391,7 +391,7 @@ pub(super) fn texts<R: Row>(
 
 type Question = (String, mpsc::SyncSender<sqlx::Result<Rows>>);
 
-/// A thread with a connection from outside the code under test, which it makes anew when it is dead: for whoever cannot
+/// A thread with a connection from outside the code under test, which reconnects when needed: for callers that cannot
 /// wait asynchronously.
 pub(super) struct Operator {
     questions: tokio::sync::mpsc::UnboundedSender<Question>,
@@ -450,7 +450,7 @@ async fn answer<D: Dialect>(
             kept = None;
         }
         let late = |_| Err(sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, "no answer in time")));
-        // Nobody may wait for it any more.
+        // The caller may have stopped waiting.
         let _ = to.send(answer.unwrap_or_else(late));
     }
 }

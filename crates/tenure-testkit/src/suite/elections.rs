@@ -20,7 +20,7 @@ async fn candidates_lead_in_order(h) needs [Queue] {
         queued(&one, &key, number + 1).await;
     }
     for (number, next) in waiting.into_iter().enumerate() {
-        let leader = other.election(&key).leader().await.expect("an answer").expect("somebody leads");
+        let leader = other.election(&key).leader().await.expect("an answer").expect("there is a leader");
         assert_eq!(leader.value, number.to_string().as_bytes());
         assert_eq!(leader.owner, Some(office.lease().owner()));
         let token = office.token();

@@ -276,7 +276,7 @@ async fn a_release_is_tried_again(h) needs [Faults] {
     proxy(h).refuse(true);
     proxy(h).cut();
     if let Ok(released) = within(HANG, "an answer", lease.release()).await {
-        panic!("nobody can have answered {released:?}");
+        panic!("no server can have answered {released:?}");
     }
     proxy(h).heal();
     eventually(HANG, "the release", Vec::<String>::new(), || h.leftovers()).await;

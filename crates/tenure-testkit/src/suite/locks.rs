@@ -82,7 +82,7 @@ async fn what_was_dropped_can_be_tried_at_once(h) {
     let lock = h.lock(&tenure, &key).ttl(LONG);
     for round in 0..20 {
         let lease = lock.try_acquire().await.expect("an answer");
-        drop(lease.unwrap_or_else(|| panic!("busy in round {round}: nobody else wants it")));
+        drop(lease.unwrap_or_else(|| panic!("busy in round {round}: the key is uncontended")));
     }
     nothing_is_left(h).await;
 }

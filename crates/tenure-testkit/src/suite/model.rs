@@ -54,7 +54,7 @@ pub async fn play(clients: &[Arc<dyn Engine>], seed: u64, steps: u32) -> Played 
             return game.played();
         }
     }
-    panic!("this machine stands still all the time: the game was begun {AGAIN} times")
+    panic!("this machine keeps stalling: the game was begun {AGAIN} times")
 }
 
 struct NamesTheSeed(u64);

@@ -23,7 +23,7 @@ async fn r13_a_frozen_server_is_met_as_the_policy_says(h) needs [Faults, Figures
     let degraded = within(HANG, "a lease", lock("without", without).acquire()).await.expect("without a lock");
     assert!(degraded.is_degraded() && !degraded.is_held() && degraded.token().get() == 0);
     let begun = Instant::now();
-    let next = lock("next", without).try_acquire().await.expect("without a lock").expect("nobody is in the way");
+    let next = lock("next", without).try_acquire().await.expect("without a lock").expect("no holder blocks it");
     assert!(next.is_degraded() && begun.elapsed() < promised(Duration::from_millis(400)), "{:?}", begun.elapsed());
     assert!(!waiting.is_finished());
     faults.resume().await;

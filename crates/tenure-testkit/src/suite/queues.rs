@@ -99,7 +99,7 @@ async fn r7_a_departure_wakes_only_whom_it_admits(h) needs [Queue] {
         handed(&*engine, &next, busy).await;
         for (_, _, busy) in &mut waiting {
             let woken = tokio::time::timeout(Duration::from_millis(20), &mut busy.wake).await;
-            assert!(woken.is_err(), "somebody behind was woken: {woken:?}");
+            assert!(woken.is_err(), "a later waiter was woken: {woken:?}");
         }
         holder = next;
     }
@@ -202,7 +202,7 @@ async fn r7_a_push_that_nobody_takes_is_given_back(h) needs [Queue, Figures] {
     // Where waiters poll, the grant expires after its short term.
     let polls = engine.promises().wakes == Wakes::Poll;
     let limit = promised(Duration::from_secs(2)) + if polls { pushed_term(LONG) } else { Duration::ZERO };
-    eventually(limit, "the grant nobody took", Vec::<String>::new(), || h.truth(&key)).await;
+    eventually(limit, "the grant that no waiter took", Vec::<String>::new(), || h.truth(&key)).await;
     nothing_is_left(h).await;
 }
 

@@ -17,7 +17,7 @@ async fn readers_share_and_writers_do_not(h) needs [Shared] {
     let (one, other, key) = (h.tenure().await, h.tenure().await, key("share"));
     let mut readers = Vec::new();
     for tenure in [&one, &one, &other, &other] {
-        let lease = tenure.rw_lock(&key).read().ttl(LONG).acquire().await.expect("nobody is in the way");
+        let lease = tenure.rw_lock(&key).read().ttl(LONG).acquire().await.expect("no holder blocks it");
         assert!(readers.last().is_none_or(|last: &tenure::Lease| last.token() < lease.token()));
         assert_eq!(lease.mode(), Mode::Shared);
         readers.push(lease);
@@ -59,7 +59,7 @@ async fn a_writer_is_alone(h) needs [Shared] {
                     if (client + task + round) % 4 == 0 {
                         let lease = lock.write().ttl(LONG).acquire().await.expect("acquired");
                         assert!(!writing.swap(true, Ordering::SeqCst), "two write");
-                        assert_eq!(readers.load(Ordering::SeqCst), 0, "somebody reads beside a writer");
+                        assert_eq!(readers.load(Ordering::SeqCst), 0, "a reader overlaps with a writer");
                         tokio::task::yield_now().await;
                         writing.store(false, Ordering::SeqCst);
                         let _ = lease.release().await.expect("released");
@@ -67,7 +67,7 @@ async fn a_writer_is_alone(h) needs [Shared] {
                         let lease = lock.read().ttl(LONG).acquire().await.expect("acquired");
                         let others = readers.fetch_add(1, Ordering::SeqCst);
                         met.fetch_or(others > 0, Ordering::SeqCst);
-                        assert!(!writing.load(Ordering::SeqCst), "somebody writes beside a reader");
+                        assert!(!writing.load(Ordering::SeqCst), "a writer overlaps with a reader");
                         tokio::time::sleep(Duration::from_millis(1)).await;
                         readers.fetch_sub(1, Ordering::SeqCst);
                         let _ = lease.release().await.expect("released");

@@ -41,7 +41,7 @@ async fn a_login_that_has_run_out_is_renewed() {
         Ok(tenure) => tenure.mutex("k").acquire().await.map(drop),
         Err(error) => Err(error),
     };
-    assert_eq!(refused.expect_err("nobody").kind(), ErrorKind::Denied);
+    assert_eq!(refused.expect_err("the client is refused").kind(), ErrorKind::Denied);
     let astray = tenure::connect(url("secret").replace("=app/", "=other/")).await.unwrap();
     assert_eq!(astray.mutex("k").acquire().await.expect_err("outside of its role").kind(), ErrorKind::Denied);
 

@@ -282,7 +282,7 @@ async fn shared_holders_and_permits() {
     assert_eq!(one(to, shared(claim("a", 1))).await.verdict, GRANTED);
     assert_eq!(one(to, shared(claim("a", 2))).await.verdict, GRANTED);
     assert_eq!(one(to, join("a", 3)).await.verdict, BUSY);
-    assert_eq!(one(to, shared(join("a", 4))).await.ahead, Some(1), "nobody passes a writer");
+    assert_eq!(one(to, shared(join("a", 4))).await.ahead, Some(1), "no reader passes a writer");
     let refused = one(to, permits(claim("a", 5), 1, 2)).await;
     assert_eq!((refused.verdict, refused.detail.as_deref()), (OTHER_MODE, Some("shared")));
     one(to, release("a", 1)).await;
@@ -294,7 +294,7 @@ async fn shared_holders_and_permits() {
 
     assert_eq!(one(to, permits(claim("b", 1), 2, 3)).await.verdict, GRANTED);
     assert_eq!(one(to, permits(join("b", 2), 2, 3)).await.verdict, BUSY);
-    assert_eq!(one(to, permits(join("b", 3), 1, 3)).await.verdict, BUSY, "strict: nobody passes");
+    assert_eq!(one(to, permits(join("b", 3), 1, 3)).await.verdict, BUSY, "strict: no claim passes a waiter");
     let refused = one(to, permits(claim("b", 4), 1, 4)).await;
     assert_eq!((refused.verdict, refused.detail.as_deref()), (OTHER_MODE, Some("permits 3")));
     assert_eq!(one(to, claim("b", 4)).await.verdict, OTHER_MODE);

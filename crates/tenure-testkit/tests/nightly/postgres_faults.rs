@@ -416,7 +416,7 @@ async fn session_the_disk_is_full() {
     let refused = format!("full/{}", leases.len());
     let locks = "select count(*) from pg_locks where locktype = 'advisory' and objsubid = 1";
     let wanted = (leases.len() + 1).to_string();
-    assert_eq!(server.value(locks), Some(wanted), "a lock was left that nobody holds");
+    assert_eq!(server.value(locks), Some(wanted), "a lock was left that no client holds");
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert!(held.is_held(), "the answer of its session proves a hold, written down or not");
     for lease in leases {
@@ -440,7 +440,7 @@ async fn rows_the_disk_is_full() {
     is_refused_as_full(&error);
     let refused = format!("full/{}", leases.len());
     let rows = "select count(*) from tenure.keys where owner is not null";
-    assert_eq!(server.value(rows), Some(leases.len().to_string()), "somebody else holds something");
+    assert_eq!(server.value(rows), Some(leases.len().to_string()), "another owner holds a key");
     assert!(run("mount", &["-o", "remount,size=64m"], disk.0.path()));
     let _ = in_time(tenure.mutex(refused).ttl(LONG).acquire()).await.unwrap().release().await.unwrap();
     for lease in leases {

@@ -107,7 +107,7 @@ async fn run(flush: bool) {
     }
     spoil(&server, &proxies, until, flush).await;
     for task in tasks {
-        tokio::time::timeout(Duration::from_secs(10), task).await.expect("nobody hangs").unwrap();
+        tokio::time::timeout(Duration::from_secs(10), task).await.expect("no task hangs").unwrap();
     }
     let entries = protected.lock().unwrap().entries;
     eprintln!("{entries} entries");

@@ -147,14 +147,14 @@ fn who_leads_is_seen_by_both(bench: &Bench) {
         let office = election.campaign("tenure").await.expect("it leads");
         one.ask(&json!({"do": "leader", "key": key}));
         let seen = one.answer();
-        let seen = seen["value"].as_str().expect("somebody leads").lines().last();
+        let seen = seen["value"].as_str().expect("there is a leader").lines().last();
         assert_eq!(seen, Some("tenure"));
         two.ask(&json!({"do": "campaign", "key": key, "value": "theirs"}));
         bench.until_entries("office", 2);
         assert!(two.is_silent(), "two lead");
         let _ = office.resign().await.expect("resigned");
         two.answer();
-        assert_eq!(election.leader().await.expect("an answer").expect("somebody leads").value, b"theirs");
+        assert_eq!(election.leader().await.expect("an answer").expect("there is a leader").value, b"theirs");
         two.ask(&json!({"do": "resign"}));
         two.answer();
         assert!(election.leader().await.expect("an answer").is_none());

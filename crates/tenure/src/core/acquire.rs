@@ -358,7 +358,7 @@ pub(crate) fn undo(core: &Arc<Core>, stake: Stake, sent: Moment) {
 }
 
 fn too_late() -> Error {
-    Error::new(ErrorKind::Unavailable, "the grant came later than its own term and was given back")
+    Error::new(ErrorKind::Unavailable, "the grant came later than its own term and was released")
         .advice("use a longer term, or look why the store answers so slowly")
 }
 

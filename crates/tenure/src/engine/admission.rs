@@ -53,9 +53,11 @@ pub(in crate::engine) fn admitted(
 pub(in crate::engine) fn check(mode: Mode, in_use: Option<Mode>) -> Result<()> {
     let refuse = |what: String| Err(Error::new(ErrorKind::Invalid, what));
     match (mode, in_use) {
-        (Mode::Permits { of, .. }, Some(Mode::Permits { of: stored, .. })) if of != stored => refuse(
-            format!("the key has a total of {stored} permits, not {of}; all who use a key say one total"),
-        ),
+        (Mode::Permits { of, .. }, Some(Mode::Permits { of: stored, .. })) if of != stored => {
+            refuse(format!(
+                "the key has a total of {stored} permits, not {of}; all clients of a key must use the same total"
+            ))
+        }
         (Mode::Permits { .. }, Some(Mode::Exclusive | Mode::Shared)) => {
             refuse("the key is used as a lock, not by permits".to_owned())
         }
@@ -133,7 +135,7 @@ mod tests {
                     prop_assert!(!fits(held.iter().copied(), *head), "the head could enter, and sleeps");
                 }
             }
-            prop_assert!(!held.is_empty() || waiting.is_empty(), "a free key has nobody waiting");
+            prop_assert!(!held.is_empty() || waiting.is_empty(), "a free key has no waiters");
         }
 
         #[test]

@@ -513,7 +513,7 @@ impl Batcher {
                 Request::Claim(claim) if !claim.join => Ok(Reply::Busy(Blocker::default())),
                 _ => Err(Error::new(ErrorKind::Unavailable, "another transaction has the row of the key")
                     .advice(
-                        "it was not acquired, and nothing was changed; look who holds transactions open",
+                        "the lock was not acquired, and nothing was changed; look for open transactions",
                     )),
             },
             Some(reply) => Ok(reply),

@@ -72,7 +72,7 @@ mod tests {
         assert_eq!(sockopt::tcp_keepidle(&stream).unwrap(), SILENT);
     }
 
-    /// A listener that nobody serves, and whose queue is full, answers nothing.
+    /// A listener that never accepts, and whose queue is full, answers nothing.
     #[tokio::test]
     async fn a_silent_address_does_not_hide_the_next_one() {
         let silent = tokio::net::TcpSocket::new_v4().unwrap();

@@ -52,7 +52,7 @@ impl Certificates {
         if certificates.unchecked {
             static WARNED: std::sync::Once = std::sync::Once::new();
             WARNED
-                .call_once(|| tracing::warn!("verify=no: whoever stands in between can pose as the server"));
+                .call_once(|| tracing::warn!("verify=no: an attacker on the network can pose as the server"));
         }
         Ok(url.is_secure()?.then_some(certificates))
     }
@@ -258,7 +258,10 @@ fn provider() -> Result<Arc<CryptoProvider>> {
     #[cfg(feature = "tls-aws-lc-rs")]
     return Ok(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
     #[cfg(all(feature = "tls-ring", not(feature = "tls-aws-lc-rs")))]
-    #[allow(deprecated, reason = "ring has no post-quantum key exchange; whoever names it has chosen so")]
+    #[allow(
+        deprecated,
+        reason = "ring has no post-quantum key exchange; a user who enables it accepts that"
+    )]
     return Ok(Arc::new(rustls::crypto::ring::default_provider()));
     #[cfg(not(any(feature = "tls-ring", feature = "tls-aws-lc-rs")))]
     Err(Error::new(ErrorKind::Unsupported, "this build has nothing that TLS could compute with").advice(

@@ -134,7 +134,7 @@ impl Url {
             }
             Some("disable") => Ok(false),
             Some("prefer" | "preferred" | "allow") => {
-                Err(invalid("this sslmode lets whoever stands in between choose plain text")
+                Err(invalid("this sslmode lets an attacker on the network choose plain text")
                     .advice("write sslmode=verify-full, or sslmode=disable for a server without TLS"))
             }
             Some(_) => Err(invalid("sslmode in the URL is not known")

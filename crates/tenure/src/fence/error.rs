@@ -128,7 +128,7 @@ impl FenceError {
             ),
             FenceError::Degraded { name } => (
                 name,
-                "the lease has the token 0, so it excludes nobody; nothing was written; take the lock \
+                "the lease has the token 0, so no lock is behind it; nothing was written; take the lock \
                  again when its store is back"
                     .to_owned(),
             ),

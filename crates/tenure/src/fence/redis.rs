@@ -313,7 +313,7 @@ impl FencedScript<'_> {
             }
             ("foreign", _) => {
                 Err(Error::new(ErrorKind::NotALock, format!("under \"{mark}\" stands no mark"))
-                    .advice("it was left alone; remove it, or name the data otherwise")
+                    .advice("the value was left alone; remove it, or name the data otherwise")
                     .into())
             }
             _ => Err(Error::new(ErrorKind::Internal, "the script answered something else").maybe().into()),

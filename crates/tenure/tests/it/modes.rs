@@ -120,7 +120,7 @@ async fn a_downgrade_whose_answer_is_lost_lets_nobody_write_beside_readers() {
     let next = next.await.unwrap();
     assert!(
         other.rw_lock("k").read().try_acquire().await.unwrap().is_none(),
-        "somebody reads beside a writer"
+        "a reader overlaps with a writer"
     );
     let _ = next.release().await.unwrap();
 }

@@ -35,7 +35,7 @@ async fn refused(tenure: &Tenure, policy: Policy, tasks: usize) -> usize {
         async move {
             match lock.try_acquire().await {
                 Ok(lease) => {
-                    let _ = lease.expect("nobody else wants it").release().await.unwrap();
+                    let _ = lease.expect("the key is uncontended").release().await.unwrap();
                 }
                 Err(error) => {
                     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");

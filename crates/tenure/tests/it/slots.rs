@@ -61,7 +61,7 @@ async fn a_dead_holders_number_is_not_given_before_its_term_is_over() {
     let error = numbered(&one, 1).acquire_within(ms(1000)).await.unwrap_err();
     assert!(error.is_timed_out() && error.to_string().contains("its number is not yet"), "{error}");
     settle().await;
-    assert_eq!(holders(&memory, "ids").await, 0, "the permit is given back");
+    assert_eq!(holders(&memory, "ids").await, 0, "the permit is released");
     assert!(numbered(&one, 1).try_acquire().await.unwrap().is_none());
     let leases = numbered(&one, 1).acquire().await.unwrap();
     assert!(number(&leases) == 0 && begun.elapsed() >= ms(2000), "{:?}", begun.elapsed());

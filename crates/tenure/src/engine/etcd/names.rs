@@ -346,7 +346,7 @@ mod tests {
         assert_eq!(listed, after.clone().map(|after| Entry { lease: 1, ..after }));
         // A reader still sees the owner.
         assert_eq!(entry(0, Some(&notification)), Entry { value: Vec::new(), ..next.clone() });
-        assert_eq!(next.notification(&[]).unwrap(), content_of(0xab), "nobody comes after it");
+        assert_eq!(next.notification(&[]).unwrap(), content_of(0xab), "no entry comes after it");
         // An entry that was rewritten may contain more.
         assert_eq!(Entry { changed: 8, ..next.clone() }.notification(&after), None);
         assert_eq!(Entry { value: b"mine".to_vec(), ..next }.notification(&after), None);

@@ -627,7 +627,7 @@ impl Future for Mailbox {
 impl Drop for Mailbox {
     fn drop(&mut self) {
         let Some(mut receiver) = self.receiver.take() else { return };
-        // Closed first: from here on a hand-over finds nobody and skips the place.
+        // Closed first: from here on a hand-over finds no receiver and skips the queue entry.
         receiver.close();
         (self.on_drop)(receiver.try_recv().ok());
     }

@@ -68,7 +68,7 @@ async fn a_release_hands_the_key_to_the_head_with_a_short_term_and_a_new_number(
     let grant = pushed(&mut second.wake).unwrap();
     assert_eq!((grant.term, grant.made), (pushed_term(TERM), false));
     assert!(grant.raw > first.raw);
-    assert_eq!(woken(&mut third.wake), None, "a departure wakes nobody whom it does not admit");
+    assert_eq!(woken(&mut third.wake), None, "a departure wakes only waiters that it admits");
     assert_eq!(release(&engine, &ask(1, EXCLUSIVE)).await, Released::WasLost);
 }
 
@@ -98,7 +98,7 @@ async fn a_waiter_nobody_can_tell_is_skipped_and_a_grant_nobody_takes_is_handed_
     let _ = release(&engine, &ask(1, EXCLUSIVE)).await;
     assert!(matches!(renew(&engine, &ask(2, EXCLUSIVE)).await, Renewed::Lost));
     assert_eq!(woken(&mut last.wake), None);
-    drop(notified); // it holds the key, and nobody will ever know
+    drop(notified); // this waiter holds the key, and never learns of it
     assert!(pushed(&mut last.wake).is_some());
 }
 

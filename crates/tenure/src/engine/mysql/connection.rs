@@ -192,7 +192,7 @@ pub(super) async fn run(options: Options, statements: Vec<String>) -> Result<()>
     });
     ran.await.unwrap_or_else(|_| {
         Err(Error::new(ErrorKind::Unavailable, format!("no answer within {limit:?}"))
-            .advice("see whether the server answers, and who has locked its tables"))
+            .advice("see whether the server answers, and which session has locked its tables"))
     })
 }
 
@@ -217,9 +217,8 @@ pub(super) fn failure(error: &sqlx::Error) -> Error {
         // The driver's message could contain settings, which may be secret.
         sqlx::Error::Configuration(what) if what.to_string().contains("RSA") => {
             let what = "the server takes this user's password only over TLS (caching_sha2_password)";
-            Error::new(ErrorKind::Denied, what).advice(
-                "add sslmode=verify-full and ca=PATH to the URL, or verify=no where nobody stands between",
-            )
+            Error::new(ErrorKind::Denied, what)
+                .advice("add sslmode=verify-full and ca=PATH to the URL, or verify=no on a trusted network")
         }
         sqlx::Error::Configuration(_) => {
             Error::new(ErrorKind::Invalid, "the settings of the connection are bad")
@@ -236,8 +235,9 @@ fn tls_failed(text: &str) -> Option<Error> {
     let refused = tls::refused(text)?;
     // The driver trusts authorities only, and no certificate by itself.
     Some(match text.contains("CaUsedAsEndEntity") {
-        true => refused
-            .advice("let an authority sign the certificate, or add verify=no where nobody stands between"),
+        true => {
+            refused.advice("let an authority sign the certificate, or add verify=no on a trusted network")
+        }
         false => refused,
     })
 }
@@ -275,7 +275,9 @@ fn meaning(number: u16) -> (ErrorKind, &'static str, bool) {
         1142 | 1143 | 1227 | 1370 | 1410 => (Denied, GRANT, false),
         1049 => (Unsupported, "create the database, or name another", false),
         1146 | 1305 | 1318 => (Unsupported, INIT, false),
-        1205 | 1213 | 1062 | 1020 => (Unavailable, "it was not acquired, and nothing was changed", false),
+        1205 | 1213 | 1062 | 1020 => {
+            (Unavailable, "the lock was not acquired, and nothing was changed", false)
+        }
         1290 | 1792 | 1836 => (Unavailable, "this server takes no writes: connect to the primary", false),
         3 | 6 | 28 | 1021 | 1114 | 1026 => {
             (Unavailable, "the server's disk is full, or fails: see its log", false)

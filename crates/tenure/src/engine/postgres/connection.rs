@@ -164,7 +164,7 @@ pub(super) async fn run(options: Options, script: String) -> Result<()> {
     const LIMIT: Duration = Duration::from_secs(30);
     let mut connection = dial(&options).await?;
     tokio::time::timeout(LIMIT, connection.execute(&script)).await.unwrap_or_else(|_| {
-        Err(Error::new(ErrorKind::Unavailable, format!("it was not done within {LIMIT:?}")).maybe())
+        Err(Error::new(ErrorKind::Unavailable, format!("the script did not finish within {LIMIT:?}")).maybe())
     })
 }
 
@@ -267,12 +267,14 @@ fn meaning(code: &SqlState) -> (ErrorKind, &'static str, bool) {
         "42501" => (Denied, GRANT, false),
         "3D000" => (Unsupported, "create the database, or name another", false),
         "3F000" | "42P01" | "42883" | "42703" => (Unsupported, INIT, false),
-        "40001" | "40P01" | "55P03" => (Unavailable, "it was not acquired, and nothing was changed", false),
+        "40001" | "40P01" | "55P03" => {
+            (Unavailable, "the lock was not acquired, and nothing was changed", false)
+        }
         "25006" => (Unavailable, "this server takes no writes: connect to the primary", false),
         "53100" => (Unavailable, "the server's disk is full", false),
         "53200" => (Unavailable, "the server is out of memory, or of max_locks_per_transaction", false),
         "53300" => (Unavailable, "the server has too few connections: see max_connections", false),
-        "57014" => (Unavailable, "the server, or somebody, cancelled the request", true),
+        "57014" => (Unavailable, "the server, or another session, cancelled the request", true),
         "57P03" => (Unavailable, TRY_AGAIN, false),
         "57P01" | "57P02" | "57P04" | "57P05" | "25P03" => (Unavailable, TRY_AGAIN, true),
         // It was raised by one of our own functions, whose hint says more.

@@ -139,7 +139,7 @@ async fn first(options: Options, channel: String) -> Result<(Connection, bool)> 
         // If this fails, a connection of the pooler receives useless notifications.
         let _ = tokio::time::timeout(options.limit, first.execute("unlisten *")).await;
         tracing::warn!(
-            "a pooler stands between this client and PostgreSQL: waiters are not told of a release, but ask; \
+            "a pooler stands between this client and PostgreSQL: waiters are not notified of a release, but poll; \
              connect to the server itself for quick hand-overs"
         );
     }

@@ -232,7 +232,7 @@ pub(in crate::engine) fn connection_failed(error: &io::Error) -> Error {
     }
     match error.kind() {
         io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => {
-            failed("nobody listens there").advice("check host and port, and that the server runs")
+            failed("no server listens there").advice("check host and port, and that the server runs")
         }
         _ => failed(&format!("the connection to the server failed: {}", plain(&message))).maybe(),
     }
@@ -241,7 +241,7 @@ pub(in crate::engine) fn connection_failed(error: &io::Error) -> Error {
 /// The URL requires TLS, and the server has none.
 pub(in crate::engine) fn speaks_no_tls() -> Error {
     Error::new(ErrorKind::Denied, "the server speaks no TLS")
-        .advice("give it a certificate, or add sslmode=disable to the URL where nobody stands between")
+        .advice("give it a certificate, or add sslmode=disable to the URL on a trusted network")
 }
 
 /// The result of a batch that was refused. A lock conflict changed nothing; a claim that was sent alone is then busy.

@@ -187,7 +187,7 @@ impl<D: Driver> Inner<D> {
                         }
                     });
                     let error = Error::new(ErrorKind::Unavailable, format!("no answer within {limit:?}"));
-                    let advice = "see whether the server answers, and who has locked its tables";
+                    let advice = "see whether the server answers, and which session has locked its tables";
                     return Err(Refusal::Failed(error.advice(advice).maybe()));
                 }
             };

@@ -257,7 +257,8 @@ fn refuse_without_rights(given: &Path) -> Result<()> {
     if names.is_empty() {
         return Ok(());
     }
-    let advice = "give write access to all of them to a group that all who share the locks are in, or name another file";
+    let advice =
+        "give write access to all of them to a group that has all users of the locks, or name another file";
     Err(Error::new(ErrorKind::Denied, format!("this user may not write {names}")).advice(advice))
 }
 
@@ -396,12 +397,12 @@ pub(super) fn explain(error: rusqlite::Error, path: &Path) -> Error {
         Some(ErrorCode::DatabaseCorrupt) => (
             ErrorKind::Internal,
             format!("{file} is damaged"),
-            "stop all that use it and delete it with its -wal and -shm; tokens grow on",
+            "stop all its clients and delete it with its -wal and -shm; tokens grow on",
         ),
         Some(ErrorCode::SystemIoFailure) => (
             ErrorKind::Unavailable,
             format!("{file} could not be read or written ({})", extended(&error)),
-            "check the disk and whether it is full; if somebody deleted or replaced the file, stop all that use it, \
+            "check the disk and whether it is full; if the file was deleted or replaced, stop all its clients, \
              and delete it with its -wal and -shm",
         ),
         _ => (ErrorKind::Internal, format!("SQLite answered \"{error}\" for {file}"), "please report this"),

@@ -366,7 +366,7 @@ async fn a_claim_that_is_queued_when_the_client_ends_is_not_made() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let holds: i64 = slow.query_row("SELECT count(*) FROM holds", [], |row| row.get(0)).unwrap();
-    assert_eq!(holds, 0, "nobody could tell that it is dead");
+    assert_eq!(holds, 0, "no client could tell that the holder is dead");
 }
 
 #[tokio::test(start_paused = true)]

@@ -184,7 +184,7 @@ impl Worker {
             match left {
                 Ok(notifications) => self.notify(notifications),
                 Err(error) => {
-                    tracing::warn!(%error, "what the client held could not be given back; it ends with its term")
+                    tracing::warn!(%error, "the client's locks could not be released; they end with their terms")
                 }
             }
         }

@@ -86,7 +86,7 @@ impl Site {
                 Err(error) => error,
             },
             () = self.background.sleep_until(until) => {
-                unavailable("it did not answer in time".to_owned())
+                unavailable("the server did not answer in time".to_owned())
             }
         };
         Err(trouble.prefixed(&format!("{host}:{port}: ")))
@@ -230,7 +230,7 @@ pub(super) fn refused(code: i32) -> Error {
         code::NO_AUTH | code::AUTH_FAILED => (
             ErrorKind::Denied,
             "this user may not use a path of the URL or of the key",
-            "log in as one who may (user:password@ before the host), or give it the rights cdrwa there",
+            "log in as a user who may (user:password@ before the host), or give this user the rights cdrwa there",
         ),
         code::LOGIN_WANTED => (
             ErrorKind::Denied,
@@ -246,7 +246,7 @@ pub(super) fn refused(code: i32) -> Error {
             (ErrorKind::Denied, "the server knows no user for acl=creator", "check the login")
         }
         code::NO_CHILDREN_FOR_EPHEMERALS => {
-            (ErrorKind::NotALock, "a path above the lock is somebody's entry", "use another key")
+            (ErrorKind::NotALock, "a path above the lock is a queue entry", "use another key")
         }
         code::BAD_ARGUMENTS => (ErrorKind::Invalid, "the server does not allow this path", "use another key"),
         code::UNIMPLEMENTED => {

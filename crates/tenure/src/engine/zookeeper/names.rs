@@ -294,8 +294,7 @@ fn blind(name: &str) -> Error {
 fn numbers_end() -> Error {
     let what =
         format!("the directory has numbered {LAST_NUMBER} entries, and the server's numbers end soon after");
-    Error::new(ErrorKind::Full, what)
-        .advice("delete the directory while nobody holds the lock or waits for it")
+    Error::new(ErrorKind::Full, what).advice("delete the directory while the lock has no holder or waiter")
 }
 
 impl ordered::Entry for Entry {

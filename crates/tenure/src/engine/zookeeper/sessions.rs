@@ -115,7 +115,7 @@ impl Sessions {
         if !self.lasts(&session, term) {
             let what = format!("the server keeps a session for {:?} only", session.timeout);
             return Err(
-                Error::new(ErrorKind::Unavailable, what).advice("its settings were changed: connect anew")
+                Error::new(ErrorKind::Unavailable, what).advice("its settings were changed: connect again")
             );
         }
         let session = Arc::new(session);
@@ -222,7 +222,10 @@ impl Sessions {
                 _ => return Err(garbled(())),
             }
         }
-        Err(Error::new(ErrorKind::Unavailable, "somebody deletes the node from which tokens count"))
+        Err(Error::new(
+            ErrorKind::Unavailable,
+            "another client keeps deleting the node from which tokens count",
+        ))
     }
 
     /// Creates a node and its ancestors. Existing nodes are not an error.

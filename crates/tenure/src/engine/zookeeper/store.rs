@@ -354,7 +354,7 @@ impl Store {
         let Some(session) = state.session.filter(|_| known) else { return Ok(None) };
         if claim.mode != node.mode {
             let what = "a hold cannot be converted to another mode without a gap";
-            return Err(Error::new(ErrorKind::Unsupported, what).advice("release it, and acquire it anew"));
+            return Err(Error::new(ErrorKind::Unsupported, what).advice("release it, and acquire it again"));
         }
         if claim.value != state.value {
             let data = self.content(claim, state.term, Some(state.raw));

@@ -36,11 +36,11 @@ pub(super) fn failure(operation: &'static str, table: &str, error: sqlx::Error) 
         Some(Case::Aborted) => advised(
             ErrorKind::Invalid,
             "the transaction was aborted by an earlier error".to_owned(),
-            "roll back and begin anew; look for the error before this one",
+            "roll back and begin again; look for the error before this one",
         ),
         Some(Case::Contended) => advised(
             ErrorKind::Unavailable,
-            format!("another transaction was in the way: {message}"),
+            format!("the transaction conflicted with another: {message}"),
             "roll back and run the whole transaction again",
         ),
         Some(Case::Missing) => advised(

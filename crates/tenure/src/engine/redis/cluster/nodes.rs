@@ -216,7 +216,7 @@ impl Nodes {
         *asked = now;
         match self.fetch_map().await {
             Ok(map) => self.learn(map),
-            Err(error) => tracing::debug!(%error, "no node tells who has which slot"),
+            Err(error) => tracing::debug!(%error, "no node reports the owners of the slots"),
         }
     }
 

@@ -429,7 +429,7 @@ fn holder_of(found: &[Holder], majority: usize) -> Option<Holder> {
 
 fn silent(remaining: Duration) -> Error {
     let what = format!(
-        "the servers were started or emptied lately, and may have forgotten who holds what: they vote again in {remaining:.0?}"
+        "the servers were started or emptied lately, and may have lost grants: they vote again in {remaining:.0?}"
     );
     Error::new(ErrorKind::Unavailable, what)
         .advice("wait, or, if nothing was ever locked on them, run tenure init URL")

@@ -289,7 +289,7 @@ impl Voter for Server {
             there.extend(batch?.iter().map(|reply| Some(span(reply)).filter(|left| !left.is_zero())));
         }
         if there.len() != holds.len() {
-            let what = format!("{} does not vote yet: it may have forgotten who holds what", self.address);
+            let what = format!("{} does not vote yet: it may have lost grants", self.address);
             return Err(Error::new(ErrorKind::Unavailable, what));
         }
         Ok(there)

@@ -166,7 +166,7 @@ impl Round<'_> {
         let owner = match (&self.model.inside[..], next.first()) {
             ([], _) => return,
             ([(owner, Mode::Exclusive)], _) => *owner,
-            (_, next) => next.expect("somebody shares it").parse().unwrap(),
+            (_, next) => next.expect("the key has a shared holder").parse().unwrap(),
         };
         self.model.remove(owner);
         if self.model.inside.is_empty() {

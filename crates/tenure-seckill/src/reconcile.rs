@@ -8,7 +8,7 @@ use metrics::counter;
 use tenure::Policy;
 use uuid::Uuid;
 
-use crate::books::{Books, BooksError};
+use crate::books::BooksError;
 use crate::cache::{self, Cache, Known, Open};
 use crate::sale::{Name, Sale};
 use crate::service::Service;
@@ -71,7 +71,7 @@ pub async fn once(service: &Service, abandoned: Duration, names: bool) -> Result
     }
     let Some(cache) = service.cache() else { return Ok(()) };
     for sale in books.sales().await.map_err(text)? {
-        repair(&sale, books, cache, abandoned, names).await?;
+        repair(&sale, service, cache, abandoned, names).await?;
     }
     Ok(())
 }
@@ -82,13 +82,13 @@ fn text(error: impl Display) -> String {
 
 async fn repair(
     sale: &Sale,
-    books: &Books,
+    service: &Service,
     cache: &dyn Cache,
     abandoned: Duration,
     names: bool,
 ) -> Result<(), String> {
     let Some(known) = cache.known(&sale.id).await.map_err(text)? else {
-        return reload(sale, books, cache, None).await;
+        return reload(sale, service, cache, None).await;
     };
     if known.hours != (sale.opens_at, sale.closes_at) {
         cache.keep(sale).await.map_err(text)?;
@@ -97,7 +97,7 @@ async fn repair(
         let mut ending = Vec::new();
         for open in some {
             if Duration::from_millis(u64::try_from(open.age_ms).unwrap_or(0)) >= abandoned {
-                ending.push(end(&sale.id, open, books, cache));
+                ending.push(end(&sale.id, open, service, cache));
             }
         }
         try_join_all(ending).await?;
@@ -107,28 +107,34 @@ async fn repair(
     if !known.open.is_empty() {
         return Ok(());
     }
+    let books = service.books();
     let mut agrees = known.agrees(&books.tally(&sale.id).await.map_err(text)?);
     if agrees && names {
         agrees = cache::agrees(cache, books, &sale.id).await.map_err(text)? != Some(false);
     }
-    if agrees { Ok(()) } else { reload(sale, books, cache, Some(known)).await }
+    if agrees { Ok(()) } else { reload(sale, service, cache, Some(known)).await }
 }
 
 /// Ends an abandoned request: it has an order, or its units go back.
-async fn end(sale: &Name, open: &Open, books: &Books, cache: &dyn Cache) -> Result<(), String> {
-    if books.order_of(sale, &open.buyer, &open.request).await.map_err(text)?.is_some() {
+async fn end(sale: &Name, open: &Open, service: &Service, cache: &dyn Cache) -> Result<(), String> {
+    if service.books().order_of(sale, &open.buyer, &open.request).await.map_err(text)?.is_some() {
         return cache.settle(sale, open).await.map_err(text);
     }
     if cache.undo(sale, open).await.map_err(text)? {
         let what = format!("{} was given up half way: its units are back", open.buyer);
-        note(sale, books, "RECONCILE", &what).await.map_err(text)?;
+        note(sale, service, "RECONCILE", &what).await.map_err(text)?;
     }
     Ok(())
 }
 
 /// Fills the cache from the database, unless it has changed since it was looked at.
-async fn reload(sale: &Sale, books: &Books, cache: &dyn Cache, known: Option<Known>) -> Result<(), String> {
-    let truth = books.truth(&sale.id).await.map_err(text)?;
+async fn reload(
+    sale: &Sale,
+    service: &Service,
+    cache: &dyn Cache,
+    known: Option<Known>,
+) -> Result<(), String> {
+    let truth = service.books().truth(&sale.id).await.map_err(text)?;
     if truth.available.is_empty() {
         // It was removed a moment ago.
         return Ok(());
@@ -140,12 +146,14 @@ async fn reload(sale: &Sale, books: &Books, cache: &dyn Cache, known: Option<Kno
     let kind = if known.is_some() { "ADJUST" } else { "REBUILD" };
     let before = known.map_or_else(|| "nothing".to_owned(), |known| cache::words(&known.available));
     let what = format!("{before} became {}", cache::words(&truth.available));
-    note(&sale.id, books, kind, &what).await.map_err(text)
+    note(&sale.id, service, kind, &what).await.map_err(text)
 }
 
-async fn note(sale: &Name, books: &Books, kind: &str, what: &str) -> Result<(), BooksError> {
+/// Follows each repair of the cache.
+async fn note(sale: &Name, service: &Service, kind: &str, what: &str) -> Result<(), BooksError> {
+    service.forget_sold_out();
     counter!("seckill_repairs_total", "kind" => kind.to_owned()).increment(1);
     tracing::info!(%sale, kind, what, "the cache was repaired");
     let reason: String = what.chars().filter(char::is_ascii).take(200).collect();
-    books.repaired(sale, &Uuid::now_v7().to_string(), kind, &reason).await
+    service.books().repaired(sale, &Uuid::now_v7().to_string(), kind, &reason).await
 }

@@ -239,6 +239,11 @@ impl Service {
         self.0.layers.cache.as_deref()
     }
 
+    /// The cache may have more units than this node remembers.
+    pub(crate) fn forget_sold_out(&self) {
+        self.0.sold_out.forget();
+    }
+
     /// Buys, or says why not. It goes on to its end if the caller goes away: the same request then gets the order.
     ///
     /// # Errors
@@ -472,8 +477,8 @@ impl Inner {
         // The cache has counted the order, and the database knows nothing of it.
         reached("after-cache");
         let bought = self.order_in_time(wish).await;
-        if is_held || bought.is_ok() {
-            end_in_cache(&**cache, wish, &bought).await;
+        if (is_held || bought.is_ok()) && end_in_cache(&**cache, wish, &bought).await {
+            self.sold_out.forget();
         }
         bought
     }
@@ -624,19 +629,19 @@ impl Inner {
     }
 }
 
-/// Ends what the request began in the cache. If nothing is known, the reconciler finds out.
-async fn end_in_cache(cache: &dyn Cache, wish: &Wish, bought: &Result<Order, Refusal>) {
+/// Ends what the request began in the cache. If nothing is known, the reconciler finds out. Returns whether units went back.
+async fn end_in_cache(cache: &dyn Cache, wish: &Wish, bought: &Result<Order, Refusal>) -> bool {
     let open = Open::by(wish);
     let ended = match bought {
-        Ok(order) if order.state.has_units() => cache.settle(&wish.sale, &open).await,
+        Ok(order) if order.state.has_units() => cache.settle(&wish.sale, &open).await.map(|()| false),
         // The database may have done it nevertheless.
-        Err(Refusal::Busy(_)) => return,
+        Err(Refusal::Busy(_)) => return false,
         // Also where the same request had an order that has ended since.
-        _ => cache.undo(&wish.sale, &open).await.map(drop),
+        _ => cache.undo(&wish.sale, &open).await,
     };
-    if let Err(error) = ended {
-        tracing::debug!(%error, "the reconciler will end this request");
-    }
+    ended
+        .inspect_err(|error| tracing::debug!(%error, "the reconciler will end this request"))
+        .unwrap_or(false)
 }
 
 /// Counts what each layer spares those behind it.

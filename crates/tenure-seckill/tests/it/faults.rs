@@ -1,5 +1,7 @@
 //! Faults of the layers around the database.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -228,16 +230,71 @@ async fn f26_what_is_not_paid_in_time_is_for_sale_again() {
     assert_sound(service.books(), "s", 1, 1).await;
 }
 
+/// A node that sells one unit, and remembers for an hour that it is sold out.
+async fn with_a_long_memory(database: &Database, turns: Option<Turns>) -> Service {
+    let layers = layers(database.books(Guard::Decrement).await);
+    let sold_out_for = Duration::from_secs(3600);
+    let service = Service::new(Layers { cache: Some(in_memory()), sold_out_for, turns, ..layers });
+    service.create(&sale("s", 3_600_000), &basket(&[("tea", 1)])).await.unwrap();
+    service
+}
+
+#[tokio::test]
+async fn f18_a_unit_that_a_repair_finds_is_for_sale_at_once() {
+    let database = Database::sqlite();
+    let service = with_a_long_memory(&database, None).await;
+    let order = service.buy(tea("ann"), HERE).await.unwrap();
+    assert_eq!(service.buy(tea("bob"), HERE).await, Err(Refusal::SoldOut));
+    // A cancellation that the cache has missed.
+    assert!(service.books().end(&order, State::Cancelled).await.unwrap());
+    reconcile::once(&service, HANG, true).await.unwrap();
+    service.buy(tea("bob"), HERE).await.unwrap();
+}
+
+#[tokio::test]
+async fn f18_the_unit_of_an_abandoned_request_is_for_sale_at_once() {
+    let database = Database::sqlite();
+    let service = with_a_long_memory(&database, None).await;
+    assert_eq!(service.cache().unwrap().take(&tea("ann")).await.unwrap(), Taken::Held);
+    assert_eq!(service.buy(tea("bob"), HERE).await, Err(Refusal::SoldOut));
+    reconcile::once(&service, NOW, true).await.unwrap();
+    service.buy(tea("bob"), HERE).await.unwrap();
+}
+
+#[tokio::test]
+async fn f18_the_unit_of_a_refused_request_is_for_sale_at_once() {
+    let (database, turns) = (Database::sqlite(), Turns::new(tenure::connect("memory:").await.unwrap()));
+    let service = with_a_long_memory(&database, Some(turns.clone())).await;
+    // The cache misses a second unit, and that ann has bought it.
+    service.books().restock(&name("s"), &name("tea"), 1, &name("more"), "test").await.unwrap();
+    service.books().buy(&wish("s", "ann", "before", &[("tea", 1)]), None).await.unwrap();
+    let turn = turns.take(&tea("ann")).await.unwrap();
+    let meanwhile = async {
+        let known = async || service.cache().unwrap().known(&name("s")).await.unwrap().unwrap();
+        until("ann's request has the unit", async || !known().await.open.is_empty()).await;
+        assert_eq!(service.buy(tea("bob"), HERE).await, Err(Refusal::SoldOut));
+        drop(turn);
+    };
+    match tokio::join!(service.buy(tea("ann"), HERE), meanwhile).0 {
+        Err(Refusal::AlreadyBought(_)) => {}
+        // The machine stalled for longer than a request waits for its turn.
+        Err(Refusal::Busy(_)) => reconcile::once(&service, NOW, true).await.unwrap(),
+        other => panic!("{other:?}"),
+    }
+    service.buy(tea("bob"), HERE).await.unwrap();
+}
+
 /// The reconciler runs repeatedly while many buy and cancel: it disturbs no request in flight.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f28_repairs_in_the_middle_of_a_sale_do_no_harm() {
     let (server, database) = (RedisServer::start(Default::default()).unwrap(), Database::postgres());
     let service = service(database.books(Guard::Decrement).await, on_redis(&server).await, None);
     service.create(&sale("s", 60_000), &basket(&[("tea", 40)])).await.unwrap();
+    let is_over = Arc::new(AtomicBool::new(false));
     let repairing = {
-        let service = service.clone();
+        let (service, is_over) = (service.clone(), is_over.clone());
         tokio::spawn(async move {
-            loop {
+            while !is_over.load(Ordering::SeqCst) {
                 reconcile::once(&service, HANG, true).await.unwrap();
             }
         })
@@ -253,7 +310,8 @@ async fn f28_repairs_in_the_middle_of_a_sale_do_no_harm() {
         join_all((0..20).map(|buyer| buy(group * 20 + buyer))).await;
     }
     until("the cache agrees", async || service.cache_agrees(&name("s")).await == Ok(Some(true))).await;
-    repairing.abort();
+    is_over.store(true, Ordering::SeqCst);
+    repairing.await.unwrap();
     // Refusals that ask for a retry are retried.
     for buyer in 1000.. {
         match service.buy(tea(buyer), HERE).await {

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use tenure::engine::Engine;
@@ -159,6 +159,13 @@ impl Harness for RedlockHarness {
     }
 
     async fn evict(&self, key: &Key) {
+        // A grant returns with the majority, and a vote that is still in flight would write the key again. A server on which a
+        // rival's bid came first never gets it, so the wait is bounded.
+        let begun = Instant::now();
+        let is_uneven = || self.on_all(&["EXISTS", key.as_str()]).windows(2).any(|pair| pair[0] != pair[1]);
+        while is_uneven() && begun.elapsed() < Duration::from_secs(2) {
+            tokio::time::sleep(crate::patience::pause(begun)).await;
+        }
         self.on_all(&["DEL", key.as_str()]);
     }
 

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Prints what locks cost on each store, on servers of its own that are set up as they are delivered: a commit
+# Prints what locks cost on each store, on servers of its own with their default settings: a commit
 # waits for the disk. Takes a quarter of an hour; let nothing else run. docs/benchmarks.md is its summary.
 #
 #   scripts/benchmarks.sh [OPTIONS OF tenure bench]     such as --span 1s
 #
 # STORES names what is measured: STORES="postgres mysql" scripts/benchmarks.sh
-# TENURE is how the command is called, unless it is to be built first.
+# TENURE names the command to measure; if it is unset, the command is built first.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 stores=${STORES:-redis redlock memory sqlite postgres postgres-session mysql etcd zookeeper}

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Makes what people install, in target/package, without a network or a daemon: the static command in an archive with its manual and
+# Builds the packages in target/package, without a network or a daemon: the static command in an archive with its manual and
 # completions, a package for Debian, an image as an OCI folder, a wheel, and checksums; and tries each.
 # `scripts/package.sh aarch64` does it for that machine.
 #
@@ -11,7 +11,7 @@ cd "$(dirname "$0")/.."
 machine=${1:-x86_64}
 case $machine in
     x86_64) debian=amd64 oci=amd64 compiler=musl-gcc runs=() ;;
-    # Its C parts see the headers of the GNU library, and use nothing that musl lacks.
+    # The C code is compiled against glibc's headers, and uses nothing that musl lacks.
     aarch64) debian=arm64 oci=arm64 compiler=aarch64-linux-gnu-gcc runs=(qemu-aarch64-static) ;;
     *) printf 'package.sh: x86_64 or aarch64, not %s\n' "$machine" >&2 && exit 64 ;;
 esac
@@ -93,7 +93,7 @@ TENURE_COMMAND=$command TENURE_PLATFORM=manylinux2014_$machine.musllinux_1_1_$ma
 
 rm -rf "$deb" "$out/root" "$folder"
 
-# Each is unpacked as its users would, and the command in it excludes another.
+# Each package is unpacked as a user would, and its command must exclude a second holder.
 fail() { printf 'package.sh: %s\n' "$*" >&2 && exit 1; }
 [ "$(stat -c %s "$command")" -lt 15000000 ] || fail "$command has 15 MB or more"
 ! grep -q NEEDED <(readelf --dynamic "$command") || fail "$command is not static"

@@ -34,7 +34,7 @@ fetch() {
     mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Created-By: Packages' 'Origin: Debian' | grep -m 1 '/debian/$')
     mkdir -p "$folder"/{apt/lists/partial,apt/archives/partial,root}
     echo "deb [signed-by=$keys] $mirror $release main" >"$folder/apt/sources.list"
-    # As if nothing were installed, so that the libraries come, too.
+    # An empty status file makes apt download the libraries too.
     : >"$folder/apt/status"
     cat >"$folder/apt/conf" <<END
 Dir::Etc::sourcelist "$folder/apt/sources.list";

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs what the tests need and passes the quick ones; `cargo xtask nightly` runs the rest. Arguments go to
+# Installs what the tests need and runs the quick ones; `cargo xtask nightly` runs the rest. Arguments go to
 # `cargo test`, in place of `--workspace`, and words after `--` to the tests.
 #
 # On Debian and its relatives, missing packages are installed with apt-get, as root or with sudo.
@@ -9,7 +9,7 @@ cd "$(dirname "$0")/.."
 
 say() { printf 'test.sh: %s\n' "$*" >&2; }
 
-# Debian keeps the server of PostgreSQL beside the path, a folder for each version.
+# Debian installs the PostgreSQL server outside the path, in a folder for each version.
 has_postgres() {
     local program
     for program in "${TENURE_POSTGRES_BIN:-}"/postgres /usr/lib/postgresql/*/bin/postgres; do
@@ -21,7 +21,7 @@ has_postgres() {
 # Some servers are in /usr/sbin, which is not on every user's path.
 has_server() { PATH="${TENURE_MARIADB_BIN:-/usr/sbin}:$PATH:/usr/local/sbin:/usr/sbin" command -v "$1" >/dev/null 2>&1; }
 
-# What the tests call, and the package that has it. Some packages start a service of the machine, on its
+# Prints the packages that the tests need and that are missing. Some packages start a system service on its
 # default port; the tests leave it alone and start servers of their own.
 needed() {
     command -v cc >/dev/null 2>&1 || echo build-essential
@@ -103,7 +103,7 @@ judge() {
         }' "$1"
 }
 
-# Servers write into memory if there is enough: a disk that is still busy with what was built answers them late.
+# Servers write to memory if there is enough: a disk that is still flushing the build would stall them.
 find_memory() {
     local memory=/dev/shm free
     free=$(df --output=avail -k "$memory" 2>/dev/null | tail -n 1) || return 0
@@ -113,7 +113,7 @@ find_memory() {
     folder=$(mktemp -d "$memory/tenure-tests-XXXXXX")
     # Databases run as users of their own, and write there, too.
     chmod 1777 "$folder"
-    # What tests build is run from there.
+    # Tests run the programs that they build there, so the mount must allow execution.
     if cp /bin/true "$folder/" && "$folder/true" 2>/dev/null; then
         export TMPDIR=$folder
     fi
@@ -135,7 +135,7 @@ while [ $# -gt 0 ] && [ "$1" != -- ]; do
     words+=("$1")
     shift
 done
-# Everything, with one provider for TLS.
+# All features, with one provider for TLS.
 features=tenure/full,tenure/tls-ring,tenure-cli/lab
 test=(cargo test --locked --no-default-features --features "$features" --no-fail-fast)
 beside=()
@@ -158,13 +158,13 @@ if [ ${#beside[@]} -gt 0 ]; then
     first='mark=$TENURE_TAKEN/${0##*/}; mkdir "$mark" 2>/dev/null && exec "$0" "$@"; [ -d "$mark" ]'
     words+=(--tests --config "target.'cfg(unix)'.runner = ['sh', '-c', '$first']")
     (
-        # The shell would have it go on after Ctrl-C.
+        # A background job would otherwise ignore Ctrl-C.
         trap - INT
         failed=0
         "${test[@]}" "${beside[@]}" "$@" || failed=1
         "${test[@]}" "${words[@]}" "$@" && exit $failed
     ) </dev/null >"$log.beside" 2>&1 &
-    # First, since they are compiled on one processor: at the end the other one would be idle.
+    # Doctests run first, since they are compiled on one processor: at the end the other one would be idle.
     "${test[@]}" --workspace --doc "$@" </dev/null 2>&1 | tee -a "$log" || passed=no
 fi
 "${test[@]}" "${words[@]}" "$@" </dev/null 2>&1 | tee -a "$log" || passed=no

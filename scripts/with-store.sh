@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Runs a command with TENURE_URL naming a new store, set up as it is delivered: a commit waits for the disk.
+# Runs a command with TENURE_URL naming a new store with its default settings: a commit waits for the disk.
 #
 #   scripts/with-store.sh STORE COMMAND...
 #
 # The store listens from PORT on, 7399 by default. Databases refuse to run as root: for root they run as the users postgres and
-# mysql, whom the packages made.
+# mysql, which the packages created.
 set -euo pipefail
 stores="memory sqlite redis cluster redlock postgres postgres-session mysql etcd zookeeper"
 if [ $# -lt 2 ] || [[ " $stores " != *" $1 "* ]]; then

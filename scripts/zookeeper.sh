@@ -7,7 +7,7 @@ folder=$(cd "$(dirname "$0")/.." && pwd)/target/servers/zookeeper-$version
 if [ ! -e "$folder/zookeeper.jar" ]; then
     mkdir -p "$folder"
     cd "$folder"
-    # The last two are what its metrics and its snapshots ask for where it runs.
+    # The server needs the last two dependencies at run time, for metrics and snapshots.
     cat >pom.xml <<END
 <project>
   <modelVersion>4.0.0</modelVersion><groupId>tenure</groupId><artifactId>server</artifactId><version>1</version>

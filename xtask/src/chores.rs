@@ -1,4 +1,4 @@
-//! Chores that are other programs, one after another, each with the time it took.
+//! Chores that run other programs in sequence, and report the time each took.
 
 use std::path::Path;
 use std::time::Instant;
@@ -10,27 +10,27 @@ const FEATURE_SETS: [&[&str]; 3] = [
     &["--no-default-features", "--features", "sqlite"],
 ];
 
-/// Everything, with one provider for TLS. `scripts/test.sh` says the same.
+/// All features, with one provider for TLS. `scripts/test.sh` has the same list.
 const FEATURES: &str = "--features=tenure/full,tenure/tls-ring,tenure-cli/lab";
 
-/// What the suite calls its stores.
+/// The names of the stores in the suite.
 const OF_THE_SUITE: [&str; 9] =
     ["memory", "sqlite", "redis", "cluster", "redlock", "postgres", "mysql", "etcd", "zookeeper"];
 
 /// Nightly tests that take all processors, or that judge terms of a fraction of a second.
 const ALONE: [&str; 4] = ["outside::", "many::", "many_buyers", "sim::"];
 
-/// What CI runs is one script, so that both are the same.
+/// Runs the same script as CI, so that the two cannot differ.
 pub(crate) fn ci(root: &Path) -> Result<(), String> {
     steps(root, &[Step::new(".ci/run", &[])])
 }
 
-/// What people install, for one kind of machine.
+/// Builds the release packages for one architecture.
 pub(crate) fn package(root: &Path, machine: &str) -> Result<(), String> {
     steps(root, &[Step::new("scripts/package.sh", &[machine])])
 }
 
-/// All that packages need from the network. As root, on Debian.
+/// Fetches everything that packaging needs from the network. Requires root, on Debian.
 pub(crate) fn package_tools(root: &Path) -> Result<(), String> {
     let install = [
         "install",
@@ -83,7 +83,7 @@ pub(crate) fn checks(root: &Path) -> Result<(), String> {
         Step::cargo(&["fmt", "--all", "--check"]),
     ];
     let linted = steps(root, &lints);
-    // What is left uses one processor most of the time.
+    // The remaining steps use one processor most of the time.
     let outcomes = std::thread::scope(|scope| {
         let beside = scope.spawn(|| steps(root, &beside));
         [linted, steps(root, &list), beside.join().expect("steps do not panic")]
@@ -92,7 +92,7 @@ pub(crate) fn checks(root: &Path) -> Result<(), String> {
     if failed.is_empty() { Ok(()) } else { Err(failed.join("\n")) }
 }
 
-/// What the quick tests leave: promises in figures, one test at a time; what takes long or needs much; many seeds. `part`:
+/// Runs the nightly tests: promises in figures, one test at a time; slow or expensive tests; many seeds. `part`:
 /// only tests whose names contain it, such as a store.
 pub(crate) fn nightly(root: &Path, part: Option<&str>) -> Result<(), String> {
     let part: Vec<&str> = part.into_iter().collect();
@@ -117,7 +117,7 @@ pub(crate) fn nightly(root: &Path, part: Option<&str>) -> Result<(), String> {
     list.push(
         Step::new("scripts/test.sh", &rest)
             .with("TENURE_NIGHT", "1")
-            // Each has several servers, and keeps them busy.
+            // Each test has several servers, and keeps them busy.
             .with("RUST_TEST_THREADS", &setting("RUST_TEST_THREADS", "4"))
             .with("TENURE_TORTURE_FOR", &setting("TENURE_TORTURE_FOR", "1m")),
     );
@@ -149,8 +149,8 @@ pub(crate) fn nightly(root: &Path, part: Option<&str>) -> Result<(), String> {
     steps(root, &list)
 }
 
-/// Servers of other versions than the usual one, where scripts have put them: the store, and what names the
-/// program to its tests.
+/// Servers of other versions that the scripts have fetched: the store, the environment variable that selects the
+/// program, and its path.
 fn other_servers(root: &Path) -> Vec<(&'static str, &'static str, String)> {
     let folder = std::fs::read_dir(root.join("target/servers"));
     let mut found: Vec<_> = folder

@@ -24,7 +24,7 @@ const ALLOWED: [&str; 10] = [
 /// How many crates a feature of the library may bring into a program.
 const MOST_CRATES: [(&str, usize); 2] = [("redis", 45), ("redis-plain", 35)];
 
-/// What is wrong with the dependencies that `Cargo.lock` names, for every platform and feature.
+/// Checks the dependencies in `Cargo.lock`, for every platform and feature.
 pub(crate) fn complaints(root: &Path) -> Result<Vec<String>, String> {
     let output = Command::new("cargo")
         .args(["metadata", "--locked", "--all-features", "--format-version", "1"])

@@ -69,7 +69,7 @@ fn count(runs: &str) -> Result<u32, String> {
     count.ok_or_else(|| format!("--runs takes a number from 1 on, not {runs}"))
 }
 
-/// A program without what cargo told this one about itself: else crates that look at it are built anew, and all that needs them.
+/// A command without the variables that cargo set for xtask: crates that read them would be rebuilt, with their dependents.
 fn as_typed(program: impl AsRef<std::ffi::OsStr>) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
@@ -89,7 +89,7 @@ fn root() -> PathBuf {
     here.parent().unwrap_or(here).to_owned()
 }
 
-/// No complaint is success; else each stands on its own line.
+/// Succeeds if there are no complaints; otherwise the error lists one on each line.
 fn told(complaints: Result<Vec<String>, String>) -> Result<(), String> {
     match complaints? {
         none if none.is_empty() => Ok(()),

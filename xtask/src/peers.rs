@@ -1,4 +1,4 @@
-//! What a free lock costs on each store beside an earlier version, and on one Redis beside the client `rslock`, in one run.
+//! Compares the cost of a free lock, in one run: on each store with an earlier version, and on one Redis with `rslock`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 const BEFORE: &str = "7c6409b";
 const TASKS: [&str; 3] = ["1", "64", "256"];
 const STORES: &str = "redis cluster redlock sqlite postgres postgres-session mysql etcd zookeeper";
-/// How this program calls itself while a store runs.
+/// The subcommand with which xtask invokes itself while a store runs.
 pub(crate) const ON_A_STORE: &str = "peers-on";
 
 /// Prints a table of pairs per second. The variable `STORES` names the stores, unless all are wanted.
@@ -25,7 +25,7 @@ pub(crate) fn peers(root: &Path, runs: u32) -> Result<(), String> {
     Ok(())
 }
 
-/// Prints the rows of the store at `TENURE_URL`: medians of runs in turns.
+/// Prints the rows of the store at `TENURE_URL`: medians of alternating runs.
 pub(crate) fn on_a_store(root: &Path, store: &str, runs: u32) -> Result<(), String> {
     let url = std::env::var("TENURE_URL").map_err(|error| format!("TENURE_URL: {error}"))?;
     let all = [("now", "tenure"), (BEFORE, "tenure"), ("now", "rslock"), ("now", "server")];
@@ -33,7 +33,7 @@ pub(crate) fn on_a_store(root: &Path, store: &str, runs: u32) -> Result<(), Stri
     for tasks in TASKS {
         let mut rates = vec![Vec::new(); contenders.len()];
         for run in 0..runs as usize {
-            // Each is first in turn: a store warms up, or fills up.
+            // The order rotates, because a store warms up or fills up.
             for at in (0..contenders.len()).map(|at| (at + run) % contenders.len()) {
                 let (version, client) = contenders[at];
                 let program = program(&root.join("target/peers"), version);
@@ -86,7 +86,7 @@ fn earlier(root: &Path, folder: &Path) -> Result<PathBuf, String> {
     Ok(tree)
 }
 
-/// What a program prints; its complaints are shown.
+/// Runs a program and returns its standard output; its standard error is inherited.
 fn output(program: &mut Command) -> Result<String, String> {
     let name = program.get_program().to_string_lossy().into_owned();
     let named = |what: String| format!("{name}: {what}");

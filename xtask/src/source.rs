@@ -1,6 +1,6 @@
-//! Reads Rust source just well enough to measure it: without comments and the insides of texts.
+//! Reads Rust source just well enough to measure it: without comments and the contents of literals.
 
-/// The source with comments, texts and characters blanked out, line by line as before.
+/// The source with comments, strings and characters blanked out; line numbers are preserved.
 pub(crate) fn bare(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
@@ -17,7 +17,7 @@ pub(crate) fn bare(text: &str) -> String {
     out
 }
 
-/// How long the comment, text or character is that starts here; 0 if none does.
+/// The length of the comment, string or character that starts here; 0 if none does.
 fn skipped(rest: &str, before: Option<char>) -> usize {
     if rest.starts_with("//") {
         return rest.find('\n').unwrap_or(rest.len());
@@ -66,14 +66,14 @@ fn quoted(rest: &str, quote: char) -> usize {
     rest.len()
 }
 
-/// The number of `#` if a raw text starts here.
+/// The number of `#` if a raw string starts here.
 fn raw_start(rest: &str) -> Option<usize> {
     let after = rest.strip_prefix("br").or_else(|| rest.strip_prefix('r'))?;
     let hashes = after.bytes().take_while(|b| *b == b'#').count();
     after[hashes..].starts_with('"').then_some(hashes)
 }
 
-/// A character such as `'x'` or `'\n'`; a lifetime is none.
+/// The length of a character literal such as `'x'` or `'\n'`; 0 for a lifetime.
 fn character(rest: &str) -> usize {
     let mut chars = rest.char_indices().skip(1);
     match (chars.next(), chars.next()) {
@@ -114,7 +114,7 @@ fn function(bare: &str, at: usize) -> Option<Function> {
     Some(Function { name, line, length: rest[..end].matches('\n').count() + 1 })
 }
 
-/// Where the body starts; `None` if the head ends with a semicolon. One in `[u8; 4]` ends nothing.
+/// The offset of the body; `None` if the signature ends with a semicolon. The semicolon in `[u8; 4]` does not count.
 fn body(rest: &str) -> Option<usize> {
     let mut depth = 0;
     let end = rest.char_indices().find(|(_, c)| {

@@ -4,7 +4,7 @@
 /// Whether a choice of licences that are all allowed satisfies the expression.
 ///
 /// # Errors
-/// If it cannot be read.
+/// If the expression cannot be parsed.
 pub(crate) fn allowed(expression: &str, allow: &[&str]) -> Result<bool, String> {
     let spaced = expression.replace('(', " ( ").replace(')', " ) ").replace('/', " OR ");
     let words: Vec<&str> = spaced.split_whitespace().collect();

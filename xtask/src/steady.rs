@@ -1,4 +1,4 @@
-//! Whether the tests pass on a machine that has other things to do.
+//! Checks that the tests pass on a busy machine.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -39,7 +39,7 @@ pub(crate) fn steady(root: &Path, runs: u32) -> Result<(), String> {
     if broken == 0 { Ok(()) } else { Err(format!("{broken} of {runs} runs failed")) }
 }
 
-/// Whether all passed, and which did not.
+/// Returns whether all tests passed, and the names of those that failed.
 fn test(root: &Path) -> Result<(bool, Vec<String>), String> {
     let mut tests = crate::as_typed(root.join("scripts/test.sh"));
     let mut tests =
@@ -58,7 +58,7 @@ fn test(root: &Path) -> Result<(bool, Vec<String>), String> {
     Ok((status.success(), names))
 }
 
-/// A process beside the tests; ended when this is dropped, and when the process that made it is gone.
+/// A process that generates load. It ends when this is dropped, or when its parent exits.
 struct InTheWay(Child);
 
 impl InTheWay {

@@ -9,7 +9,7 @@ mod engines;
 
 const MOST_LINES_OF_A_FUNCTION: usize = 70;
 
-/// Time and chance come from `Background` and `Moment`, so that the simulator controls both.
+/// Time and random numbers come from `Background` and `Moment`, so that the simulator controls both.
 const BANNED: [&str; 8] = [
     "Instant::now",
     "SystemTime::now",
@@ -70,7 +70,7 @@ pub(crate) fn complaints(root: &Path) -> Result<Vec<String>, String> {
     Ok(complaints)
 }
 
-/// What git knows, and what it would know after `git add`; without files that are deleted.
+/// The files that git tracks or would track after `git add`, except deleted ones.
 fn tracked(root: &Path) -> Result<Vec<PathBuf>, String> {
     let output = Command::new("git")
         .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
@@ -135,7 +135,7 @@ fn circles(name: &str, text: &str) -> Vec<String> {
         for (_, used) in line.match_indices("crate::").map(|(at, word)| line.split_at(at + word.len())) {
             let used = used.split(|letter: char| !letter.is_alphanumeric() && letter != '_').next();
             let used = used.unwrap_or_default();
-            // What begins with a capital letter is one of the crate's own types, or a macro's.
+            // A name that begins with a capital letter is one of the crate's own types, or a macro's.
             let is_module = used.starts_with(char::is_lowercase);
             if is_module && used != floor && !BASE.contains(&used) && !below.contains(&used) {
                 complaints.push(format!("{name}:{}: {floor} is below {used}, and uses it", at + 1));

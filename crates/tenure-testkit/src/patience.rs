@@ -1,17 +1,17 @@
-//! How long a test waits, and when its stopwatch counts.
+//! How long a test waits, and when its timing limits apply.
 
 use std::time::{Duration, Instant};
 
-/// Ends what hangs. It judges nothing: a busy machine takes as long as it takes.
+/// The time limit that detects a hang. It asserts nothing about speed, since a busy machine may be slow.
 pub const HANG: Duration = Duration::from_secs(60);
 
-/// Whether nothing else runs on this machine, as `cargo xtask nightly` sees to (`TENURE_FIGURES=1`).
+/// Whether nothing else runs on this machine, which `cargo xtask nightly` ensures (`TENURE_FIGURES=1`).
 #[must_use]
 pub fn figures_count() -> bool {
     std::env::var_os("TENURE_FIGURES").is_some_and(|value| value == "1")
 }
 
-/// The limit of what is promised in a figure: the figure where figures count, else what only a hang exceeds.
+/// The time limit for a promised figure: the figure itself if figures count, otherwise at least [`HANG`].
 #[must_use]
 pub fn promised(figure: Duration) -> Duration {
     if figures_count() { figure } else { HANG.max(figure) }
@@ -24,17 +24,17 @@ pub fn rounds<T: From<u8> + std::ops::Div<Output = T> + Ord>(most: T) -> T {
     if by_night { most } else { (most / T::from(3)).max(T::from(1)) }
 }
 
-/// How long to pause between two looks at what was waited for since `begun`. Looking costs processors that others need.
+/// The pause between two polls of a condition awaited since `begun`. Polling takes processor time from other tests.
 #[must_use]
 pub fn pause(begun: Instant) -> Duration {
     let longest = Duration::from_millis(if figures_count() { 2 } else { 100 });
     (begun.elapsed() / 3).clamp(Duration::from_millis(2), longest)
 }
 
-/// Waits until something is so.
+/// Waits until a condition holds.
 ///
 /// # Panics
-/// If it is not within the limit.
+/// If the condition does not hold within the limit.
 pub async fn until(what: &str, limit: Duration, mut is_so: impl AsyncFnMut() -> bool) {
     let begun = Instant::now();
     while !is_so().await {

@@ -1,4 +1,4 @@
-//! Adding an engine is six touches, and this is what checks that none is missing.
+//! Adding an engine takes six changes; this module checks that none is missing.
 //!
 //! The table of schemes at `tenure::connect` says which engines there are. Each needs, besides its
 //! row: its code, its feature, its harness, its row in the suite, its page, its row in the README.
@@ -15,7 +15,7 @@ struct Engine {
     feature: Option<String>,
 }
 
-/// What an engine lacks.
+/// Lists the missing parts of each engine.
 pub(crate) fn complaints(root: &Path) -> Result<Vec<String>, String> {
     let read =
         |name: &str| std::fs::read_to_string(root.join(name)).map_err(|error| format!("{name}: {error}"));
@@ -79,7 +79,7 @@ fn row(row: &str) -> Option<Engine> {
     Some(Engine { name, schemes, feature })
 }
 
-/// What stands between backticks.
+/// The texts between backticks.
 fn ticked(cell: &str) -> impl Iterator<Item = String> {
     cell.split('`').skip(1).step_by(2).map(str::to_owned)
 }

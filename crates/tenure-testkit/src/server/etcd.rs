@@ -1,4 +1,4 @@
-//! An `etcd` process, alone or one of a cluster, and what an operator asks it.
+//! An `etcd` process, alone or in a cluster, and the operator's requests to it.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -15,12 +15,12 @@ use super::Data;
 use super::process::{Server, Store, is_installed, loopback};
 use crate::patience::HANG;
 
-/// Where it serves clients: for those under test, and for the operator.
+/// The number of client listeners: one for the clients under test, one for the operator.
 const LISTENERS: usize = 2;
 /// The password of the operator.
 const ROOT: &str = "root";
 
-/// How a server is set up. The default: no users, no TLS, nothing waits for a disk, terms from one second.
+/// How a server is set up. The default: no users, no TLS, no writes to disk, terms from one second.
 #[derive(Clone, Debug, Default)]
 pub struct EtcdOptions {
     /// A user `app` with this password, who may do everything with keys that begin with the prefix. Others may not.
@@ -29,7 +29,7 @@ pub struct EtcdOptions {
     pub prefix: String,
     /// Whether clients speak TLS, with a certificate made for `localhost` and `127.0.0.1`.
     pub tls: bool,
-    /// Whether a commit waits for the disk. What the death of the server alone leaves is kept in any case.
+    /// Whether a commit waits for the disk. Commits survive a crash of the server process in either case.
     pub durable: bool,
     /// Further arguments, such as `--auth-token-ttl 2`.
     pub extra: Vec<String>,
@@ -39,7 +39,7 @@ pub struct EtcdOptions {
 #[derive(Debug)]
 pub struct Etcd {
     options: EtcdOptions,
-    /// What the operator's login gave, for as long as the server knows it.
+    /// The operator's authentication token, reused until the server rejects it.
     token: Mutex<String>,
     /// The members of its cluster, as `name=URL`, if it is not alone.
     members: Option<String>,
@@ -55,7 +55,7 @@ impl Store for Etcd {
         self.options.tls
     }
 
-    /// It syncs each commit, which no option of 3.4 changes: in memory that takes no time.
+    /// etcd syncs each commit, and 3.4 has no option against that; in memory a sync takes no time.
     fn in_memory(&self) -> bool {
         !self.options.durable
     }
@@ -77,7 +77,7 @@ impl Store for Etcd {
         set("initial-advertise-peer-urls", &member);
         set("initial-cluster", server.store.members.as_ref().unwrap_or(&format!("{name}={member}")));
         set("logger", "zap");
-        // The shortest term follows from these: a second and a half of the time for an election, rounded up.
+        // The shortest term follows from these: 1.5 times the election timeout, rounded up.
         set("heartbeat-interval", "50");
         set("election-timeout", "500");
         set("bcrypt-cost", "4");
@@ -86,14 +86,14 @@ impl Store for Etcd {
             set("key-file", &server.key().to_string_lossy());
         }
         if !options.durable {
-            // Threads of Go that find nothing to do spin.
+            // Idle threads of the Go runtime spin.
             command.env("GOMAXPROCS", "1").env("GOGC", "400");
         }
         command.args(&options.extra);
         Ok(command)
     }
 
-    /// Another one may have taken the port: this one says so in its log before it ends.
+    /// Another server may have taken the port and reply there, so the log must show this server's listeners.
     fn serves(server: &EtcdServer) -> bool {
         let healthy = || server.send("GET", "/health", "", "").is_ok_and(|health| health["health"] == "true");
         server.log().matches("serving client traffic").count() == LISTENERS && healthy()
@@ -120,10 +120,10 @@ impl EtcdServer {
         missing.then(|| "etcd is not installed (package etcd-server)".to_owned())
     }
 
-    /// Starts one and waits until it answers.
+    /// Starts a server and waits until it replies.
     ///
     /// # Errors
-    /// If it does not start or does not answer in time; the message carries the end of its log.
+    /// If the server does not start or does not reply in time; the message carries the end of its log.
     pub fn start(options: EtcdOptions) -> io::Result<EtcdServer> {
         let server = Server::started(|| Server::new(Etcd::new(&options)))?;
         server.make_users()?;
@@ -147,7 +147,7 @@ impl EtcdServer {
         Ok(members)
     }
 
-    /// Its name, and where other members find it.
+    /// The member's name and peer URL.
     fn member(&self) -> (String, String) {
         let port = self.ports[2];
         (format!("m{port}"), format!("http://{}", loopback(port)))
@@ -178,11 +178,11 @@ impl EtcdServer {
         Ok(())
     }
 
-    /// Asks the server as its operator, over another way than clients come in: its JSON interface over HTTP, which no
+    /// Sends a request as the operator, on a separate port and through the JSON interface over HTTP, which no
     /// client of ours uses. Names and values are in base64, numbers are strings.
     ///
     /// # Errors
-    /// If it does not answer, or refuses.
+    /// If the server does not reply, or refuses.
     pub fn try_ask(&self, path: &str, body: &Value) -> io::Result<Value> {
         let (body, has_users) = (body.to_string(), self.store.options.password.is_some());
         let token = self.token().clone();
@@ -198,10 +198,10 @@ impl EtcdServer {
         }
     }
 
-    /// As [`try_ask`](EtcdServer::try_ask), for what must work.
+    /// As [`try_ask`](EtcdServer::try_ask), for requests that must succeed.
     ///
     /// # Panics
-    /// If it does not answer, or refuses.
+    /// If the server does not reply, or refuses.
     pub fn ask(&self, path: &str, body: &Value) -> Value {
         self.try_ask(path, body).unwrap_or_else(|error| panic!("{path} {body}: {error}"))
     }
@@ -227,7 +227,7 @@ impl EtcdServer {
             header.clear();
         }
         let mut said = String::new();
-        // To the end: in this version of HTTP an answer ends with its connection.
+        // In HTTP/1.0 a reply ends when the connection closes.
         answer.read_to_string(&mut said)?;
         match status.split(' ').nth(1) {
             Some("200") => serde_json::from_str(&said).map_err(io::Error::other),
@@ -235,22 +235,22 @@ impl EtcdServer {
         }
     }
 
-    /// Lets it end by itself (SIGTERM), as an operator does: a leader passes its office on first.
+    /// Shuts the server down (SIGTERM), as an operator does: a leader transfers leadership first.
     pub fn stop(&self) {
         self.end_by(Signal::TERM);
     }
 
-    /// Kills it if it runs, and starts it again on the same ports. Where the data is dropped, the revision goes on
-    /// all the same: an operator who replaces a lost cluster has to ensure that.
+    /// Kills the server if it runs, and restarts it on the same ports. Even if the data is dropped, the revision keeps
+    /// growing: an operator who replaces a lost cluster has to ensure that.
     ///
     /// # Errors
-    /// If it does not start.
+    /// If the server does not start.
     pub fn restart(&self, data: Data) -> io::Result<()> {
         if data == Data::Kept {
             return self.start_again(data);
         }
         let before = self.revision()?;
-        // A cluster that is made anew lets a login of an earlier one wait until it is as old as that was.
+        // A new cluster blocks a request with an earlier cluster's token until it has reached that token's index.
         self.token().clear();
         self.start_again(data)?;
         self.make_users()?;
@@ -261,10 +261,10 @@ impl EtcdServer {
         Ok(())
     }
 
-    /// Takes away all that clients left, for the next test.
+    /// Removes all leases and keys, for the next test.
     ///
     /// # Errors
-    /// If it does not answer, or is so much used that a cluster made anew would take long to come to its revision.
+    /// If the server does not reply, or its revision is so high that a new cluster would take long to reach it.
     pub(crate) fn empty(&self) -> io::Result<()> {
         const MOST: i64 = 1000;
         if self.revision()? > MOST {
@@ -294,20 +294,20 @@ pub fn end_of(start: &str) -> String {
     }
 }
 
-/// A name or value as it is asked for.
+/// Encodes a name or value for a request.
 #[must_use]
 pub fn bytes(text: &str) -> String {
     STANDARD.encode(text)
 }
 
-/// A name or value as it is answered.
+/// Decodes a name or value of a reply.
 #[must_use]
 pub fn text(value: &Value) -> String {
     let bytes = value.as_str().and_then(|text| STANDARD.decode(text).ok()).unwrap_or_default();
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// A number as it is answered; one that is not there is 0.
+/// Decodes a number of a reply; a missing number is 0.
 #[must_use]
 pub fn number(value: &Value) -> i64 {
     value.as_str().and_then(|text| text.parse().ok()).or(value.as_i64()).unwrap_or(0)

@@ -47,7 +47,7 @@ impl Dialect for Mariadb {
         &SHARED
     }
 
-    /// Of the system, or of the folder `TENURE_MARIADB_BIN`, which may be MySQL's.
+    /// Looks in the folder `TENURE_MARIADB_BIN`, which may be MySQL's, or else among the system's programs.
     fn program(name: &str) -> PathBuf {
         if let Some(folder) = std::env::var_os("TENURE_MARIADB_BIN").map(PathBuf::from) {
             let (program, other) = (folder.join(name), folder.join("mysqld"));
@@ -59,7 +59,7 @@ impl Dialect for Mariadb {
     }
 
     fn install(data: &Path) -> Command {
-        // As a server does, it deletes the temporary tables that it finds: those of another installation, too.
+        // Like a server, the installer deletes the temporary tables that it finds, even those of another installation.
         let temporary = data.parent().unwrap_or(data);
         if is_mysql() {
             let mut command = Command::new(Mariadb::program("mysqld"));
@@ -85,7 +85,7 @@ impl Dialect for Mariadb {
             command.arg(format!("--{setting}"));
         };
         set(&format!("datadir={}", server.data().display()));
-        // A server that starts deletes what it takes for its leftovers, also those of others that run.
+        // A starting server deletes leftover temporary files, even those of other running servers.
         set(&format!("tmpdir={}", temporary.display()));
         set(&format!("socket={}", folder.join("socket").display()));
         set(&format!("pid-file={}", folder.join("pid").display()));
@@ -95,7 +95,7 @@ impl Dialect for Mariadb {
             set("mysqlx=OFF");
         }
         if !options.durable {
-            // The kernel has every commit, so it outlives the process.
+            // Every commit reaches the kernel, so it survives the process.
             set("innodb-flush-log-at-trx-commit=2");
             set("innodb-doublewrite=OFF");
         }
@@ -127,12 +127,12 @@ impl Dialect for Mariadb {
         })
     }
 
-    /// It may do everything with the databases of tests.
+    /// The user gets all privileges on the databases of tests.
     fn make_user(server: &Server<Sql<Mariadb>>) -> io::Result<()> {
         let password = server.store.options.password.as_deref().unwrap_or_default();
         let password = password.replace('\\', "\\\\").replace('\'', "''");
-        // What MySQL takes unless said goes over TLS only, of which old servers know nothing that is still spoken. Without a password
-        // it takes no other.
+        // MySQL's default authentication needs TLS, and old servers support only obsolete TLS versions. Without a password
+        // MySQL accepts no other method.
         let how = if is_mysql() && !password.is_empty() { "with mysql_native_password by" } else { "by" };
         server.administer(&format!("create user {USER}@'127.0.0.1' identified {how} '{password}'")).map(drop)
     }
@@ -152,10 +152,10 @@ impl Dialect for Mariadb {
     }
 
     fn drop_database(server: &Server<Sql<Mariadb>>, name: &str) -> io::Result<()> {
-        // It would wait for a transaction that a test left open.
+        // The drop would wait for a transaction that a test left open.
         let left = format!("select cast(id as char) from information_schema.processlist where db = '{name}'");
         for id in server.administer(&left)?.into_iter().flatten().flatten() {
-            // One that has ended meanwhile is gone as well.
+            // The connection may have closed meanwhile.
             let _ = server.administer(&format!("kill {id}"));
         }
         server.administer(&format!("drop database if exists {name}"))?;
@@ -174,17 +174,17 @@ impl MariadbServer {
         MariadbServer::start_and(options, "init", Mariadb::create_database)
     }
 
-    /// Ends all connections of clients to the database, as an operator does; how many there were.
+    /// Kills all client connections to the database, as an operator does, and returns their number.
     ///
     /// # Panics
-    /// If it does not answer.
+    /// If the server does not reply.
     pub fn kill_connections(&self) -> usize {
         let database = self.database();
         let open = self.sql(&format!(
             "select id from information_schema.processlist where db = '{database}' and user = '{USER}'"
         ));
         for id in open.iter().flatten().flatten() {
-            // It may have ended by itself.
+            // The connection may have closed meanwhile.
             let _ = self.try_sql(&format!("kill {id}"));
         }
         open.len()

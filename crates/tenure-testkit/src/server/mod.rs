@@ -28,13 +28,13 @@ pub use redis::{
 pub use sql::{Database, Rows};
 pub use zookeeper::{ZookeeperOptions, ZookeeperServer};
 
-/// Whether a test fails that cannot run here (`TENURE_REQUIRE_ALL=1`), and is not only left out.
+/// Whether a test that cannot run here fails (`TENURE_REQUIRE_ALL=1`) instead of being skipped.
 #[must_use]
 pub fn all_are_required() -> bool {
     std::env::var_os("TENURE_REQUIRE_ALL").is_some_and(|value| value != "0")
 }
 
-/// Whether a test can run, by what it lacks here.
+/// Whether a test can run, given the reason why it cannot, if any.
 ///
 /// # Panics
 /// If it cannot, and [all are required](all_are_required).
@@ -46,11 +46,11 @@ pub fn can_run(missing: Option<String>) -> bool {
     false
 }
 
-/// What becomes of the data at a restart.
+/// What happens to the data at a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Data {
-    /// It is found again.
+    /// The data survives.
     Kept,
-    /// It is gone, as after a failed disk or a failover to an empty replica.
+    /// The data is lost, as after a failed disk or a failover to an empty replica.
     Dropped,
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::postgres::PostgresServer;
 use super::process::{Server, Store, is_installed};
 
-/// Which server is behind it, and the age at which it closes a connection to that.
+/// The server behind the pooler, and the age at which the pooler closes a connection to it.
 #[derive(Clone, Debug)]
 pub struct Pooler {
     socket: PathBuf,
@@ -60,18 +60,18 @@ impl Store for Pooler {
 }
 
 impl PgBouncer {
-    /// Why none can be started here; `None` if one can.
+    /// Why no pooler can be started here; `None` if one can.
     #[must_use]
     pub fn missing() -> Option<String> {
         let missing = !is_installed(program(), "--version");
         missing.then(|| "pgbouncer is not installed (package pgbouncer)".to_owned())
     }
 
-    /// Starts one. `lifetime`: the age at which it closes a connection to the server, in whole seconds; 0: at once
+    /// Starts a pooler. `lifetime`: the age at which it closes a connection to the server, in whole seconds; 0: at once
     /// when it is idle.
     ///
     /// # Errors
-    /// If it does not start; the message carries the end of its log.
+    /// If the server does not start; the message carries the end of its log.
     pub fn start(server: &PostgresServer, lifetime: Duration) -> io::Result<PgBouncer> {
         PgBouncer::start_with(server, lifetime, "")
     }
@@ -89,7 +89,7 @@ impl PgBouncer {
 }
 
 fn program() -> PathBuf {
-    // Debian keeps it where only administrators look.
+    // Debian installs it in a folder that is not on every user's path.
     let known = Path::new("/usr/sbin/pgbouncer");
     if known.exists() { known.to_owned() } else { "pgbouncer".into() }
 }

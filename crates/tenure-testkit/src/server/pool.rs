@@ -10,7 +10,7 @@ impl<T> Pool<T> {
         Pool(Mutex::new(Vec::new()))
     }
 
-    /// One that fits, if there is any: the last that was used, which is the warmest.
+    /// Takes the most recently used match, which is the warmest.
     pub(crate) fn take(&self, fits: impl FnMut(&T) -> bool) -> Option<T> {
         let mut free = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let at = free.iter().rposition(fits)?;

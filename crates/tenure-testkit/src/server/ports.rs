@@ -13,11 +13,11 @@ use rand::Rng;
 const PORTS: Range<u16> = 20_000..32_000;
 /// A block belongs to the process that listens on its first port.
 const BLOCK: u16 = 100;
-/// A process with more gives up its oldest.
+/// A process with more blocks releases its oldest.
 const MOST_BLOCKS: usize = 30;
 const TRIES: usize = 1000;
 
-/// The blocks of this process, and what is left of the last one.
+/// The blocks of this process, and the unused ports of the newest block.
 static OURS: Mutex<(VecDeque<TcpListener>, Range<u16>)> = Mutex::new((VecDeque::new(), 0..0));
 
 /// A loopback port that was free a moment ago, and that no other test is given soon, in whichever process.
@@ -40,7 +40,7 @@ pub fn free_port() -> io::Result<u16> {
     Err(io::Error::other(format!("no port of {PORTS:?} is free")))
 }
 
-/// A child that another thread has just forked has a copy of the socket, which would go on listening until its program starts.
+/// A child that another thread has just forked has a copy of the socket, which would keep listening until the child's exec.
 fn close(listener: TcpListener) {
     let _ = TcpStream::from(OwnedFd::from(listener)).shutdown(Shutdown::Both);
 }

@@ -11,9 +11,9 @@ use sqlx::{AssertSqlSafe, Executor as _, Row as _, ValueRef as _};
 use super::process::{Server, run, until};
 use super::sql::{Database, Dialect, Operator, Rows, Shared, Sql, SqlOptions, USER, texts};
 
-/// The one who may do everything, without a password.
+/// The superuser, which needs no password.
 const SUPERUSER: &str = "postgres";
-/// What our own connections are called, so that they are not taken for those of the tests.
+/// The application name of the operator's connections, which tells them from those of the tests.
 const OPERATOR: &str = "tenure-operator";
 
 /// Settings of all servers: small, and quick to start.
@@ -27,7 +27,7 @@ const SETTINGS: &[&str] = &[
     "log_line_prefix=%m [%p] ",
     "timezone=UTC",
     "jit=off",
-    // What a standby has yet to fetch.
+    // Keeps the WAL that a standby has yet to fetch.
     "wal_keep_size=16MB",
     "wal_level=replica",
     "max_wal_senders=4",
@@ -52,7 +52,7 @@ impl Dialect for Postgres {
     const ACCOUNT: &'static str = SUPERUSER;
     const ANYBODY: &'static str = SUPERUSER;
     const FIRST: &'static str = SUPERUSER;
-    /// As quickly as it can clean up behind itself: memory that it shares outlives a kill.
+    /// The fastest shutdown that still cleans up: shared memory would outlive a kill.
     const ENDS_BY: Option<Signal> = Some(Signal::QUIT);
 
     fn shared() -> &'static Shared<Postgres> {
@@ -60,7 +60,7 @@ impl Dialect for Postgres {
         &SHARED
     }
 
-    /// Of the newest PostgreSQL that is installed, or of the folder `TENURE_POSTGRES_BIN`.
+    /// Looks in the folder `TENURE_POSTGRES_BIN`, or else in that of the newest installed PostgreSQL.
     fn program(name: &str) -> PathBuf {
         if let Some(folder) = std::env::var_os("TENURE_POSTGRES_BIN") {
             return PathBuf::from(folder).join(name);
@@ -166,14 +166,14 @@ fn owner(server: &Server<Sql<Postgres>>) -> &'static str {
 fn create_from(server: &Server<Sql<Postgres>>, name: &str, template: &str) -> io::Result<()> {
     let owner = owner(server);
     let create = format!("create database {name} owner {owner} template {template}");
-    // The cheaper way, which servers before 15 take unasked.
+    // The cheaper strategy; servers before 15 always use it, and reject the option.
     server
         .administer(&format!("{create} strategy file_copy"))
         .or_else(|_| server.administer(&create))
         .map(drop)
 }
 
-/// A database with what `script` makes as its owner. It is copied from one that is kept: to run the script takes longer.
+/// Creates a database on which its owner has run `script`, by copying a cached template: running the script takes longer.
 fn create_with(server: &Server<Sql<Postgres>>, name: &str, script: &str) -> io::Result<()> {
     let number = format!("select 'made_by_' || md5('{}')", script.replace('\'', "''"));
     let model = server.administer(&number)?.into_iter().flatten().flatten().next().unwrap_or_default();
@@ -186,7 +186,7 @@ fn create_with(server: &Server<Sql<Postgres>>, name: &str, script: &str) -> io::
 }
 
 impl PostgresServer {
-    /// As [`start`](PostgresServer::start), with what `script` makes in the database, as its owner.
+    /// As [`start`](PostgresServer::start), with `script` run in the database as its owner.
     ///
     /// # Errors
     /// As [`start`](PostgresServer::start), and if the script fails.
@@ -215,10 +215,10 @@ impl PostgresServer {
         Ok(standby)
     }
 
-    /// Lets a standby follow no more: what is written from now on it will never see.
+    /// Stops replication to a standby: it never receives later writes.
     ///
     /// # Errors
-    /// If it does not answer.
+    /// If the server does not reply.
     pub fn detach(&self) -> io::Result<()> {
         self.try_sql("alter system set primary_conninfo = ''")?;
         self.try_sql("select pg_reload_conf()")?;
@@ -228,7 +228,7 @@ impl PostgresServer {
         Ok(())
     }
 
-    /// Waits until a standby has all that was written to a server until now.
+    /// Waits until a standby has replayed all writes to the primary so far.
     ///
     /// # Errors
     /// If one of them does not answer.
@@ -241,10 +241,10 @@ impl PostgresServer {
         Ok(())
     }
 
-    /// Makes a standby a server that can be written to.
+    /// Promotes a standby, so that it accepts writes.
     ///
     /// # Errors
-    /// If it is none, or does not answer.
+    /// If the server is not a standby, or does not reply.
     pub fn promote(&self) -> io::Result<()> {
         self.try_sql("select pg_promote(true, 60)").map(drop)
     }
@@ -255,10 +255,10 @@ impl PostgresServer {
         Postgres::superuser(self, self.database()).application_name("tenure-superuser")
     }
 
-    /// Ends all connections to the database but our own, as an operator does; how many there were.
+    /// Kills all connections to the database except the operator's, and returns their number.
     ///
     /// # Panics
-    /// If it does not answer.
+    /// If the server does not reply.
     pub fn kill_connections(&self) -> usize {
         self.sql(&format!(
             "select pg_terminate_backend(pid) from pg_stat_activity

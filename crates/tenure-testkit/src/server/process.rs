@@ -17,42 +17,42 @@ use tempfile::TempDir;
 use super::{Data, free_port};
 use crate::patience::{HANG, pause};
 
-/// How often a start is tried again when another process took a port.
+/// How often a start is attempted when another process took a port.
 const STARTS: usize = 5;
-/// How long a server may take to end when it is asked to.
+/// How long a server may take to shut down after a signal.
 const ENDS_WITHIN: Duration = Duration::from_secs(10);
 
-/// What a store is to its servers: how one is started, and how one sees that it serves.
+/// The store-specific part of a server: how to start it, and how to tell that it is ready.
 pub trait Store: Debug + Sized {
-    /// Its name in messages and folders.
+    /// The store's name in messages and folders.
     const NAME: &'static str;
-    /// As whom a server runs that refuses to be root, where root runs the tests.
+    /// The account for a server that refuses to run as root, used if root runs the tests.
     const ACCOUNT: Option<&'static str> = None;
-    /// How it is asked to end, if it leaves something behind when it is killed.
+    /// The signal for a clean shutdown, if a kill would leave resources behind.
     const ENDS_BY: Option<Signal> = None;
-    /// What is deleted, in its folder, when its data are dropped.
+    /// The data folder inside the server's folder, deleted when the data is dropped.
     const DATA: &'static str = "data";
 
-    /// What starts it. The files that it reads are written here.
+    /// Writes the files that the server reads, and returns the command that starts it.
     ///
     /// # Errors
-    /// If they cannot be.
+    /// If the files cannot be written.
     fn command(server: &Server<Self>) -> io::Result<Command>;
 
     /// Whether this very process serves clients, and not another one that took its port.
     fn serves(server: &Server<Self>) -> bool;
 
-    /// Whether it needs a certificate.
+    /// Whether the server needs a certificate.
     fn tls(&self) -> bool {
         false
     }
 
-    /// Whether it runs by a clock that the test may [step](Server::step_clock).
+    /// Whether the server uses a clock that the test may [step](Server::step_clock).
     fn own_clock(&self) -> bool {
         false
     }
 
-    /// Whether its folder is in memory, for one that syncs each write whatever it is told.
+    /// Whether the folder is in memory, for a server that syncs each write regardless of its settings.
     fn in_memory(&self) -> bool {
         false
     }
@@ -62,7 +62,7 @@ pub trait Store: Debug + Sized {
 #[derive(Debug)]
 pub struct Server<S: Store> {
     pub(super) store: S,
-    /// The first is for clients; what the others are for the store knows.
+    /// The first port is for clients; the use of the others depends on the store.
     pub(super) ports: [u16; 4],
     account: Option<Account>,
     process: Mutex<Option<Process>>,
@@ -71,11 +71,11 @@ pub struct Server<S: Store> {
 }
 
 impl<S: Store> Server<S> {
-    /// One that was never started.
+    /// Prepares the folder and ports, without starting the process.
     pub(super) fn new(store: S) -> io::Result<Server<S>> {
         let mut builder = tempfile::Builder::new();
         let prefix = format!("tenure-{}-", S::NAME.to_lowercase());
-        // Open to the account that it runs as.
+        // The server's account needs access.
         let builder = builder.prefix(&prefix).permissions(Permissions::from_mode(0o755));
         let memory = Path::new("/dev/shm");
         let folder = match store.in_memory() && memory.is_dir() {
@@ -96,7 +96,7 @@ impl<S: Store> Server<S> {
         Ok(server)
     }
 
-    /// Starts a new one and waits until it serves; where another process took one of its ports, the next.
+    /// Starts a new server and waits until it is ready; retries with another if a process took one of its ports.
     pub(super) fn started(mut new: impl FnMut() -> io::Result<Server<S>>) -> io::Result<Server<S>> {
         for _ in 1..STARTS {
             let server = new()?;
@@ -120,13 +120,13 @@ impl<S: Store> Server<S> {
         if self.store.own_clock() {
             use_clock(&mut command, self.folder());
         }
-        // What an earlier start said must not be taken for this one's.
+        // The log of an earlier start must not be mistaken for this one's.
         std::fs::write(self.log_path(), "")?;
         *self.lock() = Some(Process::start(command, &self.log_path(), Some(self.folder()))?);
         Ok(())
     }
 
-    /// Waits until it serves clients.
+    /// Waits until the server is ready for clients.
     pub(super) fn wait(&self) -> io::Result<()> {
         let deadline = Instant::now() + HANG;
         let failed = loop {
@@ -146,10 +146,10 @@ impl<S: Store> Server<S> {
         Err(io::Error::other(format!("{name} did not start: {failed}; its log ends:\n{log}")))
     }
 
-    /// Lets a program run as the server does.
+    /// Makes a command run under the server's account.
     pub(super) fn as_account(&self, command: &mut Command) {
         if S::ACCOUNT.is_some() {
-            // The folder of the tests may be closed to it.
+            // The account may have no access to the working directory of the tests.
             command.current_dir(self.folder());
         }
         if let Some(Account { user, group }) = self.account {
@@ -157,7 +157,7 @@ impl<S: Store> Server<S> {
         }
     }
 
-    /// Gives a file or folder to the account that it runs as.
+    /// Makes the server's account the owner of a file or folder.
     pub(super) fn give(&self, path: &Path) -> io::Result<()> {
         self.account.map_or(Ok(()), |Account { user, group }| chown(path, Some(user), Some(group)))
     }
@@ -168,10 +168,10 @@ impl<S: Store> Server<S> {
         clock_library().is_none().then(|| "libfaketime is not installed (package faketime)".to_owned())
     }
 
-    /// Sets its own clock: so many seconds ahead of the machine's.
+    /// Sets the server's clock `seconds` ahead of the machine's.
     ///
     /// # Errors
-    /// If it has no clock of its own.
+    /// If the server has no clock of its own.
     pub fn step_clock(&self, seconds: i64) -> io::Result<()> {
         match self.store.own_clock() {
             true => set_clock(self.folder(), seconds),
@@ -179,7 +179,7 @@ impl<S: Store> Server<S> {
         }
     }
 
-    /// Where it listens.
+    /// The address for clients.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         loopback(self.ports[0])
@@ -201,7 +201,7 @@ impl<S: Store> Server<S> {
         self.folder().join("key.pem")
     }
 
-    /// What it wrote to its log since it was last started.
+    /// The server's log since its last start.
     #[must_use]
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.log_path()).unwrap_or_default()
@@ -217,18 +217,18 @@ impl<S: Store> Server<S> {
         self.lock().as_ref().map(Process::id)
     }
 
-    /// Stops it and its children in their tracks (SIGSTOP). Connections stay and requests wait in the kernel.
+    /// Pauses the server and its children (SIGSTOP). Connections stay open and requests wait in the kernel.
     ///
     /// # Errors
-    /// If it does not run.
+    /// If the server is not running.
     pub fn pause(&self) -> io::Result<()> {
         self.running(Process::pause)
     }
 
-    /// Lets it go on (SIGCONT).
+    /// Resumes the server (SIGCONT).
     ///
     /// # Errors
-    /// If it does not run.
+    /// If the server is not running.
     pub fn resume(&self) -> io::Result<()> {
         self.running(Process::resume)
     }
@@ -240,19 +240,19 @@ impl<S: Store> Server<S> {
         }
     }
 
-    /// Kills it (SIGKILL) and waits until it is gone.
+    /// Kills the server (SIGKILL) and waits until it has exited.
     pub fn kill(&self) {
         *self.lock() = None;
     }
 
-    /// Lets it end by itself, as an operator does.
+    /// Shuts the server down with a signal, as an operator does.
     pub(super) fn end_by(&self, signal: Signal) {
         if let Some(mut process) = self.lock().take() {
             process.end_by(signal, ENDS_WITHIN);
         }
     }
 
-    /// Kills it if it runs, and starts it again on the same ports.
+    /// Kills the server if it runs, and restarts it on the same ports.
     pub(super) fn start_again(&self, data: Data) -> io::Result<()> {
         if data == Data::Kept {
             self.kill();
@@ -277,12 +277,12 @@ impl<S: Store> Drop for Server<S> {
     }
 }
 
-/// Whether a program says its version, which shows that it can be started.
+/// Whether a program prints its version, which shows that it can be started.
 pub(super) fn is_installed(program: impl AsRef<Path>, asked: &str) -> bool {
     Command::new(program.as_ref()).arg(asked).output().is_ok_and(|said| said.status.success())
 }
 
-/// Waits until something is so.
+/// Waits until a condition holds.
 pub(super) fn until(what: &str, mut is_so: impl FnMut() -> bool) -> io::Result<()> {
     let deadline = Instant::now() + HANG;
     while !is_so() {
@@ -329,23 +329,23 @@ impl Process {
         self.child.id()
     }
 
-    /// How it ended, if it has.
+    /// The exit status, if the process has exited.
     ///
     /// # Errors
-    /// If the system does not say.
+    /// If the status cannot be read.
     pub fn ended(&mut self) -> io::Result<Option<ExitStatus>> {
         self.child.try_wait()
     }
 
-    /// Stops it and its children in their tracks (SIGSTOP).
+    /// Pauses the process and its children (SIGSTOP).
     ///
     /// # Errors
-    /// If it is gone.
+    /// If the process no longer exists.
     pub fn pause(&self) -> io::Result<()> {
         // The parent first: from then on there are no new children.
         self.signal(Signal::STOP)?;
         self.signal_children(Signal::STOP);
-        // A thread that has not heard of it goes on serving, on a busy machine for a while.
+        // A thread keeps serving until the signal reaches it, which takes a while on a busy machine.
         let all = || children(self.id()).into_iter().chain([Pid::from_child(&self.child)]);
         let begun = Instant::now();
         while all().any(is_at_work) && begun.elapsed() < HANG {
@@ -354,16 +354,16 @@ impl Process {
         Ok(())
     }
 
-    /// Lets them go on (SIGCONT).
+    /// Resumes the process and its children (SIGCONT).
     ///
     /// # Errors
-    /// If it is gone.
+    /// If the process no longer exists.
     pub fn resume(&self) -> io::Result<()> {
         self.signal_children(Signal::CONT);
         self.signal(Signal::CONT)
     }
 
-    /// Asks it by a signal to end, and waits for that, up to a limit. Whether it ended.
+    /// Sends a signal and waits up to `limit` for the process to exit. Returns whether it exited.
     pub(crate) fn end_by(&mut self, signal: Signal, limit: Duration) -> bool {
         let deadline = Instant::now() + limit;
         let _ = (self.resume(), self.signal(signal));
@@ -382,7 +382,7 @@ impl Process {
 
     fn signal_children(&self, signal: Signal) {
         for child in children(self.id()) {
-            // One that is gone needs no signal.
+            // A child that has exited needs no signal.
             let _ = kill_process(child, signal);
         }
     }
@@ -410,14 +410,14 @@ impl Drop for Process {
             wait_for(&children);
         }
         let _ = self.child.wait();
-        // What moves its clock (see `use_clock`) leaves these behind when it is killed.
+        // libfaketime (see `use_clock`) leaves these files behind when the process is killed.
         for name in ["faketime_shm_", "sem.faketime_sem_"] {
             let _ = std::fs::remove_file(format!("/dev/shm/{name}{}", self.id()));
         }
     }
 }
 
-/// The children of a process, as the kernel tells them.
+/// The children of a process, as `/proc` lists them.
 fn children(id: u32) -> Vec<Pid> {
     let threads = std::fs::read_dir(format!("/proc/{id}/task")).into_iter().flatten().flatten();
     let lists = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok());
@@ -425,7 +425,7 @@ fn children(id: u32) -> Vec<Pid> {
     numbers.filter_map(|number| Pid::from_raw(number.parse().ok()?)).collect()
 }
 
-/// Waits until processes that were killed are gone, or only wait to be reaped: what they shared is free.
+/// Waits until killed processes are gone or are zombies, so that their shared resources are free.
 fn wait_for(killed: &[Pid]) {
     let lives = |id: &Pid| {
         let status = std::fs::read_to_string(format!("/proc/{}/stat", id.as_raw_nonzero()));
@@ -437,8 +437,8 @@ fn wait_for(killed: &[Pid]) {
     }
 }
 
-/// What a watchdog does: it waits for the end of its input, which comes when the process that holds the other end
-/// is gone, even by SIGKILL. Then it ends a process and its children, gently first, and deletes a folder.
+/// The watchdog's script. It waits for the end of its input, which comes when the process that holds the other end
+/// exits, even by SIGKILL. Then it terminates a process and its children, gently first, and deletes a folder.
 const WATCH: &str = r#"
 trap '' HUP INT QUIT TERM
 read -r _
@@ -482,30 +482,30 @@ impl Drop for Watchdog {
     }
 }
 
-/// The library that stands between a program and the clock, if it is installed.
+/// The path of libfaketime, if it is installed.
 #[must_use]
 pub fn clock_library() -> Option<PathBuf> {
     let folders = std::fs::read_dir("/usr/lib").ok()?.filter_map(|entry| Some(entry.ok()?.path()));
     folders.map(|folder| folder.join("faketime/libfaketimeMT.so.1")).find(|library| library.exists())
 }
 
-/// Lets a program run by the clock in a folder, where the library for that is installed. How time passes stays as it is.
+/// Makes a program use the clock in a folder, if libfaketime is installed. The monotonic clock is not affected.
 pub fn use_clock(command: &mut Command, folder: &Path) {
     if let Some(library) = clock_library() {
-        // The C library's allocator comes before that of the server, which would ask for the time
-        // before the library is ready to tell it.
+        // The C library's allocator must override the server's, which would read the time
+        // before libfaketime is initialised.
         command.env("LD_PRELOAD", format!("{}:libc.so.6", library.display()));
         command.env("FAKETIME_TIMESTAMP_FILE", folder.join("clock"));
         command.env("FAKETIME_NO_CACHE", "1").env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
     }
 }
 
-/// Sets the clock in a folder so many seconds ahead of the machine's.
+/// Sets the clock in a folder `seconds` ahead of the machine's.
 ///
 /// # Errors
 /// If the folder cannot be written.
 pub fn set_clock(folder: &Path, seconds: i64) -> io::Result<()> {
-    // In one step: the server reads it whenever it looks at the time.
+    // Replaced atomically: the server reads the file whenever it reads the time.
     let next = folder.join("clock.next");
     std::fs::write(&next, format!("{seconds:+}"))?;
     std::fs::rename(next, folder.join("clock"))
@@ -546,7 +546,7 @@ impl Account {
     }
 }
 
-/// Runs a program to its end, which must be a good one.
+/// Runs a program and returns its output; fails unless the program succeeds.
 pub(crate) fn run(mut command: Command) -> io::Result<String> {
     let output = command
         .output()

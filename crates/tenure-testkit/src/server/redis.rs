@@ -13,7 +13,7 @@ use super::process::{Server, Store, loopback, until, write_certificate};
 use crate::patience::HANG;
 use crate::raw::{Raw, Value};
 
-/// What a server is to a cluster.
+/// A server's role in a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Member {
     /// A single server.
@@ -31,13 +31,13 @@ pub struct RedisOptions {
     pub password: Option<String>,
     /// Lines of an ACL file, such as `user app on >secret ~* +@all`.
     pub users: Vec<String>,
-    /// Whether it also listens for TLS, with a certificate made for `localhost` and `127.0.0.1`.
+    /// Whether the server also listens for TLS, with a certificate made for `localhost` and `127.0.0.1`.
     pub tls: bool,
-    /// Whether it also listens on a [socket](RedisServer::socket) of this machine.
+    /// Whether the server also listens on a [socket](RedisServer::socket) of this machine.
     pub unix: bool,
     /// Whether writes are appended to a file, without which nothing survives a kill.
     pub append_only: bool,
-    /// Whether it runs by a clock that the test may [step](super::Server::step_clock).
+    /// Whether the server uses a clock that the test may [step](super::Server::step_clock).
     pub own_clock: bool,
     /// Whether it is a node of a cluster.
     pub member: Member,
@@ -151,18 +151,18 @@ impl RedisServer {
         }
     }
 
-    /// Starts one and waits until it answers.
+    /// Starts a server and waits until it replies.
     ///
     /// # Errors
-    /// If it does not start or does not answer in time; the message carries the end of its log.
+    /// If the server does not start or does not reply in time; the message carries the end of its log.
     pub fn start(options: RedisOptions) -> io::Result<RedisServer> {
         Server::started(|| Server::new(Redis(options.clone())))
     }
 
-    /// Kills it if it runs, and starts it again on the same port.
+    /// Kills the server if it runs, and restarts it on the same port.
     ///
     /// # Errors
-    /// If it does not start, or if data should be kept that was never stored.
+    /// If the server does not start, or if data should be kept that was never stored.
     pub fn restart(&self, data: Data) -> io::Result<()> {
         if data == Data::Kept && !self.store.0.append_only {
             return Err(io::Error::other("this server stores nothing that could be kept"));
@@ -170,12 +170,12 @@ impl RedisServer {
         self.start_again(data)
     }
 
-    /// Where the other nodes of its cluster find it.
+    /// The port for the other nodes of the cluster.
     fn bus_port(&self) -> u16 {
         self.ports[2]
     }
 
-    /// Where it listens for TLS.
+    /// The address for TLS clients.
     #[must_use]
     pub fn tls_address(&self) -> Option<SocketAddr> {
         self.store.0.tls.then(|| loopback(self.ports[1]))
@@ -196,12 +196,12 @@ impl RedisServer {
     /// A raw connection to a database, as the default user.
     ///
     /// # Errors
-    /// If it does not answer.
+    /// If the server does not reply.
     pub fn raw(&self, database: u8) -> io::Result<Raw> {
         Raw::connect(self.address(), self.password(), database, HANG)
     }
 
-    /// What it says of its cluster, or else of replication.
+    /// The reply to `CLUSTER INFO`, or to `INFO replication` if `of` is empty.
     fn info(&self, of: &str) -> String {
         let words = if of.is_empty() { ["INFO", "replication"] } else { [of, "INFO"] };
         let said = self.raw(0).and_then(|mut raw| raw.demand(&words));
@@ -209,7 +209,7 @@ impl RedisServer {
     }
 
     /// A primary serves no client for two seconds after its start. So a lone node starts as a replica without a primary,
-    /// and [takes over](RedisServer::takes_over) at once. Valkey dies of a message in a node without a shard.
+    /// and [takes over](RedisServer::takes_over) at once. Valkey crashes on a message if the node has no shard.
     fn follows_nobody(&self) -> String {
         let ([own, other], port, bus) = (IDS, self.address().port(), self.bus_port());
         format!(
@@ -229,10 +229,10 @@ impl RedisServer {
     }
 }
 
-/// After which silence a node is given up, and its replica takes its place: about twice as long later in all.
+/// How long a node may be unresponsive before it counts as failed. The whole failover takes about twice as long.
 pub const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The ids of a node that is alone, and of one that never was.
+/// The ids of a lone node and of its fictitious primary.
 const IDS: [&str; 2] =
     ["aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa", "bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb"];
 
@@ -242,12 +242,12 @@ pub struct RedisCluster {
     /// The first half were primaries at the beginning.
     nodes: Vec<RedisServer>,
     ids: Vec<String>,
-    /// Where the certificate of all nodes is, if clients and nodes speak TLS.
+    /// The folder with the certificate of all nodes, if clients and nodes use TLS.
     tls: Option<TempDir>,
 }
 
 impl RedisCluster {
-    /// So many primaries, and as many replicas.
+    /// Starts `primaries` primaries, and as many replicas.
     ///
     /// # Errors
     /// If they do not start, or do not agree in time.
@@ -255,7 +255,7 @@ impl RedisCluster {
         RedisCluster::start_with(primaries, None)
     }
 
-    /// The same over TLS, among the nodes, too: only then they know on which ports clients of the others find it.
+    /// The same over TLS, also between the nodes: only then do they know each other's TLS ports.
     ///
     /// # Errors
     /// As [`start`](RedisCluster::start).
@@ -269,9 +269,9 @@ impl RedisCluster {
         let timeout = NODE_TIMEOUT.as_millis().to_string();
         let extra = [
             ["--cluster-node-timeout", &timeout],
-            // Those that are served go on while others are not.
+            // Slots that have a primary stay available while others do not.
             ["--cluster-require-full-coverage", "no"],
-            // A replica may stand for its primary however old its data are.
+            // A replica may replace its primary however stale its data is.
             ["--cluster-replica-validity-factor", "0"],
             ["--repl-diskless-sync-delay", "0"],
         ];
@@ -341,7 +341,7 @@ impl RedisCluster {
         &self.nodes
     }
 
-    /// The URL by which clients come in, at any node.
+    /// The URL for clients, which names all nodes.
     #[must_use]
     pub fn url(&self) -> String {
         let place = |node: &RedisServer| node.tls_address().unwrap_or(node.address()).to_string();
@@ -365,10 +365,10 @@ impl RedisCluster {
         self.nodes.iter().find_map(ask).expect("a node answers").to_string()
     }
 
-    /// Which node is the primary of a name, and which one its replica, as those that run say themselves.
+    /// The indexes of the primary of a name and of its replica, according to the running nodes.
     ///
     /// # Panics
-    /// If none is for long.
+    /// If no node becomes the primary in time.
     #[must_use]
     pub fn pair(&self, name: &str) -> (usize, usize) {
         let deadline = Instant::now() + HANG;
@@ -381,7 +381,7 @@ impl RedisCluster {
                         .is_ok_and(|said| said.int().is_some())
             };
             if let Some(primary) = self.nodes.iter().position(has) {
-                // Nodes are paired for ever: a replica follows the one that took its primary's place.
+                // Pairs never change: a failover only swaps the roles within a pair.
                 let half = self.nodes.len() / 2;
                 return (primary, (primary + half) % self.nodes.len());
             }
@@ -390,7 +390,7 @@ impl RedisCluster {
         }
     }
 
-    /// Begins to move a slot from one node to another. Until it has ended neither takes requests about names that are not there.
+    /// Starts migrating a slot between two nodes. Until the migration ends, neither accepts requests for names that it lacks.
     ///
     /// # Errors
     /// If a node refuses.
@@ -400,7 +400,7 @@ impl RedisCluster {
         Ok(())
     }
 
-    /// Moves what is in a slot that was [opened](RedisCluster::open_slot), and then the slot.
+    /// Moves the keys of a slot that was [opened](RedisCluster::open_slot), and then the slot.
     ///
     /// # Errors
     /// If a node refuses.
@@ -416,21 +416,21 @@ impl RedisCluster {
             words.extend(names.iter().map(String::as_str));
             source.demand(&words)?;
         }
-        // The new one first: what is asked of it meanwhile it can serve.
+        // The target first, so that it can serve the requests that are redirected to it meanwhile.
         for raw in [&mut target, &mut source] {
             raw.demand(&["CLUSTER", "SETSLOT", slot, "NODE", &self.ids[to]])?;
         }
         Ok(())
     }
 
-    /// Lets a replica take its primary's place in good order: nothing is lost.
+    /// Promotes a replica by a manual failover, which loses no writes.
     ///
     /// # Errors
-    /// If it refuses, or does not take it in time.
+    /// If the replica refuses, or does not take over in time.
     pub fn promote(&self, replica: usize) -> io::Result<()> {
         let node = &self.nodes[replica];
         for _ in 0..10 {
-            // It may be asked while it still catches up, and gives up after some seconds then.
+            // A replica that is still catching up abandons the failover after some seconds.
             node.raw(0)?.ask(&["CLUSTER", "FAILOVER"])?;
             let deadline = Instant::now() + HANG / 10;
             while Instant::now() < deadline {
@@ -444,15 +444,15 @@ impl RedisCluster {
     }
 }
 
-/// How the sentinels call the primary.
+/// The name of the primary at the sentinels.
 pub const PRIMARY: &str = "main";
 
-/// How long a primary is silent until a sentinel takes it for dead: more than a busy machine holds it up.
+/// How long a primary may be unresponsive before a sentinel marks it down: longer than a stall on a busy machine.
 const DOWN_AFTER: &str = "1000";
-/// The time limit of a question to a sentinel.
+/// The time limit of a request to a sentinel.
 const SENTINEL_LIMIT: Duration = Duration::from_secs(1);
 
-/// Whom a sentinel watches, and how one gets in.
+/// The primary that a sentinel monitors, and the sentinel's password and settings.
 #[derive(Clone, Debug)]
 pub struct Watch {
     primary: SocketAddr,
@@ -478,7 +478,7 @@ impl Store for Watch {
         if server.store.password.is_some() {
             settings.push_str(&format!("tls-port {tls_port}\n"));
         }
-        // It writes into this file what it learns.
+        // The sentinel saves its state in this file.
         let path = server.folder().join("sentinel.conf");
         std::fs::write(&path, settings)?;
         let mut command = Command::new(RedisServer::program());
@@ -486,7 +486,7 @@ impl Store for Watch {
         Ok(command)
     }
 
-    /// Lets it look around more often than in life, too, where it takes seconds to find the others.
+    /// Also shortens the sentinel's intervals: by default it takes seconds to discover the others.
     fn serves(server: &Sentinel) -> bool {
         let mut words = vec!["SENTINEL", "DEBUG", "min-link-reconnect-period", "200"];
         words.extend([
@@ -504,10 +504,10 @@ impl Store for Watch {
 }
 
 impl Sentinel {
-    /// Starts one that watches over a primary. It does not know of others yet.
+    /// Starts a sentinel that monitors a primary. It knows no other sentinel yet.
     ///
     /// # Errors
-    /// If it does not start; the message carries the end of its log.
+    /// If the server does not start; the message carries the end of its log.
     pub fn start(primary: SocketAddr) -> io::Result<Sentinel> {
         let watch = Watch { primary, password: None, settings: String::new() };
         Server::started(|| Server::new(watch.clone()))
@@ -534,20 +534,20 @@ impl Sentinel {
         Raw::connect(self.address(), self.store.password.as_deref(), 0, SENTINEL_LIMIT)?.demand(words)
     }
 
-    /// Where it listens for TLS, if it is [secured](Sentinel::secured).
+    /// The address for TLS clients, if the sentinel is [secured](Sentinel::secured).
     #[must_use]
     pub fn tls_address(&self) -> SocketAddr {
         loopback(self.ports[1])
     }
 
-    /// Whom it names as the primary, if it answers.
+    /// The primary's address according to this sentinel, if it replies.
     #[must_use]
     pub fn names(&self) -> Option<SocketAddr> {
         let answer = self.ask(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", PRIMARY]).ok()?.texts();
         answer.join(":").parse().ok()
     }
 
-    /// Whether it knows so many replicas and other sentinels.
+    /// Whether the sentinel knows these numbers of replicas and other sentinels.
     fn knows(&self, replicas: &str, others: &str) -> bool {
         let about = self.ask(&["SENTINEL", "MASTER", PRIMARY]).map(Value::texts).unwrap_or_default();
         let says = |name, value| about.chunks_exact(2).any(|pair| pair == [name, value]);
@@ -563,7 +563,7 @@ pub struct WatchedRedis {
 }
 
 impl WatchedRedis {
-    /// Starts them and waits until all know each other.
+    /// Starts the servers and sentinels, and waits until they have discovered each other.
     ///
     /// # Errors
     /// If one of them does not start, or they do not find each other in time.
@@ -609,7 +609,7 @@ impl WatchedRedis {
         &self.sentinels
     }
 
-    /// Waits until all sentinels that answer name another primary than this one: which server it is.
+    /// Waits until all sentinels that reply agree on a primary other than `server`, and returns its index.
     ///
     /// # Errors
     /// If they do not agree in time.
@@ -626,7 +626,7 @@ impl WatchedRedis {
         successor.ok_or_else(|| io::Error::other("no primary was named"))
     }
 
-    /// The URL by which clients come in.
+    /// The URL for clients.
     #[must_use]
     pub fn url(&self) -> String {
         let places: Vec<String> = self.sentinels.iter().map(|it| it.address().to_string()).collect();

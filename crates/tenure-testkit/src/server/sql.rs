@@ -1,7 +1,7 @@
 //! What the servers of SQL databases have in common.
 //!
-//! To start one takes a second or more, so a server that was only used returns to the pool and is reused by the next test,
-//! with another database in it. One whose clock or settings were changed is not.
+//! Starting a server takes a second or more, so an unmodified server returns to the pool and is reused by the next test,
+//! with another database in it. A server whose clock or settings were changed is not reused.
 
 use std::fmt;
 use std::io;
@@ -36,9 +36,9 @@ pub struct SqlOptions {
     pub password: Option<String>,
     /// Whether clients must use TLS; the certificate is made for `localhost` and `127.0.0.1`.
     pub tls: bool,
-    /// Whether it runs by a clock that the test may [step](Server::step_clock).
+    /// Whether the server uses a clock that the test may [step](Server::step_clock).
     pub own_clock: bool,
-    /// Whether a commit waits for the disk. What the death of the server alone leaves is kept in any case.
+    /// Whether a commit waits for the disk. Commits survive a crash of the server process in either case.
     pub durable: bool,
     /// Further settings, such as `max_connections=20`.
     pub extra: Vec<String>,
@@ -46,34 +46,34 @@ pub struct SqlOptions {
 
 /// What differs between the databases.
 pub trait Dialect: fmt::Debug + Send + Sync + Sized + 'static {
-    /// A connection to one.
+    /// The type of a connection.
     type Connection: Connection + Send;
 
-    /// Its name in messages and folders.
+    /// The database's name in messages and folders.
     const NAME: &'static str;
-    /// Its program, and the package that has it.
+    /// The server program, and the package that contains it.
     const PROGRAM: [&'static str; 2];
     /// The scheme of its URLs.
     const SCHEME: &'static str;
-    /// As whom it runs where root runs the tests.
+    /// The account that the server runs as if root runs the tests.
     const ACCOUNT: &'static str;
-    /// As whom clients come in without a password.
+    /// The user that clients log in as if no password is set.
     const ANYBODY: &'static str;
     /// The database that is always there.
     const FIRST: &'static str;
-    /// How it is asked to end, if it leaves something behind when it is killed.
+    /// The signal for a clean shutdown, if a kill would leave resources behind.
     const ENDS_BY: Option<Signal> = None;
 
-    /// What lasts as long as the tests run.
+    /// The state that all tests of the process share.
     fn shared() -> &'static Shared<Self>;
 
-    /// One of its programs.
+    /// The path of one of the database's programs.
     fn program(name: &str) -> PathBuf;
 
-    /// What makes the data of a new server.
+    /// The command that initialises the data folder of a new server.
     fn install(data: &Path) -> Command;
 
-    /// What starts a server.
+    /// The command that starts a server.
     ///
     /// # Errors
     /// If a file that it reads cannot be written.
@@ -82,7 +82,7 @@ pub trait Dialect: fmt::Debug + Send + Sync + Sized + 'static {
     /// How the superuser connects, by the socket.
     fn superuser(server: &Server<Sql<Self>>, database: &str) -> <Self::Connection as Connection>::Options;
 
-    /// Runs statements; the rows of all.
+    /// Runs statements and returns the rows of all of them.
     fn ask(connection: &mut Self::Connection, sql: String)
     -> impl Future<Output = sqlx::Result<Rows>> + Send;
 
@@ -116,7 +116,7 @@ type Template<D> = Result<(Server<Sql<D>>, Watchdog), String>;
 pub struct Shared<D: Dialect> {
     /// The idle servers.
     free: Pool<Server<Sql<D>>>,
-    /// One that never runs: the data of all others are copies of its own.
+    /// A server that never runs: all others start from a copy of its data.
     template: OnceLock<Template<D>>,
 }
 
@@ -142,12 +142,12 @@ impl<D: Dialect> Shared<D> {
     }
 }
 
-/// A server, whichever database a test has in it.
+/// The state of a server, independent of any test's database.
 #[derive(Debug)]
 pub struct Sql<D> {
     pub(super) options: SqlOptions,
     admin: OnceLock<Operator>,
-    /// Databases that tests have emptied and left: what made their tables, and their names.
+    /// Emptied databases for reuse: the script that created the tables, and the name.
     kept: Pool<(String, String)>,
     dialect: PhantomData<D>,
 }
@@ -180,7 +180,7 @@ impl<D: Dialect> Store for Sql<D> {
         D::command(server)
     }
 
-    /// By the socket in its own folder, where no other server answers.
+    /// Connects by the socket in the server's own folder, where no other server can reply.
     fn serves(server: &Server<Sql<D>>) -> bool {
         server.administer("select 1").is_ok()
     }
@@ -201,11 +201,11 @@ impl<D: Dialect> Server<Sql<D>> {
 /// A running server, and a database in it that no other test uses.
 #[derive(Debug)]
 pub struct Database<D: Dialect> {
-    // Before the server: connections end before it.
+    // Declared before the server, so that connections close first.
     operator: Option<Operator>,
     server: Option<Server<Sql<D>>>,
     name: String,
-    /// What made its tables.
+    /// The script that created the tables.
     script: String,
     spoilt: AtomicBool,
     reusable: AtomicBool,
@@ -228,15 +228,15 @@ impl<D: Dialect> Database<D> {
         Server::<Sql<D>>::clock_missing()
     }
 
-    /// A server of one's own with an empty database: one from the pool, or a new one.
+    /// Returns a server for the caller alone, with an empty database: from the pool, or a new one.
     ///
     /// # Errors
-    /// If it does not start; the message carries the end of its log.
+    /// If the server does not start; the message carries the end of its log.
     pub fn start(options: SqlOptions) -> io::Result<Database<D>> {
         Database::start_and(options, "", D::create_database)
     }
 
-    /// With a database that was [kept](Database::keep) after `script` had made its tables, or one that is created.
+    /// Reuses a database that was [kept](Database::keep) after `script` had created its tables, or creates one.
     pub(super) fn start_and(
         options: SqlOptions,
         script: &str,
@@ -263,7 +263,7 @@ impl<D: Dialect> Database<D> {
         Ok(database)
     }
 
-    /// Nothing but rows of locks was changed: the next test that needs these tables gets them, emptied. To make them
+    /// Declares that only rows of locks were changed: the next test that needs these tables gets them, emptied. Creating them
     /// takes longer than most cases of the suite.
     pub(crate) fn keep(&self) {
         self.reusable.store(true, Ordering::SeqCst);
@@ -281,7 +281,7 @@ impl<D: Dialect> Database<D> {
         &self.name
     }
 
-    /// As whom clients come in: `user`, or `user:password`, percent-encoded.
+    /// The login of clients: `user`, or `user:password`, percent-encoded.
     #[must_use]
     pub fn login(&self) -> String {
         match &self.store.options.password {
@@ -296,24 +296,24 @@ impl<D: Dialect> Database<D> {
         self.url_at(self.address())
     }
 
-    /// The URL of the database over something that listens elsewhere.
+    /// The URL of the database at another address, such as a proxy's.
     #[must_use]
     pub fn url_at(&self, address: SocketAddr) -> String {
         format!("{}://{}@{address}/{}", D::SCHEME, self.login(), self.name)
     }
 
-    /// Runs statements as the superuser, each in a transaction of its own; the rows of all, as text.
+    /// Runs statements as the superuser, each in a transaction of its own, and returns all rows as text.
     ///
     /// # Errors
-    /// If it does not answer, or refuses.
+    /// If the server does not reply, or refuses.
     pub fn try_sql(&self, sql: &str) -> io::Result<Rows> {
         self.operator.as_ref().expect("it is there until it is dropped").ask(sql)
     }
 
-    /// As [`try_sql`](Database::try_sql), for what must work.
+    /// As [`try_sql`](Database::try_sql), for statements that must succeed.
     ///
     /// # Panics
-    /// If it does not answer, or refuses.
+    /// If the server does not reply, or refuses.
     pub fn sql(&self, sql: &str) -> Rows {
         self.try_sql(sql).unwrap_or_else(|error| panic!("{error}"))
     }
@@ -321,27 +321,27 @@ impl<D: Dialect> Database<D> {
     /// The first value of the first row.
     ///
     /// # Panics
-    /// If it does not answer, or refuses.
+    /// If the server does not reply, or refuses.
     #[must_use]
     pub fn value(&self, sql: &str) -> Option<String> {
         self.sql(sql).into_iter().next()?.into_iter().next()?
     }
 
-    /// Keeps the server out of the pool: the test changes what other tests would find.
+    /// Keeps the server out of the pool, for a test whose changes would affect other tests.
     pub fn spoil(&self) {
         self.spoilt.store(true, Ordering::SeqCst);
     }
 
-    /// Kills it (SIGKILL) and waits until it is gone.
+    /// Kills the server (SIGKILL) and waits until it has exited.
     pub fn kill(&self) {
         Server::kill(self);
     }
 
-    /// Kills it if it runs, and starts it again on the same port. Where the data is dropped there is an empty
+    /// Kills the server if it runs, and restarts it on the same port. If the data is dropped, the server gets an empty
     /// database of the same name.
     ///
     /// # Errors
-    /// If it does not start.
+    /// If the server does not start.
     pub fn restart(&self, data: Data) -> io::Result<()> {
         self.start_again(data)?;
         match data {
@@ -373,7 +373,7 @@ impl<D: Dialect> Drop for Database<D> {
         let Some(server) = self.server.take() else { return };
         let SqlOptions { own_clock, extra, .. } = &server.store.options;
         let clean = !self.spoilt.load(Ordering::SeqCst) && !own_clock && extra.is_empty();
-        // After whatever the test did to it.
+        // The test may have paused or killed the server.
         let answers = || server.resume().is_ok() && server.administer("select 1").is_ok();
         if clean && answers() && (is_kept || D::drop_database(&server, &self.name).is_ok()) {
             D::shared().free.give(server);
@@ -381,7 +381,7 @@ impl<D: Dialect> Drop for Database<D> {
     }
 }
 
-/// Rows as text, with what reads one value.
+/// Converts rows to text; `text` reads one value.
 pub(super) fn texts<R: Row>(
     rows: &[R],
     text: impl Fn(&R, usize) -> sqlx::Result<Option<String>>,
@@ -414,7 +414,7 @@ impl Operator {
         Ok(Operator { questions })
     }
 
-    /// Asks, and blocks until the answer is there.
+    /// Sends statements, and blocks until the reply arrives.
     pub(super) fn ask(&self, sql: &str) -> io::Result<Rows> {
         let (to, answer) = mpsc::sync_channel(1);
         let gone = |_| io::Error::other("the operator is gone");
@@ -446,7 +446,7 @@ async fn answer<D: Dialect>(
         };
         let answer = tokio::time::timeout(HANG, work).await;
         if !matches!(answer, Ok(Ok(_))) {
-            // It may be in the middle of a transaction, or of an answer.
+            // The connection may be in the middle of a transaction, or of a reply.
             kept = None;
         }
         let late = |_| Err(sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, "no answer in time")));

@@ -12,22 +12,22 @@ use crate::patience::HANG;
 use crate::raw::tls::secure;
 use crate::raw::zookeeper::{Zk, word, word_over};
 
-/// Where Debian keeps the program; the file names all others that it needs.
+/// Debian's jar file; its manifest names the other jars that it needs.
 const PROGRAM: &str = "/usr/share/java/zookeeper.jar";
 
 /// How servers are set up.
 #[derive(Clone, Debug)]
 pub struct ZookeeperOptions {
-    /// The unit of the server's time: sessions last two of it at least.
+    /// The server's unit of time: a session lasts at least two ticks.
     pub tick: Duration,
-    /// Whether it also listens for TLS, with a certificate made for `localhost` and `127.0.0.1`.
+    /// Whether the server also listens for TLS, with a certificate made for `localhost` and `127.0.0.1`.
     pub tls: bool,
     /// Further lines of its settings.
     pub extra: Vec<String>,
 }
 
 impl Default for ZookeeperOptions {
-    /// A tick so short that short terms can be tested. Clients that hold something send a sign of life each tick.
+    /// The tick is short, so that short terms can be tested. Clients that hold a key send a heartbeat each tick.
     fn default() -> ZookeeperOptions {
         ZookeeperOptions {
             tick: Duration::from_millis(150),
@@ -41,7 +41,7 @@ impl Default for ZookeeperOptions {
 #[derive(Clone, Debug)]
 pub struct Zookeeper {
     options: ZookeeperOptions,
-    /// Its number in an ensemble, and what all of them are told of each other.
+    /// The server's id in an ensemble, and the settings that list all members.
     member: Option<(usize, Vec<String>)>,
 }
 
@@ -59,7 +59,7 @@ impl Store for Zookeeper {
         let settings = server.folder().join("zoo.cfg");
         std::fs::write(&settings, server.settings()?.join("\n") + "\n")?;
         let mut command = Command::new("java");
-        // It lives for a moment only: nothing is gained by compiling it well.
+        // The server is short-lived, so optimising compilation gains nothing.
         command.args(["-Xmx256m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData"]);
         command.args([
             "-XX:CompileThresholdScaling=5",
@@ -70,10 +70,10 @@ impl Store for Zookeeper {
         // A write that reached the kernel survives the death of the process; and a preallocated log of 64 MB for
         // each test would be written for nothing.
         command.args(["-Dzookeeper.forceSync=no", "-Dzookeeper.preAllocSize=4096"]);
-        // Empty directories go soon, and not after a minute, so that clients meet that.
+        // Empty directories are deleted soon instead of after a minute, so that clients encounter the deletion.
         command.args(["-Dznode.container.checkIntervalMs=500", "-cp"]);
         let mut path = ZookeeperServer::program().into_os_string();
-        // TLS needs this one, too, which the program does not name.
+        // TLS also needs this jar, which the manifest does not name.
         path.push(":");
         path.push(ZookeeperServer::program().with_file_name("netty-codec.jar"));
         command.arg(path);
@@ -81,7 +81,7 @@ impl Store for Zookeeper {
         Ok(command)
     }
 
-    /// The first handshake takes the program long. A question that comes while it starts may never be answered.
+    /// The first TLS handshake is slow. A request that arrives while the server starts may never get a reply.
     fn serves(server: &ZookeeperServer) -> bool {
         let patience = Duration::from_millis(if server.store.options.tls { 1000 } else { 300 });
         server.word_within("srvr", patience).is_ok_and(|said| said.contains("Mode:"))
@@ -105,15 +105,15 @@ impl ZookeeperServer {
         (!is_installed("java", "-version")).then(|| "java cannot be started".to_owned())
     }
 
-    /// Starts one and waits until it answers.
+    /// Starts a server and waits until it replies.
     ///
     /// # Errors
-    /// If it does not start or does not answer in time; the message carries the end of its log.
+    /// If the server does not start or does not reply in time; the message carries the end of its log.
     pub fn start(options: ZookeeperOptions) -> io::Result<ZookeeperServer> {
         Server::started(|| Server::new(Zookeeper { options: options.clone(), member: None }))
     }
 
-    /// Starts so many servers that elect a leader, and waits until all answer.
+    /// Starts `count` servers that elect a leader, and waits until all reply.
     ///
     /// # Errors
     /// As [`start`](ZookeeperServer::start).
@@ -128,7 +128,7 @@ impl ZookeeperServer {
             server.store.member = Some((id, all.clone()));
             server.spawn()?;
         }
-        // None answers before most of them are there.
+        // No server replies before a majority is running.
         servers.iter().try_for_each(ZookeeperServer::wait)?;
         Ok(servers)
     }
@@ -151,7 +151,7 @@ impl ZookeeperServer {
             "4lw.commands.whitelist=*".to_owned(),
         ];
         if let Some(address) = self.tls_address() {
-            // It wants both in one file.
+            // ZooKeeper expects the key and the certificate in one file.
             let both = self.folder().join("both.pem");
             std::fs::write(&both, [std::fs::read(self.key())?, std::fs::read(self.certificate())?].concat())?;
             lines.extend([
@@ -172,7 +172,7 @@ impl ZookeeperServer {
         Ok(lines)
     }
 
-    /// Where it listens for TLS.
+    /// The address for TLS clients.
     #[must_use]
     pub fn tls_address(&self) -> Option<SocketAddr> {
         self.store.options.tls.then(|| loopback(self.ports[1]))
@@ -181,31 +181,31 @@ impl ZookeeperServer {
     /// A raw connection.
     ///
     /// # Errors
-    /// If it does not answer.
+    /// If the server does not reply.
     pub fn raw(&self) -> io::Result<Zk> {
         Zk::connect(self.address(), Duration::from_secs(30), HANG)
     }
 
-    /// What it answers to a word of four letters.
+    /// Sends a four-letter command and returns the reply.
     ///
     /// # Errors
-    /// If it does not answer.
+    /// If the server does not reply.
     pub fn word(&self, asked: &str) -> io::Result<String> {
         self.word_within(asked, HANG)
     }
 
     fn word_within(&self, asked: &str, limit: Duration) -> io::Result<String> {
-        // Asked where clients come in: each way knows only its own connections.
+        // Uses the port that clients use: each listener reports only its own connections.
         let Some(address) = self.tls_address() else { return word(self.address(), asked, limit) };
         let stream = TcpStream::connect_timeout(&address, limit)?;
         stream.set_read_timeout(Some(limit))?;
         word_over(secure(stream, "127.0.0.1", Some(&self.certificate()))?, asked)
     }
 
-    /// Kills it if it runs, and starts it again on the same port.
+    /// Kills the server if it runs, and restarts it on the same port.
     ///
     /// # Errors
-    /// If it does not start.
+    /// If the server does not start.
     pub fn restart(&self, data: Data) -> io::Result<()> {
         self.start_again(data)
     }

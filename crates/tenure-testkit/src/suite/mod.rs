@@ -9,7 +9,7 @@
 //! - a case that cannot run *here*, because a server is not installed, is shown as ignored with the
 //!   reason; with `TENURE_REQUIRE_ALL=1`, as on CI, it fails instead.
 //!
-//! What can act as a mutex passes the cases of the mutex, too, as `engine::guise::group::case`.
+//! Each guise that can act as a mutex also passes the cases of the mutex, as `engine::guise::group::case`.
 
 use std::any::Any;
 use std::future::Future;
@@ -102,11 +102,11 @@ const GROUPS: &[&[Case]] = &[
     access::CASES,
 ];
 
-/// What no line changes: what the store does, and what is above all engines.
+/// The groups that do not depend on the transport: they test the store itself, or code above all engines.
 pub const OF_THE_STORE: [&str; 10] =
     ["locks", "leases", "outages", "readers", "permits", "sets", "elections", "once", "sweeps", "model"];
 
-/// No case may take longer: what it waits for ends sooner.
+/// The time limit of a case; each wait inside a case has a shorter limit.
 const CASE_LIMIT: Duration = Duration::from_secs(180);
 /// How many cases run at once: most of the time they wait.
 const AT_ONCE: usize = 14;
@@ -118,9 +118,9 @@ type Run = for<'a> fn(&'a dyn Harness) -> Pin<Box<dyn Future<Output = ()> + Send
 pub struct Case {
     /// The module it is in.
     pub group: &'static str,
-    /// What must be true.
+    /// The name, which states what must be true.
     pub name: &'static str,
-    /// What it needs beside clients.
+    /// What the case needs besides clients.
     pub needs: &'static [Need],
     run: Run,
 }
@@ -132,7 +132,7 @@ impl Case {
         format!("{}::{}", self.group, self.name)
     }
 
-    /// Runs it; panics if the engine fails it.
+    /// Runs the case; panics if the engine fails it.
     pub async fn run(&self, harness: &dyn Harness) {
         (self.run)(harness).await;
     }
@@ -149,17 +149,17 @@ pub fn all() -> Vec<&'static Case> {
 pub struct Contender {
     /// Its name, the first part of the names of its tests.
     pub name: &'static str,
-    /// Why it cannot be had here; `None` if it can.
+    /// Why the contender cannot run here; `None` if it can.
     pub missing: fn() -> Option<String>,
     /// Makes a deployment for one case.
     pub start: fn() -> Box<dyn Harness>,
-    /// What it lacks by nature, and why.
+    /// The needs that the contender can never meet, and why.
     pub lacks: &'static [(Need, &'static str)],
-    /// What else passes the cases of the mutex. Once per engine is enough.
+    /// The other guises that run the cases of the mutex. Once per engine is enough.
     pub guises: &'static [Guise],
-    /// Groups of cases that another contender passes for it: the same store behind another line.
+    /// Groups of cases that another contender covers: the same store behind another transport.
     pub skips: &'static [&'static str],
-    /// How the names of the cases begin that it passes each time; the others are for the night.
+    /// The name prefixes of the cases that run in the quick tests; the others run nightly.
     pub quick: &'static [&'static str],
     /// Only cases that need this.
     pub only: Option<Need>,
@@ -168,21 +168,21 @@ pub struct Contender {
 /// When a test runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum When {
-    /// Each time.
+    /// In every test run.
     Quick,
-    /// By `cargo xtask nightly`: what is much work, and what other tests cover in most ways.
+    /// By `cargo xtask nightly`: expensive tests, and those that other tests mostly cover.
     Nightly,
 }
 
 impl Contender {
-    /// The cases that it must pass.
+    /// The cases that the contender must pass.
     pub fn cases(&self) -> impl Iterator<Item = &'static Case> {
         let (skips, only) = (self.skips, self.only);
         let is_one = move |case: &&Case| only.is_none_or(|need| case.needs.contains(&need));
         all().into_iter().filter(move |case| !skips.contains(&case.group)).filter(is_one)
     }
 
-    /// What it lacks that a case needs.
+    /// A need of the case that the contender lacks.
     fn lack(&self, case: &Case) -> Option<&(Need, &'static str)> {
         self.lacks.iter().find(|(need, _)| case.needs.contains(need))
     }
@@ -198,7 +198,7 @@ impl Contender {
 }
 
 /// One test for each contender and case, and for each guise of the mutex; and one for each thing that a contender lacks.
-/// `require_all`: one that cannot run fails.
+/// With `require_all`, a test that cannot run fails.
 #[must_use]
 pub fn trials(contenders: &[Contender], require_all: bool) -> Vec<(When, Trial)> {
     let mut trials = Vec::new();
@@ -237,7 +237,7 @@ pub fn trials(contenders: &[Contender], require_all: bool) -> Vec<(When, Trial)>
     trials
 }
 
-/// Runs a test on a thread of its name, which the message of a panic tells.
+/// Runs a test on a thread named after it, so that a panic message names the test.
 fn on_a_thread(
     name: String,
     run: impl FnOnce() -> Result<(), Failed> + Send + 'static,
@@ -256,14 +256,14 @@ fn runtime() -> Result<tokio::runtime::Runtime, Failed> {
 }
 
 fn in_time(contender: Contender, case: &'static Case, guise: Guise) -> Result<(), Failed> {
-    // They take the longest, so soon nothing else would run, and each would starve the others.
+    // Processor-bound cases take the longest, so soon only they would run, and starve each other.
     static PROCESSORS: Mutex<()> = Mutex::new(());
     let _one_at_a_time = case.needs.contains(&Need::Processors).then(|| PROCESSORS.lock());
     let runtime = runtime()?;
     let ended = runtime.block_on(async {
         let harness = Disguised { inner: (contender.start)(), guise };
         let mut needs = case.needs.iter().copied().chain(guise.need());
-        // What is no promise was looked at before.
+        // Needs other than promises were checked earlier.
         let unmet = needs.find(|need| !need.met_by(&harness));
         let run = async {
             match unmet {
@@ -287,7 +287,7 @@ fn in_time(contender: Contender, case: &'static Case, guise: Guise) -> Result<()
     ended
 }
 
-/// What to look at after a failure: the last messages on the line, and the end of the server's log.
+/// Diagnostics for a failure: the last messages on the wire, and the end of the server's log.
 fn evidence(harness: &dyn Harness) -> String {
     let messages = harness.faults().map(|faults| faults.line().last()).unwrap_or_default();
     format!("--- the last messages:\n{messages}--- the log of the server ends:\n{}", tail(&harness.log()))
@@ -305,7 +305,7 @@ fn check_that_it_lacks(contender: Contender, need: Need) -> Result<(), Failed> {
     Ok(())
 }
 
-/// Runs what is for this time, as the `main` of a test binary without a harness.
+/// Runs the quick or the nightly tests, as the `main` of a test binary without a harness.
 #[must_use]
 pub fn main(contenders: &[Contender], now: When) -> ExitCode {
     let mut contenders = contenders.to_vec();
@@ -317,7 +317,7 @@ pub fn main(contenders: &[Contender], now: When) -> ExitCode {
     arguments.test_threads.get_or_insert(AT_ONCE);
     let trials = trials(&contenders, require_all).into_iter();
     let mut trials: Vec<Trial> = trials.filter(|(when, _)| *when == now).map(|(_, trial)| trial).collect();
-    // Mixed, the same each time: cases that keep the machine busy run beside such that wait, not beside each other.
+    // Shuffled with a fixed seed, so that processor-bound cases run beside waiting ones, not beside each other.
     trials.shuffle(&mut StdRng::seed_from_u64(1));
     libtest_mimic::run(&arguments, trials).exit_code()
 }

@@ -43,7 +43,7 @@ fn main() -> ExitCode {
         [peers::ON_A_STORE, store, runs] => {
             count(runs).and_then(|runs| peers::on_a_store(&root, store, runs))
         }
-        [task] if steady::WORK.contains(&task) => steady::be_in_the_way(task),
+        [task] if steady::WORK.contains(&task) => steady::be_load(task),
         ["tidy"] => told(tidy::complaints(&root)),
         ["licences"] => told(dependencies::complaints(&root)),
         ["help" | "--help" | "-h"] => {

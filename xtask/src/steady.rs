@@ -13,9 +13,9 @@ pub(crate) const WORK: [&str; 2] = ["busy", "sync"];
 /// error names each test that ever failed.
 pub(crate) fn steady(root: &Path, runs: u32) -> Result<(), String> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut in_the_way = Vec::new();
+    let mut load = Vec::new();
     for task in std::iter::repeat_n(WORK[0], cores).chain([WORK[1]]) {
-        in_the_way.push(InTheWay::start(root, task)?);
+        load.push(Load::start(root, task)?);
     }
     let mut failed: BTreeMap<String, u32> = BTreeMap::new();
     let mut broken = 0;
@@ -32,7 +32,7 @@ pub(crate) fn steady(root: &Path, runs: u32) -> Result<(), String> {
             *failed.entry(name).or_default() += 1;
         }
     }
-    drop(in_the_way);
+    drop(load);
     for (name, times) in &failed {
         eprintln!("steady: {name} failed in {times} of {runs} runs");
     }
@@ -59,18 +59,18 @@ fn test(root: &Path) -> Result<(bool, Vec<String>), String> {
 }
 
 /// A process that generates load. It ends when this is dropped, or when its parent exits.
-struct InTheWay(Child);
+struct Load(Child);
 
-impl InTheWay {
-    fn start(root: &Path, task: &str) -> Result<InTheWay, String> {
+impl Load {
+    fn start(root: &Path, task: &str) -> Result<Load, String> {
         let this = std::env::current_exe().map_err(|error| error.to_string())?;
         let mut command = Command::new(this);
         command.arg(task).current_dir(root.join("target")).stdin(Stdio::piped());
-        command.spawn().map(InTheWay).map_err(|error| format!("{task}: {error}"))
+        command.spawn().map(Load).map_err(|error| format!("{task}: {error}"))
     }
 }
 
-impl Drop for InTheWay {
+impl Drop for Load {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -78,7 +78,7 @@ impl Drop for InTheWay {
 }
 
 /// Generates load until the standard input ends.
-pub(crate) fn be_in_the_way(task: &str) -> Result<(), String> {
+pub(crate) fn be_load(task: &str) -> Result<(), String> {
     std::thread::spawn(|| {
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
         std::process::exit(0);

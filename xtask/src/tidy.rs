@@ -43,7 +43,7 @@ const WHERE_ALLOWED: [(&str, &[&str], &str); 4] = [
 
 /// The layers of the library, lowest first. A folder uses those below it and itself, so that there is no cycle.
 const BASE: [&str; 7] = ["background", "error", "key", "observe", "promises", "saved", "time"];
-const FLOORS: [(&str, &[&str]); 3] = [("engine", &[]), ("policy", &[]), ("core", &["engine", "policy"])];
+const LAYERS: [(&str, &[&str]); 3] = [("engine", &[]), ("policy", &[]), ("core", &["engine", "policy"])];
 
 /// Everything that is wrong with the tree.
 pub(crate) fn complaints(root: &Path) -> Result<Vec<String>, String> {
@@ -125,9 +125,9 @@ fn without_tests(code: &str) -> &str {
 fn circles(name: &str, text: &str) -> Vec<String> {
     let is_test = name.ends_with("/tests.rs") || name.contains("/tests/");
     let place = name.strip_prefix("crates/tenure/src/").filter(|_| !is_test);
-    let floor = place.and_then(|place| place.split(['/', '.']).next());
-    let mut floors = FLOORS.into_iter().chain(BASE.map(|name| (name, &[][..])));
-    let Some((floor, below)) = floors.find(|(name, _)| Some(*name) == floor) else {
+    let layer = place.and_then(|place| place.split(['/', '.']).next());
+    let mut layers = LAYERS.into_iter().chain(BASE.map(|name| (name, &[][..])));
+    let Some((layer, below)) = layers.find(|(name, _)| Some(*name) == layer) else {
         return Vec::new();
     };
     let mut complaints = Vec::new();
@@ -137,8 +137,8 @@ fn circles(name: &str, text: &str) -> Vec<String> {
             let used = used.unwrap_or_default();
             // A name that begins with a capital letter is one of the crate's own types, or a macro's.
             let is_module = used.starts_with(char::is_lowercase);
-            if is_module && used != floor && !BASE.contains(&used) && !below.contains(&used) {
-                complaints.push(format!("{name}:{}: {floor} is below {used}, and uses it", at + 1));
+            if is_module && used != layer && !BASE.contains(&used) && !below.contains(&used) {
+                complaints.push(format!("{name}:{}: {layer} is below {used}, and uses it", at + 1));
             }
         }
     }

@@ -20,8 +20,8 @@ pub fn promised(figure: Duration) -> Duration {
 /// How often a test repeats its scenario: in full in the nightly tests (`TENURE_NIGHT=1`), which look for races, else a third.
 #[must_use]
 pub fn rounds<T: From<u8> + std::ops::Div<Output = T> + Ord>(most: T) -> T {
-    let by_night = std::env::var_os("TENURE_NIGHT").is_some_and(|value| value == "1");
-    if by_night { most } else { (most / T::from(3)).max(T::from(1)) }
+    let is_nightly = std::env::var_os("TENURE_NIGHT").is_some_and(|value| value == "1");
+    if is_nightly { most } else { (most / T::from(3)).max(T::from(1)) }
 }
 
 /// The pause between two polls of a condition awaited since `begun`. Polling takes processor time from other tests.

@@ -67,16 +67,19 @@ async fn sessions_of_one_server_are_shared_when_a_lock_lives_with_them() {
         options.extra.push("localSessionsEnabled=true".to_owned());
         options.extra.push(format!("localSessionsUpgradingEnabled={shares}"));
         let servers = ZookeeperServer::ensemble(&options, 3).unwrap();
-        let tenure = tenure::connect(url(&servers)).await.unwrap();
-        let term = Duration::from_secs(if shares { 6 } else { 60 });
-        let acquired = tenure.mutex("a").ttl(term).acquire().await;
         if !shares {
-            let error = acquired.unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
-            assert!(error.to_string().contains("localSessionsUpgradingEnabled=true"), "{error}");
+            // Only the leader names the cause; a follower passes on that the leader knows no such session.
+            for server in &servers {
+                let tenure = tenure::connect(url(std::slice::from_ref(server))).await.unwrap();
+                let error = tenure.mutex("a").ttl(Duration::from_secs(60)).acquire().await.unwrap_err();
+                let kind = if server.is_leader() { ErrorKind::Unsupported } else { ErrorKind::Unavailable };
+                assert_eq!(error.kind(), kind, "{error}");
+                assert!(error.to_string().contains("localSessionsUpgradingEnabled=true"), "{error}");
+            }
             continue;
         }
-        let lease = acquired.unwrap();
+        let (tenure, term) = (tenure::connect(url(&servers)).await.unwrap(), Duration::from_secs(6));
+        let lease = tenure.mutex("a").ttl(term).acquire().await.unwrap();
         tokio::time::sleep(term * 2).await;
         assert!(lease.is_held());
         let _ = lease.release().await.unwrap();

@@ -258,9 +258,13 @@ pub(super) fn refused(code: i32) -> Error {
         code::NOT_READ_ONLY => {
             (ErrorKind::Unavailable, "the server has no quorum and takes no writes", TRY_AGAIN)
         }
-        code::SESSION_EXPIRED | code::SESSION_MOVED => {
-            (ErrorKind::Unavailable, "the session has expired or moved", TRY_AGAIN)
-        }
+        // A follower forwards the transaction of a local session, and the leader says this of a session that it never knew.
+        code::SESSION_EXPIRED => (
+            ErrorKind::Unavailable,
+            "the session has expired, or the leader does not know it",
+            "try again shortly; with localSessionsEnabled, set localSessionsUpgradingEnabled=true",
+        ),
+        code::SESSION_MOVED => (ErrorKind::Unavailable, "the session has moved", TRY_AGAIN),
         code::THROTTLED => (ErrorKind::Unavailable, "the server has too much to do", TRY_AGAIN),
         _ => {
             let what = format!("the server refused with code {code}");

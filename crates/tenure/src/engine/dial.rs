@@ -87,8 +87,14 @@ mod tests {
         let addresses = [address, server.local_addr().unwrap()];
         let stream = race(addresses.map(TcpStream::connect).into(), HEAD_START).await.unwrap();
         assert_eq!(stream.peer_addr().unwrap(), addresses[1]);
-        drop(server);
-        let refused = race(vec![TcpStream::connect(addresses[1])], HEAD_START).await.unwrap_err();
+    }
+
+    /// The port stays bound: one that is merely closed may be taken by another test's server.
+    #[tokio::test]
+    async fn a_refusal_is_reported() {
+        let closed = tokio::net::TcpSocket::new_v4().unwrap();
+        closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let refused = dial("127.0.0.1", closed.local_addr().unwrap().port()).await.unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
     }
 }

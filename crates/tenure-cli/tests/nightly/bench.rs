@@ -227,7 +227,7 @@ fn a_server_that_dies_meanwhile_is_told_of() {
 
 #[test]
 fn what_is_no_engine_is_refused_with_a_reason() {
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let free = format!("127.0.0.1:{}", tenure_testkit::server::free_port().unwrap());
     for (words, code, reason) in [
         (&["bench", "nonsense:"][..], 64, "no engine is known for \"nonsense:\""),
         (&["bench", "redis://"], 64, "host"),

@@ -165,10 +165,6 @@ impl Drop for Handle {
         if !self.0.background.drain_blocking(DROP_PATIENCE) {
             tracing::warn!("a release was still under way when the last handle was dropped");
         }
-        // If requests run on the caller's runtime, that outlives the client and can run the jobs that have not started.
-        for job in self.0.work.close() {
-            self.0.background.requests().spawn(job);
-        }
         self.0.background.stop();
     }
 }

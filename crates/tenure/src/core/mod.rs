@@ -19,7 +19,6 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use self::held::LossCause;
-use self::jobs::Work;
 use self::local_queue::{LocalQueues, Releases};
 use self::renewer::Renewer;
 use crate::background::Background;
@@ -34,7 +33,6 @@ pub(crate) struct Core {
     pub(crate) background: Background,
     pub(crate) renewer: Arc<Renewer>,
     pub(crate) promises: Promises,
-    pub(crate) work: Work,
     pub(crate) releases: Releases,
     pub(crate) default_term: Duration,
     queues: LocalQueues,
@@ -47,9 +45,8 @@ pub(crate) struct Core {
 impl Core {
     pub(crate) fn new(engine: Arc<dyn Engine>, background: Background, default_term: Duration) -> Arc<Core> {
         let promises = engine.promises();
-        let core = Arc::new(Core {
+        Arc::new(Core {
             renewer: Renewer::start(engine.clone(), &background),
-            work: Work::default(),
             releases: Releases::default(),
             default_meters: Arc::new(ClassMeters::new(promises.engine, DEFAULT_CLASS)),
             engine,
@@ -60,10 +57,7 @@ impl Core {
             gates: Gates::default(),
             meters: Mutex::default(),
             closed: AtomicBool::new(false),
-        });
-        // The dispatcher polls many futures in one task, so tokio's budget for one task is too small.
-        core.background.requests().spawn(tokio::task::coop::unconstrained(jobs::dispatch(core.clone())));
-        core
+        })
     }
 
     pub(crate) fn is_closed(&self) -> bool {

@@ -16,9 +16,11 @@ use futures_util::FutureExt as _;
 use tokio::sync::{Notify, oneshot};
 
 use super::Core;
-use super::acquire::{self, Acquisition, Blocker, Entered, QueueEntry};
+use super::acquire::{self, Acquisition, Entered};
 use super::held::{Hold, LossCause, Settings};
 use super::jobs::Job;
+use super::queue_entry::{Blocker, QueueEntry};
+use super::releases::Release;
 use super::renewer::{self, Ticket};
 use crate::engine::{Answer, Claim, Mode, REQUEST_LIMIT, Released, Stake};
 use crate::error::{Error, ErrorKind, Result};
@@ -249,6 +251,11 @@ impl LocalQueue {
     fn must_hand_over(&self, waiters: usize) -> bool {
         let state = self.lock();
         state.waiting.len() > waiters || state.entry.is_some()
+    }
+
+    /// Moves the job, if a task polls it, to the client's thread.
+    pub(super) fn move_job(&self, core: &Core) {
+        self.slot.clear(core);
     }
 
     pub(crate) fn is_held(&self) -> bool {
@@ -857,55 +864,5 @@ impl Drop for Turn {
             let job = self.queue.end_turn(&self.core, &self.hold, result);
             job.into_iter().for_each(|job| self.core.hand_over(job));
         }
-    }
-}
-
-/// Releases in flight, by key: a try must not find the key blocked by its own client's release.
-#[derive(Default)]
-pub(crate) struct Releases {
-    queues: Mutex<HashMap<Key, Vec<Arc<LocalQueue>>>>,
-    ended: Notify,
-}
-
-/// One release in flight.
-pub(crate) struct Release {
-    core: Arc<Core>,
-    queue: Arc<LocalQueue>,
-}
-
-impl Releases {
-    fn lock(&self) -> MutexGuard<'_, HashMap<Key, Vec<Arc<LocalQueue>>>> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn begin(&self, core: &Arc<Core>, queue: &Arc<LocalQueue>) -> Release {
-        self.lock().entry(queue.id.key.clone()).or_default().push(queue.clone());
-        Release { core: core.clone(), queue: queue.clone() }
-    }
-
-    /// Waits until no release of `key` is in flight.
-    pub(crate) async fn ended(&self, core: &Core, key: &Key) {
-        loop {
-            let ended = self.ended.notified();
-            let Some(queues) = self.lock().get(key).cloned() else { return };
-            // The releasing task may never be polled again.
-            queues.iter().for_each(|queue| queue.slot.clear(core));
-            ended.await;
-        }
-    }
-}
-
-impl Drop for Release {
-    fn drop(&mut self) {
-        let releases = &self.core.releases;
-        let mut all = releases.lock();
-        if let Some(queues) = all.get_mut(&self.queue.id.key) {
-            queues.retain(|queue| !Arc::ptr_eq(queue, &self.queue));
-            if queues.is_empty() {
-                all.remove(&self.queue.id.key);
-            }
-        }
-        drop(all);
-        releases.ended.notify_waiters();
     }
 }

@@ -11,6 +11,8 @@ pub(crate) mod acquire;
 pub(crate) mod held;
 pub(crate) mod jobs;
 pub(crate) mod local_queue;
+mod queue_entry;
+mod releases;
 pub(crate) mod renewer;
 
 use std::collections::HashMap;
@@ -19,7 +21,8 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use self::held::LossCause;
-use self::local_queue::{LocalQueues, Releases};
+use self::local_queue::LocalQueues;
+use self::releases::Releases;
 use self::renewer::Renewer;
 use crate::background::Background;
 use crate::engine::Engine;

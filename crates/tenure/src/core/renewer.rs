@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
 
-use super::acquire::{News, QueueEntry};
 use super::held::{Hold, LossCause};
+use super::queue_entry::{News, QueueEntry};
 use crate::background::Background;
 use crate::engine::{Doubt, Engine, MOST_RENEWED, Renewed, Stake};
 use crate::error::{Error, ErrorKind, Result};

@@ -217,7 +217,7 @@ impl Watch {
                     // A permanent error ends the stream.
                     let last = !matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Internal);
                     let now = if last { Yielded::End } else { Yielded::Failure };
-                    if std::mem::replace(&mut self.yielded, now) != Yielded::Failure {
+                    if std::mem::replace(&mut self.yielded, now) != Yielded::Failure || last {
                         return Some(Err(error.called("observe")));
                     }
                 }

@@ -109,3 +109,15 @@ async fn candidates_outlast_an_outage_unless_told_otherwise() {
     connection.set_dead(false);
     assert!(campaign.await.unwrap().unwrap().is_leader());
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_observer_learns_why_its_stream_ends_also_during_an_outage() {
+    let (_, memory) = client();
+    let (tenure, connection) = Lossy::client(&memory, 7);
+    connection.set_dead(true);
+    let mut seen = pin!(tenure.election("k").observe());
+    assert_eq!(seen.next().await.unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
+    tenure.close().await.unwrap();
+    assert_eq!(seen.next().await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
+    assert!(seen.next().await.is_none());
+}

@@ -131,6 +131,7 @@ impl Engine for Lossy {
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
+        self.arrives().await?;
         self.store.look(key).await
     }
 

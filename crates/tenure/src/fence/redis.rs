@@ -194,9 +194,9 @@ impl Fence {
         connection: &mut (impl ConnectionLike + Send),
         key: &str,
     ) -> std::result::Result<Option<Shown>, FenceError> {
-        let mark = mark_of(key)?;
-        let fields: [Option<String>; 5] =
-            Script::new(SHOW).key(&mark).invoke_async(connection).await.map_err(failed)?;
+        let mark = mark_of(key).map_err(|error| error.called("show"))?;
+        let fields = Script::new(SHOW).key(&mark).invoke_async::<[Option<String>; 5]>(connection).await;
+        let fields = fields.map_err(|error| failed("show", error))?;
         let [Some(engine), Some(realm), Some(lock), writers, readers] = fields else { return Ok(None) };
         let number = |text: Option<String>| text.and_then(|text| text.parse().ok()).unwrap_or_default();
         let mark = Mark { writers: number(writers), readers: number(readers) };
@@ -216,8 +216,9 @@ impl Fence {
         connection: &mut (impl ConnectionLike + Send),
         key: &str,
     ) -> std::result::Result<bool, FenceError> {
-        let removed = redis::cmd("DEL").arg(mark_of(key)?).query_async(connection).await;
-        removed.map_err(failed)
+        let mark = mark_of(key).map_err(|error| error.called("reset"))?;
+        let removed = redis::cmd("DEL").arg(mark).query_async(connection).await;
+        Ok(removed.map_err(|error| failed("reset", error).maybe())?)
     }
 
     fn completed(&self, stamp: Stamp) -> Result<Stamp> {
@@ -292,7 +293,9 @@ impl FencedScript<'_> {
         for argument in &self.arguments {
             call.arg(argument);
         }
-        let mut answer: Vec<Value> = call.invoke_async(connection).await.map_err(failed)?;
+        // Even a refusal may follow a write: the script may have stopped half-way, or the connection may have repeated it.
+        let unknown = |error| failed("enter", error).maybe();
+        let mut answer: Vec<Value> = call.invoke_async(connection).await.map_err(unknown)?;
         let status =
             answer.first().and_then(|word| String::from_redis_value_ref(word).ok()).unwrap_or_default();
         let words: Vec<String> =
@@ -300,17 +303,14 @@ impl FencedScript<'_> {
         match (status.as_str(), &words[..]) {
             ("ok", _) => {
                 let value = if answer.len() > 1 { answer.swap_remove(1) } else { Value::Nil };
-                T::from_redis_value(value).map_err(|error| failed(error.into()))
+                Ok(T::from_redis_value(value).map_err(|error| unknown(error.into()))?)
             }
             ("stale", [writers, readers]) => {
                 let number = |text: &String| text.parse().unwrap_or(u64::MAX);
                 let mark = Mark { writers: number(writers), readers: number(readers) };
                 Err(FenceError::stale(mark.seen(), stamp.token().get()))
             }
-            ("mismatch", [engine, realm, key]) => {
-                let realm = Some(realm.as_str()).filter(|realm| !realm.is_empty());
-                Err(FenceError::mismatch(engine, realm, key, stamp))
-            }
+            ("mismatch", [engine, realm, key]) => Err(FenceError::mismatch(engine, Some(realm), key, stamp)),
             ("foreign", _) => {
                 Err(Error::new(ErrorKind::NotALock, format!("under \"{mark}\" stands no mark"))
                     .advice("the value was left alone; remove it, or name the data otherwise")
@@ -351,12 +351,10 @@ fn invalid(what: impl Into<String>) -> Error {
     Error::new(ErrorKind::Invalid, what).operation("enter")
 }
 
-fn failed(error: RedisError) -> FenceError {
-    let definite = error.code().is_some();
-    let what = format!("Redis did not do it: {error}");
-    let kind = if definite { ErrorKind::Internal } else { ErrorKind::Unavailable };
-    let failure = Error::new(kind, what).operation("enter").source_error(error);
-    FenceError::Store(failure.maybe())
+fn failed(operation: &'static str, error: RedisError) -> Error {
+    let is_refusal = error.code().is_some();
+    let kind = if is_refusal { ErrorKind::Internal } else { ErrorKind::Unavailable };
+    Error::new(kind, format!("Redis did not do it: {error}")).operation(operation).source_error(error)
 }
 
 #[cfg(test)]

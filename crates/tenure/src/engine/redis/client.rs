@@ -7,23 +7,26 @@
 
 use std::collections::{HashSet, VecDeque};
 use std::future::poll_fn;
-use std::io;
+use std::io::{self, Write};
+use std::net::{Shutdown, TcpStream};
 use std::ops::Deref;
+use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep};
 
 use super::ENGINE;
-use super::handshake::{Established, Reader, Server, Writer, establish};
+use super::handshake::{Established, Server, establish};
 use super::lock::Script;
 use super::options::Options;
-use super::resp::{Elsewhere, Value, command, is_demoted, is_no_script, refusal};
+use super::resp::{Elsewhere, Incoming, Value, command, is_demoted, is_no_script, refusal};
 use crate::engine::mailboxes::Mailboxes;
 use crate::error::{Error, ErrorKind, Result};
 use crate::observe::{Counter, Histogram};
@@ -230,10 +233,11 @@ impl Shared {
         pipeline.enqueue(request)?;
         while let Some(mut socket) = pipeline.socket_to_write_now() {
             pipeline.fill(&mut socket);
+            let number = pipeline.sockets;
             drop(pipeline);
             let written = socket.write_now();
             pipeline = self.lock();
-            pipeline.put_back(socket, written);
+            pipeline.put_back(socket, number, written);
         }
         let task = pipeline.task_if_needed();
         drop(pipeline);
@@ -251,19 +255,20 @@ impl Shared {
                 return Err(std::mem::replace(error, io::ErrorKind::NotConnected.into()));
             }
             let Some(mut socket) = pipeline.socket.take() else { return Ok(()) };
-            if all && socket.unsent() == 0 {
+            if all && socket.bytes.is_empty() {
                 pipeline.fill(&mut socket);
             }
             if socket.is_done() {
                 pipeline.socket = Some(socket);
                 return Ok(());
             }
+            let number = pipeline.sockets;
             drop(pipeline);
             let written = socket.poll_write(cx);
             pipeline = self.lock();
             // A socket that accepted everything but is not flushed yet (TLS) has registered the task's waker.
             let more = all && socket.is_done();
-            pipeline.put_back(socket, written);
+            pipeline.put_back(socket, number, written);
             if !more && pipeline.broken.is_none() {
                 return Ok(());
             }
@@ -310,79 +315,102 @@ impl Default for Meters {
     }
 }
 
-/// The write half of a socket, with its buffer. A writer takes it out of the pipeline, so that the mutex is not held during a
-/// system call.
-struct Socket {
-    writer: Writer,
-    /// Which of the connection's sockets it is.
-    number: u64,
+/// Wraps the halves of a socket. `duplicate`: a second descriptor of it, through which callers write; `None` with TLS.
+pub(super) fn halves(
+    (read, write): (impl AsyncRead + Unpin + Send + 'static, impl AsyncWrite + Unpin + Send + 'static),
+    duplicate: Option<OwnedFd>,
+    is_local: bool,
+) -> (Reader, Writer) {
+    // This type serves a Unix socket too: only `send` and `shutdown` are called on it.
+    let direct = duplicate.map(|socket| Arc::new(TcpStream::from(socket)));
+    let reader = Reader { stream: Box::new(read), incoming: Incoming::new(), direct: direct.clone() };
+    let stream = Box::new(write);
+    (reader, Writer { stream, direct, is_local, bytes: Vec::new(), sent: 0, start: 0, unflushed: false })
+}
+
+/// The read half of a socket, with its buffer.
+pub(super) struct Reader {
+    stream: Box<dyn AsyncRead + Unpin + Send>,
+    pub(super) incoming: Incoming,
+    /// Kept for the shutdown: a caller may be writing when the socket is abandoned.
+    direct: Option<Arc<TcpStream>>,
+}
+
+/// Blocks all further writes, even by a caller that was preempted before its write: that request is being undone.
+impl Drop for Reader {
+    fn drop(&mut self) {
+        if let Some(socket) = &self.direct {
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+    }
+}
+
+impl Reader {
+    /// Reads the available bytes; fails at end of file.
+    pub(super) fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut space = ReadBuf::new(self.incoming.space());
+        ready!(Pin::new(&mut *self.stream).poll_read(cx, &mut space))?;
+        let count = space.filled().len();
+        self.incoming.filled(count);
+        Poll::Ready(if count == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) })
+    }
+}
+
+/// The write half of a socket, with one batch as its buffer. A thread that writes takes it out of the pipeline, so that the mutex
+/// is not held during a system call.
+pub(super) struct Writer {
+    pub(super) stream: Box<dyn AsyncWrite + Unpin + Send>,
+    /// For writes from any thread.
+    direct: Option<Arc<TcpStream>>,
+    /// Whether the server is on this machine, and reached without TLS.
+    is_local: bool,
     bytes: Vec<u8>,
     sent: usize,
-    /// Total bytes written to the socket, and total bytes buffered for it.
-    taken: u64,
-    given: u64,
+    /// The buffer's offset in the socket's byte stream.
+    start: u64,
     unflushed: bool,
 }
 
-impl Socket {
-    fn new(writer: Writer, number: u64) -> Socket {
-        Socket { writer, number, bytes: Vec::new(), sent: 0, taken: 0, given: 0, unflushed: false }
-    }
-
-    fn unsent(&self) -> usize {
-        self.bytes.len() - self.sent
-    }
-
+impl Writer {
     fn is_done(&self) -> bool {
-        self.unsent() == 0 && !self.unflushed
-    }
-
-    fn give(&mut self, bytes: &[u8]) {
-        self.bytes.extend_from_slice(bytes);
-        self.given += bytes.len() as u64;
+        self.bytes.is_empty() && !self.unflushed
     }
 
     /// Writes what the socket accepts; the task is woken when it accepts more.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        let before = self.taken;
-        self.write(|writer, bytes| writer.stream().poll_write(cx, bytes))?;
-        self.unflushed |= self.taken > before;
-        if self.unflushed
-            && let Poll::Ready(result) = self.writer.stream().poll_flush(cx)
+        while !self.bytes.is_empty()
+            && let Poll::Ready(count) = Pin::new(&mut self.stream).poll_write(cx, &self.bytes[self.sent..])
         {
-            self.unflushed = false;
-            result?;
+            self.advance(count?)?;
+            self.unflushed = true;
+        }
+        if self.unflushed {
+            self.unflushed = Pin::new(&mut self.stream).poll_flush(cx)?.is_pending();
         }
         Ok(())
     }
 
     /// Writes what the socket accepts without waiting, from any thread.
     fn write_now(&mut self) -> io::Result<()> {
-        self.write(|writer, bytes| match writer.write_now(bytes) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Poll::Pending,
-            written => Poll::Ready(written),
-        })
+        while !self.bytes.is_empty()
+            && let Some(mut socket) = self.direct.as_deref()
+        {
+            match socket.write(&self.bytes[self.sent..]) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                count => self.advance(count?)?,
+            }
+        }
+        Ok(())
     }
 
-    fn write(
-        &mut self,
-        mut write: impl FnMut(&mut Writer, &[u8]) -> Poll<io::Result<usize>>,
-    ) -> io::Result<()> {
-        while self.unsent() > 0 {
-            let Poll::Ready(written) = write(&mut self.writer, &self.bytes[self.sent..]) else { break };
-            let count = written?;
-            if count == 0 {
-                return Err(io::ErrorKind::WriteZero.into());
-            }
-            self.sent += count;
-            self.taken += count as u64;
+    fn advance(&mut self, count: usize) -> io::Result<()> {
+        if count == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
         }
-        if self.unsent() == 0 {
+        self.sent += count;
+        if self.sent == self.bytes.len() {
+            self.start += std::mem::take(&mut self.sent) as u64;
             self.bytes.clear();
-            self.sent = 0;
-        } else if self.sent >= MOST_UNSENT / 4 {
-            self.bytes.drain(..self.sent);
-            self.sent = 0;
         }
         Ok(())
     }
@@ -425,7 +453,7 @@ pub(super) struct Pipeline {
     /// How many of these, from the front, have timed out.
     timed_out: usize,
     /// `None` while disconnected, or while a writer has taken it.
-    socket: Option<Socket>,
+    socket: Option<Writer>,
     /// Incremented when a socket begins and when it ends.
     pub(super) sockets: u64,
     /// When the latest socket began.
@@ -493,10 +521,10 @@ impl Pipeline {
     }
 
     /// Takes the socket for the caller to write, if nothing is in flight or a batch is full.
-    fn socket_to_write_now(&mut self) -> Option<Socket> {
+    fn socket_to_write_now(&mut self) -> Option<Writer> {
         let complete = self.waiting.len() >= BATCH || (self.in_flight.is_empty() && !self.waiting.is_empty());
         let sound = complete && self.broken.is_none();
-        self.socket.take_if(|socket| sound && socket.writer.takes_at_once() && socket.unsent() == 0)
+        self.socket.take_if(|socket| sound && socket.direct.is_some() && socket.bytes.is_empty())
     }
 
     /// Whether the next request is alone, and will likely be answered within [`QUICK`].
@@ -504,9 +532,9 @@ impl Pipeline {
         self.is_local && self.quick_replies >= QUICK_STREAK && self.is_empty()
     }
 
-    fn put_back(&mut self, socket: Socket, written: io::Result<()>) {
+    fn put_back(&mut self, socket: Writer, number: u64, written: io::Result<()>) {
         // The socket may have been found broken meanwhile.
-        if socket.number == self.sockets {
+        if number == self.sockets {
             self.socket = Some(socket);
             // The socket may have been abandoned meanwhile.
             self.broken = self.broken.take().or(written.err());
@@ -525,7 +553,7 @@ impl Pipeline {
         let is_filling = self.in_flight.len() >= BATCH && self.waiting.len() < BATCH;
         let is_due = self.waits() && !is_filling;
         // If a writer has the socket, that writer calls this again after its write.
-        let unsent = self.socket.as_ref().is_some_and(|socket| socket.unsent() > 0 || is_due);
+        let unsent = self.socket.as_ref().is_some_and(|socket| !socket.bytes.is_empty() || is_due);
         let needed = !self.ticks || unsent || self.broken.is_some();
         if !needed {
             return None;
@@ -560,21 +588,21 @@ impl Pipeline {
         self.begun = Some(Instant::now());
         (self.repl_id, self.identity_checked) = (repl_id, self.begun);
         self.sockets += 1;
-        self.is_local = writer.is_local();
-        self.socket = Some(Socket::new(writer, self.sockets));
+        self.is_local = writer.is_local;
+        self.socket = Some(writer);
     }
 
-    /// Moves one batch of queued requests into the socket's buffer.
-    fn fill(&mut self, socket: &mut Socket) {
+    /// Moves one batch of queued requests into the socket's buffer, which is empty.
+    fn fill(&mut self, socket: &mut Writer) {
         let mut size: u16 = 0;
-        while socket.unsent() < MOST_UNSENT && usize::from(size) < BATCH {
+        while socket.bytes.len() < MOST_UNSENT && usize::from(size) < BATCH {
             let Some(request) = self.waiting.pop_front() else { break };
             if !request.must && request.answer.as_ref().is_some_and(|answer| answer.is_closed()) {
                 // The caller cancelled before the request was sent, so nothing would undo it.
                 continue;
             }
-            let start = socket.given;
-            socket.give(&request.bytes);
+            let start = socket.start + socket.bytes.len() as u64;
+            socket.bytes.extend_from_slice(&request.bytes);
             self.in_flight.push_back(InFlight { request, start, got: Vec::new() });
             size += 1;
         }
@@ -669,7 +697,7 @@ impl Pipeline {
     /// socket.
     fn socket_broke(&mut self, error: &Error) -> Vec<Completion> {
         // If a caller is writing at this moment, all bytes may get through.
-        let taken = self.socket.take().map_or(u64::MAX, |socket| socket.taken);
+        let taken = self.socket.take().map_or(u64::MAX, |socket| socket.start + socket.sent as u64);
         self.broken = None;
         self.sockets += 1;
         let mut cut = Vec::new();

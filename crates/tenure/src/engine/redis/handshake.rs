@@ -3,22 +3,20 @@
 use std::fmt;
 use std::future::poll_fn;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::net::{TcpStream, UnixStream, tcp, unix};
-#[cfg(feature = "redis")]
-use tokio_rustls::client::TlsStream;
+use tokio::io::AsyncWriteExt;
+use tokio::net::{TcpStream, UnixStream};
 
-use super::lock::{self, RAISE, Script, VOTE_OPEN, VOTE_RELEASE, VOTE_RENEW};
+use super::client::{Reader, Writer, halves};
+use super::lock::{self, RAISE, Script, VOTE_OPEN, VOTE_RELEASE, VOTE_RENEW, micros};
 use super::options::{Opening, Options};
-use super::resp::{Encoder, Incoming, Value, command, is_no_script, refusal};
+use super::resp::{Encoder, Value, command, field, is_no_script, refusal, repl_id_in, run_id_in};
 use super::{Credentials, ENGINE};
 use crate::engine::dial::dial;
 #[cfg(feature = "redis")]
@@ -41,80 +39,6 @@ const PERHAPS_TLS: &str =
 /// The user's function that opens a socket to a host and port.
 pub(super) type Dial = Arc<dyn Fn(String, u16) -> Dialing + Send + Sync>;
 pub(super) type Dialing = Pin<Box<dyn Future<Output = io::Result<TcpStream>> + Send>>;
-
-/// The read half of a socket, with its buffer.
-pub(super) struct Reader {
-    stream: Box<dyn AsyncRead + Unpin + Send>,
-    pub(super) incoming: Incoming,
-    /// Kept for the shutdown: a caller may be writing when the socket is abandoned.
-    socket: Option<OwnedFd>,
-}
-
-/// Blocks all further writes, even by a caller that was preempted before its write: that request is being undone.
-impl Drop for Reader {
-    fn drop(&mut self) {
-        if let Some(socket) = &self.socket {
-            let _ = rustix::net::shutdown(socket, rustix::net::Shutdown::Both);
-        }
-    }
-}
-
-impl Reader {
-    fn new(stream: impl AsyncRead + Unpin + Send + 'static, socket: Option<OwnedFd>) -> Reader {
-        Reader { stream: Box::new(stream), incoming: Incoming::new(), socket }
-    }
-
-    /// Reads the available bytes; fails at end of file.
-    pub(super) fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut space = ReadBuf::new(self.incoming.space());
-        ready!(Pin::new(&mut *self.stream).poll_read(cx, &mut space))?;
-        let count = space.filled().len();
-        self.incoming.filled(count);
-        Poll::Ready(if count == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) })
-    }
-}
-
-/// The write half of a socket.
-pub(super) enum Writer {
-    Plain(tcp::OwnedWriteHalf),
-    Local(unix::OwnedWriteHalf),
-    #[cfg(feature = "redis")]
-    Tls(Box<tokio::io::WriteHalf<TlsStream<TcpStream>>>),
-}
-
-impl Writer {
-    /// Whether the server is on this machine, and reached without TLS.
-    pub(super) fn is_local(&self) -> bool {
-        match self {
-            Writer::Plain(stream) => stream.peer_addr().is_ok_and(|peer| peer.ip().is_loopback()),
-            _ => self.takes_at_once(),
-        }
-    }
-
-    /// Whether [`write_now`](Writer::write_now) can succeed.
-    pub(super) fn takes_at_once(&self) -> bool {
-        matches!(self, Writer::Plain(_) | Writer::Local(_))
-    }
-
-    /// Writes without waiting, on any thread.
-    pub(super) fn write_now(&self, bytes: &[u8]) -> io::Result<usize> {
-        match self {
-            Writer::Plain(stream) => stream.try_write(bytes),
-            Writer::Local(stream) => stream.try_write(bytes),
-            #[cfg(feature = "redis")]
-            Writer::Tls(_) => Err(io::ErrorKind::WouldBlock.into()),
-        }
-    }
-
-    pub(super) fn stream(&mut self) -> Pin<&mut (dyn AsyncWrite + Unpin + Send)> {
-        match self {
-            Writer::Plain(stream) => Pin::new(stream),
-            Writer::Local(stream) => Pin::new(stream),
-            #[cfg(feature = "redis")]
-            Writer::Tls(stream) => Pin::new(stream),
-        }
-    }
-}
 
 fn broken(options: &Options) -> impl FnOnce(io::Error) -> Error {
     let what = format!("{} cannot be reached: ", options.address());
@@ -141,8 +65,8 @@ pub(super) async fn open(options: &Options) -> Result<(Reader, Writer)> {
     }
     let stream = dialled(options).await?;
     let socket = stream.as_fd().try_clone_to_owned().map_err(broken(options))?;
-    let (reader, writer) = stream.into_split();
-    Ok((Reader::new(reader, Some(socket)), Writer::Plain(writer)))
+    let is_local = stream.peer_addr().is_ok_and(|peer| peer.ip().is_loopback());
+    Ok(halves(stream.into_split(), Some(socket), is_local))
 }
 
 #[cfg(feature = "redis")]
@@ -163,9 +87,8 @@ async fn open_secure(options: &Options, connector: tokio_rustls::TlsConnector) -
             }
         }
     };
-    let (reader, writer) = tokio::io::split(stream);
     // With TLS only the connection's task writes.
-    Ok((Reader::new(reader, None), Writer::Tls(Box::new(writer))))
+    Ok(halves(tokio::io::split(stream), None, false))
 }
 
 async fn dialled(options: &Options) -> Result<TcpStream> {
@@ -185,8 +108,7 @@ async fn open_local(options: &Options, path: &Path) -> Result<(Reader, Writer)> 
     }
     let stream = UnixStream::connect(path).await.map_err(|error| no_socket(options, path, error))?;
     let socket = stream.as_fd().try_clone_to_owned().map_err(broken(options))?;
-    let (reader, writer) = stream.into_split();
-    Ok((Reader::new(reader, Some(socket)), Writer::Local(writer)))
+    Ok(halves(stream.into_split(), Some(socket), true))
 }
 
 fn no_socket(options: &Options, path: &Path, error: io::Error) -> Error {
@@ -335,12 +257,8 @@ impl Dialog<'_> {
     }
 
     async fn send(&mut self, command: &[u8]) -> Result<()> {
-        let mut stream = self.writer.stream();
-        let sending = async {
-            stream.write_all(command).await?;
-            stream.flush().await
-        };
-        sending.await.map_err(broken(self.options))
+        self.writer.stream.write_all(command).await.map_err(broken(self.options))?;
+        self.writer.stream.flush().await.map_err(broken(self.options))
     }
 
     /// The next reply or push. Cancel safe.
@@ -501,29 +419,9 @@ impl Dialog<'_> {
     }
 }
 
-pub(super) fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
-    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
-}
-
 /// The server's mode: `standalone`, `sentinel` or `cluster`. Valkey names the field differently.
 fn mode_in(info: &str) -> Option<&str> {
     field(info, "redis_mode").or_else(|| field(info, "server_mode"))
-}
-
-/// The run id in an `INFO` reply; it changes with each start. Some services omit it.
-pub(super) fn run_id_in(info: &str) -> String {
-    field(info, "run_id").unwrap_or_default().to_owned()
-}
-
-/// The replication id in an `INFO replication` reply; it changes with each start and each promotion.
-pub(super) fn repl_id_in(info: &str) -> Result<u64> {
-    let id = info.lines().find_map(|line| line.strip_prefix("master_replid:")?.get(..16));
-    let Some(id) = id.and_then(|id| u64::from_str_radix(id, 16).ok()) else {
-        let what = "INFO does not tell the id of the server's replication, on which tokens rest";
-        return Err(Error::new(ErrorKind::Unsupported, what));
-    };
-    // A replica reports its primary's id, and has none of its own.
-    Ok(if info.contains("role:master") { id } else { !id })
 }
 
 /// A server that evicts keys when it is full loses locks silently.
@@ -587,10 +485,6 @@ pub(super) fn needs(options: &Options, answer: Value, command: &str) -> Result<V
         Value::Error(text) => Err(refusal(&text)),
         answer => Ok(answer),
     }
-}
-
-pub(super) fn micros(span: Duration) -> u64 {
-    u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -787,6 +787,10 @@ pub(super) fn seen(value: &Value) -> Result<Seen> {
     }
 }
 
+pub(super) fn micros(span: Duration) -> u64 {
+    u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
+}
+
 pub(super) fn span(millis: &Value) -> Duration {
     Duration::from_millis(millis.count().unwrap_or(0))
 }

@@ -26,11 +26,11 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use self::client::{Connection, Request, Sockets, Subscriber, connect};
-use self::handshake::{Established, run_id_in};
+use self::handshake::Established;
 use self::lock::{Blocker, Counter, Entered, FOREIGN_POLL, Names, Reply, entered, parse_reply, seen};
 pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
 use self::replicas::AckWaiter;
-use self::resp::{Encoder, Value, command, is_no_script, refusal, unexpected};
+use self::resp::{Encoder, Value, command, is_no_script, refusal, run_id_in, unexpected};
 pub use super::Credentials;
 use super::admission;
 use super::mailboxes::{self, Mailboxes};

@@ -449,6 +449,27 @@ pub(super) fn is_no_script(reply: &Value) -> bool {
     matches!(reply, Value::Error(text) if text.starts_with("NOSCRIPT"))
 }
 
+/// A field of an `INFO` reply.
+pub(super) fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
+    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+}
+
+/// The run id in an `INFO` reply; it changes with each start. Some services omit it.
+pub(super) fn run_id_in(info: &str) -> String {
+    field(info, "run_id").unwrap_or_default().to_owned()
+}
+
+/// The replication id in an `INFO replication` reply; it changes with each start and each promotion.
+pub(super) fn repl_id_in(info: &str) -> Result<u64> {
+    let id = info.lines().find_map(|line| line.strip_prefix("master_replid:")?.get(..16));
+    let Some(id) = id.and_then(|id| u64::from_str_radix(id, 16).ok()) else {
+        let what = "INFO does not tell the id of the server's replication, on which tokens rest";
+        return Err(Error::new(ErrorKind::Unsupported, what));
+    };
+    // A replica reports its primary's id, and has none of its own.
+    Ok(if info.contains("role:master") { id } else { !id })
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -10,13 +10,12 @@ use super::protocol::{AHEAD, Bid, Held, REMEMBERED, Return, Says, Silent, Voter,
 use super::voters::no_majority;
 use crate::background::Background;
 use crate::engine::redis::client::{Connection, Request, connect};
-use crate::engine::redis::handshake::{field, micros};
 use crate::engine::redis::lock::{
-    self, Names, VOTE, VOTE_FORGOT, VOTE_LOOK, VOTE_RELEASE, VOTE_RENEW, describe, holder_of, not_a_lock,
-    span,
+    self, Names, VOTE, VOTE_FORGOT, VOTE_LOOK, VOTE_RELEASE, VOTE_RENEW, describe, holder_of, micros,
+    not_a_lock, span,
 };
 use crate::engine::redis::options::{Opening, Options};
-use crate::engine::redis::resp::{Encoder, Value, command, refusal, unexpected};
+use crate::engine::redis::resp::{Encoder, Value, command, field, refusal, unexpected};
 use crate::engine::{Holder, Page};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Key;

@@ -14,7 +14,7 @@ use super::protocol::{AHEAD, Bid, Held, Return, Says, Voter};
 use crate::background::Background;
 use crate::engine::Released;
 use crate::engine::redis::client::closed;
-use crate::engine::redis::handshake::micros;
+use crate::engine::redis::lock::micros;
 use crate::error::{Error, ErrorKind, Result};
 use crate::time::Moment;
 

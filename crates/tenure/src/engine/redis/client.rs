@@ -14,9 +14,10 @@ use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use futures_util::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -92,11 +93,8 @@ impl Deref for Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        let mut pipeline = self.lock();
-        pipeline.closed = true;
-        let task = pipeline.task.take();
-        drop(pipeline);
-        task.into_iter().for_each(Waker::wake);
+        self.lock().closed = true;
+        self.task.wake();
     }
 }
 
@@ -114,7 +112,11 @@ impl Connection {
 
     fn with(limit: Duration, grace: Duration) -> Connection {
         let pipeline = Pipeline { limit, grace, ..Pipeline::default() };
-        Connection(Arc::new(Shared { pipeline: Mutex::new(pipeline), minimum: AtomicU64::new(0) }))
+        Connection(Arc::new(Shared {
+            pipeline: Mutex::new(pipeline),
+            task: AtomicWaker::new(),
+            minimum: AtomicU64::new(0),
+        }))
     }
 
     /// Spawns the connection's task. `first`: a socket that is already established.
@@ -175,6 +177,8 @@ pub(super) async fn connect(
 /// What the callers of a connection share with its task.
 pub(super) struct Shared {
     pipeline: Mutex<Pipeline>,
+    /// The connection's task, which registers here before it looks at the pipeline.
+    task: AtomicWaker,
     /// The token counter at the handshake: a grant's number must be above it.
     minimum: AtomicU64,
 }
@@ -239,28 +243,30 @@ impl Shared {
             pipeline = self.lock();
             pipeline.put_back(socket, number, written);
         }
-        let task = pipeline.task_if_needed();
+        let needs_task = pipeline.needs_task();
         drop(pipeline);
-        task.into_iter().for_each(Waker::wake);
+        if needs_task {
+            self.task.wake();
+        }
         Ok(is_quick)
     }
 
     /// For the task: writes the buffered bytes; with `all`, also the queued requests, batch by batch. If a caller is writing at
     /// this moment, that caller continues or wakes the task.
-    pub(super) fn poll_write(&self, all: bool, cx: &mut Context<'_>) -> io::Result<()> {
+    pub(super) fn poll_write(&self, all: bool, cx: &mut Context<'_>) -> io::Result<MutexGuard<'_, Pipeline>> {
         let mut pipeline = self.lock();
         loop {
             if let Some(error) = &mut pipeline.broken {
                 // The socket stays marked as broken, so that no caller writes to it before the task has removed it.
                 return Err(std::mem::replace(error, io::ErrorKind::NotConnected.into()));
             }
-            let Some(mut socket) = pipeline.socket.take() else { return Ok(()) };
+            let Some(mut socket) = pipeline.socket.take() else { return Ok(pipeline) };
             if all && socket.bytes.is_empty() {
                 pipeline.fill(&mut socket);
             }
             if socket.is_done() {
                 pipeline.socket = Some(socket);
-                return Ok(());
+                return Ok(pipeline);
             }
             let number = pipeline.sockets;
             drop(pipeline);
@@ -270,7 +276,7 @@ impl Shared {
             let more = all && socket.is_done();
             pipeline.put_back(socket, number, written);
             if !more && pipeline.broken.is_none() {
-                return Ok(());
+                return Ok(pipeline);
             }
         }
     }
@@ -282,10 +288,9 @@ impl Shared {
         let mut completions = pipeline.socket_broke(&error);
         completions.extend(pipeline.refuse_waiting(&error));
         (pipeline.closed, pipeline.left) = (true, true);
-        let task = pipeline.task.take();
         drop(pipeline);
         notify(completions);
-        task.into_iter().for_each(Waker::wake);
+        self.task.wake();
     }
 }
 
@@ -460,10 +465,6 @@ pub(super) struct Pipeline {
     begun: Option<Instant>,
     /// Why a write failed, or why the socket was abandoned.
     broken: Option<io::Error>,
-    /// The waker of the connection's task, while it sleeps.
-    task: Option<Waker>,
-    /// Whether the task was needed while it was awake.
-    wanted: bool,
     /// Whether the task's timer runs, so that it checks the time limits without being woken.
     ticks: bool,
     closed: bool,
@@ -541,33 +542,14 @@ impl Pipeline {
         }
     }
 
-    /// Stops writes to this socket; the task opens a new one when needed.
-    fn give_up(&mut self, why: io::Error) -> Option<Waker> {
-        self.broken = Some(why);
-        self.task_if_needed()
-    }
-
-    /// The task's waker, if the task must write the rest, start its timer, or handle a broken socket.
-    fn task_if_needed(&mut self) -> Option<Waker> {
+    /// Whether the task must write the rest, start its timer, or handle a broken socket.
+    fn needs_task(&self) -> bool {
         // Behind a full batch in flight the next one may go on filling: the first reply wakes the task anyway.
         let is_filling = self.in_flight.len() >= BATCH && self.waiting.len() < BATCH;
         let is_due = self.waits() && !is_filling;
         // If a writer has the socket, that writer calls this again after its write.
         let unsent = self.socket.as_ref().is_some_and(|socket| !socket.bytes.is_empty() || is_due);
-        let needed = !self.ticks || unsent || self.broken.is_some();
-        if !needed {
-            return None;
-        }
-        self.wanted = self.task.is_none();
-        self.task.take()
-    }
-
-    /// From now on a request wakes the task, if it needs it.
-    fn sleep(&mut self, cx: &Context<'_>) {
-        match &mut self.task {
-            Some(task) => task.clone_from(cx.waker()),
-            none => *none = Some(cx.waker().clone()),
-        }
+        !self.ticks || unsent || self.broken.is_some()
     }
 
     fn is_empty(&self) -> bool {
@@ -822,14 +804,8 @@ impl Actor {
     }
 
     fn poll_event(&mut self, reader: &mut Reader, cx: &mut Context<'_>) -> Poll<Result<Event>> {
-        let mut pipeline = loop {
-            self.shared.poll_write(self.write_all, cx).map_err(cut)?;
-            let mut pipeline = self.shared.lock();
-            // A caller may have left work just before this, when there was no waker to wake.
-            if !std::mem::take(&mut pipeline.wanted) {
-                break pipeline;
-            }
-        };
+        self.shared.task.register(cx.waker());
+        let mut pipeline = self.shared.poll_write(self.write_all, cx).map_err(cut)?;
         self.write_all &= pipeline.waits();
         if pipeline.closed && pipeline.is_empty() {
             return Poll::Ready(Ok(Event::Closed));
@@ -838,7 +814,6 @@ impl Actor {
         // The timer runs until a tick finds nothing to do; otherwise each lone request would have to wake this task.
         pipeline.ticks |= !pipeline.is_empty() || self.mailboxes() > 0;
         let ticks = pipeline.ticks;
-        pipeline.sleep(cx);
         drop(pipeline);
         if reader.poll_read(cx).map_err(cut)?.is_ready() {
             return Poll::Ready(Ok(Event::Received));
@@ -932,7 +907,7 @@ impl Actor {
         for reply in self.replies.drain(..) {
             if is_demoted(&reply) {
                 // A new socket may reach the new primary. Nothing more is written to this one.
-                let _ = pipeline.give_up(io::Error::other("the server is a replica now"));
+                pipeline.broken = Some(io::Error::other("the server is a replica now"));
             }
             match pipeline.complete(reply, self.last_read) {
                 Ok(completion) => self.completions.extend(completion),
@@ -1014,6 +989,7 @@ impl Actor {
     async fn until_needed(&self) -> Option<bool> {
         let mut slept = false;
         poll_fn(|cx| {
+            self.shared.task.register(cx.waker());
             let mut pipeline = self.shared.lock();
             // Without a socket nothing is in flight.
             match pipeline.waits() || (!pipeline.closed && self.mailboxes() > 0) {
@@ -1022,7 +998,6 @@ impl Actor {
                 false => {
                     slept = true;
                     pipeline.ticks = false;
-                    pipeline.sleep(cx);
                     Poll::Pending
                 }
             }
@@ -1099,16 +1074,13 @@ impl Sockets {
         if !known.connections.iter().any(|other| Arc::ptr_eq(other, shared)) {
             known.connections.push(shared.clone());
         }
-        let mut wakers = Vec::new();
         if known.server.as_ref() != Some(&server) {
             if known.server.replace(server).is_some() {
                 self.changes.fetch_add(1, Ordering::SeqCst);
             }
-            wakers = known.give_up("another connection found another server");
+            known.give_up("another connection found another server");
         }
         shared.lock().begin(writer, repl_id);
-        drop(known);
-        wakers.into_iter().for_each(Waker::wake);
     }
 
     /// Whether a run id read on an open socket is that of the handshake. If not, a proxy has failed over behind the socket: all
@@ -1127,15 +1099,19 @@ impl Sockets {
     fn give_up_if(&self, is_wrong: impl FnOnce(&Server) -> bool, why: &'static str) -> bool {
         let known = self.lock();
         let gives_up = known.server.as_ref().is_some_and(is_wrong);
-        let wakers = if gives_up { known.give_up(why) } else { Vec::new() };
-        drop(known);
-        wakers.into_iter().for_each(Waker::wake);
+        if gives_up {
+            known.give_up(why);
+        }
         gives_up
     }
 }
 
 impl Known {
-    fn give_up(&self, why: &'static str) -> Vec<Waker> {
-        self.connections.iter().filter_map(|one| one.lock().give_up(io::Error::other(why))).collect()
+    /// Stops writes to all sockets; the tasks open new ones when needed.
+    fn give_up(&self, why: &'static str) {
+        for connection in &self.connections {
+            connection.lock().broken = Some(io::Error::other(why));
+            connection.task.wake();
+        }
     }
 }

@@ -404,7 +404,7 @@ async fn a_new_line_is_not_given_up_for_what_was_asked_before_it() {
     tokio::time::sleep(LIMIT * 2).await;
     let before = tokio::time::Instant::now();
     shared.lock().begin(writer, None);
-    std::future::poll_fn(|cx| std::task::Poll::Ready(shared.poll_write(true, cx))).await.unwrap();
+    std::future::poll_fn(|cx| std::task::Poll::Ready(shared.poll_write(true, cx).map(drop))).await.unwrap();
     assert!(shared.lock().has_in_flight());
     assert!(shared.lock().check_limits(before).1.is_ok());
     let now = tokio::time::Instant::now();

@@ -27,7 +27,7 @@ use super::ENGINE;
 use super::handshake::{Established, Server, establish};
 use super::lock::Script;
 use super::options::Options;
-use super::resp::{Elsewhere, Incoming, Value, command, is_demoted, is_no_script, refusal};
+use super::resp::{Elsewhere, Encoder, Incoming, Value, command, is_demoted, is_no_script};
 use crate::engine::mailboxes::Mailboxes;
 use crate::error::{Error, ErrorKind, Result};
 use crate::observe::{Counter, Histogram};
@@ -56,27 +56,38 @@ const SILENCE: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct Request {
     pub(super) bytes: Vec<u8>,
-    /// How many replies belong to it.
-    pub(super) replies: usize,
+    /// For several commands: how many. Their replies are returned as a list; a single command's reply is returned as it is.
+    pub(super) replies: Option<usize>,
     /// The script that it calls by hash, as its only command.
     pub(super) script: Option<&'static Script>,
     /// Whether it is sent even if the caller no longer waits for the reply.
     pub(super) must: bool,
     /// On a cluster, the replication id under which it requests numbers: see [`Counter`](super::lock::Counter).
     pub(super) repl_id: Option<u64>,
-    pub(super) answer: Option<oneshot::Sender<Result<Vec<Value>>>>,
+    pub(super) answer: Option<oneshot::Sender<Result<Value>>>,
     /// When the request times out. Set when it is enqueued.
     pub(super) deadline: Option<Instant>,
+    /// Its offset in the socket's byte stream, once it is in flight.
+    pub(super) start: u64,
 }
 
 impl Request {
-    pub(super) fn plain(bytes: Vec<u8>, replies: usize) -> Request {
-        Request { bytes, replies, ..Request::default() }
+    /// One command that is encoded already.
+    pub(super) fn one(bytes: Vec<u8>) -> Request {
+        Request { bytes, ..Request::default() }
+    }
+
+    pub(super) fn several(bytes: Vec<u8>, replies: usize) -> Request {
+        Request { replies: Some(replies), ..Request::one(bytes) }
+    }
+
+    pub(super) fn command(words: &[&[u8]]) -> Request {
+        Request::one(command(words))
     }
 
     /// One call of a script by hash.
-    pub(super) fn script(script: &'static Script, bytes: Vec<u8>) -> Request {
-        Request { script: Some(script), ..Request::plain(bytes, 1) }
+    pub(super) fn script(script: &'static Script, call: Encoder) -> Request {
+        Request { script: Some(script), ..Request::one(call.into_bytes()) }
     }
 }
 
@@ -198,13 +209,10 @@ impl Shared {
     }
 
     /// Enqueues a request at once; the returned future only waits for the replies.
-    pub(super) fn request(
-        &self,
-        mut request: Request,
-    ) -> impl Future<Output = Result<Vec<Value>>> + Send + use<> {
+    pub(super) fn request(&self, mut request: Request) -> impl Future<Output = Result<Value>> + Send + use<> {
         let (answer, answered) = oneshot::channel();
         request.answer = Some(answer);
-        let sent = self.submit(request);
+        let sent = self.send(request);
         async move {
             if sent? {
                 poll_briefly(&answered).await;
@@ -213,25 +221,12 @@ impl Shared {
         }
     }
 
-    /// Sends a request that has a single reply.
-    pub(super) async fn request_one(&self, request: Request) -> Result<Value> {
-        Ok(self.request(request).await?.pop().unwrap_or(Value::Nil))
-    }
-
     pub(super) async fn info(&self, section: &str) -> Result<String> {
-        match self.request_one(Request::plain(command(&[b"INFO", section.as_bytes()]), 1)).await? {
-            Value::Error(text) => Err(refusal(&text)),
-            answer => Ok(answer.lossy()),
-        }
+        Ok(self.request(Request::command(&[b"INFO", section.as_bytes()])).await?.accepted()?.lossy())
     }
 
-    /// Enqueues a request, and writes it if it need not wait.
-    pub(super) fn send(&self, request: Request) -> Result<()> {
-        self.submit(request).map(drop)
-    }
-
-    /// As [`send`](Shared::send); true if a quick reply is expected.
-    fn submit(&self, request: Request) -> Result<bool> {
+    /// Enqueues a request, and writes it if it need not wait. Returns whether a quick reply is expected.
+    pub(super) fn send(&self, request: Request) -> Result<bool> {
         let mut pipeline = self.lock();
         let is_quick = pipeline.expects_quick_reply();
         pipeline.enqueue(request)?;
@@ -421,15 +416,8 @@ impl Writer {
     }
 }
 
-struct InFlight {
-    request: Request,
-    /// The request's offset in the socket's byte stream.
-    start: u64,
-    got: Vec<Value>,
-}
-
 /// A result to send to its caller after the pipeline is unlocked.
-type Completion = (oneshot::Sender<Result<Vec<Value>>>, Result<Vec<Value>>);
+type Completion = (oneshot::Sender<Result<Value>>, Result<Value>);
 
 /// A caller that stopped waiting needs no result.
 fn notify(completions: impl IntoIterator<Item = Completion>) {
@@ -454,7 +442,9 @@ pub(super) struct Pipeline {
     /// Enqueued, not yet buffered for the socket.
     waiting: VecDeque<Request>,
     /// Buffered or written, and without a reply, in order.
-    in_flight: VecDeque<InFlight>,
+    in_flight: VecDeque<Request>,
+    /// The replies so far to the oldest of these.
+    replies: Vec<Value>,
     /// How many of these, from the front, have timed out.
     timed_out: usize,
     /// `None` while disconnected, or while a writer has taken it.
@@ -578,14 +568,14 @@ impl Pipeline {
     fn fill(&mut self, socket: &mut Writer) {
         let mut size: u16 = 0;
         while socket.bytes.len() < MOST_UNSENT && usize::from(size) < BATCH {
-            let Some(request) = self.waiting.pop_front() else { break };
+            let Some(mut request) = self.waiting.pop_front() else { break };
             if !request.must && request.answer.as_ref().is_some_and(|answer| answer.is_closed()) {
                 // The caller cancelled before the request was sent, so nothing would undo it.
                 continue;
             }
-            let start = socket.start + socket.bytes.len() as u64;
+            request.start = socket.start + socket.bytes.len() as u64;
             socket.bytes.extend_from_slice(&request.bytes);
-            self.in_flight.push_back(InFlight { request, start, got: Vec::new() });
+            self.in_flight.push_back(request);
             size += 1;
         }
         if size > 0 {
@@ -595,15 +585,18 @@ impl Pipeline {
     }
 
     /// Matches a reply to the oldest request. Returns the completion once that request has all its replies.
-    fn complete(&mut self, reply: Value, now: Instant) -> Result<Option<Completion>> {
-        let Some(front) = self.in_flight.front_mut() else {
+    fn complete(&mut self, mut reply: Value, now: Instant) -> Result<Option<Completion>> {
+        let Some(front) = self.in_flight.front() else {
             return Err(Error::new(ErrorKind::Internal, "the server answered what was not asked"));
         };
-        front.got.push(reply);
-        if front.got.len() < front.request.replies {
-            return Ok(None);
+        if let Some(count) = front.replies {
+            self.replies.push(reply);
+            if self.replies.len() < count {
+                return Ok(None);
+            }
+            reply = Value::List(std::mem::take(&mut self.replies));
         }
-        let Some(InFlight { mut request, got, .. }) = self.in_flight.pop_front() else { return Ok(None) };
+        let Some(mut request) = self.in_flight.pop_front() else { return Ok(None) };
         let timed_out = self.timed_out > 0;
         self.timed_out = self.timed_out.saturating_sub(1);
         if let Some(deadline) = request.deadline {
@@ -612,10 +605,10 @@ impl Pipeline {
             let is_quick = took < QUICK && self.is_empty();
             self.quick_replies = if is_quick { self.quick_replies.saturating_add(1) } else { 0 };
         }
-        if let (Some(script), [reply]) = (request.script, &got[..]) {
+        if let Some(script) = request.script {
             // The script did not run. A caller that timed out or cancelled may have undone it, so it must not run late.
             let wanted = request.must || request.answer.as_ref().is_some_and(|answer| !answer.is_closed());
-            if is_no_script(reply) && !timed_out && wanted {
+            if is_no_script(&reply) && !timed_out && wanted {
                 tracing::debug!(script = script.name, "the server did not know a script");
                 request.bytes = script.in_full(&request.bytes);
                 request.script = None;
@@ -623,31 +616,26 @@ impl Pipeline {
                 return Ok(None);
             }
         }
-        Ok(request.answer.map(|answer| (answer, Ok(got))))
+        Ok(request.answer.map(|answer| (answer, Ok(reply))))
     }
 
-    /// Returns the requests that timed out, and an error if the socket must be abandoned.
-    pub(super) fn check_limits(&mut self, now: Instant) -> (Vec<Completion>, Result<()>) {
+    /// Returns the requests that timed out, and whether the socket must be abandoned.
+    pub(super) fn check_limits(&mut self, now: Instant) -> (Vec<Completion>, bool) {
         let mut late = self.expire_waiting(now, None);
-        while let Some(in_flight) = self.in_flight.get_mut(self.timed_out) {
-            if in_flight.request.deadline.is_none_or(|deadline| deadline > now) {
-                break;
-            }
+        while let Some(request) = self.in_flight.get_mut(self.timed_out)
+            && request.deadline.is_some_and(|deadline| deadline <= now)
+        {
             self.timed_out += 1;
-            if let Some(answer) = in_flight.request.answer.take() {
+            if let Some(answer) = request.answer.take() {
                 let what = format!("no answer within {:?}", self.limit);
                 late.push((answer, Err(Error::new(ErrorKind::Unavailable, what).maybe())));
             }
         }
-        let oldest = self.in_flight.front().and_then(|in_flight| in_flight.request.deadline);
+        let oldest = self.in_flight.front().and_then(|request| request.deadline);
         // A request older than the socket does not count against it: the socket has had no time for a reply yet.
         let is_new = self.begun.is_some_and(|begun| begun + self.limit > now);
         let dead = !is_new && oldest.is_some_and(|deadline| deadline + self.grace <= now);
-        let socket = match dead {
-            true => Err(Error::new(ErrorKind::Unavailable, "the server does not answer any more")),
-            false => Ok(()),
-        };
-        (late, socket)
+        (late, dead)
     }
 
     /// Fails the queued requests that timed out, with the last connection error as the cause.
@@ -671,8 +659,7 @@ impl Pipeline {
 
     /// Fails all queued requests, when no socket can be opened.
     fn refuse_waiting(&mut self, error: &Error) -> Vec<Completion> {
-        let waiting = std::mem::take(&mut self.waiting);
-        waiting.into_iter().filter_map(|request| Some((request.answer?, Err(error.clone())))).collect()
+        self.waiting.drain(..).filter_map(|request| Some((request.answer?, Err(error.clone())))).collect()
     }
 
     /// Handles the loss of the socket. Written requests fail and may have taken effect; unsent requests are kept for the next
@@ -682,12 +669,11 @@ impl Pipeline {
         let taken = self.socket.take().map_or(u64::MAX, |socket| socket.start + socket.sent as u64);
         self.broken = None;
         self.sockets += 1;
-        let mut cut = Vec::new();
+        self.replies.clear();
+        let (mut cut, mut carried) = (Vec::new(), VecDeque::new());
         let timed_out = std::mem::take(&mut self.timed_out);
-        let in_flight = std::mem::take(&mut self.in_flight);
-        let mut carried = VecDeque::new();
-        for (position, InFlight { request, start, .. }) in in_flight.into_iter().enumerate() {
-            let unsent = start >= taken;
+        for (position, request) in self.in_flight.drain(..).enumerate() {
+            let unsent = request.start >= taken;
             // The release of an undeliverable grant has no caller and is idempotent.
             let again = request.must && request.answer.is_none();
             if position >= timed_out && (unsent || again) {
@@ -708,16 +694,11 @@ impl Pipeline {
 
     /// Called when the task ends. Drop the result after unlocking the pipeline: that fails the pending requests.
     #[must_use]
-    fn end(&mut self) -> impl Drop + use<> {
+    fn end(&mut self) -> Vec<Request> {
         self.closed = true;
         self.socket = None;
         self.sockets += 1;
-        let waiting = std::mem::take(&mut self.waiting);
-        let in_flight = std::mem::take(&mut self.in_flight);
-        waiting
-            .into_iter()
-            .chain(in_flight.into_iter().map(|in_flight| in_flight.request))
-            .collect::<Vec<_>>()
+        self.waiting.drain(..).chain(self.in_flight.drain(..)).collect()
     }
 }
 
@@ -924,13 +905,13 @@ impl Actor {
     fn check_limits(&mut self) -> Result<()> {
         let now = Instant::now();
         let mut pipeline = self.shared.lock();
-        let (late, socket) = pipeline.check_limits(now);
+        let (late, dead) = pipeline.check_limits(now);
         pipeline.ticks = !pipeline.is_empty();
         let silent = !pipeline.has_in_flight()
             && self.mailboxes() > 0
             && now.duration_since(self.last_read) >= SILENCE;
-        if socket.is_ok() && silent {
-            let mut ping = Request::plain(command(&[b"PING"]), 1);
+        if !dead && silent {
+            let mut ping = Request::command(&[b"PING"]);
             // A liveness check has a shorter time limit than a request.
             ping.deadline = Some(now + self.options.limit / 4);
             // A socket that is full of requests is not silent for long.
@@ -938,7 +919,11 @@ impl Actor {
         }
         drop(pipeline);
         notify(late);
-        socket
+        if dead {
+            Err(Error::new(ErrorKind::Unavailable, "the server does not answer any more"))
+        } else {
+            Ok(())
+        }
     }
 
     /// Opens a new socket once one is needed; `None` if the connection is closed.

@@ -409,13 +409,9 @@ impl Dialog<'_> {
             answer = self.request(&script.in_full(call)).await?;
         }
         let answer = needs(self.options, answer, "EVALSHA")?;
-        answer
-            .text()
-            .and_then(|text| std::str::from_utf8(text).ok()?.parse().ok())
-            .filter(|minimum| *minimum < crate::Token::RAW_END)
-            .ok_or_else(|| {
-                Error::new(ErrorKind::Internal, format!("the script {} answered {answer:?}", script.name))
-            })
+        let what = || format!("the script {} answered {answer:?}", script.name);
+        let number = answer.parse().filter(|number| *number < crate::Token::RAW_END);
+        number.ok_or_else(|| Error::new(ErrorKind::Internal, what()))
     }
 }
 
@@ -482,8 +478,7 @@ pub(super) fn needs(options: &Options, answer: Value, command: &str) -> Result<V
         Value::Error(text) if text.starts_with("NOPERM") => {
             Err(missing(command, &right(options, command, &text), &text))
         }
-        Value::Error(text) => Err(refusal(&text)),
-        answer => Ok(answer),
+        answer => answer.accepted(),
     }
 }
 

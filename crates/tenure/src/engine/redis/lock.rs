@@ -488,7 +488,7 @@ pub(super) fn enter(names: Names<'_>, claim: &Claim, value: &[u8], counter: &Cou
     out.word(b"NX").word(b"PX").number(millis(claim.term));
     counter.next(&mut out);
     out.command(2).word(b"EXISTS").parts(&names.queue());
-    Request { repl_id: counter.repl_id(), ..Request::plain(out.into_bytes(), 3) }
+    Request { repl_id: counter.repl_id(), ..Request::several(out.into_bytes(), 3) }
 }
 
 /// All other claims. `fresh`: [`enter`] made a hold that may have to be undone.
@@ -506,14 +506,14 @@ pub(super) fn claim(
     out.word(&owner_prefix(claim.owner)).number(millis(claim.term)).word(value);
     out.number(millis(pushed_term(claim.term))).number(patience(claim.term)).word(channel);
     out.word(flag(claim.join)).number(minimum).word(flag(fresh)).word(mode(claim.mode).as_bytes());
-    Request { repl_id: counter.repl_id(), ..Request::script(&CLAIM, out.into_bytes()) }
+    Request { repl_id: counter.repl_id(), ..Request::script(&CLAIM, out) }
 }
 
 /// A release. It is sent even if the caller no longer waits for the reply.
 pub(super) fn release(names: Names<'_>, owner: Owner, counter: &Counter<'_>) -> Request {
     let mut out = Encoder::with_capacity(512);
     call(&RELEASE, &mut out, 1, names, counter).word(&owner_prefix(owner));
-    Request { must: true, repl_id: counter.repl_id(), ..Request::script(&RELEASE, out.into_bytes()) }
+    Request { must: true, repl_id: counter.repl_id(), ..Request::script(&RELEASE, out) }
 }
 
 /// Adds the renewal of a stake. `in_full`: with the text of the script.
@@ -544,7 +544,7 @@ pub(super) fn note(names: Names<'_>, owner: Owner, record: &[u8]) -> Request {
         .parts(&names.holders())
         .parts(&names.holds());
     out.word(&owner_prefix(owner)).word(record);
-    Request::script(&NOTE, out.into_bytes())
+    Request::script(&NOTE, out)
 }
 
 pub(super) fn look(names: Names<'_>) -> Request {
@@ -556,7 +556,7 @@ pub(super) fn look(names: Names<'_>) -> Request {
         .parts(&names.note())
         .parts(&names.holders())
         .parts(&names.holds());
-    Request::script(&LOOK, out.into_bytes())
+    Request::script(&LOOK, out)
 }
 
 /// One page of the scan for names that start with a text.
@@ -575,7 +575,7 @@ pub(super) fn scan(after: Option<&str>, prefix: &str, starts_with: &str) -> Resu
     let mut out = Encoder::default();
     out.command(8).word(b"SCAN").word(cursor.as_bytes()).word(b"MATCH").word(pattern.as_bytes());
     out.word(b"COUNT").number(1000).word(b"TYPE").word(b"string");
-    Ok(Request::plain(out.into_bytes(), 1))
+    Ok(Request::one(out.into_bytes()))
 }
 
 /// Parses a scan reply: the names, and the next cursor.
@@ -597,7 +597,7 @@ pub(super) fn beginnings(names: &[&[u8]]) -> Request {
     for name in names {
         out.command(4).word(b"GETRANGE").word(name).number(0).number(2);
     }
-    Request::plain(out.into_bytes(), names.len())
+    Request::several(out.into_bytes(), names.len())
 }
 
 /// Tries every command that the scripts use. `counters`: the keys that scripts get for the token counter.
@@ -715,12 +715,12 @@ pub(super) fn parse_reply(value: &Value) -> Result<Reply> {
             }
             Ok(Reply::Granted(Grant { raw, term: Duration::from_millis(term), made: *made == Value::Int(1) }))
         }
-        (b"k", [term]) => Ok(Reply::Kept(Duration::from_millis(term.count().unwrap_or(0)))),
+        (b"k", [term]) => Ok(Reply::Kept(span(term))),
         (b"b", [ahead, remaining, holder]) => {
             let raw = holder.text();
             Ok(Reply::Busy(Blocker {
                 ahead: ahead.count().and_then(|ahead| usize::try_from(ahead).ok()),
-                remaining: Duration::from_millis(remaining.count().unwrap_or(0)),
+                remaining: span(remaining),
                 ours: raw.is_none_or(is_ours),
                 holder: raw.and_then(describe),
             }))
@@ -779,7 +779,7 @@ pub(super) fn seen(value: &Value) -> Result<Seen> {
                 }
                 None => holder.text().map(|raw| holder_of(raw, span(remaining))).into_iter().collect(),
             };
-            let waiters = waiters.iter().filter_map(owner_of).collect();
+            let waiters = waiters.iter().filter_map(Value::parse).collect();
             let note = note.text().map(|record| (Record(record.to_vec()), span(age)));
             Ok((holders, waiters, note))
         }
@@ -793,10 +793,6 @@ pub(super) fn micros(span: Duration) -> u64 {
 
 pub(super) fn span(millis: &Value) -> Duration {
     Duration::from_millis(millis.count().unwrap_or(0))
-}
-
-fn owner_of(value: &Value) -> Option<Owner> {
-    std::str::from_utf8(value.text()?).ok()?.parse().ok()
 }
 
 pub(super) fn holder_of(raw: &[u8], remaining: Duration) -> Holder {
@@ -822,7 +818,7 @@ fn sharer_of(sharer: &[Value], of: u64) -> Option<Holder> {
         of => Mode::Permits { take: take.parse().ok()?, of },
     };
     let alone = holder_of(value.text()?, span(remaining));
-    Some(Holder { owner: owner_of(owner), mode, raw: raw.parse().ok(), ..alone })
+    Some(Holder { owner: owner.parse(), mode, raw: raw.parse().ok(), ..alone })
 }
 
 #[cfg(test)]
@@ -996,7 +992,7 @@ mod tests {
         let expected = "*6\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\nv\r\n$2\r\nNX\r\n$2\r\nPX\r\n$5\r\n30000\r\n\
             *2\r\n$4\r\nINCR\r\n$12\r\ntenure:token\r\n*2\r\n$6\r\nEXISTS\r\n$16\r\ntenure:{a}:queue\r\n";
         assert_eq!(String::from_utf8(request.bytes).unwrap(), expected);
-        assert_eq!(request.replies, 3);
+        assert_eq!(request.replies, Some(3));
         // On a cluster, only the command for the number differs.
         let request = enter(names, &claim, b"v", &Counter::of_slot("", names.slot(), Some(0xab)));
         let expected = expected.replace(

@@ -30,7 +30,7 @@ use self::handshake::Established;
 use self::lock::{Blocker, Counter, Entered, FOREIGN_POLL, Names, Reply, entered, parse_reply, seen};
 pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
 use self::replicas::AckWaiter;
-use self::resp::{Encoder, Value, command, is_no_script, refusal, run_id_in, unexpected};
+use self::resp::{Encoder, Value, is_no_script, refusal, run_id_in, unexpected};
 pub use super::Credentials;
 use super::admission;
 use super::mailboxes::{self, Mailboxes};
@@ -200,12 +200,8 @@ impl Redis {
         let channel = lock::slot_channel(&self.prefix, slot, client);
         let is_subscribed = self.commands.lock().subscribed.contains(&channel);
         if !is_subscribed {
-            let subscribe = command(&[b"SSUBSCRIBE", &channel]);
-            match self.commands.request_one(Request::plain(subscribe, 1)).await? {
-                Value::Push(_) => {}
-                Value::Error(text) => return Err(refusal(&text)),
-                other => return Err(unexpected(&[other])),
-            }
+            let reply = self.commands.request(Request::command(&[b"SSUBSCRIBE", &channel])).await?;
+            let Value::Push(_) = reply else { return Err(reply.error()) };
         }
         Ok(Cow::Owned(channel))
     }
@@ -219,7 +215,7 @@ impl Redis {
         let sent = self.background.now();
         let request = lock::enter(names, claim, &value, &self.counter(&names, &self.commands));
         let replies = self.commands.request(request).await?;
-        let fresh = match entered(&replies)? {
+        let fresh = match entered(replies.list()?)? {
             Entered::Yes { raw, passed_queue: false } if raw > self.commands.minimum() => {
                 // Only then did INCR run while the key was held, so that a later holder's is larger.
                 if self.background.now().since(sent) + drift(claim.term) >= claim.term {
@@ -251,7 +247,7 @@ impl Redis {
             let fresh = fresh && attempt == 0;
             let counter = self.counter(&names, &self.commands);
             let request = lock::claim(names, claim, value, &counter, &channel, minimum, fresh);
-            match parse_reply(&self.commands.request_one(request).await?)? {
+            match parse_reply(&self.commands.request(request).await?)? {
                 // The counter was lost between two requests: request a new number while holding.
                 Reply::Granted(grant) if grant.raw <= self.commands.minimum() => {}
                 Reply::Granted(grant) => {
@@ -276,11 +272,7 @@ impl Redis {
     }
 
     /// Sends renewals as one request.
-    fn send_renewals(
-        &self,
-        stakes: &[&Stake],
-        in_full: bool,
-    ) -> impl Future<Output = Result<Vec<Value>>> + use<> {
+    fn send_renewals(&self, stakes: &[&Stake], in_full: bool) -> impl Future<Output = Result<Value>> + use<> {
         let (mut out, mut repl_id) = (Encoder::with_capacity(stakes.len() * 400), None);
         for (index, stake) in stakes.iter().enumerate() {
             // Names were checked before.
@@ -290,7 +282,7 @@ impl Redis {
                 lock::renew(&mut out, names, stake, &counter, in_full && index == 0);
             }
         }
-        self.renewals.request(Request { repl_id, ..Request::plain(out.into_bytes(), stakes.len()) })
+        self.renewals.request(Request { repl_id, ..Request::several(out.into_bytes(), stakes.len()) })
     }
 
     fn renewed(&self, stake: &Stake, answer: Result<Reply>) -> Renewed {
@@ -318,11 +310,11 @@ impl Redis {
             let batches: Vec<_> = chunks.map(|some| (some, self.send_renewals(some, false))).collect();
             for (some, batch) in batches {
                 let mut replies = batch.await;
-                if matches!(&replies, Ok(replies) if replies.iter().any(is_no_script)) {
+                if matches!(&replies, Ok(Value::List(replies)) if replies.iter().any(is_no_script)) {
                     // Renewal is idempotent, so the whole batch is sent again.
                     replies = self.send_renewals(some, true).await;
                 }
-                match replies {
+                match replies.as_ref().map_err(Error::clone).and_then(Value::list) {
                     Ok(replies) => {
                         let answered = some.iter().zip(replies.iter().map(parse_reply));
                         renewed.extend(answered.map(|(stake, reply)| self.renewed(stake, reply)));
@@ -342,11 +334,9 @@ impl Redis {
     }
 }
 
-fn number(reply: &Value) -> Result<u64> {
-    match reply {
-        Value::Error(text) => Err(refusal(text)),
-        other => other.count().ok_or_else(|| unexpected(std::slice::from_ref(other))),
-    }
+/// The reply of a script that returns 0 if the owner did not have the key.
+fn was_held(reply: &Value) -> Result<bool> {
+    Ok(reply.count().ok_or_else(|| reply.error())? > 0)
 }
 
 /// The engine's URL forms.
@@ -432,40 +422,38 @@ impl driver::Driver for Redis {
         // Only after the release is enqueued: a pushed grant without a mailbox is released automatically, and if that came first,
         // this release would find nothing.
         self.mailboxes.forget(stake.owner);
-        match number(&answered.await?.pop().unwrap_or(Value::Nil))? {
-            0 => Ok(Released::WasLost),
-            _ => Ok(Released::Released),
-        }
+        Ok(if was_held(&answered.await?)? { Released::Released } else { Released::WasLost })
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
         let (names, changes) = (Names::new(&self.prefix, &stake.key)?, self.sockets.changes());
-        match number(&self.commands.request_one(lock::note(names, stake.owner, &record.0)).await?)? {
-            0 => Err(driver::not_held()),
-            _ => self.acknowledged(changes, &stake.key).await.map_err(Error::maybe),
+        if !was_held(&self.commands.request(lock::note(names, stake.owner, &record.0)).await?)? {
+            return Err(driver::not_held());
         }
+        self.acknowledged(changes, &stake.key).await.map_err(Error::maybe)
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
         let names = Names::new(&self.prefix, key)?;
-        let (holders, waiters, note) = seen(&self.commands.request_one(lock::look(names)).await?)?;
+        let (holders, waiters, note) = seen(&self.commands.request(lock::look(names)).await?)?;
         Ok(View { holders, waiters, note, physical: names.all(), wake: super::look_again(&self.background) })
     }
 
     /// Scans names, and returns those that are locks.
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
         let after = after.as_ref().map(|cursor| &*cursor.0);
-        let reply = self.commands.request_one(lock::scan(after, &self.prefix, starts_with)?).await?;
+        let reply = self.commands.request(lock::scan(after, &self.prefix, starts_with)?).await?;
         let (names, next) = lock::scanned(&reply)?;
         let mut keys = Vec::new();
         if !names.is_empty() {
             let beginnings = self.commands.request(lock::beginnings(&names)).await?;
+            let beginnings = beginnings.list()?;
             // A name that this user may not see is skipped; a command that the user may not run is an error.
             let refused = |it: &&Value| matches!(it, Value::Error(text) if text.starts_with("NOPERM") && text.contains("command"));
             if let Some(Value::Error(text)) = beginnings.iter().find(refused) {
                 return Err(refusal(text));
             }
-            let locks = names.iter().zip(&beginnings).filter(|(_, begins)| begins.text() == Some(b"t1:"));
+            let locks = names.iter().zip(beginnings).filter(|(_, begins)| begins.text() == Some(b"t1:"));
             keys.extend(locks.filter_map(|(name, _)| lock::key_of(name, &self.prefix)));
         }
         keys.sort();
@@ -474,14 +462,9 @@ impl driver::Driver for Redis {
     }
 
     async fn time(&self, _key: &Key) -> Result<Duration> {
-        match self.commands.request_one(Request::plain(command(&[b"TIME"]), 1)).await? {
-            Value::Error(text) => Err(refusal(&text)),
-            Value::List(parts) => {
-                let numbers: Vec<u64> = parts.iter().filter_map(|part| part.lossy().parse().ok()).collect();
-                let [seconds, micros] = numbers[..] else { return Err(unexpected(&parts)) };
-                Ok(Duration::from_secs(seconds) + Duration::from_micros(micros))
-            }
-            other => Err(unexpected(&[other])),
-        }
+        let reply = self.commands.request(Request::command(&[b"TIME"])).await?;
+        let numbers: Vec<u64> = reply.list()?.iter().filter_map(Value::parse).collect();
+        let [seconds, micros] = numbers[..] else { return Err(unexpected(reply.list()?)) };
+        Ok(Duration::from_secs(seconds) + Duration::from_micros(micros))
     }
 }

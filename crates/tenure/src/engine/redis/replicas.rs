@@ -69,7 +69,7 @@ impl Rounds {
         let mut out = Encoder::default();
         out.raw(write);
         out.command(3).word(b"WAIT").number(self.replicas.into()).number(millis(self.within));
-        match &self.connection.request(Request::plain(out.into_bytes(), 2)).await?[..] {
+        match self.connection.request(Request::several(out.into_bytes(), 2)).await?.list()? {
             [Value::Int(_), Value::Int(have)] if *have >= self.replicas.into() => Ok(()),
             [Value::Int(_), Value::Int(have)] => {
                 let what = format!(

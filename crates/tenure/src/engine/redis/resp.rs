@@ -5,6 +5,7 @@
 
 use std::error::Error as _;
 use std::fmt;
+use std::str::FromStr;
 
 use crate::error::{Error, ErrorKind, Result};
 
@@ -61,13 +62,34 @@ impl Value {
         String::from_utf8_lossy(self.text().unwrap_or_default()).into_owned()
     }
 
+    /// The string, parsed.
+    pub(super) fn parse<T: FromStr>(&self) -> Option<T> {
+        std::str::from_utf8(self.text()?).ok()?.parse().ok()
+    }
+
+    /// The string under a name, in a map.
+    pub(super) fn get(&self, name: &[u8]) -> Option<String> {
+        let Value::List(items) = self else { return None };
+        let pair = items.chunks_exact(2).find(|pair| pair[0].text() == Some(name))?;
+        pair[1].text().map(|_| pair[1].lossy())
+    }
+
+    /// The reply, unless it is a refusal.
+    pub(super) fn accepted(self) -> Result<Value> {
+        if matches!(self, Value::Error(_)) { Err(self.error()) } else { Ok(self) }
+    }
+
+    /// The error for a reply that is not the expected one.
+    pub(super) fn error(&self) -> Error {
+        match self {
+            Value::Error(text) => refusal(text),
+            other => unexpected(std::slice::from_ref(other)),
+        }
+    }
+
     /// The elements of a reply that must be a list.
     pub(super) fn list(&self) -> Result<&[Value]> {
-        match self {
-            Value::List(items) => Ok(items),
-            Value::Error(text) => Err(refusal(text)),
-            other => Err(unexpected(std::slice::from_ref(other))),
-        }
+        if let Value::List(items) = self { Ok(items) } else { Err(self.error()) }
     }
 
     /// The number, if it is one that is not negative.

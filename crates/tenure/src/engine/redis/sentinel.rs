@@ -139,25 +139,21 @@ impl Sentinels {
             }
             answer => needs(dialog.options, answer, "SENTINEL")?,
         };
-        let epoch = field(&about, b"config-epoch").and_then(|epoch| epoch.parse().ok());
+        let epoch = about.get(b"config-epoch").and_then(|epoch| epoch.parse().ok());
         let address = command(&[b"SENTINEL", b"GET-MASTER-ADDR-BY-NAME", self.master.as_bytes()]);
         let address = dialog.must("SENTINEL", &address).await?;
-        let texts: Vec<String> = match &address {
-            Value::List(items) => items.iter().filter_map(text).collect(),
-            _ => Vec::new(),
-        };
-        match (epoch, &texts[..]) {
-            (Some(epoch), [host, port]) if port.parse::<u16>().is_ok() => {
-                Ok(Primary { host: host.clone(), port: port.parse().unwrap_or_default(), epoch })
-            }
-            _ => Err(Error::new(ErrorKind::Unavailable, "the sentinel names no primary")),
+        if let (Some(epoch), Ok([host @ Value::Text(_), port])) = (epoch, address.list())
+            && let Some(port) = port.parse()
+        {
+            return Ok(Primary { host: host.lossy(), port, epoch });
         }
+        Err(Error::new(ErrorKind::Unavailable, "the sentinel names no primary"))
     }
 
     /// The error for an unknown primary, which lists the known ones.
     async fn unknown(&self, dialog: &mut Dialog<'_>) -> Result<Primary> {
         let known = match dialog.request(&command(&[b"SENTINEL", b"MASTERS"])).await? {
-            Value::List(all) => all.iter().filter_map(|about| field(about, b"name")).collect(),
+            Value::List(all) => all.iter().filter_map(|about| about.get(b"name")).collect(),
             _ => Vec::new(),
         };
         let what = match &known[..] {
@@ -202,14 +198,4 @@ impl Sentinels {
             }
         }
     }
-}
-
-fn text(value: &Value) -> Option<String> {
-    value.text().map(|text| String::from_utf8_lossy(text).into_owned())
-}
-
-/// The value of a field in a map reply.
-fn field(about: &Value, name: &[u8]) -> Option<String> {
-    let Value::List(items) = about else { return None };
-    items.chunks_exact(2).find(|pair| pair[0].text() == Some(name)).and_then(|pair| text(&pair[1]))
 }

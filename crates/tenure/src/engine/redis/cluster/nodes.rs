@@ -322,7 +322,7 @@ impl Node {
     /// The slot map, as far as this node knows it.
     pub(super) async fn map(&self) -> Result<Map> {
         let commands = [command(&[b"CLUSTER", b"INFO"]), command(&[b"CLUSTER", b"SLOTS"])].concat();
-        Map::read(&self.redis.commands.request(Request::plain(commands, 2)).await?, &self.address)
+        Map::read(self.redis.commands.request(Request::several(commands, 2)).await?.list()?, &self.address)
     }
 
     /// Prepares for claims: opens a socket and gets the replication id.
@@ -330,7 +330,7 @@ impl Node {
         let is_new = self.redis.renewals.lock().repl_id.is_none();
         if is_new {
             // Opens the renewal socket before the first renewal is due.
-            self.redis.renewals.send(ping())?;
+            self.redis.renewals.send(Request::command(&[b"PING"]))?;
         }
         ensure_repl_id(&self.redis.commands).await
     }
@@ -380,13 +380,9 @@ impl Node {
         // Nothing is kept under this name.
         let nothing = lock::repl_id_name(prefix, slot, 0);
         let probe = lock::probe(prefix, &[&nothing, &nothing], &lock::slot_channel(prefix, slot, client));
-        probed(&self.options, self.redis.commands.request_one(Request::plain(probe, 1)).await?)?;
+        probed(&self.options, self.redis.commands.request(Request::one(probe)).await?)?;
         self.redis.listen(slot).await.map(drop)
     }
-}
-
-fn ping() -> Request {
-    Request::plain(command(&[b"PING"]), 1)
 }
 
 async fn ensure_repl_id(connection: &Connection) -> Result<()> {
@@ -396,7 +392,7 @@ async fn ensure_repl_id(connection: &Connection) -> Result<()> {
     };
     if is_new {
         // A new socket gets the replication id in its handshake.
-        return connection.request_one(ping()).await.map(drop);
+        return connection.request(Request::command(&[b"PING"])).await.map(drop);
     }
     let is_due = connection.lock().is_identity_check_due();
     if is_due {
@@ -462,12 +458,7 @@ impl Map {
             let Value::List(range) = range else { return Err(unexpected(replies)) };
             let [first, last, Value::List(primary), ..] = &range[..] else { return Err(unexpected(replies)) };
             let [host, port, more @ ..] = &primary[..] else { return Err(unexpected(replies)) };
-            let more = |name: &[u8]| match more.get(1) {
-                Some(Value::List(more)) => {
-                    more.chunks_exact(2).find(|pair| pair[0].text() == Some(name)).map(|pair| pair[1].lossy())
-                }
-                _ => None,
-            };
+            let more = |name: &[u8]| more.get(1)?.get(name);
             let number = |value: &Value| value.count().and_then(|number| u16::try_from(number).ok());
             let (Some(first), Some(last), Some(port)) = (number(first), number(last), number(port)) else {
                 return Err(unexpected(replies));

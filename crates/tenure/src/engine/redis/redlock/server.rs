@@ -15,7 +15,7 @@ use crate::engine::redis::lock::{
     not_a_lock, span,
 };
 use crate::engine::redis::options::{Opening, Options};
-use crate::engine::redis::resp::{Encoder, Value, command, field, refusal, unexpected};
+use crate::engine::redis::resp::{Encoder, Value, command, field, unexpected};
 use crate::engine::{Holder, Page};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Key;
@@ -141,11 +141,11 @@ impl Server {
             out.number(bid.ballot).number(if bid.again { 0 } else { millis(bid.term) });
             out.word(&written(bid, &self.identity));
         }
-        let items = self.request(&self.requests, Request::script(&VOTE, out.into_bytes())).await?;
-        let [clock, answers @ ..] = &items[..] else { return Err(unexpected(&items)) };
-        if answers.len() != bids.len() {
-            return Err(unexpected(&items));
-        }
+        let reply = self.requests.request(Request::script(&VOTE, out)).await?;
+        let (clock, answers) = match reply.list()? {
+            [clock, answers @ ..] if answers.len() == bids.len() => (clock, answers),
+            other => return Err(unexpected(other)),
+        };
         let says = answers.iter().map(|answer| self.says(answer)).collect::<Result<_>>()?;
         Ok(Votes { clock: clock.count().unwrap_or(0), says })
     }
@@ -184,18 +184,11 @@ impl Server {
         for Return { held, last } in releases {
             out.word(&lock::owner_prefix(held.owner)).number(held.ballot.unwrap_or(0)).number(*last);
         }
-        let items = self.request(&self.requests, Request::script(&VOTE_RELEASE, out.into_bytes())).await?;
-        match items.len() == releases.len() {
-            true => Ok(items.iter().map(|there| Some(*there == Value::Int(1))).collect()),
-            false => Err(unexpected(&items)),
-        }
-    }
-
-    async fn request(&self, by: &Connection, request: Request) -> Result<Vec<Value>> {
-        match by.request_one(request).await? {
-            Value::List(items) => Ok(items),
-            Value::Error(text) => Err(refusal(&text)),
-            other => Err(unexpected(&[other])),
+        match self.requests.request(Request::script(&VOTE_RELEASE, out)).await?.list()? {
+            items if items.len() == releases.len() => {
+                Ok(items.iter().map(|there| Some(*there == Value::Int(1))).collect())
+            }
+            other => Err(unexpected(other)),
         }
     }
 }
@@ -281,11 +274,11 @@ impl Voter for Server {
                 out.word(&lock::owner_prefix(held.owner));
                 out.number(held.ballot.unwrap_or(0)).number(millis(held.term));
             }
-            batches.push(self.request(&self.renewals, Request::script(&VOTE_RENEW, out.into_bytes())));
+            batches.push(self.renewals.request(Request::script(&VOTE_RENEW, out)));
         }
         let mut there = Vec::with_capacity(holds.len());
         for batch in futures_util::future::join_all(batches).await {
-            there.extend(batch?.iter().map(|reply| Some(span(reply)).filter(|left| !left.is_zero())));
+            there.extend(batch?.list()?.iter().map(|reply| Some(span(reply)).filter(|left| !left.is_zero())));
         }
         if there.len() != holds.len() {
             let what = format!("{} does not vote yet: it may have lost grants", self.address);
@@ -307,10 +300,10 @@ impl Voter for Server {
     async fn silent(&self) -> Result<Option<Silent>> {
         let mut commands = command(&[b"GET", &lock::voter(&self.prefix)]);
         commands.extend([command(&[b"TIME"]), command(&[b"INFO", b"all"])].concat());
-        let answers = self.requests.request(Request::plain(commands, 3)).await?;
-        let [mark, time, info] = &answers[..] else { return Err(unexpected(&answers)) };
+        let answers = self.requests.request(Request::several(commands, 3)).await?;
+        let [mark, time, info] = answers.list()? else { return Err(answers.error()) };
         let number = |text: &[u8]| std::str::from_utf8(text).ok()?.parse::<u64>().ok();
-        let second = time.list()?.first().and_then(Value::text).and_then(number);
+        let second = time.list()?.first().and_then(Value::parse::<u64>);
         let ready = mark.text().and_then(|mark| number(mark.rsplit(|byte| *byte == b':').next()?));
         Ok(match (mark.text(), ready, second) {
             // One second is added because only the whole seconds of TIME are read.
@@ -325,25 +318,21 @@ impl Voter for Server {
         let mut out = Encoder::default();
         VOTE_FORGOT.call(&mut out, 1, 4).word(&lock::voter(&self.prefix)).word(mark);
         out.number(micros(age)).number(micros(self.silence)).number(micros(AHEAD));
-        match self.requests.request_one(Request::script(&VOTE_FORGOT, out.into_bytes())).await? {
-            Value::Error(text) => Err(refusal(&text)),
-            _ => Ok(()),
-        }
+        self.requests.request(Request::script(&VOTE_FORGOT, out)).await?.accepted().map(drop)
     }
 
     async fn look(&self, key: &Key) -> Result<Option<Holder>> {
         let mut out = Encoder::with_capacity(160);
         VOTE_LOOK.call(&mut out, 1, 0).parts(&self.names(key)?.lock());
-        let items = self.request(&self.requests, Request::script(&VOTE_LOOK, out.into_bytes())).await?;
-        match &items[..] {
+        match self.requests.request(Request::script(&VOTE_LOOK, out)).await?.list()? {
             [] => Ok(None),
             [value, remaining] => Ok(value.text().map(|value| read(value, span(remaining)))),
-            _ => Err(unexpected(&items)),
+            other => Err(unexpected(other)),
         }
     }
 
     async fn list(&self, starts_with: &str, after: Option<&str>) -> Result<Page> {
-        let reply = self.requests.request_one(lock::scan(after, &self.prefix, starts_with)?).await?;
+        let reply = self.requests.request(lock::scan(after, &self.prefix, starts_with)?).await?;
         let (names, next) = lock::scanned(&reply)?;
         let keys = names.iter().filter_map(|name| lock::key_of(name, &self.prefix));
         Ok(Page { keys: keys.filter(|key| self.names(key).is_ok()).collect(), next })

@@ -130,7 +130,7 @@ async fn more_requests_than_the_bound_are_refused() {
     assert!(!error.may_have_taken_effect());
     server.thaw();
     for answer in asked {
-        assert_eq!(answer.await.unwrap(), [Value::Int(0)]);
+        assert_eq!(answer.await.unwrap(), Value::Int(0));
     }
     assert_eq!(redis.release(&stake).await.unwrap(), Released::WasLost);
 }

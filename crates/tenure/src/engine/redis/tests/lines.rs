@@ -399,14 +399,14 @@ async fn a_new_line_is_not_given_up_for_what_was_asked_before_it() {
     let server = Server::start();
     let options = Redis::options(&server.url()).unwrap().request_limit(LIMIT);
     let shared = Connection::for_renewals(&options);
-    shared.lock().enqueue(Request::plain(b"PING\r\n".to_vec(), 1)).unwrap();
+    shared.lock().enqueue(Request::one(b"PING\r\n".to_vec())).unwrap();
     let (_reader, writer) = handshake::open(&options).await.unwrap();
     tokio::time::sleep(LIMIT * 2).await;
     let before = tokio::time::Instant::now();
     shared.lock().begin(writer, None);
     std::future::poll_fn(|cx| std::task::Poll::Ready(shared.poll_write(true, cx).map(drop))).await.unwrap();
     assert!(shared.lock().has_in_flight());
-    assert!(shared.lock().check_limits(before).1.is_ok());
+    assert!(!shared.lock().check_limits(before).1);
     let now = tokio::time::Instant::now();
-    assert!(shared.lock().check_limits(now + LIMIT * 4).1.is_err(), "one that stays silent is given up");
+    assert!(shared.lock().check_limits(now + LIMIT * 4).1, "one that stays silent is given up");
 }

@@ -92,13 +92,19 @@ impl Request {
 }
 
 /// A connection. After a drop, its task ends once all pending requests are done.
-pub(super) struct Connection(Arc<Shared>);
+pub(super) struct Connection {
+    shared: Arc<Shared>,
+    sockets: Arc<Sockets>,
+    options: Arc<Options>,
+    runtime: Handle,
+    pub(super) subscriber: Option<Subscriber>,
+}
 
 impl Deref for Connection {
     type Target = Arc<Shared>;
 
     fn deref(&self) -> &Arc<Shared> {
-        &self.0
+        &self.shared
     }
 }
 
@@ -110,79 +116,78 @@ impl Drop for Connection {
 }
 
 impl Connection {
-    /// Accepts requests at once, and sends them after [`start`](Connection::start).
-    pub(super) fn new(options: &Options) -> Connection {
+    /// Accepts requests at once, and sends them after [`start`](Connection::start) or [`connect`](Connection::connect).
+    pub(super) fn new(options: Options, sockets: &Arc<Sockets>, runtime: &Handle) -> Connection {
         // A slightly late reply shows that the socket is alive, which benefits later requests.
-        Connection::with(options.limit, options.limit / 2)
+        let pipeline = Pipeline { limit: options.limit, grace: options.limit / 2, ..Pipeline::default() };
+        Connection {
+            shared: Arc::new(Shared {
+                pipeline: Mutex::new(pipeline),
+                task: AtomicWaker::new(),
+                minimum: AtomicU64::new(0),
+            }),
+            sockets: sockets.clone(),
+            options: Arc::new(options),
+            runtime: runtime.clone(),
+            subscriber: None,
+        }
     }
 
-    /// A connection that abandons its socket at the first timeout.
-    pub(super) fn for_renewals(options: &Options) -> Connection {
-        Connection::with(options.limit, Duration::ZERO)
+    /// A connection with half the time limit, that abandons its socket at the first timeout. A renewal can be repeated at any
+    /// time, so a silent socket is abandoned early, before leases are lost, but not before a slow server has replied.
+    pub(super) fn for_renewals(options: &Options, sockets: &Arc<Sockets>, runtime: &Handle) -> Connection {
+        let connection =
+            Connection::new(Options { limit: options.limit / 2, ..options.clone() }, sockets, runtime);
+        connection.lock().grace = Duration::ZERO;
+        connection
     }
 
-    fn with(limit: Duration, grace: Duration) -> Connection {
-        let pipeline = Pipeline { limit, grace, ..Pipeline::default() };
-        Connection(Arc::new(Shared {
-            pipeline: Mutex::new(pipeline),
-            task: AtomicWaker::new(),
-            minimum: AtomicU64::new(0),
-        }))
+    /// Opens the first socket, with retries while the server is loading its data, and starts the task even if that fails.
+    /// Returns the server's run id.
+    pub(super) async fn connect(&self) -> Result<String> {
+        let options = self.options.clone();
+        let channel = self.subscriber.as_ref().and_then(|subscriber| subscriber.channel.clone());
+        // A socket belongs to the runtime that opens it.
+        let connecting = self.runtime.spawn(async move {
+            let over = Instant::now() + options.limit;
+            loop {
+                match establish(&options, channel.as_deref(), options.connect_limit).await {
+                    Err(error) if error.to_string().contains("LOADING") && Instant::now() < over => {
+                        tokio::time::sleep(Duration::from_millis(50)).await;
+                    }
+                    result => return result,
+                }
+            }
+        });
+        let first = connecting.await.unwrap_or_else(|_| Err(closed().engine(ENGINE)));
+        let run_id = first.as_ref().map(|first| first.server.run_id.clone()).map_err(Error::clone);
+        self.start(first.ok());
+        run_id
     }
 
-    /// Spawns the connection's task. `first`: a socket that is already established.
-    pub(super) fn start(
-        &self,
-        runtime: &Handle,
-        sockets: &Arc<Sockets>,
-        options: Arc<Options>,
-        subscriber: Option<Subscriber>,
-        first: Option<Established>,
-    ) {
+    /// Spawns the connection's task. Without a `first` socket, one is opened on demand.
+    pub(super) fn start(&self, first: Option<Established>) {
         if let Some(first) = &first {
             // The first request may be made before the task begins.
             self.raise_minimum(first.minimum);
         }
         // Built outside the task: if the runtime ends before the task runs, the drop must still fail the requests.
-        let actor = {
-            let _runtime = runtime.enter();
-            Actor {
-                shared: self.0.clone(),
-                sockets: sockets.clone(),
-                options,
-                subscriber,
-                write_all: false,
-                was_alone: false,
-                replies: Vec::new(),
-                completions: Vec::new(),
-                last_read: Instant::now(),
-                tick: Box::pin(tokio::time::sleep(Duration::ZERO)),
-                trouble: None,
-            }
+        let _runtime = self.runtime.enter();
+        let actor = Actor {
+            shared: self.shared.clone(),
+            sockets: self.sockets.clone(),
+            options: self.options.clone(),
+            subscriber: self.subscriber.clone(),
+            write_all: false,
+            was_alone: false,
+            replies: Vec::new(),
+            completions: Vec::new(),
+            last_read: Instant::now(),
+            tick: Box::pin(tokio::time::sleep(Duration::ZERO)),
+            trouble: None,
         };
-        runtime.spawn(actor.run(first));
+        self.runtime.spawn(actor.run(first));
     }
-}
-
-/// Opens a connection's first socket on a runtime of the client. Retries while the server is loading its data.
-pub(super) async fn connect(
-    runtime: &Handle,
-    options: &Arc<Options>,
-    channel: Option<Vec<u8>>,
-) -> Result<Established> {
-    let options = options.clone();
-    let connecting = runtime.spawn(async move {
-        let over = Instant::now() + options.limit;
-        loop {
-            match establish(&options, channel.as_deref(), options.connect_limit).await {
-                Err(error) if error.to_string().contains("LOADING") && Instant::now() < over => {
-                    tokio::time::sleep(Duration::from_millis(50)).await;
-                }
-                result => return result,
-            }
-        }
-    });
-    connecting.await.unwrap_or_else(|_| Err(closed().engine(ENGINE)))
 }
 
 /// What the callers of a connection share with its task.
@@ -703,6 +708,7 @@ impl Pipeline {
 }
 
 /// The receiver of a connection's notifications.
+#[derive(Clone)]
 pub(super) struct Subscriber {
     /// The channel that the handshake subscribes to; `None` on a cluster.
     pub(super) channel: Option<Vec<u8>>,
@@ -736,21 +742,17 @@ enum Event {
 
 impl Actor {
     /// Runs until all handles are dropped and their requests are done.
-    async fn run(mut self, first: Option<Established>) {
-        let mut next = match first {
-            None => self.reconnect().await,
-            first => first,
-        };
-        while let Some(established) = next {
+    async fn run(mut self, mut next: Option<Established>) {
+        loop {
+            if next.is_none() {
+                next = self.reconnect().await;
+            }
+            let Some(established) = next.take() else { return };
             let Err(error) = self.serve(established).await else { return };
             tracing::debug!(%error, "a connection to redis broke");
             let cut = self.shared.lock().socket_broke(&error);
             notify(cut);
             self.trouble = Some(error);
-            next = self.reconnect().await;
-            if next.is_some() {
-                tracing::debug!("a connection to redis was made again");
-            }
         }
     }
 
@@ -928,24 +930,22 @@ impl Actor {
 
     /// Opens a new socket once one is needed; `None` if the connection is closed.
     async fn reconnect(&mut self) -> Option<Established> {
-        let mut pause = FIRST_PAUSE;
+        let (mut pause, options) = (FIRST_PAUSE, self.options.clone());
+        let channel = self.subscriber.as_ref().and_then(|subscriber| subscriber.channel.clone());
         // A dead route is abandoned early; the limit then grows, so that a distant server has enough time.
-        let mut within = self.options.limit;
+        let mut within = options.limit;
         loop {
             if self.until_needed().await? {
                 pause = FIRST_PAUSE;
             }
-            match self.attempt(within).await {
+            match self.expire_during(establish(&options, channel.as_deref(), within)).await {
                 Ok(established) => {
                     // After a reconnect, notifications may have been lost and the subscriptions are gone: later claims must
                     // subscribe again first.
-                    let is_first = {
-                        let mut pipeline = self.shared.lock();
-                        pipeline.subscribed.clear();
-                        pipeline.sockets == 0
-                    };
-                    if let Some(subscriber) = self.subscriber.as_ref().filter(|_| !is_first) {
-                        subscriber.mailboxes.ask_all();
+                    self.shared.lock().subscribed.clear();
+                    if self.shared.lock().sockets > 0 {
+                        tracing::debug!("a connection to redis was made again");
+                        self.subscriber.iter().for_each(|subscriber| subscriber.mailboxes.ask_all());
                     }
                     return Some(established);
                 }
@@ -959,13 +959,7 @@ impl Actor {
                     notify(refused);
                 }
             }
-            let over = Instant::now() + pause;
-            while Instant::now() < over {
-                tokio::select! {
-                    () = tokio::time::sleep_until(over) => {}
-                    () = self.meanwhile() => {}
-                }
-            }
+            self.expire_during(tokio::time::sleep(pause)).await;
             pause = (pause * 2).min(LONGEST_PAUSE);
         }
     }
@@ -990,25 +984,18 @@ impl Actor {
         .await
     }
 
-    async fn attempt(&mut self, within: Duration) -> Result<Established> {
-        let options = self.options.clone();
-        let channel = self.subscriber.as_ref().and_then(|subscriber| subscriber.channel.clone());
-        let mut connecting = std::pin::pin!(establish(&options, channel.as_deref(), within));
+    /// Awaits `work` without a socket, and fails the requests that time out meanwhile.
+    async fn expire_during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = std::pin::pin!(work);
         loop {
             tokio::select! {
                 biased;
-                result = &mut connecting => return result,
-                () = self.meanwhile() => {}
+                result = &mut work => return result,
+                () = &mut self.tick => self.restart_tick(),
             }
+            let late = self.shared.lock().expire_waiting(Instant::now(), self.trouble.as_ref());
+            notify(late);
         }
-    }
-
-    /// Fails the requests that time out while there is no socket.
-    async fn meanwhile(&mut self) {
-        self.tick.as_mut().await;
-        self.restart_tick();
-        let late = self.shared.lock().expire_waiting(Instant::now(), self.trouble.as_ref());
-        notify(late);
     }
 }
 

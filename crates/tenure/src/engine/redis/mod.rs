@@ -23,13 +23,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::mpsc;
-
-use self::client::{Connection, Request, Sockets, Subscriber, connect};
-use self::handshake::Established;
+use self::client::{Connection, Request, Sockets, Subscriber};
 use self::lock::{Blocker, Counter, Entered, FOREIGN_POLL, Names, Reply, entered, parse_reply, seen};
+use self::options::Opening;
 pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
-use self::replicas::AckWaiter;
+use self::replicas::Acks;
 use self::resp::{Encoder, Value, is_no_script, refusal, run_id_in, unexpected};
 pub use super::Credentials;
 use super::admission;
@@ -67,31 +65,25 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>>
 
 /// The engine for one Redis server.
 pub struct Redis {
-    prefix: String,
-    scope: Scope,
+    options: Options,
+    /// The id in the names of this client's notification channels.
+    client: Owner,
+    /// The name of the token counter; unused on a cluster, where each slot has its own.
+    counter: Vec<u8>,
     identity: String,
-    longest_term: Duration,
     /// For claims and releases. It also carries notifications, so they arrive in the server's order.
     commands: Connection,
     renewals: Connection,
     sockets: Arc<Sockets>,
     mailboxes: Arc<Mailboxes>,
     /// Set if replicas must acknowledge grants.
-    acks: Option<mpsc::Sender<AckWaiter>>,
+    acks: Option<Acks>,
     background: Background,
-}
-
-/// Where tokens are counted, and where a client is notified of a hand-over.
-enum Scope {
-    /// One counter, and one channel to which each socket subscribes in its handshake.
-    Server { counter: Vec<u8>, channel: Vec<u8> },
-    /// On a cluster, one of each per slot. A channel is subscribed to at its first use.
-    Slots { client: Owner },
 }
 
 impl fmt::Debug for Redis {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Redis").field("prefix", &self.prefix).finish_non_exhaustive()
+        f.debug_struct("Redis").field("prefix", &self.options.prefix).finish_non_exhaustive()
     }
 }
 
@@ -101,23 +93,12 @@ impl Options {
     /// # Errors
     /// As [`open`].
     pub async fn connect(self, background: &Background) -> Result<Redis> {
-        let options = Arc::new(self);
-        let commands = Connection::new(&options);
-        let counter = lock::counter(&options.prefix);
-        let channel = lock::channel(&options.prefix, background.owner());
-        let mailboxes =
-            Arc::new(Mailboxes::new(&options.prefix, release_unwanted(&commands, &options.prefix, &counter)));
-        let first = connect(background.requests(), &options, Some(channel.clone())).await?;
-        let second = connect(background.renewals(), &options, None).await?;
-        let third = match options.min_replicas {
-            0 => None,
-            _ => Some(connect(background.renewals(), &Arc::new(options.for_acks()), None).await?),
-        };
-        let scope = Scope::Server { counter, channel };
-        let first = [Some(first), Some(second), third];
-        let redis = Redis::start(&options, scope, commands, mailboxes, background, first);
-        if let Some(sentinels) = &options.sentinels {
-            let following = sentinels.clone().follow(options.clone(), Arc::downgrade(&redis.sockets));
+        let redis = Redis::new(self, background.owner(), None, background);
+        for connection in redis.connections() {
+            connection.connect().await?;
+        }
+        if let Some(sentinels) = &redis.options.sentinels {
+            let following = sentinels.clone().follow(redis.options.clone(), Arc::downgrade(&redis.sockets));
             background.renewals().spawn(following);
         }
         Ok(redis)
@@ -145,59 +126,64 @@ impl Redis {
         Options::from_url(url).map_err(|error| error.operation("connect").engine(ENGINE))
     }
 
-    /// Starts the connections. `first`: established sockets for commands, renewals and acknowledgements; missing ones are opened
-    /// on demand.
-    fn start(
-        options: &Arc<Options>,
-        scope: Scope,
-        commands: Connection,
-        mailboxes: Arc<Mailboxes>,
+    /// An engine whose connections are not started yet. `of_cluster`: the mailboxes that all nodes of a cluster share.
+    fn new(
+        options: Options,
+        client: Owner,
+        of_cluster: Option<Arc<Mailboxes>>,
         background: &Background,
-        first: [Option<Established>; 3],
     ) -> Redis {
-        let [first, second, third] = first;
-        let renewal_options = Arc::new(options.for_renewals());
-        let renewals = Connection::for_renewals(&renewal_options);
-        let channel = match &scope {
-            Scope::Server { channel, .. } => Some(channel.clone()),
-            Scope::Slots { .. } => None,
-        };
-        let (sockets, subscriber) = (Arc::default(), Subscriber { channel, mailboxes: mailboxes.clone() });
-        let acks = replicas::start(options, &sockets, background, third);
-        commands.start(background.requests(), &sockets, options.clone(), Some(subscriber), first);
-        renewals.start(background.renewals(), &sockets, renewal_options, None, second);
+        let (prefix, sockets) = (&options.prefix, Arc::default());
+        let mut commands = Connection::new(options.clone(), &sockets, background.requests());
+        let counter = lock::counter(prefix);
+        let channel = of_cluster.is_none().then(|| lock::channel(prefix, client));
+        let own = || Arc::new(Mailboxes::new(prefix, release_unwanted(&commands, prefix, &counter)));
+        let mailboxes = of_cluster.unwrap_or_else(own);
+        commands.subscriber = Some(Subscriber { channel, mailboxes: mailboxes.clone() });
         Redis {
-            prefix: options.prefix.clone(),
-            scope,
+            client,
+            counter,
             identity: lock::identity(),
-            longest_term: options.longest_term,
             commands,
-            renewals,
-            sockets,
+            renewals: Connection::for_renewals(&options, &sockets, background.renewals()),
             mailboxes,
-            acks,
+            // On the runtime of the renewals, which need it too: other code may block the runtime of the requests.
+            acks: (options.min_replicas > 0).then(|| Acks::new(&options, &sockets, background.renewals())),
+            sockets,
+            options,
             background: background.clone(),
         }
     }
 
-    /// The counter that a request on this connection uses for a key.
-    fn counter(&self, names: &Names<'_>, connection: &Connection) -> Counter<'_> {
-        match &self.scope {
-            Scope::Server { counter, .. } => Counter::of_server(counter),
-            Scope::Slots { .. } => {
-                let repl_id = connection.lock().repl_id;
-                Counter::of_slot(&self.prefix, names.slot(), repl_id)
-            }
-        }
+    fn connections(&self) -> impl Iterator<Item = &Connection> {
+        [&self.commands, &self.renewals].into_iter().chain(self.acks.as_ref().map(|acks| &acks.connection))
     }
 
-    /// This client's channel for a slot. Subscribes first if necessary.
+    /// Whether the server is a node of a cluster, with a counter and a channel for each slot.
+    fn is_node(&self) -> bool {
+        matches!(self.options.opening, Opening::Slots)
+    }
+
+    fn names<'a>(&'a self, key: &'a Key) -> Result<Names<'a>> {
+        Names::new(&self.options.prefix, key)
+    }
+
+    /// The counter that a request on this connection uses for a key.
+    fn counter(&self, names: &Names<'_>, connection: &Connection) -> Counter<'_> {
+        if !self.is_node() {
+            return Counter::of_server(&self.counter);
+        }
+        let repl_id = connection.lock().repl_id;
+        Counter::of_slot(&self.options.prefix, names.slot(), repl_id)
+    }
+
+    /// This client's channel for a slot. A single server has one, to which the handshake subscribes; on a cluster each is
+    /// subscribed to at its first use.
     async fn listen(&self, slot: u16) -> Result<Cow<'_, [u8]>> {
-        let client = match &self.scope {
-            Scope::Server { channel, .. } => return Ok(Cow::Borrowed(channel)),
-            Scope::Slots { client } => *client,
-        };
-        let channel = lock::slot_channel(&self.prefix, slot, client);
+        if let Some(Subscriber { channel: Some(channel), .. }) = &self.commands.subscriber {
+            return Ok(Cow::Borrowed(channel));
+        }
+        let channel = lock::slot_channel(&self.options.prefix, slot, self.client);
         let is_subscribed = self.commands.lock().subscribed.contains(&channel);
         if !is_subscribed {
             let reply = self.commands.request(Request::command(&[b"SSUBSCRIBE", &channel])).await?;
@@ -207,7 +193,7 @@ impl Redis {
     }
 
     async fn claim_here(&self, claim: &Claim) -> Result<Answer> {
-        let names = Names::new(&self.prefix, &claim.key)?;
+        let names = self.names(&claim.key)?;
         let value = lock::encode(claim.owner, &self.identity, lock::unix_ms(), &claim.value);
         if claim.mode != Mode::Exclusive {
             return Box::pin(self.settle(claim, names, &value, false)).await;
@@ -276,7 +262,7 @@ impl Redis {
         let (mut out, mut repl_id) = (Encoder::with_capacity(stakes.len() * 400), None);
         for (index, stake) in stakes.iter().enumerate() {
             // Names were checked before.
-            if let Ok(names) = Names::new(&self.prefix, &stake.key) {
+            if let Ok(names) = self.names(&stake.key) {
                 let counter = self.counter(&names, &self.renewals);
                 repl_id = counter.repl_id();
                 lock::renew(&mut out, names, stake, &counter, in_full && index == 0);
@@ -302,7 +288,7 @@ impl Redis {
     }
 
     async fn renew_here(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        let is_sound = |stake: &&Stake| Names::new(&self.prefix, &stake.key).is_ok();
+        let is_sound = |stake: &&Stake| self.names(&stake.key).is_ok();
         let sound: Vec<&Stake> = stakes.iter().filter(is_sound).collect();
         let mut renewed = Vec::with_capacity(sound.len());
         for round in sound.chunks(RENEWALS_TOGETHER * RENEWAL_REQUESTS) {
@@ -326,7 +312,7 @@ impl Redis {
             }
         }
         let mut renewed = renewed.into_iter();
-        let answer = |stake: &Stake| match Names::new(&self.prefix, &stake.key) {
+        let answer = |stake: &Stake| match self.names(&stake.key) {
             Ok(_) => renewed.next().unwrap_or_else(|| self.renewed(stake, Err(unexpected(&[])))),
             Err(error) => self.renewed(stake, Err(error)),
         };
@@ -376,7 +362,7 @@ pub(super) fn promises() -> Promises {
 
 impl driver::Driver for Redis {
     fn promises(&self) -> Promises {
-        Promises { longest_term: self.longest_term, ..promises() }
+        Promises { longest_term: self.options.longest_term, ..promises() }
     }
 
     /// A number is valid only if it came from the server whose counter was raised. If replicas must acknowledge a grant, it
@@ -385,7 +371,7 @@ impl driver::Driver for Redis {
         let changes = self.sockets.changes();
         let answer = self.claim_here(claim).await?;
         let Answer::Granted(Grant { made, .. }) = answer else { return Ok(answer) };
-        if matches!(self.scope, Scope::Server { .. }) && self.commands.lock().is_identity_check_due() {
+        if !self.is_node() && self.commands.lock().is_identity_check_due() {
             let info = self.commands.info("server").await.map_err(Error::maybe)?;
             if !self.sockets.is_led_to(&run_id_in(&info)) {
                 let what = "another server answers behind the open connection";
@@ -416,7 +402,7 @@ impl driver::Driver for Redis {
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {
-        let names = Names::new(&self.prefix, &stake.key)?;
+        let names = self.names(&stake.key)?;
         let request = lock::release(names, stake.owner, &self.counter(&names, &self.commands));
         let answered = self.commands.request(request);
         // Only after the release is enqueued: a pushed grant without a mailbox is released automatically, and if that came first,
@@ -426,7 +412,7 @@ impl driver::Driver for Redis {
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        let (names, changes) = (Names::new(&self.prefix, &stake.key)?, self.sockets.changes());
+        let (names, changes) = (self.names(&stake.key)?, self.sockets.changes());
         if !was_held(&self.commands.request(lock::note(names, stake.owner, &record.0)).await?)? {
             return Err(driver::not_held());
         }
@@ -434,7 +420,7 @@ impl driver::Driver for Redis {
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        let names = Names::new(&self.prefix, key)?;
+        let names = self.names(key)?;
         let (holders, waiters, note) = seen(&self.commands.request(lock::look(names)).await?)?;
         Ok(View { holders, waiters, note, physical: names.all(), wake: super::look_again(&self.background) })
     }
@@ -442,7 +428,7 @@ impl driver::Driver for Redis {
     /// Scans names, and returns those that are locks.
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
         let after = after.as_ref().map(|cursor| &*cursor.0);
-        let reply = self.commands.request(lock::scan(after, &self.prefix, starts_with)?).await?;
+        let reply = self.commands.request(lock::scan(after, &self.options.prefix, starts_with)?).await?;
         let (names, next) = lock::scanned(&reply)?;
         let mut keys = Vec::new();
         if !names.is_empty() {
@@ -454,7 +440,7 @@ impl driver::Driver for Redis {
                 return Err(refusal(text));
             }
             let locks = names.iter().zip(beginnings).filter(|(_, begins)| begins.text() == Some(b"t1:"));
-            keys.extend(locks.filter_map(|(name, _)| lock::key_of(name, &self.prefix)));
+            keys.extend(locks.filter_map(|(name, _)| lock::key_of(name, &self.options.prefix)));
         }
         keys.sort();
         keys.dedup();

@@ -101,18 +101,6 @@ impl fmt::Debug for Options {
 }
 
 impl Options {
-    /// For the renewal connection: half the time limit. A renewal can be repeated at any time, so a silent socket is abandoned
-    /// early, before leases are lost, but not before a slow server has replied.
-    pub(super) fn for_renewals(&self) -> Options {
-        Options { limit: self.limit / 2, ..self.clone() }
-    }
-
-    /// For the connection that runs WAIT: a reply may take as long as the replicas may.
-    pub(super) fn for_acks(&self) -> Options {
-        let ack_timeout = self.ack_timeout.min(self.limit);
-        Options { limit: ack_timeout + self.limit / 4, ack_timeout, ..self.clone() }
-    }
-
     /// For the server that the sentinels named.
     pub(super) fn at(&self, primary: Primary) -> Options {
         let Primary { host, port, epoch } = primary;

@@ -164,7 +164,7 @@ impl Sentinels {
     }
 
     /// Listens to each sentinel until the client's sockets are dropped.
-    pub(super) async fn follow(self: Arc<Self>, options: Arc<Options>, sockets: Weak<Sockets>) {
+    pub(super) async fn follow(self: Arc<Self>, options: Options, sockets: Weak<Sockets>) {
         join_all(self.each(&options).iter().map(|at| self.listen(at, &sockets))).await;
     }
 

@@ -15,12 +15,12 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use crate::background::Background;
 use crate::engine::mailboxes::{self, Mailboxes};
+use crate::engine::redis::Redis;
 use crate::engine::redis::client::{Connection, Request};
 use crate::engine::redis::handshake::probed;
 use crate::engine::redis::lock::{self, Names, SLOTS};
 use crate::engine::redis::options::Options;
 use crate::engine::redis::resp::{Elsewhere, Value, command, refusal, repl_id_in, unexpected};
-use crate::engine::redis::{Redis, Scope};
 use crate::engine::{Engine as _, Mode, Released, Renewed, Stake};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
@@ -93,8 +93,11 @@ impl Nodes {
         // Nodes name each other by addresses, and may show a certificate for their own name, or for that of the cluster.
         let aliases =
             known.map.names.get(address).into_iter().chain(self.seeds.iter().map(|seed| &seed.host));
-        let options = Options { aliases: aliases.cloned().collect(), ..self.options.clone() };
-        let node = Arc::new(Node::new(address, &options, self.client, &self.mailboxes, &self.background));
+        let Address { host, port } = address.clone();
+        let options = Options { host, port, aliases: aliases.cloned().collect(), ..self.options.clone() };
+        let redis = Redis::new(options, self.client, Some(self.mailboxes.clone()), &self.background);
+        redis.connections().for_each(|connection| connection.start(None));
+        let node = Arc::new(Node { address: address.clone(), redis });
         known.nodes.insert(address.clone(), node.clone());
         node
     }
@@ -294,24 +297,9 @@ fn release_unwanted(nodes: Weak<Nodes>, background: &Background) -> mailboxes::R
 pub(super) struct Node {
     pub(super) address: Address,
     pub(super) redis: Redis,
-    options: Arc<Options>,
 }
 
 impl Node {
-    pub(super) fn new(
-        address: &Address,
-        options: &Options,
-        client: Owner,
-        mailboxes: &Arc<Mailboxes>,
-        background: &Background,
-    ) -> Node {
-        let options = Arc::new(Options { host: address.host.clone(), port: address.port, ..options.clone() });
-        let commands = Connection::new(&options);
-        let (scope, first) = (Scope::Slots { client }, [None, None, None]);
-        let redis = Redis::start(&options, scope, commands, mailboxes.clone(), background, first);
-        Node { address: address.clone(), redis, options }
-    }
-
     /// Fails pending requests because another node replaced this one. Returns whether a waiter may expect a notification here.
     pub(super) fn leave(&self) -> bool {
         self.redis.commands.leave();
@@ -347,14 +335,13 @@ impl Node {
     /// Subscribes for waiters before their entries are refreshed here: the slot may have come from another node. The wait is
     /// short, so as not to delay renewals; a waiter that cannot be notified is skipped, and claims again.
     async fn listen_for(&self, stakes: &[Stake]) {
-        let Scope::Slots { client } = self.redis.scope else { return };
-        let (prefix, commands) = (&self.redis.prefix, &self.redis.commands);
+        let Redis { options, client, commands, background, .. } = &self.redis;
         let mut slots: Vec<u16> = stakes
             .iter()
             .filter(|stake| stake.raw.is_none())
-            .filter_map(|stake| Some(Names::new(prefix, &stake.key).ok()?.slot()))
+            .filter_map(|stake| Some(self.redis.names(&stake.key).ok()?.slot()))
             .filter(|slot| {
-                let channel = lock::slot_channel(prefix, *slot, client);
+                let channel = lock::slot_channel(&options.prefix, *slot, *client);
                 !commands.lock().subscribed.contains(&channel)
             })
             .collect();
@@ -364,23 +351,22 @@ impl Node {
         slots.sort_unstable();
         slots.dedup();
         let listening = slots.iter().map(|slot| self.redis.listen(*slot));
-        let over = self.redis.background.now() + self.options.limit / 8;
+        let over = background.now() + options.limit / 8;
         tokio::select! {
             biased;
             _ = join_all(listening) => {}
-            () = self.redis.background.sleep_until(over) => {}
+            () = background.sleep_until(over) => {}
         }
     }
 
     /// Tries every command that is needed, so that a missing right is reported at connect.
     pub(super) async fn probe(&self) -> Result<()> {
-        let Scope::Slots { client } = self.redis.scope else { return Ok(()) };
-        let prefix = &self.redis.prefix;
+        let (prefix, client) = (&self.redis.options.prefix, self.redis.client);
         let slot = lock::slot_of_probe(prefix);
         // Nothing is kept under this name.
         let nothing = lock::repl_id_name(prefix, slot, 0);
         let probe = lock::probe(prefix, &[&nothing, &nothing], &lock::slot_channel(prefix, slot, client));
-        probed(&self.options, self.redis.commands.request(Request::one(probe)).await?)?;
+        probed(&self.redis.options, self.redis.commands.request(Request::one(probe)).await?)?;
         self.redis.listen(slot).await.map(drop)
     }
 }

@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 
 use self::protocol::{Bid, Held, Return, Voter};
 use self::server::Server;
-use self::voters::{Tally, Voters, no_majority};
+use self::voters::{Ballots, Tally, Voters, no_majority};
 use super::lock;
 use super::options::{Options as ServerOptions, invalid};
 use crate::background::Background;
@@ -156,16 +156,8 @@ impl Options {
     pub async fn connect(self, background: &Background) -> Result<Redlock> {
         // Each server's connection enforces a shorter limit itself.
         let limit = self.servers.iter().map(|server| server.limit).fold(REQUEST_LIMIT, Duration::max);
-        let servers = Server::connect_all(self.servers, self.longest_term, background).await?;
-        let (servers, clocks): (Vec<Server>, Vec<_>) = servers.into_iter().unzip();
-        let voters = servers.into_iter().map(|server| Arc::new(server) as Arc<dyn Voter>).collect();
-        let redlock = Redlock::of(Voters::new(voters, limit, background), self.longest_term);
-        for (voter, clock) in clocks.into_iter().enumerate() {
-            if let Some((clock, at)) = clock {
-                redlock.voters.ballots.observe(voter, clock, at, at);
-            }
-        }
-        Ok(redlock)
+        let (voters, ballots) = Server::connect_all(self.servers, self.longest_term, background).await?;
+        Ok(Redlock::of(Voters::new(voters, ballots, limit, background), self.longest_term))
     }
 
     /// The individual servers, to be called without a vote: for tests of the rule that they follow.
@@ -173,8 +165,7 @@ impl Options {
     /// # Errors
     /// As [`open`].
     pub async fn voters(self, background: &Background) -> Result<Vec<Arc<dyn Voter>>> {
-        let servers = Server::connect_all(self.servers, self.longest_term, background).await?;
-        Ok(servers.into_iter().map(|(server, _)| Arc::new(server) as Arc<dyn Voter>).collect())
+        Ok(Server::connect_all(self.servers, self.longest_term, background).await?.0)
     }
 }
 
@@ -226,7 +217,8 @@ impl Redlock {
     /// The engine over voters that are there already: for simulation.
     #[must_use]
     pub fn over(voters: Vec<Arc<dyn Voter>>, longest_term: Duration, background: &Background) -> Redlock {
-        Redlock::of(Voters::new(voters, REQUEST_LIMIT, background), longest_term)
+        let ballots = Ballots::new(voters.len());
+        Redlock::of(Voters::new(voters, ballots, REQUEST_LIMIT, background), longest_term)
     }
 
     fn of(voters: Voters, longest_term: Duration) -> Redlock {

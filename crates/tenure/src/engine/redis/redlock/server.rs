@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::future::{join, join_all};
 
 use super::protocol::{AHEAD, Bid, Held, REMEMBERED, Return, Says, Silent, Voter, Votes, silence};
-use super::voters::no_majority;
+use super::voters::{Ballots, no_majority};
 use crate::background::Background;
-use crate::engine::redis::client::{Connection, Request, connect};
+use crate::engine::redis::client::{Connection, Request};
 use crate::engine::redis::lock::{
     self, Names, VOTE, VOTE_FORGOT, VOTE_LOOK, VOTE_RELEASE, VOTE_RENEW, describe, holder_of, micros,
     not_a_lock, span,
@@ -19,7 +20,7 @@ use crate::engine::redis::resp::{Encoder, Value, command, field, unexpected};
 use crate::engine::{Holder, Page};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Key;
-use crate::time::{Moment, millis};
+use crate::time::millis;
 
 /// Renewals in one call: a server does nothing else meanwhile.
 const RENEWALS_TOGETHER: usize = 256;
@@ -42,30 +43,46 @@ impl fmt::Debug for Server {
 }
 
 impl Server {
-    /// Connects to all servers; a majority must succeed. Returns each with its clock and when that was read.
+    fn new(options: Options, silence: Duration, background: &Background) -> Server {
+        let options = Options { opening: Opening::Vote { silence, ahead: AHEAD }, ..options };
+        let sockets = Arc::default();
+        Server {
+            address: options.address(),
+            prefix: options.prefix.clone(),
+            identity: lock::identity(),
+            silence,
+            renewals: Connection::for_renewals(&options, &sockets, background.renewals()),
+            requests: Connection::new(options, &sockets, background.requests()),
+        }
+    }
+
+    /// Connects to all servers; a majority must succeed. Returns them with the first reading of their clocks.
     pub(super) async fn connect_all(
         servers: Vec<Options>,
         longest_term: Duration,
         background: &Background,
-    ) -> Result<Vec<(Server, Option<(u64, Moment)>)>> {
-        let majority = servers.len() / 2 + 1;
-        let connecting =
-            servers.into_iter().map(|options| Server::connect(options, longest_term, background));
-        let (mut connected, mut answered, mut trouble) = (Vec::new(), Vec::new(), None);
-        let mut clocks = Vec::new();
-        for (server, first) in futures_util::future::join_all(connecting).await {
-            let mut reading = None;
-            match first {
-                Ok((run_id, clock, at)) => {
-                    answered.push((run_id, server.address.clone()));
+    ) -> Result<(Vec<Arc<dyn Voter>>, Ballots)> {
+        let new = |options| Server::new(options, silence(longest_term), background);
+        let servers: Vec<Server> = servers.into_iter().map(new).collect();
+        let connecting = servers.iter().map(|server| async move {
+            let (run_id, _) = join(server.requests.connect(), server.renewals.connect()).await;
+            (server, run_id, background.now())
+        });
+        let (mut answered, mut clocks, mut trouble) = (Vec::new(), Vec::new(), None);
+        let ballots = Ballots::new(servers.len());
+        for (voter, (server, run_id, at)) in join_all(connecting).await.into_iter().enumerate() {
+            match run_id {
+                Ok(run_id) => {
+                    // A voter's handshake returns its clock in place of a counter.
+                    let clock = server.requests.minimum();
+                    answered.push((run_id, &server.address));
                     clocks.push(clock);
-                    reading = Some((clock, at));
+                    ballots.observe(voter, clock, at, at);
                 }
                 // Such an error is not transient.
                 Err(error) if error.kind() != ErrorKind::Unavailable => return Err(error),
                 Err(error) => trouble = Some(error),
             }
-            connected.push((server, reading));
         }
         if let (Some(first), Some(last)) = (clocks.iter().min(), clocks.iter().max())
             && last - first > micros(AHEAD) / 2
@@ -84,45 +101,12 @@ impl Server {
             let what = format!("{one} and {other} are one server: it would vote twice");
             return Err(Error::new(ErrorKind::Invalid, what).advice("name independent servers"));
         }
-        if answered.len() < majority {
+        if answered.len() <= servers.len() / 2 {
             return Err(
                 no_majority(answered.len(), trouble).advice("check the hosts, and that the servers run")
             );
         }
-        Ok(connected)
-    }
-
-    /// A server, and its run id and clock and when that was read, or why it cannot be reached now.
-    async fn connect(
-        options: Options,
-        longest_term: Duration,
-        background: &Background,
-    ) -> (Server, Result<(String, u64, Moment)>) {
-        let opening = Opening::Vote { silence: silence(longest_term), ahead: AHEAD };
-        let options = Arc::new(Options { opening, ..options });
-        let renewal_options = Arc::new(options.for_renewals());
-        let server = Server {
-            address: options.address(),
-            prefix: options.prefix.clone(),
-            identity: lock::identity(),
-            silence: silence(longest_term),
-            requests: Connection::new(&options),
-            renewals: Connection::for_renewals(&renewal_options),
-        };
-        let (first, second) = futures_util::future::join(
-            connect(background.requests(), &options, None),
-            connect(background.renewals(), &renewal_options, None),
-        )
-        .await;
-        let now = background.now();
-        let opened = first
-            .as_ref()
-            .map(|first| (first.server.run_id.clone(), first.minimum, now))
-            .map_err(Error::clone);
-        let sockets = Arc::default();
-        server.requests.start(background.requests(), &sockets, options, None, first.ok());
-        server.renewals.start(background.renewals(), &sockets, renewal_options, None, second.ok());
-        (server, opened)
+        Ok((servers.into_iter().map(|server| Arc::new(server) as Arc<dyn Voter>).collect(), ballots))
     }
 
     fn names<'a>(&'a self, key: &'a Key) -> Result<Names<'a>> {
@@ -250,7 +234,7 @@ impl Voter for Server {
         };
         let alone = bids.iter().map(|bid| self.bid_together(std::slice::from_ref(bid)));
         let (mut clock, mut says) = (None, Vec::with_capacity(bids.len()));
-        for votes in futures_util::future::join_all(alone).await {
+        for votes in join_all(alone).await {
             match votes {
                 Ok(votes) => {
                     clock = Some(votes.clock);
@@ -277,7 +261,7 @@ impl Voter for Server {
             batches.push(self.renewals.request(Request::script(&VOTE_RENEW, out)));
         }
         let mut there = Vec::with_capacity(holds.len());
-        for batch in futures_util::future::join_all(batches).await {
+        for batch in join_all(batches).await {
             there.extend(batch?.list()?.iter().map(|reply| Some(span(reply)).filter(|left| !left.is_zero())));
         }
         if there.len() != holds.len() {
@@ -293,7 +277,7 @@ impl Voter for Server {
             there => return there,
         }
         let alone = releases.iter().map(|one| self.release_together(std::slice::from_ref(one)));
-        let there = futures_util::future::join_all(alone).await;
+        let there = join_all(alone).await;
         Ok(there.into_iter().map(|there| there.ok()?.pop()?).collect())
     }
 

@@ -118,10 +118,15 @@ pub(super) fn no_majority(answered: usize, trouble: Option<Error>) -> Error {
 }
 
 impl Voters {
-    pub(super) fn new(all: Vec<Arc<dyn Voter>>, limit: Duration, background: &Background) -> Voters {
+    pub(super) fn new(
+        all: Vec<Arc<dyn Voter>>,
+        ballots: Ballots,
+        limit: Duration,
+        background: &Background,
+    ) -> Voters {
         Voters {
             limit,
-            ballots: Ballots::new(all.len()),
+            ballots,
             all,
             background: background.clone(),
             bidders: BatchQueue::default(),

@@ -398,7 +398,7 @@ async fn a_certificate_may_be_for_another_name_of_the_server() {
 async fn a_new_line_is_not_given_up_for_what_was_asked_before_it() {
     let server = Server::start();
     let options = Redis::options(&server.url()).unwrap().request_limit(LIMIT);
-    let shared = Connection::for_renewals(&options);
+    let shared = Connection::for_renewals(&options, &Arc::default(), &tokio::runtime::Handle::current());
     shared.lock().enqueue(Request::one(b"PING\r\n".to_vec())).unwrap();
     let (_reader, writer) = handshake::open(&options).await.unwrap();
     tokio::time::sleep(LIMIT * 2).await;

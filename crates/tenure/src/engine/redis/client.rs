@@ -324,13 +324,13 @@ impl Default for Meters {
 pub(super) fn halves(
     (read, write): (impl AsyncRead + Unpin + Send + 'static, impl AsyncWrite + Unpin + Send + 'static),
     duplicate: Option<OwnedFd>,
-    is_local: bool,
+    is_near: bool,
 ) -> (Reader, Writer) {
     // This type serves a Unix socket too: only `send` and `shutdown` are called on it.
     let direct = duplicate.map(|socket| Arc::new(TcpStream::from(socket)));
     let reader = Reader { stream: Box::new(read), incoming: Incoming::new(), direct: direct.clone() };
     let stream = Box::new(write);
-    (reader, Writer { stream, direct, is_local, bytes: Vec::new(), sent: 0, start: 0, unflushed: false })
+    (reader, Writer { stream, direct, is_near, bytes: Vec::new(), sent: 0, start: 0, unflushed: false })
 }
 
 /// The read half of a socket, with its buffer.
@@ -367,8 +367,8 @@ pub(super) struct Writer {
     pub(super) stream: Box<dyn AsyncWrite + Unpin + Send>,
     /// For writes from any thread.
     direct: Option<Arc<TcpStream>>,
-    /// Whether the server is on this machine, and reached without TLS.
-    is_local: bool,
+    /// Whether callers may poll for replies: the server is on this machine, and reached without TLS.
+    pub(super) is_near: bool,
     bytes: Vec<u8>,
     sent: usize,
     /// The buffer's offset in the socket's byte stream.
@@ -471,8 +471,8 @@ pub(super) struct Pipeline {
     identity_checked: Option<Instant>,
     /// The shard channels to which this socket is subscribed, on a cluster.
     pub(super) subscribed: HashSet<Vec<u8>>,
-    /// Whether the server is on this machine.
-    is_local: bool,
+    /// See [`Writer::is_near`].
+    is_near: bool,
     /// How many lone requests in a row were answered within [`QUICK`].
     quick_replies: u8,
     limit: Duration,
@@ -525,7 +525,7 @@ impl Pipeline {
 
     /// Whether the next request is alone, and will likely be answered within [`QUICK`].
     fn expects_quick_reply(&self) -> bool {
-        self.is_local && self.quick_replies >= QUICK_STREAK && self.is_empty()
+        self.is_near && self.quick_replies >= QUICK_STREAK && self.is_empty()
     }
 
     fn put_back(&mut self, socket: Writer, number: u64, written: io::Result<()>) {
@@ -565,7 +565,7 @@ impl Pipeline {
         self.begun = Some(Instant::now());
         (self.repl_id, self.identity_checked) = (repl_id, self.begun);
         self.sockets += 1;
-        self.is_local = writer.is_local;
+        self.is_near = writer.is_near;
         self.socket = Some(writer);
     }
 

@@ -253,6 +253,8 @@ impl Dialog<'_> {
             Opening::Slots => LOWEST_NUMBER,
             Opening::Vote { silence, ahead } => self.open_vote(&server.run_id, silence, ahead).await?,
         };
+        // A vote needs replies from several servers, and a task to count them: that task must not spin on one.
+        self.writer.is_near &= !matches!(options.opening, Opening::Vote { .. });
         Ok(Established { reader: self.reader, writer: self.writer, minimum, server, early: self.early })
     }
 

@@ -12,7 +12,7 @@ use std::net::{Shutdown, TcpStream};
 use std::ops::Deref;
 use std::os::fd::OwnedFd;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -121,11 +121,7 @@ impl Connection {
         // A slightly late reply shows that the socket is alive, which benefits later requests.
         let pipeline = Pipeline { limit: options.limit, grace: options.limit / 2, ..Pipeline::default() };
         Connection {
-            shared: Arc::new(Shared {
-                pipeline: Mutex::new(pipeline),
-                task: AtomicWaker::new(),
-                minimum: AtomicU64::new(0),
-            }),
+            shared: Arc::new(Shared { pipeline: Mutex::new(pipeline), ..Shared::default() }),
             sockets: sockets.clone(),
             options: Arc::new(options),
             runtime: runtime.clone(),
@@ -191,12 +187,15 @@ impl Connection {
 }
 
 /// What the callers of a connection share with its task.
+#[derive(Default)]
 pub(super) struct Shared {
     pipeline: Mutex<Pipeline>,
     /// The connection's task, which registers here before it looks at the pipeline.
     task: AtomicWaker,
     /// The token counter at the handshake: a grant's number must be above it.
     minimum: AtomicU64,
+    /// Whether the server's identity was due for a check when the last reply was read.
+    identity_was_due: AtomicBool,
 }
 
 impl Shared {
@@ -207,6 +206,11 @@ impl Shared {
 
     pub(super) fn minimum(&self) -> u64 {
         self.minimum.load(Ordering::Acquire)
+    }
+
+    /// As [`Pipeline::takes_identity_check`], for a caller that just got a reply: mostly without the mutex and the clock.
+    pub(super) fn takes_identity_check(&self) -> bool {
+        self.identity_was_due.load(Ordering::Acquire) && self.lock().takes_identity_check()
     }
 
     fn raise_minimum(&self, minimum: u64) {
@@ -500,13 +504,17 @@ impl Pipeline {
 
     /// Whether the caller must check the server's identity again: the replication id on a cluster, else the run id. Returns true
     /// to one caller per interval.
-    pub(super) fn is_identity_check_due(&mut self) -> bool {
+    pub(super) fn takes_identity_check(&mut self) -> bool {
         let now = Instant::now();
-        let is_due = self.identity_checked.is_none_or(|at| now.duration_since(at) >= IDENTITY_CHECK_EVERY);
+        let is_due = self.is_identity_due(now);
         if is_due {
             self.identity_checked = Some(now);
         }
         is_due
+    }
+
+    fn is_identity_due(&self, now: Instant) -> bool {
+        self.identity_checked.is_none_or(|at| now >= at + IDENTITY_CHECK_EVERY)
     }
 
     /// Stores the replication id that the server reported, unless the socket has changed since the request.
@@ -897,6 +905,7 @@ impl Actor {
                 Err(error) => sound = Err(error),
             }
         }
+        self.shared.identity_was_due.store(pipeline.is_identity_due(self.last_read), Ordering::Release);
         self.was_alone = pipeline.is_empty() && self.completions.len() < 2;
         drop(pipeline);
         notify(self.completions.drain(..));

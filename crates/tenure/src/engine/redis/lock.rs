@@ -145,8 +145,8 @@ pub(super) fn slot_counter(prefix: &str, slot: u16) -> Vec<u8> {
 }
 
 /// A name that passes the replication id to scripts, as its suffix; nothing is stored under it.
-pub(super) fn repl_id_name(prefix: &str, slot: u16, repl_id: u64) -> Vec<u8> {
-    in_slot(prefix, slot, &format!("token:{repl_id:016x}"))
+pub(super) fn repl_id_name(slot_counter: &[u8], repl_id: u64) -> Vec<u8> {
+    [slot_counter, b":", &hex::<16>(repl_id.into())].concat()
 }
 
 /// The channel for one client's waiters in a slot.
@@ -241,14 +241,19 @@ const SHARED: &[u8] = b"t1:shared:";
 
 /// The prefix that identifies an owner's values: `t1:<32 hex>:`.
 pub(super) fn owner_prefix(owner: Owner) -> [u8; PREFIX_BYTES] {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let mut prefix = *b"t1:00000000000000000000000000000000:";
-    let mut id = owner.id();
-    for digit in prefix[3..35].iter_mut().rev() {
-        *digit = DIGITS[(id & 15) as usize];
-        id >>= 4;
-    }
+    prefix[3..35].copy_from_slice(&hex::<32>(owner.id()));
     prefix
+}
+
+/// The last hexadecimal digits of a number, without going through the formatting machinery.
+fn hex<const DIGITS: usize>(mut number: u128) -> [u8; DIGITS] {
+    let mut digits = [0; DIGITS];
+    for digit in digits.iter_mut().rev() {
+        *digit = b"0123456789abcdef"[(number & 15) as usize];
+        number >>= 4;
+    }
+    digits
 }
 
 /// `<pid>@<host>` of this process, without separator characters.
@@ -271,16 +276,19 @@ pub(super) fn unix_ms() -> u64 {
 
 /// The value of a hold (R10): `t1:<32 hex>:<pid>@<host>:<unix ms>[:<base64 value>]`.
 pub(super) fn encode(owner: Owner, identity: &str, unix_ms: u64, value: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(PREFIX_BYTES + identity.len() + 16 + value.len() * 4 / 3 + 4);
-    out.extend_from_slice(&owner_prefix(owner));
-    out.extend_from_slice(identity.as_bytes());
-    out.push(b':');
-    out.extend_from_slice(decimal(unix_ms, &mut [0; 20]));
-    if !value.is_empty() {
-        out.push(b':');
-        out.extend_from_slice(STANDARD.encode(value).as_bytes());
-    }
-    out
+    encode_parts(owner, identity, unix_ms, value, |parts| parts.concat())
+}
+
+/// Lends that value in parts, so that a request can take it without an allocation.
+pub(super) fn encode_parts<T>(
+    owner: Owner,
+    identity: &str,
+    unix_ms: u64,
+    value: &[u8],
+    take: impl FnOnce(&[&[u8]]) -> T,
+) -> T {
+    let value = if value.is_empty() { String::new() } else { format!(":{}", STANDARD.encode(value)) };
+    take(&[&owner_prefix(owner), identity.as_bytes(), b":", decimal(unix_ms, &mut [0; 20]), value.as_bytes()])
 }
 
 /// The fields of a decoded value.
@@ -330,8 +338,8 @@ pub(super) fn describe(raw: &[u8]) -> Option<String> {
 /// it in the same step.
 pub(super) struct Counter<'a> {
     name: Cow<'a, [u8]>,
-    /// On a cluster: the replication id, and the name that passes it to scripts.
-    repl_id: Option<(u64, Vec<u8>)>,
+    /// On a cluster only.
+    pub(super) repl_id: Option<u64>,
 }
 
 impl Counter<'_> {
@@ -341,43 +349,28 @@ impl Counter<'_> {
 
     /// While the replication id is unknown the connection refuses such a request, so any number will do here.
     pub(super) fn of_slot(prefix: &str, slot: u16, repl_id: Option<u64>) -> Counter<'static> {
-        let repl_id = repl_id.unwrap_or(0);
-        Counter {
-            name: Cow::Owned(slot_counter(prefix, slot)),
-            repl_id: Some((repl_id, repl_id_name(prefix, slot, repl_id))),
-        }
-    }
-
-    pub(super) fn repl_id(&self) -> Option<u64> {
-        self.repl_id.as_ref().map(|(repl_id, _)| *repl_id)
+        Counter { name: Cow::Owned(slot_counter(prefix, slot)), repl_id: repl_id.or(Some(0)) }
     }
 
     /// How many keys it adds to those of a script.
-    pub(super) fn keys(&self) -> usize {
+    fn keys(&self) -> usize {
         1 + usize::from(self.repl_id.is_some())
     }
 
-    pub(super) fn name(&self) -> &[u8] {
-        &self.name
-    }
-
     /// The last key of a script, on a cluster.
-    pub(super) fn write_repl_id(&self, out: &mut Encoder) {
-        if let Some((_, name)) = &self.repl_id {
-            out.word(name);
+    fn write_repl_id(&self, out: &mut Encoder) {
+        if let Some(repl_id) = self.repl_id {
+            out.word(&repl_id_name(&self.name, repl_id));
         }
     }
 
     /// Adds the command that returns the next number.
-    pub(super) fn next(&self, out: &mut Encoder) {
-        match &self.repl_id {
+    fn next(&self, out: &mut Encoder) {
+        match self.repl_id {
             None => out.command(2).word(b"INCR").word(&self.name),
-            Some((repl_id, _)) => out
-                .command(4)
-                .word(b"HINCRBY")
-                .word(&self.name)
-                .word(format!("{repl_id:016x}").as_bytes())
-                .word(b"1"),
+            Some(id) => {
+                out.command(4).word(b"HINCRBY").word(&self.name).word(&hex::<16>(id.into())).word(b"1")
+            }
         };
     }
 }
@@ -482,13 +475,13 @@ fn patience(term: Duration) -> u64 {
 }
 
 /// The fast path for a free key: sets it, gets a number, and checks whether that bypassed a queue.
-pub(super) fn enter(names: Names<'_>, claim: &Claim, value: &[u8], counter: &Counter<'_>) -> Request {
-    let mut out = Encoder::with_capacity(320 + value.len());
-    out.command(6).word(b"SET").parts(&names.lock()).word(value);
+pub(super) fn enter(names: Names<'_>, claim: &Claim, value: &[&[u8]], counter: &Counter<'_>) -> Request {
+    let mut out = Encoder::with_capacity(448 + claim.value.len() * 2);
+    out.command(6).word(b"SET").parts(&names.lock()).parts(value);
     out.word(b"NX").word(b"PX").number(millis(claim.term));
     counter.next(&mut out);
     out.command(2).word(b"EXISTS").parts(&names.queue());
-    Request { repl_id: counter.repl_id(), ..Request::several(out.into_bytes(), 3) }
+    Request { repl_id: counter.repl_id, ..Request::several(out.into_bytes(), 3) }
 }
 
 /// All other claims. `fresh`: [`enter`] made a hold that may have to be undone.
@@ -506,14 +499,14 @@ pub(super) fn claim(
     out.word(&owner_prefix(claim.owner)).number(millis(claim.term)).word(value);
     out.number(millis(pushed_term(claim.term))).number(patience(claim.term)).word(channel);
     out.word(flag(claim.join)).number(minimum).word(flag(fresh)).word(mode(claim.mode).as_bytes());
-    Request { repl_id: counter.repl_id(), ..Request::script(&CLAIM, out) }
+    Request { repl_id: counter.repl_id, ..Request::script(&CLAIM, out) }
 }
 
 /// A release. It is sent even if the caller no longer waits for the reply.
 pub(super) fn release(names: Names<'_>, owner: Owner, counter: &Counter<'_>) -> Request {
     let mut out = Encoder::with_capacity(512);
     call(&RELEASE, &mut out, 1, names, counter).word(&owner_prefix(owner));
-    Request { must: true, repl_id: counter.repl_id(), ..Request::script(&RELEASE, out) }
+    Request { must: true, repl_id: counter.repl_id, ..Request::script(&RELEASE, out) }
 }
 
 /// Adds the renewal of a stake. `in_full`: with the text of the script.
@@ -617,7 +610,7 @@ pub(super) fn probe(prefix: &str, counters: &[&[u8]], channel: &[u8]) -> Vec<u8>
 /// The smallest write to a key's counter.
 pub(super) fn step(counter: &Counter<'_>) -> Vec<u8> {
     let mut out = Encoder::default();
-    STEP.call_in_full(&mut out, counter.keys(), 0).word(counter.name());
+    STEP.call_in_full(&mut out, counter.keys(), 0).word(&counter.name);
     counter.write_repl_id(&mut out);
     out.into_bytes()
 }
@@ -631,7 +624,7 @@ fn call<'a>(
     counter: &Counter<'_>,
 ) -> &'a mut Encoder {
     script.call(out, 5 + counter.keys(), arguments);
-    out.parts(&names.lock()).parts(&names.queue()).parts(&names.entries()).word(counter.name());
+    out.parts(&names.lock()).parts(&names.queue()).parts(&names.entries()).word(&counter.name);
     out.parts(&names.holders()).parts(&names.holds());
     counter.write_repl_id(out);
     out
@@ -875,7 +868,10 @@ mod tests {
         // `redis-cli CLUSTER KEYSLOT app:orders/42`
         assert_eq!(slot, 12454);
         assert_eq!(slot_counter("app:", slot), b"app:tenure:{48425}:token");
-        assert_eq!(repl_id_name("app:", slot, 0xab), b"app:tenure:{48425}:token:00000000000000ab");
+        assert_eq!(
+            repl_id_name(&slot_counter("app:", slot), 0xab),
+            b"app:tenure:{48425}:token:00000000000000ab"
+        );
         assert_eq!(
             slot_channel("app:", slot, Owner::from_id(1)),
             b"app:tenure:{48425}:mail:00000000000000000000000000000001"
@@ -906,7 +902,7 @@ mod tests {
                 let lock = slot(&joined(names.lock()));
                 let (client, mut all) = (Owner::from_id(1), names.all());
                 prop_assert_eq!(names.slot(), lock);
-                for helper in [slot_counter(&prefix, lock), repl_id_name(&prefix, lock, 1), slot_channel(&prefix, lock, client)] {
+                for helper in [slot_counter(&prefix, lock), repl_id_name(&slot_counter(&prefix, lock), 1), slot_channel(&prefix, lock, client)] {
                     all.push(String::from_utf8(helper).unwrap());
                 }
                 for helper in all {
@@ -988,13 +984,13 @@ mod tests {
         let (names, owner) = (Names::new("", &key).unwrap(), Owner::from_id(1));
         let (mode, term) = (Mode::Exclusive, Duration::from_secs(30));
         let claim = Claim { key: key.clone(), owner, mode, term, value: Vec::new(), join: true };
-        let request = enter(names, &claim, b"v", &Counter::of_server(b"tenure:token"));
+        let request = enter(names, &claim, &[b"v"], &Counter::of_server(b"tenure:token"));
         let expected = "*6\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\nv\r\n$2\r\nNX\r\n$2\r\nPX\r\n$5\r\n30000\r\n\
             *2\r\n$4\r\nINCR\r\n$12\r\ntenure:token\r\n*2\r\n$6\r\nEXISTS\r\n$16\r\ntenure:{a}:queue\r\n";
         assert_eq!(String::from_utf8(request.bytes).unwrap(), expected);
         assert_eq!(request.replies, Some(3));
         // On a cluster, only the command for the number differs.
-        let request = enter(names, &claim, b"v", &Counter::of_slot("", names.slot(), Some(0xab)));
+        let request = enter(names, &claim, &[b"v"], &Counter::of_slot("", names.slot(), Some(0xab)));
         let expected = expected.replace(
             "*2\r\n$4\r\nINCR\r\n$12\r\ntenure:token\r\n",
             "*4\r\n$7\r\nHINCRBY\r\n$20\r\ntenure:{20200}:token\r\n$16\r\n00000000000000ab\r\n$1\r\n1\r\n",

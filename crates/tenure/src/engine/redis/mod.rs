@@ -194,12 +194,12 @@ impl Redis {
 
     async fn claim_here(&self, claim: &Claim) -> Result<Answer> {
         let names = self.names(&claim.key)?;
-        let value = lock::encode(claim.owner, &self.identity, lock::unix_ms(), &claim.value);
         if claim.mode != Mode::Exclusive {
-            return Box::pin(self.settle(claim, names, &value, false)).await;
+            return Box::pin(self.settle(claim, names, false)).await;
         }
         let sent = self.background.now();
-        let request = lock::enter(names, claim, &value, &self.counter(&names, &self.commands));
+        let enter = |value: &[&[u8]]| lock::enter(names, claim, value, &self.counter(&names, &self.commands));
+        let request = lock::encode_parts(claim.owner, &self.identity, lock::unix_ms(), &claim.value, enter);
         let replies = self.commands.request(request).await?;
         let fresh = match entered(replies.list()?)? {
             Entered::Yes { raw, passed_queue: false } if raw > self.commands.minimum() => {
@@ -216,13 +216,14 @@ impl Redis {
             Entered::No => false,
         };
         // Boxed, so that the free case stays small.
-        let answer = Box::pin(self.settle(claim, names, &value, fresh)).await;
+        let answer = Box::pin(self.settle(claim, names, fresh)).await;
         // Whatever the script did, the first request made a hold.
         if fresh { answer.map_err(Error::maybe) } else { answer }
     }
 
     /// Claims by script: for shared modes, and when the fast path did not suffice.
-    async fn settle(&self, claim: &Claim, names: Names<'_>, value: &[u8], fresh: bool) -> Result<Answer> {
+    async fn settle(&self, claim: &Claim, names: Names<'_>, fresh: bool) -> Result<Answer> {
+        let value = lock::encode(claim.owner, &self.identity, lock::unix_ms(), &claim.value);
         let mailbox = claim.join.then(|| self.mailboxes.register(&claim.key, claim.owner));
         let channel = match claim.join {
             true => self.listen(names.slot()).await?,
@@ -232,7 +233,7 @@ impl Redis {
             let minimum = self.commands.minimum();
             let fresh = fresh && attempt == 0;
             let counter = self.counter(&names, &self.commands);
-            let request = lock::claim(names, claim, value, &counter, &channel, minimum, fresh);
+            let request = lock::claim(names, claim, &value, &counter, &channel, minimum, fresh);
             match parse_reply(&self.commands.request(request).await?)? {
                 // The counter was lost between two requests: request a new number while holding.
                 Reply::Granted(grant) if grant.raw <= self.commands.minimum() => {}
@@ -264,7 +265,7 @@ impl Redis {
             // Names were checked before.
             if let Ok(names) = self.names(&stake.key) {
                 let counter = self.counter(&names, &self.renewals);
-                repl_id = counter.repl_id();
+                repl_id = counter.repl_id;
                 lock::renew(&mut out, names, stake, &counter, in_full && index == 0);
             }
         }
@@ -371,7 +372,7 @@ impl driver::Driver for Redis {
         let changes = self.sockets.changes();
         let answer = self.claim_here(claim).await?;
         let Answer::Granted(Grant { made, .. }) = answer else { return Ok(answer) };
-        if !self.is_node() && self.commands.lock().is_identity_check_due() {
+        if !self.is_node() && self.commands.takes_identity_check() {
             let info = self.commands.info("server").await.map_err(Error::maybe)?;
             if !self.sockets.is_led_to(&run_id_in(&info)) {
                 let what = "another server answers behind the open connection";

@@ -364,7 +364,7 @@ impl Node {
         let (prefix, client) = (&self.redis.options.prefix, self.redis.client);
         let slot = lock::slot_of_probe(prefix);
         // Nothing is kept under this name.
-        let nothing = lock::repl_id_name(prefix, slot, 0);
+        let nothing = lock::repl_id_name(&lock::slot_counter(prefix, slot), 0);
         let probe = lock::probe(prefix, &[&nothing, &nothing], &lock::slot_channel(prefix, slot, client));
         probed(&self.redis.options, self.redis.commands.request(Request::one(probe)).await?)?;
         self.redis.listen(slot).await.map(drop)
@@ -380,7 +380,7 @@ async fn ensure_repl_id(connection: &Connection) -> Result<()> {
         // A new socket gets the replication id in its handshake.
         return connection.request(Request::command(&[b"PING"])).await.map(drop);
     }
-    let is_due = connection.lock().is_identity_check_due();
+    let is_due = connection.lock().takes_identity_check();
     if is_due {
         let info = connection.info("replication").await?;
         let repl_id = repl_id_in(&info)?;

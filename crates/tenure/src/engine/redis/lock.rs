@@ -454,7 +454,7 @@ impl Script {
         out.command(3 + keys + arguments).word(b"EVAL").word(self.text.as_bytes()).number(keys as u64)
     }
 
-    /// Converts an encoded call by hash into a call with the text.
+    /// Converts an encoded call by hash into a call with the text. Commands after it stay as they are.
     pub(super) fn in_full(&self, by_hash: &[u8]) -> Vec<u8> {
         // `*<words>\r\n`, then `$7 EVALSHA` and `$40 <hash>` of known length.
         let head = by_hash.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1);
@@ -509,20 +509,8 @@ pub(super) fn release(names: Names<'_>, owner: Owner, counter: &Counter<'_>) -> 
     Request { must: true, repl_id: counter.repl_id, ..Request::script(&RELEASE, out) }
 }
 
-/// Adds the renewal of a stake. `in_full`: with the text of the script.
-pub(super) fn renew(
-    out: &mut Encoder,
-    names: Names<'_>,
-    stake: &Stake,
-    counter: &Counter<'_>,
-    in_full: bool,
-) {
-    if in_full {
-        let mut by_hash = Encoder::default();
-        renew(&mut by_hash, names, stake, counter, false);
-        out.raw(&RENEW.in_full(&by_hash.into_bytes()));
-        return;
-    }
+/// Adds the renewal of a stake.
+pub(super) fn renew(out: &mut Encoder, names: Names<'_>, stake: &Stake, counter: &Counter<'_>) {
     call(&RENEW, out, 3, names, counter)
         .word(&owner_prefix(stake.owner))
         .number(millis(stake.term))

@@ -258,18 +258,20 @@ impl Redis {
         Busy { ahead: blocker.ahead, wake, ask_within, holder: blocker.holder }
     }
 
-    /// Sends renewals as one request.
-    fn send_renewals(&self, stakes: &[&Stake], in_full: bool) -> impl Future<Output = Result<Value>> + use<> {
+    /// Sends renewals as one request. `in_full`: the first one carries the text of the script.
+    fn send_renewals(
+        &self,
+        stakes: &[(&Stake, Names<'_>)],
+        in_full: bool,
+    ) -> impl Future<Output = Result<Value>> + use<> {
         let (mut out, mut repl_id) = (Encoder::with_capacity(stakes.len() * 400), None);
-        for (index, stake) in stakes.iter().enumerate() {
-            // Names were checked before.
-            if let Ok(names) = self.names(&stake.key) {
-                let counter = self.counter(&names, &self.renewals);
-                repl_id = counter.repl_id;
-                lock::renew(&mut out, names, stake, &counter, in_full && index == 0);
-            }
+        for (stake, names) in stakes {
+            let counter = self.counter(names, &self.renewals);
+            repl_id = counter.repl_id;
+            lock::renew(&mut out, *names, stake, &counter);
         }
-        self.renewals.request(Request { repl_id, ..Request::several(out.into_bytes(), stakes.len()) })
+        let bytes = if in_full { lock::RENEW.in_full(&out.into_bytes()) } else { out.into_bytes() };
+        self.renewals.request(Request { repl_id, ..Request::several(bytes, stakes.len()) })
     }
 
     fn renewed(&self, stake: &Stake, answer: Result<Reply>) -> Renewed {
@@ -283,15 +285,15 @@ impl Redis {
                 self.mailboxes.forget(stake.owner);
                 Renewed::Lost
             }
-            Ok(Reply::Granted(_) | Reply::Used(_)) => self.renewed(stake, Err(unexpected(&[]))),
+            Ok(Reply::Granted(_) | Reply::Used(_)) => Renewed::Unknown(unexpected(&[])),
             Err(error) => Renewed::Unknown(error),
         }
     }
 
     async fn renew_here(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        let is_sound = |stake: &&Stake| self.names(&stake.key).is_ok();
-        let sound: Vec<&Stake> = stakes.iter().filter(is_sound).collect();
-        let mut renewed = Vec::with_capacity(sound.len());
+        let sound: Vec<_> =
+            stakes.iter().filter_map(|stake| Some((stake, self.names(&stake.key).ok()?))).collect();
+        let mut answers = Vec::with_capacity(sound.len());
         for round in sound.chunks(RENEWALS_TOGETHER * RENEWAL_REQUESTS) {
             let chunks = round.chunks(RENEWALS_TOGETHER);
             let batches: Vec<_> = chunks.map(|some| (some, self.send_renewals(some, false))).collect();
@@ -302,22 +304,15 @@ impl Redis {
                     replies = self.send_renewals(some, true).await;
                 }
                 match replies.as_ref().map_err(Error::clone).and_then(Value::list) {
-                    Ok(replies) => {
-                        let answered = some.iter().zip(replies.iter().map(parse_reply));
-                        renewed.extend(answered.map(|(stake, reply)| self.renewed(stake, reply)));
-                    }
-                    Err(error) => {
-                        renewed.extend(some.iter().map(|stake| self.renewed(stake, Err(error.clone()))));
-                    }
+                    Ok(replies) => answers.extend(replies.iter().map(parse_reply)),
+                    Err(error) => answers.extend(some.iter().map(|_| Err(error.clone()))),
                 }
             }
         }
-        let mut renewed = renewed.into_iter();
-        let answer = |stake: &Stake| match self.names(&stake.key) {
-            Ok(_) => renewed.next().unwrap_or_else(|| self.renewed(stake, Err(unexpected(&[])))),
-            Err(error) => self.renewed(stake, Err(error)),
-        };
-        stakes.iter().map(answer).collect()
+        let mut answers = answers.into_iter();
+        let mut answer =
+            |key| self.names(key).and_then(|_| answers.next().unwrap_or_else(|| Err(unexpected(&[]))));
+        stakes.iter().map(|stake| self.renewed(stake, answer(&stake.key))).collect()
     }
 }
 

@@ -544,7 +544,7 @@ pub(super) fn look(names: Names<'_>) -> Request {
 pub(super) fn scan(after: Option<&str>, prefix: &str, starts_with: &str) -> Result<Request> {
     let cursor = after.unwrap_or("0");
     if cursor.is_empty() || !cursor.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(Error::new(ErrorKind::Invalid, "this cursor is not one of this engine"));
+        return Err(no_cursor());
     }
     let pattern: String = prefix
         .chars()
@@ -557,6 +557,10 @@ pub(super) fn scan(after: Option<&str>, prefix: &str, starts_with: &str) -> Resu
     out.command(8).word(b"SCAN").word(cursor.as_bytes()).word(b"MATCH").word(pattern.as_bytes());
     out.word(b"COUNT").number(1000).word(b"TYPE").word(b"string");
     Ok(Request::one(out.into_bytes()))
+}
+
+pub(super) fn no_cursor() -> Error {
+    Error::new(ErrorKind::Invalid, "this cursor is not one of this engine")
 }
 
 /// Parses a scan reply: the names, and the next cursor.

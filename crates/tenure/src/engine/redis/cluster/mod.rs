@@ -13,6 +13,7 @@ use futures_util::future::join_all;
 use tokio::net::TcpStream;
 
 use self::nodes::{Address, Node, Nodes};
+use super::lock::no_cursor;
 use super::options::{Opening, Options as ServerOptions, invalid};
 use super::resp::Elsewhere;
 use crate::background::Background;
@@ -144,22 +145,14 @@ impl Cluster {
         Options::from_url(url).map_err(|error| error.operation("connect").engine(ENGINE))
     }
 
-    /// Sends a request to the node that has the key.
-    async fn request<'a, T, F>(&'a self, key: &Key, request: impl Fn(Arc<Node>) -> F) -> Result<T>
-    where
-        F: Future<Output = Result<T>> + 'a,
-    {
-        self.nodes.request(self.nodes.slot(key)?, request).await
-    }
-
     /// Renews each stake on its node. A silent node must not cost the leases on other nodes, so the wait is limited by the
     /// shortest term.
-    async fn renew_round(&self, stakes: &[Stake], which: &[usize], answers: &mut [Option<Renewed>]) {
+    async fn renew_round(&self, stakes: &[Stake], which: &[usize], answers: &mut [Renewed]) {
         let mut groups: Vec<(Arc<Node>, Vec<usize>)> = Vec::new();
         for &at in which {
             let node = self.nodes.slot(&stakes[at].key).and_then(|slot| self.nodes.of_slot(slot));
             match node {
-                Err(error) => answers[at] = Some(Renewed::Unknown(error)),
+                Err(error) => answers[at] = Renewed::Unknown(error),
                 Ok(node) => match groups.iter_mut().find(|(other, _)| other.address == node.address) {
                     Some((_, group)) => group.push(at),
                     None => groups.push((node, vec![at])),
@@ -181,16 +174,16 @@ impl Cluster {
         });
         for (group, renewed) in join_all(renewing).await {
             for (at, renewed) in group.into_iter().zip(renewed) {
-                answers[at] = Some(renewed);
+                answers[at] = renewed;
             }
         }
     }
 
     /// The stakes of a round that were redirected to another node.
-    fn moved(&self, stakes: &[Stake], which: &[usize], answers: &[Option<Renewed>]) -> Vec<usize> {
+    fn moved(&self, stakes: &[Stake], which: &[usize], answers: &[Renewed]) -> Vec<usize> {
         let (mut moved, mut is_sound) = (Vec::new(), true);
         for &at in which {
-            let Some(Renewed::Unknown(error)) = &answers[at] else { continue };
+            let Renewed::Unknown(error) = &answers[at] else { continue };
             is_sound = false;
             if let Some(Elsewhere::Moved { host, port }) = Elsewhere::cause_of(error)
                 && let Ok(slot) = self.nodes.slot(&stakes[at].key)
@@ -206,10 +199,6 @@ impl Cluster {
     }
 }
 
-fn no_cursor() -> Error {
-    Error::new(ErrorKind::Invalid, "this cursor is not one of this engine")
-}
-
 fn silent(address: &Address) -> Error {
     Error::new(ErrorKind::Unavailable, format!("{address} does not answer")).maybe()
 }
@@ -220,15 +209,17 @@ impl driver::Driver for Cluster {
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        self.request(&claim.key, |node| async move {
-            node.ready().await?;
-            node.redis.claim(claim).await
-        })
-        .await
+        self.nodes
+            .request(self.nodes.slot(&claim.key)?, |node| async move {
+                node.ready().await?;
+                node.redis.claim(claim).await
+            })
+            .await
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
-        let mut answers: Vec<Option<Renewed>> = stakes.iter().map(|_| None).collect();
+        let missing = Error::new(ErrorKind::Internal, "no answer was kept");
+        let mut answers: Vec<Renewed> = stakes.iter().map(|_| Renewed::Unknown(missing.clone())).collect();
         let mut which: Vec<usize> = (0..stakes.len()).collect();
         for _ in 0..RENEWAL_ROUNDS {
             if which.is_empty() {
@@ -237,8 +228,7 @@ impl driver::Driver for Cluster {
             self.renew_round(stakes, &which, &mut answers).await;
             which = self.moved(stakes, &which, &answers);
         }
-        let missing = || Renewed::Unknown(Error::new(ErrorKind::Internal, "no answer was kept"));
-        Ok(answers.into_iter().map(|answer| answer.unwrap_or_else(missing)).collect())
+        Ok(answers)
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {
@@ -246,11 +236,13 @@ impl driver::Driver for Cluster {
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        self.request(&stake.key, |node| async move { node.redis.note(stake, record).await }).await
+        self.nodes
+            .request(self.nodes.slot(&stake.key)?, |node| async move { node.redis.note(stake, record).await })
+            .await
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        self.request(key, |node| async move { node.redis.look(key).await }).await
+        self.nodes.request(self.nodes.slot(key)?, |node| async move { node.redis.look(key).await }).await
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
@@ -279,7 +271,7 @@ impl driver::Driver for Cluster {
     }
 
     async fn time(&self, key: &Key) -> Result<Duration> {
-        self.request(key, |node| async move { node.redis.time(key).await }).await
+        self.nodes.request(self.nodes.slot(key)?, |node| async move { node.redis.time(key).await }).await
     }
 }
 

@@ -3,8 +3,9 @@
 //! A migrating slot refuses requests with several keys of which some do not exist, as ours are: the servers reply `ASK` or
 //! `TRYAGAIN` until the migration ends. The client then pauses and retries.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -20,7 +21,7 @@ use crate::engine::redis::client::{Connection, Request};
 use crate::engine::redis::handshake::probed;
 use crate::engine::redis::lock::{self, Names, SLOTS};
 use crate::engine::redis::options::Options;
-use crate::engine::redis::resp::{Elsewhere, Value, command, refusal, repl_id_in, unexpected};
+use crate::engine::redis::resp::{Elsewhere, Value, command, field, refusal, repl_id_in, unexpected};
 use crate::engine::{Engine as _, Mode, Released, Renewed, Stake};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
@@ -77,6 +78,10 @@ impl Nodes {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    async fn sleep(&self, span: Duration) {
+        self.background.sleep_until(self.background.now() + span).await;
+    }
+
     pub(super) fn slot(&self, key: &Key) -> Result<u16> {
         Ok(Names::new(&self.options.prefix, key)?.slot())
     }
@@ -105,7 +110,7 @@ impl Nodes {
     /// The node that has a slot, as far as is known.
     pub(super) fn of_slot(&self, slot: u16) -> Result<Arc<Node>> {
         let known = &mut *self.lock();
-        let Some(address) = known.map.address_of(slot).cloned() else {
+        let Some(address) = known.map.slots.get(usize::from(slot)).cloned().flatten() else {
             let what = format!("no node has slot {slot}");
             return Err(Error::new(ErrorKind::Unavailable, what).source_error(Elsewhere::Soon));
         };
@@ -130,11 +135,8 @@ impl Nodes {
         let over = self.background.now() + self.options.limit;
         let (mut pause, mut maybe, mut moved) = (PAUSES.start, false, false);
         loop {
-            let answer = match self.of_slot(slot) {
-                Ok(node) => self.watch(slot, request(node)).await,
-                Err(error) => Err(error),
-            };
-            let error = match answer {
+            let attempt = async { request(self.of_slot(slot)?).await };
+            let error = match self.watch(slot, attempt).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
             };
@@ -155,9 +157,7 @@ impl Nodes {
             if self.background.now() + pause > over {
                 return Err(given_up(slot, &error, self.options.limit));
             }
-            self.background
-                .sleep_until(self.background.now() + self.background.jitter(pause / 2..pause))
-                .await;
+            self.sleep(self.background.jitter(pause / 2..pause)).await;
             pause = (pause * 2).min(PAUSES.end);
         }
     }
@@ -170,10 +170,20 @@ impl Nodes {
         self.request(self.slot(&stake.key)?, release).await
     }
 
-    /// Checks the user's rights on one node: they should be the same on the others.
+    /// Tries every command that is needed, so that a missing right is reported at connect. One node is asked: the rights should
+    /// be the same on the others.
     pub(super) async fn probe(self: &Arc<Self>) -> Result<()> {
-        let slot = lock::slot_of_probe(&self.options.prefix);
-        self.request(slot, |node| async move { node.probe().await }).await
+        let prefix = &self.options.prefix;
+        let slot = lock::slot_of_probe(prefix);
+        // Nothing is kept under this name.
+        let nothing = lock::repl_id_name(&lock::slot_counter(prefix, slot), 0);
+        let probe =
+            &lock::probe(prefix, &[&nothing, &nothing], &lock::slot_channel(prefix, slot, self.client));
+        let request = |node: Arc<Node>| async move {
+            probed(&self.options, node.redis.commands.request(Request::one(probe.clone())).await?)?;
+            node.redis.listen(slot).await.map(drop)
+        };
+        self.request(slot, request).await
     }
 
     /// Records a redirection. Returns whether the slot's address changed.
@@ -182,7 +192,7 @@ impl Nodes {
         let before = known.map.address_of(slot).filter(|_| host != "?").cloned();
         let Some(before) = before else { return false };
         let address = before.named_by(host, port);
-        known.map.learn(slot, &address);
+        known.map.learn(slot..=slot, address.clone());
         address != before
     }
 
@@ -198,7 +208,7 @@ impl Nodes {
             tokio::select! {
                 biased;
                 answer = &mut answer => return answer,
-                () = self.background.sleep_until(self.background.now() + SILENCE) => {}
+                () = self.sleep(SILENCE) => {}
             }
             tracing::debug!(slot, "a node does not answer, looking for another one");
             tokio::select! {
@@ -234,7 +244,7 @@ impl Nodes {
         let mut asked: FuturesUnordered<_> = (0..)
             .zip(addresses)
             .map(|(number, address)| async move {
-                self.background.sleep_until(self.background.now() + NEXT_NODE * number).await;
+                self.sleep(NEXT_NODE * number).await;
                 self.at(&address).map().await
             })
             .collect();
@@ -257,11 +267,13 @@ impl Nodes {
             if map.epoch < known.map.epoch && now.since(known.learned) < EPOCH_HOLDS {
                 return;
             }
-            let addresses: HashSet<Address> = map.addresses().into_iter().collect();
+            let addresses = map.addresses();
             (known.map, known.learned) = (map, now);
-            let left: Vec<Address> =
-                known.nodes.keys().filter(|address| !addresses.contains(address)).cloned().collect();
-            left.iter().filter_map(|address| known.nodes.remove(address)).collect()
+            known
+                .nodes
+                .extract_if(|address, _| addresses.binary_search(address).is_err())
+                .map(|(_, node)| node)
+                .collect()
         };
         if left.iter().filter(|node| node.leave()).count() > 0 {
             // The waiters of those nodes find their queue entries on another node.
@@ -335,21 +347,10 @@ impl Node {
     /// Subscribes for waiters before their entries are refreshed here: the slot may have come from another node. The wait is
     /// short, so as not to delay renewals; a waiter that cannot be notified is skipped, and claims again.
     async fn listen_for(&self, stakes: &[Stake]) {
-        let Redis { options, client, commands, background, .. } = &self.redis;
-        let mut slots: Vec<u16> = stakes
-            .iter()
-            .filter(|stake| stake.raw.is_none())
-            .filter_map(|stake| Some(self.redis.names(&stake.key).ok()?.slot()))
-            .filter(|slot| {
-                let channel = lock::slot_channel(&options.prefix, *slot, *client);
-                !commands.lock().subscribed.contains(&channel)
-            })
-            .collect();
-        if slots.is_empty() {
-            return;
-        }
-        slots.sort_unstable();
-        slots.dedup();
+        let Redis { options, background, .. } = &self.redis;
+        let waiting = stakes.iter().filter(|stake| stake.raw.is_none());
+        let slots: BTreeSet<u16> =
+            waiting.filter_map(|stake| Some(self.redis.names(&stake.key).ok()?.slot())).collect();
         let listening = slots.iter().map(|slot| self.redis.listen(*slot));
         let over = background.now() + options.limit / 8;
         tokio::select! {
@@ -357,17 +358,6 @@ impl Node {
             _ = join_all(listening) => {}
             () = background.sleep_until(over) => {}
         }
-    }
-
-    /// Tries every command that is needed, so that a missing right is reported at connect.
-    pub(super) async fn probe(&self) -> Result<()> {
-        let (prefix, client) = (&self.redis.options.prefix, self.redis.client);
-        let slot = lock::slot_of_probe(prefix);
-        // Nothing is kept under this name.
-        let nothing = lock::repl_id_name(&lock::slot_counter(prefix, slot), 0);
-        let probe = lock::probe(prefix, &[&nothing, &nothing], &lock::slot_channel(prefix, slot, client));
-        probed(&self.redis.options, self.redis.commands.request(Request::one(probe)).await?)?;
-        self.redis.listen(slot).await.map(drop)
     }
 }
 
@@ -415,11 +405,10 @@ impl Address {
 pub(super) struct Map {
     /// Grows with each election, so a partitioned node reports a smaller one.
     pub(super) epoch: u64,
-    addresses: Vec<Address>,
     /// The host names of the nodes that have one.
     names: HashMap<Address, String>,
-    /// For each slot the index of its address, counted from one; 0 if it is unassigned.
-    slots: Vec<u16>,
+    /// For each slot the address of its node; `None` if it is unassigned.
+    slots: Vec<Option<Arc<Address>>>,
 }
 
 impl Map {
@@ -436,10 +425,9 @@ impl Map {
             [info, Value::List(ranges)] => (info.lossy(), ranges),
             other => return Err(unexpected(other)),
         };
-        let epoch = info.lines().find_map(|line| {
-            line.strip_prefix("cluster_current_epoch:").and_then(|epoch| epoch.trim().parse().ok())
-        });
-        let mut map = Map { epoch: epoch.unwrap_or(0), ..Map::default() };
+        let epoch = field(&info, "cluster_current_epoch").and_then(|epoch| epoch.trim().parse().ok());
+        let mut map =
+            Map { epoch: epoch.unwrap_or(0), names: HashMap::new(), slots: vec![None; SLOTS.into()] };
         for range in ranges {
             let Value::List(range) = range else { return Err(unexpected(replies)) };
             let [first, last, Value::List(primary), ..] = &range[..] else { return Err(unexpected(replies)) };
@@ -455,38 +443,27 @@ impl Map {
             if let Some(name) = more(b"hostname").filter(|name| !name.is_empty()) {
                 map.names.insert(address.clone(), name);
             }
-            (first..=last.min(SLOTS - 1)).for_each(|slot| map.learn(slot, &address));
+            map.learn(first..=last, address);
         }
-        if map.addresses.is_empty() {
+        if map.slots.iter().all(Option::is_none) {
             return Err(Error::new(ErrorKind::Unavailable, format!("{asked} knows no node that has slots")));
         }
         Ok(map)
     }
 
-    fn learn(&mut self, slot: u16, address: &Address) {
-        let known = self.addresses.iter().position(|known| known == address);
-        let at = known.unwrap_or_else(|| {
-            self.addresses.push(address.clone());
-            self.addresses.len() - 1
-        });
-        self.slots.resize(usize::from(SLOTS), 0);
-        self.slots[usize::from(slot)] = u16::try_from(at + 1).unwrap_or(0);
+    fn learn(&mut self, slots: RangeInclusive<u16>, address: Address) {
+        let range = usize::from(*slots.start())..=usize::from((*slots.end()).min(SLOTS - 1));
+        self.slots.get_mut(range).unwrap_or_default().fill(Some(Arc::new(address)));
     }
 
     fn address_of(&self, slot: u16) -> Option<&Address> {
-        let number = usize::from(*self.slots.get(usize::from(slot))?);
-        self.addresses.get(number.checked_sub(1)?)
+        self.slots.get(usize::from(slot))?.as_deref()
     }
 
     /// All nodes that have slots, in one order.
-    pub(super) fn addresses(&self) -> Vec<Address> {
-        let has_slots = |at: usize| self.slots.iter().any(|number| usize::from(*number) == at + 1);
-        let mut addresses: Vec<Address> = (0..self.addresses.len())
-            .filter(|at| has_slots(*at))
-            .map(|at| self.addresses[at].clone())
-            .collect();
-        addresses.sort();
-        addresses
+    fn addresses(&self) -> Vec<Address> {
+        let ranges = self.slots.chunk_by(PartialEq::eq).filter_map(|range| range[0].as_deref());
+        ranges.collect::<BTreeSet<_>>().into_iter().cloned().collect()
     }
 }
 
@@ -514,7 +491,7 @@ mod tests {
         assert_eq!(map.address_of(99), Some(&address("a", 7000)));
         assert_eq!(map.address_of(100), Some(&address("seed", 7002)));
         assert_eq!(map.addresses(), [address("a", 7000), address("seed", 7002)]);
-        (0..100).for_each(|slot| map.learn(slot, &address("b", 1)));
+        map.learn(0..=99, address("b", 1));
         assert_eq!(map.addresses(), [address("b", 1), address("seed", 7002)]);
 
         // Without a name where names are preferred; and with one that is shown beside its address.

@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 use self::protocol::{Bid, Held, Return, Voter};
 use self::server::Server;
 use self::voters::{Ballots, Tally, Voters, no_majority};
-use super::lock;
+use super::lock::{self, no_cursor};
 use super::options::{Options as ServerOptions, invalid};
 use crate::background::Background;
 use crate::engine::driver;
@@ -274,11 +274,6 @@ impl Redlock {
         self.lock().remove(&owner);
     }
 
-    fn held(&self, stake: &Stake) -> Held {
-        let ballot = stake.raw.or_else(|| self.held_by(stake.owner));
-        Held { key: stake.key.clone(), owner: stake.owner, ballot, term: stake.term }
-    }
-
     /// The silent servers may have forgotten a holder of the key.
     fn wait_for_votes(&self, claim: &Claim, remaining: Duration) -> Result<Answer> {
         let error = silent(remaining);
@@ -364,10 +359,8 @@ impl Redlock {
         let until = self.background.now() + (shortest / 2).min(self.voters.limit / 2);
         // For each hold: its remaining term on the voters that have it, and how many do not have it.
         let (mut yes, mut no, mut trouble) = (vec![Vec::new(); holds.len()], vec![0; holds.len()], None);
-        let mut answers = self.voters.broadcast(|voter| {
-            let (voter, holds) = (voter.clone(), holds.clone());
-            async move { voter.renew(&holds).await }
-        });
+        let mut answers =
+            self.voters.broadcast(holds.clone(), |voter, holds| async move { voter.renew(&holds).await });
         let (majority, minority) = (self.voters.majority(), self.voters.minority());
         while let Some((_, answer)) = answers.next(until).await {
             match answer {
@@ -396,16 +389,10 @@ impl Redlock {
     }
 
     /// The holder that a majority of the voters reports.
-    async fn seen(&self, key: &Key) -> Result<Vec<Holder>> {
-        let mut found: Vec<Holder> = Vec::new();
-        let answers = self.voters.broadcast(|voter| {
-            let (voter, key) = (voter.clone(), key.clone());
-            async move { voter.look(&key).await }
-        });
-        for (_, holder) in answers.all().await? {
-            found.extend(holder);
-        }
-        Ok(holder_of(&found, self.voters.majority()).into_iter().collect())
+    async fn seen(&self, key: &Key) -> Result<Option<Holder>> {
+        let answers = self.voters.broadcast(key.clone(), |voter, key| async move { voter.look(&key).await });
+        let found: Vec<Holder> = answers.all().await?.into_iter().flatten().collect();
+        Ok(holder_of(&found, self.voters.majority()))
     }
 }
 
@@ -417,6 +404,10 @@ fn holder_of(found: &[Holder], majority: usize) -> Option<Holder> {
     named.sort_by_key(|holder| std::cmp::Reverse(holder.remaining));
     let remaining = named.get(majority - 1)?.remaining;
     named.into_iter().max_by_key(|holder| holder.raw).map(|holder| Holder { remaining, ..holder })
+}
+
+fn held(stake: &Stake, ballot: Option<u64>) -> Held {
+    Held { key: stake.key.clone(), owner: stake.owner, ballot, term: stake.term }
 }
 
 fn silent(remaining: Duration) -> Error {
@@ -467,9 +458,10 @@ impl driver::Driver for Redlock {
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
-        let holds: Vec<Held> = stakes.iter().map(|stake| self.held(stake)).collect();
+        let holds =
+            stakes.iter().map(|stake| held(stake, stake.raw.or_else(|| self.held_by(stake.owner)))).collect();
         let asked = self.background.now();
-        let renewed = self.renew_round(holds.into()).await;
+        let renewed = self.renew_round(holds).await;
         for (stake, renewed) in stakes.iter().zip(&renewed) {
             match renewed {
                 Renewed::Kept(term) => {
@@ -488,10 +480,9 @@ impl driver::Driver for Redlock {
         if let Some(sent) = self.lock().get_mut(&stake.owner) {
             sent.held = false;
         }
-        // Any ballot: the owner may have got a newer one since.
-        let held = Held { key: stake.key.clone(), owner: stake.owner, ballot: None, term: stake.term };
         let last = self.sent(stake.owner).or(stake.raw).unwrap_or(0);
-        let released = self.voters.release(held, last).await?;
+        // Any ballot: the owner may have got a newer one since.
+        let released = self.voters.release(held(stake, None), last).await?;
         // After an error the entry stays, because the release is retried.
         self.forget(stake.owner);
         Ok(released)
@@ -507,7 +498,7 @@ impl driver::Driver for Redlock {
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        let holders = self.seen(key).await?;
+        let holders = self.seen(key).await?.into_iter().collect();
         let wake = crate::engine::look_again(&self.background);
         let physical = self.voters.all.iter().map(|voter| format!("{voter:?} {key}")).collect();
         Ok(View { holders, waiters: Vec::new(), note: None, physical, wake })
@@ -516,19 +507,14 @@ impl driver::Driver for Redlock {
     /// Lists the voters one after another. A held key is on a majority, so it suffices to list enough voters to include one of
     /// every majority.
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        let after = after.map(|cursor| cursor.0);
-        let (mut number, mut cursor) = match after.as_deref().map(|after| after.split_once(':')) {
-            None => (0, None),
-            Some(Some((number, cursor))) if number.parse::<usize>().is_ok() => (
-                number.parse().unwrap_or_default(),
-                Some(cursor.to_owned()).filter(|cursor| !cursor.is_empty()),
-            ),
-            Some(_) => return Err(Error::new(ErrorKind::Invalid, "this cursor is not one of this engine")),
-        };
+        let after = after.as_ref().map_or("0:", |cursor| &cursor.0);
+        let (number, cursor) = after.split_once(':').ok_or_else(no_cursor)?;
+        let mut number: usize = number.parse().map_err(|_| no_cursor())?;
+        let mut cursor = Some(cursor).filter(|cursor| !cursor.is_empty());
         let last = self.voters.minority();
         let page = loop {
             let Some(voter) = self.voters.all.get(number) else { return Err(no_majority(0, None)) };
-            match voter.list(starts_with, cursor.as_deref()).await {
+            match voter.list(starts_with, cursor).await {
                 Ok(page) => break page,
                 // A key that a majority holds is on another voter too.
                 Err(error) if number + 1 == self.voters.all.len() => return Err(error),
@@ -537,7 +523,7 @@ impl driver::Driver for Redlock {
         };
         let mut keys = Vec::new();
         for key in page.keys {
-            if !self.seen(&key).await?.is_empty() {
+            if self.seen(&key).await?.is_some() {
                 keys.push(key);
             }
         }

@@ -36,20 +36,14 @@ impl Voters {
 
     /// Whether a majority votes.
     pub(super) async fn votes(&self) -> bool {
-        let answers = self.broadcast(|voter| {
-            let voter = voter.clone();
-            async move { voter.silent().await }
-        });
+        let answers = self.broadcast((), |voter, ()| async move { voter.silent().await });
         let replies = answers.all().await.unwrap_or_default();
-        replies.iter().filter(|(_, silent)| silent.is_none()).count() >= self.majority()
+        replies.iter().filter(|silent| silent.is_none()).count() >= self.majority()
     }
 
     /// The silence of each voter; `None` if one of them votes, or does not reply.
     async fn all_silent(&self, until: Moment) -> Option<Vec<Silent>> {
-        let mut answers = self.broadcast(|voter| {
-            let voter = voter.clone();
-            async move { voter.silent().await }
-        });
+        let mut answers = self.broadcast((), |voter, ()| async move { voter.silent().await });
         let mut silent = vec![None; self.all.len()];
         while let Some((voter, answer)) = answers.next(until).await {
             silent[voter] = Some(answer.ok()??);
@@ -60,8 +54,8 @@ impl Voters {
     /// Tells each voter that any grant it may have forgotten is at least `age` old.
     async fn forgot(&self, silent: Vec<Silent>, age: Duration) -> bool {
         let mut marks = silent.into_iter().map(|one| one.mark);
-        let replies = self.broadcast(|voter| {
-            let (voter, mark) = (voter.clone(), marks.next().unwrap_or_default());
+        let replies = self.broadcast(age, |voter, age| {
+            let mark = marks.next().unwrap_or_default();
             async move { voter.forgot(&mark, age).await }
         });
         replies.all().await.is_ok()

@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use tokio::sync::oneshot;
 
 use super::protocol::{AHEAD, Bid, Held, Return, Says, Voter};
@@ -62,12 +62,12 @@ impl<T: Send + 'static> Answers<T> {
     }
 
     /// The replies of all voters that reply soon: at least a majority.
-    pub(super) async fn all(mut self) -> Result<Vec<(usize, T)>> {
+    pub(super) async fn all(mut self) -> Result<Vec<T>> {
         let (mut replies, mut trouble) = (Vec::new(), None);
         let mut until = self.background.now() + self.limit;
-        while let Some((voter, answer)) = self.next(until).await {
+        while let Some((_, answer)) = self.next(until).await {
             match answer {
-                Ok(answer) => replies.push((voter, answer)),
+                Ok(answer) => replies.push(answer),
                 Err(error) => trouble = Some(error),
             }
             if replies.len() == self.majority {
@@ -129,8 +129,8 @@ impl Voters {
             ballots,
             all,
             background: background.clone(),
-            bidders: BatchQueue::default(),
-            releasers: BatchQueue::default(),
+            bidders: BatchQueue::new(),
+            releasers: BatchQueue::new(),
         }
     }
 
@@ -143,17 +143,21 @@ impl Voters {
         self.all.len() - self.majority()
     }
 
-    /// Sends a request to all voters at once.
-    pub(super) fn broadcast<T, F>(&self, mut request: impl FnMut(&Arc<dyn Voter>) -> F) -> Answers<T>
+    /// Sends a request to all voters at once. Each request gets its own clone of `about`.
+    pub(super) fn broadcast<A: Clone, T, F>(
+        &self,
+        about: A,
+        mut request: impl FnMut(Arc<dyn Voter>, A) -> F,
+    ) -> Answers<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
     {
-        let waiting = FuturesUnordered::new();
-        for (number, voter) in self.all.iter().enumerate() {
-            let answer = request(voter);
-            waiting.push(Box::pin(async move { (number, answer.await) }) as BoxFuture<'static, _>);
-        }
+        let requests = self.all.iter().map(|voter| request(voter.clone(), about.clone()));
+        let waiting = requests
+            .enumerate()
+            .map(|(number, answer)| answer.map(move |answer| (number, answer)).boxed())
+            .collect();
         Answers { waiting, majority: self.majority(), limit: self.limit, background: self.background.clone() }
     }
 
@@ -161,16 +165,14 @@ impl Voters {
     pub(super) fn release_everywhere(&self, backs: Arc<[Return]>) -> Answers<Vec<Option<bool>>> {
         let longest = backs.iter().map(|back| back.held.term).max().unwrap_or_default();
         let over = self.background.now() + longest;
-        self.broadcast(|voter| {
-            let (voter, backs, background) = (voter.clone(), backs.clone(), self.background.clone());
-            async move {
-                loop {
-                    match voter.release(&backs).await {
-                        Err(error) if background.now() >= over => return Err(error),
-                        // A short pause, so that the release is queued when the socket is back.
-                        Err(_) => background.sleep_until(background.now() + RETRY_AFTER).await,
-                        done => return done,
+        self.broadcast((backs, self.background.clone()), |voter, (backs, background)| async move {
+            loop {
+                match voter.release(&backs).await {
+                    // A short pause, so that the release is queued when the socket is back.
+                    Err(_) if background.now() < over => {
+                        background.sleep_until(background.now() + RETRY_AFTER).await
                     }
+                    done => return done,
                 }
             }
         })
@@ -179,9 +181,7 @@ impl Voters {
     /// Sends a bid to all voters. A caller that cancels afterwards must release it.
     pub(super) async fn vote(self: &Arc<Self>, bid: Bid, until: Moment) -> Result<Tally> {
         let (sender, tally) = oneshot::channel();
-        if self.bidders.add(Bidder { bid, until, sender })? {
-            self.begin(|voters| &voters.bidders, Voters::count);
-        }
+        self.enqueue(Bidder { bid, until, sender }, |voters| &voters.bidders, Voters::count)?;
         tally.await.map_err(|_| closed().maybe())
     }
 
@@ -189,17 +189,20 @@ impl Voters {
     /// caller retries.
     pub(super) async fn release(self: &Arc<Self>, held: Held, last: u64) -> Result<Released> {
         let (sender, released) = oneshot::channel();
-        if self.releasers.add(Releaser { back: Return { held, last }, sender })? {
-            self.begin(|voters| &voters.releasers, Voters::release_batch);
-        }
+        self.enqueue((Return { held, last }, sender), |voters| &voters.releasers, Voters::release_batch)?;
         released.await.unwrap_or_else(|_| Err(closed().maybe()))
     }
 
-    fn begin<T: Send + 'static, F: Future<Output = ()> + Send + 'static>(
+    /// Adds a request to its queue, and starts a task that sends batches unless enough of them run.
+    fn enqueue<T: Send + 'static, F: Future<Output = ()> + Send + 'static>(
         self: &Arc<Self>,
+        request: T,
         queue: fn(&Voters) -> &BatchQueue<T>,
         send: fn(Arc<Voters>, Vec<T>) -> F,
-    ) {
+    ) -> Result<()> {
+        if !queue(self).add(request)? {
+            return Ok(());
+        }
         let voters = self.clone();
         self.background.requests().spawn(async move {
             loop {
@@ -218,6 +221,7 @@ impl Voters {
                 }
             }
         });
+        Ok(())
     }
 
     /// Collects votes until each bid is decided.
@@ -226,7 +230,8 @@ impl Voters {
         let (mut bids, mut open) = (Vec::with_capacity(bidders.len()), Vec::with_capacity(bidders.len()));
         for Bidder { bid, until, sender } in bidders {
             if until <= sent {
-                let _ = sender.send(Tally::unsent(all));
+                // The bid is never sent, so no voter casts a vote.
+                let _ = sender.send(Tally { mute: all, ..Tally::default() });
             } else if !sender.is_closed() {
                 open.push(Open { index: bids.len(), until, sender, tally: Tally::default() });
                 bids.push(bid);
@@ -235,11 +240,8 @@ impl Voters {
         if bids.is_empty() {
             return;
         }
-        let bids: Arc<[Bid]> = bids.into();
-        let mut answers = self.broadcast(|voter| {
-            let (voter, bids) = (voter.clone(), bids.clone());
-            async move { voter.bid(&bids).await }
-        });
+        let mut answers =
+            self.broadcast(Arc::<[Bid]>::from(bids), |voter, bids| async move { voter.bid(&bids).await });
         while let Some(until) = open.iter().map(|one| one.until).min() {
             let answer = answers.next(until).await;
             let now = self.background.now();
@@ -254,9 +256,7 @@ impl Voters {
                     None => {}
                 }
             }
-            let clear: Vec<Open>;
-            (clear, open) = open.into_iter().partition(|one| one.tally.is_clear(all));
-            for Open { sender, tally, .. } in clear {
+            for Open { sender, tally, .. } in open.extract_if(.., |one| one.tally.is_clear(all)) {
                 // A caller that cancelled releases its bid.
                 let _ = sender.send(tally);
             }
@@ -266,10 +266,9 @@ impl Voters {
     async fn release_batch(self: Arc<Self>, releasers: Vec<Releaser>) {
         // Long enough to replace a socket that died unnoticed.
         let until = self.background.now() + self.limit * 2;
-        let (backs, senders): (Vec<Return>, Vec<_>) =
-            releasers.into_iter().map(|Releaser { back, sender }| (back, Some(sender))).unzip();
         // For each hold: how many voters had it, how many did not, and the caller to notify.
-        let mut open: Vec<_> = senders.into_iter().map(|sender| (0, 0, sender)).collect();
+        let (backs, mut open): (Vec<Return>, Vec<_>) =
+            releasers.into_iter().map(|(back, sender)| (back, (0, 0, Some(sender)))).unzip();
         let mut answers = self.release_everywhere(backs.into());
         let (mut answered, mut trouble) = (0, None);
         while open.iter().any(|(.., sender)| sender.is_some()) {
@@ -311,13 +310,11 @@ struct Waiting<T> {
     in_flight: usize,
 }
 
-impl<T> Default for BatchQueue<T> {
-    fn default() -> BatchQueue<T> {
+impl<T> BatchQueue<T> {
+    fn new() -> BatchQueue<T> {
         BatchQueue(Mutex::new(Waiting { all: VecDeque::new(), in_flight: 0 }))
     }
-}
 
-impl<T> BatchQueue<T> {
     fn lock(&self) -> MutexGuard<'_, Waiting<T>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -365,10 +362,7 @@ struct Open {
     tally: Tally,
 }
 
-struct Releaser {
-    back: Return,
-    sender: oneshot::Sender<Result<Released>>,
-}
+type Releaser = (Return, oneshot::Sender<Result<Released>>);
 
 /// The votes on one bid.
 #[derive(Default)]
@@ -390,11 +384,6 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    /// The tally of a bid that was never sent.
-    fn unsent(voters: usize) -> Tally {
-        Tally { mute: voters, ..Tally::default() }
-    }
-
     /// Whether more votes would change nothing.
     fn is_clear(&self, voters: usize) -> bool {
         let majority = voters / 2 + 1;
@@ -471,12 +460,13 @@ impl Ballots {
     /// reported ballot is exceeded only if that wins voters. A voter whose clock is far from the median contributes neither its
     /// clock nor its last ballot: it would pull all ballots ahead until the slower voters accept none.
     pub(super) fn next(&self, now: Moment, last: &[Option<u64>]) -> u64 {
-        let clocks: Vec<Option<u64>> = self.lock().iter().map(|ahead| at(*ahead, now)).collect();
+        let clock = |ahead: &Option<i128>| u64::try_from((*ahead)? + of_moment(now)).ok();
+        let clocks: Vec<Option<u64>> = self.lock().iter().map(clock).collect();
         let takes = |ballot: u64| {
             let voters = clocks.iter().zip(last);
             voters
                 .filter(|(clock, last)| {
-                    clock.is_some_and(|clock| ballot <= latest(clock))
+                    clock.is_some_and(|clock| ballot <= clock + micros(AHEAD))
                         && last.is_none_or(|last| ballot > last)
                 })
                 .count()
@@ -493,16 +483,8 @@ impl Ballots {
     }
 }
 
-fn latest(clock: u64) -> u64 {
-    clock + micros(AHEAD)
-}
-
 fn of_moment(moment: Moment) -> i128 {
     i128::from(moment.as_nanos() / 1_000)
-}
-
-fn at(ahead: Option<i128>, now: Moment) -> Option<u64> {
-    u64::try_from(ahead? + of_moment(now)).ok()
 }
 
 #[cfg(test)]

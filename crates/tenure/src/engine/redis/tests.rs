@@ -4,12 +4,15 @@ mod faults;
 mod lines;
 mod model;
 mod modes;
+mod proxy;
 mod rights;
 mod server;
 mod socket;
+mod tls;
 mod waiting;
 
-use std::time::Duration;
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
 
 use self::server::Server;
 use super::*;
@@ -19,14 +22,33 @@ const TERM: Duration = Duration::from_secs(30);
 /// A test that waits this long hangs: no test is judged by a stopwatch.
 const HANG: Duration = Duration::from_secs(60);
 
-async fn client(server: &Server) -> Redis {
-    client_at(&server.url()).await
+const LIMIT: Duration = DEFAULT_REQUEST_LIMIT;
+
+/// For a client that waits for its answers, however busy the machine is.
+fn patient(url: &str) -> Options {
+    Redis::options(url).unwrap().request_limit(HANG)
 }
 
-/// A client that waits for its answers, however busy the machine is.
-async fn client_at(url: &str) -> Redis {
-    let background = Background::threads().unwrap();
-    Redis::options(url).unwrap().request_limit(HANG).connect(&background).await.unwrap()
+async fn connected(options: Options) -> Redis {
+    options.connect(&Background::threads().unwrap()).await.unwrap()
+}
+
+async fn client(server: &Server) -> Redis {
+    connected(patient(&server.url())).await
+}
+
+/// A client with the usual time limit.
+async fn impatient(url: &str) -> Redis {
+    connected(Redis::options(url).unwrap().request_limit(LIMIT)).await
+}
+
+async fn opened(url: &str) -> Result<Arc<dyn Engine>> {
+    let url = format!("{url}{}timeout=60s", if url.contains('?') { '&' } else { '?' });
+    open(&url, &Background::threads().unwrap()).await
+}
+
+async fn refused(url: &str) -> Error {
+    opened(url).await.unwrap_err()
 }
 
 /// A server, a client of it, and a key.
@@ -36,9 +58,40 @@ async fn start() -> (Server, Redis, Key) {
     (server, redis, key("a"))
 }
 
-async fn client_with(server: &Server, limit: Duration) -> Redis {
-    let background = Background::threads().unwrap();
-    Redis::options(&server.url()).unwrap().request_limit(limit).connect(&background).await.unwrap()
+/// The same, with the key held by owner 1, and owner 2 waiting for it.
+async fn start_waiting() -> (Server, Redis, Key, Busy) {
+    let (server, redis, key) = start().await;
+    granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
+    let waiting = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
+    (server, redis, key, waiting)
+}
+
+async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+    let over = Instant::now() + HANG;
+    while !is_so() {
+        assert!(Instant::now() < over, "it hangs until {what}");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+fn poll_once<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
+    std::pin::Pin::new(future).poll(&mut Context::from_waker(Waker::noop()))
+}
+
+async fn renewed(redis: &dyn Engine, claim: &Claim) -> Renewed {
+    let [renewed] = redis.renew(&[claim.stake()]).await.try_into().unwrap();
+    renewed
+}
+
+async fn released(redis: &dyn Engine, claim: &Claim) -> bool {
+    redis.release(&claim.stake()).await.unwrap() == Released::Released
+}
+
+/// Nothing stays but the counter.
+fn assert_nothing_is_left(server: &Server) {
+    let mut left = server.raw().texts(&["KEYS", "*"]);
+    left.sort();
+    assert_eq!(left, ["tenure:token", "tenure:token:run"]);
 }
 
 async fn woken(busy: &mut Busy) -> Woken {
@@ -77,8 +130,7 @@ fn busy(answer: Answer) -> Busy {
 
 #[tokio::test]
 async fn a_free_key_is_taken_with_a_number_and_given_back() {
-    let server = Server::start();
-    let redis = client(&server).await;
+    let (server, redis, _) = start().await;
     let key = key("orders/42");
     let first = claim(&key, 1, true);
     let grant = granted(redis.claim(&first).await.unwrap());
@@ -97,11 +149,8 @@ async fn a_free_key_is_taken_with_a_number_and_given_back() {
     assert_eq!(redis.release(&first.stake()).await.unwrap(), Released::WasLost);
     let next = granted(redis.claim(&claim(&key, 3, true)).await.unwrap());
     assert!(next.raw > grant.raw);
-    let _ = redis.release(&claim(&key, 3, true).stake()).await.unwrap();
-    // Nothing stays but the counter.
-    let mut left = raw.texts(&["KEYS", "*"]);
-    left.sort();
-    assert_eq!(left, ["tenure:token", "tenure:token:run"]);
+    released(&redis, &claim(&key, 3, true)).await;
+    assert_nothing_is_left(&server);
 }
 
 #[tokio::test]
@@ -133,8 +182,7 @@ async fn a_renewal_prolongs_and_never_shortens_nor_creates() {
 
 #[tokio::test]
 async fn thousands_of_renewals_go_in_a_batch_and_are_told_apart() {
-    let server = Server::start();
-    let redis = client(&server).await;
+    let (server, redis, _) = start().await;
     let stakes: Vec<Stake> = (0..5000).map(|n| claim(&key(&format!("k{n}")), n + 1, true).stake()).collect();
     for n in (0..5000).step_by(100) {
         granted(redis.claim(&claim(&key(&format!("k{n}")), n + 1, true)).await.unwrap());
@@ -151,8 +199,7 @@ async fn thousands_of_renewals_go_in_a_batch_and_are_told_apart() {
 
 #[tokio::test]
 async fn what_is_no_lock_is_named_and_left_alone() {
-    let server = Server::start();
-    let redis = client(&server).await;
+    let (server, redis, _) = start().await;
     let mut raw = server.raw();
     raw.number(&["HSET", "hash", "a", "b"]);
     raw.text(&["SET", "plain", "text"]);
@@ -172,14 +219,13 @@ async fn what_is_no_lock_is_named_and_left_alone() {
 
 #[tokio::test]
 async fn a_record_needs_the_hold_and_outlives_it() {
-    let server = Server::start();
-    let redis = client(&server).await;
+    let (_server, redis, _) = start().await;
     let key = key("job");
     let stake = claim(&key, 1, true).stake();
     let record = Record(b"done:\x00\xff".to_vec());
     assert!(redis.note(&stake, &record).await.unwrap_err().is_lost());
     granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
-    let begun = std::time::Instant::now();
+    let begun = Instant::now();
     redis.note(&stake, &record).await.unwrap();
     let _ = redis.release(&stake).await.unwrap();
     let view = redis.look(&key).await.unwrap();
@@ -192,15 +238,7 @@ async fn a_record_needs_the_hold_and_outlives_it() {
 #[tokio::test]
 async fn a_listing_names_locks_only() {
     let server = Server::start();
-    let background = Background::threads().unwrap();
-    let redis = Redis::options(&server.url())
-        .unwrap()
-        .prefix("p:")
-        .unwrap()
-        .request_limit(HANG)
-        .connect(&background)
-        .await
-        .unwrap();
+    let redis = connected(patient(&server.url()).prefix("p:").unwrap()).await;
     for n in 0..30 {
         granted(redis.claim(&claim(&key(&format!("a*{n}")), n + 1, true)).await.unwrap());
     }

@@ -1,10 +1,6 @@
 //! Connections that break, and servers that freeze, lose data and restart.
 
-use std::time::Instant;
-
 use super::*;
-
-const LIMIT: Duration = DEFAULT_REQUEST_LIMIT;
 
 #[tokio::test]
 async fn forgotten_scripts_are_sent_again() {
@@ -15,18 +11,18 @@ async fn forgotten_scripts_are_sent_again() {
         granted(redis.claim(&first).await.unwrap());
         let mut waiting = busy(redis.claim(&second).await.unwrap());
         server.raw().text(&["SCRIPT", "FLUSH"]);
-        let _ = redis.release(&first.stake()).await.unwrap();
+        released(&redis, &first).await;
         pushed(&mut waiting).await;
         server.raw().text(&["SCRIPT", "FLUSH"]);
-        assert!(matches!(redis.renew(&[second.stake()]).await[..], [Renewed::Kept(_)]));
-        let _ = redis.release(&second.stake()).await.unwrap();
+        assert!(matches!(renewed(&redis, &second).await, Renewed::Kept(_)));
+        released(&redis, &second).await;
     }
     // And known ones are not.
     let mut raw = server.raw();
     raw.text(&["CONFIG", "RESETSTAT"]);
     for _ in 0..10 {
         granted(redis.claim(&claim(&key, 77, true)).await.unwrap());
-        let _ = redis.release(&claim(&key, 77, true).stake()).await.unwrap();
+        released(&redis, &claim(&key, 77, true)).await;
     }
     let stats = raw.text(&["INFO", "commandstats"]);
     assert!(stats.contains("cmdstat_evalsha:calls=10") && !stats.contains("cmdstat_eval:"), "{stats}");
@@ -38,32 +34,31 @@ async fn numbers_grow_across_flushall_and_a_lost_counter() {
     let mut last = granted(redis.claim(&claim(&key, 1, true)).await.unwrap()).raw;
     for n in 2..5 {
         server.raw().text(&["FLUSHALL"]);
-        assert!(matches!(redis.renew(&[claim(&key, n - 1, true).stake()]).await[..], [Renewed::Lost]));
+        assert!(matches!(renewed(&redis, &claim(&key, n - 1, true)).await, Renewed::Lost));
         let grant = granted(redis.claim(&claim(&key, n, true)).await.unwrap());
         assert!(grant.raw > last, "{} after {last}", grant.raw);
         last = grant.raw;
         server.raw().number(&["DEL", "tenure:token"]);
         let mut waiting = busy(redis.claim(&claim(&key, 100 + n, true)).await.unwrap());
-        let _ = redis.release(&claim(&key, n, true).stake()).await.unwrap();
+        released(&redis, &claim(&key, n, true)).await;
         let pushed = pushed(&mut waiting).await;
         assert!(pushed.raw > last);
         last = pushed.raw;
-        let _ = redis.release(&claim(&key, 100 + n, true).stake()).await.unwrap();
+        released(&redis, &claim(&key, 100 + n, true)).await;
     }
 }
 
 #[tokio::test]
 async fn a_restart_without_data_loses_the_hold_and_numbers_grow() {
     let mut server = Server::start();
-    let redis = client_with(&server, LIMIT).await;
-    let key = key("a");
+    let (redis, key) = (impatient(&server.url()).await, key("a"));
     let first = granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
     server.kill();
     let error = redis.claim(&claim(&key, 2, true)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     let later = redis.claim(&claim(&key, 3, true)).await.unwrap_err();
     assert!(!later.may_have_taken_effect(), "{later}");
-    assert!(matches!(redis.renew(&[claim(&key, 1, true).stake()]).await[..], [Renewed::Unknown(_)]));
+    assert!(matches!(renewed(&redis, &claim(&key, 1, true)).await, Renewed::Unknown(_)));
     server.run();
     // A request that is queued when the server is back is sent on the new socket.
     let again = loop {
@@ -73,10 +68,7 @@ async fn a_restart_without_data_loses_the_hold_and_numbers_grow() {
         }
     };
     assert!(again.raw > first.raw);
-    assert!(matches!(
-        redis.renew(&[claim(&key, 1, true).stake()]).await[..],
-        [Renewed::Waiting(_) | Renewed::Lost]
-    ));
+    assert!(matches!(renewed(&redis, &claim(&key, 1, true)).await, Renewed::Waiting(_) | Renewed::Lost));
 }
 
 #[tokio::test]
@@ -89,42 +81,33 @@ async fn a_restart_with_data_keeps_hold_and_places() {
     server.kill();
     server.run();
     assert_eq!(woken(&mut waiting).await, Woken::Ask);
-    let mut answer = redis.renew(&[claim(&key, 2, true).stake()]).await;
-    let Some(Renewed::Waiting(mut waiting)) = answer.pop() else { panic!("{answer:?}") };
-    assert!(matches!(redis.renew(&[claim(&key, 1, true).stake()]).await[..], [Renewed::Kept(_)]));
-    let _ = redis.release(&claim(&key, 1, true).stake()).await.unwrap();
+    let answer = renewed(&redis, &claim(&key, 2, true)).await;
+    let Renewed::Waiting(mut waiting) = answer else { panic!("{answer:?}") };
+    assert!(matches!(renewed(&redis, &claim(&key, 1, true)).await, Renewed::Kept(_)));
+    released(&redis, &claim(&key, 1, true)).await;
     let grant = pushed(&mut waiting).await;
     assert!(grant.raw > first.raw);
 }
 
 #[tokio::test]
 async fn a_lost_place_leaves_no_mailbox() {
-    let (server, redis, key) = start().await;
-    granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
-    let mut waiting = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
+    let (server, redis, key, mut waiting) = start_waiting().await;
     redis.mailboxes.ask_all();
     assert_eq!((&mut waiting.wake).await, Woken::Ask);
     server.raw().text(&["FLUSHALL"]);
-    assert!(matches!(redis.renew(&[claim(&key, 2, true).stake()]).await[..], [Renewed::Lost]));
+    assert!(matches!(renewed(&redis, &claim(&key, 2, true)).await, Renewed::Lost));
     drop(waiting);
     assert_eq!(redis.mailboxes.count(), 0);
 }
 
 #[tokio::test]
 async fn more_requests_than_the_bound_are_refused() {
-    let server = Server::start();
-    let redis = client_with(&server, Duration::from_secs(60)).await;
+    let (server, redis, key) = start().await;
     server.freeze();
-    let stake = claim(&key("a"), 1, true).stake();
-    let mut asked = Vec::new();
-    for n in 0..client::MOST_OUTSTANDING {
-        let request = lock::release(
-            Names::new("", &key("a")).unwrap(),
-            Owner::from_id(n as u128),
-            &Counter::of_server(b"c"),
-        );
-        asked.push(redis.commands.request(request));
-    }
+    let stake = claim(&key, 1, true).stake();
+    let (names, counter) = (Names::new("", &key).unwrap(), Counter::of_server(b"c"));
+    let release = |n| redis.commands.request(lock::release(names, Owner::from_id(n as u128), &counter));
+    let asked: Vec<_> = (0..client::MOST_OUTSTANDING).map(release).collect();
     let error = redis.release(&stake).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Full);
     assert!(!error.may_have_taken_effect());
@@ -138,8 +121,7 @@ async fn more_requests_than_the_bound_are_refused() {
 #[tokio::test]
 async fn a_frozen_server_costs_the_limit_and_answers_later_requests_rightly() {
     let server = Server::start();
-    let redis = client_with(&server, LIMIT).await;
-    let key = key("a");
+    let (redis, key) = (impatient(&server.url()).await, key("a"));
     server.freeze();
     let begin = Instant::now();
     let error = redis.claim(&claim(&key, 1, true)).await.unwrap_err();
@@ -157,21 +139,16 @@ async fn a_frozen_server_costs_the_limit_and_answers_later_requests_rightly() {
 #[tokio::test]
 async fn a_server_frozen_for_long_gets_a_new_line() {
     let server = Server::start();
-    let redis = client_with(&server, LIMIT).await;
-    let key = key("a");
+    let (redis, key) = (impatient(&server.url()).await, key("a"));
     server.freeze();
     redis.claim(&claim(&key, 1, true)).await.unwrap_err();
     tokio::time::sleep(LIMIT * 2).await;
     server.thaw();
     let mut raw = server.raw();
     // The client closed the old socket, so only the renewal connection is left.
-    let over = Instant::now() + HANG;
-    while raw.text(&["CLIENT", "LIST", "TYPE", "pubsub"]).contains("name=tenure") {
-        assert!(Instant::now() < over);
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    until("it is closed", || !raw.text(&["CLIENT", "LIST", "TYPE", "pubsub"]).contains("name=tenure")).await;
     // The claim that timed out took effect, so it is undone on the new socket.
-    let _ = redis.release(&claim(&key, 1, true).stake()).await.unwrap();
+    released(&redis, &claim(&key, 1, true)).await;
     granted(redis.claim(&claim(&key, 2, true)).await.unwrap());
 }
 
@@ -184,24 +161,21 @@ async fn a_killed_connection_lets_waiters_ask_and_keeps_their_places() {
     let mut waiting = busy(waiter.claim(&claim(&key, 2, true)).await.unwrap());
     server.raw().number(&["CLIENT", "KILL", "TYPE", "pubsub"]);
     assert_eq!(woken(&mut waiting).await, Woken::Ask);
-    let mut answer = waiter.renew(&[claim(&key, 2, true).stake()]).await;
-    let Some(Renewed::Waiting(mut waiting)) = answer.pop() else { panic!("{answer:?}") };
+    let answer = renewed(&waiter, &claim(&key, 2, true)).await;
+    let Renewed::Waiting(mut waiting) = answer else { panic!("{answer:?}") };
     assert_eq!(waiting.ahead, Some(0));
     // The holder's connection was killed too, and it may not have noticed yet.
     let _ = holder.look(&key).await;
-    let _ = holder.release(&claim(&key, 1, true).stake()).await.unwrap();
+    released(&holder, &claim(&key, 1, true)).await;
     pushed(&mut waiting).await;
 }
 
 #[tokio::test]
 async fn a_lost_push_shows_when_the_place_is_refreshed() {
-    let (_server, redis, key) = start().await;
-    granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
-    let waiting = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
+    let (_server, redis, key, mut waiting) = start_waiting().await;
     redis.mailboxes.ask_all();
-    let mut wake = waiting.wake;
-    assert_eq!((&mut wake).await, Woken::Ask); // no listener now: as good as lost
-    let _ = redis.release(&claim(&key, 1, true).stake()).await.unwrap();
+    assert_eq!((&mut waiting.wake).await, Woken::Ask); // no listener now: as good as lost
+    released(&redis, &claim(&key, 1, true)).await;
     let stake = claim(&key, 2, true).stake();
     assert!(matches!(redis.renew(std::slice::from_ref(&stake)).await[..], [Renewed::Kept(_)]));
     let grant = granted(redis.claim(&claim(&key, 2, true)).await.unwrap());
@@ -212,9 +186,7 @@ async fn a_lost_push_shows_when_the_place_is_refreshed() {
 
 #[tokio::test]
 async fn a_full_memory_is_a_definite_refusal() {
-    let (server, redis, key) = start().await;
-    granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
-    let mut waiting = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
+    let (server, redis, key, mut waiting) = start_waiting().await;
     server.raw().text(&["CONFIG", "SET", "maxmemory", "1"]);
     let error = redis.claim(&claim(&super::key("b"), 3, true)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);

@@ -1,8 +1,6 @@
 //! Random operations on a real server against the rule of the memory engine, step by step.
 
 use std::collections::BTreeMap;
-use std::task::{Context, Poll, Waker};
-use std::time::Instant;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -255,9 +253,8 @@ impl Round<'_> {
         self.must(view.waiters == waiting, || format!("{:?} wait, not {waiting:?}", view.waiters));
         // Notifications arrive on the connection of the look, before its reply.
         let mut woken = Vec::new();
-        let mut context = Context::from_waker(Waker::noop());
         for (owner, wake) in &mut self.wakes {
-            match std::pin::Pin::new(wake).poll(&mut context) {
+            match poll_once(wake) {
                 Poll::Ready(Woken::Granted(grant)) => woken.push((grant.raw, *owner)),
                 Poll::Ready(Woken::Ask) => panic!("{owner} was told to ask"),
                 Poll::Pending => {}
@@ -279,8 +276,7 @@ impl Round<'_> {
 
 #[tokio::test]
 async fn random_steps_follow_the_rule_of_the_line() {
-    let server = Server::start();
-    let redis = client(&server).await;
+    let (server, redis, _) = start().await;
     let mut raw = server.raw();
     let rounds = std::env::var("TENURE_SIM_SEEDS").map_or(ROUNDS, |number| number.parse().unwrap());
     for seed in 0..rounds {

@@ -1,7 +1,6 @@
 //! Shared holders: what is stored, and how they interact with other programs and operators.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Instant;
 
 use super::*;
 
@@ -15,19 +14,10 @@ fn three(take: u32) -> Mode {
     Mode::Permits { take, of: 3 }
 }
 
-async fn renewed(redis: &Redis, claim: &Claim) -> Renewed {
-    redis.renew(&[claim.stake()]).await.remove(0)
-}
-
-async fn released(redis: &Redis, claim: &Claim) -> bool {
-    redis.release(&claim.stake()).await.unwrap() == Released::Released
-}
-
 /// Whether the waiter was not woken: any notification would have arrived before the reply to a look.
 async fn sleeps(redis: &Redis, key: &Key, busy: &mut Busy) -> bool {
     redis.look(key).await.unwrap();
-    let mut context = std::task::Context::from_waker(std::task::Waker::noop());
-    std::pin::Pin::new(&mut busy.wake).poll(&mut context).is_pending()
+    poll_once(&mut busy.wake).is_pending()
 }
 
 /// Whether the waiter retries at the end of a hold of `millis` that was made after `begun`.
@@ -70,16 +60,13 @@ async fn golden_formats_of_those_who_share() {
     assert_eq!(raw.text(&["HGET", "tenure:{a}:holds", &format!("t1:shared:{four}")]), "3");
     assert!(raw.text(&["HGET", "tenure:{a}:holds", &four]).starts_with("2|"));
     assert!(released(&redis, &of(&key, 4, three(2))).await);
-    let mut left = raw.texts(&["KEYS", "*"]);
-    left.sort();
-    assert_eq!(left, ["tenure:token", "tenure:token:run"]);
+    assert_nothing_is_left(&server);
 }
 
 #[tokio::test]
 async fn to_share_a_free_key_takes_one_request() {
     let server = Server::start();
     let (redis, mut raw) = (client(&server).await, server.raw());
-    let stats = |raw: &mut super::server::Raw| raw.text(&["INFO", "commandstats"]);
     for n in 0..2 {
         granted(redis.claim(&of(&key("a"), 10 + n, READER)).await.unwrap());
         granted(redis.claim(&of(&key("b"), 20 + n, three(1))).await.unwrap());
@@ -87,7 +74,7 @@ async fn to_share_a_free_key_takes_one_request() {
     raw.text(&["CONFIG", "RESETSTAT"]);
     granted(redis.claim(&of(&key("a"), 1, READER)).await.unwrap());
     granted(redis.claim(&of(&key("b"), 2, three(1))).await.unwrap());
-    let stats = stats(&mut raw);
+    let stats = raw.text(&["INFO", "commandstats"]);
     assert!(stats.contains("cmdstat_evalsha:calls=2,") && !stats.contains("cmdstat_eval:"), "{stats}");
 }
 

@@ -4,36 +4,24 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::*;
 
-async fn refused(url: &str) -> Error {
-    let background = Background::threads().unwrap();
-    open(&patient(url), &background).await.map(|_| ()).unwrap_err()
-}
-
-fn patient(url: &str) -> String {
-    format!("{url}{}timeout=60s", if url.contains('?') { '&' } else { '?' })
-}
-
 #[tokio::test]
 async fn a_wrong_password_is_told_at_once_and_never_shown() {
     let server = Server::start_with(&["--requirepass", "right"]);
-    let begin = std::time::Instant::now();
-    for wrong in
-        [server.url(), server.url().replace("//", "//:wrong@"), server.url().replace("//", "//u:wrong@")]
-    {
+    let begin = Instant::now();
+    for wrong in [server.url(), server.url_as(":wrong"), server.url_as("u:wrong")] {
         let error = refused(&wrong).await;
         assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
         assert!(!format!("{error:?}").contains("wrong@"), "{error:?}");
     }
     assert!(begin.elapsed() < HANG);
-    let background = Background::threads().unwrap();
-    open(&patient(&server.url().replace("//", "//:right@")), &background).await.unwrap();
+    opened(&server.url_as(":right")).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_missing_right_is_named() {
     let server = Server::start();
     let mut raw = server.raw();
-    let url = server.url().replace("//", "//bob:pw@");
+    let url = server.url_as("bob:pw");
     for (taken, named) in [
         ("-info", "+info"),
         ("-subscribe", "+subscribe"),
@@ -53,7 +41,7 @@ async fn a_missing_right_is_named() {
         assert!(message.starts_with("connect on redis: ") && message.contains(named), "{taken}: {message}");
     }
     raw.text(&["ACL", "SETUSER", "bob", "reset", "on", ">pw", "~*", "&*", "+@all", "-wait"]);
-    open(&patient(&url), &Background::threads().unwrap()).await.unwrap();
+    opened(&url).await.unwrap();
     let message = refused(&format!("{url}?min_replicas=1")).await.to_string();
     assert!(message.contains("+wait"), "{message}");
     raw.text(&["ACL", "SETUSER", "bob", "reset", "on", ">pw", "~other:*", "&*", "+@all"]);
@@ -76,9 +64,7 @@ async fn the_stated_rights_suffice() {
     acl.extend(stated());
     // As a user that is there already, too.
     assert_eq!((server.raw().text(&acl), server.raw().text(&acl)), ("OK".to_owned(), "OK".to_owned()));
-    let background = Background::threads().unwrap();
-    let redis =
-        open(&format!("{}?timeout=60s", server.url().replace("//", "//bob:pw@")), &background).await.unwrap();
+    let redis = opened(&server.url_as("bob:pw")).await.unwrap();
     let key = key("orders/1");
     granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
     let mut second = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
@@ -107,10 +93,9 @@ async fn each_stated_right_is_named_when_it_is_missing() {
         let mut acl = vec!["ACL", "SETUSER", "bob", "reset", "resetchannels", "on", ">pw"];
         acl.extend(rights.iter().filter(|right| *right != taken));
         assert_eq!(raw.text(&acl), "OK");
-        let background = Background::threads().unwrap();
         let database = if *taken == "+select" { "/1" } else { "" };
-        let url = format!("{}{database}?timeout=60s", server.url().replace("//", "//bob:pw@"));
-        let error = match open(&url, &background).await {
+        let url = format!("{}{database}", server.url_as("bob:pw"));
+        let error = match opened(&url).await {
             Err(error) => error,
             Ok(redis) => {
                 assert!(["+scan", "+getrange"].contains(taken), "{taken} is not needed to connect");
@@ -138,19 +123,14 @@ async fn nobody_at_the_port_is_unavailable() {
 async fn credentials_are_asked_at_each_connect() {
     let server = Server::start_with(&["--requirepass", "first"]);
     let password = Arc::new(std::sync::Mutex::new("first"));
-    let (asked, background) = (password.clone(), Background::threads().unwrap());
-    let redis = Redis::options(&server.url())
-        .unwrap()
-        .request_limit(HANG)
-        .credentials(move || Some(Credentials { user: None, password: (*asked.lock().unwrap()).to_owned() }))
-        .connect(&background)
-        .await
-        .unwrap();
+    let asked = password.clone();
+    let credentials = move || Some(Credentials { user: None, password: (*asked.lock().unwrap()).to_owned() });
+    let redis = connected(patient(&server.url()).credentials(credentials)).await;
     let mut raw = server.raw();
     raw.text(&["AUTH", "first"]);
     raw.text(&["CONFIG", "SET", "requirepass", "second"]);
     raw.number(&["CLIENT", "KILL", "TYPE", "pubsub"]);
-    let begin = std::time::Instant::now();
+    let begin = Instant::now();
     // The request may be written before the closed socket is noticed; the next one finds the login refused.
     let errors = [
         redis.claim(&claim(&key("a"), 1, true)).await.unwrap_err(),
@@ -176,8 +156,7 @@ async fn a_rotated_password_costs_nothing() {
         counted.fetch_add(1, Ordering::SeqCst);
         Some(Credentials { user: Some("bob".to_owned()), password: asked.lock().unwrap().clone() })
     };
-    let redis = Redis::options(&server.url()).unwrap().request_limit(HANG).credentials(credentials);
-    let redis = redis.connect(&background).await.unwrap();
+    let redis = patient(&server.url()).credentials(credentials).connect(&background).await.unwrap();
     let tenure = crate::Tenure::with_background(Arc::new(redis), background);
     let lease = tenure.mutex("kept").ttl(Duration::from_secs(6)).acquire().await.unwrap();
     for round in 1..=3 {
@@ -187,9 +166,9 @@ async fn a_rotated_password_costs_nothing() {
         raw.text(&["ACL", "SETUSER", "bob", &format!("<{old}")]);
         let before = calls.load(Ordering::SeqCst);
         assert!(raw.number(&["CLIENT", "KILL", "USER", "bob"]) >= 1);
-        let over = std::time::Instant::now() + HANG;
+        let over = Instant::now() + HANG;
         while calls.load(Ordering::SeqCst) < before + 2 {
-            assert!(std::time::Instant::now() < over, "both lines are made anew");
+            assert!(Instant::now() < over, "both lines are made anew");
             // The next renewal reopens the renewal connection, the next claim the other one; a claim written to the cut socket
             // may fail.
             if let Ok(Some(other)) = tenure.mutex("other").try_acquire().await {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::super::resp::{Encoder, Incoming, Value};
+use super::super::resp::{Incoming, Value, command};
 
 pub(super) struct Server {
     port: u16,
@@ -42,16 +42,8 @@ impl Server {
     pub(super) fn run(&mut self) {
         let program = std::env::var_os("TENURE_REDIS_SERVER").unwrap_or_else(|| "redis-server".into());
         let child = Command::new(program)
-            .args([
-                "--port",
-                &self.port.to_string(),
-                "--bind",
-                "127.0.0.1",
-                "--save",
-                "",
-                "--appendonly",
-                "no",
-            ])
+            .args(["--port", &self.port.to_string(), "--bind", "127.0.0.1"])
+            .args(["--save", "", "--appendonly", "no"])
             .args(&self.options)
             .current_dir(self.dir.path())
             .stdout(Stdio::null())
@@ -73,6 +65,11 @@ impl Server {
 
     pub(super) fn url(&self) -> String {
         format!("redis://127.0.0.1:{}", self.port)
+    }
+
+    /// The URL with `user:password`.
+    pub(super) fn url_as(&self, login: &str) -> String {
+        format!("redis://{login}@127.0.0.1:{}", self.port)
     }
 
     pub(super) fn raw(&self) -> Raw {
@@ -119,12 +116,8 @@ pub(super) struct Raw {
 
 impl Raw {
     pub(super) fn request(&mut self, words: &[&str]) -> Value {
-        let mut command = Encoder::default();
-        command.command(words.len());
-        for word in words {
-            command.word(word.as_bytes());
-        }
-        self.stream.write_all(&command.into_bytes()).unwrap();
+        let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
+        self.stream.write_all(&command(&words)).unwrap();
         loop {
             if let Some(value) = self.incoming.next().unwrap() {
                 return value;
@@ -144,16 +137,19 @@ impl Raw {
 
     pub(super) fn text(&mut self, words: &[&str]) -> String {
         let answer = self.request(words);
-        let text = answer.text().unwrap_or_else(|| panic!("{words:?} answered {answer:?}"));
-        String::from_utf8(text.to_vec()).unwrap()
+        answer.parse().unwrap_or_else(|| panic!("{words:?} answered {answer:?}"))
     }
 
     pub(super) fn texts(&mut self, words: &[&str]) -> Vec<String> {
-        match self.request(words) {
-            Value::List(items) => {
-                items.iter().map(|item| String::from_utf8(item.text().unwrap().to_vec()).unwrap()).collect()
-            }
-            other => panic!("{words:?} answered {other:?}"),
-        }
+        let text = |item: &Value| item.parse().unwrap();
+        self.request(words).list().unwrap().iter().map(text).collect()
+    }
+
+    /// Cuts the first connection whose line in the reply to `list` contains a text. Returns whether there was one.
+    pub(super) fn kill_client(&mut self, list: &[&str], text: &str) -> bool {
+        let clients = self.text(list);
+        let line = clients.lines().find(|line| line.contains(text));
+        let id = line.and_then(|line| line.strip_prefix("id=")?.split(' ').next());
+        id.map(|id| self.number(&["CLIENT", "KILL", "ID", id])).is_some()
     }
 }

@@ -5,9 +5,7 @@ use std::path::Path;
 use super::*;
 
 async fn refused(path: &Path) -> Error {
-    let background = Background::threads().unwrap();
-    let url = format!("redis+unix://:s3cret@{}?timeout=60s", path.display());
-    let error = open(&url, &background).await.map(|_| ()).unwrap_err();
+    let error = super::refused(&format!("redis+unix://:s3cret@{}", path.display())).await;
     assert!(!format!("{error:?}").contains("s3cret"), "{error:?}");
     assert!(error.to_string().starts_with("connect on redis: "), "{error}");
     error
@@ -47,9 +45,8 @@ async fn a_user_comes_in_and_comes_back_after_a_restart() {
     let mut server = Server::start_with(&["--unixsocket", path.to_str().unwrap(), "--requirepass", "right"]);
     let error = refused(&path).await;
     assert_eq!(error.kind(), ErrorKind::Denied, "a wrong password");
-    let background = Background::threads().unwrap();
     let url = format!("redis+unix://default:right@{}?db=3", path.display());
-    let redis = open(&url, &background).await.unwrap();
+    let redis = open(&url, &Background::threads().unwrap()).await.unwrap();
     granted(redis.claim(&claim(&key("a"), 1, true)).await.unwrap());
     let mut raw = server.raw();
     raw.text(&["AUTH", "right"]);

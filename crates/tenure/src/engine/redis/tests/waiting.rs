@@ -1,7 +1,5 @@
 //! Queues, notifications, and waiters that never take their grant.
 
-use std::time::Instant;
-
 use super::*;
 
 #[tokio::test]
@@ -24,9 +22,7 @@ async fn a_release_hands_the_key_over_in_order_of_arrival() {
         let grant = pushed(&mut waiting).await;
         assert!(!grant.made && grant.raw > last.raw);
         assert_eq!(grant.term, crate::pushed_term(TERM));
-        assert!(
-            matches!(engine.renew(&[claim(&key, n, true).stake()]).await[..], [Renewed::Kept(term)] if term == TERM)
-        );
+        assert!(matches!(renewed(engine, &claim(&key, n, true)).await, Renewed::Kept(term) if term == TERM));
         last = grant;
         holder = (n, engine);
     }
@@ -46,34 +42,29 @@ async fn a_try_waits_for_nothing_and_leaves_nothing() {
 
 #[tokio::test]
 async fn a_waiter_that_gives_up_leaves_the_queue() {
-    let (_server, redis, key) = start().await;
-    granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
-    let _second = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
+    let (_server, redis, key, _second) = start_waiting().await;
     let mut third = busy(redis.claim(&claim(&key, 3, true)).await.unwrap());
     assert_eq!(redis.release(&claim(&key, 2, true).stake()).await.unwrap(), Released::Released);
-    let _ = redis.release(&claim(&key, 1, true).stake()).await.unwrap();
+    released(&redis, &claim(&key, 1, true)).await;
     pushed(&mut third).await;
 }
 
 #[tokio::test]
 async fn a_grant_for_nobody_is_handed_on() {
-    let (_server, redis, key) = start().await;
-    granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
-    drop(busy(redis.claim(&claim(&key, 2, true)).await.unwrap()));
+    let (_server, redis, key, second) = start_waiting().await;
+    drop(second);
     let mut third = busy(redis.claim(&claim(&key, 3, true)).await.unwrap());
-    let _ = redis.release(&claim(&key, 1, true).stake()).await.unwrap();
+    released(&redis, &claim(&key, 1, true)).await;
     pushed(&mut third).await;
 }
 
 #[tokio::test]
 async fn a_message_that_was_not_read_does_not_hand_back_a_later_hold() {
-    let (server, redis, key) = start().await;
-    granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
-    let waiting = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
-    let _ = redis.release(&claim(&key, 1, true).stake()).await.unwrap();
+    let (server, redis, key, waiting) = start_waiting().await;
+    released(&redis, &claim(&key, 1, true)).await;
     // A refresh reports the hold. The hold expires before the owner requests a number, as when the process stalls; the
     // notification stays unread.
-    assert!(matches!(redis.renew(&[claim(&key, 2, true).stake()]).await[..], [Renewed::Kept(_)]));
+    assert!(matches!(renewed(&redis, &claim(&key, 2, true)).await, Renewed::Kept(_)));
     server.raw().number(&["DEL", "a"]);
     assert!(granted(redis.claim(&claim(&key, 2, false)).await.unwrap()).made);
     drop(waiting);
@@ -91,20 +82,16 @@ async fn a_dead_waiter_at_the_head_is_skipped() {
     let _gone = busy(dead.claim(&claim(&key, 2, true)).await.unwrap());
     let mut third = busy(two.claim(&claim(&key, 3, true)).await.unwrap());
     dead.background.stop();
-    while server.raw().texts(&["PUBSUB", "CHANNELS"]).len() > 2 {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    until("its channel is gone", || server.raw().texts(&["PUBSUB", "CHANNELS"]).len() <= 2).await;
     let begin = Instant::now();
-    let _ = one.release(&claim(&key, 1, true).stake()).await.unwrap();
+    released(&one, &claim(&key, 1, true)).await;
     pushed(&mut third).await;
     assert!(begin.elapsed() < HANG);
 }
 
 #[tokio::test]
 async fn a_place_that_is_not_refreshed_is_lost_and_one_that_is_stays() {
-    let (_server, redis, key) = start().await;
-    granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
-    let _lazy = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
+    let (_server, redis, key, _lazy) = start_waiting().await;
     let mut eager = busy(redis.claim(&claim(&key, 3, true)).await.unwrap());
     // A queue entry lasts three seconds at most.
     let begun = Instant::now();
@@ -113,24 +100,21 @@ async fn a_place_that_is_not_refreshed_is_lost_and_one_that_is_stays() {
         let answer = redis.renew(&[claim(&key, 3, true).stake()]).await;
         assert!(matches!(answer[..], [Renewed::Waiting(_)]), "{answer:?}");
     }
-    assert!(matches!(redis.renew(&[claim(&key, 2, true).stake()]).await[..], [Renewed::Lost]));
-    let _ = redis.release(&claim(&key, 1, true).stake()).await.unwrap();
+    assert!(matches!(renewed(&redis, &claim(&key, 2, true)).await, Renewed::Lost));
+    released(&redis, &claim(&key, 1, true)).await;
     pushed(&mut eager).await;
 }
 
 #[tokio::test]
 async fn a_newcomer_that_passes_a_queue_hands_the_key_over() {
-    let (server, redis, key) = start().await;
-    granted(redis.claim(&claim(&key, 1, true)).await.unwrap());
-    let mut second = busy(redis.claim(&claim(&key, 2, true)).await.unwrap());
+    let (server, redis, key, mut second) = start_waiting().await;
     // As if it had expired just now.
     server.raw().number(&["DEL", "a"]);
-    let third = busy(redis.claim(&claim(&key, 3, true)).await.unwrap());
+    let mut third = busy(redis.claim(&claim(&key, 3, true)).await.unwrap());
     assert_eq!(third.ahead, Some(0));
     let grant = pushed(&mut second).await;
     server.raw().number(&["DEL", "a"]);
     assert!(busy(redis.claim(&claim(&key, 4, false)).await.unwrap()).ahead.is_none());
-    let mut third = third;
     assert!(pushed(&mut third).await.raw > grant.raw);
 }
 
@@ -142,9 +126,7 @@ async fn a_queue_of_the_dead_stops_nobody() {
     granted(dead.claim(&claim(&key, 1, true)).await.unwrap());
     drop(busy(dead.claim(&claim(&key, 2, true)).await.unwrap()));
     dead.background.stop();
-    while server.raw().texts(&["PUBSUB", "CHANNELS"]).len() > 1 {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    until("its channel is gone", || server.raw().texts(&["PUBSUB", "CHANNELS"]).len() <= 1).await;
     server.raw().number(&["DEL", "a"]);
     let grant = granted(redis.claim(&claim(&key, 3, true)).await.unwrap());
     assert!(grant.made && grant.term == TERM);
@@ -168,9 +150,9 @@ async fn after_an_expiry_the_refresh_of_any_place_serves_the_head() {
     let _third = busy(redis.claim(&claim(&key, 3, true)).await.unwrap());
     assert_eq!(server.raw().number(&["PEXPIRE", "a", "1"]), 1);
     tokio::time::sleep(Duration::from_millis(10)).await;
-    assert!(matches!(redis.renew(&[claim(&key, 3, true).stake()]).await[..], [Renewed::Waiting(_)]));
+    assert!(matches!(renewed(&redis, &claim(&key, 3, true)).await, Renewed::Waiting(_)));
     pushed(&mut second).await;
-    assert!(matches!(redis.renew(&[claim(&key, 2, true).stake()]).await[..], [Renewed::Kept(_)]));
+    assert!(matches!(renewed(&redis, &claim(&key, 2, true)).await, Renewed::Kept(_)));
 }
 
 #[tokio::test]
@@ -244,11 +226,7 @@ async fn many_clients_hand_one_key_around_while_renewal_lines_break() {
         tokio::time::sleep(Duration::from_millis(50)).await;
         // Renewal connections break and scripts are flushed; no client may notice. Claim connections are spared: undoing an
         // unknown claim is the core's job.
-        let ids = raw.text(&["CLIENT", "LIST", "TYPE", "normal"]);
-        let renewals = ids.lines().find(|line| line.contains("name=tenure"));
-        if let Some(id) = renewals.and_then(|line| line.strip_prefix("id=")?.split(' ').next()) {
-            raw.number(&["CLIENT", "KILL", "ID", id]);
-        }
+        raw.kill_client(&["CLIENT", "LIST", "TYPE", "normal"], "name=tenure");
         raw.text(&["SCRIPT", "FLUSH"]);
     }
     for client in clients {

@@ -118,10 +118,12 @@ impl Drop for Connection {
 impl Connection {
     /// Accepts requests at once, and sends them after [`start`](Connection::start) or [`connect`](Connection::connect).
     pub(super) fn new(options: Options, sockets: &Arc<Sockets>, runtime: &Handle) -> Connection {
+        let shared = Shared::default();
+        shared.lock().limit = options.limit;
         // A slightly late reply shows that the socket is alive, which benefits later requests.
-        let pipeline = Pipeline { limit: options.limit, grace: options.limit / 2, ..Pipeline::default() };
+        shared.lock().grace = options.limit / 2;
         Connection {
-            shared: Arc::new(Shared { pipeline: Mutex::new(pipeline), ..Shared::default() }),
+            shared: Arc::new(shared),
             sockets: sockets.clone(),
             options: Arc::new(options),
             runtime: runtime.clone(),
@@ -452,10 +454,10 @@ pub(super) struct Pipeline {
     waiting: VecDeque<Request>,
     /// Buffered or written, and without a reply, in order.
     in_flight: VecDeque<Request>,
-    /// The replies so far to the oldest of these.
-    replies: Vec<Value>,
     /// How many of these, from the front, have timed out.
     timed_out: usize,
+    /// The replies so far to the oldest request in flight, if that has several.
+    replies: Vec<Value>,
     /// `None` while disconnected, or while a writer has taken it.
     socket: Option<Writer>,
     /// Incremented when a socket begins and when it ends.
@@ -741,13 +743,6 @@ struct Actor {
     trouble: Option<Error>,
 }
 
-enum Event {
-    Queued,
-    Received,
-    Tick,
-    Closed,
-}
-
 impl Actor {
     /// Runs until all handles are dropped and their requests are done.
     async fn run(mut self, mut next: Option<Established>) {
@@ -773,50 +768,43 @@ impl Actor {
         early.into_iter().for_each(|push| self.deliver(push));
         self.sockets.begin(&self.shared, writer, server);
         self.write_all = true;
-        loop {
-            match poll_fn(|cx| self.poll_event(&mut reader, cx)).await? {
-                Event::Queued => {}
-                Event::Received => {
-                    self.read(&mut reader)?;
-                    if self.was_alone {
-                        continue;
-                    }
-                }
-                Event::Tick => {
-                    self.check_limits()?;
-                    continue;
-                }
-                Event::Closed => return Ok(()),
-            }
+        while poll_fn(|cx| self.poll_socket(&mut reader, cx)).await? {
             // Lets ready tasks, and those that just got a reply, enqueue requests before the next write.
             tokio::task::yield_now().await;
             self.write_all = true;
         }
+        Ok(())
     }
 
-    fn poll_event(&mut self, reader: &mut Reader, cx: &mut Context<'_>) -> Poll<Result<Event>> {
-        self.shared.task.register(cx.waker());
-        let mut pipeline = self.shared.poll_write(self.write_all, cx).map_err(cut)?;
-        self.write_all &= pipeline.waits();
-        if pipeline.closed && pipeline.is_empty() {
-            return Poll::Ready(Ok(Event::Closed));
+    /// Writes, reads and checks the time limits. Ready with true when a batch is to be gathered; with false when the connection
+    /// is closed and its requests are done.
+    fn poll_socket(&mut self, reader: &mut Reader, cx: &mut Context<'_>) -> Poll<Result<bool>> {
+        loop {
+            self.shared.task.register(cx.waker());
+            let mut pipeline = self.shared.poll_write(self.write_all, cx).map_err(cut)?;
+            self.write_all &= pipeline.waits();
+            if pipeline.closed && pipeline.is_empty() {
+                return Poll::Ready(Ok(false));
+            }
+            let queued = pipeline.waits() && !self.write_all;
+            // The timer runs until a tick finds nothing to do; otherwise each lone request would have to wake this task.
+            pipeline.ticks |= !pipeline.is_empty() || self.mailboxes() > 0;
+            let ticks = pipeline.ticks;
+            drop(pipeline);
+            if reader.poll_read(cx).map_err(cut)?.is_ready() {
+                self.read(reader)?;
+                if !self.was_alone {
+                    return Poll::Ready(Ok(true));
+                }
+            } else if queued {
+                return Poll::Ready(Ok(true));
+            } else if ticks && self.tick.as_mut().poll(cx).is_ready() {
+                self.restart_tick();
+                self.check_limits()?;
+            } else {
+                return Poll::Pending;
+            }
         }
-        let queued = pipeline.waits() && !self.write_all;
-        // The timer runs until a tick finds nothing to do; otherwise each lone request would have to wake this task.
-        pipeline.ticks |= !pipeline.is_empty() || self.mailboxes() > 0;
-        let ticks = pipeline.ticks;
-        drop(pipeline);
-        if reader.poll_read(cx).map_err(cut)?.is_ready() {
-            return Poll::Ready(Ok(Event::Received));
-        }
-        if queued {
-            return Poll::Ready(Ok(Event::Queued));
-        }
-        if ticks && self.tick.as_mut().poll(cx).is_ready() {
-            self.restart_tick();
-            return Poll::Ready(Ok(Event::Tick));
-        }
-        Poll::Pending
     }
 
     fn restart_tick(&mut self) {

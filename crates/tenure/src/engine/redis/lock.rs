@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 
 use super::client::Request;
 use super::resp::{Encoder, Value, decimal, refusal, unexpected};
-use crate::engine::{Claim, Cursor, Grant, Holder, Mode, Record, Stake};
+use crate::engine::{Claim, Cursor, Grant, Holder, Mode, Record, Stake, View, Wake};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner, Token};
 use crate::time::{millis, pushed_term, refresh_interval};
@@ -216,18 +216,16 @@ fn number_in_slot(slot: u16) -> &'static str {
     static NUMBERS: OnceLock<Vec<String>> = OnceLock::new();
     let numbers = NUMBERS.get_or_init(|| {
         let mut numbers = vec![String::new(); usize::from(SLOTS)];
-        let mut missing = numbers.len();
-        for number in 0.. {
+        let (mut missing, mut number) = (numbers.len(), 0_u64);
+        while missing > 0 {
             let mut space = [0; 20];
             let digits = decimal(number, &mut space);
             let entry = &mut numbers[usize::from(crc16(0, digits) % SLOTS)];
             if entry.is_empty() {
-                *entry = String::from_utf8_lossy(digits).into_owned();
+                *entry = number.to_string();
                 missing -= 1;
-                if missing == 0 {
-                    break;
-                }
             }
+            number += 1;
         }
         numbers
     });
@@ -291,43 +289,35 @@ pub(super) fn encode_parts<T>(
     take(&[&owner_prefix(owner), identity.as_bytes(), b":", decimal(unix_ms, &mut [0; 20]), value.as_bytes()])
 }
 
-/// The fields of a decoded value.
-pub(super) struct Written {
-    pub(super) owner: Owner,
-    pub(super) host: Option<String>,
-    pub(super) since_unix_ms: Option<u64>,
-    pub(super) value: Vec<u8>,
-}
-
-/// Decodes a value; `None` unless an exclusive Tenure holder wrote it.
-pub(super) fn decode(raw: &[u8]) -> Option<Written> {
-    let text = std::str::from_utf8(raw).ok()?;
-    let (owner, rest) = text.strip_prefix("t1:")?.split_once(':')?;
-    let mut fields = rest.splitn(3, ':');
-    Some(Written {
-        owner: owner.parse().ok()?,
+/// Decodes a value. Its holder has an owner only if an exclusive Tenure holder wrote it.
+pub(super) fn holder_of(raw: &[u8], remaining: Duration) -> Holder {
+    let text = std::str::from_utf8(raw).unwrap_or_default();
+    let ours = text.strip_prefix("t1:").and_then(|text| text.split_once(':'));
+    let (owner, rest) = ours.and_then(|(owner, rest)| Some((owner.parse::<Owner>().ok()?, rest))).unzip();
+    let mut fields = rest.unwrap_or_default().splitn(3, ':');
+    Holder {
+        owner,
+        // A marker whose set is lost is still one of shared holders.
+        mode: if raw.starts_with(SHARED) { Mode::Shared } else { Mode::Exclusive },
+        remaining,
+        raw: None,
         host: fields.next().filter(|host| !host.is_empty()).map(str::to_owned),
         since_unix_ms: fields.next().and_then(|since| since.parse().ok()),
         value: fields.next().and_then(|value| STANDARD.decode(value).ok()).unwrap_or_default(),
-    })
-}
-
-/// Whether a value is the marker of shared holders.
-fn is_marker(raw: &[u8]) -> bool {
-    raw.starts_with(SHARED)
+    }
 }
 
 /// Whether Tenure wrote a value, so that its release will notify the waiters.
 fn is_ours(raw: &[u8]) -> bool {
-    is_marker(raw) || decode(raw).is_some()
+    raw.starts_with(SHARED) || holder_of(raw, Duration::ZERO).owner.is_some()
 }
 
 /// The holder, for display. A foreign value may be the secret that proves ownership, so it is never shown.
 pub(super) fn describe(raw: &[u8]) -> Option<String> {
-    match decode(raw) {
-        Some(written) => written.host,
-        None if is_marker(raw) => Some("shared holders".to_owned()),
-        None => Some("a program other than Tenure".to_owned()),
+    match holder_of(raw, Duration::ZERO) {
+        Holder { owner: Some(_), host, .. } => host,
+        Holder { mode: Mode::Shared, .. } => Some("shared holders".to_owned()),
+        _ => Some("a program other than Tenure".to_owned()),
     }
 }
 
@@ -546,17 +536,10 @@ pub(super) fn scan(after: Option<&str>, prefix: &str, starts_with: &str) -> Resu
     if cursor.is_empty() || !cursor.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(no_cursor());
     }
-    let pattern: String = prefix
-        .chars()
-        .chain(starts_with.chars())
-        .flat_map(|c| [if "*?[]\\^".contains(c) { Some('\\') } else { None }, Some(c)])
-        .flatten()
-        .chain(['*'])
-        .collect();
-    let mut out = Encoder::default();
-    out.command(8).word(b"SCAN").word(cursor.as_bytes()).word(b"MATCH").word(pattern.as_bytes());
-    out.word(b"COUNT").number(1000).word(b"TYPE").word(b"string");
-    Ok(Request::one(out.into_bytes()))
+    let literal = |c: char| "*?[]\\^".contains(c).then_some('\\').into_iter().chain([c]);
+    let pattern: String = prefix.chars().chain(starts_with.chars()).flat_map(literal).chain(['*']).collect();
+    let (cursor, pattern) = (cursor.as_bytes(), pattern.as_bytes());
+    Ok(Request::command(&[b"SCAN", cursor, b"MATCH", pattern, b"COUNT", b"1000", b"TYPE", b"string"]))
 }
 
 pub(super) fn no_cursor() -> Error {
@@ -746,30 +729,21 @@ pub(super) fn not_a_lock(kind: &Value) -> Error {
         .advice("choose another key, or set a prefix")
 }
 
-/// The result of a look: the holders, the waiters, the record and its age.
-pub(super) type Seen = (Vec<Holder>, Vec<Owner>, Option<(Record, Duration)>);
-
-pub(super) fn seen(value: &Value) -> Result<Seen> {
-    let items = value.list()?;
-    match items {
-        [_, kind] => Err(not_a_lock(kind)),
-        [_, holder, remaining, Value::List(waiters), note, age, permits, Value::List(sharers)] => {
-            let holders = match permits.count() {
-                Some(of) => {
-                    let mut sharers: Vec<_> =
-                        sharers.chunks_exact(4).filter_map(|sharer| sharer_of(sharer, of)).collect();
-                    // In order of admission.
-                    sharers.sort_by_key(|sharer| sharer.raw);
-                    sharers
-                }
-                None => holder.text().map(|raw| holder_of(raw, span(remaining))).into_iter().collect(),
-            };
-            let waiters = waiters.iter().filter_map(Value::parse).collect();
-            let note = note.text().map(|record| (Record(record.to_vec()), span(age)));
-            Ok((holders, waiters, note))
-        }
-        _ => Err(unexpected(items)),
-    }
+/// Parses the reply to a [`look`].
+pub(super) fn seen(reply: &Value, names: Names<'_>, wake: Wake) -> Result<View> {
+    let items = reply.list()?;
+    let [_, holder, remaining, Value::List(waiters), note, age, permits, Value::List(sharers)] = items else {
+        return Err(if let [_, kind] = items { not_a_lock(kind) } else { unexpected(items) });
+    };
+    let mut holders: Vec<Holder> = match permits.count() {
+        Some(of) => sharers.chunks_exact(4).filter_map(|sharer| sharer_of(sharer, of)).collect(),
+        None => holder.text().map(|raw| holder_of(raw, span(remaining))).into_iter().collect(),
+    };
+    // In order of admission.
+    holders.sort_by_key(|holder| holder.raw);
+    let waiters = waiters.iter().filter_map(Value::parse).collect();
+    let note = note.text().map(|record| (Record(record.to_vec()), span(age)));
+    Ok(View { holders, waiters, note, physical: names.all(), wake })
 }
 
 pub(super) fn micros(span: Duration) -> u64 {
@@ -778,20 +752,6 @@ pub(super) fn micros(span: Duration) -> u64 {
 
 pub(super) fn span(millis: &Value) -> Duration {
     Duration::from_millis(millis.count().unwrap_or(0))
-}
-
-pub(super) fn holder_of(raw: &[u8], remaining: Duration) -> Holder {
-    let written = decode(raw);
-    Holder {
-        owner: written.as_ref().map(|written| written.owner),
-        // A marker whose set is lost is still one of shared holders.
-        mode: if is_marker(raw) { Mode::Shared } else { Mode::Exclusive },
-        remaining,
-        raw: None,
-        host: written.as_ref().and_then(|written| written.host.clone()),
-        since_unix_ms: written.as_ref().and_then(|written| written.since_unix_ms),
-        value: written.map(|written| written.value).unwrap_or_default(),
-    }
 }
 
 /// Parses a shared holder: owner, remaining term, `<permits taken>|<number>`, value. `of` is 0 for a reader.
@@ -921,8 +881,8 @@ mod tests {
         assert!(plain.starts_with(&owner_prefix(owner)));
         let with = encode(owner, "77@web-1", 1_764_500_000_123, b"hi\n");
         assert_eq!(with, b"t1:0123456789abcdef00000000000000ff:77@web-1:1764500000123:aGkK");
-        let written = decode(&with).unwrap();
-        assert_eq!(written.owner, owner);
+        let written = holder_of(&with, Duration::ZERO);
+        assert_eq!(written.owner, Some(owner));
         assert_eq!(written.host.as_deref(), Some("77@web-1"));
         assert_eq!(written.since_unix_ms, Some(1_764_500_000_123));
         assert_eq!(written.value, b"hi\n");
@@ -946,13 +906,9 @@ mod tests {
     #[test]
     fn a_call_by_hash_becomes_the_same_call_with_the_text() {
         let arguments = |encoder: &mut Encoder| {
-            encoder
-                .word(b"lock")
-                .word(b"note")
-                .word(b"holders")
-                .word(b"holds")
-                .word(b"t1:x:")
-                .word(b"record\r\n");
+            for word in ["lock", "note", "holders", "holds", "t1:x:", "record\r\n"] {
+                encoder.word(word.as_bytes());
+            }
         };
         let (mut by_hash, mut in_full) = (Encoder::default(), Encoder::default());
         NOTE.call(&mut by_hash, 4, 2);

@@ -417,8 +417,8 @@ impl driver::Driver for Redis {
 
     async fn look(&self, key: &Key) -> Result<View> {
         let names = self.names(key)?;
-        let (holders, waiters, note) = seen(&self.commands.request(lock::look(names)).await?)?;
-        Ok(View { holders, waiters, note, physical: names.all(), wake: super::look_again(&self.background) })
+        let reply = self.commands.request(lock::look(names)).await?;
+        seen(&reply, names, super::look_again(&self.background))
     }
 
     /// Scans names, and returns those that are locks.

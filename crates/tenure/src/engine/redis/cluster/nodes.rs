@@ -362,18 +362,17 @@ impl Node {
 }
 
 async fn ensure_repl_id(connection: &Connection) -> Result<()> {
-    let (is_new, sockets) = {
-        let pipeline = connection.lock();
-        (pipeline.repl_id.is_none(), pipeline.sockets)
+    let (is_new, is_due, sockets) = {
+        let mut pipeline = connection.lock();
+        let is_new = pipeline.repl_id.is_none();
+        (is_new, !is_new && pipeline.takes_identity_check(), pipeline.sockets)
     };
     if is_new {
         // A new socket gets the replication id in its handshake.
         return connection.request(Request::command(&[b"PING"])).await.map(drop);
     }
-    let is_due = connection.lock().takes_identity_check();
     if is_due {
-        let info = connection.info("replication").await?;
-        let repl_id = repl_id_in(&info)?;
+        let repl_id = repl_id_in(&connection.info("replication").await?)?;
         connection.lock().set_repl_id(repl_id, sockets);
     }
     Ok(())

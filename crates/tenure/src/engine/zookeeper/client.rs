@@ -38,12 +38,8 @@ pub(super) enum Stream {
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-/// The outcome of an attempt to open or resume a session.
-pub(super) enum Dialled {
-    Connected(Stream, Params),
-    /// The server knows no such session any more.
-    Over,
-}
+/// A connection, and the session on it. `None`: the server knows no such session any more.
+type Dialled = Option<(Stream, Params)>;
 
 impl Site {
     pub(super) fn new(options: Options, background: Background) -> Site {
@@ -98,13 +94,11 @@ impl Site {
         let Some(config) = &self.options.tls else {
             let begun = match self.begin(&mut stream, params).await {
                 Err(_) if params.id == 0 && speaks_tls(host, port).await => {
-                    return Err(tls::refused(tls::ONLY_TLS).unwrap_or_else(|| garbled(())));
+                    return Err(tls::refused(tls::ONLY_TLS).unwrap_or_else(garbled));
                 }
                 begun => begun?,
             };
-            return Ok(
-                begun.map_or(Dialled::Over, |params| Dialled::Connected(Stream::Plain(stream), params))
-            );
+            return Ok(begun.map(|params| (Stream::Plain(stream), params)));
         };
         let name = ServerName::try_from(host.to_owned()).map_err(|error| {
             Error::new(ErrorKind::Invalid, "the name cannot be verified by TLS").source_error(error)
@@ -119,7 +113,7 @@ impl Site {
                 .advice("name the server's secureClientPort; if it has none, write zk://")
         })?);
         let begun = self.begin(&mut stream, params).await?;
-        Ok(begun.map_or(Dialled::Over, |params| Dialled::Connected(Stream::Tls(stream), params)))
+        Ok(begun.map(|params| (Stream::Tls(stream), params)))
     }
 
     /// Opens or resumes a session; `None` if the server no longer knows it.
@@ -141,13 +135,13 @@ impl Site {
         // A server that speaks TLS, by Netty, may answer the login first.
         while begun.is_none() || !is_known {
             let answer = message(stream).await?;
-            match Decoder(&answer).header().map_err(garbled)? {
+            match Decoder(&answer).header().ok_or_else(garbled)? {
                 (AUTH, _, code::AUTH_FAILED) => {
                     let what = "the server refused the login";
                     return Err(Error::new(ErrorKind::Denied, what).advice("check user and password"));
                 }
                 (AUTH, ..) => is_known = true,
-                _ => match Decoder(&answer).params().map_err(garbled)? {
+                _ => match Decoder(&answer).params().ok_or_else(garbled)? {
                     params if params.id == 0 => return Ok(None),
                     params => begun = Some(params),
                 },
@@ -160,7 +154,7 @@ impl Site {
 async fn message(stream: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>> {
     let length = stream.read_u32().await.map_err(broken)? as usize;
     if length > LONGEST_MESSAGE {
-        return Err(garbled(()));
+        return Err(garbled());
     }
     let mut bytes = vec![0; length];
     stream.read_exact(&mut bytes).await.map_err(broken)?;
@@ -274,7 +268,7 @@ pub(super) fn refused(code: i32) -> Error {
     Error::new(kind, what).advice(advice)
 }
 
-pub(super) fn garbled<T>(_: T) -> Error {
+pub(super) fn garbled() -> Error {
     Error::new(ErrorKind::Internal, "what answers there does not speak ZooKeeper's protocol").maybe()
 }
 
@@ -285,7 +279,7 @@ pub(super) fn cut(what: &str) -> Error {
 
 /// Fixed ids of requests that have no sequence number.
 pub(super) const PING: i32 = -2;
-pub(super) const AUTH: i32 = -4;
+const AUTH: i32 = -4;
 /// The id of watch notifications, which are not replies.
 pub(super) const EVENT: i32 = -1;
 
@@ -330,47 +324,35 @@ mod op {
     pub(super) const ERROR: i32 = -1;
 }
 
-/// How long a node lives, and who chooses the end of its name.
+/// How long a node lives, and who chooses the end of its name; with the numbers of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     /// Until it is deleted.
-    Persistent,
+    Persistent = 0,
     /// Until a while after its last child has gone.
-    Container,
+    Container = 4,
     /// As long as the session.
-    Ephemeral,
+    Ephemeral = 1,
     /// As long as the session; the server appends the next number of the directory.
-    EphemeralSequential,
+    EphemeralSequential = 3,
 }
 
-/// One operation of a transaction.
+/// One operation of a transaction: the path of a node, and its data.
 #[derive(Clone, Debug)]
 pub(super) enum Write {
-    Create {
-        path: String,
-        data: Vec<u8>,
-        kind: Kind,
-        acl: Acl,
-    },
-    Delete {
-        path: String,
-    },
-    SetData {
-        path: String,
-        data: Vec<u8>,
-    },
+    Create(String, Vec<u8>, Kind),
+    Delete(String),
+    SetData(String, Vec<u8>),
     /// Checks that the node exists.
-    Check {
-        path: String,
-    },
+    Check(String),
 }
 
 impl Write {
     /// The approximate encoded size, in bytes.
     pub(super) fn size(&self) -> usize {
         match self {
-            Write::Create { path, data, .. } | Write::SetData { path, data } => path.len() + data.len() + 64,
-            Write::Delete { path } | Write::Check { path } => path.len() + 16,
+            Write::Create(path, data, _) | Write::SetData(path, data) => path.len() + data.len() + 64,
+            Write::Delete(path) | Write::Check(path) => path.len() + 16,
         }
     }
 }
@@ -408,6 +390,32 @@ pub(super) enum Found {
     Failed(i32),
 }
 
+impl Found {
+    /// The data of a node; `None` if it does not exist.
+    pub(super) fn data(self) -> Result<Option<(Vec<u8>, Stat)>> {
+        match self {
+            Found::Data(data, stat) => Ok(Some((data, stat))),
+            other => other.absent(),
+        }
+    }
+
+    /// The children of a node; `None` if it does not exist.
+    pub(super) fn children(self) -> Result<Option<Vec<String>>> {
+        match self {
+            Found::Children(names) => Ok(Some(names)),
+            other => other.absent(),
+        }
+    }
+
+    fn absent<T>(self) -> Result<Option<T>> {
+        match self {
+            Found::Failed(code::NO_NODE) => Ok(None),
+            Found::Failed(code) => Err(refused(code)),
+            _ => Err(garbled()),
+        }
+    }
+}
+
 /// What the engine uses of a node's record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Stat {
@@ -419,10 +427,6 @@ pub(super) struct Stat {
     /// The session that owns the node; 0 if it is not ephemeral.
     pub(super) session: i64,
 }
-
-/// An answer that cannot be read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Malformed;
 
 /// A session, as both sides know it.
 #[derive(Clone, Debug, Default)]
@@ -524,9 +528,10 @@ impl Encoder {
         });
     }
 
-    pub(super) fn writes<'a>(&mut self, number: i32, writes: impl Iterator<Item = &'a Write>) {
+    /// `acl`: who may use the nodes that are created.
+    pub(super) fn writes<'a>(&mut self, number: i32, acl: Acl, writes: impl Iterator<Item = &'a Write>) {
         self.request(number, op::MULTI, |to| {
-            writes.for_each(|write| to.write(write));
+            writes.for_each(|write| to.write(write, acl));
             to.part(op::ERROR, true);
         });
     }
@@ -549,18 +554,18 @@ impl Encoder {
         self.int(-1);
     }
 
-    fn write(&mut self, write: &Write) {
+    fn write(&mut self, write: &Write, acl: Acl) {
         let (op, path) = match write {
-            Write::Create { path, kind: Kind::Container, .. } => (op::CREATE_CONTAINER, path),
-            Write::Create { path, .. } => (op::CREATE, path),
-            Write::Delete { path } => (op::DELETE, path),
-            Write::SetData { path, .. } => (op::SET_DATA, path),
-            Write::Check { path } => (op::CHECK, path),
+            Write::Create(path, _, Kind::Container) => (op::CREATE_CONTAINER, path),
+            Write::Create(path, ..) => (op::CREATE, path),
+            Write::Delete(path) => (op::DELETE, path),
+            Write::SetData(path, _) => (op::SET_DATA, path),
+            Write::Check(path) => (op::CHECK, path),
         };
         self.part(op, false);
         self.bytes(path.as_bytes());
         match write {
-            Write::Create { data, kind, acl, .. } => {
+            Write::Create(_, data, kind) => {
                 self.bytes(data);
                 let (scheme, id) = match acl {
                     Acl::Open => ("world", "anyone"),
@@ -570,107 +575,102 @@ impl Encoder {
                 self.int(31);
                 self.bytes(scheme.as_bytes());
                 self.bytes(id.as_bytes());
-                self.int(match kind {
-                    Kind::Persistent => 0,
-                    Kind::Ephemeral => 1,
-                    Kind::EphemeralSequential => 3,
-                    Kind::Container => 4,
-                });
+                self.int(*kind as i32);
             }
-            Write::SetData { data, .. } => {
+            Write::SetData(_, data) => {
                 self.bytes(data);
                 self.int(-1);
             }
-            Write::Delete { .. } | Write::Check { .. } => self.int(-1),
+            Write::Delete(_) | Write::Check(_) => self.int(-1),
         }
     }
 }
 
-/// Parses a reply.
+/// Parses a reply; `None` if it is malformed.
 #[derive(Debug)]
 pub(super) struct Decoder<'a>(pub(super) &'a [u8]);
 
 impl<'a> Decoder<'a> {
-    fn take(&mut self, length: usize) -> Result<&'a [u8], Malformed> {
-        let (taken, rest) = self.0.split_at_checked(length).ok_or(Malformed)?;
+    fn take(&mut self, length: usize) -> Option<&'a [u8]> {
+        let (taken, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;
-        Ok(taken)
+        Some(taken)
     }
 
-    fn int(&mut self) -> Result<i32, Malformed> {
-        Ok(i32::from_be_bytes(self.take(4)?.try_into().map_err(|_| Malformed)?))
+    fn int(&mut self) -> Option<i32> {
+        Some(i32::from_be_bytes(self.take(4)?.try_into().ok()?))
     }
 
-    fn long(&mut self) -> Result<i64, Malformed> {
-        Ok(i64::from_be_bytes(self.take(8)?.try_into().map_err(|_| Malformed)?))
+    fn long(&mut self) -> Option<i64> {
+        Some(i64::from_be_bytes(self.take(8)?.try_into().ok()?))
     }
 
-    fn bytes(&mut self) -> Result<&'a [u8], Malformed> {
+    fn bytes(&mut self) -> Option<&'a [u8]> {
         match self.int()? {
             // Nothing, as the server writes it where there is no data.
-            -1 => Ok(&[]),
-            length => self.take(usize::try_from(length).map_err(|_| Malformed)?),
+            -1 => Some(&[]),
+            length => self.take(usize::try_from(length).ok()?),
         }
     }
 
-    fn text(&mut self) -> Result<String, Malformed> {
-        String::from_utf8(self.bytes()?.to_vec()).map_err(|_| Malformed)
+    fn text(&mut self) -> Option<String> {
+        String::from_utf8(self.bytes()?.to_vec()).ok()
     }
 
-    fn texts(&mut self) -> Result<Vec<String>, Malformed> {
+    fn texts(&mut self) -> Option<Vec<String>> {
         (0..self.int()?).map(|_| self.text()).collect()
     }
 
-    fn stat(&mut self) -> Result<Stat, Malformed> {
+    fn stat(&mut self) -> Option<Stat> {
         let (made_by, _changed_by) = (self.long()?, self.long()?);
         let (made_at, changed_at) = (self.long()?, self.long()?);
         let _versions = self.take(12)?;
         let session = self.long()?;
         let _counts_and_last_child = self.take(16)?;
-        Ok(Stat { made_by, made_at, changed_at, session })
+        Some(Stat { made_by, made_at, changed_at, session })
     }
 
     /// The session that the server granted; its id is 0 if the session has expired.
-    pub(super) fn params(mut self) -> Result<Params, Malformed> {
+    pub(super) fn params(mut self) -> Option<Params> {
         let _version = self.int()?;
         let timeout_ms = self.int()?;
-        Ok(Params { timeout_ms, id: self.long()?, password: self.bytes()?.to_vec() })
+        Some(Params { timeout_ms, id: self.long()?, password: self.bytes()?.to_vec() })
     }
 
     /// The number of the request that is answered, the transaction, and the code.
-    pub(super) fn header(&mut self) -> Result<(i32, i64, i32), Malformed> {
-        Ok((self.int()?, self.long()?, self.int()?))
+    pub(super) fn header(&mut self) -> Option<(i32, i64, i32)> {
+        Some((self.int()?, self.long()?, self.int()?))
     }
 
     /// The path of an event.
-    pub(super) fn event(mut self) -> Result<String, Malformed> {
+    pub(super) fn event(mut self) -> Option<String> {
         let _what = self.take(8)?;
         self.text()
     }
 
     /// The result of a read that set a watch.
-    pub(super) fn watched(mut self, what: &Read) -> Result<Found, Malformed> {
+    pub(super) fn watched(mut self, what: &Read) -> Option<Found> {
         self.answer(what.parts().0)
     }
 
-    fn answer(&mut self, op: i32) -> Result<Found, Malformed> {
+    fn answer(&mut self, op: i32) -> Option<Found> {
         match op {
-            op::GET_DATA => Ok(Found::Data(self.bytes()?.to_vec(), self.stat()?)),
-            op::GET_CHILDREN => Ok(Found::Children(self.texts()?)),
-            op::ERROR => Ok(Found::Failed(self.int()?)),
-            _ => Err(Malformed),
+            op::GET_DATA => Some(Found::Data(self.bytes()?.to_vec(), self.stat()?)),
+            op::GET_CHILDREN => Some(Found::Children(self.texts()?)),
+            op::ERROR => Some(Found::Failed(self.int()?)),
+            _ => None,
         }
     }
 
     /// The next part of a bundle: its operation, or `None` after the last.
-    fn part(&mut self) -> Result<Option<i32>, Malformed> {
+    fn part(&mut self) -> Option<Option<i32>> {
         let op = self.int()?;
         let last = self.take(1)?[0] != 0;
         let _code = self.int()?;
-        Ok((!last).then_some(op))
+        Some((!last).then_some(op))
     }
 
-    pub(super) fn written(mut self) -> Result<Vec<Written>, Malformed> {
+    pub(super) fn written(mut self) -> Option<Vec<Written>> {
         let mut all = Vec::new();
         while let Some(op) = self.part()? {
             all.push(match op {
@@ -683,18 +683,18 @@ impl<'a> Decoder<'a> {
                 op::DELETE | op::CHECK => Written::Done,
                 op::SET_DATA => Written::Set(self.stat()?),
                 op::ERROR => Written::Failed(self.int()?),
-                _ => return Err(Malformed),
+                _ => return None,
             });
         }
-        Ok(all)
+        Some(all)
     }
 
-    pub(super) fn found(mut self) -> Result<Vec<Found>, Malformed> {
+    pub(super) fn found(mut self) -> Option<Vec<Found>> {
         let mut all = Vec::new();
         while let Some(op) = self.part()? {
             all.push(self.answer(op)?);
         }
-        Ok(all)
+        Some(all)
     }
 }
 
@@ -714,8 +714,8 @@ mod tests {
     #[test]
     fn a_transaction_is_written_as_the_server_reads_it() {
         let mut encoder = Encoder::default();
-        let writes = [Write::Check { path: "/".to_owned() }];
-        encoder.writes(7, writes.iter());
+        let writes = [Write::Check("/".to_owned())];
+        encoder.writes(7, Acl::Open, writes.iter());
         let golden = b"\0\0\0\x1f\0\0\0\x07\0\0\0\x0e\0\0\0\x0d\0\xff\xff\xff\xff\0\0\0\x01/\xff\xff\xff\xff\xff\xff\xff\xff\x01\xff\xff\xff\xff";
         let length = u8::try_from(golden.len() - 4).unwrap();
         assert_eq!(encoder.0[3], length);
@@ -734,7 +734,7 @@ mod tests {
         assert_eq!(written, [Written::Created("/d/y-lock-0000000001".to_owned()), Written::Done]);
         assert_eq!(blame(&written), None);
         for end in 0..created.len() {
-            assert_eq!(Decoder(&created[..end]).written(), Err(Malformed), "{end}");
+            assert_eq!(Decoder(&created[..end]).written(), None, "{end}");
         }
     }
 }

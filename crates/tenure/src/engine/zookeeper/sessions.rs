@@ -16,8 +16,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::attempt::Attempts;
 use super::client::{
-    Decoder, Dialled, EVENT, Encoder, Found, Kind, LONGEST_MESSAGE, Malformed, PING, Params, Read, Site,
-    Stat, Stream, TRY_AGAIN, Trouble, Write, Written, blame, code, cut, garbled, refused, write_or_flush,
+    Decoder, EVENT, Encoder, Found, Kind, LONGEST_MESSAGE, PING, Params, Read, Site, Stat, Stream, TRY_AGAIN,
+    Trouble, Write, Written, blame, code, cut, garbled, refused, write_or_flush,
 };
 use super::names::ancestors;
 use super::{LONGEST_TERM, SHORTEST_TERM};
@@ -98,7 +98,7 @@ impl Sessions {
     async fn dial(&self, params: Params) -> Result<(Stream, Params)> {
         // A session without nodes may be local to one server: on another server, a new session is opened.
         for params in [&params, &Params { timeout_ms: params.timeout_ms, ..Params::default() }] {
-            if let Dialled::Connected(stream, params) = self.site.dial_each(params).await? {
+            if let Some((stream, params)) = self.site.dial_each(params).await? {
                 return Ok((stream, params));
             }
         }
@@ -213,34 +213,15 @@ impl Sessions {
         let home = self.site.options.names.home();
         let micros = |stat: Stat| u64::try_from(stat.made_at).unwrap_or_default() * 1000;
         for _ in 0..3 {
-            match session.read(vec![Read::Data(home.clone())]).await?.pop() {
-                Some(Found::Data(_, stat)) => return Ok(micros(stat)),
-                Some(Found::Failed(code::NO_NODE)) => {
-                    self.make(session, &home, Kind::Persistent, HOME_DATA).await?
-                }
-                Some(Found::Failed(code)) => return Err(refused(code)),
-                _ => return Err(garbled(())),
+            match session.read_one(Read::Data(home.clone())).await?.data()? {
+                Some((_, stat)) => return Ok(micros(stat)),
+                None => session.make(&home, Kind::Persistent, HOME_DATA).await?,
             }
         }
         Err(Error::new(
             ErrorKind::Unavailable,
             "another client keeps deleting the node from which tokens count",
         ))
-    }
-
-    /// Creates a node and its ancestors. Existing nodes are not an error.
-    pub(super) async fn make(&self, session: &Session, path: &str, kind: Kind, data: &[u8]) -> Outcome<()> {
-        let acl = self.site.options.acl;
-        let steps = ancestors(path).map(|ancestor| {
-            let (kind, data) = if ancestor == path { (kind, data) } else { (Kind::Container, &[][..]) };
-            let write = Write::Create { path: ancestor.to_owned(), data: data.to_vec(), kind, acl };
-            session.step(Step::writing(Dispatch::Alone, vec![write]))
-        });
-        let refused = |outcome: Outcome<_>| outcome.err().filter(|trouble| !trouble.is(code::NODE_EXISTS));
-        match join_all(steps).await.into_iter().find_map(refused) {
-            Some(trouble) => Err(trouble),
-            None => Ok(()),
-        }
     }
 
     /// Records the server's clock from the stat of a node that was just written.
@@ -257,9 +238,9 @@ impl Sessions {
         let clock = match known.filter(|clock| now.since(clock.at) < Duration::from_secs(3600)) {
             Some(clock) => clock,
             None => {
-                let write = Write::SetData { path: self.site.options.names.home(), data: HOME_DATA.to_vec() };
-                let result = session.step(Step::writing(Dispatch::Alone, vec![write])).await?;
-                let Some(Written::Set(stat)) = result.written.first() else { return Err(garbled(())) };
+                let write = Write::SetData(self.site.options.names.home(), HOME_DATA.to_vec());
+                let result = session.write(Dispatch::Alone, vec![write]).await?;
+                let Some(Written::Set(stat)) = result.written.first() else { return Err(garbled()) };
                 self.record_time(*stat);
                 Clock { server_ms: stat.changed_at, at: self.site.background.now() }
             }
@@ -298,18 +279,10 @@ pub(super) struct Step {
 }
 
 impl Step {
-    fn reading(reads: Vec<Read>) -> Step {
-        Step { dispatch: Dispatch::AtOnce, writes: Vec::new(), reads }
-    }
-
-    pub(super) fn writing(dispatch: Dispatch, writes: Vec<Write>) -> Step {
-        Step { dispatch, writes, reads: Vec::new() }
-    }
-
     /// The directory in whose queue the step creates an entry.
     fn enters(&self) -> Option<&str> {
         self.writes.iter().find_map(|write| match write {
-            Write::Create { path, kind: Kind::EphemeralSequential, .. } => {
+            Write::Create(path, _, Kind::EphemeralSequential) => {
                 path.rsplit_once('/').map(|(directory, _)| directory)
             }
             _ => None,
@@ -435,8 +408,26 @@ impl Session {
         self.request(|done| Request::Step(step, done)).await
     }
 
+    pub(super) async fn write(&self, dispatch: Dispatch, writes: Vec<Write>) -> Outcome<StepResult> {
+        self.step(Step { dispatch, writes, reads: Vec::new() }).await
+    }
+
     pub(super) async fn read(&self, reads: Vec<Read>) -> Outcome<Vec<Found>> {
-        Ok(self.step(Step::reading(reads)).await?.found)
+        Ok(self.step(Step { dispatch: Dispatch::AtOnce, writes: Vec::new(), reads }).await?.found)
+    }
+
+    pub(super) async fn read_one(&self, read: Read) -> Outcome<Found> {
+        self.read(vec![read]).await?.pop().ok_or_else(|| Trouble::Broken(garbled()))
+    }
+
+    /// Creates a node and its ancestors. Existing nodes are not an error.
+    pub(super) async fn make(&self, path: &str, kind: Kind, data: &[u8]) -> Outcome<()> {
+        let steps = ancestors(path).map(|ancestor| {
+            let (kind, data) = if ancestor == path { (kind, data) } else { (Kind::Container, &[][..]) };
+            self.write(Dispatch::Alone, vec![Write::Create(ancestor.to_owned(), data.to_vec(), kind)])
+        });
+        let refused = |outcome: Outcome<_>| outcome.err().filter(|trouble| !trouble.is(code::NODE_EXISTS));
+        join_all(steps).await.into_iter().find_map(refused).map_or(Ok(()), Err)
     }
 
     /// Reads a node and watches it for its next change.
@@ -714,7 +705,7 @@ impl Actor {
         let writes_as = (!writes.is_empty()).then(|| self.next_number());
         let reads_as = (!reads.is_empty()).then(|| self.next_number());
         if let Some(number) = writes_as {
-            self.out.writes(number, writes.into_iter());
+            self.out.writes(number, self.site.options.acl, writes.into_iter());
         }
         if let Some(number) = reads_as {
             self.out.reads(number, reads.into_iter());
@@ -739,7 +730,7 @@ impl Actor {
         while let Some(head) = received.get(at..at + 4) {
             let length = usize::try_from(i32::from_be_bytes([head[0], head[1], head[2], head[3]]));
             let length = length.ok().filter(|length| *length <= LONGEST_MESSAGE);
-            let length = length.ok_or_else(|| End::Broken(garbled(())))?;
+            let length = length.ok_or_else(|| End::Broken(garbled()))?;
             let Some(message) = received.get(at + 4..at + 4 + length) else { break };
             self.handle_message(message)?;
             at += 4 + length;
@@ -749,17 +740,17 @@ impl Actor {
     }
 
     fn handle_message(&mut self, message: &[u8]) -> Result<(), End> {
-        let malformed = |_: Malformed| End::Broken(garbled(()));
+        let malformed = || End::Broken(garbled());
         let mut body = Decoder(message);
-        let (number, transaction, code) = body.header().map_err(malformed)?;
+        let (number, transaction, code) = body.header().ok_or_else(malformed)?;
         if number == EVENT {
             // Dropping the senders wakes the watchers.
-            self.watches.remove(&body.event().map_err(malformed)?);
+            self.watches.remove(&body.event().ok_or_else(malformed)?);
             return Ok(());
         }
-        let Some((expected, _, sent)) = self.sent.pop_front() else { return Err(End::Broken(garbled(()))) };
+        let Some((expected, _, sent)) = self.sent.pop_front() else { return Err(End::Broken(garbled())) };
         if expected != number {
-            return Err(End::Broken(garbled(())));
+            return Err(End::Broken(garbled()));
         }
         if [code::SESSION_EXPIRED, code::SESSION_MOVED].contains(&code) {
             self.sent.push_front((expected, self.last_sent, sent));
@@ -774,13 +765,13 @@ impl Actor {
             Sent::Writes { members, counted } => {
                 self.in_flight -= usize::from(counted);
                 if code == code::OK {
-                    self.written(members, transaction, body).map_err(malformed)?;
+                    self.written(members, transaction, body).ok_or_else(malformed)?;
                 } else {
                     members.into_iter().for_each(|member| drop(member.done.send(Err(refused()))));
                 }
             }
             Sent::Reads(members) if code == code::OK => {
-                let mut found = body.found().map_err(malformed)?.into_iter();
+                let mut found = body.found().ok_or_else(malformed)?.into_iter();
                 for (member, mut result) in members {
                     result.found = found.by_ref().take(member.step.reads.len()).collect();
                     let _ = member.done.send(Ok(result));
@@ -791,7 +782,7 @@ impl Actor {
             }
             Sent::Watch(_, done) if code != code::OK => drop(done.send(Err(refused()))),
             Sent::Watch(what, done) => {
-                let found = body.watched(&what).map_err(malformed)?;
+                let found = body.watched(&what).ok_or_else(malformed)?;
                 let (notify, changed) = oneshot::channel();
                 let (Read::Data(path) | Read::Children(path)) = what;
                 let watchers = self.watches.entry(path).or_default();
@@ -805,7 +796,7 @@ impl Actor {
 
     /// Passes each member of a batch the result of its writes. A batch that was refused changed nothing: its members are retried
     /// one by one.
-    fn written(&mut self, members: Vec<Member>, number: i64, body: Decoder<'_>) -> Result<(), Malformed> {
+    fn written(&mut self, members: Vec<Member>, number: i64, body: Decoder<'_>) -> Option<()> {
         let written = body.written()?;
         let reads_follow = members.iter().any(|member| !member.step.reads.is_empty());
         let mut results = Vec::new();
@@ -835,7 +826,7 @@ impl Actor {
         } else if let Some((_, _, Sent::Reads(waiting))) = self.sent.front_mut() {
             *waiting = results;
         }
-        Ok(())
+        Some(())
     }
 
     /// Fails the requests in flight on a broken connection; they may have taken effect. Watched nodes may have changed.
@@ -867,11 +858,11 @@ impl Actor {
                 site.dial(&params, site.silence(&params)).await
             };
             match self.meanwhile(dialling, &trouble).await? {
-                Ok(Dialled::Connected(stream, params)) => {
+                Ok(Some((stream, params))) => {
                     self.params = params;
                     return Some(stream);
                 }
-                Ok(Dialled::Over) => return None,
+                Ok(None) => return None,
                 Err(error) => trouble = error,
             }
             pause = (pause * 2).clamp(FIRST_PAUSE, LONGEST_PAUSE);

@@ -124,21 +124,16 @@ impl Store {
 
     /// The queue of a directory. One that does not exist has none.
     async fn queue(&self, session: &Session, directory: &str) -> Result<Ordered<Entry>> {
-        let found = session.read(vec![Read::Children(directory.to_owned())]).await?;
-        self.read_queue(found)
+        self.read_queue(Some(session.read_one(Read::Children(directory.to_owned())).await?))
     }
 
-    fn read_queue(&self, found: Vec<Found>) -> Result<Ordered<Entry>> {
-        match found.into_iter().next() {
-            Some(Found::Children(names)) => read_queue(names, self.options().layout),
-            Some(Found::Failed(code::NO_NODE)) => Ok(Ordered::new(Vec::new())),
-            Some(Found::Failed(code)) => Err(refused(code)),
-            _ => Err(garbled(())),
-        }
+    fn read_queue(&self, found: Option<Found>) -> Result<Ordered<Entry>> {
+        read_queue(found.ok_or_else(garbled)?.children()?.unwrap_or_default(), self.options().layout)
     }
 
     /// Executes a step in a directory and creates the directory if it is missing, in one round trip if possible.
     async fn step_in(&self, session: &Session, directory: &str, step: Step) -> Outcome<StepResult> {
+        let container = |path: &str| Write::Create(path.to_owned(), Vec::new(), Kind::Container);
         for _ in 0..DIRECTORY_TRIES {
             let missing = self.missing(directory);
             let (above, is_made) = match missing.split_last() {
@@ -151,12 +146,10 @@ impl Store {
             }
             let mut step = step.clone();
             if !is_made {
-                step.writes.insert(0, self.container(directory));
+                step.writes.insert(0, container(directory));
             }
             // The parent may exist already: that refusal is harmless.
-            let above = above
-                .iter()
-                .map(|path| session.step(Step::writing(Dispatch::Alone, vec![self.container(path)])));
+            let above = above.iter().map(|path| session.write(Dispatch::Alone, vec![container(path)]));
             let (_, outcome) = tokio::join!(biased; join_all(above), session.step(step));
             match outcome {
                 Err(Trouble::Refused { at: 0, code: code::NODE_EXISTS }) if !is_made => {
@@ -187,14 +180,9 @@ impl Store {
     /// Creates the ancestors of a directory.
     async fn make_above(&self, session: &Session, above: &[&str]) -> Result<()> {
         let Some(last) = above.last().filter(|last| !self.missing(last).is_empty()) else { return Ok(()) };
-        self.sessions.make(session, last, Kind::Container, &[]).await?;
+        session.make(last, Kind::Container, &[]).await?;
         above.iter().for_each(|path| self.note_made(path));
         Ok(())
-    }
-
-    fn container(&self, path: &str) -> Write {
-        let (path, acl) = (path.to_owned(), self.options().acl);
-        Write::Create { path, data: Vec::new(), kind: Kind::Container, acl }
     }
 
     fn note_made(&self, directory: &str) {
@@ -292,16 +280,15 @@ impl Store {
         claim: &Claim,
         node: &Node,
     ) -> Result<Ordered<Entry>> {
-        let options = self.options();
-        let path = format!("{directory}/{}", stem(claim.owner, claim.mode, options.layout));
+        let path = format!("{directory}/{}", stem(claim.owner, claim.mode, self.options().layout));
         let data = self.content(claim, claim.term, None);
-        let write = Write::Create { path, data, kind: Kind::EphemeralSequential, acl: options.acl };
+        let write = Write::Create(path, data, Kind::EphemeralSequential);
         let reads = vec![Read::Children(directory.to_owned())];
         let step = Step { dispatch: Dispatch::Together, writes: vec![write], reads };
         let (result, counts_from) =
             tokio::join!(biased; self.step_in(session, directory, step), self.sessions.counts_from(session));
-        let result = result?;
-        let Some(Written::Created(path)) = result.written.into_iter().next() else { return Err(garbled(())) };
+        let mut result = result?;
+        let Some(Written::Created(path)) = result.written.into_iter().next() else { return Err(garbled()) };
         node.lives(session, path);
         let raw = u64::try_from(result.number).unwrap_or_default().saturating_add(counts_from?);
         node.change(|state| state.raw = raw);
@@ -309,7 +296,7 @@ impl Store {
             let what = "the server's transactions have come to numbers that no token can carry";
             return Err(Error::new(ErrorKind::Full, what));
         }
-        self.read_queue(result.found)
+        self.read_queue(result.found.pop())
     }
 
     /// The data of a claim's entry.
@@ -358,8 +345,8 @@ impl Store {
         }
         if claim.value != state.value {
             let data = self.content(claim, state.term, Some(state.raw));
-            let write = Write::SetData { path: state.path.clone(), data };
-            match session.step(Step::writing(Dispatch::Together, vec![write])).await {
+            let write = Write::SetData(state.path.clone(), data);
+            match session.write(Dispatch::Together, vec![write]).await {
                 Err(trouble) if trouble.is(code::NO_NODE) => {
                     self.nodes.forget(claim.owner);
                     return Ok(None);
@@ -416,7 +403,7 @@ impl Store {
     }
 
     async fn delete_at(&self, session: &Session, path: String) -> Result<bool> {
-        match session.step(Step::writing(Dispatch::Together, vec![Write::Delete { path }])).await {
+        match session.write(Dispatch::Together, vec![Write::Delete(path)]).await {
             Ok(_) => Ok(true),
             // The node was deleted with its session.
             Err(Trouble::Over) => Ok(false),
@@ -430,7 +417,7 @@ impl Store {
         let names = &self.options().names;
         let directory = names.directory(key);
         // A write comes first, so that what is read is not older than now, whatever server we are connected to.
-        let check = Write::Check { path: names.home() };
+        let check = Write::Check(names.home());
         let reads = vec![Read::Children(directory.clone())];
         let result = session.step(Step { dispatch: Dispatch::Together, writes: vec![check], reads }).await?;
         let Some(Found::Children(children)) = result.found.into_iter().next() else { return Ok(false) };
@@ -714,7 +701,7 @@ impl Store {
     ) -> Vec<(usize, Renewed)> {
         // An entry has no children: this is the cheapest way to check that it exists.
         let reads = group.iter().flat_map(Renewal::paths).map(|path| Read::Children(path.clone())).collect();
-        let check = Write::Check { path: self.options().names.home() };
+        let check = Write::Check(self.options().names.home());
         let step = Step { dispatch: Dispatch::AtOnce, writes: vec![check], reads };
         let mut found = match session.step(step).await {
             Ok(StepResult { found, .. }) => found.into_iter(),
@@ -752,14 +739,9 @@ impl Store {
         patience: Duration,
     ) -> Result<Renewed> {
         let Renewal { stake, node, state, .. } = renewal;
-        match mine {
-            Some(Found::Children(_)) => {}
-            Some(Found::Failed(code::NO_NODE)) => {
-                self.nodes.forget(stake.owner);
-                return Ok(Renewed::Lost);
-            }
-            Some(Found::Failed(code)) => return Err(refused(code)),
-            _ => return Err(garbled(())),
+        if mine.ok_or_else(garbled)?.children()?.is_none() {
+            self.nodes.forget(stake.owner);
+            return Ok(Renewed::Lost);
         }
         let is_moving = node.state().pending.is_some();
         if is_moving {
@@ -837,24 +819,20 @@ impl Store {
         // Another request may have moved the node while this one waited. Then it is only checked: on a slow server, where many
         // requests are sent before the first reply, it would otherwise be moved again and again.
         let has_moved = from.id == session.id;
-        let (data, stat) = match from.read(vec![Read::Data(path.clone())]).await.map_err(Error::from)?.pop() {
-            Some(Found::Data(data, stat)) => (data, stat),
-            Some(Found::Failed(code::NO_NODE)) => return Ok(None),
-            _ => return Err(garbled(())),
+        let Some((data, stat)) = from.read_one(Read::Data(path.clone())).await?.data()? else {
+            return Ok(None);
         };
-        let data = recreated_data(&data, stat, raw, term);
-        let acl = self.options().acl;
         let writes = if has_moved {
-            vec![Write::Check { path: path.clone() }]
+            vec![Write::Check(path.clone())]
         } else {
-            let made_anew = Write::Create { path: path.clone(), data, kind: Kind::Ephemeral, acl };
-            vec![Write::Delete { path: path.clone() }, made_anew]
+            let data = recreated_data(&data, stat, raw, term);
+            vec![Write::Delete(path.clone()), Write::Create(path.clone(), data, Kind::Ephemeral)]
         };
         if !has_moved && !node.leaves_for(&session, self.now() + self.sessions.guaranteed(&session)) {
             // A longer term was promised since this move began.
             return Err(unclear());
         }
-        match session.step(Step::writing(Dispatch::Together, writes)).await {
+        match session.write(Dispatch::Together, writes).await {
             Ok(_) => {
                 node.lives(&session, path);
                 Ok(node.promise(&session, since, term, |_| true))
@@ -871,8 +849,8 @@ impl Store {
         // A move in progress will record its own outcome.
         let Ok(_turn) = node.turn.try_lock() else { return };
         let State { path, pending: Some(pending), .. } = node.state() else { return };
-        match pending.read(vec![Read::Data(path.clone())]).await.map(|mut found| found.pop()) {
-            Ok(Some(Found::Data(_, stat))) if stat.session == pending.id => node.lives(&pending, path),
+        match pending.read_one(Read::Data(path.clone())).await {
+            Ok(Found::Data(_, stat)) if stat.session == pending.id => node.lives(&pending, path),
             Ok(_) | Err(Trouble::Over) => node.change(|state| state.pending = None),
             Err(_) => {}
         }
@@ -909,7 +887,7 @@ impl Store {
         let reads = vec![Read::Children(directory.clone()), Read::Data(note.clone())];
         let mut found = session.read(reads).await?;
         let record = found.pop();
-        let queue = self.read_queue(found)?;
+        let queue = self.read_queue(found.into_iter().next())?;
         let counts_from = self.sessions.counts_from(&session).await?;
         let mut holders = Vec::with_capacity(queue.holders().len());
         for some in queue.holders().chunks(MOST_READ) {
@@ -1001,13 +979,13 @@ impl Store {
         let node = self.nodes.get(stake.owner).ok_or_else(lost)?;
         let state = node.state();
         let session = state.session.filter(|_| state.holds).ok_or_else(lost)?;
-        let (names, acl) = (&self.options().names, self.options().acl);
-        let (note, check) = (names.note(&stake.key), Write::Check { path: state.path });
+        let names = &self.options().names;
+        let (note, check) = (names.note(&stake.key), Write::Check(state.path));
         for _ in 0..3 {
-            let set = Write::SetData { path: note.clone(), data: record.0.clone() };
-            match session.step(Step::writing(Dispatch::Alone, vec![check.clone(), set])).await {
+            let set = Write::SetData(note.clone(), record.0.clone());
+            match session.write(Dispatch::Alone, vec![check.clone(), set]).await {
                 Ok(result) => {
-                    let Some(Written::Set(stat)) = result.written.last() else { return Err(garbled(())) };
+                    let Some(Written::Set(stat)) = result.written.last() else { return Err(garbled()) };
                     self.sessions.record_time(*stat);
                     return Ok(());
                 }
@@ -1015,11 +993,10 @@ impl Store {
                 Err(trouble) if trouble.is(code::NO_NODE) => {}
                 Err(trouble) => return Err(trouble.into()),
             }
-            self.sessions.make(&session, &names.notes(), Kind::Persistent, &[]).await?;
+            session.make(&names.notes(), Kind::Persistent, &[]).await?;
             // The record is dated by its creation; if another client creates it first, the next round overwrites it.
-            let create =
-                Write::Create { path: note.clone(), data: record.0.clone(), kind: Kind::Persistent, acl };
-            match session.step(Step::writing(Dispatch::Alone, vec![check.clone(), create])).await {
+            let create = Write::Create(note.clone(), record.0.clone(), Kind::Persistent);
+            match session.write(Dispatch::Alone, vec![check.clone(), create]).await {
                 Ok(_) => return Ok(()),
                 Err(Trouble::Refused { at: 0, code: code::NO_NODE }) => return Err(lost()),
                 Err(trouble) if trouble.is(code::NODE_EXISTS) || trouble.is(code::NO_NODE) => {}

@@ -21,7 +21,7 @@ use crate::error::{Error, ErrorKind, Result};
 /// A connection may be silent for so long at least before it is given up.
 const PATIENCE: Duration = Duration::from_millis(500);
 /// No message of the server is longer; a larger length is garbage.
-pub(super) const LONGEST_MESSAGE: usize = 64 << 20;
+const LONGEST_MESSAGE: usize = 64 << 20;
 
 /// The addresses of the servers, and the client's runtimes and clock.
 #[derive(Debug)]
@@ -152,13 +152,14 @@ impl Site {
 }
 
 async fn message(stream: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>> {
-    let length = stream.read_u32().await.map_err(broken)? as usize;
-    if length > LONGEST_MESSAGE {
-        return Err(garbled());
-    }
-    let mut bytes = vec![0; length];
+    let mut bytes = vec![0; checked_length(stream.read_u32().await.map_err(broken)?)?];
     stream.read_exact(&mut bytes).await.map_err(broken)?;
     Ok(bytes)
+}
+
+/// The length of a message, from its first bytes.
+pub(super) fn checked_length(length: u32) -> Result<usize> {
+    Some(length as usize).filter(|length| *length <= LONGEST_MESSAGE).ok_or_else(garbled)
 }
 
 /// Writes some of `bytes` and returns how many; flushes if `bytes` is empty.

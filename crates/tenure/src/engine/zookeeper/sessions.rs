@@ -16,8 +16,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::attempt::Attempts;
 use super::client::{
-    Decoder, EVENT, Encoder, Found, Kind, LONGEST_MESSAGE, PING, Params, Read, Site, Stat, Stream, TRY_AGAIN,
-    Trouble, Write, Written, blame, code, cut, garbled, refused, write_or_flush,
+    Decoder, EVENT, Encoder, Found, Kind, PING, Params, Read, Site, Stat, Stream, TRY_AGAIN, Trouble, Write,
+    Written, blame, checked_length, code, cut, garbled, refused, write_or_flush,
 };
 use super::names::ancestors;
 use super::{LONGEST_TERM, SHORTEST_TERM};
@@ -300,21 +300,33 @@ pub(super) struct StepResult {
 }
 
 pub(super) type Outcome<T> = Result<T, Trouble>;
-pub(super) type Done<T> = oneshot::Sender<Outcome<T>>;
 
 /// Resolves, with either result, when the watched node may have changed.
 pub(super) type Changed = oneshot::Receiver<()>;
 
-/// A request to the session's task.
-#[derive(Debug)]
-pub(super) enum Request {
-    Step(Step, Done<StepResult>),
-    Watch(Read, Done<(Found, Changed)>),
+/// A step on its way through the session's task.
+struct Request {
+    step: Step,
+    /// Makes the step's one read set a watch. Dropping it wakes the watching task.
+    watcher: Option<oneshot::Sender<()>>,
+    /// As far as the server has replied.
+    result: StepResult,
+    done: oneshot::Sender<Outcome<StepResult>>,
+}
+
+impl Request {
+    fn succeed(self) {
+        let _ = self.done.send(Ok(self.result));
+    }
+}
+
+fn fail(requests: impl IntoIterator<Item = Request>, trouble: &Trouble) {
+    requests.into_iter().for_each(|request| drop(request.done.send(Err(trouble.clone()))));
 }
 
 /// What a session and its task share.
 #[derive(Debug, Default)]
-pub(super) struct Shared {
+struct Shared {
     over: AtomicBool,
     /// Bytes of the paths of the session's nodes.
     load: AtomicUsize,
@@ -396,16 +408,16 @@ impl Session {
         self.shared.load.load(Ordering::Relaxed)
     }
 
-    async fn request<T>(&self, request: impl FnOnce(Done<T>) -> Request) -> Outcome<T> {
+    async fn request(&self, step: Step, watcher: Option<oneshot::Sender<()>>) -> Outcome<StepResult> {
         let (done, reply) = oneshot::channel();
         // If the task has ended, the reply channel closes, which is handled below.
-        let _ = self.requests.send(request(done));
+        let _ = self.requests.send(Request { step, watcher, result: StepResult::default(), done });
         reply.await.unwrap_or(Err(Trouble::Over))
     }
 
     /// Executes a step. Completes within the time limit of a request, on any runtime.
     pub(super) async fn step(&self, step: Step) -> Outcome<StepResult> {
-        self.request(|done| Request::Step(step, done)).await
+        self.request(step, None).await
     }
 
     pub(super) async fn write(&self, dispatch: Dispatch, writes: Vec<Write>) -> Outcome<StepResult> {
@@ -432,7 +444,10 @@ impl Session {
 
     /// Reads a node and watches it for its next change.
     pub(super) async fn watch(&self, what: Read) -> Outcome<(Found, Changed)> {
-        self.request(|done| Request::Watch(what, done)).await
+        let (watcher, changed) = oneshot::channel();
+        let step = Step { dispatch: Dispatch::AtOnce, writes: Vec::new(), reads: vec![what] };
+        let found = self.request(step, Some(watcher)).await?.found.pop();
+        Ok((found.ok_or_else(|| Trouble::Broken(garbled()))?, changed))
     }
 }
 
@@ -448,30 +463,25 @@ const FIRST_PAUSE: Duration = Duration::from_millis(10);
 const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 const GOODBYE: Duration = Duration::from_millis(200);
 
-/// A step, and the channel for its reply.
-struct Member {
-    step: Step,
-    done: Done<StepResult>,
+/// A message in flight. Replies arrive in the order of the messages.
+struct Sent {
+    number: i32,
+    at: Moment,
+    expected: Expected,
+    /// The receivers of the reply. Requests with writes join their reads when the writes are done.
+    requests: Vec<Request>,
 }
 
-/// A request in flight. Replies arrive in the order of the requests.
-enum Sent {
-    /// A ping or a sync, whose reply has no receiver.
+/// What a reply contains.
+enum Expected {
+    /// The reply to a ping or a sync.
     Nothing,
     /// `counted`: whether the batch counts towards `MOST_IN_FLIGHT`.
     Writes {
-        members: Vec<Member>,
         counted: bool,
     },
-    /// Members whose writes are done, or that have none.
-    Reads(Vec<(Member, StepResult)>),
-    Watch(Read, Done<(Found, Changed)>),
-}
-
-enum End {
-    /// The session was dropped.
-    Left,
-    Broken(Error),
+    Reads,
+    Watch,
 }
 
 struct Actor {
@@ -483,7 +493,7 @@ struct Actor {
     /// Requests not yet sent, with the time at which each was queued.
     queue: VecDeque<(Moment, Request)>,
     out: Encoder,
-    sent: VecDeque<(i32, Moment, Sent)>,
+    sent: VecDeque<Sent>,
     last_sent: Moment,
     number: i32,
     in_flight: usize,
@@ -495,10 +505,7 @@ impl Actor {
     async fn run(mut self, first: Stream, on_end: OnEnd) {
         let (mut next, mut over) = (Some(first), Trouble::Over);
         while let Some(stream) = next {
-            let error = match self.serve(stream).await {
-                End::Left => break,
-                End::Broken(error) => error,
-            };
+            let Err(error) = self.serve(stream).await else { break };
             tracing::debug!(session = self.params.id, %error, "a connection to zookeeper broke");
             self.give_up_sent(&error);
             if error.kind() == ErrorKind::Denied {
@@ -509,16 +516,14 @@ impl Actor {
         }
         self.shared.over.store(true, Ordering::Release);
         self.requests.close();
-        while let Some(request) =
-            self.queue.pop_front().map(|(_, request)| request).or_else(|| self.requests.try_recv().ok())
-        {
-            refuse(request, over.clone());
-        }
+        fail(self.queue.drain(..).map(|(_, request)| request), &over);
+        fail(std::iter::from_fn(|| self.requests.try_recv().ok()), &over);
         self.watches.clear();
         on_end(self.params.id);
     }
 
-    async fn serve(&mut self, stream: Stream) -> End {
+    /// Uses a connection until it breaks, or the session is dropped.
+    async fn serve(&mut self, stream: Stream) -> Result<()> {
         match stream {
             Stream::Plain(mut stream) => {
                 let (reader, writer) = stream.split();
@@ -537,37 +542,32 @@ impl Actor {
         mut reader: impl AsyncRead + Unpin,
         mut writer: impl AsyncWrite + Unpin,
         buffers: bool,
-    ) -> End {
+    ) -> Result<()> {
         let (mut received, background) = (Vec::new(), self.site.background.clone());
         let mut is_buffered = false;
         self.out.0.clear();
         // Reads on this connection must not return older data than reads on the previous one.
         let number = self.next_number();
         self.out.sync(number);
-        self.push(number, Sent::Nothing);
+        self.push(number, Expected::Nothing, Vec::new());
         self.fill();
         loop {
-            let broken = |error: std::io::Error| End::Broken(cut(&error.to_string()));
+            let broken = |error: std::io::Error| cut(&error.to_string());
             let due = self.due();
             tokio::select! {
                 biased;
-                read = reader.read_buf(&mut received) => match read {
-                    Ok(0) => return End::Broken(cut("the server closed it")),
-                    Ok(_) => {
-                        if let Err(end) = self.receive(&mut received) {
-                            return end;
-                        }
-                        self.fill();
+                read = reader.read_buf(&mut received) => {
+                    if read.map_err(broken)? == 0 {
+                        return Err(cut("the server closed it"));
                     }
-                    Err(error) => return broken(error),
-                },
-                wrote = write_or_flush(&mut writer, &self.out.0), if is_buffered || !self.out.0.is_empty() => match wrote {
-                    Ok(length) => {
-                        drop(self.out.0.drain(..length));
-                        is_buffered = buffers && length > 0;
-                    }
-                    Err(error) => return broken(error),
-                },
+                    self.receive(&mut received)?;
+                    self.fill();
+                }
+                wrote = write_or_flush(&mut writer, &self.out.0), if is_buffered || !self.out.0.is_empty() => {
+                    let length = wrote.map_err(broken)?;
+                    drop(self.out.0.drain(..length));
+                    is_buffered = buffers && length > 0;
+                }
                 request = self.requests.recv() => {
                     let Some(request) = request else {
                         let number = self.next_number();
@@ -577,7 +577,7 @@ impl Actor {
                             writer.flush().await
                         };
                         let _ = tokio::time::timeout(GOODBYE, goodbye).await;
-                        return End::Left;
+                        return Ok(());
                     };
                     self.accept(request);
                     // Let other ready tasks add their requests to the same batch.
@@ -587,11 +587,7 @@ impl Actor {
                     }
                     self.fill();
                 }
-                () = background.sleep_until(due) => {
-                    if let Err(end) = self.check_time() {
-                        return end;
-                    }
-                }
+                () = background.sleep_until(due) => self.check_time()?,
             }
         }
     }
@@ -601,9 +597,9 @@ impl Actor {
         self.number
     }
 
-    fn push(&mut self, number: i32, sent: Sent) {
+    fn push(&mut self, number: i32, expected: Expected, requests: Vec<Request>) {
         self.last_sent = self.site.background.now();
-        self.sent.push_back((number, self.last_sent, sent));
+        self.sent.push_back(Sent { number, at: self.last_sent, expected, requests });
     }
 
     /// How often to ping. The leader learns of a ping from a follower a little later, and that delay must not cost the session
@@ -614,234 +610,187 @@ impl Actor {
         if is_carrying { self.tick.min(timeout / 3) } else { timeout / 3 }
     }
 
-    fn due(&self) -> Moment {
-        let sign_of_life = self.last_sent + self.interval();
-        self.sent
-            .front()
-            .map_or(sign_of_life, |(_, at, _)| sign_of_life.min(*at + self.site.silence(&self.params)))
+    /// When the connection is given up, unless a reply arrives.
+    fn deadline(&self) -> Option<Moment> {
+        self.sent.front().map(|sent| sent.at + self.site.silence(&self.params))
     }
 
-    fn check_time(&mut self) -> Result<(), End> {
+    fn due(&self) -> Moment {
+        let ping = self.last_sent + self.interval();
+        self.deadline().map_or(ping, |deadline| deadline.min(ping))
+    }
+
+    fn check_time(&mut self) -> Result<()> {
         let now = self.site.background.now();
-        if self.sent.front().is_some_and(|(_, at, _)| *at + self.site.silence(&self.params) <= now) {
-            return Err(End::Broken(cut("the server did not answer in time")));
+        if self.deadline().is_some_and(|deadline| deadline <= now) {
+            return Err(cut("the server did not answer in time"));
         }
         if self.last_sent + self.interval() <= now {
             self.out.ping();
-            self.push(PING, Sent::Nothing);
+            self.push(PING, Expected::Nothing, Vec::new());
         }
         Ok(())
     }
 
     fn accept(&mut self, request: Request) {
-        let at_once = match &request {
-            Request::Step(step, _) => step.dispatch == Dispatch::AtOnce,
-            Request::Watch(..) => true,
-        };
-        match at_once {
-            true => self.send(request),
-            false => self.queue.push_back((self.site.background.now(), request)),
+        match request.step.dispatch {
+            Dispatch::AtOnce => self.send(vec![request], false),
+            _ => self.queue.push_back((self.site.background.now(), request)),
         }
     }
 
     /// Sends as many queued requests as the limits allow, in order.
     fn fill(&mut self) {
-        while self.out.0.len() < FULL {
-            let is_full = self.in_flight >= MOST_IN_FLIGHT;
-            let together = |request: &Request| matches!(request, Request::Step(step, _) if step.dispatch == Dispatch::Together);
-            match self.queue.front() {
-                None => return,
-                Some((_, request)) if !together(request) => {
-                    let request = self.queue.pop_front().map(|(_, request)| request);
-                    request.into_iter().for_each(|request| self.send(request));
-                }
-                Some(_) if is_full => return,
-                Some(_) => {
-                    let (members, counts) = self.next_batch();
-                    self.send_batch(members, counts);
-                }
-            }
+        while self.out.0.len() < FULL && !self.queue.is_empty() {
+            let (count, counted) = match self.queue[0].1.step.dispatch {
+                Dispatch::Together if self.in_flight >= MOST_IN_FLIGHT => return,
+                Dispatch::Together => self.next_batch(),
+                Dispatch::Alone | Dispatch::AtOnce => (1, false),
+            };
+            let requests = self.queue.drain(..count).map(|(_, request)| request).collect();
+            self.send(requests, counted);
         }
     }
 
-    /// Takes the steps of the next transaction from the queue, and returns whether it counts towards `MOST_IN_FLIGHT`.
+    /// How many queued steps the next transaction takes, and whether it counts towards `MOST_IN_FLIGHT`.
     ///
     /// The number of a transaction becomes the token of an entry that it makes. So a second entry of a queue goes in
     /// the next transaction, which follows at once: the server writes both with one commit to its disk.
-    fn next_batch(&mut self) -> (Vec<Member>, bool) {
-        let (mut members, mut bytes, mut directories) = (Vec::new(), 0, HashSet::new());
-        while members.len() < MOST_STEPS && bytes < MOST_BYTES {
-            let Some((_, Request::Step(step, _))) = self.queue.front() else { break };
-            if step.dispatch != Dispatch::Together {
-                break;
+    fn next_batch(&self) -> (usize, bool) {
+        let (mut bytes, mut directories) = (0, HashSet::new());
+        for (count, (_, Request { step, .. })) in self.queue.iter().enumerate() {
+            if count == MOST_STEPS || bytes >= MOST_BYTES || step.dispatch != Dispatch::Together {
+                return (count, true);
             }
-            if step.enters().is_some_and(|directory| !directories.insert(directory.to_owned())) {
-                return (members, false);
+            if step.enters().is_some_and(|directory| !directories.insert(directory)) {
+                return (count, false);
             }
             bytes += step.writes.iter().map(Write::size).sum::<usize>();
-            if let Some((_, Request::Step(step, done))) = self.queue.pop_front() {
-                members.push(Member { step, done });
-            }
         }
-        (members, true)
+        (self.queue.len(), true)
     }
 
-    fn send(&mut self, request: Request) {
-        match request {
-            Request::Step(step, done) => self.send_batch(vec![Member { step, done }], false),
-            Request::Watch(what, done) => {
-                let number = self.next_number();
-                self.out.watch(number, &what);
-                self.push(number, Sent::Watch(what, done));
-            }
-        }
-    }
-
-    fn send_batch(&mut self, mut members: Vec<Member>, counted: bool) {
+    fn send(&mut self, mut requests: Vec<Request>, counted: bool) {
         // Skip steps whose callers have gone away.
-        members.retain(|member| !member.done.is_closed());
-        let reads: Vec<&Read> = members.iter().flat_map(|member| &member.step.reads).collect();
-        let writes: Vec<_> = members.iter().flat_map(|member| &member.step.writes).collect();
-        let writes_as = (!writes.is_empty()).then(|| self.next_number());
-        let reads_as = (!reads.is_empty()).then(|| self.next_number());
+        requests.retain(|request| !request.done.is_closed());
+        if let [Request { step, watcher: Some(_), .. }] = &requests[..] {
+            let number = self.next_number();
+            self.out.watch(number, &step.reads[0]);
+            return self.push(number, Expected::Watch, requests);
+        }
+        let steps = || requests.iter().map(|request| &request.step);
+        let writes_as = steps().any(|step| !step.writes.is_empty()).then(|| self.next_number());
+        let reads_as = steps().any(|step| !step.reads.is_empty()).then(|| self.next_number());
         if let Some(number) = writes_as {
-            self.out.writes(number, self.site.options.acl, writes.into_iter());
+            self.out.writes(number, self.site.options.acl, steps().flat_map(|step| &step.writes));
         }
         if let Some(number) = reads_as {
-            self.out.reads(number, reads.into_iter());
+            self.out.reads(number, steps().flat_map(|step| &step.reads));
         }
-        // Members with writes are added to the reads when their writes are done.
-        let mut results = Vec::new();
-        match writes_as {
-            Some(number) => {
-                self.in_flight += usize::from(counted);
-                self.push(number, Sent::Writes { members, counted });
-            }
-            None => results = members.into_iter().map(|member| (member, StepResult::default())).collect(),
+        if let Some(number) = writes_as {
+            self.in_flight += usize::from(counted);
+            self.push(number, Expected::Writes { counted }, std::mem::take(&mut requests));
         }
         if let Some(number) = reads_as {
-            self.push(number, Sent::Reads(results));
+            self.push(number, Expected::Reads, requests);
         }
     }
 
     /// Handles all complete messages in the buffer.
-    fn receive(&mut self, received: &mut Vec<u8>) -> Result<(), End> {
-        let mut at = 0;
-        while let Some(head) = received.get(at..at + 4) {
-            let length = usize::try_from(i32::from_be_bytes([head[0], head[1], head[2], head[3]]));
-            let length = length.ok().filter(|length| *length <= LONGEST_MESSAGE);
-            let length = length.ok_or_else(|| End::Broken(garbled()))?;
-            let Some(message) = received.get(at + 4..at + 4 + length) else { break };
+    fn receive(&mut self, received: &mut Vec<u8>) -> Result<()> {
+        let mut rest = &received[..];
+        while let Some((head, body)) = rest.split_first_chunk() {
+            let Some((message, after)) = body.split_at_checked(checked_length(u32::from_be_bytes(*head))?)
+            else {
+                break;
+            };
             self.handle_message(message)?;
-            at += 4 + length;
+            rest = after;
         }
-        received.drain(..at);
+        let handled = received.len() - rest.len();
+        received.drain(..handled);
         Ok(())
     }
 
-    fn handle_message(&mut self, message: &[u8]) -> Result<(), End> {
-        let malformed = || End::Broken(garbled());
+    fn handle_message(&mut self, message: &[u8]) -> Result<()> {
         let mut body = Decoder(message);
-        let (number, transaction, code) = body.header().ok_or_else(malformed)?;
+        let (number, transaction, code) = body.header().ok_or_else(garbled)?;
         if number == EVENT {
             // Dropping the senders wakes the watchers.
-            self.watches.remove(&body.event().ok_or_else(malformed)?);
+            self.watches.remove(&body.event().ok_or_else(garbled)?);
             return Ok(());
         }
-        let Some((expected, _, sent)) = self.sent.pop_front() else { return Err(End::Broken(garbled())) };
-        if expected != number {
-            return Err(End::Broken(garbled()));
-        }
-        if [code::SESSION_EXPIRED, code::SESSION_MOVED].contains(&code) {
-            self.sent.push_front((expected, self.last_sent, sent));
-            return Err(End::Broken(cut("the server does not know the session here any more")));
-        }
-        if code == code::LOGIN_WANTED {
-            return Err(End::Broken(self::refused(code)));
-        }
-        let refused = || Trouble::Refused { at: 0, code };
-        match sent {
-            Sent::Nothing => {}
-            Sent::Writes { members, counted } => {
-                self.in_flight -= usize::from(counted);
-                if code == code::OK {
-                    self.written(members, transaction, body).ok_or_else(malformed)?;
-                } else {
-                    members.into_iter().for_each(|member| drop(member.done.send(Err(refused()))));
-                }
+        // After an error the requests are still in flight, and fail with the connection.
+        let sent = self.sent.front().filter(|sent| sent.number == number).ok_or_else(garbled)?;
+        let (written, found) = match (code, &sent.expected) {
+            (code::SESSION_EXPIRED | code::SESSION_MOVED, _) => {
+                return Err(cut("the server does not know the session here any more"));
             }
-            Sent::Reads(members) if code == code::OK => {
-                let mut found = body.found().ok_or_else(malformed)?.into_iter();
-                for (member, mut result) in members {
-                    result.found = found.by_ref().take(member.step.reads.len()).collect();
-                    let _ = member.done.send(Ok(result));
-                }
+            (code::LOGIN_WANTED, _) => return Err(refused(code)),
+            (code::OK, Expected::Writes { .. }) => (body.written().ok_or_else(garbled)?, Vec::new()),
+            (code::OK, Expected::Reads) => (Vec::new(), body.found().ok_or_else(garbled)?),
+            (code::OK, Expected::Watch) => {
+                (Vec::new(), vec![body.watched(&sent.requests[0].step.reads[0]).ok_or_else(garbled)?])
             }
-            Sent::Reads(members) => {
-                members.into_iter().for_each(|(member, _)| drop(member.done.send(Err(refused()))));
-            }
-            Sent::Watch(_, done) if code != code::OK => drop(done.send(Err(refused()))),
-            Sent::Watch(what, done) => {
-                let found = body.watched(&what).ok_or_else(malformed)?;
-                let (notify, changed) = oneshot::channel();
-                let (Read::Data(path) | Read::Children(path)) = what;
-                let watchers = self.watches.entry(path).or_default();
-                watchers.retain(|watcher| !watcher.is_closed());
-                watchers.push(notify);
-                let _ = done.send(Ok((found, changed)));
-            }
+            _ => (Vec::new(), Vec::new()),
+        };
+        let Sent { expected, requests, .. } = self.sent.pop_front().ok_or_else(garbled)?;
+        self.in_flight -= usize::from(matches!(expected, Expected::Writes { counted: true }));
+        match expected {
+            _ if code != code::OK => fail(requests, &Trouble::Refused { at: 0, code }),
+            Expected::Writes { .. } => self.written(requests, transaction, written),
+            Expected::Nothing | Expected::Reads | Expected::Watch => self.found(requests, found),
         }
         Ok(())
     }
 
-    /// Passes each member of a batch the result of its writes. A batch that was refused changed nothing: its members are retried
-    /// one by one.
-    fn written(&mut self, members: Vec<Member>, number: i64, body: Decoder<'_>) -> Option<()> {
-        let written = body.written()?;
-        let reads_follow = members.iter().any(|member| !member.step.reads.is_empty());
-        let mut results = Vec::new();
+    /// Passes each request of a batch the result of its writes. A batch that was refused changed nothing: its requests are
+    /// retried one by one.
+    fn written(&mut self, mut requests: Vec<Request>, number: i64, written: Vec<Written>) {
         match blame(&written) {
-            Some((at, code)) if members.len() == 1 => {
-                members
-                    .into_iter()
-                    .for_each(|member| drop(member.done.send(Err(Trouble::Refused { at, code }))));
-            }
+            Some((at, code)) if requests.len() == 1 => fail(requests, &Trouble::Refused { at, code }),
             Some(_) => {
                 let now = self.site.background.now();
-                for Member { step, done } in members.into_iter().rev() {
-                    self.queue
-                        .push_front((now, Request::Step(Step { dispatch: Dispatch::Alone, ..step }, done)));
+                for mut request in requests.into_iter().rev() {
+                    request.step.dispatch = Dispatch::Alone;
+                    self.queue.push_front((now, request));
                 }
             }
             None => {
                 let mut written = written.into_iter();
-                for member in members {
-                    let written = written.by_ref().take(member.step.writes.len()).collect();
-                    results.push((member, StepResult { number, written, found: Vec::new() }));
+                for Request { step, result, .. } in &mut requests {
+                    result.number = number;
+                    result.written = written.by_ref().take(step.writes.len()).collect();
+                }
+                if requests.iter().all(|request| request.step.reads.is_empty()) {
+                    requests.into_iter().for_each(Request::succeed);
+                } else if let Some(reads) = self.sent.front_mut() {
+                    reads.requests = requests;
                 }
             }
         }
-        if !reads_follow {
-            results.into_iter().for_each(|(member, result)| drop(member.done.send(Ok(result))));
-        } else if let Some((_, _, Sent::Reads(waiting))) = self.sent.front_mut() {
-            *waiting = results;
+    }
+
+    /// Passes each request the result of its reads, and keeps its watcher.
+    fn found(&mut self, requests: Vec<Request>, found: Vec<Found>) {
+        let mut found = found.into_iter();
+        for mut request in requests {
+            request.result.found = found.by_ref().take(request.step.reads.len()).collect();
+            if let Some(watcher) = request.watcher.take() {
+                let (Read::Data(path) | Read::Children(path)) = &request.step.reads[0];
+                let watchers = self.watches.entry(path.clone()).or_default();
+                watchers.retain(|watcher| !watcher.is_closed());
+                watchers.push(watcher);
+            }
+            request.succeed();
         }
-        Some(())
     }
 
     /// Fails the requests in flight on a broken connection; they may have taken effect. Watched nodes may have changed.
     fn give_up_sent(&mut self, error: &Error) {
         self.in_flight = 0;
         self.watches.clear();
-        let broken = |member: Member| drop(member.done.send(Err(Trouble::Broken(error.clone()))));
-        for (_, _, sent) in self.sent.drain(..) {
-            match sent {
-                Sent::Nothing => {}
-                Sent::Writes { members, .. } => members.into_iter().for_each(broken),
-                Sent::Reads(members) => members.into_iter().for_each(|(member, _)| broken(member)),
-                Sent::Watch(_, done) => drop(done.send(Err(Trouble::Broken(error.clone())))),
-            }
-        }
+        fail(self.sent.drain(..).flat_map(|sent| sent.requests), &Trouble::Broken(error.clone()));
     }
 
     /// Resumes the session on a new connection; `None` if the session has expired or was dropped.
@@ -883,17 +832,9 @@ impl Actor {
                 () = background.sleep_until(due) => {
                     // The request was never sent.
                     let late = self.queue.pop_front().map(|(_, request)| request);
-                    let error = trouble.clone().surely();
-                    late.into_iter().for_each(|request| refuse(request, Trouble::Broken(error.clone())));
+                    fail(late, &Trouble::Broken(trouble.clone().surely()));
                 }
             }
         }
-    }
-}
-
-fn refuse(request: Request, trouble: Trouble) {
-    match request {
-        Request::Step(_, done) => drop(done.send(Err(trouble))),
-        Request::Watch(_, done) => drop(done.send(Err(trouble))),
     }
 }

@@ -48,18 +48,26 @@ impl Site {
         Site { options, background, next_host: AtomicUsize::new(chance) }
     }
 
-    /// Tries each host once. The session owns no nodes yet, so its timeout is no reason to hurry.
-    pub(super) async fn dial_each(&self, params: &Params) -> Result<Dialled> {
-        let mut outcome = self.dial(params, self.options.limit).await;
-        for _ in 1..self.options.hosts.len() {
-            match &outcome {
-                Err(error) if error.kind() == ErrorKind::Unavailable => {
-                    outcome = self.dial(params, self.options.limit).await
-                }
-                _ => break,
+    /// Opens a session, or resumes one that owns no nodes yet.
+    pub(super) async fn open(&self, params: Params) -> Result<(Stream, Params)> {
+        // A session without nodes may be local to one server: on another server, a new session is opened.
+        for params in [&params, &Params { timeout_ms: params.timeout_ms, ..Params::default() }] {
+            if let Some(connected) = self.dial_each(params).await? {
+                return Ok(connected);
             }
         }
-        outcome
+        Err(Error::new(ErrorKind::Unavailable, "the session ended as soon as it was begun").advice(TRY_AGAIN))
+    }
+
+    /// Tries each host once. The session owns no nodes yet, so its timeout is no reason to hurry.
+    async fn dial_each(&self, params: &Params) -> Result<Dialled> {
+        for _ in 1..self.options.hosts.len() {
+            match self.dial(params, self.options.limit).await {
+                Err(error) if error.kind() == ErrorKind::Unavailable => {}
+                outcome => return outcome,
+            }
+        }
+        self.dial(params, self.options.limit).await
     }
 
     /// How long a server may be silent: less where the session would end before another connection could be made.
@@ -190,7 +198,7 @@ fn unavailable(what: String) -> Error {
     Error::new(ErrorKind::Unavailable, what).advice("check host and port, and that ZooKeeper runs there")
 }
 
-pub(super) const TRY_AGAIN: &str = "try again shortly";
+const TRY_AGAIN: &str = "try again shortly";
 
 /// Why a step was not carried out, or may not have been.
 #[derive(Clone, Debug)]

@@ -4,7 +4,6 @@
 //! clients understand. The engine implements the protocol itself: a request must know which session a lease rests on, and a
 //! broken connection must be replaced within a short term. See `docs/engines/zookeeper.md`.
 
-mod attempt;
 mod client;
 mod names;
 mod nodes;
@@ -16,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::names::Names;
-use self::store::Store;
+use self::store::{Store, run_detached};
 pub use super::Credentials;
 use super::credentials::Ask;
 use super::tls::tls_settings;
@@ -115,7 +114,7 @@ impl driver::Driver for Zookeeper {
                 (node, turn)
             }
         };
-        self.0.run_detached(self.0.clone().claim(claim.clone(), node, turn)).await
+        run_detached(self.0.background(), self.0.clone().claim(claim.clone(), node, turn)).await
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
@@ -123,28 +122,28 @@ impl driver::Driver for Zookeeper {
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {
-        self.0.run_detached(self.0.clone().release(stake.clone())).await
+        run_detached(self.0.background(), self.0.clone().release(stake.clone())).await
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
         let noting = self.0.clone().note(stake.clone(), record.clone());
-        self.0.run_detached(noting).await
+        run_detached(self.0.background(), noting).await
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        self.0.run_detached(self.0.clone().look(key.clone())).await
+        run_detached(self.0.background(), self.0.clone().look(key.clone())).await
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        self.0.run_detached(self.0.clone().list(starts_with.to_owned(), after)).await
+        run_detached(self.0.background(), self.0.clone().list(starts_with.to_owned(), after)).await
     }
 
     async fn time(&self, _key: &Key) -> Result<Duration> {
-        self.0.run_detached(self.0.clone().time()).await
+        run_detached(self.0.background(), self.0.clone().time()).await
     }
 
     fn on_doubt(&self, doubt: Doubt) {
-        let _ = self.0.doubt.set(doubt);
+        let _ = self.0.nodes.doubt.set(doubt);
     }
 }
 

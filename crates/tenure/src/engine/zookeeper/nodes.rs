@@ -4,13 +4,13 @@
 //! entries. If the client dies, its session expires and the server deletes them.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
 use super::sessions::Reservation;
-use crate::engine::{Claim, Mode};
+use crate::engine::{Claim, Doubt, Mode};
 use crate::key::{Key, Owner};
 use crate::time::Moment;
 
@@ -26,7 +26,7 @@ pub(super) struct Node {
 }
 
 /// What is known of an entry.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct State {
     /// The session that owns the node; `None` while the node may not exist.
     pub(super) session: Option<Arc<Reservation>>,
@@ -48,6 +48,13 @@ pub(super) struct State {
     pub(super) ahead: usize,
     /// The holder that blocks this entry, for display.
     pub(super) holder: Option<String>,
+}
+
+impl State {
+    /// Whether the session with this id owns the node.
+    fn is_with(&self, session: i64) -> bool {
+        self.session.as_ref().is_some_and(|own| own.id == session)
+    }
 }
 
 impl Node {
@@ -84,7 +91,7 @@ impl Node {
     /// Whether this session owns the node and no move is pending.
     pub(super) fn stays_with(&self, reservation: &Reservation) -> bool {
         let state = self.lock();
-        state.pending.is_none() && state.session.as_ref().is_some_and(|session| session.id == reservation.id)
+        state.pending.is_none() && state.is_with(reservation.id)
     }
 
     /// Starts a move to another session, which lasts at least until `until`. Returns false if more was already promised.
@@ -113,6 +120,7 @@ pub(super) struct Nodes {
     all: Mutex<All>,
     /// Notified when an entry expires before `next_check`.
     pub(super) changed: Notify,
+    pub(super) doubt: OnceLock<Doubt>,
 }
 
 #[derive(Debug, Default)]
@@ -143,20 +151,7 @@ impl Nodes {
             owner: claim.owner,
             mode: claim.mode,
             turn: Arc::default(),
-            state: Mutex::new(State {
-                session: None,
-                pending: None,
-                moved_lasts: Moment::default(),
-                path: String::new(),
-                raw: 0,
-                term: claim.term,
-                value: claim.value.clone(),
-                holds: false,
-                proved: Moment::default(),
-                blockers: Vec::new(),
-                ahead: 0,
-                holder: None,
-            }),
+            state: Mutex::new(State { term: claim.term, value: claim.value.clone(), ..State::default() }),
         });
         let listed = Listed { node: node.clone(), end: None, is_ending: false };
         self.lock().by_owner.insert(claim.owner, listed);
@@ -242,20 +237,20 @@ impl Nodes {
         due
     }
 
-    /// Forgets all entries of a session that has ended, and returns their owners.
-    pub(super) fn end_with(&self, session: i64) -> Vec<Owner> {
-        let lived = |node: &Node| node.lock().session.as_ref().is_some_and(|its| its.id == session);
-        let all = self.lock();
-        let gone: Vec<Owner> = all
+    /// Forgets all entries of a session that has ended, and reports their owners as in doubt.
+    pub(super) fn end_with(&self, session: i64) {
+        let is_gone = |node: &&Arc<Node>| node.lock().is_with(session);
+        let gone: Vec<Owner> = self
+            .lock()
             .by_owner
             .values()
-            .filter(|listed| lived(&listed.node))
-            .map(|listed| listed.node.owner)
+            .map(|listed| &listed.node)
+            .filter(is_gone)
+            .map(|node| node.owner)
             .collect();
-        drop(all);
-        for owner in &gone {
-            self.forget(*owner);
+        gone.iter().for_each(|owner| self.forget(*owner));
+        if let Some(doubt) = self.doubt.get() {
+            gone.into_iter().for_each(|owner| doubt.tell(owner));
         }
-        gone
     }
 }

@@ -5,8 +5,7 @@
 //! when one breaks.
 
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -14,13 +13,12 @@ use futures_util::future::join_all;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot};
 
-use super::attempt::Attempts;
+use super::SHORTEST_TERM;
 use super::client::{
-    Decoder, EVENT, Encoder, Found, Kind, PING, Params, Read, Site, Stat, Stream, TRY_AGAIN, Trouble, Write,
-    Written, blame, checked_length, code, cut, garbled, refused, write_or_flush,
+    Decoder, EVENT, Encoder, Found, Kind, PING, Params, Read, Site, Stat, Stream, Trouble, Write, Written,
+    blame, checked_length, code, cut, garbled, refused, write_or_flush,
 };
 use super::names::ancestors;
-use super::{LONGEST_TERM, SHORTEST_TERM};
 use crate::error::{Error, ErrorKind, Result};
 use crate::time::Moment;
 
@@ -39,78 +37,57 @@ pub(super) struct Sessions {
     /// Attempts to read the time from which tokens count.
     counting: Attempts,
     on_end: OnEnd,
-    bounds: OnceLock<Bounds>,
-    clock: Mutex<Option<Clock>>,
-}
-
-/// The session timeouts that the server grants.
-#[derive(Clone, Copy, Debug)]
-struct Bounds {
-    /// Two of the server's ticks, unless configured otherwise.
+    /// The shortest session timeout that the server grants: two of its ticks, unless configured otherwise.
     shortest: Duration,
     longest: Duration,
+    clock: Mutex<Option<Clock>>,
 }
 
 /// A reading of the server's clock, and when it was taken.
 #[derive(Clone, Copy, Debug)]
-struct Clock {
+pub(super) struct Clock {
     server_ms: i64,
     at: Moment,
 }
 
 impl Sessions {
-    pub(super) fn new(site: Arc<Site>, on_end: OnEnd) -> Sessions {
-        Sessions {
-            site,
+    /// Finds out which timeouts the server grants, and opens the session for the default term.
+    pub(super) async fn connect(site: Site, on_end: OnEnd) -> Result<Sessions> {
+        let long = || site.open(Params { timeout_ms: i32::MAX, ..Params::default() });
+        // A client that resumes a session may request another timeout. One of the two sessions is resumed with the shortest and
+        // left to expire: it could do so before the next reply.
+        let short = async {
+            let (_, params) = long().await?;
+            site.open(Params { timeout_ms: 0, ..params }).await
+        };
+        let (short, long) = tokio::try_join!(short, long())?;
+        let (shortest, longest) = (short.1.timeout(), long.1.timeout());
+        if shortest.is_zero() || longest < shortest * 2 {
+            let what = format!("the server keeps sessions from {shortest:?} to {longest:?} only");
+            return Err(Error::new(ErrorKind::Unsupported, what)
+                .advice("set maxSessionTimeout to twice minSessionTimeout at least"));
+        }
+        let sessions = Sessions {
+            site: Arc::new(site),
             open: Mutex::default(),
             beginning: Attempts::default(),
             counting: Attempts::default(),
             on_end,
-            bounds: OnceLock::new(),
+            shortest,
+            longest,
             clock: Mutex::default(),
-        }
-    }
-
-    /// Finds out which timeouts the server grants, and opens the session for the default term.
-    pub(super) async fn meet(&self) -> Result<()> {
-        let long = || self.dial(Params { timeout_ms: i32::MAX, ..Params::default() });
-        // A client that resumes a session may request another timeout. One of the two sessions is resumed with the shortest and
-        // left to expire: it could do so before the next reply.
-        let shortest = async {
-            let (_, params) = long().await?;
-            self.dial(Params { timeout_ms: 0, ..params }).await
         };
-        let (shortest, longest) = tokio::try_join!(shortest, long())?;
-        let (shortest, params) = (shortest.1.timeout(), longest.1);
-        let bounds = Bounds { shortest, longest: params.timeout() };
-        if shortest.is_zero() || bounds.longest < shortest * 2 {
-            let what = format!("the server keeps sessions from {shortest:?} to {:?} only", bounds.longest);
-            return Err(Error::new(ErrorKind::Unsupported, what)
-                .advice("set maxSessionTimeout to twice minSessionTimeout at least"));
-        }
-        let _ = self.bounds.set(bounds);
-        let term =
-            self.site.options.term.clamp(self.shortest_term(), self.longest_term().max(self.shortest_term()));
-        let session = self.begin(params, term).await?;
-        self.counts_from(&session).await.map(drop)
-    }
-
-    async fn dial(&self, params: Params) -> Result<(Stream, Params)> {
-        // A session without nodes may be local to one server: on another server, a new session is opened.
-        for params in [&params, &Params { timeout_ms: params.timeout_ms, ..Params::default() }] {
-            if let Some((stream, params)) = self.site.dial_each(params).await? {
-                return Ok((stream, params));
-            }
-        }
-        let what = "the session ended as soon as it was begun";
-        Err(Error::new(ErrorKind::Unavailable, what).advice(TRY_AGAIN))
+        let term = sessions.site.options.term.min(sessions.longest_term()).max(sessions.shortest_term());
+        let session = sessions.begin(long.1, term).await?;
+        sessions.counts_from(&session).await?;
+        Ok(sessions)
     }
 
     /// Opens a session that lasts for `term`, or resumes one that owns no nodes yet.
     async fn begin(&self, params: Params, term: Duration) -> Result<Arc<Session>> {
         let timeout = (term + self.margin()).as_millis();
         let wanted = Params { timeout_ms: i32::try_from(timeout).unwrap_or(i32::MAX), ..params };
-        let (stream, params) = self.dial(wanted).await?;
+        let (stream, params) = self.site.open(wanted).await?;
         let session = Session::serve(&self.site, stream, params, self.margin() / 2, self.on_end.clone());
         if !self.lasts(&session, term) {
             let what = format!("the server keeps a session for {:?} only", session.timeout);
@@ -123,23 +100,18 @@ impl Sessions {
         Ok(session)
     }
 
-    fn bounds(&self) -> Bounds {
-        let unmet = Bounds { shortest: SHORTEST_TERM, longest: LONGEST_TERM };
-        self.bounds.get().copied().unwrap_or(unmet)
-    }
-
     /// How much longer a session lasts than the terms that rest on it. A follower reports live sessions to the leader every half
     /// tick, and we ping the follower every tick: if the follower dies in between, the leader counts from the earlier ping.
     fn margin(&self) -> Duration {
-        self.bounds().shortest
+        self.shortest
     }
 
     pub(super) fn shortest_term(&self) -> Duration {
-        self.bounds().shortest.max(SHORTEST_TERM)
+        self.shortest.max(SHORTEST_TERM)
     }
 
     pub(super) fn longest_term(&self) -> Duration {
-        (self.bounds().longest - self.margin()).min(self.site.options.longest_term)
+        (self.longest - self.margin()).min(self.site.options.longest_term)
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Arc<Session>>> {
@@ -224,10 +196,12 @@ impl Sessions {
         ))
     }
 
-    /// Records the server's clock from the stat of a node that was just written.
-    pub(super) fn record_time(&self, stat: Stat) {
+    /// Records the server's clock from a transaction whose last operation has set a node's data.
+    pub(super) fn record_time(&self, written: &[Written]) -> Result<Clock> {
+        let Some(Written::Set(stat)) = written.last() else { return Err(garbled()) };
         let clock = Clock { server_ms: stat.changed_at, at: self.site.background.now() };
         *self.clock.lock().unwrap_or_else(PoisonError::into_inner) = Some(clock);
+        Ok(clock)
     }
 
     /// How long ago something was, by the server's clock.
@@ -239,10 +213,7 @@ impl Sessions {
             Some(clock) => clock,
             None => {
                 let write = Write::SetData(self.site.options.names.home(), HOME_DATA.to_vec());
-                let result = session.write(Dispatch::Alone, vec![write]).await?;
-                let Some(Written::Set(stat)) = result.written.first() else { return Err(garbled()) };
-                self.record_time(*stat);
-                Clock { server_ms: stat.changed_at, at: self.site.background.now() }
+                self.record_time(&session.write(Dispatch::Alone, vec![write]).await?.written)?
             }
         };
         let between = Duration::from_millis(u64::try_from(clock.server_ms - then).unwrap_or_default());
@@ -250,12 +221,33 @@ impl Sessions {
     }
 }
 
-impl fmt::Debug for Sessions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sessions")
-            .field("site", &self.site)
-            .field("open", &self.lock())
-            .finish_non_exhaustive()
+/// Work that many requests need at once, and that one of them does for all, one attempt at a time.
+///
+/// If the server does not reply, all waiting requests get that attempt's error: if each made its own
+/// attempt, the hundredth would fail only after a hundred time limits.
+#[derive(Default)]
+pub(super) struct Attempts {
+    failures: AtomicU64,
+    last_failure: tokio::sync::Mutex<Option<Error>>,
+}
+
+impl Attempts {
+    /// `attempt` must first check whether an earlier attempt has already done the work.
+    pub(super) async fn make<T>(&self, attempt: impl Future<Output = Result<T>>) -> Result<T> {
+        let before = self.failures.load(Ordering::Acquire);
+        let mut last_failure = self.last_failure.lock().await;
+        if self.failures.load(Ordering::Acquire) != before
+            && let Some(error) = &*last_failure
+        {
+            return Err(error.clone());
+        }
+        attempt.await.inspect_err(|error| {
+            // A refusal may be about one path alone.
+            if error.kind() == ErrorKind::Unavailable {
+                *last_failure = Some(error.clone());
+                self.failures.fetch_add(1, Ordering::Release);
+            }
+        })
     }
 }
 

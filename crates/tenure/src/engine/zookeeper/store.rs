@@ -6,25 +6,25 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_all};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
-use super::attempt::Attempts;
 use super::client::{Found, Kind, Read, Site, Stat, Trouble, Write, Written, code, garbled, refused};
 use super::names::{self, Content, Entry, LONGEST_ENTRY, ancestors, find, is_entry, read_queue, stem};
 use super::nodes::{Node, Nodes, State};
-use super::sessions::{Changed, Dispatch, Outcome, Reservation, Session, Sessions, Step, StepResult};
+use super::sessions::{
+    Attempts, Changed, Dispatch, Outcome, Reservation, Session, Sessions, Step, StepResult,
+};
 use super::{LONGEST_QUEUE, Layout, Options};
 use crate::Token;
 use crate::background::Background;
 use crate::engine::ordered::{Ordered, Position};
 use crate::engine::{
-    Answer, Busy, Claim, Cursor, Doubt, Grant, Holder, Page, Record, Released, Renewed, Stake, View, Wake,
-    Woken,
+    Answer, Busy, Claim, Cursor, Grant, Holder, Page, Record, Released, Renewed, Stake, View, Wake, Woken,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
@@ -51,7 +51,6 @@ const PAGE: usize = 1000;
 pub(super) struct Store {
     pub(super) sessions: Sessions,
     pub(super) nodes: Arc<Nodes>,
-    pub(super) doubt: Arc<OnceLock<Doubt>>,
     pub(super) host: String,
     /// Directories that are believed to exist.
     made: Mutex<HashSet<String>>,
@@ -69,33 +68,23 @@ impl fmt::Debug for Store {
 
 impl Store {
     pub(super) async fn connect(options: Options, background: &Background) -> Result<Arc<Store>> {
-        let (nodes, doubt) = (Arc::new(Nodes::default()), Arc::new(OnceLock::<Doubt>::new()));
-        let on_end = {
-            let (nodes, doubt) = (nodes.clone(), doubt.clone());
-            Arc::new(move |session| {
-                for owner in nodes.end_with(session) {
-                    doubt.get().into_iter().for_each(|doubt| doubt.tell(owner));
-                }
-            })
-        };
-        let sessions = Sessions::new(Arc::new(Site::new(options, background.clone())), on_end);
+        let (nodes, site) = (Arc::new(Nodes::default()), Site::new(options, background.clone()));
+        let ending = nodes.clone();
+        let connecting = Sessions::connect(site, Arc::new(move |session| ending.end_with(session)));
         let store = Arc::new(Store {
-            sessions,
+            // The caller's runtime may have no I/O, and may end.
+            sessions: run_detached(background, connecting).await?,
             nodes,
-            doubt,
             host: crate::engine::host(),
             made: Mutex::default(),
             making: Attempts::default(),
             ending: tokio::sync::Mutex::default(),
         });
-        // The caller's runtime may have no I/O, and may end.
-        let meets = store.clone();
-        store.run_detached(async move { meets.sessions.meet().await }).await?;
         background.renewals().spawn(keep_terms(Arc::downgrade(&store), background.clone()));
         Ok(store)
     }
 
-    fn background(&self) -> &Background {
+    pub(super) fn background(&self) -> &Background {
         &self.sessions.site.background
     }
 
@@ -105,21 +94,6 @@ impl Store {
 
     fn now(&self) -> Moment {
         self.background().now()
-    }
-
-    /// Runs `work` to completion in the background, even if the caller is cancelled.
-    pub(super) async fn run_detached<T: Send + 'static>(
-        &self,
-        work: impl Future<Output = Result<T>> + Send + 'static,
-    ) -> Result<T> {
-        let (done, answer) = oneshot::channel();
-        // The future is large; boxing avoids copying it.
-        let work = Box::pin(work);
-        self.background().spawn(async move { drop(done.send(work.await)) });
-        answer.await.unwrap_or_else(|_| {
-            let what = "the client's runtime ended before the answer came";
-            Err(Error::new(ErrorKind::Unavailable, what).maybe())
-        })
     }
 
     /// The queue of a directory. One that does not exist has none.
@@ -196,6 +170,21 @@ impl Store {
     fn lock_made(&self) -> MutexGuard<'_, HashSet<String>> {
         self.made.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Runs `work` to completion in the background, even if the caller is cancelled.
+pub(super) async fn run_detached<T: Send + 'static>(
+    background: &Background,
+    work: impl Future<Output = Result<T>> + Send + 'static,
+) -> Result<T> {
+    let (done, answer) = oneshot::channel();
+    // The future is large; boxing avoids copying it.
+    let work = Box::pin(work);
+    background.spawn(async move { drop(done.send(work.await)) });
+    answer.await.unwrap_or_else(|_| {
+        let what = "the client's runtime ended before the answer came";
+        Err(Error::new(ErrorKind::Unavailable, what).maybe())
+    })
 }
 
 // Entering and leaving.
@@ -777,7 +766,8 @@ impl Store {
             None if !node.stays_with(session) => return Err(unclear()),
             None => {
                 let (store, moved, term) = (self.clone(), node.clone(), stake.term);
-                let moving = self.run_detached(async move { store.move_to(&moved, sent, term).await });
+                let moving =
+                    run_detached(self.background(), async move { store.move_to(&moved, sent, term).await });
                 let until = self.now() + patience;
                 let moved = tokio::select! {
                     biased;
@@ -984,11 +974,7 @@ impl Store {
         for _ in 0..3 {
             let set = Write::SetData(note.clone(), record.0.clone());
             match session.write(Dispatch::Alone, vec![check.clone(), set]).await {
-                Ok(result) => {
-                    let Some(Written::Set(stat)) = result.written.last() else { return Err(garbled()) };
-                    self.sessions.record_time(*stat);
-                    return Ok(());
-                }
+                Ok(result) => return self.sessions.record_time(&result.written).map(drop),
                 Err(Trouble::Refused { at: 0, code: code::NO_NODE }) => return Err(lost()),
                 Err(trouble) if trouble.is(code::NO_NODE) => {}
                 Err(trouble) => return Err(trouble.into()),

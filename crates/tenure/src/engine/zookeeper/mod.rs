@@ -15,14 +15,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::names::Names;
-use self::store::{Store, run_detached};
+pub use self::store::Zookeeper;
 pub use super::Credentials;
+use super::Engine;
 use super::credentials::Ask;
 use super::tls::tls_settings;
 use super::url::{self, Url, invalid};
-use super::{Answer, Claim, Cursor, Doubt, Engine, Page, Record, Released, Renewed, Stake, View};
 use crate::background::Background;
-use crate::engine::driver;
 use crate::error::{Error, Result};
 use crate::key::Key;
 use crate::promises::{Ends, Promises, Wakes};
@@ -53,20 +52,6 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>>
     Ok(Arc::new(Zookeeper::options(url)?.connect(background).await?))
 }
 
-/// The engine.
-#[derive(Debug)]
-pub struct Zookeeper(Arc<Store>);
-
-impl Zookeeper {
-    /// Reads the options for an ensemble from a URL; they can be changed before connecting.
-    ///
-    /// # Errors
-    /// `Invalid` for a bad URL.
-    pub fn options(url: &str) -> Result<Options> {
-        Options::from_url(url).map_err(named("connect"))
-    }
-}
-
 /// The engine's promises, unless the server or `max_ttl` restricts them.
 pub(super) fn promises() -> Promises {
     Promises {
@@ -89,62 +74,8 @@ pub(super) fn promises() -> Promises {
     }
 }
 
-fn named(operation: &'static str) -> impl Fn(Error) -> Error {
-    move |error| error.operation(operation).engine(ENGINE)
-}
-
-impl driver::Driver for Zookeeper {
-    fn promises(&self) -> Promises {
-        let sessions = &self.0.sessions;
-        Promises {
-            shortest_term: sessions.shortest_term(),
-            longest_term: sessions.longest_term(),
-            ..promises()
-        }
-    }
-
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        driver::check_value(claim)?;
-        // The node is registered and locked before anything is sent, so that a following release waits for the claim.
-        let (node, turn) = match self.0.nodes.get(claim.owner) {
-            Some(node) => (node, None),
-            None => {
-                let node = self.0.nodes.begin(claim);
-                let turn = node.turn.clone().try_lock_owned().ok();
-                (node, turn)
-            }
-        };
-        run_detached(self.0.background(), self.0.clone().claim(claim.clone(), node, turn)).await
-    }
-
-    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
-        Ok(self.0.renew(stakes).await)
-    }
-
-    async fn release(&self, stake: &Stake) -> Result<Released> {
-        run_detached(self.0.background(), self.0.clone().release(stake.clone())).await
-    }
-
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        let noting = self.0.clone().note(stake.clone(), record.clone());
-        run_detached(self.0.background(), noting).await
-    }
-
-    async fn look(&self, key: &Key) -> Result<View> {
-        run_detached(self.0.background(), self.0.clone().look(key.clone())).await
-    }
-
-    async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        run_detached(self.0.background(), self.0.clone().list(starts_with.to_owned(), after)).await
-    }
-
-    async fn time(&self, _key: &Key) -> Result<Duration> {
-        run_detached(self.0.background(), self.0.clone().time()).await
-    }
-
-    fn on_doubt(&self, doubt: Doubt) {
-        let _ = self.0.nodes.doubt.set(doubt);
-    }
+fn connecting(error: Error) -> Error {
+    error.operation("connect").engine(ENGINE)
 }
 
 /// Who may use the nodes that the engine makes.
@@ -274,7 +205,7 @@ impl Options {
     /// # Errors
     /// As [`open`], without those about URLs.
     pub async fn connect(self, background: &Background) -> Result<Zookeeper> {
-        Ok(Zookeeper(Store::connect(self, background).await.map_err(named("connect"))?))
+        Zookeeper::connect(self, background).await.map_err(connecting)
     }
 }
 

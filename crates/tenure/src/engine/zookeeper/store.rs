@@ -19,15 +19,18 @@ use super::nodes::{Node, Nodes, State};
 use super::sessions::{
     Attempts, Changed, Dispatch, Outcome, Reservation, Session, Sessions, Step, StepResult,
 };
-use super::{LONGEST_QUEUE, Layout, Options};
+use super::{LONGEST_QUEUE, Layout, Options, connecting};
 use crate::Token;
 use crate::background::Background;
+use crate::engine::driver::{self, Driver};
 use crate::engine::ordered::{Ordered, Position};
 use crate::engine::{
-    Answer, Busy, Claim, Cursor, Grant, Holder, Page, Record, Released, Renewed, Stake, View, Wake, Woken,
+    Answer, Busy, Claim, Cursor, Doubt, Grant, Holder, Page, Record, Released, Renewed, Stake, View, Wake,
+    Woken,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
+use crate::promises::Promises;
 use crate::time::{Moment, pushed_term, refresh_interval};
 
 /// The most paths that are cached as existing.
@@ -48,10 +51,90 @@ const LOOK_AGAIN: Duration = Duration::from_millis(500);
 /// Keys in one page of a listing.
 const PAGE: usize = 1000;
 
-pub(super) struct Store {
-    pub(super) sessions: Sessions,
-    pub(super) nodes: Arc<Nodes>,
-    pub(super) host: String,
+/// The engine.
+#[derive(Debug)]
+pub struct Zookeeper(Arc<Store>);
+
+impl Zookeeper {
+    /// Reads the options for an ensemble from a URL; they can be changed before connecting.
+    ///
+    /// # Errors
+    /// `Invalid` for a bad URL.
+    pub fn options(url: &str) -> Result<Options> {
+        Options::from_url(url).map_err(connecting)
+    }
+
+    pub(super) async fn connect(options: Options, background: &Background) -> Result<Zookeeper> {
+        let (nodes, site) = (Arc::new(Nodes::default()), Site::new(options, background.clone()));
+        let ending = nodes.clone();
+        let sessions = Sessions::connect(site, Arc::new(move |session| ending.end_with(session)));
+        let store = Arc::new(Store {
+            // The caller's runtime may have no I/O, and may end.
+            sessions: run_detached(background, sessions).await?,
+            nodes,
+            host: crate::engine::host(),
+            made: Mutex::default(),
+            making: Attempts::default(),
+            ending: tokio::sync::Mutex::default(),
+        });
+        background.renewals().spawn(keep_terms(Arc::downgrade(&store), background.clone()));
+        Ok(Zookeeper(store))
+    }
+}
+
+impl Driver for Zookeeper {
+    fn promises(&self) -> Promises {
+        let (shortest_term, longest_term) = (self.0.sessions.shortest_term(), self.0.sessions.longest_term());
+        Promises { shortest_term, longest_term, ..super::promises() }
+    }
+
+    async fn claim(&self, claim: &Claim) -> Result<Answer> {
+        driver::check_value(claim)?;
+        // The node is registered and locked before anything is sent, so that a following release waits for the claim.
+        let (node, turn) = match self.0.nodes.get(claim.owner) {
+            Some(node) => (node, None),
+            None => {
+                let node = self.0.nodes.begin(claim);
+                let turn = node.turn.clone().try_lock_owned().ok();
+                (node, turn)
+            }
+        };
+        run_detached(self.0.background(), self.0.clone().claim(claim.clone(), node, turn)).await
+    }
+
+    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
+        Ok(self.0.renew(stakes).await)
+    }
+
+    async fn release(&self, stake: &Stake) -> Result<Released> {
+        run_detached(self.0.background(), self.0.clone().release(stake.clone())).await
+    }
+
+    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
+        run_detached(self.0.background(), self.0.clone().note(stake.clone(), record.clone())).await
+    }
+
+    async fn look(&self, key: &Key) -> Result<View> {
+        run_detached(self.0.background(), self.0.clone().look(key.clone())).await
+    }
+
+    async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+        run_detached(self.0.background(), self.0.clone().list(starts_with.to_owned(), after)).await
+    }
+
+    async fn time(&self, _key: &Key) -> Result<Duration> {
+        run_detached(self.0.background(), self.0.clone().time()).await
+    }
+
+    fn on_doubt(&self, doubt: Doubt) {
+        let _ = self.0.nodes.doubt.set(doubt);
+    }
+}
+
+struct Store {
+    sessions: Sessions,
+    nodes: Arc<Nodes>,
+    host: String,
     /// Directories that are believed to exist.
     made: Mutex<HashSet<String>>,
     /// Attempts to create ancestors that several requests need.
@@ -67,24 +150,7 @@ impl fmt::Debug for Store {
 }
 
 impl Store {
-    pub(super) async fn connect(options: Options, background: &Background) -> Result<Arc<Store>> {
-        let (nodes, site) = (Arc::new(Nodes::default()), Site::new(options, background.clone()));
-        let ending = nodes.clone();
-        let connecting = Sessions::connect(site, Arc::new(move |session| ending.end_with(session)));
-        let store = Arc::new(Store {
-            // The caller's runtime may have no I/O, and may end.
-            sessions: run_detached(background, connecting).await?,
-            nodes,
-            host: crate::engine::host(),
-            made: Mutex::default(),
-            making: Attempts::default(),
-            ending: tokio::sync::Mutex::default(),
-        });
-        background.renewals().spawn(keep_terms(Arc::downgrade(&store), background.clone()));
-        Ok(store)
-    }
-
-    pub(super) fn background(&self) -> &Background {
+    fn background(&self) -> &Background {
         &self.sessions.site.background
     }
 
@@ -173,7 +239,7 @@ impl Store {
 }
 
 /// Runs `work` to completion in the background, even if the caller is cancelled.
-pub(super) async fn run_detached<T: Send + 'static>(
+async fn run_detached<T: Send + 'static>(
     background: &Background,
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
@@ -194,12 +260,7 @@ type Turn = OwnedMutexGuard<()>;
 
 impl Store {
     /// Joins the queue of a key, and returns whether the owner now holds the key.
-    pub(super) async fn claim(
-        self: Arc<Self>,
-        claim: Claim,
-        node: Arc<Node>,
-        turn: Option<Turn>,
-    ) -> Result<Answer> {
+    async fn claim(self: Arc<Self>, claim: Claim, node: Arc<Node>, turn: Option<Turn>) -> Result<Answer> {
         self.end_due().await;
         let _turn = match turn {
             Some(turn) => turn,
@@ -358,7 +419,7 @@ impl Store {
     }
 
     /// Deletes an owner's entry, even one that another client created.
-    pub(super) async fn release(self: Arc<Self>, stake: Stake) -> Result<Released> {
+    async fn release(self: Arc<Self>, stake: Stake) -> Result<Released> {
         self.end_due().await;
         let mut known = self.nodes.get(stake.owner);
         let was_there = loop {
@@ -623,7 +684,7 @@ impl Renewal<'_> {
 
 impl Store {
     /// One answer per stake, in order.
-    pub(super) async fn renew(self: &Arc<Self>, stakes: &[Stake]) -> Vec<Renewed> {
+    async fn renew(self: &Arc<Self>, stakes: &[Stake]) -> Vec<Renewed> {
         let sent = self.now();
         let mut answers: Vec<Option<Renewed>> = stakes.iter().map(|_| None).collect();
         let mut groups: HashMap<i64, (Arc<Reservation>, Vec<Renewal<'_>>)> = HashMap::new();
@@ -870,7 +931,7 @@ fn unclear() -> Error {
 // Looking at keys, listing them, and records beside them.
 
 impl Store {
-    pub(super) async fn look(self: Arc<Self>, key: Key) -> Result<View> {
+    async fn look(self: Arc<Self>, key: Key) -> Result<View> {
         self.end_due().await;
         let (session, names) = (self.sessions.any().await?, &self.options().names);
         let (directory, note) = (names.directory(&key), names.note(&key));
@@ -915,7 +976,7 @@ impl Store {
     }
 
     /// The first held keys after the cursor, in the order of their bytes, by walking through the directories.
-    pub(super) async fn list(self: Arc<Self>, starts_with: String, after: Option<Cursor>) -> Result<Page> {
+    async fn list(self: Arc<Self>, starts_with: String, after: Option<Cursor>) -> Result<Page> {
         self.end_due().await;
         let (session, names) = (self.sessions.any().await?, &self.options().names);
         let after = after.map(|cursor| cursor.0).unwrap_or_default();
@@ -956,7 +1017,7 @@ impl Store {
     }
 
     /// The time since 1970, by the server's clock.
-    pub(super) async fn time(self: Arc<Self>) -> Result<Duration> {
+    async fn time(self: Arc<Self>) -> Result<Duration> {
         let session = self.sessions.any().await?;
         // This creates the node that `age` writes to in order to read the clock.
         self.sessions.counts_from(&session).await?;
@@ -964,8 +1025,8 @@ impl Store {
     }
 
     /// Writes a record in one transaction with a check that the entry exists.
-    pub(super) async fn note(self: Arc<Self>, stake: Stake, record: Record) -> Result<()> {
-        let lost = crate::engine::driver::not_held;
+    async fn note(self: Arc<Self>, stake: Stake, record: Record) -> Result<()> {
+        let lost = driver::not_held;
         let node = self.nodes.get(stake.owner).ok_or_else(lost)?;
         let state = node.state();
         let session = state.session.filter(|_| state.holds).ok_or_else(lost)?;

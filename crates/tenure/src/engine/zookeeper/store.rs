@@ -2,12 +2,9 @@
 //!
 //! A waiter watches only the entries that block it.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashSet};
 use std::fmt;
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_all};
@@ -176,10 +173,7 @@ impl Store {
         let container = |path: &str| Write::Create(path.to_owned(), Vec::new(), Kind::Container);
         for _ in 0..DIRECTORY_TRIES {
             let missing = self.missing(directory);
-            let (above, is_made) = match missing.split_last() {
-                None => (&[][..], true),
-                Some((_, above)) => (above, false),
-            };
+            let (above, is_made) = (&missing[..missing.len().saturating_sub(1)], missing.is_empty());
             if above.len() > 1 {
                 self.making.make(self.make_above(session, above)).await.map_err(Trouble::Broken)?;
                 continue;
@@ -315,7 +309,7 @@ impl Store {
             }
             self.nodes.extend(claim.owner, self.now() + pushed_term(claim.term));
             match self.watch(&session, &directory, node, (&queue, at)).await.map_err(Error::maybe)? {
-                Some(changed) => return Ok(Answer::Busy(self.busy(node, self.wake(node, changed, true)))),
+                Some(changed) => return Ok(Answer::Busy(self.busy(node, changed, true))),
                 // A blocker left in between.
                 None => queue = self.queue(&session, &directory).await.map_err(Error::maybe)?,
             }
@@ -377,12 +371,6 @@ impl Store {
         Grant { raw, term, made: true }
     }
 
-    fn busy(&self, node: &Node, wake: Wake) -> Busy {
-        let state = node.state();
-        let ask_within = refresh_interval(state.term);
-        Busy { ahead: Some(state.ahead), wake, ask_within, holder: state.holder }
-    }
-
     /// A claim by an owner that has an entry: the value changes, and the number stays, since it belongs to the entry. Returns
     /// `None` if the entry is gone.
     async fn claim_again(self: &Arc<Self>, claim: &Claim, node: &Arc<Node>) -> Result<Option<Answer>> {
@@ -412,9 +400,7 @@ impl Store {
                 let term = state.proved.since(self.now());
                 Ok(Some(Answer::Granted(Grant { raw: state.raw, term, made: false })))
             }
-            Standing::Waits(changed) => {
-                Ok(Some(Answer::Busy(self.busy(node, self.wake(node, changed, false)))))
-            }
+            Standing::Waits(changed) => Ok(Some(Answer::Busy(self.busy(node, changed, false)))),
         }
     }
 
@@ -609,11 +595,18 @@ impl Store {
         }
     }
 
-    /// The wake of a waiter. `closes`: whether dropping the wake gives up the queue entry.
-    fn wake(self: &Arc<Self>, node: &Arc<Node>, changed: Vec<Changed>, closes: bool) -> Wake {
-        let (store, waiting) = (self.clone(), node.clone());
-        let admitted = Box::pin(async move { store.admitted(&waiting, changed).await });
-        Wake::new(Waiting { store: self.clone(), node: node.clone(), admitted, closes })
+    /// The reply to a waiter. `closes`: whether dropping its wake gives up the queue entry.
+    fn busy(self: &Arc<Self>, node: &Arc<Node>, changed: Vec<Changed>, closes: bool) -> Busy {
+        let mut waiter = Waiter { store: self.clone(), node: node.clone(), closes };
+        let wake = Wake::new(async move {
+            let woken = waiter.store.admitted(&waiter.node, changed).await;
+            waiter.closes = false;
+            // Naming it whole makes the future own it, not a copy of the flag.
+            drop(waiter);
+            woken
+        });
+        let State { ahead, term, holder, .. } = node.state();
+        Busy { ahead: Some(ahead), wake, ask_within: refresh_interval(term), holder }
     }
 
     async fn admitted(&self, node: &Node, mut changed: Vec<Changed>) -> Woken {
@@ -635,27 +628,14 @@ impl Store {
     }
 }
 
-/// The future behind a waiter's wake.
-struct Waiting {
+/// What the wake of a waiter owns.
+struct Waiter {
     store: Arc<Store>,
     node: Arc<Node>,
-    admitted: Pin<Box<dyn Future<Output = Woken> + Send>>,
     closes: bool,
 }
 
-impl Future for Waiting {
-    type Output = Woken;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Woken> {
-        let woken = self.admitted.as_mut().poll(cx);
-        if woken.is_ready() {
-            self.closes = false;
-        }
-        woken
-    }
-}
-
-impl Drop for Waiting {
+impl Drop for Waiter {
     fn drop(&mut self) {
         if self.closes && !self.node.change(|state| state.holds) {
             // If the entry were admitted now, no task would notice.
@@ -676,59 +656,52 @@ struct Renewal<'a> {
     others: Vec<String>,
 }
 
-impl Renewal<'_> {
-    fn paths(&self) -> impl Iterator<Item = &String> {
-        std::iter::once(&self.state.path).chain(&self.others)
-    }
+/// The stakes of one session that share a request.
+struct Batch<'a> {
+    session: Arc<Reservation>,
+    renewals: Vec<Renewal<'a>>,
+    /// Of their paths.
+    bytes: usize,
 }
 
 impl Store {
     /// One answer per stake, in order.
     async fn renew(self: &Arc<Self>, stakes: &[Stake]) -> Vec<Renewed> {
         let sent = self.now();
-        let mut answers: Vec<Option<Renewed>> = stakes.iter().map(|_| None).collect();
-        let mut groups: HashMap<i64, (Arc<Reservation>, Vec<Renewal<'_>>)> = HashMap::new();
-        let mut is_over = false;
+        // What is in no batch is lost, unless it has no session yet.
+        let mut answers: Vec<Renewed> = stakes.iter().map(|_| Renewed::Lost).collect();
+        let (mut batches, mut is_over) = (Vec::<Batch<'_>>::new(), false);
         for (at, stake) in stakes.iter().enumerate() {
-            let node = self.nodes.get(stake.owner).filter(|node| node.key == stake.key);
-            let lasts = self.nodes.lasts(stake.owner, sent);
-            is_over |= node.is_some() && !lasts;
-            let Some(node) = node.filter(|_| lasts) else {
-                answers[at] = Some(Renewed::Lost);
+            let Some(node) = self.nodes.get(stake.owner).filter(|node| node.key == stake.key) else {
                 continue;
             };
+            if !self.nodes.lasts(stake.owner, sent) {
+                is_over = true;
+                continue;
+            }
             let state = node.state();
             if !state.holds {
                 // A queue entry is extended before the reply: it must not be given up just because no server replies.
                 self.nodes.extend(stake.owner, sent + pushed_term(stake.term));
             }
-            match state.session.clone() {
-                Some(session) => {
-                    let group = groups.entry(session.id).or_insert_with(|| (session, Vec::new()));
-                    let others = some_of(&state.blockers, sent);
-                    group.1.push(Renewal { at, stake, node, state, others });
+            let Some(session) = state.session.clone() else {
+                answers[at] = Renewed::Unknown(unclear());
+                continue;
+            };
+            let others = some_of(&state.blockers, sent);
+            let bytes = state.path.len() + others.iter().map(String::len).sum::<usize>();
+            let renewal = Renewal { at, stake, node, state, others };
+            let has_room = |batch: &Batch<'_>| batch.renewals.len() < MOST_READ && batch.bytes < MOST_BYTES;
+            match batches.iter_mut().find(|batch| batch.session.id == session.id && has_room(batch)) {
+                Some(batch) => {
+                    batch.renewals.push(renewal);
+                    batch.bytes += bytes;
                 }
-                None => answers[at] = Some(Renewed::Unknown(unclear())),
+                None => batches.push(Batch { session, renewals: vec![renewal], bytes }),
             }
         }
-        let mut parts = Vec::new();
-        for (session, group) in groups.into_values() {
-            let (mut part, mut bytes) = (Vec::new(), 0);
-            for renewal in group {
-                bytes += renewal.paths().map(String::len).sum::<usize>();
-                part.push(renewal);
-                if part.len() == MOST_READ || bytes >= MOST_BYTES {
-                    parts.push(self.renew_with(session.clone(), std::mem::take(&mut part), sent));
-                    bytes = 0;
-                }
-            }
-            if !part.is_empty() {
-                parts.push(self.renew_with(session, part, sent));
-            }
-        }
-        for (at, answer) in join_all(parts).await.into_iter().flatten() {
-            answers[at] = Some(answer);
-        }
+        let renewed = join_all(batches.into_iter().map(|batch| self.renew_batch(batch, sent))).await;
+        renewed.into_iter().flatten().for_each(|(at, answer)| answers[at] = answer);
         if is_over {
             // Delete expired entries before reporting them lost.
             let until = self.now() + self.options().limit / 4;
@@ -738,58 +711,50 @@ impl Store {
                 () = self.background().sleep_until(until) => {}
             }
         }
-        answers.into_iter().map(|answer| answer.unwrap_or_else(|| Renewed::Unknown(unclear()))).collect()
+        answers
     }
 
     /// Renews the stakes of one session. One write, which only a leader with a quorum executes, proves that the session is alive;
     /// the reads that follow are at least as recent.
-    async fn renew_with(
-        self: &Arc<Self>,
-        session: Arc<Reservation>,
-        group: Vec<Renewal<'_>>,
-        sent: Moment,
-    ) -> Vec<(usize, Renewed)> {
+    async fn renew_batch(self: &Arc<Self>, batch: Batch<'_>, sent: Moment) -> Vec<(usize, Renewed)> {
+        let Batch { session, renewals, .. } = batch;
+        let paths =
+            renewals.iter().flat_map(|renewal| std::iter::once(&renewal.state.path).chain(&renewal.others));
         // An entry has no children: this is the cheapest way to check that it exists.
-        let reads = group.iter().flat_map(Renewal::paths).map(|path| Read::Children(path.clone())).collect();
+        let reads = paths.cloned().map(Read::Children).collect();
         let check = Write::Check(self.options().names.home());
-        let step = Step { dispatch: Dispatch::AtOnce, writes: vec![check], reads };
-        let mut found = match session.step(step).await {
-            Ok(StepResult { found, .. }) => found.into_iter(),
-            Err(Trouble::Over) => {
-                return group.into_iter().map(|renewal| (renewal.at, Renewed::Lost)).collect();
-            }
-            Err(trouble) => {
-                let error = Error::from(trouble);
-                return group
-                    .into_iter()
-                    .map(|renewal| (renewal.at, Renewed::Unknown(error.clone())))
-                    .collect();
-            }
-        };
+        let mut found =
+            match session.step(Step { dispatch: Dispatch::AtOnce, writes: vec![check], reads }).await {
+                Ok(result) => result.found.into_iter(),
+                Err(trouble) => {
+                    let answer = || match &trouble {
+                        Trouble::Over => Renewed::Lost,
+                        trouble => Renewed::Unknown(trouble.clone().into()),
+                    };
+                    return renewals.iter().map(|renewal| (renewal.at, answer())).collect();
+                }
+            };
         let limit = self.options().limit;
-        let patience = if group.len() == 1 { limit * 3 } else { limit / 4 };
-        let answers = group.into_iter().map(|renewal| {
-            let mine = found.next();
-            let others: Vec<Found> = found.by_ref().take(renewal.others.len()).collect();
+        let patience = if renewals.len() == 1 { limit * 3 } else { limit / 4 };
+        let answers = renewals.into_iter().map(|renewal| {
+            let (at, found) = (renewal.at, found.by_ref().take(1 + renewal.others.len()).collect());
             async move {
-                let at = renewal.at;
-                let answer = self.renew_one(renewal, mine, &others, sent, patience).await;
-                (at, answer.unwrap_or_else(Renewed::Unknown))
+                (at, self.renew_one(renewal, found, sent, patience).await.unwrap_or_else(Renewed::Unknown))
             }
         });
         join_all(answers).await
     }
 
+    /// `found`: the entry itself, then the others.
     async fn renew_one(
         self: &Arc<Self>,
         renewal: Renewal<'_>,
-        mine: Option<Found>,
-        others: &[Found],
+        found: Vec<Found>,
         sent: Moment,
         patience: Duration,
     ) -> Result<Renewed> {
-        let Renewal { stake, node, state, .. } = renewal;
-        if mine.ok_or_else(garbled)?.children()?.is_none() {
+        let (Renewal { stake, node, state, .. }, mut found) = (renewal, found.into_iter());
+        if found.next().ok_or_else(garbled)?.children()?.is_none() {
             self.nodes.forget(stake.owner);
             return Ok(Renewed::Lost);
         }
@@ -801,14 +766,14 @@ impl Store {
         if is_moving && !state.holds {
             return Err(unclear());
         }
-        let has_room = others.iter().any(|other| matches!(other, Found::Failed(code::NO_NODE)));
+        let has_room = found.any(|other| other == Found::Failed(code::NO_NODE));
         let holds = state.holds || has_room && matches!(self.look_again(&node).await?, Standing::Holds);
         if holds {
             let Some(session) = &state.session else { return Err(unclear()) };
             return self.keep(stake, &node, (session, sent), patience).await;
         }
         self.shorten(&node, &state);
-        Ok(Renewed::Waiting(self.busy(&node, self.wake(&node, Vec::new(), false))))
+        Ok(Renewed::Waiting(self.busy(&node, Vec::new(), false)))
     }
 
     /// Renews a hold that a request over `session`, sent at `sent`, has proved. The hold then lasts for the stake's term from
@@ -1058,25 +1023,19 @@ impl Store {
 fn holder(entry: &Entry, data: Vec<u8>, stat: Stat, counts_from: u64) -> Holder {
     let made_by = u64::try_from(stat.made_by).unwrap_or_default().saturating_add(counts_from);
     let (owner, mode, since_unix_ms) = (entry.owner(), entry.mode, u64::try_from(stat.made_at).ok());
-    match Content::read(&data) {
-        Some(parsed) => Holder {
-            owner,
-            mode,
-            remaining: parsed.term,
-            raw: parsed.raw.or(Some(made_by)),
-            host: Some(parsed.host),
-            since_unix_ms: parsed.since_ms.or(since_unix_ms),
-            value: parsed.value,
-        },
+    let Some(Content { host, term, raw, since_ms, value }) = Content::read(&data) else {
         // One of our nodes may have been recreated, and then its number is not its czxid.
-        None => Holder {
+        let raw = owner.is_none().then_some(made_by);
+        return Holder {
             owner,
             mode,
             remaining: Duration::ZERO,
-            raw: owner.is_none().then_some(made_by),
+            raw,
             host: None,
             since_unix_ms,
             value: data,
-        },
-    }
+        };
+    };
+    let (raw, since_unix_ms) = (raw.or(Some(made_by)), since_ms.or(since_unix_ms));
+    Holder { owner, mode, remaining: term, raw, host: Some(host), since_unix_ms, value }
 }

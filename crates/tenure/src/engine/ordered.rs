@@ -7,15 +7,11 @@ use super::Mode;
 use super::admission;
 use crate::error::Result;
 
-/// The store's record of one holder or waiter.
-pub(super) trait Entry {
-    fn mode(&self) -> Mode;
-}
-
-/// The holders and waiters of a key, in order of arrival.
+/// The holders and waiters of a key, in order of arrival. `E` is the store's record of one.
 #[derive(Clone, Debug)]
 pub(super) struct Ordered<E> {
     pub(super) entries: Vec<E>,
+    mode: fn(&E) -> Mode,
     /// The first `held` entries hold the key.
     held: usize,
 }
@@ -31,10 +27,10 @@ pub(super) enum Position {
     Gone,
 }
 
-impl<E: Entry> Ordered<E> {
-    pub(super) fn new(entries: Vec<E>) -> Ordered<E> {
-        let held = admission::admitted([], entries.iter().map(E::mode));
-        Ordered { entries, held }
+impl<E> Ordered<E> {
+    pub(super) fn new(entries: Vec<E>, mode: fn(&E) -> Mode) -> Ordered<E> {
+        let held = admission::admitted([], entries.iter().map(mode));
+        Ordered { entries, mode, held }
     }
 
     pub(super) fn holders(&self) -> &[E] {
@@ -60,7 +56,7 @@ impl<E: Entry> Ordered<E> {
 
     /// Refuses a mode that is incompatible with that of the entries before `at`.
     pub(super) fn check(&self, mode: Mode, at: Option<usize>) -> Result<()> {
-        admission::check(mode, self.before(at).first().map(E::mode))
+        admission::check(mode, self.before(at).first().map(self.mode))
     }
 
     /// Whether a newcomer would hold the key at once.
@@ -69,7 +65,7 @@ impl<E: Entry> Ordered<E> {
     /// `Invalid` if the key is used in another way.
     pub(super) fn admits(&self, mode: Mode) -> Result<bool> {
         self.check(mode, None)?;
-        Ok(admission::fits(self.entries.iter().map(E::mode), mode))
+        Ok(admission::fits(self.entries.iter().map(self.mode), mode))
     }
 
     /// The nearest entries that together leave no room for the entry at index `of`. It cannot be admitted while they all exist,
@@ -79,19 +75,20 @@ impl<E: Entry> Ordered<E> {
         if of < self.held {
             return Vec::new();
         }
-        let (amount, total) = admission::weight(self.entries[of].mode());
+        let weight = |entry: &E| admission::weight((self.mode)(entry));
+        let (amount, total) = weight(&self.entries[of]);
         let room = total.saturating_sub(amount);
         let (mut taken, mut found) = (0_u64, Vec::new());
         for entry in self.entries[..of].iter().rev() {
             found.push(entry);
-            taken = taken.saturating_add(admission::weight(entry.mode()).0);
+            taken = taken.saturating_add(weight(entry).0);
             if taken > room {
                 break;
             }
         }
         // Readers before a writer do not matter: the writer alone blocks all later entries.
         found.retain(|entry| {
-            let without = taken - admission::weight(entry.mode()).0;
+            let without = taken - weight(entry).0;
             let is_needed = without <= room;
             if !is_needed {
                 taken = without;
@@ -134,14 +131,8 @@ mod tests {
     const S: Mode = Mode::Shared;
     const P: Mode = Mode::Permits { take: 1, of: 3 };
 
-    impl Entry for (usize, Mode) {
-        fn mode(&self) -> Mode {
-            self.1
-        }
-    }
-
     fn queue(modes: &[Mode]) -> Ordered<(usize, Mode)> {
-        Ordered::new(modes.iter().copied().enumerate().collect())
+        Ordered::new(modes.iter().copied().enumerate().collect(), |entry| entry.1)
     }
 
     #[test]

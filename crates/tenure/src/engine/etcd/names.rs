@@ -21,7 +21,7 @@ use std::time::SystemTime;
 use super::messages::{KeyValue, RangeResponse};
 use crate::engine::Mode;
 use crate::engine::batch::Blocker;
-use crate::engine::ordered::{self, Ordered, Position, read_word, word};
+use crate::engine::ordered::{Ordered, Position, read_word, word};
 use crate::key::{Key, Owner};
 
 /// Below which names the entries of a key are.
@@ -200,12 +200,6 @@ fn parse_content(content: Vec<u8>) -> (Option<Owner>, Option<u64>, Vec<u8>) {
     (owner, since, value)
 }
 
-impl ordered::Entry for Entry {
-    fn mode(&self) -> Mode {
-        self.mode
-    }
-}
-
 /// The queue of a key, as it was read.
 #[derive(Debug)]
 pub(super) struct Queue {
@@ -225,7 +219,7 @@ impl Queue {
         entries.sort_by_key(|entry| entry.created);
         let revision = found.header.map_or(0, |header| header.revision);
         let beyond = if found.more { (read == entries.len()).then(|| count - read) } else { Some(0) };
-        Queue { order: Ordered::new(entries), beyond, revision }
+        Queue { order: Ordered::new(entries, |entry| entry.mode), beyond, revision }
     }
 
     pub(super) fn find(&self, name: &[u8]) -> Option<usize> {

@@ -16,13 +16,13 @@ use std::time::Duration;
 
 use super::Layout;
 use crate::engine::Mode;
-use crate::engine::ordered::{self, Ordered, read_word, word};
+use crate::engine::ordered::{Ordered, read_word, word};
+use crate::engine::url::checked_prefix;
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 
 /// Where the engine keeps nodes that are not locks. No key maps to this name.
 const HOME: &str = "_tenure";
-const LONGEST_PREFIX: usize = 256;
 
 /// From keys to paths.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,11 +44,7 @@ impl Names {
     }
 
     pub(super) fn with_prefix(self, prefix: &str) -> Result<Names> {
-        if prefix.chars().any(char::is_control) || prefix.len() > LONGEST_PREFIX {
-            let what = "a prefix has at most 256 bytes and no control characters";
-            return Err(Error::new(ErrorKind::Invalid, what));
-        }
-        Ok(Names { prefix: prefix.to_owned(), ..self })
+        Ok(Names { prefix: checked_prefix(prefix)?, ..self })
     }
 
     /// The directory of a key: where its entries lie.
@@ -171,28 +167,24 @@ pub(super) const LONGEST_ENTRY: usize = 90;
 /// Beyond this the server's numbers come to an end, and several entries get the same (2^31).
 const LAST_NUMBER: u64 = 2_000_000_000;
 
-/// The words before the number in entries of other programs, and their modes.
+/// The mode of an entry, and the layout that it belongs to. `None`: its program would not see our entries.
+type Kind = Option<(Mode, Layout)>;
+
+/// The words before the number in entries of other programs, and what they mean.
 const MARKS: [(&str, Kind); 8] = [
     // Curator's InterProcessMutex and Go's clients; Tenure's own end so, too.
-    ("lock-", Kind::Holds(Mode::Exclusive, Layout::Lock)),
-    ("request-", Kind::Holds(Mode::Exclusive, Layout::Lock)),
+    ("lock-", Some((Mode::Exclusive, Layout::Lock))),
+    ("request-", Some((Mode::Exclusive, Layout::Lock))),
     // kazoo's Lock, WriteLock and Election, and its ReadLock.
-    ("__lock__", Kind::Holds(Mode::Exclusive, Layout::Lock)),
-    ("__rlock__", Kind::Holds(Mode::Shared, Layout::Lock)),
+    ("__lock__", Some((Mode::Exclusive, Layout::Lock))),
+    ("__rlock__", Some((Mode::Shared, Layout::Lock))),
     // Curator's LeaderLatch.
-    ("latch-", Kind::Holds(Mode::Exclusive, Layout::Latch)),
+    ("latch-", Some((Mode::Exclusive, Layout::Latch))),
     // Curator's InterProcessReadWriteLock sees none but its own.
-    ("__READ__", Kind::Blind),
-    ("__WRIT__", Kind::Blind),
-    ("lease-", Kind::Blind),
+    ("__READ__", None),
+    ("__WRIT__", None),
+    ("lease-", None),
 ];
-
-#[derive(Clone, Copy)]
-enum Kind {
-    Holds(Mode, Layout),
-    /// The entry's program would not see our entries.
-    Blind,
-}
 
 /// A queue entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -211,9 +203,9 @@ impl Entry {
     pub(super) fn read(name: String, layout: Layout) -> Result<Option<Entry>> {
         let Some((head, number, kind)) = parts(&name) else { return Ok(None) };
         let mode = match kind {
-            Kind::Holds(mode, its) if its == layout => mode,
-            Kind::Holds(..) => return Err(other_layout(&name, layout)),
-            Kind::Blind => return Err(blind(&name)),
+            Some((mode, its)) if its == layout => mode,
+            Some(_) => return Err(other_layout(&name, layout)),
+            None => return Err(blind(&name)),
         };
         if number > LAST_NUMBER {
             return Err(numbers_end());
@@ -297,18 +289,12 @@ fn numbers_end() -> Error {
     Error::new(ErrorKind::Full, what).advice("delete the directory while the lock has no holder or waiter")
 }
 
-impl ordered::Entry for Entry {
-    fn mode(&self) -> Mode {
-        self.mode
-    }
-}
-
 /// Parses the children of a directory as the queue of its key. Children that are not entries are ignored.
 pub(super) fn read_queue(children: Vec<String>, layout: Layout) -> Result<Ordered<Entry>> {
     let read = children.into_iter().filter_map(|name| Entry::read(name, layout).transpose());
     let mut entries = read.collect::<Result<Vec<Entry>>>()?;
     entries.sort_unstable_by_key(|entry| entry.number);
-    Ok(Ordered::new(entries))
+    Ok(Ordered::new(entries, |entry| entry.mode))
 }
 
 /// At which index of a queue an owner's entry is.

@@ -3,7 +3,7 @@
 //!
 //! They are few, so they are written down: to generate them would need `protoc` wherever this is built.
 
-use prost::{Message, Oneof};
+use prost::Message;
 
 use super::names::end_of;
 
@@ -25,9 +25,9 @@ macro_rules! rpcs {
 rpcs! {
     TxnRequest -> TxnResponse by "/etcdserverpb.KV/Txn"
     RangeRequest -> RangeResponse by "/etcdserverpb.KV/Range"
-    GrantRequest -> GrantResponse by "/etcdserverpb.Lease/LeaseGrant"
-    KeepAliveRequest -> KeepAliveResponse by "/etcdserverpb.Lease/LeaseKeepAlive"
-    TimeToLiveRequest -> TimeToLiveResponse by "/etcdserverpb.Lease/LeaseTimeToLive"
+    GrantRequest -> LeaseResponse by "/etcdserverpb.Lease/LeaseGrant"
+    KeepAliveRequest -> LeaseResponse by "/etcdserverpb.Lease/LeaseKeepAlive"
+    TimeToLiveRequest -> LeaseResponse by "/etcdserverpb.Lease/LeaseTimeToLive"
     AuthenticateRequest -> AuthenticateResponse by "/etcdserverpb.Auth/Authenticate"
     WatchRequest -> WatchResponse by "/etcdserverpb.Watch/Watch"
 }
@@ -122,40 +122,40 @@ pub(super) struct DeleteResponse {
     pub(super) deleted: i64,
 }
 
-/// One operation of a transaction.
+/// One operation of a transaction. A `oneof` of the protocol: one field is set.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Do {
-    #[prost(oneof = "Operation", tags = "1, 2, 3, 4")]
-    pub(super) operation: Option<Operation>,
+    #[prost(message, optional, tag = "1")]
+    range: Option<RangeRequest>,
+    #[prost(message, optional, tag = "2")]
+    put: Option<PutRequest>,
+    #[prost(message, optional, tag = "3")]
+    delete: Option<DeleteRequest>,
+    #[prost(message, optional, tag = "4")]
+    txn: Option<TxnRequest>,
 }
 
-#[derive(Clone, PartialEq, Oneof)]
-pub(super) enum Operation {
-    #[prost(message, tag = "1")]
-    Range(RangeRequest),
-    #[prost(message, tag = "2")]
-    Put(PutRequest),
-    #[prost(message, tag = "3")]
-    Delete(DeleteRequest),
-    #[prost(message, tag = "4")]
-    Txn(TxnRequest),
-}
-
-/// The result of an operation. That of a put is not needed.
+/// The result of an operation, a `oneof` too. That of a put is not needed.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Done {
-    #[prost(oneof = "Outcome", tags = "1, 3, 4")]
-    pub(super) outcome: Option<Outcome>,
+    #[prost(message, optional, tag = "1")]
+    pub(super) range: Option<RangeResponse>,
+    #[prost(message, optional, tag = "3")]
+    delete: Option<DeleteResponse>,
+    #[prost(message, optional, tag = "4")]
+    pub(super) txn: Option<TxnResponse>,
 }
 
-#[derive(Clone, PartialEq, Oneof)]
-pub(super) enum Outcome {
-    #[prost(message, tag = "1")]
-    Range(RangeResponse),
-    #[prost(message, tag = "3")]
-    Delete(DeleteResponse),
-    #[prost(message, tag = "4")]
-    Txn(TxnResponse),
+impl Done {
+    /// Whether a deletion found its name.
+    pub(super) fn has_deleted(&self) -> bool {
+        self.delete.as_ref().is_some_and(|deletion| deletion.deleted > 0)
+    }
+
+    /// The one entry that was read, alone or after a move.
+    pub(super) fn seen(self) -> Option<KeyValue> {
+        self.range.or_else(|| self.txn?.responses.pop()?.range)?.kvs.into_iter().next()
+    }
 }
 
 /// How something is compared.
@@ -216,25 +216,9 @@ pub(super) struct GrantRequest {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct GrantResponse {
-    #[prost(int64, tag = "2")]
-    pub(super) id: i64,
-    /// In seconds; may be more than was requested.
-    #[prost(int64, tag = "3")]
-    pub(super) ttl: i64,
-}
-
-#[derive(Clone, PartialEq, Message)]
 pub(super) struct KeepAliveRequest {
     #[prost(int64, tag = "1")]
     pub(super) id: i64,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct KeepAliveResponse {
-    /// In seconds; 0 for a lease that is not there any more.
-    #[prost(int64, tag = "3")]
-    pub(super) ttl: i64,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -243,9 +227,13 @@ pub(super) struct TimeToLiveRequest {
     pub(super) id: i64,
 }
 
+/// The three responses about a lease have these fields in common.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct TimeToLiveResponse {
-    /// What is left, in whole seconds that have begun less one; below 0 for a lease that is not there any more.
+pub(super) struct LeaseResponse {
+    #[prost(int64, tag = "2")]
+    pub(super) id: i64,
+    /// In seconds. A grant may be longer than was requested. A keep-alive has 0 for a lease that is not there any more. The time
+    /// to live is in whole seconds that have begun less one, and below 0 for such a lease.
     #[prost(int64, tag = "3")]
     pub(super) ttl: i64,
 }
@@ -264,18 +252,13 @@ pub(super) struct AuthenticateResponse {
     pub(super) token: String,
 }
 
+/// A `oneof`.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct WatchRequest {
-    #[prost(oneof = "WatchAction", tags = "1, 2")]
-    pub(super) action: Option<WatchAction>,
-}
-
-#[derive(Clone, PartialEq, Oneof)]
-pub(super) enum WatchAction {
-    #[prost(message, tag = "1")]
-    Create(WatchCreate),
-    #[prost(message, tag = "2")]
-    Cancel(WatchCancel),
+    #[prost(message, optional, tag = "1")]
+    pub(super) create: Option<WatchCreate>,
+    #[prost(message, optional, tag = "2")]
+    pub(super) cancel: Option<WatchCancel>,
 }
 
 /// What is left out of a watch.
@@ -331,7 +314,7 @@ pub(super) fn name(name: &[u8]) -> RangeRequest {
 }
 
 pub(super) fn read(range: RangeRequest) -> Do {
-    Do { operation: Some(Operation::Range(range)) }
+    Do { range: Some(range), ..Do::default() }
 }
 
 /// Makes an entry, or gives it another value and lease.
@@ -345,7 +328,7 @@ pub(super) fn set_value(name: &[u8], value: Vec<u8>) -> Do {
 }
 
 fn write(put: PutRequest) -> Do {
-    Do { operation: Some(Operation::Put(put)) }
+    Do { put: Some(put), ..Do::default() }
 }
 
 /// Moves an entry from one lease to another, and reads it. A move that arrives late finds another lease, and changes nothing.
@@ -363,7 +346,7 @@ pub(super) fn notify(name: &[u8]) -> Do {
 }
 
 pub(super) fn delete(name: &[u8]) -> Do {
-    Do { operation: Some(Operation::Delete(DeleteRequest { key: name.to_vec() })) }
+    Do { delete: Some(DeleteRequest { key: name.to_vec() }), ..Do::default() }
 }
 
 /// That there is nothing in a queue that was created after a revision; with 0, nothing at all.
@@ -407,39 +390,5 @@ pub(super) fn given(compare: Vec<Compare>, success: Vec<Do>, failure: Vec<Do>) -
 
 /// As one operation among others.
 pub(super) fn nested(txn: TxnRequest) -> Do {
-    Do { operation: Some(Operation::Txn(txn)) }
-}
-
-/// What a range among the operations found.
-pub(super) fn found(done: Option<Done>) -> Option<RangeResponse> {
-    match done?.outcome? {
-        Outcome::Range(found) => Some(found),
-        _ => None,
-    }
-}
-
-/// The one entry that was read, alone or after a move.
-pub(super) fn seen(done: Option<Done>) -> Option<KeyValue> {
-    let found = match done?.outcome? {
-        Outcome::Txn(txn) => found(txn.responses.into_iter().last()),
-        Outcome::Range(found) => Some(found),
-        _ => None,
-    };
-    found?.kvs.into_iter().next()
-}
-
-/// The result of a nested transaction.
-pub(super) fn txn_result(done: Option<Done>) -> Option<TxnResponse> {
-    match done?.outcome? {
-        Outcome::Txn(txn) => Some(txn),
-        _ => None,
-    }
-}
-
-/// How many names a deletion among the operations found.
-pub(super) fn deleted(done: Option<Done>) -> Option<i64> {
-    match done?.outcome? {
-        Outcome::Delete(deletion) => Some(deletion.deleted),
-        _ => None,
-    }
+    Do { txn: Some(txn), ..Do::default() }
 }

@@ -272,7 +272,7 @@ impl Store {
 
     /// The same, from the result of a range in a transaction.
     fn queue_of(&self, key: &Key, done: Option<Done>) -> Queue {
-        Queue::read(&self.directory(key), messages::found(done).unwrap_or_default())
+        Queue::read(&self.directory(key), done.and_then(|done| done.range).unwrap_or_default())
     }
 
     /// Keeps leases alive. The owners of entries on a lease that has gone are in doubt.
@@ -521,15 +521,13 @@ impl Store {
                 self.owned.remove(stake.owner);
                 let leaving = Leaving::of(&own, false);
                 if !leaving.notifies {
-                    return Reply::Released(
-                        messages::deleted(done.next()).is_some_and(|deleted| deleted > 0),
-                    );
+                    return Reply::Released(done.next().is_some_and(|done| done.has_deleted()));
                 }
-                let txn = messages::txn_result(done.next()).unwrap_or_default();
+                let txn = done.next().and_then(|done| done.txn).unwrap_or_default();
                 Reply::Released(self.left(leaving, txn))
             }
             Planned::Claim(claim, own) => {
-                let Some(txn) = messages::txn_result(done.next()) else { return Reply::Alone };
+                let Some(txn) = done.next().and_then(|done| done.txn) else { return Reply::Alone };
                 if txn.succeeded && txn.responses.len() == 1 {
                     self.owned.change(claim.owner, |own| own.came_first = true);
                     return self.granted(claim, revision, own.sent).unwrap_or(Reply::Alone);
@@ -702,7 +700,7 @@ impl Store {
             let txn = messages::given(vec![is_still.clone()], vec![leave], Vec::new());
             match self.requests.send(&txn).await {
                 Ok(txn) => {
-                    let left = messages::txn_result(txn.responses.into_iter().next());
+                    let left = txn.responses.into_iter().next().and_then(|done| done.txn);
                     return Ok(left.is_some_and(|left| self.left(leaving, left)));
                 }
                 // A notification is a write, which a full store refuses. The next waiter finds its turn by itself.
@@ -746,7 +744,7 @@ impl Store {
     /// Whether the deletion found the entry. Notifies the next waiter if that is still needed.
     fn left(&self, entry: Leaving<'_>, txn: TxnResponse) -> bool {
         let mut done = txn.responses.into_iter();
-        let was_there = messages::deleted(done.next()).is_some_and(|deleted| deleted > 0);
+        let was_there = done.next().is_some_and(|done| done.has_deleted());
         let queue = self.queue_of(entry.key, done.next());
         // An entry older than the deleted one knows of its turn already. The waiter now behind the holder has lost the entry that
         // would have notified it.
@@ -819,7 +817,7 @@ impl Store {
         let mut queues: Vec<Option<Queue>> = directories.iter().map(|_| None).collect();
         let answers = stakes.iter().zip(planned).map(|(stake, planned)| {
             let Some(Renewal { own, name, directory }) = planned else { return RenewReply::Lost };
-            let seen = name.and_then(|at| messages::seen(names[at].take()));
+            let seen = name.and_then(|at| names[at].take()?.seen());
             let seen = seen.filter(|seen| own.created == 0 || seen.create_revision == own.created);
             if let Some(seen) = &seen {
                 self.owned.change(stake.owner, |own| own.seen(seen));
@@ -1073,8 +1071,7 @@ impl Database for Store {
         let candidates = found.kvs.iter().filter(|found| names::may_be_entry(&found.key));
         let looks = candidates.map(|found| messages::read(messages::name(&found.key))).collect();
         let seen = self.in_batches(looks, &self.requests).await?.into_iter();
-        let mut keys: Vec<Key> =
-            seen.filter_map(|seen| self.key_of(names::read(messages::seen(Some(seen))?)?)).collect();
+        let mut keys: Vec<Key> = seen.filter_map(|seen| self.key_of(names::read(seen.seen()?)?)).collect();
         keys.dedup();
         Ok(Page { keys, next })
     }

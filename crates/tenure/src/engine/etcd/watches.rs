@@ -31,8 +31,7 @@ use tokio::time::timeout;
 use super::client::{Connection, Failure, Responses, framed};
 use super::leases::{Own, start_of};
 use super::messages::{
-    self, KeyValue, NO_DELETE, NO_PUT, RangeRequest, WatchAction, WatchCancel, WatchCreate, WatchRequest,
-    WatchResponse,
+    self, KeyValue, NO_DELETE, NO_PUT, RangeRequest, WatchCancel, WatchCreate, WatchRequest, WatchResponse,
 };
 use super::names::{self, Entry, Queue, end_of};
 use super::{LOOK, Store};
@@ -159,7 +158,7 @@ async fn run(connection: Arc<Connection>, mut commands: mpsc::UnboundedReceiver<
     while let Some(command) = commands.recv().await {
         let Command::Watch { create, watcher } = command else { continue };
         let mut watchers = Watchers { unconfirmed: VecDeque::from([Some(watcher)]), known: HashMap::new() };
-        let first = WatchRequest { action: Some(WatchAction::Create(create)) };
+        let first = WatchRequest { create: Some(create), cancel: None };
         match connection.open(&first).await {
             Ok(stream) => {
                 let ended = serve(stream.requests, stream.responses, &mut commands, &mut watchers).await;
@@ -202,19 +201,19 @@ async fn serve(
                 Some(Command::GiveUp) => return Err("the server does not answer".to_owned()),
                 Some(Command::Watch { create, watcher }) => {
                     watchers.unconfirmed.push_back(Some(watcher));
-                    Some(WatchAction::Create(create))
+                    Some(WatchRequest { create: Some(create), cancel: None })
                 }
-                Some(Command::End(own)) => watchers.end(own).map(|id| WatchAction::Cancel(WatchCancel { id })),
+                Some(Command::End(own)) => watchers.end(own).map(|id| WatchRequest { create: None, cancel: Some(WatchCancel { id }) }),
             },
             response = responses.next() => {
                 let response = response.map_err(|failure| Error::from(failure).to_string())?;
                 let response = response.ok_or("the server ended the call")?;
                 let unwanted = watchers.receive(WatchResponse::decode(response).map_err(|error| error.to_string())?)?;
-                unwanted.map(|id| WatchAction::Cancel(WatchCancel { id }))
+                unwanted.map(|id| WatchRequest { create: None, cancel: Some(WatchCancel { id }) })
             }
         };
         if let Some(action) = action {
-            let sent = requests.send_data(framed(&WatchRequest { action: Some(action) }), false);
+            let sent = requests.send_data(framed(&action), false);
             sent.map_err(|error| error.to_string())?;
         }
     }

@@ -294,20 +294,15 @@ struct State {
     echo: tokio::sync::Mutex<PingPong>,
 }
 
-/// A streaming call: both directions are open.
+/// A call, message by message.
 pub(super) struct Stream {
-    pub(super) requests: SendStream<Bytes>,
-    pub(super) responses: Responses,
-}
-
-/// The responses of a call, message by message.
-pub(super) struct Responses {
-    stream: RecvStream,
+    requests: SendStream<Bytes>,
+    responses: RecvStream,
     buffer: BytesMut,
 }
 
 /// A message as it goes over the wire.
-pub(super) fn framed(message: &impl Message) -> Bytes {
+fn framed(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut bytes = BytesMut::with_capacity(HEAD + length);
     bytes.put_u8(0);
@@ -375,16 +370,16 @@ impl Channel {
         // A proxy ends this call when the request stream ends, and may not have replied by then.
         let goes_on = method == KeepAliveRequest::METHOD;
         let mut stream = self.open(method, message, !goes_on, token, left).await?;
-        match stream.responses.next().await? {
+        match stream.next().await? {
             Some(reply) => {
                 if goes_on {
                     // The response counts, whatever becomes of the rest.
                     let _ = stream.requests.send_data(Bytes::new(), true);
-                    tokio::spawn(async move { while let Ok(Some(_)) = stream.responses.next().await {} });
+                    tokio::spawn(async move { while let Ok(Some(_)) = stream.next().await {} });
                     return Ok(reply);
                 }
                 // The trailers say whether the call succeeded; after them nothing is left to be cancelled.
-                while stream.responses.next().await?.is_some() {}
+                while stream.next().await?.is_some() {}
                 Ok(reply)
             }
             None => Err(Failure::transport("the server ended the call without an answer", true)),
@@ -415,7 +410,7 @@ impl Channel {
         left.store(true, Ordering::Release);
         requests.send_data(message, last).map_err(broken)?;
         let response = response.await.map_err(broken)?;
-        let (head, stream) = response.into_parts();
+        let (head, responses) = response.into_parts();
         judge(&head.headers, false)?;
         if head.status != http::StatusCode::OK {
             return Err(Failure::transport(
@@ -423,24 +418,28 @@ impl Channel {
                 true,
             ));
         }
-        Ok(Stream { requests, responses: Responses { stream, buffer: BytesMut::new() } })
+        Ok(Stream { requests, responses, buffer: BytesMut::new() })
     }
 }
 
-impl Responses {
+impl Stream {
+    pub(super) fn send(&mut self, message: &impl Message) -> Result<(), String> {
+        self.requests.send_data(framed(message), false).map_err(|error| error.to_string())
+    }
+
     /// The next message; `None` at the end, if it is a good one.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
         loop {
             if let Some(message) = self.whole()? {
                 return Ok(Some(message));
             }
-            let Some(piece) = self.stream.data().await else { break };
+            let Some(piece) = self.responses.data().await else { break };
             let piece = piece.map_err(broken)?;
             // Cannot fail: no more is released than was received.
-            let _ = self.stream.flow_control().release_capacity(piece.len());
+            let _ = self.responses.flow_control().release_capacity(piece.len());
             self.buffer.extend_from_slice(&piece);
         }
-        let end = self.stream.trailers().await.map_err(broken)?;
+        let end = self.responses.trailers().await.map_err(broken)?;
         judge(&end.unwrap_or_default(), true)?;
         Ok(None)
     }

@@ -16,7 +16,7 @@ use tokio::task::AbortHandle;
 
 use super::client::{Connection, Failure};
 use super::messages::{GrantRequest, KeepAliveRequest, KeyValue};
-use super::names::Entry;
+use super::names::{Entry, split};
 use crate::background::Background;
 use crate::engine::Mode;
 use crate::key::{Key, Owner};
@@ -390,7 +390,6 @@ impl Listeners {
 
 /// What all names of a client's entries of a key begin with, as long as they are made on one lease.
 pub(super) fn start_of(name: &[u8]) -> &[u8] {
-    let directory = name.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
-    let lease = name[directory..].iter().position(|byte| *byte == b'.').map_or(0, |at| at + 1);
-    &name[..directory + lease]
+    let (directory, rest) = split(name);
+    &name[..directory.len() + rest.iter().position(|byte| *byte == b'.').map_or(0, |at| at + 1)]
 }

@@ -202,7 +202,7 @@ struct Store {
     renewals: Arc<Connection>,
     leases: Leases,
     owned: Owned,
-    watches: Arc<Watches>,
+    watches: Watches,
     listeners: Listeners,
     mailboxes: OnceLock<Arc<Mailboxes>>,
     on_doubt: Mutex<Option<Doubt>>,
@@ -222,7 +222,7 @@ impl Store {
         promises: Promises,
         (requests, renewals): (Arc<Connection>, Arc<Connection>),
     ) -> Arc<Store> {
-        let watches = Arc::new(Watches::new(&requests, background.requests()));
+        let watches = Watches::new(&requests, background.requests());
         let store = Arc::new_cyclic(|me| Store {
             background: background.clone(),
             prefix: prefix.to_owned(),

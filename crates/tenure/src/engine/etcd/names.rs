@@ -80,9 +80,9 @@ pub(super) fn end_of(start: &[u8]) -> Vec<u8> {
     vec![0]
 }
 
-/// Where a name goes on below its directory.
-fn below(name: &[u8]) -> usize {
-    name.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1)
+/// The directory of a name, with its slash, and the rest.
+pub(super) fn split(name: &[u8]) -> (&[u8], &[u8]) {
+    name.split_at(name.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1))
 }
 
 /// The successors that a notification lists, given the entry's header and its new content. `None`: the content is no such
@@ -93,7 +93,7 @@ pub(super) fn successors(name: &[u8], header: &[u8], content: &[u8]) -> Option<V
         let mut parts = next.splitn(3, |byte| *byte == b',');
         let (next, created, content) = (parts.next()?, parts.next()?, parts.next()?);
         let created = i64::from_str_radix(std::str::from_utf8(created).ok()?, 16).ok()?;
-        let (key, value) = ([&name[..below(name)], next].concat(), content.to_vec());
+        let (key, value) = ([split(name).0, next].concat(), content.to_vec());
         // The lease does not matter here.
         let found = KeyValue { key, create_revision: created, mod_revision: created, value, lease: 1 };
         Some(read(found)?.1)
@@ -137,16 +137,14 @@ impl Entry {
         for next in after {
             let Some(content) = next.content() else { break };
             let created = format!(",{:x},", next.created);
-            notification
-                .extend([b";", &next.name[below(&next.name)..], created.as_bytes(), &content].concat());
+            notification.extend([b";", split(&next.name).1, created.as_bytes(), &content].concat());
         }
         Some(notification)
     }
 
     /// `pid@host` of its process, if it is one of ours.
     pub(super) fn host(&self) -> Option<&str> {
-        let directory = self.name.iter().rposition(|byte| *byte == b'/')? + 1;
-        std::str::from_utf8(&self.name[directory..]).ok()?.splitn(5, '.').nth(4)
+        std::str::from_utf8(split(&self.name).1).ok()?.splitn(5, '.').nth(4)
     }
 }
 
@@ -180,7 +178,7 @@ pub(super) fn read(found: KeyValue) -> Option<(usize, Entry)> {
 
 /// Whether a name is like that of an entry. Its lease decides whether it is one.
 pub(super) fn may_be_entry(name: &[u8]) -> bool {
-    let first = name[below(name)..].split(|byte| *byte == b'.').next();
+    let first = split(name).1.split(|byte| *byte == b'.').next();
     let lease = first.and_then(|first| i64::from_str_radix(std::str::from_utf8(first).ok()?, 16).ok());
     let lease = lease.unwrap_or_default();
     read(KeyValue { key: name.to_vec(), lease, ..KeyValue::default() }).is_some()

@@ -19,16 +19,15 @@
 //! its predecessor died or is a program in Go, finds its turn by itself.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
 use prost::Message;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::client::{Connection, Failure, Responses, framed};
+use super::client::{Connection, Failure, Stream};
 use super::leases::{Own, start_of};
 use super::messages::{
     self, KeyValue, NO_DELETE, NO_PUT, RangeRequest, WatchCancel, WatchCreate, WatchRequest, WatchResponse,
@@ -54,221 +53,142 @@ const NEAR: usize = 8;
 /// The stream is given up if a watch is not confirmed within this time.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(2);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ChangeKind {
-    /// Names that are deleted.
-    Gone,
-    /// Names that are written again.
-    Notified,
+/// Whether a change concerns the entry with this name and create revision. A member that lags also reports changes of an earlier
+/// entry.
+fn concerns(change: &KeyValue, name: &[u8], created: i64) -> bool {
+    change.mod_revision > created && change.key == name
 }
 
-/// The name of an entry that changed, and the revision of the change.
-#[derive(Debug)]
-pub(super) struct Change {
-    pub(super) name: Vec<u8>,
-    pub(super) at: i64,
-    /// What was written.
-    pub(super) value: Vec<u8>,
-}
-
-impl Change {
-    /// Whether the change concerns the entry with this name and create revision. A member that lags also reports changes of an
-    /// earlier entry.
-    pub(super) fn is(&self, name: &[u8], created: i64) -> bool {
-        self.at > created && self.name == name
-    }
-}
-
-/// Creates watches. Dropping it ends the stream.
-pub(super) struct Watches {
-    commands: mpsc::UnboundedSender<Command>,
-    last: AtomicI64,
-}
+/// Creates watches. The stream ends with the last clone.
+#[derive(Clone)]
+pub(super) struct Watches(mpsc::UnboundedSender<Command>);
 
 enum Command {
-    Watch {
-        create: WatchCreate,
-        watcher: Watcher,
-    },
-    /// By our own number.
-    End(i64),
+    Watch(WatchCreate, Watcher),
+    /// A watch was dropped.
+    Sweep,
     /// The stream is silent: another connection may do better.
     GiveUp,
 }
 
-struct Watcher {
-    /// Our own number.
-    own: i64,
-    confirmed: Option<oneshot::Sender<()>>,
-    kind: ChangeKind,
-    sender: mpsc::UnboundedSender<Vec<Change>>,
-}
+/// Receives an empty list when the watch is confirmed, and then its changes.
+type Watcher = mpsc::UnboundedSender<Vec<KeyValue>>;
 
 /// A confirmed watch. Dropping it cancels it.
-pub(super) struct Watch {
-    id: i64,
-    commands: mpsc::UnboundedSender<Command>,
-    changes: mpsc::UnboundedReceiver<Vec<Change>>,
+struct Watch {
+    watches: Watches,
+    /// Ends when the connection breaks.
+    changes: mpsc::UnboundedReceiver<Vec<KeyValue>>,
 }
 
 impl Watches {
     pub(super) fn new(connection: &Arc<Connection>, runtime: &tokio::runtime::Handle) -> Watches {
         let (commands, receiver) = mpsc::unbounded_channel();
         runtime.spawn(run(connection.clone(), receiver));
-        Watches { commands, last: AtomicI64::new(0) }
+        Watches(commands)
     }
 
     /// Watches a name, or a range of them, from now on. `None`: the connection broke; look, and watch again.
-    async fn watch(&self, kind: ChangeKind, key: Vec<u8>, range_end: Vec<u8>) -> Option<Watch> {
-        let id = self.last.fetch_add(1, Ordering::Relaxed) + 1;
-        let (confirmed, is_confirmed) = oneshot::channel();
-        let (sender, changes) = mpsc::unbounded_channel();
-        let not = if kind == ChangeKind::Gone { NO_PUT } else { NO_DELETE };
-        let create = WatchCreate { key, range_end, filters: vec![not] };
-        let watcher = Watcher { own: id, confirmed: Some(confirmed), kind, sender };
+    async fn watch(&self, filter: i32, key: &[u8], range_end: Vec<u8>) -> Option<Watch> {
+        let (watcher, changes) = mpsc::unbounded_channel();
+        let create = WatchCreate { key: key.to_vec(), range_end, filters: vec![filter] };
         // Made before the request is sent, so that the watch is cancelled in any case.
-        let watch = Watch { id, commands: self.commands.clone(), changes };
-        self.commands.send(Command::Watch { create, watcher }).ok()?;
-        match timeout(CONFIRMED_WITHIN, is_confirmed).await {
-            Ok(confirmed) => confirmed.ok().map(|()| watch),
-            Err(_) => {
-                let _ = self.commands.send(Command::GiveUp);
-                None
-            }
-        }
-    }
-}
-
-impl Watch {
-    /// The next changes; `None`: the connection broke.
-    pub(super) async fn next(&mut self) -> Option<Vec<Change>> {
-        self.changes.recv().await
+        let mut watch = Watch { watches: self.clone(), changes };
+        self.0.send(Command::Watch(create, watcher)).ok()?;
+        let Ok(confirmed) = timeout(CONFIRMED_WITHIN, watch.changes.recv()).await else {
+            let _ = self.0.send(Command::GiveUp);
+            return None;
+        };
+        confirmed.map(|_| watch)
     }
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
+        self.changes.close();
         // If the task is gone, the watch has ended.
-        let _ = self.commands.send(Command::End(self.id));
+        let _ = self.watches.0.send(Command::Sweep);
     }
 }
 
 /// Opens the stream for the first watch, and again after it broke.
 async fn run(connection: Arc<Connection>, mut commands: mpsc::UnboundedReceiver<Command>) {
     while let Some(command) = commands.recv().await {
-        let Command::Watch { create, watcher } = command else { continue };
-        let mut watchers = Watchers { unconfirmed: VecDeque::from([Some(watcher)]), known: HashMap::new() };
-        let first = WatchRequest { create: Some(create), cancel: None };
-        match connection.open(&first).await {
+        let Command::Watch(create, watcher) = command else { continue };
+        match connection.open(&WatchRequest { create: Some(create), cancel: None }).await {
             Ok(stream) => {
-                let ended = serve(stream.requests, stream.responses, &mut commands, &mut watchers).await;
-                if let Err(what) = ended {
+                if let Err(what) = serve(stream, watcher, &mut commands).await {
                     tracing::debug!(what, "watches on etcd broke off");
                     if what == REFUSED {
                         connection.forget_login();
                     }
                 }
             }
-            Err(failure) => {
-                tracing::debug!(error = %Error::from(failure), "etcd cannot be watched");
-            }
+            Err(failure) => tracing::debug!(error = %Error::from(failure), "etcd cannot be watched"),
         }
-        // Dropping the watchers closes their channels, which tells the watching tasks.
     }
 }
 
 /// The login may have expired, which the server does not say. One login counts for the whole stream.
 const REFUSED: &str = "the server refused a watch";
 
-/// The watchers of a stream.
-struct Watchers {
-    /// Not confirmed yet, in order; `None` for a watch that was dropped.
-    unconfirmed: VecDeque<Option<Watcher>>,
-    /// By the server's numbers.
-    known: HashMap<i64, Watcher>,
-}
-
+/// Serves a stream until it ends. Its watchers are dropped then, which tells the watching tasks.
 async fn serve(
-    mut requests: h2::SendStream<Bytes>,
-    mut responses: Responses,
+    mut stream: Stream,
+    first: Watcher,
     commands: &mut mpsc::UnboundedReceiver<Command>,
-    watchers: &mut Watchers,
 ) -> Result<(), String> {
+    // The first in the order of the requests, the second by the server's numbers.
+    let (mut unconfirmed, mut confirmed) = (VecDeque::from([first]), HashMap::<i64, Watcher>::new());
+    let cancel = |id| WatchRequest { create: None, cancel: Some(WatchCancel { id }) };
     loop {
-        let action = tokio::select! {
+        tokio::select! {
             command = commands.recv() => match command {
                 None => return Ok(()),
                 Some(Command::GiveUp) => return Err("the server does not answer".to_owned()),
-                Some(Command::Watch { create, watcher }) => {
-                    watchers.unconfirmed.push_back(Some(watcher));
-                    Some(WatchRequest { create: Some(create), cancel: None })
+                Some(Command::Watch(create, watcher)) => {
+                    unconfirmed.push_back(watcher);
+                    stream.send(&WatchRequest { create: Some(create), cancel: None })?;
                 }
-                Some(Command::End(own)) => watchers.end(own).map(|id| WatchRequest { create: None, cancel: Some(WatchCancel { id }) }),
+                Some(Command::Sweep) => {
+                    for (id, _) in confirmed.extract_if(|_, watcher| watcher.is_closed()) {
+                        stream.send(&cancel(id))?;
+                    }
+                }
             },
-            response = responses.next() => {
+            response = stream.next() => {
                 let response = response.map_err(|failure| Error::from(failure).to_string())?;
                 let response = response.ok_or("the server ended the call")?;
-                let unwanted = watchers.receive(WatchResponse::decode(response).map_err(|error| error.to_string())?)?;
-                unwanted.map(|id| WatchRequest { create: None, cancel: Some(WatchCancel { id }) })
+                let response = WatchResponse::decode(response).map_err(|error| error.to_string())?;
+                if response.created {
+                    let watcher = unconfirmed.pop_front();
+                    let watcher = watcher.ok_or("the server confirmed a watch that was not requested")?;
+                    if response.canceled {
+                        return Err(REFUSED.to_owned());
+                    }
+                    match watcher.send(Vec::new()) {
+                        Ok(()) => drop(confirmed.insert(response.id, watcher)),
+                        // The watch was dropped meanwhile.
+                        Err(_) => stream.send(&cancel(response.id))?,
+                    }
+                }
+                if response.canceled {
+                    // Cancelled by us, or because the watch cannot go on: then its watcher ends.
+                    confirmed.remove(&response.id);
+                } else if let Some(watcher) = confirmed.get(&response.id) {
+                    deliver(watcher, response);
+                }
             }
-        };
-        if let Some(action) = action {
-            let sent = requests.send_data(framed(&action), false);
-            sent.map_err(|error| error.to_string())?;
         }
     }
 }
 
-impl Watchers {
-    /// Forgets a dropped watch. Returns the server's number, if there is one to cancel.
-    fn end(&mut self, own: i64) -> Option<i64> {
-        let is_it = |watcher: &Watcher| watcher.own == own;
-        if let Some(unconfirmed) =
-            self.unconfirmed.iter_mut().find(|unconfirmed| unconfirmed.as_ref().is_some_and(is_it))
-        {
-            *unconfirmed = None;
-            return None;
-        }
-        let id = self.known.iter().find(|(_, watcher)| is_it(watcher)).map(|(id, _)| *id)?;
-        self.known.remove(&id);
-        Some(id)
-    }
-
-    /// Handles a response. Returns the number of a watch that was just created, but dropped before.
-    fn receive(&mut self, response: WatchResponse) -> Result<Option<i64>, String> {
-        if response.created {
-            let unconfirmed =
-                self.unconfirmed.pop_front().ok_or("the server confirmed a watch that was not requested")?;
-            if response.canceled {
-                return Err(REFUSED.to_owned());
-            }
-            let Some(mut watcher) = unconfirmed else { return Ok(Some(response.id)) };
-            let _ = watcher.confirmed.take().map(|confirmed| confirmed.send(()));
-            self.known.insert(response.id, watcher);
-        }
-        if response.canceled {
-            // Cancelled by us, or because the watch cannot go on: then its watcher ends.
-            self.known.remove(&response.id);
-            return Ok(None);
-        }
-        if let Some(watcher) = self.known.get(&response.id) {
-            watcher.deliver(response);
-        }
-        Ok(None)
-    }
-}
-
-impl Watcher {
-    fn deliver(&self, response: WatchResponse) {
-        // Creating an entry is no notification.
-        let counts =
-            |entry: &KeyValue| self.kind == ChangeKind::Gone || entry.create_revision < entry.mod_revision;
-        let entries = response.events.into_iter().filter_map(|event| event.kv).filter(counts);
-        let change = |entry: KeyValue| Change { name: entry.key, at: entry.mod_revision, value: entry.value };
-        let changes: Vec<Change> = entries.map(change).collect();
-        if !changes.is_empty() {
-            let _ = self.sender.send(changes);
-        }
+fn deliver(watcher: &Watcher, response: WatchResponse) {
+    // Creating an entry is no notification. A deletion is always later than the creation.
+    let counts = |change: &KeyValue| change.create_revision < change.mod_revision;
+    let changes: Vec<_> = response.events.into_iter().filter_map(|event| event.kv).filter(counts).collect();
+    if !changes.is_empty() {
+        let _ = watcher.send(changes);
     }
 }
 
@@ -326,11 +246,10 @@ impl Store {
         };
         let (store, watches) = (self.me.clone(), self.watches.clone());
         self.background.requests().spawn(async move {
-            if let Some(mut watch) = watches.watch(ChangeKind::Notified, start.clone(), end_of(&start)).await
-            {
+            if let Some(mut watch) = watches.watch(NO_DELETE, &start, end_of(&start)).await {
                 listener.open.store(true, Ordering::Release);
                 loop {
-                    let changes = match timeout(IDLE, watch.next()).await {
+                    let changes = match timeout(IDLE, watch.changes.recv()).await {
                         Ok(Some(changes)) => changes,
                         Err(_) if listener.used.swap(false, Ordering::Relaxed) => continue,
                         Ok(None) | Err(_) => break,
@@ -347,11 +266,11 @@ impl Store {
     }
 
     /// An entry of ours was notified: it holds the key, or reads whether it does.
-    fn notified(&self, change: &Change) {
-        let Some(owner) = self.owned.owner_of(&change.name) else { return };
+    fn notified(&self, change: &KeyValue) {
+        let Some(owner) = self.owned.owner_of(&change.key) else { return };
         let is_in = self.owned.change(owner, |own| {
             // The reply to its claim may still be in flight, and an old notification may be for an earlier entry of this name.
-            let is_it = own.created > 0 && change.is(&own.name, own.created);
+            let is_it = own.created > 0 && concerns(change, &own.name, own.created);
             let after = names::successors(&own.name, &own.header, &change.value).filter(|_| is_it);
             after.map(|after| own.after = after).is_some()
         });
@@ -406,7 +325,7 @@ enum Watched {
 
 async fn wait(
     store: Weak<Store>,
-    watches: Arc<Watches>,
+    watches: Watches,
     owner: Owner,
     mode: Mode,
     mut before: Vec<Entry>,
@@ -425,16 +344,14 @@ async fn wait(
         if let Some(at) = before.len().checked_sub(near(own.mode)) {
             let far = &before[at];
             // The read follows the confirmation of the watch, so no deletion is missed.
-            match watches.watch(ChangeKind::Gone, far.name.clone(), Vec::new()).await {
-                Some(mut watch) if is_there(&store, far).await => drop(watch.next().await),
+            match watches.watch(NO_PUT, &far.name, Vec::new()).await {
+                Some(mut watch) if is_there(&store, far).await => drop(watch.changes.recv().await),
                 Some(_) => {}
                 None => pause(&store).await,
             }
         }
-        let directory = own.name.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
-        let watch = watches
-            .watch(ChangeKind::Gone, own.name[..directory].to_vec(), end_of(&own.name[..directory]))
-            .await;
+        let directory = names::split(&own.name).0;
+        let watch = watches.watch(NO_PUT, directory, end_of(directory)).await;
         let Some(now) = store.upgrade() else { return };
         let looked = now.before(&own).await;
         drop(now);
@@ -490,11 +407,11 @@ async fn room(mut watch: Watch, before: &mut Vec<Entry>, own: &Own) -> Watched {
         if before.len() > near(own.mode).saturating_mul(2) {
             return Watched::Again;
         }
-        let Some(gone) = watch.next().await else { return Watched::Again };
-        if gone.iter().any(|gone| gone.is(&own.name, own.created)) {
+        let Some(gone) = watch.changes.recv().await else { return Watched::Again };
+        if gone.iter().any(|gone| concerns(gone, &own.name, own.created)) {
             return Watched::Gone;
         }
-        before.retain(|entry| !gone.iter().any(|gone| gone.is(&entry.name, entry.created)));
+        before.retain(|entry| !gone.iter().any(|gone| concerns(gone, &entry.name, entry.created)));
     }
     Watched::In
 }
@@ -505,10 +422,10 @@ mod tests {
 
     #[test]
     fn old_news_are_not_about_a_new_entry() {
-        let change = Change { name: b"k/5".to_vec(), at: 7, value: Vec::new() };
-        assert!(change.is(b"k/5", 6));
-        assert!(!change.is(b"k/5", 8), "it left, and came again since");
-        assert!(!change.is(b"k/6", 6));
+        let change = KeyValue { key: b"k/5".to_vec(), mod_revision: 7, ..KeyValue::default() };
+        assert!(concerns(&change, b"k/5", 6));
+        assert!(!concerns(&change, b"k/5", 8), "it left, and came again since");
+        assert!(!concerns(&change, b"k/6", 6));
     }
 
     #[test]

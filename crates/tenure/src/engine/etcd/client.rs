@@ -12,6 +12,7 @@ use h2::client::SendRequest;
 use h2::{Ping, PingPong, RecvStream, SendStream};
 use http::{HeaderMap, Request};
 use prost::Message;
+use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -32,8 +33,10 @@ const HUNG_UP: &str = "the server hung up in the TLS handshake";
 /// A connection to a cluster. Requests run on a runtime of the client, so dropping the caller's future does not cancel them.
 pub(super) struct Connection {
     options: Options,
+    /// The time limit of a request; that of a connect is in the options.
+    pub(super) limit: Duration,
     runtime: Handle,
-    background: Background,
+    pub(super) background: Background,
     channel: tokio::sync::Mutex<Current>,
     /// The server's token for user and password; empty if no login is needed.
     token: Mutex<Option<Arc<str>>>,
@@ -50,7 +53,7 @@ struct Progress {
 
 #[derive(Default)]
 struct Current {
-    channel: Option<Channel>,
+    channel: Option<Arc<Channel>>,
     /// Counts the channels, so that one that failed is given up once.
     number: u64,
     /// Which member comes next.
@@ -59,14 +62,15 @@ struct Current {
 
 impl Connection {
     /// `runtime`: that of requests or that of renewals.
-    pub(super) fn new(options: Options, runtime: &Handle, background: &Background) -> Arc<Connection> {
+    pub(super) fn new(
+        options: Options,
+        limit: Duration,
+        runtime: &Handle,
+        background: &Background,
+    ) -> Arc<Connection> {
         let (runtime, background) = (runtime.clone(), background.clone());
         let (channel, token) = (tokio::sync::Mutex::default(), Mutex::default());
-        Arc::new(Connection { options, runtime, background, channel, token })
-    }
-
-    pub(super) fn limit(&self) -> Duration {
-        self.options.limit
+        Arc::new(Connection { options, limit, runtime, background, channel, token })
     }
 
     pub(super) async fn send<Q: Rpc>(self: &Arc<Self>, message: &Q) -> Result<Q::Response, Failure> {
@@ -77,7 +81,7 @@ impl Connection {
     }
 
     async fn send_here(&self, method: &'static str, message: Bytes) -> Result<Bytes, Failure> {
-        let (limit, progress) = (self.options.limit, Progress::default());
+        let (limit, progress) = (self.limit, Progress::default());
         match timeout(limit, self.send_with_retry(method, message, &progress)).await {
             Ok(reply) => reply,
             Err(_) => {
@@ -136,8 +140,7 @@ impl Connection {
         let (channel, number) = self.channel().await?;
         let token = self.token(&channel).await?;
         let (message, left) = (framed(first), AtomicBool::new(false));
-        let opened =
-            timeout(self.options.limit, channel.open(Q::METHOD, message, false, &token, &left)).await;
+        let opened = timeout(self.limit, channel.open(Q::METHOD, message, false, &token, &left)).await;
         let opened =
             opened.unwrap_or_else(|_| Err(Failure::transport("the server did not answer in time", true)));
         if let Err(failure) = &opened {
@@ -156,7 +159,7 @@ impl Connection {
         let this = self.clone();
         // The timeout runs there, too: the caller's runtime may have no timer.
         let connecting = self.runtime.spawn(async move {
-            let limit = this.options.connect_limit;
+            let limit = this.options.limit;
             let connected = async { this.token(&this.channel().await?.0).await.map(drop) };
             let late = |_| Err(Failure::transport(format!("no connection was made within {limit:?}"), false));
             timeout(limit, connected).await.unwrap_or_else(late)
@@ -167,22 +170,21 @@ impl Connection {
     /// Checks that the server accepts the login, or needs none. Missing rights show only when a key is used.
     pub(super) async fn check_login(self: &Arc<Self>) -> Result<(), Failure> {
         match self.send(&messages::name(b"\0")).await {
-            Err(failure) if !failure.is_missing_right() => Err(failure),
+            Err(failure) if failure.code != DENIED => Err(failure),
             _ => Ok(()),
         }
     }
 
-    async fn channel(&self) -> Result<(Channel, u64), Failure> {
+    async fn channel(&self) -> Result<(Arc<Channel>, u64), Failure> {
         let mut current = self.channel.lock().await;
         if let Some(channel) = current.channel.clone() {
-            if channel.is_alive(self.options.limit / 4, self.background.now()).await {
+            if channel.is_alive(self.limit / 4, self.background.now()).await {
                 return Ok((channel, current.number));
             }
             current.channel = None;
         }
         let members = &self.options.members;
-        let each =
-            (self.options.connect_limit / u32::try_from(members.len()).unwrap_or(1)).max(SHORTEST_CONNECT);
+        let each = (self.options.limit / u32::try_from(members.len()).unwrap_or(1)).max(SHORTEST_CONNECT);
         let mut last = None;
         for _ in members {
             let member = &members[current.next % members.len()];
@@ -190,8 +192,7 @@ impl Connection {
             match timeout(each, self.reach(member)).await {
                 Ok(Ok(channel)) => {
                     current.number += 1;
-                    current.channel = Some(channel.clone());
-                    return Ok((channel, current.number));
+                    return Ok((current.channel.insert(Arc::new(channel)).clone(), current.number));
                 }
                 Ok(Err(what)) => last = Some(format!("{member}: {what}")),
                 Err(_) => last = Some(format!("{member} did not answer within {each:?}")),
@@ -213,7 +214,8 @@ impl Connection {
                 begun => begun,
             };
         };
-        let name = member.server_name().map_err(|error| error.to_string())?;
+        let name = ServerName::try_from(member.host.clone());
+        let name = name.map_err(|_| format!("\"{}\" cannot be verified by TLS", member.host))?;
         let connector = tokio_rustls::TlsConnector::from(config.clone());
         let socket = connector.connect(name.clone(), socket).await.map_err(|error| match error.kind() {
             // Which of the two depends on how much of the ClientHello the server had read.
@@ -227,7 +229,7 @@ impl Connection {
         // TLS 1.3 refuses a client after the handshake. A client that writes first may see only a broken pipe.
         let listening =
             async { connector.connect(name, dial(&member.host, member.port).await?).await?.read_u8().await };
-        match timeout(self.options.limit / 4, listening).await {
+        match timeout(self.limit / 4, listening).await {
             Ok(Err(alert)) if tls::refused(&alert.to_string()).is_some() => Err(alert.to_string()),
             _ => Err(failure),
         }
@@ -256,7 +258,7 @@ impl Connection {
                     Ok(reply) => read::<AuthenticateResponse>(reply)?.token.into(),
                     Err(failure) if failure.needs_no_login() => "".into(),
                     // The request itself was not sent yet.
-                    Err(failure) => return Err(failure.harmless()),
+                    Err(failure) => return Err(Failure { maybe: false, ..failure }),
                 }
             }
         };
@@ -280,16 +282,11 @@ const DOUBTFUL: Duration = Duration::from_secs(2);
 /// The length of a message's header: whether it is compressed, and its length.
 const HEAD: usize = 5;
 
-/// An HTTP/2 connection. It closes with its last clone, once the requests in flight have their responses.
-#[derive(Clone)]
+/// An HTTP/2 connection. It closes when it is dropped, once the requests in flight have their responses.
 struct Channel {
     send: SendRequest<Bytes>,
     /// Scheme and address, with which each request's URI begins.
-    origin: Arc<str>,
-    state: Arc<State>,
-}
-
-struct State {
+    origin: String,
     last_reply: AtomicU64,
     echo: tokio::sync::Mutex<PingPong>,
 }
@@ -316,7 +313,7 @@ fn framed(message: &impl Message) -> Bytes {
 impl Channel {
     /// Starts HTTP/2, and waits for the first sign that the server speaks it: nothing else must be sent to one that does not. A
     /// task on the current runtime drives the connection.
-    pub(super) async fn begin(
+    async fn begin(
         socket: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         origin: String,
         now: Moment,
@@ -338,29 +335,28 @@ impl Channel {
                 tracing::debug!(%error, "a connection to etcd ended");
             }
         });
-        let state = Arc::new(State { last_reply: AtomicU64::new(now.as_nanos()), echo: echo.into() });
-        Ok(Channel { send, origin: origin.into(), state })
+        Ok(Channel { send, origin, last_reply: AtomicU64::new(now.as_nanos()), echo: echo.into() })
     }
 
     /// Whether the channel is alive, as far as can be told within a limit. Pings only after a silence: a request that is lost on
     /// a dead connection has an unknown outcome, and must be undone.
     async fn is_alive(&self, limit: Duration, now: Moment) -> bool {
-        if now.since(Moment::from_nanos(self.state.last_reply.load(Ordering::Relaxed))) < DOUBTFUL {
+        if now.since(Moment::from_nanos(self.last_reply.load(Ordering::Relaxed))) < DOUBTFUL {
             return true;
         }
-        let echo = async { self.state.echo.lock().await.ping(Ping::opaque()).await.is_ok() };
+        let echo = async { self.echo.lock().await.ping(Ping::opaque()).await.is_ok() };
         let is_alive = tokio::time::timeout(limit, echo).await == Ok(true);
         self.touch(now);
         is_alive
     }
 
     /// Records a sign of life.
-    pub(super) fn touch(&self, now: Moment) {
-        self.state.last_reply.fetch_max(now.as_nanos(), Ordering::Relaxed);
+    fn touch(&self, now: Moment) {
+        self.last_reply.fetch_max(now.as_nanos(), Ordering::Relaxed);
     }
 
     /// Sends one request and reads one response. `left` becomes true when the request may have been sent.
-    pub(super) async fn send(
+    async fn send(
         &self,
         method: &str,
         message: Bytes,
@@ -370,24 +366,22 @@ impl Channel {
         // A proxy ends this call when the request stream ends, and may not have replied by then.
         let goes_on = method == KeepAliveRequest::METHOD;
         let mut stream = self.open(method, message, !goes_on, token, left).await?;
-        match stream.next().await? {
-            Some(reply) => {
-                if goes_on {
-                    // The response counts, whatever becomes of the rest.
-                    let _ = stream.requests.send_data(Bytes::new(), true);
-                    tokio::spawn(async move { while let Ok(Some(_)) = stream.next().await {} });
-                    return Ok(reply);
-                }
-                // The trailers say whether the call succeeded; after them nothing is left to be cancelled.
-                while stream.next().await?.is_some() {}
-                Ok(reply)
-            }
-            None => Err(Failure::transport("the server ended the call without an answer", true)),
+        let reply = stream.next().await?;
+        let reply =
+            reply.ok_or_else(|| Failure::transport("the server ended the call without an answer", true))?;
+        if goes_on {
+            // The response counts, whatever becomes of the rest.
+            let _ = stream.requests.send_data(Bytes::new(), true);
+            tokio::spawn(async move { while let Ok(Some(_)) = stream.next().await {} });
+        } else {
+            // The trailers say whether the call succeeded; after them nothing is left to be cancelled.
+            while stream.next().await?.is_some() {}
         }
+        Ok(reply)
     }
 
     /// Begins a call with its first message. `last`: there will be no other.
-    pub(super) async fn open(
+    async fn open(
         &self,
         method: &str,
         message: Bytes,
@@ -513,7 +507,7 @@ pub(super) struct Failure {
 
 impl Failure {
     /// The connection failed, or timed out.
-    pub(super) fn transport(message: impl Into<String>, maybe: bool) -> Failure {
+    fn transport(message: impl Into<String>, maybe: bool) -> Failure {
         Failure { code: UNAVAILABLE, message: message.into(), maybe }
     }
 
@@ -526,11 +520,6 @@ impl Failure {
         Failure { code, message, maybe }
     }
 
-    /// The same, of a request that leaves nothing behind that could harm.
-    fn harmless(self) -> Failure {
-        Failure { maybe: false, ..self }
-    }
-
     /// Whether the login has expired, so that a new one may help.
     fn is_stale_login(&self) -> bool {
         let signs = ["invalid auth token", "auth store is old", "user name is empty"];
@@ -540,11 +529,6 @@ impl Failure {
     /// Whether the server knows no users, so that a login is not needed.
     fn needs_no_login(&self) -> bool {
         self.message.contains("authentication is not enabled")
-    }
-
-    /// Whether the user is known, and may not do this.
-    fn is_missing_right(&self) -> bool {
-        self.code == DENIED
     }
 
     /// Whether the store is out of space, and refuses writes.

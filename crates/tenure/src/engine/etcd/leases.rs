@@ -17,7 +17,6 @@ use tokio::task::AbortHandle;
 use super::client::{Connection, Failure};
 use super::messages::{GrantRequest, KeepAliveRequest, KeyValue};
 use super::names::{Entry, split};
-use crate::background::Background;
 use crate::engine::Mode;
 use crate::key::{Key, Owner};
 use crate::time::Moment;
@@ -75,8 +74,8 @@ impl Lease {
     /// Sends a keep-alive, unless that was just done. Returns whether the lease is alive.
     ///
     /// A caller never waits for another caller's keep-alive, whose connection may be silent.
-    pub(super) async fn renew(&self, by: &Arc<Connection>, background: &Background) -> Result<bool, Failure> {
-        let sent = background.now();
+    pub(super) async fn renew(&self, by: &Arc<Connection>) -> Result<bool, Failure> {
+        let sent = by.background.now();
         if self.is_gone() || self.is_fresh(sent) {
             return Ok(!self.is_gone());
         }
@@ -100,33 +99,24 @@ impl Leases {
     }
 
     /// A lease for entries of a term, with at least two thirds of it left. Two concurrent callers may get two leases.
-    pub(super) async fn of(
-        &self,
-        term: Duration,
-        by: &Arc<Connection>,
-        background: &Background,
-    ) -> Result<Arc<Lease>, Failure> {
+    pub(super) async fn of(&self, term: Duration, by: &Arc<Connection>) -> Result<Arc<Lease>, Failure> {
         let seconds = term.as_secs() + u64::from(term.subsec_nanos() > 0);
         let known = self.lock().get(&seconds).filter(|lease| !lease.is_retired()).cloned();
         if let Some(lease) = known {
-            let left = lease.until().since(background.now());
-            if left >= lease.term / 3 * 2 || (!left.is_zero() && lease.renew(by, background).await?) {
+            let left = lease.until().since(by.background.now());
+            if left >= lease.term / 3 * 2 || (!left.is_zero() && lease.renew(by).await?) {
                 return Ok(lease);
             }
         }
-        let lease = Arc::new(grant(seconds, by, background).await?);
+        let lease = Arc::new(grant(seconds, by).await?);
         self.lock().insert(seconds, lease.clone());
         Ok(lease)
     }
 }
 
 /// Requests a new lease.
-pub(super) async fn grant(
-    seconds: u64,
-    by: &Arc<Connection>,
-    background: &Background,
-) -> Result<Lease, Failure> {
-    let sent = background.now();
+pub(super) async fn grant(seconds: u64, by: &Arc<Connection>) -> Result<Lease, Failure> {
+    let sent = by.background.now();
     // If the reply is lost, the lease has no entries, and expires by itself.
     let reply = by.send(&GrantRequest { ttl: i64::try_from(seconds).unwrap_or(i64::MAX) }).await?;
     let lease = Lease {
@@ -173,9 +163,15 @@ pub(super) struct Own {
     pub(super) sent: Moment,
     /// When the entry is deleted, unless it is renewed.
     pub(super) until: Moment,
+    /// The task that waits for the entry's turn. It ends with the entry.
+    pub(super) follower: Option<AbortHandle>,
 }
 
 impl Own {
+    pub(super) fn stop_following(&mut self) {
+        self.follower.take().inspect(AbortHandle::abort);
+    }
+
     pub(super) fn leases(&self) -> impl Iterator<Item = &Arc<Lease>> {
         std::iter::once(&self.lease).chain(&self.may_be_on)
     }
@@ -226,7 +222,7 @@ pub(super) struct Owned {
 
 #[derive(Default)]
 struct State {
-    by_owner: HashMap<Owner, (Own, Option<AbortHandle>)>,
+    by_owner: HashMap<Owner, Own>,
     by_time: BTreeSet<(Moment, Owner)>,
     /// Names that may be at the store, and their owners.
     names: HashMap<Vec<u8>, Owner>,
@@ -236,11 +232,9 @@ struct State {
 
 impl State {
     fn remove(&mut self, owner: Owner) -> Option<Own> {
-        let (own, follows) = self.by_owner.remove(&owner)?;
+        let mut own = self.by_owner.remove(&owner)?;
         self.by_time.remove(&(own.until, owner));
-        if let Some(follows) = follows {
-            follows.abort();
-        }
+        own.stop_following();
         Some(own)
     }
 }
@@ -251,40 +245,32 @@ impl Owned {
     }
 
     pub(super) fn get(&self, owner: Owner) -> Option<Own> {
-        self.lock().by_owner.get(&owner).map(|(own, _)| own.clone())
+        self.lock().by_owner.get(&owner).cloned()
     }
 
-    /// Records an entry, before its claim is sent.
+    /// Records an entry, before its claim is sent. It has no expiry yet.
     pub(super) fn insert(&self, owner: Owner, own: Own) {
-        let until = own.until;
         let mut state = self.lock();
         state.remove(owner);
-        state.by_time.insert((until, owner));
-        state.by_owner.insert(owner, (own, None));
-        self.schedule(state, until);
+        state.by_owner.insert(owner, own);
     }
 
     /// Changes the record of an entry. `None`: there is none.
     pub(super) fn change<T>(&self, owner: Owner, change: impl FnOnce(&mut Own) -> T) -> Option<T> {
         let mut state = self.lock();
-        let (own, _) = state.by_owner.get_mut(&owner)?;
+        let own = state.by_owner.get_mut(&owner)?;
         let before = own.until;
         let result = change(own);
         let until = own.until;
         if until != before {
             state.by_time.remove(&(before, owner));
             state.by_time.insert((until, owner));
-            self.schedule(state, until);
+            if until < state.next_check {
+                drop(state);
+                self.sooner.notify_one();
+            }
         }
         Some(result)
-    }
-
-    fn schedule(&self, state: MutexGuard<'_, State>, until: Moment) {
-        let too_late = until < state.next_check;
-        drop(state);
-        if too_late {
-            self.sooner.notify_one();
-        }
     }
 
     /// Forgets an entry that is gone, and aborts the task that waits for its turn.
@@ -319,26 +305,11 @@ impl Owned {
         self.lock().names.get(name).copied()
     }
 
-    /// Ends the task that waits for an entry's turn.
-    pub(super) fn stop_following(&self, owner: Owner) {
-        let follows = self.lock().by_owner.get_mut(&owner).and_then(|(_, follows)| follows.take());
-        follows.inspect(AbortHandle::abort);
-    }
-
-    /// Starts the task that waits for an entry's turn, unless one runs. It ends with the entry.
-    pub(super) fn follow(&self, owner: Owner, begin: impl FnOnce() -> AbortHandle) {
-        if let Some((_, follows)) = self.lock().by_owner.get_mut(&owner)
-            && follows.as_ref().is_none_or(AbortHandle::is_finished)
-        {
-            *follows = Some(begin());
-        }
-    }
-
     /// The owners that may have an entry on a lease.
     pub(super) fn on(&self, lease: &Arc<Lease>) -> Vec<Owner> {
         let state = self.lock();
         let is_on = |own: &Own| own.leases().any(|known| known.id == lease.id);
-        let on = state.by_owner.iter().filter(|(_, (own, _))| is_on(own));
+        let on = state.by_owner.iter().filter(|(_, own)| is_on(own));
         on.map(|(owner, _)| *owner).collect()
     }
 
@@ -358,7 +329,7 @@ impl Owned {
 impl Drop for Owned {
     fn drop(&mut self) {
         let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
-        state.by_owner.values().filter_map(|(_, follows)| follows.as_ref()).for_each(AbortHandle::abort);
+        state.by_owner.values_mut().for_each(Own::stop_following);
         self.sooner.notify_one();
     }
 }

@@ -113,12 +113,12 @@ impl Etcd {
     /// # Errors
     /// `Invalid` for a bad URL.
     pub fn options(url: &str) -> Result<Options> {
-        Options::from_url(url).map_err(named("connect"))
+        Options::from_url(url).map_err(connecting)
     }
 }
 
-fn named(operation: &'static str) -> impl Fn(Error) -> Error {
-    move |error| error.operation(operation).engine(ENGINE)
+fn connecting(error: Error) -> Error {
+    error.operation("connect").engine(ENGINE)
 }
 
 #[async_trait]
@@ -163,28 +163,44 @@ impl Options {
     /// As [`open`], without those about URLs.
     pub async fn connect(self, background: &Background) -> Result<Etcd> {
         // These requests leave nothing behind.
-        self.connect_inner(background).await.map_err(|error| named("connect")(error.surely()))
+        self.connect_inner(background).await.map_err(|error| connecting(error.surely()))
     }
 
     async fn connect_inner(self, background: &Background) -> Result<Etcd> {
-        let (prefix, longest_term) = (self.prefix.clone(), self.longest_term);
-        let renewals = Connection::new(self.for_renewals(), background.renewals(), background);
-        let requests = Connection::new(self, background.requests(), background);
+        let (prefix, limit, longest_term) = (self.prefix.clone(), self.limit, self.longest_term);
+        // A renewal can be repeated at any time, so a silent connection is given up early, before it costs the leases; but not
+        // before a slow server has answered.
+        let renewals = Connection::new(self.clone(), limit / 2, background.renewals(), background);
+        let requests = Connection::new(self, limit, background.requests(), background);
         requests.connect().await?;
         requests.check_login().await?;
         // Connect early: to a distant server that takes longer than a short term.
         renewals.connect().await?;
         // The server rounds a short lease up to its minimum. This lease expires by itself.
-        let shortest_term = leases::grant(1, &requests, background).await?.term;
+        let shortest_term = leases::grant(1, &requests).await?.term;
         if longest_term < shortest_term {
             let what = format!(
                 "max_ttl in the URL is shorter than the shortest term of this server, {shortest_term:?}"
             );
             return Err(Error::new(ErrorKind::Invalid, what));
         }
-        let promises = Promises { shortest_term, longest_term, ..promises() };
-        let store = Store::new(background, &prefix, promises, (requests, renewals));
-        let batched = Batched::new(store.clone(), &prefix, background);
+        let store = Arc::new_cyclic(|me| Store {
+            background: background.clone(),
+            prefix,
+            identity: names::identity(),
+            promises: Promises { shortest_term, longest_term, ..promises() },
+            watches: Watches::new(&requests, background.requests()),
+            requests,
+            renewals,
+            leases: Leases::default(),
+            owned: Owned::default(),
+            listeners: Listeners::default(),
+            mailboxes: OnceLock::new(),
+            on_doubt: Mutex::default(),
+            me: me.clone(),
+        });
+        background.requests().spawn(expire_entries(Arc::downgrade(&store)));
+        let batched = Batched::new(store.clone(), &store.prefix, background);
         // The store is new, so the cell is empty.
         let _ = store.mailboxes.set(batched.mailboxes());
         Ok(Etcd { store, batched })
@@ -216,32 +232,6 @@ impl fmt::Debug for Store {
 }
 
 impl Store {
-    fn new(
-        background: &Background,
-        prefix: &str,
-        promises: Promises,
-        (requests, renewals): (Arc<Connection>, Arc<Connection>),
-    ) -> Arc<Store> {
-        let watches = Watches::new(&requests, background.requests());
-        let store = Arc::new_cyclic(|me| Store {
-            background: background.clone(),
-            prefix: prefix.to_owned(),
-            identity: names::identity(),
-            promises,
-            requests,
-            renewals,
-            leases: Leases::default(),
-            owned: Owned::default(),
-            watches,
-            listeners: Listeners::default(),
-            mailboxes: OnceLock::new(),
-            on_doubt: Mutex::default(),
-            me: me.clone(),
-        });
-        background.requests().spawn(expire_entries(Arc::downgrade(&store)));
-        store
-    }
-
     fn directory(&self, key: &Key) -> Vec<u8> {
         names::directory(&self.prefix, key)
     }
@@ -279,7 +269,7 @@ impl Store {
     async fn keep(&self, leases: &[Arc<Lease>], by: &Arc<Connection>) -> Result<(), Failure> {
         let renewals = leases.iter().map(|lease| async move {
             // If the server has lost the lease, it has lost the entries on it, too.
-            if !lease.renew(by, &self.background).await? && lease.lose() {
+            if !lease.renew(by).await? && lease.lose() {
                 self.owned.on(lease).into_iter().for_each(|owner| self.doubt(owner));
             }
             Ok(())
@@ -435,7 +425,7 @@ impl Store {
             if let Request::Claim(Claim { term, .. }) = request
                 && !leases.contains_key(term)
             {
-                leases.insert(*term, self.leases.of(*term, &self.requests, &self.background).await?);
+                leases.insert(*term, self.leases.of(*term, &self.requests).await?);
             }
         }
         Ok(leases)
@@ -464,6 +454,7 @@ impl Store {
             holds: false,
             sent,
             until,
+            follower: None,
         };
         self.owned.insert(claim.owner, own.clone());
         own
@@ -591,7 +582,7 @@ impl Store {
                 // With one entry ahead the queue may be quiet: then a watch is as quick as a notification.
                 let listens = self.owned.get(claim.owner).is_some_and(|own| own.listens);
                 let is_notified = listens && before.len() > 1 && before.iter().all(Entry::notifies);
-                self.follow((claim.owner, claim.mode), before, is_notified);
+                self.follow(claim.owner, before, is_notified);
                 Some(Reply::Busy(queue.blocker(Some(ahead))))
             }
             Position::Waits(_) | Position::Gone => None,
@@ -621,7 +612,7 @@ impl Store {
         if !queue.order.admits(claim.mode)? {
             return Ok(Some(Reply::Busy(queue.blocker(None))));
         }
-        let lease = self.leases.of(claim.term, &self.requests, &self.background).await?;
+        let lease = self.leases.of(claim.term, &self.requests).await?;
         let own = self.entry(claim, lease.clone(), now);
         let put = messages::put(&own.name, own.content(&claim.value), lease.id);
         let after = messages::read(messages::name(&own.name));
@@ -890,7 +881,7 @@ impl Store {
             return Ok(own.lease.clone());
         }
         let term = if own.holds { stake.term.max(own.lease.term) } else { short };
-        self.leases.of(term, &self.renewals, &self.background).await
+        self.leases.of(term, &self.renewals).await
     }
 
     /// Executes operations, as many per transaction as the server accepts.
@@ -917,7 +908,7 @@ impl Store {
                     own.sent = own.sent.max(now);
                     !own.is_gone()
                 });
-                self.follow((stake.owner, own.mode), queue.before(&own.name), false);
+                self.follow(stake.owner, queue.before(&own.name), false);
                 if is_there == Some(true) {
                     RenewReply::Waits(queue.blocker(Some(ahead)))
                 } else {
@@ -994,7 +985,7 @@ impl Database for Store {
     }
 
     fn capacity(&self) -> Capacity {
-        let limit = self.requests.limit();
+        let limit = self.requests.limit;
         // Two claims of one key in one transaction would both succeed (R16): their entries have the same revision.
         Capacity { limit, batches: MOST_BATCHES, requests: MOST, of_a_key: MOST, ends_with_a_claim: true }
     }

@@ -4,8 +4,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::pki_types::ServerName;
-
 use crate::engine::credentials::{Ask, Credentials};
 use crate::engine::tls::tls_settings;
 use crate::engine::url::{self, Url, invalid};
@@ -27,9 +25,8 @@ pub struct Options {
     pub(super) tls: Option<Arc<rustls::ClientConfig>>,
     pub(super) credentials: Ask,
     pub(super) prefix: String,
+    /// Of a request, and of a connect: many round trips to a server that may be far away.
     pub(super) limit: Duration,
-    /// How long a connect may take at most: many round trips to a server that may be far away.
-    pub(super) connect_limit: Duration,
     pub(super) longest_term: Duration,
 }
 
@@ -46,14 +43,6 @@ impl fmt::Display for Member {
             true => write!(f, "[{}]:{}", self.host, self.port),
             false => write!(f, "{}:{}", self.host, self.port),
         }
-    }
-}
-
-impl Member {
-    pub(super) fn server_name(&self) -> Result<ServerName<'static>> {
-        ServerName::try_from(self.host.clone()).map_err(|error| {
-            invalid(format!("\"{}\" cannot be verified by TLS", self.host)).source_error(error)
-        })
     }
 }
 
@@ -93,7 +82,6 @@ impl Options {
             credentials: Arc::new(move || login.clone()),
             prefix: url::checked_prefix(url.prefix())?,
             limit: url.limit()?,
-            connect_limit: url.limit()?,
             longest_term: url.longest_term(Duration::from_secs(1), LONGEST_TERM)?,
         };
         Ok(tls_settings(&url)?.into_iter().fold(options, Options::tls))
@@ -126,14 +114,7 @@ impl Options {
     /// How long a request, or a connect, may take: two seconds by default. At least 10 ms.
     pub fn request_limit(mut self, limit: Duration) -> Options {
         self.limit = url::request_limit(limit);
-        self.connect_limit = self.limit;
         self
-    }
-
-    /// For the connection of renewals: half of the time limit. A renewal can be repeated at any time, so
-    /// a silent connection is given up early, before it costs the leases; but not before a slow server has answered.
-    pub(super) fn for_renewals(&self) -> Options {
-        Options { limit: self.limit / 2, ..self.clone() }
     }
 
     /// The members' addresses, for messages.

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use prost::Message;
 use tokio::sync::mpsc;
+use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 use super::client::{Connection, Failure, Stream};
@@ -198,13 +199,15 @@ const MOST_LISTENERS: usize = 1024;
 const IDLE: Duration = Duration::from_secs(5);
 
 impl Store {
-    /// Starts the task that hands the key to a waiter when its turn comes. `before`: the older entries. `is_notified`: they will
-    /// notify it, so it watches only if that takes long.
-    pub(super) fn follow(&self, (owner, mode): (Owner, Mode), before: &[Entry], is_notified: bool) {
-        self.owned.follow(owner, || {
-            let before = before.to_vec();
-            let waiting = wait(self.me.clone(), self.watches.clone(), owner, mode, before, is_notified);
-            self.background.requests().spawn(waiting).abort_handle()
+    /// Starts the task that hands the key to a waiter when its turn comes, unless one runs. `before`: the older entries.
+    /// `is_notified`: they will notify it, so it watches only if that takes long.
+    pub(super) fn follow(&self, owner: Owner, before: &[Entry], is_notified: bool) {
+        self.owned.change(owner, |own| {
+            if own.follower.as_ref().is_none_or(AbortHandle::is_finished) {
+                let (store, watches) = (self.me.clone(), self.watches.clone());
+                let waiting = wait(store, watches, owner, own.mode, before.to_vec(), is_notified);
+                own.follower = Some(self.background.requests().spawn(waiting).abort_handle());
+            }
         });
     }
 
@@ -292,8 +295,8 @@ impl Store {
                     Position::In if is_it => return store.enters(owner, &queue),
                     // The predecessor gave up: no entry is left that would notify this one.
                     Position::Waits(_) if !local => {
-                        store.owned.stop_following(owner);
-                        store.follow((owner, own.mode), queue.before(&own.name), false);
+                        store.owned.change(owner, Own::stop_following);
+                        store.follow(owner, queue.before(&own.name), false);
                     }
                     _ => {}
                 }

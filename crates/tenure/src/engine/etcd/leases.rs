@@ -186,6 +186,11 @@ impl Own {
         self.leases().all(|lease| lease.is_gone())
     }
 
+    /// Whether a renewal reads this entry: it holds, is moved, or may have been. Of a waiter it reads the queue.
+    pub(super) fn is_read_by_name(&self) -> bool {
+        self.holds || !self.may_be_on.is_empty()
+    }
+
     /// Records that a move to this lease is sent.
     pub(super) fn leaves_for(&mut self, lease: &Arc<Lease>) {
         // A lease that is gone takes no entries.

@@ -11,7 +11,7 @@ mod names;
 mod options;
 mod watches;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
@@ -260,7 +260,12 @@ impl Store {
         Ok(Queue::read(&self.directory(key), self.requests.send(&range).await?))
     }
 
-    /// The same, from the result of a range in a transaction.
+    /// The operation that reads all holders and waiters of a key.
+    fn read_queue(&self, key: &Key) -> Do {
+        messages::read(messages::directory(&self.directory(key)))
+    }
+
+    /// The queue of a key, from the result of a range in a transaction.
     fn queue_of(&self, key: &Key, done: Option<Done>) -> Queue {
         Queue::read(&self.directory(key), done.and_then(|done| done.range).unwrap_or_default())
     }
@@ -299,7 +304,11 @@ enum Planned<'a> {
     Claim(&'a Claim, Own),
     Release(&'a Stake, Own),
     /// Checks whether the owner has an entry at all: claims that were never sent are released, too.
-    Look(&'a Stake),
+    /// `reads`: the transaction reads the queue for this request, and not for the one before.
+    Look {
+        stake: &'a Stake,
+        reads: bool,
+    },
     /// The request is not in the transaction.
     Alone,
 }
@@ -359,10 +368,11 @@ impl Store {
                     }
                     None => {
                         // One read of a queue serves all releases of its key.
-                        if !matches!(planned.last(), Some(Planned::Look(last)) if last.key == stake.key) {
-                            operations.push(messages::read(messages::directory(&self.directory(&stake.key))));
+                        let reads = !matches!(planned.last(), Some(Planned::Look { stake: last, .. }) if last.key == stake.key);
+ if reads {
+                            operations.push(self.read_queue(&stake.key));
                         }
-                        Planned::Look(stake)
+                        Planned::Look { stake, reads }
                     }
                 },
                 Request::Claim(_) => Planned::Alone,
@@ -401,21 +411,30 @@ impl Store {
 
     fn read_replies(&self, planned: Vec<Planned<'_>>, done: TxnResponse) -> Vec<Reply> {
         let revision = done.header.map_or(0, |header| header.revision);
-        let (mut done, mut looked) = (done.responses.into_iter(), None::<(&Key, Queue)>);
-        let mut replies = Vec::new();
-        for planned in planned {
-            let Planned::Look(stake) = planned else {
-                looked = None;
-                replies.push(self.read_reply(planned, revision, &mut done));
-                continue;
-            };
-            if looked.as_ref().is_none_or(|(key, _)| **key != stake.key) {
-                looked = Some((&stake.key, self.queue_of(&stake.key, done.next())));
+        let (mut done, mut looked) = (done.responses.into_iter(), None::<Queue>);
+        let reply = |planned| match planned {
+            Planned::Alone => Reply::Alone,
+            Planned::Claim(claim, own) => {
+                let txn = done.next().and_then(|done| done.txn);
+                txn.and_then(|txn| self.entered(claim, &own, revision, txn)).unwrap_or(Reply::Alone)
             }
-            let is_there = looked.as_ref().is_some_and(|(_, queue)| queue.of(stake.owner).is_some());
-            replies.push(if is_there { Reply::Alone } else { Reply::Released(false) });
-        }
-        replies
+            Planned::Release(stake, own) => {
+                self.owned.remove(stake.owner);
+                let (leaving, done) = (Leaving::of(&own, false), done.next().unwrap_or_default());
+                Reply::Released(match leaving.notifies {
+                    true => self.left(leaving, done.txn.unwrap_or_default()),
+                    false => done.has_deleted(),
+                })
+            }
+            Planned::Look { stake, reads } => {
+                if reads {
+                    looked = Some(self.queue_of(&stake.key, done.next()));
+                }
+                let is_there = looked.as_ref().is_some_and(|queue| queue.of(stake.owner).is_some());
+                if is_there { Reply::Alone } else { Reply::Released(false) }
+            }
+        };
+        planned.into_iter().map(reply).collect()
     }
 
     /// A lease for each requested term.
@@ -494,49 +513,34 @@ impl Store {
                 }
                 Planned::Claim(claim, _) => drop(self.owned.remove(claim.owner)),
                 Planned::Release(_, own) => self.may_leave_late(&failure, own),
-                Planned::Look(_) | Planned::Alone => {}
+                Planned::Look { .. } | Planned::Alone => {}
             }
         }
         failure.into()
     }
 
-    fn read_reply(
-        &self,
-        planned: Planned<'_>,
-        revision: i64,
-        done: &mut impl Iterator<Item = Done>,
-    ) -> Reply {
-        match planned {
-            Planned::Alone | Planned::Look(_) => Reply::Alone,
-            Planned::Release(stake, own) => {
-                self.owned.remove(stake.owner);
-                let leaving = Leaving::of(&own, false);
-                if !leaving.notifies {
-                    return Reply::Released(done.next().is_some_and(|done| done.has_deleted()));
-                }
-                let txn = done.next().and_then(|done| done.txn).unwrap_or_default();
-                Reply::Released(self.left(leaving, txn))
-            }
-            Planned::Claim(claim, own) => {
-                let Some(txn) = done.next().and_then(|done| done.txn) else { return Reply::Alone };
-                if txn.succeeded && txn.responses.len() == 1 {
-                    self.owned.change(claim.owner, |own| own.came_first = true);
-                    return self.granted(claim, revision, own.sent).unwrap_or(Reply::Alone);
-                }
-                let queue = self.queue_of(&claim.key, txn.responses.into_iter().last());
-                if claim.join {
-                    let position = queue.position_of_newest(&own.name);
-                    let reply = self.reply_at(claim, (&own.name, revision), position, &queue, own.sent);
-                    return reply.unwrap_or(Reply::Alone);
-                }
-                self.owned.remove(claim.owner);
-                match queue.order.admits(claim.mode) {
-                    Err(error) => Reply::Refused(error),
-                    // Only compatible holders were found, or only those of longer keys.
-                    Ok(true) => Reply::Alone,
-                    Ok(false) => Reply::Busy(queue.blocker(None)),
-                }
-            }
+    /// The reply to a claim, from the result of [`Store::enter`] at this revision. `None`: the claim must be retried alone.
+    fn entered(&self, claim: &Claim, own: &Own, revision: i64, mut txn: TxnResponse) -> Option<Reply> {
+        if txn.succeeded && txn.responses.len() == 1 {
+            self.owned.change(claim.owner, |own| own.came_first = true);
+            return self.granted(claim, revision, own.sent);
+        }
+        let queue = self.queue_of(&claim.key, txn.responses.pop());
+        if claim.join {
+            return self.reply_at(
+                claim,
+                (&own.name, revision),
+                queue.position_of_newest(&own.name),
+                &queue,
+                own.sent,
+            );
+        }
+        self.owned.remove(claim.owner);
+        match queue.order.admits(claim.mode) {
+            Err(error) => Some(Reply::Refused(error)),
+            // Only compatible holders were found, or only those of longer keys.
+            Ok(true) => None,
+            Ok(false) => Some(Reply::Busy(queue.blocker(None))),
         }
     }
 
@@ -642,7 +646,7 @@ impl Store {
         }
         let now = self.background.now();
         let update = messages::set_value(&own.name, own.content(&claim.value));
-        let look = messages::read(messages::directory(&self.directory(&claim.key)));
+        let look = self.read_queue(&claim.key);
         let is_still = messages::is_still(&own.name, own.created);
         let txn =
             self.requests.send(&messages::given(vec![is_still], vec![update, look], Vec::new())).await?;
@@ -754,119 +758,81 @@ impl Store {
 
 // Renewing.
 
-/// Where the results for one stake are.
-struct Renewal {
-    own: Own,
-    /// The index in `names`, for an entry that holds, is moved, or may have been.
-    name: Option<usize>,
-    /// The index in `directories`, for an entry that waits.
-    directory: Option<usize>,
-}
-
-/// The operations of a renewal.
-#[derive(Default)]
-struct RenewalOperations {
-    /// Reads of single names, or moves of entries, which read them, too.
-    names: Vec<Do>,
-    /// Reads of whole queues, one for each.
-    directories: Vec<Do>,
-    directory_of: HashMap<Vec<u8>, usize>,
-    /// The leases to keep alive.
-    leases: Vec<Arc<Lease>>,
-}
-
-impl RenewalOperations {
-    fn directory(&mut self, directory: Vec<u8>) -> usize {
-        let next = self.directories.len();
-        *self.directory_of.entry(directory).or_insert_with_key(|directory| {
-            self.directories.push(messages::read(messages::directory(directory)));
-            next
-        })
-    }
-
-    fn lease(&mut self, lease: &Arc<Lease>) {
-        if !self.leases.iter().any(|known| known.id == lease.id) {
-            self.leases.push(lease.clone());
-        }
-    }
-}
-
 impl Store {
-    /// One reply per stake, in order.
+    /// One reply per stake, in order. `pinned`: no entry is moved to another lease.
     async fn renew_all(&self, stakes: &[Stake], pinned: bool) -> Result<Vec<RenewReply>, Failure> {
         let now = self.background.now();
-        let (mut planned, mut operations) = (Vec::new(), RenewalOperations::default());
+        let (mut entries, mut names) = (Vec::new(), Vec::new());
+        let (mut leases, mut awaited) = (BTreeMap::new(), BTreeSet::new());
         for stake in stakes {
-            planned.push(self.to_renew(stake, now, pinned, &mut operations).await?);
+            let Some((own, to)) = self.to_renew(stake, now, pinned).await? else {
+                entries.push(None);
+                continue;
+            };
+            // The lease that an entry leaves needs no keep-alive.
+            leases
+                .extend(own.leases().skip(usize::from(to.is_some())).map(|lease| (lease.id, lease.clone())));
+            if own.is_read_by_name() {
+                names.push(match to {
+                    Some(to) => messages::carry(&own.name, own.created, (own.lease.id, to)),
+                    None => messages::read(messages::name(&own.name)),
+                });
+            }
+            if !own.holds {
+                awaited.insert(own.key.clone());
+            }
+            entries.push(Some(own));
         }
-        let by = &self.renewals;
-        let (names, directories) =
-            (self.in_batches(operations.names, by), self.in_batches(operations.directories, by));
-        let ((), names, directories) =
-            tokio::try_join!(self.keep(&operations.leases, by), names, directories)?;
-        let (mut names, directories) = (names.into_iter().map(Some).collect::<Vec<_>>(), directories);
-        let mut queues: Vec<Option<Queue>> = directories.iter().map(|_| None).collect();
-        let answers = stakes.iter().zip(planned).map(|(stake, planned)| {
-            let Some(Renewal { own, name, directory }) = planned else { return RenewReply::Lost };
-            let seen = name.and_then(|at| names[at].take()?.seen());
+        let (by, leases) = (&self.renewals, Vec::from_iter(leases.into_values()));
+        // One read of a queue serves all its waiters.
+        let queues = awaited.iter().map(|key| self.read_queue(key)).collect();
+        let ((), names, queues) =
+            tokio::try_join!(self.keep(&leases, by), in_batches(names, by), in_batches(queues, by))?;
+        let (mut names, mut queues) = (names.into_iter(), queues.into_iter());
+        let queues: HashMap<_, _> =
+            awaited.iter().map(|key| (key, self.queue_of(key, queues.next()))).collect();
+        let replies = stakes.iter().zip(entries).map(|(stake, own)| {
+            let Some(own) = own else { return RenewReply::Lost };
+            let seen = if own.is_read_by_name() { names.next().and_then(Done::seen) } else { None };
             let seen = seen.filter(|seen| own.created == 0 || seen.create_revision == own.created);
             if let Some(seen) = &seen {
                 self.owned.change(stake.owner, |own| own.seen(seen));
             }
-            let kept = match directory {
-                None => self.kept(stake, seen.is_some(), now),
-                Some(at) => {
-                    let directory = || self.queue_of(&stake.key, Some(directories[at].clone()));
-                    let queue = queues[at].get_or_insert_with(directory);
-                    self.still_waits(stake, &own, queue, now)
-                }
+            let reply = match own.holds {
+                true => self.kept(stake, seen.is_some(), now),
+                false => self.still_waits(stake, &own, &queues[&own.key], now),
             };
-            if matches!(kept, RenewReply::Lost) {
+            if matches!(reply, RenewReply::Lost) {
                 self.owned.remove(stake.owner);
             }
-            kept
+            reply
         });
-        Ok(answers.collect())
+        Ok(replies.collect())
     }
 
-    /// Adds the operations for a stake. `None`: its entry is gone. `pinned`: the entry is not moved to another lease.
+    /// The entry of a stake, and the lease that it moves to, if any. `None`: the entry is gone.
     async fn to_renew(
         &self,
         stake: &Stake,
         now: Moment,
         pinned: bool,
-        operations: &mut RenewalOperations,
-    ) -> Result<Option<Renewal>, Failure> {
+    ) -> Result<Option<(Own, Option<i64>)>, Failure> {
         // From here on the entry does not expire before the reply counts.
-        let Some(own) = self.owned.change(stake.owner, |own| {
+        let own = self.owned.change(stake.owner, |own| {
             let term = if own.holds { own.lease.term.max(stake.term) } else { pushed_term(stake.term) };
             own.until = own.until.max(now + term);
             own.clone()
-        }) else {
-            return Ok(None);
-        };
+        });
+        let Some(own) = own else { return Ok(None) };
         let to = if pinned { own.lease.clone() } else { self.lease_for(stake, &own).await? };
-        let noted = self.owned.change(stake.owner, |own| {
+        Ok(self.owned.change(stake.owner, |own| {
             // The entry may hold the key by now: then it does not move to a waiter's short lease.
             let moves = to.id != own.lease.id && (!own.holds || to.term >= own.lease.term);
             if moves {
                 own.leaves_for(&to);
             }
-            (own.clone(), moves)
-        });
-        let Some((own, moves)) = noted else { return Ok(None) };
-        // The lease that an entry leaves needs no keep-alive.
-        own.leases().skip(usize::from(moves)).for_each(|lease| operations.lease(lease));
-        let name = (own.holds || !own.may_be_on.is_empty()).then(|| {
-            operations.names.push(if moves {
-                messages::carry(&own.name, own.created, (own.lease.id, to.id))
-            } else {
-                messages::read(messages::name(&own.name))
-            });
-            operations.names.len() - 1
-        });
-        let directory = (!own.holds).then(|| operations.directory(self.directory(&own.key)));
-        Ok(Some(Renewal { own, name, directory }))
+            (own.clone(), moves.then_some(to.id))
+        }))
     }
 
     /// For a holder, a lease with the stake's term, but not shorter than its current one. For a waiter a short one, so that a
@@ -882,18 +848,6 @@ impl Store {
         }
         let term = if own.holds { stake.term.max(own.lease.term) } else { short };
         self.leases.of(term, &self.renewals).await
-    }
-
-    /// Executes operations, as many per transaction as the server accepts.
-    async fn in_batches(&self, mut operations: Vec<Do>, by: &Arc<Connection>) -> Result<Vec<Done>, Failure> {
-        let mut batches = Vec::new();
-        while !operations.is_empty() {
-            let rest = operations.split_off(operations.len().min(MOST));
-            let txn = messages::all(std::mem::replace(&mut operations, rest));
-            batches.push(async move { by.send(&txn).await });
-        }
-        let done = try_join_all(batches).await?;
-        Ok(done.into_iter().flat_map(|done| done.responses).collect())
     }
 
     fn still_waits(&self, stake: &Stake, own: &Own, queue: &Queue, now: Moment) -> RenewReply {
@@ -928,6 +882,16 @@ impl Store {
     }
 }
 
+/// Executes operations, as many per transaction as the server accepts.
+async fn in_batches(operations: Vec<Do>, by: &Arc<Connection>) -> Result<Vec<Done>, Failure> {
+    let (mut operations, mut batches) = (operations.into_iter(), Vec::new());
+    while operations.len() > 0 {
+        let txn = messages::all(operations.by_ref().take(MOST).collect());
+        batches.push(async move { by.send(&txn).await });
+    }
+    Ok(try_join_all(batches).await?.into_iter().flat_map(|done| done.responses).collect())
+}
+
 fn holder(entry: &Entry, remaining: Duration) -> Holder {
     let (host, since_unix_ms) = (entry.host().map(str::to_owned), entry.since);
     let (owner, mode, value) = (entry.owner, entry.mode, entry.value.clone());
@@ -957,8 +921,7 @@ async fn expire_entries(store: Weak<Store>) {
 /// Deletes entries, or failing that lets their leases expire. Sends no notification: waiters find their turn by themselves.
 async fn delete_expired(ended: Vec<Own>, by: Arc<Connection>, store: Weak<Store>) {
     for some in ended.chunks(MOST) {
-        let deletions: Vec<Do> = some.iter().map(|own| messages::delete(&own.name)).collect();
-        let txn = messages::all(deletions);
+        let txn = messages::all(some.iter().map(|own| messages::delete(&own.name)).collect());
         while by.send(&txn).await.is_err() {
             some.iter().flat_map(Own::leases).for_each(|lease| lease.retire());
             // Nothing keeps these leases alive then.
@@ -1017,22 +980,15 @@ impl Database for Store {
     async fn look(&self, key: &Key) -> Result<Snapshot> {
         let directory = self.directory(key);
         let queue = self.queue(key, messages::directory(&directory)).await?;
-        let mut left: BTreeMap<i64, Duration> =
-            queue.order.holders().iter().map(|entry| (entry.lease, Duration::ZERO)).collect();
-        let leases: Vec<i64> = left.keys().copied().collect();
+        let leases: BTreeSet<i64> = queue.order.holders().iter().map(|entry| entry.lease).collect();
         let lookups = leases.into_iter().map(|id| async move {
-            let answer = self.requests.send(&TimeToLiveRequest { id }).await?;
-            // If the lease has expired since, so has its holder.
-            Ok::<_, Failure>((id, u64::try_from(answer.ttl).ok()))
+            Ok::<_, Failure>((id, self.requests.send(&TimeToLiveRequest { id }).await?.ttl))
         });
-        for (lease, seconds) in try_join_all(lookups).await? {
-            match seconds {
-                Some(seconds) => left.insert(lease, Duration::from_secs(seconds)),
-                None => left.remove(&lease),
-            };
-        }
-        let holders =
-            queue.order.holders().iter().filter_map(|entry| Some(holder(entry, *left.get(&entry.lease)?)));
+        let seconds = BTreeMap::from_iter(try_join_all(lookups).await?);
+        let holders = queue.order.holders().iter().filter_map(|entry| {
+            // If the lease has expired since, so has its holder.
+            Some(holder(entry, Duration::from_secs(u64::try_from(seconds[&entry.lease]).ok()?)))
+        });
         Ok(Snapshot {
             holders: holders.collect(),
             waiters: queue.order.waiters().iter().filter_map(|entry| entry.owner).collect(),
@@ -1061,7 +1017,7 @@ impl Database for Store {
         });
         let candidates = found.kvs.iter().filter(|found| names::may_be_entry(&found.key));
         let looks = candidates.map(|found| messages::read(messages::name(&found.key))).collect();
-        let seen = self.in_batches(looks, &self.requests).await?.into_iter();
+        let seen = in_batches(looks, &self.requests).await?.into_iter();
         let mut keys: Vec<Key> = seen.filter_map(|seen| self.key_of(names::read(seen.seen()?)?)).collect();
         keys.dedup();
         Ok(Page { keys, next })

@@ -37,7 +37,7 @@ use crate::background::Background;
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 use crate::promises::{Ends, Promises, Wakes};
-use crate::time::{Moment, pushed_term};
+use crate::time::{Moment, pushed_term, since_1970};
 
 const ENGINE: &str = "etcd";
 /// The shortest lease of a server with default settings; each client measures that of its own server.
@@ -236,14 +236,11 @@ impl Store {
         names::directory(&self.prefix, key)
     }
 
-    fn key_of(&self, (directory, entry): (usize, Entry)) -> Option<Key> {
-        let name = std::str::from_utf8(&entry.name[..directory - 1]).ok()?;
-        Key::new(name.strip_prefix(self.prefix.as_str())?).ok()
-    }
-
     /// Reserves the name of a new entry. Returns it, and the header of the entry's value.
     fn name(&self, claim: &Claim, lease: &Lease) -> (Vec<u8>, Vec<u8>) {
-        let (directory, since, identity) = (self.directory(&claim.key), names::unix_ms(), &self.identity);
+        let (directory, identity) = (self.directory(&claim.key), &self.identity);
+        // For people only.
+        let since = u64::try_from(since_1970().as_millis()).unwrap_or(0);
         if claim.value.is_empty() {
             let named = |number| names::numbered(&directory, lease.id, number, claim.mode, identity);
             return (self.owned.name(claim.owner, named), names::content(claim.owner, since));
@@ -1018,7 +1015,8 @@ impl Database for Store {
         let candidates = found.kvs.iter().filter(|found| names::may_be_entry(&found.key));
         let looks = candidates.map(|found| messages::read(messages::name(&found.key))).collect();
         let seen = in_batches(looks, &self.requests).await?.into_iter();
-        let mut keys: Vec<Key> = seen.filter_map(|seen| self.key_of(names::read(seen.seen()?)?)).collect();
+        let mut keys: Vec<Key> =
+            seen.filter_map(|seen| names::read(seen.seen()?)?.key(&self.prefix)).collect();
         keys.dedup();
         Ok(Page { keys, next })
     }

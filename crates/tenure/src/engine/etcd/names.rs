@@ -16,8 +16,6 @@
 //! Names of the first form are reused. The server remembers each name that it ever had until its history is compacted, and each
 //! read of a queue costs time for all of them: a busy lock would become slower by the minute.
 
-use std::time::SystemTime;
-
 use super::messages::{KeyValue, RangeResponse};
 use crate::engine::Mode;
 use crate::engine::batch::Blocker;
@@ -35,12 +33,6 @@ pub(super) fn identity() -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '_' };
     let host: String = name.nodename().to_string_lossy().chars().take(64).map(plain).collect();
     format!("{}@{host}", std::process::id())
-}
-
-/// Milliseconds since 1970, for people only.
-pub(super) fn unix_ms() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(0)
 }
 
 /// The reusable entry name with this number.
@@ -96,7 +88,7 @@ pub(super) fn successors(name: &[u8], header: &[u8], content: &[u8]) -> Option<V
         let (key, value) = ([split(name).0, next].concat(), content.to_vec());
         // The lease does not matter here.
         let found = KeyValue { key, create_revision: created, mod_revision: created, value, lease: 1 };
-        Some(read(found)?.1)
+        read(found)
     };
     nexts.split(|byte| *byte == b';').map(entry).collect()
 }
@@ -142,27 +134,33 @@ impl Entry {
         Some(notification)
     }
 
+    /// The key whose entry this is.
+    pub(super) fn key(&self, prefix: &str) -> Option<Key> {
+        let directory = std::str::from_utf8(split(&self.name).0).ok()?;
+        Key::new(directory.strip_suffix('/')?.strip_prefix(prefix)?).ok()
+    }
+
     /// `pid@host` of its process, if it is one of ours.
     pub(super) fn host(&self) -> Option<&str> {
         std::str::from_utf8(split(&self.name).1).ok()?.splitn(5, '.').nth(4)
     }
 }
 
-/// The directory that a name is in, and whose entry it is. `None` for what is no entry: it is ignored.
-pub(super) fn read(found: KeyValue) -> Option<(usize, Entry)> {
+/// Whose entry a name is. `None` for what is no entry: it is ignored.
+pub(super) fn read(found: KeyValue) -> Option<Entry> {
     let KeyValue { key: name, create_revision: created, mod_revision: changed, lease, value } = found;
+    let (directory, rest) = split(&name);
     // A key without a lease would stay for ever, and is no entry.
-    if lease == 0 {
+    if lease == 0 || directory.is_empty() {
         return None;
     }
-    let directory = name.iter().rposition(|byte| *byte == b'/')? + 1;
-    let mut parts = std::str::from_utf8(&name[directory..]).ok()?.splitn(5, '.');
+    let mut parts = std::str::from_utf8(rest).ok()?.splitn(5, '.');
     let first = parts.next()?;
     let Some(whose) = parts.next() else {
         let is_of_go = first == format!("{lease:x}");
         let (owner, since, mode) = (None, None, Mode::Exclusive);
         let entry = Entry { name, is_ours: false, owner, since, mode, created, changed, lease, value };
-        return is_of_go.then_some((directory, entry));
+        return is_of_go.then_some(entry);
     };
     let mode = read_word(parts.next()?)?;
     let (since, _host) = parts.next().zip(parts.next())?;
@@ -173,7 +171,7 @@ pub(super) fn read(found: KeyValue) -> Option<(usize, Entry)> {
         }
         since => (Some(whose.parse().ok()?), u64::from_str_radix(since, 16).ok(), value),
     };
-    Some((directory, Entry { name, is_ours: true, owner, since, mode, created, changed, lease, value }))
+    Some(Entry { name, is_ours: true, owner, since, mode, created, changed, lease, value })
 }
 
 /// Whether a name is like that of an entry. Its lease decides whether it is one.
@@ -212,8 +210,8 @@ impl Queue {
     /// Reads what was found below the directory of a key. What belongs to a longer key is ignored.
     pub(super) fn read(directory: &[u8], found: RangeResponse) -> Queue {
         let (read, count) = (found.kvs.len(), usize::try_from(found.count).unwrap_or(0));
-        let own = |(at, entry): (usize, Entry)| (at == directory.len()).then_some(entry);
-        let mut entries: Vec<Entry> = found.kvs.into_iter().filter_map(self::read).filter_map(own).collect();
+        let own = |entry: &Entry| split(&entry.name).0.len() == directory.len();
+        let mut entries: Vec<Entry> = found.kvs.into_iter().filter_map(self::read).filter(own).collect();
         entries.sort_by_key(|entry| entry.created);
         let revision = found.header.map_or(0, |header| header.revision);
         let beyond = if found.more { (read == entries.len()).then(|| count - read) } else { Some(0) };
@@ -263,7 +261,7 @@ impl Queue {
 mod tests {
     use super::*;
 
-    fn found(name: &str, lease: i64, value: &[u8]) -> Option<(usize, Entry)> {
+    fn found(name: &str, lease: i64, value: &[u8]) -> Option<Entry> {
         let (key, value) = (name.as_bytes().to_vec(), value.to_vec());
         read(KeyValue { key, value, create_revision: 7, lease, ..KeyValue::default() })
     }
@@ -283,7 +281,8 @@ mod tests {
             let golden = format!("app:orders/42/694d.{zeros}ab.{word}.19af.12@host.example");
             assert_eq!(String::from_utf8(name).unwrap(), golden);
             // It may have another lease by now.
-            let (at, entry) = found(&golden, 5, b"mine.own").unwrap();
+            let entry = found(&golden, 5, b"mine.own").unwrap();
+            let at = split(&entry.name).0.len();
             assert_eq!((at, entry.is_ours, entry.mode, entry.created), (directory.len(), true, mode, 7));
             assert_eq!(
                 (entry.owner, entry.since, entry.host()),
@@ -308,7 +307,8 @@ mod tests {
                 // Another program has emptied the value.
                 (Vec::new(), None, b""),
             ] {
-                let (at, entry) = found(&golden, 5, &content).unwrap();
+                let entry = found(&golden, 5, &content).unwrap();
+                let at = split(&entry.name).0.len();
                 assert_eq!((at, entry.is_ours, entry.mode), (directory.len(), true, mode));
                 assert_eq!((entry.owner, entry.since), (owner, owner.map(|_| 0x19af)));
                 assert_eq!((entry.host(), &entry.value[..]), (Some("12@host.example"), value));
@@ -325,7 +325,6 @@ mod tests {
             let key = numbered(directory, 0x694d, 3, Mode::Exclusive, "12@host.example");
             read(KeyValue { key, create_revision: created, mod_revision: created, value: header, lease: 5 })
                 .unwrap()
-                .1
         };
         let (next, after) = (entry(0xab, None), [entry(0xac, None), entry(0xad, None)]);
         let notification = next.notification(&after).unwrap();
@@ -358,7 +357,7 @@ mod tests {
 
     #[test]
     fn entries_of_go_are_known_by_their_lease_and_the_rest_is_ignored() {
-        let (_, entry) = found("k/694d7e8a", 0x694d_7e8a, b"").unwrap();
+        let entry = found("k/694d7e8a", 0x694d_7e8a, b"").unwrap();
         assert_eq!(
             (entry.is_ours, entry.owner, entry.mode, entry.host()),
             (false, None, Mode::Exclusive, None)
@@ -394,20 +393,13 @@ mod tests {
         let name =
             |(at, mode): (usize, &Mode)| owned(b"k/", 5, Owner::from_id(9 - at as u128), *mode, 1, "1@h");
         let names: Vec<_> = modes.iter().enumerate().map(name).collect();
-        let mut kvs: Vec<KeyValue> = names
-            .iter()
-            .zip(3..)
-            .map(|(name, created)| KeyValue {
-                key: name.clone(),
-                create_revision: created,
-                lease: 5,
-                ..KeyValue::default()
-            })
-            .collect();
+        let stored =
+            |(key, create_revision)| KeyValue { key, create_revision, lease: 5, ..KeyValue::default() };
+        let mut kvs: Vec<KeyValue> = names.iter().cloned().zip(3..).map(stored).collect();
         // In the order of the store's reply: by name.
         kvs.sort_by(|one, other| one.key.cmp(&other.key));
         let nested = owned(b"k/longer/", 5, Owner::from_id(1), Mode::Exclusive, 1, "1@h");
-        kvs.push(KeyValue { key: nested, create_revision: 1, lease: 5, ..KeyValue::default() });
+        kvs.push(stored((nested, 1)));
         (Queue::read(b"k/", RangeResponse { kvs, ..RangeResponse::default() }), names)
     }
 

@@ -8,9 +8,7 @@ use std::time::Duration;
 
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 
 use super::{Acl, Options};
 use crate::background::Background;
@@ -33,9 +31,9 @@ pub(super) struct Site {
 }
 
 /// A connection to a server.
-pub(super) enum Stream {
-    Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
+pub(super) struct Stream {
+    pub(super) reader: Box<dyn AsyncRead + Send + Sync + Unpin>,
+    pub(super) writer: Box<dyn AsyncWrite + Send + Sync + Unpin>,
 }
 
 /// A connection, and the session on it. `None`: the server knows no such session any more.
@@ -97,22 +95,25 @@ impl Site {
     }
 
     async fn greet(&self, host: &str, port: u16, params: &Params) -> Result<Dialled> {
-        let mut stream = dial(host, port).await.map_err(broken)?;
+        let stream = dial(host, port).await.map_err(broken)?;
         stream.set_nodelay(true).map_err(broken)?;
         let Some(config) = &self.options.tls else {
-            let begun = match self.begin(&mut stream, params).await {
+            let (reader, writer) = stream.into_split();
+            return match self
+                .begin(Stream { reader: Box::new(reader), writer: Box::new(writer) }, params)
+                .await
+            {
                 Err(_) if params.id == 0 && speaks_tls(host, port).await => {
-                    return Err(tls::refused(tls::ONLY_TLS).unwrap_or_else(garbled));
+                    Err(tls::refused(tls::ONLY_TLS).unwrap_or_else(garbled))
                 }
-                begun => begun?,
+                begun => begun,
             };
-            return Ok(begun.map(|params| (Stream::Plain(stream), params)));
         };
         let name = ServerName::try_from(host.to_owned()).map_err(|error| {
             Error::new(ErrorKind::Invalid, "the name cannot be verified by TLS").source_error(error)
         })?;
         let connected = TlsConnector::from(config.clone()).connect(name, stream).await;
-        let mut stream = Box::new(connected.map_err(|error| {
+        let (reader, writer) = tokio::io::split(connected.map_err(|error| {
             if let Some(refused) = tls::refused(&error.to_string()) {
                 return refused;
             }
@@ -120,16 +121,11 @@ impl Site {
             Error::new(ErrorKind::Unavailable, what)
                 .advice("name the server's secureClientPort; if it has none, write zk://")
         })?);
-        let begun = self.begin(&mut stream, params).await?;
-        Ok(begun.map(|params| (Stream::Tls(stream), params)))
+        self.begin(Stream { reader: Box::new(reader), writer: Box::new(writer) }, params).await
     }
 
-    /// Opens or resumes a session; `None` if the server no longer knows it.
-    async fn begin(
-        &self,
-        stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-        params: &Params,
-    ) -> Result<Option<Params>> {
+    /// Opens or resumes a session.
+    async fn begin(&self, mut stream: Stream, params: &Params) -> Result<Dialled> {
         let mut encoder = Encoder::default();
         encoder.connect(params);
         let login = (self.options.credentials)();
@@ -137,12 +133,12 @@ impl Site {
             let user = login.user.as_deref().unwrap_or_default();
             encoder.login(format!("{user}:{}", login.password).as_bytes());
         }
-        stream.write_all(&encoder.0).await.map_err(broken)?;
-        stream.flush().await.map_err(broken)?;
+        stream.writer.write_all(&encoder.0).await.map_err(broken)?;
+        stream.writer.flush().await.map_err(broken)?;
         let (mut begun, mut is_known) = (None, login.is_none());
         // A server that speaks TLS, by Netty, may answer the login first.
         while begun.is_none() || !is_known {
-            let answer = message(stream).await?;
+            let answer = message(&mut stream.reader).await?;
             match Decoder(&answer).header().ok_or_else(garbled)? {
                 (AUTH, _, code::AUTH_FAILED) => {
                     let what = "the server refused the login";
@@ -155,7 +151,7 @@ impl Site {
                 },
             }
         }
-        Ok(begun)
+        Ok(begun.map(|params| (stream, params)))
     }
 }
 

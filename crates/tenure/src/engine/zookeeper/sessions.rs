@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot};
 
 use super::SHORTEST_TERM;
@@ -516,25 +516,9 @@ impl Actor {
 
     /// Uses a connection until it breaks, or the session is dropped.
     async fn serve(&mut self, stream: Stream) -> Result<()> {
-        match stream {
-            Stream::Plain(mut stream) => {
-                let (reader, writer) = stream.split();
-                self.talk(reader, writer, false).await
-            }
-            Stream::Tls(stream) => {
-                let (reader, writer) = tokio::io::split(stream);
-                self.talk(reader, writer, true).await
-            }
-        }
-    }
-
-    /// `buffers`: the stream may buffer writes until it is flushed.
-    async fn talk(
-        &mut self,
-        mut reader: impl AsyncRead + Unpin,
-        mut writer: impl AsyncWrite + Unpin,
-        buffers: bool,
-    ) -> Result<()> {
+        let Stream { mut reader, mut writer } = stream;
+        // TLS may buffer writes until it is flushed.
+        let buffers = self.site.options.tls.is_some();
         let (mut received, background) = (Vec::new(), self.site.background.clone());
         let mut is_buffered = false;
         self.out.0.clear();

@@ -79,7 +79,7 @@ impl Site {
         let hosts = &self.options.hosts;
         let (host, port) = &hosts[self.next_host.fetch_add(1, Ordering::Relaxed) % hosts.len()];
         let until = self.background.now() + limit;
-        let trouble = tokio::select! {
+        let failure = tokio::select! {
             biased;
             done = self.greet(host, *port, params) => match done {
                 Ok(dialled) => return Ok(dialled),
@@ -91,7 +91,7 @@ impl Site {
                 unavailable("the server did not answer in time".to_owned())
             }
         };
-        Err(trouble.prefixed(&format!("{host}:{port}: ")))
+        Err(failure.prefixed(&format!("{host}:{port}: ")))
     }
 
     async fn greet(&self, host: &str, port: u16, params: &Params) -> Result<Dialled> {
@@ -198,7 +198,7 @@ const TRY_AGAIN: &str = "try again shortly";
 
 /// Why a step was not carried out, or may not have been.
 #[derive(Clone, Debug)]
-pub(super) enum Trouble {
+pub(super) enum Failure {
     /// The server refused the operation at this index: nothing was changed.
     Refused { at: usize, code: i32 },
     /// The connection broke or stayed silent.
@@ -207,18 +207,18 @@ pub(super) enum Trouble {
     Over,
 }
 
-impl Trouble {
+impl Failure {
     pub(super) fn is(&self, wanted: i32) -> bool {
-        matches!(self, Trouble::Refused { code, .. } if *code == wanted)
+        matches!(self, Failure::Refused { code, .. } if *code == wanted)
     }
 }
 
-impl From<Trouble> for Error {
-    fn from(trouble: Trouble) -> Error {
-        match trouble {
-            Trouble::Refused { code, .. } => refused(code),
-            Trouble::Broken(error) => error,
-            Trouble::Over => Error::new(ErrorKind::Unavailable, "the session has expired").advice(TRY_AGAIN),
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Error {
+        match failure {
+            Failure::Refused { code, .. } => refused(code),
+            Failure::Broken(error) => error,
+            Failure::Over => Error::new(ErrorKind::Unavailable, "the session has expired").advice(TRY_AGAIN),
         }
     }
 }

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::SHORTEST_TERM;
 use super::client::{
-    Decoder, EVENT, Encoder, Found, Kind, PING, Params, Read, Site, Stat, Stream, Trouble, Write, Written,
+    Decoder, EVENT, Encoder, Failure, Found, Kind, PING, Params, Read, Site, Stat, Stream, Write, Written,
     blame, checked_length, code, cut, garbled, refused, write_or_flush,
 };
 use super::names::ancestors;
@@ -291,7 +291,7 @@ pub(super) struct StepResult {
     pub(super) found: Vec<Found>,
 }
 
-pub(super) type Outcome<T> = Result<T, Trouble>;
+pub(super) type Outcome<T> = Result<T, Failure>;
 
 /// Resolves, with either result, when the watched node may have changed.
 pub(super) type Changed = oneshot::Receiver<()>;
@@ -312,8 +312,8 @@ impl Request {
     }
 }
 
-fn fail(requests: impl IntoIterator<Item = Request>, trouble: &Trouble) {
-    requests.into_iter().for_each(|request| drop(request.done.send(Err(trouble.clone()))));
+fn fail(requests: impl IntoIterator<Item = Request>, failure: &Failure) {
+    requests.into_iter().for_each(|request| drop(request.done.send(Err(failure.clone()))));
 }
 
 /// What a session and its task share.
@@ -404,7 +404,7 @@ impl Session {
         let (done, reply) = oneshot::channel();
         // If the task has ended, the reply channel closes, which is handled below.
         let _ = self.requests.send(Request { step, watcher, result: StepResult::default(), done });
-        reply.await.unwrap_or(Err(Trouble::Over))
+        reply.await.unwrap_or(Err(Failure::Over))
     }
 
     /// Executes a step. Completes within the time limit of a request, on any runtime.
@@ -421,7 +421,7 @@ impl Session {
     }
 
     pub(super) async fn read_one(&self, read: Read) -> Outcome<Found> {
-        self.read(vec![read]).await?.pop().ok_or_else(|| Trouble::Broken(garbled()))
+        self.read(vec![read]).await?.pop().ok_or_else(|| Failure::Broken(garbled()))
     }
 
     /// Creates a node and its ancestors. Existing nodes are not an error.
@@ -430,7 +430,7 @@ impl Session {
             let (kind, data) = if ancestor == path { (kind, data) } else { (Kind::Container, &[][..]) };
             self.write(Dispatch::Alone, vec![Write::Create(ancestor.to_owned(), data.to_vec(), kind)])
         });
-        let refused = |outcome: Outcome<_>| outcome.err().filter(|trouble| !trouble.is(code::NODE_EXISTS));
+        let refused = |outcome: Outcome<_>| outcome.err().filter(|failure| !failure.is(code::NODE_EXISTS));
         join_all(steps).await.into_iter().find_map(refused).map_or(Ok(()), Err)
     }
 
@@ -439,7 +439,7 @@ impl Session {
         let (watcher, changed) = oneshot::channel();
         let step = Step { dispatch: Dispatch::AtOnce, writes: Vec::new(), reads: vec![what] };
         let found = self.request(step, Some(watcher)).await?.found.pop();
-        Ok((found.ok_or_else(|| Trouble::Broken(garbled()))?, changed))
+        Ok((found.ok_or_else(|| Failure::Broken(garbled()))?, changed))
     }
 }
 
@@ -495,13 +495,13 @@ struct Actor {
 impl Actor {
     /// Runs until the session is dropped or expires.
     async fn run(mut self, first: Stream, on_end: OnEnd) {
-        let (mut next, mut over) = (Some(first), Trouble::Over);
+        let (mut next, mut over) = (Some(first), Failure::Over);
         while let Some(stream) = next {
             let Err(error) = self.serve(stream).await else { break };
             tracing::debug!(session = self.params.id, %error, "a connection to zookeeper broke");
             self.give_up_sent(&error);
             if error.kind() == ErrorKind::Denied {
-                over = Trouble::Broken(error);
+                over = Failure::Broken(error);
                 break;
             }
             next = self.reconnect(error).await;
@@ -713,7 +713,7 @@ impl Actor {
         let Sent { expected, requests, .. } = self.sent.pop_front().ok_or_else(garbled)?;
         self.in_flight -= usize::from(matches!(expected, Expected::Writes { counted: true }));
         match expected {
-            _ if code != code::OK => fail(requests, &Trouble::Refused { at: 0, code }),
+            _ if code != code::OK => fail(requests, &Failure::Refused { at: 0, code }),
             Expected::Writes { .. } => self.written(requests, transaction, written),
             Expected::Nothing | Expected::Reads | Expected::Watch => self.found(requests, found),
         }
@@ -724,7 +724,7 @@ impl Actor {
     /// retried one by one.
     fn written(&mut self, mut requests: Vec<Request>, number: i64, written: Vec<Written>) {
         match blame(&written) {
-            Some((at, code)) if requests.len() == 1 => fail(requests, &Trouble::Refused { at, code }),
+            Some((at, code)) if requests.len() == 1 => fail(requests, &Failure::Refused { at, code }),
             Some(_) => {
                 let now = self.site.background.now();
                 for mut request in requests.into_iter().rev() {
@@ -766,11 +766,11 @@ impl Actor {
     fn give_up_sent(&mut self, error: &Error) {
         self.in_flight = 0;
         self.watches.clear();
-        fail(self.sent.drain(..).flat_map(|sent| sent.requests), &Trouble::Broken(error.clone()));
+        fail(self.sent.drain(..).flat_map(|sent| sent.requests), &Failure::Broken(error.clone()));
     }
 
     /// Resumes the session on a new connection; `None` if the session has expired or was dropped.
-    async fn reconnect(&mut self, mut trouble: Error) -> Option<Stream> {
+    async fn reconnect(&mut self, mut failure: Error) -> Option<Stream> {
         let (site, mut pause) = (self.site.clone(), Duration::ZERO);
         loop {
             let params = self.params.clone();
@@ -782,20 +782,20 @@ impl Actor {
                 site.background.sleep_until(begin).await;
                 site.dial(&params, site.silence(&params)).await
             };
-            match self.meanwhile(dialling, &trouble).await? {
+            match self.meanwhile(dialling, &failure).await? {
                 Ok(Some((stream, params))) => {
                     self.params = params;
                     return Some(stream);
                 }
                 Ok(None) => return None,
-                Err(error) => trouble = error,
+                Err(error) => failure = error,
             }
             pause = (pause * 2).clamp(FIRST_PAUSE, LONGEST_PAUSE);
         }
     }
 
     /// Runs `work` while there is no connection, and fails queued requests at their time limit.
-    async fn meanwhile<T>(&mut self, work: impl Future<Output = T>, trouble: &Error) -> Option<T> {
+    async fn meanwhile<T>(&mut self, work: impl Future<Output = T>, failure: &Error) -> Option<T> {
         let (background, limit) = (self.site.background.clone(), self.site.options.limit);
         tokio::pin!(work);
         loop {
@@ -808,7 +808,7 @@ impl Actor {
                 () = background.sleep_until(due) => {
                     // The request was never sent.
                     let late = self.queue.pop_front().map(|(_, request)| request);
-                    fail(late, &Trouble::Broken(trouble.clone().surely()));
+                    fail(late, &Failure::Broken(failure.clone().surely()));
                 }
             }
         }

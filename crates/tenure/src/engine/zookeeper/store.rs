@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::{join_all, select_all};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
-use super::client::{Found, Kind, Read, Site, Stat, Trouble, Write, Written, code, garbled, refused};
+use super::client::{Failure, Found, Kind, Read, Site, Stat, Write, Written, code, garbled, refused};
 use super::names::{self, Content, Entry, LONGEST_ENTRY, ancestors, find, is_entry, read_queue, stem};
 use super::nodes::{Node, Nodes, State};
 use super::sessions::{
@@ -175,7 +175,7 @@ impl Store {
             let missing = self.missing(directory);
             let (above, is_made) = (&missing[..missing.len().saturating_sub(1)], missing.is_empty());
             if above.len() > 1 {
-                self.making.make(self.make_above(session, above)).await.map_err(Trouble::Broken)?;
+                self.making.make(self.make_above(session, above)).await.map_err(Failure::Broken)?;
                 continue;
             }
             let mut step = step.clone();
@@ -186,12 +186,12 @@ impl Store {
             let above = above.iter().map(|path| session.write(Dispatch::Alone, vec![container(path)]));
             let (_, outcome) = tokio::join!(biased; join_all(above), session.step(step));
             match outcome {
-                Err(Trouble::Refused { at: 0, code: code::NODE_EXISTS }) if !is_made => {
+                Err(Failure::Refused { at: 0, code: code::NODE_EXISTS }) if !is_made => {
                     self.note_made(directory)
                 }
                 // The server removes directories that are empty for a while.
-                Err(trouble) if trouble.is(code::NO_NODE) => self.lock_made().clear(),
-                Err(trouble) => return Err(trouble),
+                Err(failure) if failure.is(code::NO_NODE) => self.lock_made().clear(),
+                Err(failure) => return Err(failure),
                 Ok(mut result) => {
                     if !is_made {
                         result.written.remove(0);
@@ -202,7 +202,7 @@ impl Store {
             }
         }
         let what = "the directory is deleted as soon as it is made";
-        Err(Trouble::Broken(Error::new(ErrorKind::Unavailable, what)))
+        Err(Failure::Broken(Error::new(ErrorKind::Unavailable, what)))
     }
 
     /// The directories down to this one that are not known to exist, from the top.
@@ -385,11 +385,11 @@ impl Store {
             let data = self.content(claim, state.term, Some(state.raw));
             let write = Write::SetData(state.path.clone(), data);
             match session.write(Dispatch::Together, vec![write]).await {
-                Err(trouble) if trouble.is(code::NO_NODE) => {
+                Err(failure) if failure.is(code::NO_NODE) => {
                     self.nodes.forget(claim.owner);
                     return Ok(None);
                 }
-                Err(trouble) => return Err(trouble.into()),
+                Err(failure) => return Err(failure.into()),
                 Ok(_) => node.change(|state| state.value.clone_from(&claim.value)),
             }
         }
@@ -442,9 +442,9 @@ impl Store {
         match session.write(Dispatch::Together, vec![Write::Delete(path)]).await {
             Ok(_) => Ok(true),
             // The node was deleted with its session.
-            Err(Trouble::Over) => Ok(false),
-            Err(trouble) if trouble.is(code::NO_NODE) => Ok(false),
-            Err(trouble) => Err(trouble.into()),
+            Err(Failure::Over) => Ok(false),
+            Err(failure) if failure.is(code::NO_NODE) => Ok(false),
+            Err(failure) => Err(failure.into()),
         }
     }
 
@@ -560,8 +560,8 @@ impl Store {
                         holder = Content::read(&data).map(|parsed| parsed.host);
                     }
                 }
-                Err(trouble) if trouble.is(code::NO_NODE) => return Ok(None),
-                Err(trouble) => return Err(trouble.into()),
+                Err(failure) if failure.is(code::NO_NODE) => return Ok(None),
+                Err(failure) => return Err(failure.into()),
             }
         }
         node.change(|state| {
@@ -726,10 +726,10 @@ impl Store {
         let mut found =
             match session.step(Step { dispatch: Dispatch::AtOnce, writes: vec![check], reads }).await {
                 Ok(result) => result.found.into_iter(),
-                Err(trouble) => {
-                    let answer = || match &trouble {
-                        Trouble::Over => Renewed::Lost,
-                        trouble => Renewed::Unknown(trouble.clone().into()),
+                Err(failure) => {
+                    let answer = || match &failure {
+                        Failure::Over => Renewed::Lost,
+                        failure => Renewed::Unknown(failure.clone().into()),
                     };
                     return renewals.iter().map(|renewal| (renewal.at, answer())).collect();
                 }
@@ -853,9 +853,9 @@ impl Store {
                 node.lives(&session, path);
                 Ok(node.promise(&session, since, term, |_| true))
             }
-            Err(trouble) if trouble.is(code::NO_NODE) => Ok(None),
+            Err(failure) if failure.is(code::NO_NODE) => Ok(None),
             // The next renewal finds out whether the node moved.
-            Err(trouble) => Err(trouble.into()),
+            Err(failure) => Err(failure.into()),
         }
     }
 
@@ -867,7 +867,7 @@ impl Store {
         let State { path, pending: Some(pending), .. } = node.state() else { return };
         match pending.read_one(Read::Data(path.clone())).await {
             Ok(Found::Data(_, stat)) if stat.session == pending.id => node.lives(&pending, path),
-            Ok(_) | Err(Trouble::Over) => node.change(|state| state.pending = None),
+            Ok(_) | Err(Failure::Over) => node.change(|state| state.pending = None),
             Err(_) => {}
         }
     }
@@ -1001,18 +1001,18 @@ impl Store {
             let set = Write::SetData(note.clone(), record.0.clone());
             match session.write(Dispatch::Alone, vec![check.clone(), set]).await {
                 Ok(result) => return self.sessions.record_time(&result.written).map(drop),
-                Err(Trouble::Refused { at: 0, code: code::NO_NODE }) => return Err(lost()),
-                Err(trouble) if trouble.is(code::NO_NODE) => {}
-                Err(trouble) => return Err(trouble.into()),
+                Err(Failure::Refused { at: 0, code: code::NO_NODE }) => return Err(lost()),
+                Err(failure) if failure.is(code::NO_NODE) => {}
+                Err(failure) => return Err(failure.into()),
             }
             session.make(&names.notes(), Kind::Persistent, &[]).await?;
             // The record is dated by its creation; if another client creates it first, the next round overwrites it.
             let create = Write::Create(note.clone(), record.0.clone(), Kind::Persistent);
             match session.write(Dispatch::Alone, vec![check.clone(), create]).await {
                 Ok(_) => return Ok(()),
-                Err(Trouble::Refused { at: 0, code: code::NO_NODE }) => return Err(lost()),
-                Err(trouble) if trouble.is(code::NODE_EXISTS) || trouble.is(code::NO_NODE) => {}
-                Err(trouble) => return Err(trouble.into()),
+                Err(Failure::Refused { at: 0, code: code::NO_NODE }) => return Err(lost()),
+                Err(failure) if failure.is(code::NODE_EXISTS) || failure.is(code::NO_NODE) => {}
+                Err(failure) => return Err(failure.into()),
             }
         }
         Err(refused(code::NODE_EXISTS))

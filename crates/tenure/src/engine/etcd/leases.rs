@@ -14,8 +14,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
-use super::client::{Connection, Failure};
-use super::messages::{GrantRequest, KeepAliveRequest, KeyValue};
+use super::client::{Connection, Failure, GrantRequest, KeepAliveRequest, KeyValue};
 use super::names::{Entry, split};
 use crate::engine::Mode;
 use crate::key::{Key, Owner};

@@ -6,7 +6,6 @@
 
 mod client;
 mod leases;
-mod messages;
 mod names;
 mod options;
 mod watches;
@@ -19,9 +18,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::{join_all, try_join_all};
 
-use self::client::{Connection, Failure};
+use self::client::{
+    Compare, Connection, Failure, Op, OpResult, RangeRequest, TimeToLiveRequest, TxnRequest, TxnResponse,
+};
 use self::leases::{Lease, Leases, Listeners, Own, Owned};
-use self::messages::{Do, Done, RangeRequest, TimeToLiveRequest, TxnRequest, TxnResponse};
 use self::names::{Entry, Queue, end_of};
 use self::options::LONGEST_TERM;
 pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
@@ -258,12 +258,12 @@ impl Store {
     }
 
     /// The operation that reads all holders and waiters of a key.
-    fn read_queue(&self, key: &Key) -> Do {
-        messages::read(messages::directory(&self.directory(key)))
+    fn read_queue(&self, key: &Key) -> Op {
+        Op::read(RangeRequest::directory(&self.directory(key)))
     }
 
     /// The queue of a key, from the result of a range in a transaction.
-    fn queue_of(&self, key: &Key, done: Option<Done>) -> Queue {
+    fn queue_of(&self, key: &Key, done: Option<OpResult>) -> Queue {
         Queue::read(&self.directory(key), done.and_then(|done| done.range).unwrap_or_default())
     }
 
@@ -358,8 +358,8 @@ impl Store {
                         let alone = others.all(|other| other.key() != &stake.key);
                         let leaving = Leaving::of(&own, alone);
                         operations.push(match leaving.notifies {
-                            true => messages::nested(self.leave(leaving)),
-                            false => messages::delete(&own.name),
+                            true => Op::nested(self.leave(leaving)),
+                            false => Op::delete(&own.name),
                         });
                         Planned::Release(stake, own)
                     }
@@ -382,10 +382,10 @@ impl Store {
         // Older servers check no rights within nested transactions, and would grant what can be neither renewed nor released.
         // They do check the branch that is never taken.
         let rights = planned.iter().filter_map(|planned| match planned {
-            Planned::Claim(_, own) => Some(messages::delete(&own.name)),
+            Planned::Claim(_, own) => Some(Op::delete(&own.name)),
             _ => None,
         });
-        let txn = messages::given(Vec::new(), operations, rights.collect());
+        let txn = TxnRequest::given(Vec::new(), operations, rights.collect());
         let (done, kept) = tokio::join!(self.requests.send(&txn), self.keep(&leases, &self.requests));
         if let Err(failure) = kept {
             // What was proved before still counts.
@@ -477,23 +477,23 @@ impl Store {
     }
 
     /// Acquires the key if it has no entry. Otherwise joins the queue and reads it; a try only reads.
-    fn enter(&self, claim: &Claim, own: &Own) -> Do {
+    fn enter(&self, claim: &Claim, own: &Own) -> Op {
         let directory = self.directory(&claim.key);
-        let put = messages::put(&own.name, own.content(&claim.value), own.lease.id);
-        let look = messages::read(match claim.mode {
-            Mode::Shared => messages::directory(&directory),
-            Mode::Exclusive => messages::oldest(LOOK, &directory),
-            Mode::Permits { of, .. } => messages::oldest(LOOK + i64::from(of), &directory),
+        let put = Op::put(&own.name, own.content(&claim.value), own.lease.id);
+        let look = Op::read(match claim.mode {
+            Mode::Shared => RangeRequest::directory(&directory),
+            Mode::Exclusive => RangeRequest::oldest(LOOK, &directory),
+            Mode::Permits { of, .. } => RangeRequest::oldest(LOOK + i64::from(of), &directory),
         });
-        messages::nested(match claim.join {
+        Op::nested(match claim.join {
             // A key for which this client waited lately is probably busy, and the comparison costs as much as the read.
-            true if own.listens => messages::given(Vec::new(), vec![put, look], Vec::new()),
-            true => messages::given(
-                vec![messages::nothing_since(&directory, 0)],
+            true if own.listens => TxnRequest::given(Vec::new(), vec![put, look], Vec::new()),
+            true => TxnRequest::given(
+                vec![Compare::nothing_since(&directory, 0)],
                 vec![put.clone()],
                 vec![put, look],
             ),
-            false => messages::given(vec![messages::nothing_since(&directory, 0)], vec![put], vec![look]),
+            false => TxnRequest::given(vec![Compare::nothing_since(&directory, 0)], vec![put], vec![look]),
         })
     }
 
@@ -609,22 +609,21 @@ impl Store {
     /// Acquires only if the queue admits the claim at once, and no entry was created since the queue was read.
     async fn try_alone(&self, claim: &Claim) -> Result<Option<Reply>> {
         let (now, directory) = (self.background.now(), self.directory(&claim.key));
-        let queue = self.queue(&claim.key, messages::directory(&directory)).await?;
+        let queue = self.queue(&claim.key, RangeRequest::directory(&directory)).await?;
         if !queue.order.admits(claim.mode)? {
             return Ok(Some(Reply::Busy(queue.blocker(None))));
         }
         let lease = self.leases.of(claim.term, &self.requests).await?;
         let own = self.entry(claim, lease.clone(), now);
-        let put = messages::put(&own.name, own.content(&claim.value), lease.id);
-        let after = messages::read(messages::name(&own.name));
-        let unchanged = messages::nothing_since(&directory, queue.revision);
-        let txn = messages::given(vec![unchanged], vec![put, after], Vec::new());
+        let put = Op::put(&own.name, own.content(&claim.value), lease.id);
+        let after = Op::read(RangeRequest::name(&own.name));
+        let unchanged = Compare::nothing_since(&directory, queue.revision);
+        let txn = TxnRequest::given(vec![unchanged], vec![put, after], Vec::new());
         match self.requests.send(&txn).await {
             Ok(txn) if txn.succeeded => {
                 // Only this entry was read: the earlier ones admitted it.
                 let queue = self.queue_of(&claim.key, txn.responses.into_iter().last());
-                let Some(created) = queue.created(&own.name) else { return Ok(None) };
-                Ok(self.reply_at(claim, (&own.name, created), queue.position(&own.name), &queue, now))
+                Ok(queue.created(&own.name).and_then(|created| self.granted(claim, created, now)))
             }
             Ok(_) => {
                 self.owned.remove(claim.owner);
@@ -642,11 +641,11 @@ impl Store {
             return Ok(Some(Reply::Refused(error.advice("release it, and acquire it in the other mode"))));
         }
         let now = self.background.now();
-        let update = messages::set_value(&own.name, own.content(&claim.value));
+        let update = Op::set_value(&own.name, own.content(&claim.value));
         let look = self.read_queue(&claim.key);
-        let is_still = messages::is_still(&own.name, own.created);
+        let is_still = Compare::is_still(&own.name, own.created);
         let txn =
-            self.requests.send(&messages::given(vec![is_still], vec![update, look], Vec::new())).await?;
+            self.requests.send(&TxnRequest::given(vec![is_still], vec![update, look], Vec::new())).await?;
         if !txn.succeeded {
             self.owned.remove(claim.owner);
             return Ok(None);
@@ -676,7 +675,7 @@ impl Store {
 
     /// Releases what another client has.
     async fn release_other(&self, stake: &Stake) -> Result<Reply> {
-        let directory = messages::directory(&self.directory(&stake.key));
+        let directory = RangeRequest::directory(&self.directory(&stake.key));
         let queue = self.queue(&stake.key, directory).await?;
         let Some(entry) = queue.of(stake.owner) else { return Ok(Reply::Released(false)) };
         let (name, created, notifies) = (&entry.name, entry.created, entry.notifies());
@@ -686,10 +685,10 @@ impl Store {
 
     /// Deletes an entry. By the time the request arrives, a new entry may have the same name.
     async fn delete_entry(&self, mut leaving: Leaving<'_>) -> Result<bool, Failure> {
-        let is_still = messages::is_still(leaving.name, leaving.created);
+        let is_still = Compare::is_still(leaving.name, leaving.created);
         loop {
-            let leave = messages::nested(self.leave(leaving));
-            let txn = messages::given(vec![is_still.clone()], vec![leave], Vec::new());
+            let leave = Op::nested(self.leave(leaving));
+            let txn = TxnRequest::given(vec![is_still.clone()], vec![leave], Vec::new());
             match self.requests.send(&txn).await {
                 Ok(txn) => {
                     let left = txn.responses.into_iter().next().and_then(|done| done.txn);
@@ -711,24 +710,24 @@ impl Store {
 
     /// Deletes an entry and notifies the next waiter; or reads the head of the queue, if an unknown waiter has joined.
     fn leave(&self, entry: Leaving<'_>) -> TxnRequest {
-        let (delete, directory) = (messages::delete(entry.name), self.directory(entry.key));
+        let (delete, directory) = (Op::delete(entry.name), self.directory(entry.key));
         if !entry.notifies {
-            return messages::all(vec![delete]);
+            return TxnRequest::all(vec![delete]);
         }
-        let look = vec![delete.clone(), messages::read(messages::oldest(HEAD, &directory))];
+        let look = vec![delete.clone(), Op::read(RangeRequest::oldest(HEAD, &directory))];
         match entry.after.split_first() {
             Some((next, after)) => {
                 let (is_there, notification) = match next.notification(after).filter(|_| !after.is_empty()) {
                     Some(notification) => (
-                        messages::is_as_created(&next.name, next.created),
-                        messages::set_value(&next.name, notification),
+                        Compare::is_as_created(&next.name, next.created),
+                        Op::set_value(&next.name, notification),
                     ),
-                    None => (messages::is_still(&next.name, next.created), messages::notify(&next.name)),
+                    None => (Compare::is_still(&next.name, next.created), Op::notify(&next.name)),
                 };
-                messages::given(vec![is_there], vec![delete, notification], look)
+                TxnRequest::given(vec![is_there], vec![delete, notification], look)
             }
             None => {
-                messages::given(vec![messages::nothing_since(&directory, entry.created)], vec![delete], look)
+                TxnRequest::given(vec![Compare::nothing_since(&directory, entry.created)], vec![delete], look)
             }
         }
     }
@@ -743,8 +742,8 @@ impl Store {
         let behind = [queue.order.holders().first(), queue.order.waiters().first()].into_iter().flatten();
         let next = behind.into_iter().find(|next| next.notifies() && next.created > entry.created);
         if let Some(Entry { name, created, .. }) = next {
-            let is_still = messages::is_still(name, *created);
-            let notification = messages::given(vec![is_still], vec![messages::notify(name)], Vec::new());
+            let is_still = Compare::is_still(name, *created);
+            let notification = TxnRequest::given(vec![is_still], vec![Op::notify(name)], Vec::new());
             let by = self.requests.clone();
             // If this fails, the waiter finds out a little later.
             self.background.requests().spawn(async move { by.send(&notification).await.map(drop) });
@@ -771,8 +770,8 @@ impl Store {
                 .extend(own.leases().skip(usize::from(to.is_some())).map(|lease| (lease.id, lease.clone())));
             if own.is_read_by_name() {
                 names.push(match to {
-                    Some(to) => messages::carry(&own.name, own.created, (own.lease.id, to)),
-                    None => messages::read(messages::name(&own.name)),
+                    Some(to) => Op::carry(&own.name, own.created, (own.lease.id, to)),
+                    None => Op::read(RangeRequest::name(&own.name)),
                 });
             }
             if !own.holds {
@@ -790,7 +789,7 @@ impl Store {
             awaited.iter().map(|key| (key, self.queue_of(key, queues.next()))).collect();
         let replies = stakes.iter().zip(entries).map(|(stake, own)| {
             let Some(own) = own else { return RenewReply::Lost };
-            let seen = if own.is_read_by_name() { names.next().and_then(Done::seen) } else { None };
+            let seen = if own.is_read_by_name() { names.next().and_then(OpResult::seen) } else { None };
             let seen = seen.filter(|seen| own.created == 0 || seen.create_revision == own.created);
             if let Some(seen) = &seen {
                 self.owned.change(stake.owner, |own| own.seen(seen));
@@ -880,10 +879,10 @@ impl Store {
 }
 
 /// Executes operations, as many per transaction as the server accepts.
-async fn in_batches(operations: Vec<Do>, by: &Arc<Connection>) -> Result<Vec<Done>, Failure> {
+async fn in_batches(operations: Vec<Op>, by: &Arc<Connection>) -> Result<Vec<OpResult>, Failure> {
     let (mut operations, mut batches) = (operations.into_iter(), Vec::new());
     while operations.len() > 0 {
-        let txn = messages::all(operations.by_ref().take(MOST).collect());
+        let txn = TxnRequest::all(operations.by_ref().take(MOST).collect());
         batches.push(async move { by.send(&txn).await });
     }
     Ok(try_join_all(batches).await?.into_iter().flat_map(|done| done.responses).collect())
@@ -918,7 +917,7 @@ async fn expire_entries(store: Weak<Store>) {
 /// Deletes entries, or failing that lets their leases expire. Sends no notification: waiters find their turn by themselves.
 async fn delete_expired(ended: Vec<Own>, by: Arc<Connection>, store: Weak<Store>) {
     for some in ended.chunks(MOST) {
-        let txn = messages::all(some.iter().map(|own| messages::delete(&own.name)).collect());
+        let txn = TxnRequest::all(some.iter().map(|own| Op::delete(&own.name)).collect());
         while by.send(&txn).await.is_err() {
             some.iter().flat_map(Own::leases).for_each(|lease| lease.retire());
             // Nothing keeps these leases alive then.
@@ -976,7 +975,7 @@ impl Database for Store {
 
     async fn look(&self, key: &Key) -> Result<Snapshot> {
         let directory = self.directory(key);
-        let queue = self.queue(key, messages::directory(&directory)).await?;
+        let queue = self.queue(key, RangeRequest::directory(&directory)).await?;
         let leases: BTreeSet<i64> = queue.order.holders().iter().map(|entry| entry.lease).collect();
         let lookups = leases.into_iter().map(|id| async move {
             Ok::<_, Failure>((id, self.requests.send(&TimeToLiveRequest { id }).await?.ttl))
@@ -1013,7 +1012,7 @@ impl Database for Store {
             Cursor(next)
         });
         let candidates = found.kvs.iter().filter(|found| names::may_be_entry(&found.key));
-        let looks = candidates.map(|found| messages::read(messages::name(&found.key))).collect();
+        let looks = candidates.map(|found| Op::read(RangeRequest::name(&found.key))).collect();
         let seen = in_batches(looks, &self.requests).await?.into_iter();
         let mut keys: Vec<Key> =
             seen.filter_map(|seen| names::read(seen.seen()?)?.key(&self.prefix)).collect();

@@ -16,7 +16,7 @@
 //! Names of the first form are reused. The server remembers each name that it ever had until its history is compacted, and each
 //! read of a queue costs time for all of them: a busy lock would become slower by the minute.
 
-use super::messages::{KeyValue, RangeResponse};
+use super::client::{KeyValue, RangeResponse};
 use crate::engine::Mode;
 use crate::engine::batch::Blocker;
 use crate::engine::ordered::{Ordered, Position, read_word, word};

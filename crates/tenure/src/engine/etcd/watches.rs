@@ -28,11 +28,11 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-use super::client::{Connection, Failure, Stream};
-use super::leases::{Own, start_of};
-use super::messages::{
-    self, KeyValue, NO_DELETE, NO_PUT, RangeRequest, WatchCancel, WatchCreate, WatchRequest, WatchResponse,
+use super::client::{
+    Connection, Failure, KeyValue, NO_DELETE, NO_PUT, RangeRequest, Stream, WatchCancel, WatchCreate,
+    WatchRequest, WatchResponse,
 };
+use super::leases::{Own, start_of};
 use super::names::{self, Entry, Queue, end_of};
 use super::{LOOK, Store};
 use crate::engine::Mode;
@@ -213,7 +213,8 @@ impl Store {
 
     /// The entries ahead of one of ours; `None` if ours is gone.
     async fn before(&self, own: &Own) -> Result<Option<Vec<Entry>>, Failure> {
-        let range = RangeRequest { newest: own.created, ..messages::directory(&self.directory(&own.key)) };
+        let range =
+            RangeRequest { newest: own.created, ..RangeRequest::directory(&self.directory(&own.key)) };
         let queue = self.queue(&own.key, range).await?;
         Ok(queue.find(&own.name).map(|at| queue.order.before(Some(at)).to_vec()))
     }
@@ -283,7 +284,7 @@ impl Store {
         let Some(store) = self.me.upgrade() else { return };
         self.background.requests().spawn(async move {
             let Some(own) = store.owned.get(owner).filter(|own| !own.holds) else { return };
-            let head = messages::oldest(LOOK, &store.directory(&own.key));
+            let head = RangeRequest::oldest(LOOK, &store.directory(&own.key));
             // Older entries never come back, so a stale read can only show the grant too late, unless it shows an earlier entry
             // of this name. A linearizable read waits for the disk that the next change is being written to, so it is sent only
             // if it must be.
@@ -391,7 +392,7 @@ fn near(mode: Mode) -> usize {
 
 async fn is_there(store: &Weak<Store>, entry: &Entry) -> bool {
     let Some(by) = store.upgrade().map(|store| store.requests.clone()) else { return false };
-    let found = by.send(&messages::name(&entry.name)).await;
+    let found = by.send(&RangeRequest::name(&entry.name)).await;
     // The entry may have been deleted, and created again behind ours.
     found.is_ok_and(|found| found.kvs.first().is_some_and(|found| found.create_revision == entry.created))
 }

@@ -175,10 +175,10 @@ impl Own {
         std::iter::once(&self.lease).chain(&self.may_be_on)
     }
 
-    /// Until when the entry lasts at least.
-    pub(super) fn proved(&self) -> Moment {
+    /// How long after `sent` the entry lasts at least, given its leases and this client's own expiry; at most `term`.
+    pub(super) fn proved(&self, sent: Moment, term: Duration) -> Duration {
         let until = |lease: &Arc<Lease>| if lease.is_gone() { Moment::default() } else { lease.until() };
-        self.leases().map(until).fold(self.until, Moment::min)
+        self.leases().map(until).fold(self.until, Moment::min).since(sent).min(term)
     }
 
     pub(super) fn is_gone(&self) -> bool {

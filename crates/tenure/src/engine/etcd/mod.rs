@@ -279,12 +279,6 @@ impl Store {
         join_all(renewals).await.into_iter().collect()
     }
 
-    /// How long after `sent` an entry lasts at least, given its lease and this client's own expiry; at most `term`.
-    fn proved(&self, owner: Owner, sent: Moment, term: Duration) -> Duration {
-        let left = self.owned.change(owner, |own| own.proved().since(sent));
-        left.unwrap_or_default().min(term)
-    }
-
     /// Makes the renewer check an owner at once, because its entry is gone.
     fn doubt(&self, owner: Owner) {
         let doubt = self.on_doubt.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -301,11 +295,8 @@ enum Planned<'a> {
     Claim(&'a Claim, Own),
     Release(&'a Stake, Own),
     /// Checks whether the owner has an entry at all: claims that were never sent are released, too.
-    /// `reads`: the transaction reads the queue for this request, and not for the one before.
-    Look {
-        stake: &'a Stake,
-        reads: bool,
-    },
+    /// The flag: whether the queue is read for this request, and not for the one before.
+    Look(&'a Stake, bool),
     /// The request is not in the transaction.
     Alone,
 }
@@ -353,9 +344,8 @@ impl Store {
                 }
                 Request::Release(stake) => match self.owned.get(stake.owner) {
                     Some(own) => {
-                        let mut others =
-                            requests[..at].iter().rev().take(1).chain(requests[at + 1..].iter().take(1));
-                        let alone = others.all(|other| other.key() != &stake.key);
+                        let neighbours = [at.wrapping_sub(1), at + 1].map(|at| requests.get(at));
+                        let alone = neighbours.iter().flatten().all(|other| other.key() != &stake.key);
                         let leaving = Leaving::of(&own, alone);
                         operations.push(match leaving.notifies {
                             true => Op::nested(self.leave(leaving)),
@@ -365,11 +355,10 @@ impl Store {
                     }
                     None => {
                         // One read of a queue serves all releases of its key.
-                        let reads = !matches!(planned.last(), Some(Planned::Look { stake: last, .. }) if last.key == stake.key);
- if reads {
-                            operations.push(self.read_queue(&stake.key));
-                        }
-                        Planned::Look { stake, reads }
+                        let reads =
+                            !matches!(planned.last(), Some(Planned::Look(last, _)) if last.key == stake.key);
+                        operations.extend(reads.then(|| self.read_queue(&stake.key)));
+                        Planned::Look(stake, reads)
                     }
                 },
                 Request::Claim(_) => Planned::Alone,
@@ -423,7 +412,7 @@ impl Store {
                     false => done.has_deleted(),
                 })
             }
-            Planned::Look { stake, reads } => {
+            Planned::Look(stake, reads) => {
                 if reads {
                     looked = Some(self.queue_of(&stake.key, done.next()));
                 }
@@ -510,7 +499,7 @@ impl Store {
                 }
                 Planned::Claim(claim, _) => drop(self.owned.remove(claim.owner)),
                 Planned::Release(_, own) => self.may_leave_late(&failure, own),
-                Planned::Look { .. } | Planned::Alone => {}
+                Planned::Look(..) | Planned::Alone => {}
             }
         }
         failure.into()
@@ -524,13 +513,8 @@ impl Store {
         }
         let queue = self.queue_of(&claim.key, txn.responses.pop());
         if claim.join {
-            return self.reply_at(
-                claim,
-                (&own.name, revision),
-                queue.position_of_newest(&own.name),
-                &queue,
-                own.sent,
-            );
+            let position = queue.position_of_newest(&own.name);
+            return self.reply_at(claim, (&own.name, revision), position, &queue, own.sent);
         }
         self.owned.remove(claim.owner);
         match queue.order.admits(claim.mode) {
@@ -543,15 +527,14 @@ impl Store {
 
     /// The claim's own entry holds the key. `None`: it was removed meanwhile.
     fn granted(&self, claim: &Claim, created: i64, sent: Moment) -> Option<Reply> {
-        let made = self.owned.change(claim.owner, |own| {
+        let (made, term) = self.owned.change(claim.owner, |own| {
             own.created = created;
             let made = !std::mem::replace(&mut own.holds, true);
             if made {
                 own.until = sent + claim.term;
             }
-            made
+            (made, own.proved(sent, claim.term))
         })?;
-        let term = self.proved(claim.owner, sent, claim.term);
         Some(Reply::Granted { raw: u64::try_from(created).ok()?, term, made })
     }
 
@@ -870,11 +853,8 @@ impl Store {
 
     /// An entry lasts as long as its lease is proved, if both exist.
     fn kept(&self, stake: &Stake, is_there: bool, now: Moment) -> RenewReply {
-        let term = self.owned.change(stake.owner, |own| (!own.is_gone()).then_some(own.lease.term)).flatten();
-        match term.filter(|_| is_there) {
-            Some(term) => RenewReply::Holds(self.proved(stake.owner, now, term)),
-            None => RenewReply::Lost,
-        }
+        let proved = |own: &mut Own| (is_there && !own.is_gone()).then(|| own.proved(now, own.lease.term));
+        self.owned.change(stake.owner, proved).flatten().map_or(RenewReply::Lost, RenewReply::Holds)
     }
 }
 

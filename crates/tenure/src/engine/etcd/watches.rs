@@ -229,7 +229,7 @@ impl Store {
             let term = pushed_term(own.term);
             own.until = now + term;
             // The owner counts the term from its last request that was answered *not yet*, which began before `sent`.
-            Some((own.clone(), own.proved().since(own.sent).min(term)))
+            Some((own.clone(), own.proved(own.sent, term)))
         });
         let Some((Own { key, created, .. }, term)) = held.flatten() else { return };
         if let Some(mailboxes) = self.mailboxes.get() {

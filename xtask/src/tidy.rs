@@ -22,7 +22,7 @@ const BANNED: [&str; 8] = [
 ];
 
 /// Files that may use some of them, and why.
-const WHERE_ALLOWED: [(&str, &[&str], &str); 4] = [
+const WHERE_ALLOWED: [(&str, &[&str], &str); 3] = [
     (
         "crates/tenure/src/background.rs",
         &["Instant::now", "from_os_rng"],
@@ -38,7 +38,6 @@ const WHERE_ALLOWED: [(&str, &[&str], &str); 4] = [
         &["SystemTime::now", "UNIX_EPOCH"],
         "the value says to people when its holder entered; nothing is decided by it",
     ),
-    ("crates/tenure/src/engine/etcd/names.rs", &["SystemTime::now", "UNIX_EPOCH"], "as in redis/lock.rs"),
 ];
 
 /// The layers of the library, lowest first. A folder uses those below it and itself, so that there is no cycle.

@@ -151,6 +151,10 @@ impl Engine for Etcd {
         self.batched.list(starts_with, after).await
     }
 
+    async fn time(&self, key: &Key) -> Result<Duration> {
+        self.batched.time(key).await
+    }
+
     fn on_doubt(&self, doubt: Doubt) {
         *self.store.on_doubt.lock().unwrap_or_else(PoisonError::into_inner) = Some(doubt);
     }

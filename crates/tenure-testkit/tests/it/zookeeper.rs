@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure::engine::{Answer, Claim, Engine, Mode, zookeeper};
+use tenure::engine::{Answer, Claim, Engine, Mode, Renewed, zookeeper};
 use tenure::{Background, ErrorKind, Key};
 use tenure_testkit::patience::{HANG, promised, until};
 use tenure_testkit::proxy::{Direction, Jute, Proxy, Verdict};
@@ -266,6 +266,45 @@ async fn r3_an_entry_of_a_session_that_has_ended_is_not_taken_for_ours() {
     assert_ne!(session, first);
     lease.extend(term).await.expect("it lives with that session");
     let _ = lease.release().await.unwrap();
+}
+
+/// With the same value or another, and whether the key is free or was taken meanwhile.
+#[tokio::test(flavor = "multi_thread")]
+async fn r4_a_repeated_claim_whose_entry_is_gone_is_a_new_one() {
+    let server = server();
+    let background = Background::threads().unwrap();
+    let engine: Arc<dyn Engine> =
+        zookeeper::open(&format!("zk://{}/locks?timeout=60s", server.address()), &background).await.unwrap();
+    for (key, value, is_taken) in [("a", "", false), ("b", "new", false), ("c", "", true), ("d", "new", true)]
+    {
+        let claim = |owner, value: &str| Claim {
+            key: Key::new(key).unwrap(),
+            owner,
+            mode: Mode::Exclusive,
+            term: Duration::from_secs(20),
+            value: value.into(),
+            join: true,
+        };
+        let owner = background.owner();
+        assert!(matches!(engine.claim(&claim(owner, "")).await.unwrap(), Answer::Granted(_)));
+        let mut raw = server.raw().unwrap();
+        let entry = raw.children(&format!("/locks/{key}")).unwrap().remove(0);
+        assert!(raw.delete(&format!("/locks/{key}/{entry}")).unwrap());
+        if is_taken {
+            assert!(matches!(
+                engine.claim(&claim(background.owner(), "")).await.unwrap(),
+                Answer::Granted(_)
+            ));
+        }
+        let again = claim(owner, value);
+        let answer = engine.claim(&again).await.unwrap();
+        let renewed = engine.renew(&[again.stake()]).await.remove(0);
+        match (is_taken, &answer, &renewed) {
+            (false, Answer::Granted(grant), Renewed::Kept(_)) => assert!(grant.made),
+            (true, Answer::Busy(_), Renewed::Waiting(_)) => {}
+            _ => panic!("{key}: {answer:?}, then {renewed:?}"),
+        }
+    }
 }
 
 /// An extension moves an entry to a session that lasts longer. If the reply is lost, the lease is proved by the session that owns

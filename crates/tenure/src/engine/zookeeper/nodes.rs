@@ -131,6 +131,12 @@ struct All {
     next_check: Moment,
 }
 
+impl All {
+    fn has(&self, node: &Node) -> bool {
+        self.by_owner.get(&node.owner).is_some_and(|listed| std::ptr::eq(&*listed.node, node))
+    }
+}
+
 #[derive(Debug)]
 struct Listed {
     node: Arc<Node>,
@@ -162,10 +168,19 @@ impl Nodes {
         self.lock().by_owner.get(&owner).map(|listed| listed.node.clone())
     }
 
-    pub(super) fn forget(&self, owner: Owner) {
+    /// Whether this is the entry of its owner, who may have another one by now.
+    pub(super) fn has(&self, node: &Node) -> bool {
+        self.lock().has(node)
+    }
+
+    /// Forgets this entry, and no later one of its owner.
+    pub(super) fn forget(&self, node: &Node) {
         let mut all = self.lock();
-        let Some(Listed { node, end, .. }) = all.by_owner.remove(&owner) else { return };
-        end.map(|end| all.by_end.remove(&(end, owner)));
+        if !all.has(node) {
+            return;
+        }
+        let end = all.by_owner.remove(&node.owner).and_then(|listed| listed.end);
+        end.map(|end| all.by_end.remove(&(end, node.owner)));
         drop(all);
         // Other references to the node must not keep its reservation alive.
         node.change(|state| (state.session, state.pending) = (None, None));
@@ -240,17 +255,11 @@ impl Nodes {
     /// Forgets all entries of a session that has ended, and reports their owners as in doubt.
     pub(super) fn end_with(&self, session: i64) {
         let is_gone = |node: &&Arc<Node>| node.lock().is_with(session);
-        let gone: Vec<Owner> = self
-            .lock()
-            .by_owner
-            .values()
-            .map(|listed| &listed.node)
-            .filter(is_gone)
-            .map(|node| node.owner)
-            .collect();
-        gone.iter().for_each(|owner| self.forget(*owner));
+        let gone: Vec<_> =
+            self.lock().by_owner.values().map(|listed| &listed.node).filter(is_gone).cloned().collect();
+        gone.iter().for_each(|node| self.forget(node));
         if let Some(doubt) = self.doubt.get() {
-            gone.into_iter().for_each(|owner| doubt.tell(owner));
+            gone.iter().for_each(|node| doubt.tell(node.owner));
         }
     }
 }

@@ -87,15 +87,7 @@ impl Driver for Zookeeper {
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
         driver::check_value(claim)?;
-        // The node is registered and locked before anything is sent, so that a following release waits for the claim.
-        let (node, turn) = match self.0.nodes.get(claim.owner) {
-            Some(node) => (node, None),
-            None => {
-                let node = self.0.nodes.begin(claim);
-                let turn = node.turn.clone().try_lock_owned().ok();
-                (node, turn)
-            }
-        };
+        let (node, turn) = self.0.node_of(claim);
         run_detached(self.0.background(), self.0.clone().claim(claim.clone(), node, turn)).await
     }
 
@@ -253,24 +245,39 @@ async fn run_detached<T: Send + 'static>(
 type Turn = OwnedMutexGuard<()>;
 
 impl Store {
+    /// The owner's node. A new one is registered and locked before anything is sent, so that a following release waits for the
+    /// claim.
+    fn node_of(&self, claim: &Claim) -> (Arc<Node>, Option<Turn>) {
+        if let Some(node) = self.nodes.get(claim.owner) {
+            return (node, None);
+        }
+        let node = self.nodes.begin(claim);
+        let turn = node.turn.clone().try_lock_owned().ok();
+        (node, turn)
+    }
+
     /// Joins the queue of a key, and returns whether the owner now holds the key.
-    async fn claim(self: Arc<Self>, claim: Claim, node: Arc<Node>, turn: Option<Turn>) -> Result<Answer> {
+    async fn claim(
+        self: Arc<Self>,
+        claim: Claim,
+        mut node: Arc<Node>,
+        mut turn: Option<Turn>,
+    ) -> Result<Answer> {
         self.end_due().await;
-        let _turn = match turn {
-            Some(turn) => turn,
-            // The owner has an entry already, or had one when the claim began.
-            None => {
-                let turn = node.turn.clone().lock_owned().await;
-                if let Some(answer) = self.claim_again(&claim, &node).await? {
-                    return Ok(answer);
-                }
-                turn
+        // The owner has an entry already, or had one when the claim began.
+        while turn.is_none() {
+            let _turn = node.turn.clone().lock_owned().await;
+            if let Some(answer) = self.claim_again(&claim, &node).await? {
+                return Ok(answer);
             }
-        };
+            // Nothing that was known of the lost entry is true of a new one, least of all that it holds the key.
+            self.nodes.forget(&node);
+            (node, turn) = self.node_of(&claim);
+        }
         let answer = self.enter(&claim, &node).await;
         match &answer {
-            Ok(Answer::Busy(busy)) if busy.ahead.is_none() => self.nodes.forget(claim.owner),
-            Err(error) if !error.may_have_taken_effect() => self.nodes.forget(claim.owner),
+            Ok(Answer::Busy(busy)) if busy.ahead.is_none() => self.nodes.forget(&node),
+            Err(error) if !error.may_have_taken_effect() => self.nodes.forget(&node),
             // The caller must release the entry. If it does not, the entry still expires.
             Err(_) => self.nodes.extend(claim.owner, self.now() + claim.term),
             Ok(_) => {}
@@ -375,8 +382,7 @@ impl Store {
     /// `None` if the entry is gone.
     async fn claim_again(self: &Arc<Self>, claim: &Claim, node: &Arc<Node>) -> Result<Option<Answer>> {
         let state = node.state();
-        let known = self.nodes.get(claim.owner).is_some_and(|known| Arc::ptr_eq(&known, node));
-        let Some(session) = state.session.filter(|_| known) else { return Ok(None) };
+        let Some(session) = state.session.filter(|_| self.nodes.has(node)) else { return Ok(None) };
         if claim.mode != node.mode {
             let what = "a hold cannot be converted to another mode without a gap";
             return Err(Error::new(ErrorKind::Unsupported, what).advice("release it, and acquire it again"));
@@ -385,10 +391,7 @@ impl Store {
             let data = self.content(claim, state.term, Some(state.raw));
             let write = Write::SetData(state.path.clone(), data);
             match session.write(Dispatch::Together, vec![write]).await {
-                Err(failure) if failure.is(code::NO_NODE) => {
-                    self.nodes.forget(claim.owner);
-                    return Ok(None);
-                }
+                Err(failure) if failure.is(code::NO_NODE) => return Ok(None),
                 Err(failure) => return Err(failure.into()),
                 Ok(_) => node.change(|state| state.value.clone_from(&claim.value)),
             }
@@ -407,15 +410,13 @@ impl Store {
     /// Deletes an owner's entry, even one that another client created.
     async fn release(self: Arc<Self>, stake: Stake) -> Result<Released> {
         self.end_due().await;
-        let mut known = self.nodes.get(stake.owner);
         let was_there = loop {
-            let Some(node) = known else {
+            let Some(node) = self.nodes.get(stake.owner) else {
                 break self.remove(&*self.sessions.any().await?, &stake.key, stake.owner).await?;
             };
             let _turn = node.turn.lock().await;
-            // The entry may have expired while we waited for the lock.
-            known = self.nodes.get(stake.owner).filter(|known| Arc::ptr_eq(known, &node));
-            if known.is_some() {
+            // The entry may have expired, or been replaced by a claim, while we waited for the lock.
+            if self.nodes.has(&node) {
                 break self.delete(&node).await?;
             }
         };
@@ -434,7 +435,7 @@ impl Store {
             },
             (None, None) => false,
         };
-        self.nodes.forget(node.owner);
+        self.nodes.forget(node);
         Ok(was_there)
     }
 
@@ -479,7 +480,7 @@ impl Store {
     /// Deletes an expired entry, or schedules a retry.
     async fn end(&self, node: &Node) {
         let _turn = node.turn.lock().await;
-        if self.nodes.get(node.owner).is_none() {
+        if !self.nodes.has(node) {
             return;
         }
         if let Err(error) = self.delete(node).await {
@@ -637,7 +638,7 @@ struct Waiter {
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        if self.closes && !self.node.change(|state| state.holds) {
+        if self.closes && !self.node.change(|state| state.holds) && self.store.nodes.has(&self.node) {
             // If the entry were admitted now, no task would notice.
             self.store.nodes.shorten(self.node.owner, self.store.now() + UNWANTED);
         }
@@ -755,7 +756,7 @@ impl Store {
     ) -> Result<Renewed> {
         let (Renewal { stake, node, state, .. }, mut found) = (renewal, found.into_iter());
         if found.next().ok_or_else(garbled)?.children()?.is_none() {
-            self.nodes.forget(stake.owner);
+            self.nodes.forget(&node);
             return Ok(Renewed::Lost);
         }
         let is_moving = node.state().pending.is_some();

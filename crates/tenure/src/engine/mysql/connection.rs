@@ -10,7 +10,7 @@ use super::options::Options;
 use super::schema;
 use super::tables::{FLY, RENEW};
 use crate::engine::sql::codec::{connection_failed, plain, speaks_no_tls};
-use crate::engine::sql::pool::{Driver, Refusal};
+use crate::engine::sql::pool::{Driver, Refusal, Rows};
 use crate::engine::tls;
 use crate::error::{Error, ErrorKind, Result};
 
@@ -66,7 +66,7 @@ impl Driver for MysqlDriver {
         &self,
         mut connection: MySqlConnection,
         call: &Call,
-    ) -> (Option<MySqlConnection>, Result<Vec<MySqlRow>, Refusal>) {
+    ) -> (Option<MySqlConnection>, Rows<Self>) {
         let query = call.values.iter().fold(sqlx::query(call.sql), |query, value| match value {
             Value::Number(number) => query.bind(number),
             Value::Bytes(bytes) => query.bind(&bytes[..]),

@@ -17,7 +17,7 @@ pub use super::Credentials;
 use super::Engine;
 use super::batch::Batched;
 use super::sql::options as common;
-use super::sql::pool::{self, Pool};
+use super::sql::pool::{self, Pool, Role};
 use crate::background::Background;
 use crate::error::{Error, ErrorKind, Result};
 use crate::promises::{Promises, Wakes};
@@ -86,14 +86,11 @@ impl Options {
     /// # Errors
     /// As [`open`], without those about URLs.
     pub async fn connect(self, background: &Background) -> Result<Batched> {
-        let driver = |statement| MysqlDriver { options: self.clone(), statement };
-        let (requests, renewals) = match self.is_alone {
-            true => Pool::shared(driver(FLY), self.limit, background),
-            false => (
-                Pool::requests(driver(FLY), self.limit, background),
-                Pool::renewals(driver(RENEW), self.limit, background),
-            ),
+        let driver = |role| {
+            let statement = if role == Role::Renewals { RENEW } else { FLY };
+            MysqlDriver { options: self.clone(), statement }
         };
+        let [requests, renewals] = Pool::pair(self.is_alone, driver, self.limit, background);
         let tables = Tables {
             requests,
             renewals,

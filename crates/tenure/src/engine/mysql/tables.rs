@@ -1,5 +1,6 @@
 //! Lease rows: calls of the procedures, and their replies.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -30,9 +31,9 @@ pub(super) const RENEW: &str = "call tenure_renew(?)";
 /// The tables of one database.
 #[derive(Debug)]
 pub(super) struct Tables {
-    pub(super) requests: Pool<MysqlDriver>,
+    pub(super) requests: Arc<Pool<MysqlDriver>>,
     /// Separate, so that claims that wait cannot delay renewals.
-    pub(super) renewals: Pool<MysqlDriver>,
+    pub(super) renewals: Arc<Pool<MysqlDriver>>,
     pub(super) host: String,
     pub(super) prefix: String,
     pub(super) longest_term: Duration,
@@ -85,7 +86,7 @@ impl Database for Tables {
     }
 
     fn capacity(&self) -> Capacity {
-        let limit = self.requests.limit();
+        let limit = self.requests.limit;
         Capacity {
             limit,
             batches: MOST_BATCHES,
@@ -103,8 +104,7 @@ impl Database for Tables {
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
-        let wait = stakes.iter().map(|stake| stake.term / 10).min().unwrap_or_default();
-        let rows = self.renewals.call_within(self.renewal(stakes), false, wait).await?;
+        let rows = self.renewals.renew(self.renewal(stakes), stakes).await?;
         codec::renew_replies(&lines(&rows)?, stakes.len())
     }
 

@@ -19,7 +19,7 @@ pub use super::Credentials;
 use super::Engine;
 use super::batch::Batched;
 use super::sql::options as common;
-use super::sql::pool::{self, Pool};
+use super::sql::pool::{self, Pool, Role};
 use crate::background::Background;
 use crate::error::{Error, ErrorKind, Result};
 use crate::promises::{Promises, Wakes};
@@ -105,21 +105,19 @@ impl Options {
             pool::on(background.renewals(), first(self.clone(), channel.clone())).await?;
         let statements = Statements::new(&self, if is_notified { channel.clone() } else { String::new() });
         let subscription = is_notified.then(|| Arc::new(Subscription::new(channel)));
-        // Behind a transaction pooler the next request may run in another session, which has none of this one's state.
-        let driver = |prepared, first, subscription| {
-            let setup = if is_notified { SETUP } else { "" };
-            let prepared = is_notified.then_some(prepared);
-            PostgresDriver { options: self.clone(), setup, prepared, first: Mutex::new(first), subscription }
+        let mut first = Some(first);
+        let driver = |role| PostgresDriver {
+            options: self.clone(),
+            setup: if is_notified { SETUP } else { "" },
+            // Behind a transaction pooler the next request may run in another session, which has none of this one's state.
+            prepared: is_notified.then(|| match role {
+                Role::Renewals => statements.renew(&[]),
+                Role::Requests | Role::Both => statements.batch(&[], false),
+            }),
+            first: Mutex::new(first.take_if(|_| role != Role::Requests)),
+            subscription: subscription.clone().filter(|_| role != Role::Requests),
         };
-        let (batch, limit) = (statements.batch(&[], false), self.limit);
-        let (requests, renewals) = match self.connections {
-            1 => Pool::shared(driver(batch, Some(first), subscription.clone()), limit, background),
-            _ => {
-                let renews = driver(statements.renew(&[]), Some(first), subscription.clone());
-                let renewals = Pool::renewals(renews, limit, background);
-                (Pool::requests(driver(batch, None, None), limit, background), renewals)
-            }
-        };
+        let [requests, renewals] = Pool::pair(self.connections == 1, driver, self.limit, background);
         let tables = Arc::new(Tables { requests, renewals, statements, longest_term: self.longest_term });
         // Connect early: to a distant server that takes longer than a short term.
         tables.renewals.open().await?;

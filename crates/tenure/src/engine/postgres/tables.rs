@@ -18,7 +18,7 @@ use super::schema::quoted;
 use crate::engine::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use crate::engine::mailboxes::Mailboxes;
 use crate::engine::sql::codec::{self, Arguments, PAGE, bad_reply, micros, owner_bytes};
-use crate::engine::sql::pool::{Driver, Pool, Refusal};
+use crate::engine::sql::pool::{Driver, Pool, Refusal, Rows};
 use crate::engine::{Cursor, Mode, Page, Record, Stake};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Key;
@@ -34,9 +34,9 @@ const MOST: usize = 128;
 /// The tables of one schema.
 #[derive(Debug)]
 pub(super) struct Tables {
-    pub(super) requests: Pool<PostgresDriver>,
+    pub(super) requests: Arc<Pool<PostgresDriver>>,
     /// Separate, so that claims that wait cannot delay renewals.
-    pub(super) renewals: Pool<PostgresDriver>,
+    pub(super) renewals: Arc<Pool<PostgresDriver>>,
     pub(super) statements: Statements,
     pub(super) longest_term: Duration,
 }
@@ -66,7 +66,7 @@ impl Database for Tables {
     }
 
     fn capacity(&self) -> Capacity {
-        let limit = self.requests.limit();
+        let limit = self.requests.limit;
         Capacity { limit, batches: MOST_BATCHES, requests: MOST, of_a_key: 1, ends_with_a_claim: false }
     }
 
@@ -78,8 +78,7 @@ impl Database for Tables {
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
-        let wait = stakes.iter().map(|stake| stake.term / 10).min().unwrap_or_default();
-        let rows = self.renewals.call_within(self.statements.renew(stakes), false, wait).await?;
+        let rows = self.renewals.renew(self.statements.renew(stakes), stakes).await?;
         codec::renew_replies(&rows, stakes.len())
     }
 
@@ -359,7 +358,7 @@ impl Driver for PostgresDriver {
         !pooled.client.is_closed() && (!ping || pooled.client.check_connection().await.is_ok())
     }
 
-    async fn execute(&self, mut pooled: Pooled, call: &Call) -> (Option<Pooled>, Result<Vec<Row>, Refusal>) {
+    async fn execute(&self, mut pooled: Pooled, call: &Call) -> (Option<Pooled>, Rows<Self>) {
         // The connection that listened may be gone.
         if let Some((listener, listen)) =
             pooled.listener.as_ref().and_then(|listener| Some((listener, listener.subscribe()?)))

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::background::Background;
+use crate::engine::Stake;
 use crate::error::{Error, ErrorKind, Result};
 use crate::time::Moment;
 
@@ -47,8 +48,11 @@ pub(in crate::engine) trait Driver: Send + Sync + 'static {
         &self,
         connection: Self::Connection,
         call: &Self::Call,
-    ) -> (Option<Self::Connection>, Result<Vec<Self::Row>, Refusal>);
+    ) -> (Option<Self::Connection>, Rows<Self>);
 }
+
+/// The result of a call.
+pub(in crate::engine) type Rows<D> = Result<Vec<<D as Driver>::Row>, Refusal>;
 
 /// Why a call failed.
 pub(in crate::engine) enum Refusal {
@@ -68,20 +72,27 @@ impl From<Refusal> for Error {
     }
 }
 
-/// Connections that are kept, for requests with one time limit.
-pub(in crate::engine) struct Pool<D: Driver> {
-    runtime: Handle,
-    /// Whether an idle connection is pinged first. A renewal that fails is retried at once, and has no time for a ping.
-    checks: bool,
-    inner: Arc<Inner<D>>,
+/// What the connections of a pool are for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::engine) enum Role {
+    /// Claims, releases and queries. An idle connection is pinged first.
+    Requests,
+    /// A renewal that fails is retried at once, and has no time for a ping.
+    Renewals,
+    /// Requests and renewals take turns on one connection. It runs on the runtime of renewals, which nothing else blocks.
+    /// Renewals detect that it is dead: a ping before each request made many clients of a busy server reconnect, which used up
+    /// the rest of its capacity.
+    Both,
 }
 
-struct Inner<D: Driver> {
+/// Connections that are kept, for requests with one time limit.
+pub(in crate::engine) struct Pool<D: Driver> {
     driver: D,
-    limit: Duration,
+    role: Role,
+    /// How long a request may take, and a connect.
+    pub(in crate::engine) limit: Duration,
     /// How many requests may use connections at once, unless one keeps the others waiting for too long.
-    turns: Arc<Semaphore>,
-    most_idle: usize,
+    turns: Semaphore,
     background: Background,
     idle: Mutex<Vec<(D::Connection, Moment)>>,
     /// Serializes connects.
@@ -90,100 +101,77 @@ struct Inner<D: Driver> {
 
 impl<D: Driver> fmt::Debug for Pool<D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Pool").field(&self.inner.driver.address()).finish()
+        f.debug_tuple("Pool").field(&self.driver.address()).finish()
     }
 }
 
 impl<D: Driver> Pool<D> {
-    /// For requests. `limit`: how long one may take, and a connect.
-    pub(in crate::engine) fn requests(driver: D, limit: Duration, background: &Background) -> Pool<D> {
-        let inner = Inner::new(driver, limit, (Semaphore::MAX_PERMITS, MOST_IDLE), background);
-        Pool { runtime: background.requests().clone(), checks: true, inner }
-    }
-
-    /// For renewals, which are repeated when they fail.
-    pub(in crate::engine) fn renewals(driver: D, limit: Duration, background: &Background) -> Pool<D> {
-        let inner = Inner::new(driver, limit, (Semaphore::MAX_PERMITS, MOST_IDLE), background);
-        Pool { runtime: background.renewals().clone(), checks: false, inner }
-    }
-
-    /// For requests and renewals that take turns on one connection. It runs on the runtime of renewals, which nothing else
-    /// blocks. Renewals detect that it is dead: a ping before each request made many clients of a busy server reconnect, which
-    /// used up the rest of its capacity.
-    pub(in crate::engine) fn shared(
-        driver: D,
+    /// The pools for requests and for renewals: the same one if they share a connection.
+    pub(in crate::engine) fn pair(
+        is_shared: bool,
+        mut driver: impl FnMut(Role) -> D,
         limit: Duration,
         background: &Background,
-    ) -> (Pool<D>, Pool<D>) {
-        let inner = Inner::new(driver, limit, (1, 1), background);
-        let pool = || Pool { runtime: background.renewals().clone(), checks: false, inner: inner.clone() };
-        (pool(), pool())
+    ) -> [Arc<Pool<D>>; 2] {
+        let mut pool = |role| {
+            let turns = Semaphore::new(if role == Role::Both { 1 } else { Semaphore::MAX_PERMITS });
+            let (driver, background) = (driver(role), background.clone());
+            let (idle, dialling) = Default::default();
+            Arc::new(Pool { driver, role, limit, turns, background, idle, dialling })
+        };
+        if is_shared {
+            let both = pool(Role::Both);
+            return [both.clone(), both];
+        }
+        [Role::Requests, Role::Renewals].map(pool)
     }
 
-    pub(in crate::engine) fn limit(&self) -> Duration {
-        self.inner.limit
+    fn runtime(&self) -> &Handle {
+        if self.role == Role::Requests { self.background.requests() } else { self.background.renewals() }
     }
 
     /// Makes a connection before it is needed.
-    pub(in crate::engine) async fn open(&self) -> Result<()> {
-        let inner = self.inner.clone();
-        let open = async move {
-            inner.keep(inner.in_time(inner.driver.connect()).await?);
-            Ok(())
-        };
-        on(&self.runtime, open).await
+    pub(in crate::engine) async fn open(self: &Arc<Self>) -> Result<()> {
+        let pool = self.clone();
+        let open = async move { pool.in_time(pool.driver.connect()).await.map(|made| pool.keep(made)) };
+        on(self.runtime(), open).await
     }
 
     /// Dropping the future does not cancel the request. `patient`: it is retried after a lock conflict.
-    pub(in crate::engine) async fn call(&self, call: D::Call, patient: bool) -> Result<Vec<D::Row>, Refusal> {
-        self.call_within(call, patient, self.inner.limit / 2).await
+    pub(in crate::engine) async fn call(self: &Arc<Self>, call: D::Call, patient: bool) -> Rows<D> {
+        self.spawn(call, patient, self.limit).await
     }
 
-    /// Like `call`, but waits for a shared connection for no longer than `wait`.
-    pub(in crate::engine) async fn call_within(
-        &self,
-        call: D::Call,
-        patient: bool,
-        wait: Duration,
-    ) -> Result<Vec<D::Row>, Refusal> {
-        let wait = wait.min(self.inner.limit / 2);
-        let worked = self.runtime.spawn(self.inner.clone().call(call, patient, self.checks, wait));
-        worked.await.unwrap_or_else(|_| Err(Refusal::Failed(closed().maybe())))
-    }
-}
-
-impl<D: Driver> Inner<D> {
-    fn new(driver: D, limit: Duration, most: (usize, usize), background: &Background) -> Arc<Inner<D>> {
-        let (turns, background) = (Arc::new(Semaphore::new(most.0)), background.clone());
-        let (idle, dialling) = (Mutex::default(), tokio::sync::Mutex::default());
-        Arc::new(Inner { driver, limit, turns, most_idle: most.1, background, idle, dialling })
+    /// Like `call`, for the renewal of `stakes`: it waits for a shared connection for a tenth of their terms at most.
+    pub(in crate::engine) async fn renew(self: &Arc<Self>, call: D::Call, stakes: &[Stake]) -> Rows<D> {
+        self.spawn(call, false, stakes.iter().map(|stake| stake.term / 10).min().unwrap_or_default()).await
     }
 
-    async fn call(
-        self: Arc<Self>,
-        call: D::Call,
-        patient: bool,
-        checks: bool,
-        wait: Duration,
-    ) -> Result<Vec<D::Row>, Refusal> {
+    async fn spawn(self: &Arc<Self>, call: D::Call, patient: bool, wait: Duration) -> Rows<D> {
+        let task = self.runtime().spawn(self.clone().run(call, patient, wait.min(self.limit / 2)));
+        task.await.unwrap_or_else(|_| Err(Refusal::Failed(closed().maybe())))
+    }
+
+    async fn run(self: Arc<Self>, call: D::Call, patient: bool, wait: Duration) -> Rows<D> {
         let (limit, call, begun) = (self.limit, Arc::new(call), self.background.now());
         // Nothing was sent yet, so nothing can have taken effect.
-        let (_turn, made) = self.in_turn(checks, wait).await;
+        let (_turn, made) = self.in_turn(wait).await;
         let mut connection = made.map_err(|error| Refusal::Failed(error.surely()))?;
         let (mut late, mut tries) = (pin!(tokio::time::sleep(limit)), 0);
         let (connection, reply) = loop {
             tries += 1;
-            let (inner, call) = (self.clone(), call.clone());
-            let mut running = Box::pin(async move { inner.driver.execute(connection, &call).await });
+            let (pool, call) = (self.clone(), call.clone());
+            let mut running = Box::pin(async move { pool.driver.execute(connection, &call).await });
             let finished = tokio::select! {
                 biased;
                 finished = &mut running => finished,
                 () = &mut late => {
                     self.distrust(begun);
                     // The connection is unusable in the middle of a reply, but can be reused after it.
+                    let pool = self.clone();
                     tokio::spawn(async move {
                         if let Ok((Some(whole), _)) = tokio::time::timeout(limit * LATE, running).await {
-                            self.keep(whole);
+                            pool.keep(whole);
                         }
                     });
                     let error = Error::new(ErrorKind::Unavailable, format!("no answer within {limit:?}"));
@@ -207,19 +195,15 @@ impl<D: Driver> Inner<D> {
 
     /// The request that has the connection may wait for a row, or for a dead server. That costs the next one no more than `wait`,
     /// unless the server has no connection to spare: then the next one keeps its position in the queue.
-    async fn in_turn(
-        &self,
-        checks: bool,
-        wait: Duration,
-    ) -> (Option<OwnedSemaphorePermit>, Result<D::Connection>) {
-        let mut queued = Box::pin(self.turns.clone().acquire_owned());
+    async fn in_turn(&self, wait: Duration) -> (Option<SemaphorePermit<'_>>, Result<D::Connection>) {
+        let mut queued = pin!(self.turns.acquire());
         let turn = tokio::time::timeout(wait, &mut queued).await.ok().and_then(|turn| turn.ok());
-        let made = self.in_time(self.connection(checks)).await;
+        let made = self.in_time(self.connection()).await;
         if turn.is_some() || !made.as_ref().is_err_and(Error::is_crowded) {
             return (turn, made);
         }
         let turn = tokio::time::timeout(self.limit, queued).await.ok().and_then(|turn| turn.ok());
-        (turn, self.in_time(self.connection(checks)).await)
+        (turn, self.in_time(self.connection()).await)
     }
 
     /// Fails if getting a connection exceeds the time limit.
@@ -237,9 +221,10 @@ impl<D: Driver> Inner<D> {
 
     fn keep(&self, connection: D::Connection) {
         let now = self.background.now();
+        let most = if self.role == Role::Both { 1 } else { MOST_IDLE };
         let mut idle = self.idle();
         idle.push((connection, now));
-        let too_many = (idle.len() > self.most_idle).then(|| idle.remove(0));
+        let too_many = (idle.len() > most).then(|| idle.remove(0));
         drop(idle);
         drop(too_many);
     }
@@ -254,36 +239,37 @@ impl<D: Driver> Inner<D> {
     }
 
     /// An idle connection that is alive, or a new one.
-    async fn connection(&self, checks: bool) -> Result<D::Connection> {
+    async fn connection(&self) -> Result<D::Connection> {
         let begun = self.background.now();
-        let mut reused = pin!(self.usable(checks));
+        let mut reused = pin!(self.usable());
         match tokio::time::timeout(self.limit / 4, &mut reused).await {
             Ok(Some(connection)) => return Ok(connection),
-            Ok(None) => return self.another(checks).await,
+            Ok(None) => return self.another().await,
             Err(_) => self.distrust(begun),
         }
         // The connection is dead, or the server is loaded.
         tokio::select! {
             biased;
             Some(connection) = &mut reused => Ok(connection),
-            made = self.another(checks) => made,
+            made = self.another() => made,
         }
     }
 
     /// An idle connection, if it is alive. The ping has no time limit.
-    async fn usable(&self, checks: bool) -> Option<D::Connection> {
+    async fn usable(&self) -> Option<D::Connection> {
         let (mut connection, used) = self.idle().pop()?;
         let unused = self.background.now().since(used);
         // After a minute a firewall on the way may have forgotten it.
-        let ping = unused >= D::DOUBTFUL && (checks || unused >= Duration::from_secs(60));
+        let ping =
+            unused >= D::DOUBTFUL && (self.role == Role::Requests || unused >= Duration::from_secs(60));
         self.driver.is_alive(&mut connection, ping).await.then_some(connection)
     }
 
     /// A connection that has become idle, or a new one. Retried requests do not all connect at once: on a loaded machine none of
     /// them would finish in time.
-    async fn another(&self, checks: bool) -> Result<D::Connection> {
+    async fn another(&self) -> Result<D::Connection> {
         let turn = self.dialling.lock().await;
-        if let Ok(Some(connection)) = tokio::time::timeout(self.limit / 4, self.usable(checks)).await {
+        if let Ok(Some(connection)) = tokio::time::timeout(self.limit / 4, self.usable()).await {
             return Ok(connection);
         }
         let mut dialling = pin!(self.driver.connect());
@@ -354,9 +340,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn one_dead_connection_is_enough_to_distrust_those_of_its_time() {
         let (background, limit) = (Background::on_this_runtime(1), Duration::from_secs(2));
-        let driver = || Cut(AtomicUsize::new(0));
-        let pools =
-            [Pool::requests(driver(), limit, &background), Pool::renewals(driver(), limit, &background)];
+        let pools = Pool::pair(false, |_| Cut(AtomicUsize::new(0)), limit, &background);
         for (pool, pings_first) in pools.into_iter().zip([true, false]) {
             for _ in 0..BEFORE {
                 pool.open().await.unwrap();

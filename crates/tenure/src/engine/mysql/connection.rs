@@ -9,7 +9,7 @@ use sqlx::{AssertSqlSafe, Connection as _, Executor as _, Row as _};
 use super::options::Options;
 use super::schema;
 use super::tables::{FLY, RENEW};
-use crate::engine::sql::codec::{connection_failed, plain, speaks_no_tls};
+use crate::engine::sql::codec::{connection_failed, no_answer, plain, speaks_no_tls, unavailable};
 use crate::engine::sql::pool::{Driver, Refusal, Rows};
 use crate::engine::tls;
 use crate::error::{Error, ErrorKind, Result};
@@ -55,7 +55,9 @@ impl Driver for MysqlDriver {
     }
 
     async fn connect(&self) -> Result<MySqlConnection> {
-        dial(&self.options, self.statement).await
+        let mut connection = self.options.log_in().await?;
+        set_up(&mut connection, self.statement).await.map_err(|error| self.options.addressed(error))?;
+        Ok(connection)
     }
 
     async fn is_alive(&self, connection: &mut MySqlConnection, ping: bool) -> bool {
@@ -71,29 +73,31 @@ impl Driver for MysqlDriver {
             Value::Number(number) => query.bind(number),
             Value::Bytes(bytes) => query.bind(&bytes[..]),
         });
-        let mut reply = query.fetch_all(&mut connection).await;
+        let reply = query.fetch_all(&mut connection).await;
         if let Ok(rows) = &reply
             && [FLY, RENEW].contains(&call.sql)
             && is_read_only(rows, &mut connection).await.unwrap_or(true)
         {
-            reply = Err(std::io::Error::from(std::io::ErrorKind::ReadOnlyFilesystem).into());
+            let error =
+                unavailable("the server has become read-only, as replicas are: what it says does not count");
+            return (None, Err(Refusal::Failed(error.advice("connect to the primary").maybe())));
         }
-        let is_whole = match &reply {
-            Ok(_) => true,
-            Err(error) => matches!(error, sqlx::Error::Database(refusal) if !ends(refusal.as_ref())),
+        let error = match reply {
+            Ok(rows) => return (Some(connection), Ok(rows)),
+            Err(error) => error,
         };
-        let reply = reply.map_err(|error| match is_not_acquired(&error) {
-            true => Refusal::NotAcquired(failure(&error)),
-            false => Refusal::Failed(failure(&error)),
-        });
-        (is_whole.then_some(connection), reply)
+        let refusal = error.as_database_error().and_then(|it| it.try_downcast_ref::<MySqlDatabaseError>());
+        let failure = failure(&error);
+        match refusal.map(MySqlDatabaseError::number) {
+            // A lock timeout, a deadlock, or a concurrent insert of the same name.
+            Some(1205 | 1213 | 1062 | 1020) => (Some(connection), Err(Refusal::NotAcquired(failure))),
+            // The connection has ended, or the server takes no writes: then another one is the primary.
+            None | Some(1053 | 1077 | 1290 | 1792 | 1836 | 1927 | 4031) => {
+                (None, Err(Refusal::Failed(failure)))
+            }
+            Some(_) => (Some(connection), Err(Refusal::Failed(failure))),
+        }
     }
-}
-
-/// Whether the server ended the connection with this refusal, or takes no writes: then another one is the primary.
-fn ends(refusal: &dyn sqlx::error::DatabaseError) -> bool {
-    let number = refusal.try_downcast_ref::<MySqlDatabaseError>().map(|error| error.number());
-    matches!(number, Some(1053 | 1077 | 1290 | 1792 | 1836 | 1927 | 4031))
 }
 
 /// Whether the server was read-only after it had written: then another one is the primary, and the reply does not count.
@@ -113,11 +117,9 @@ fn is_off(setting: &str) -> bool {
     ["0", "OFF"].contains(&setting)
 }
 
-/// Logs in, and refuses a server that is too old, takes no writes, or was not prepared.
-async fn dial(options: &Options, statement: &'static str) -> Result<MySqlConnection> {
-    let addressed = |error: Error| error.prefixed(&format!("{}: ", options.address()));
-    let failed = |error: sqlx::Error| addressed(failure(&error).surely());
-    let mut connection = options.log_in().await?;
+/// Sets up a session, and refuses a server that is too old, takes no writes, or was not prepared.
+async fn set_up(connection: &mut MySqlConnection, statement: &'static str) -> Result<()> {
+    let failed = |error: sqlx::Error| failure(&error).surely();
     connection.execute(SESSION).await.map_err(failed)?;
     // MySQL calls one of them otherwise since 8.0, and MariaDB has words in place of numbers since 12.
     let query = |session: &str| {
@@ -132,27 +134,21 @@ async fn dial(options: &Options, statement: &'static str) -> Result<MySqlConnect
     let version: String = row.try_get_unchecked(0).map_err(failed)?;
     if !is_new_enough(&version) {
         let what = format!("the server is {}", plain(&version));
-        return Err(addressed(Error::new(ErrorKind::Unsupported, what))
-            .advice("MariaDB 10.6 or MySQL 8.0.4 is needed"));
+        return Err(Error::new(ErrorKind::Unsupported, what).advice("MariaDB 10.6 or MySQL 8.0.4 is needed"));
     }
     let read_only =
         |column: usize| row.try_get_unchecked::<String, _>(column).map(|setting| !is_off(&setting));
     if read_only(1).map_err(failed)? || read_only(2).map_err(failed)? {
-        return Err(addressed(Error::new(
-            ErrorKind::Unavailable,
-            "the server is read-only, as replicas are",
-        ))
-        .advice("connect to the primary"));
+        return Err(unavailable("the server is read-only, as replicas are").advice("connect to the primary"));
     }
     let row = connection.fetch_one("call tenure_version()").await.map_err(failed)?;
     let found: i64 = row.try_get_unchecked(0).map_err(failed)?;
     if found != VERSION {
         let what = format!("the tables have version {found}, and this Tenure knows version {VERSION}");
-        return Err(addressed(Error::new(ErrorKind::Unsupported, what))
+        return Err(Error::new(ErrorKind::Unsupported, what)
             .advice("use the Tenure that made them, or one that is newer"));
     }
-    connection.prepare(sqlx::SqlStr::from_static(statement)).await.map_err(failed)?;
-    Ok(connection)
+    connection.prepare(sqlx::SqlStr::from_static(statement)).await.map(drop).map_err(failed)
 }
 
 /// `10.11.19-MariaDB-…`, `5.5.5-10.11…` or `8.0.36`.
@@ -164,12 +160,12 @@ fn is_new_enough(version: &str) -> bool {
 }
 
 /// Refuses a database in which the script would replace a foreign object, or take it for ours.
-async fn refuse_foreign(options: &Options, connection: &mut MySqlConnection) -> Result<()> {
-    let failed = |error: sqlx::Error| failure(&error).surely().prefixed(&format!("{}: ", options.address()));
+async fn refuse_foreign(connection: &mut MySqlConnection) -> Result<()> {
+    let failed = |error: sqlx::Error| failure(&error).surely();
     let found = connection.fetch_optional(sqlx::raw_sql(schema::FOREIGN)).await.map_err(failed)?;
     let Some(found) = found else { return Ok(()) };
     let found: String = found.try_get_unchecked(0).map_err(failed)?;
-    let what = format!("{}: the database has a {found} that is not ours", options.address());
+    let what = format!("the database has a {found} that is not ours");
     Err(Error::new(ErrorKind::Unsupported, what)
         .advice("nothing was created; name a database for locks alone"))
 }
@@ -179,21 +175,18 @@ pub(super) async fn run(options: Options, statements: Vec<String>) -> Result<()>
     // Making tables takes longer than a lock may.
     let limit = options.limit.max(Duration::from_secs(30));
     let ran = tokio::time::timeout(limit, async {
-        let failed = |error: sqlx::Error| failure(&error).prefixed(&format!("{}: ", options.address()));
+        let failed = |error: sqlx::Error| options.addressed(failure(&error));
         let mut connection = options.log_in().await?;
         for (at, statement) in statements.into_iter().enumerate() {
             if at == schema::BEFORE.len() {
                 // No other client creates them at this moment.
-                refuse_foreign(&options, &mut connection).await?;
+                refuse_foreign(&mut connection).await.map_err(|error| options.addressed(error))?;
             }
             connection.execute(sqlx::raw_sql(AssertSqlSafe(statement))).await.map_err(failed)?;
         }
         connection.close().await.map_err(failed)
     });
-    ran.await.unwrap_or_else(|_| {
-        Err(Error::new(ErrorKind::Unavailable, format!("no answer within {limit:?}"))
-            .advice("see whether the server answers, and which session has locked its tables"))
-    })
+    ran.await.map_err(|_| no_answer(limit))?
 }
 
 /// Converts an error of the driver. If the server refused, our procedures rolled their transaction back: nothing took effect.
@@ -203,11 +196,6 @@ pub(super) fn failure(error: &sqlx::Error) -> Error {
             Some(refusal) => refused(refusal.number(), refusal.message()),
             None => internal(refusal.message()),
         },
-        sqlx::Error::Io(error) if error.kind() == std::io::ErrorKind::ReadOnlyFilesystem => {
-            unavailable("the server has become read-only, as replicas are: what it says does not count")
-                .advice("connect to the primary")
-                .maybe()
-        }
         sqlx::Error::Io(error) => tls_failed(&error.to_string()).unwrap_or_else(|| connection_failed(error)),
         sqlx::Error::Tls(error) => {
             let text = error.to_string();
@@ -240,14 +228,6 @@ fn tls_failed(text: &str) -> Option<Error> {
         }
         false => refused,
     })
-}
-
-/// Whether another transaction blocked the call for the moment, so that nothing was done and it may be retried: a deadlock, a
-/// lock timeout, or a concurrent insert of the same name.
-pub(super) fn is_not_acquired(error: &sqlx::Error) -> bool {
-    let sqlx::Error::Database(refusal) = error else { return false };
-    let number = refusal.try_downcast_ref::<MySqlDatabaseError>().map(MySqlDatabaseError::number);
-    matches!(number, Some(1205 | 1213 | 1062 | 1020))
 }
 
 fn refused(number: u16, message: &str) -> Error {
@@ -288,10 +268,6 @@ fn meaning(number: u16) -> (ErrorKind, &'static str, bool) {
         1053 | 1077 | 1927 | 1317 | 4031 | 1152 | 1159 | 1161 => (Unavailable, "try again shortly", true),
         _ => (Internal, "", true),
     }
-}
-
-fn unavailable(what: impl Into<String>) -> Error {
-    Error::new(ErrorKind::Unavailable, what)
 }
 
 fn internal(what: &str) -> Error {

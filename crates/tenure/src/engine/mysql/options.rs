@@ -12,11 +12,12 @@ use sqlx::mysql::{MySqlConnectOptions, MySqlConnection, MySqlSslMode};
 use super::connection::failure;
 use crate::engine::credentials::{Ask, Credentials};
 use crate::engine::dial::race;
+use crate::engine::sql::codec::no_connection;
 pub use crate::engine::sql::options::DEFAULT_REQUEST_LIMIT;
 use crate::engine::sql::options::{self, LONGEST_TERM, SHORTEST_TERM};
 use crate::engine::tls::{self, Certificates};
 use crate::engine::url::{self, Url, invalid};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 
 /// Parameters of JDBC, Prisma, Django and Rails that are accepted: some are used, the others concern only those drivers.
 const FOREIGN: &[&str] = &[
@@ -171,12 +172,9 @@ impl Options {
         let made = match tokio::time::timeout(self.limit, connecting).await {
             // Nothing was sent yet, so nothing can have taken effect.
             Ok(made) => made.map_err(|error| failure(&error).surely()),
-            Err(_) => {
-                let what = format!("no connection within {:?}", self.limit);
-                Err(Error::new(ErrorKind::Unavailable, what).advice("see whether the server answers"))
-            }
+            Err(_) => Err(no_connection(self.limit)),
         };
-        made.map_err(|error| error.prefixed(&format!("{}: ", self.address)))
+        made.map_err(|error| self.addressed(error))
     }
 
     /// Logs in at the first address that answers. The driver would wait for a silent one, and never try the next.
@@ -200,6 +198,11 @@ impl Options {
     /// The server's address, for messages.
     pub(super) fn address(&self) -> &str {
         &self.address
+    }
+
+    /// Names the server in an error.
+    pub(super) fn addressed(&self, error: Error) -> Error {
+        error.prefixed(&format!("{}: ", self.address))
     }
 }
 
@@ -241,6 +244,7 @@ fn pem(label: &str, der: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::ErrorKind;
 
     #[test]
     fn urls_are_read() {

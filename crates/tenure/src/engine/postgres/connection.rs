@@ -16,7 +16,9 @@ use tokio_postgres::{AsyncMessage, Client, Config, NoTls, Row, Socket};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::options::{Hold, Options};
-use crate::engine::sql::codec::{Columns, bad_reply, connection_failed, plain, speaks_no_tls};
+use crate::engine::sql::codec::{
+    Columns, bad_reply, connection_failed, no_connection, plain, speaks_no_tls, unavailable,
+};
 use crate::engine::tls;
 use crate::error::{Error, ErrorKind, Result};
 
@@ -54,7 +56,7 @@ impl Connection {
                     return Ok(true);
                 }
             }
-            Err(Error::new(ErrorKind::Unavailable, "the server closed the connection"))
+            Err(unavailable("the server closed the connection"))
         });
         received.await.unwrap_or(Ok(false))
     }
@@ -80,10 +82,7 @@ pub(super) async fn dial(options: &Options) -> Result<Connection> {
             // Keep this error: the other hosts may be replicas, whose refusals would hide the cause.
             _ if trouble.is_crowded() => {}
             Ok(Err(error)) => trouble = error,
-            Err(_) => {
-                let what = format!("no connection within {limit:?}");
-                trouble = unavailable(what).advice("see whether the server answers");
-            }
+            Err(_) => trouble = no_connection(limit),
         }
     }
     Err(trouble.prefixed(&format!("{}: ", options.address())))
@@ -122,11 +121,10 @@ async fn check(client: &Client, hold: Hold) -> Result<()> {
         return Err(Error::new(ErrorKind::Unsupported, what).advice(needed));
     }
     if replica {
-        return Err(Error::new(ErrorKind::Unavailable, "the server is a read-only replica")
-            .advice("connect to the primary"));
+        return Err(unavailable("the server is a read-only replica").advice("connect to the primary"));
     }
     if read_only {
-        return Err(Error::new(ErrorKind::Unavailable, "the server, or this user, takes no writes")
+        return Err(unavailable("the server, or this user, takes no writes")
             .advice("see default_transaction_read_only"));
     }
     Ok(())
@@ -142,7 +140,7 @@ pub(super) async fn driven<T>(messages: &mut Messages, work: impl Future<Output 
                 Poll::Ready(Some(Ok(_))) => {}
                 Poll::Ready(Some(Err(error))) => ended = Some(failure(&error)),
                 Poll::Ready(None) => {
-                    ended = Some(Error::new(ErrorKind::Unavailable, "the server closed the connection"));
+                    ended = Some(unavailable("the server closed the connection"));
                 }
                 Poll::Pending => break,
             }
@@ -163,9 +161,9 @@ pub(super) async fn driven<T>(messages: &mut Messages, work: impl Future<Output 
 pub(super) async fn run(options: Options, script: String) -> Result<()> {
     const LIMIT: Duration = Duration::from_secs(30);
     let mut connection = dial(&options).await?;
-    tokio::time::timeout(LIMIT, connection.execute(&script)).await.unwrap_or_else(|_| {
-        Err(Error::new(ErrorKind::Unavailable, format!("the script did not finish within {LIMIT:?}")).maybe())
-    })
+    tokio::time::timeout(LIMIT, connection.execute(&script))
+        .await
+        .unwrap_or_else(|_| Err(unavailable(format!("the script did not finish within {LIMIT:?}")).maybe()))
 }
 
 /// A value as the server sends it.
@@ -285,10 +283,6 @@ fn meaning(code: &SqlState) -> (ErrorKind, &'static str, bool) {
             _ => (Internal, "", true),
         },
     }
-}
-
-fn unavailable(what: impl Into<String>) -> Error {
-    Error::new(ErrorKind::Unavailable, what)
 }
 
 #[cfg(test)]

@@ -223,18 +223,30 @@ pub(in crate::engine) fn plain(text: &str) -> String {
     text.chars().map(|one| if one.is_control() { ' ' } else { one }).collect()
 }
 
+pub(in crate::engine) fn unavailable(what: impl Into<String>) -> Error {
+    Error::new(ErrorKind::Unavailable, what)
+}
+
+pub(in crate::engine) fn no_connection(limit: Duration) -> Error {
+    unavailable(format!("no connection within {limit:?}")).advice("see whether the server answers")
+}
+
+pub(in crate::engine) fn no_answer(limit: Duration) -> Error {
+    unavailable(format!("no answer within {limit:?}"))
+        .advice("see whether the server answers, and which session has locked its tables")
+}
+
 /// The error of a request whose connection failed, or could not be made.
 pub(in crate::engine) fn connection_failed(error: &io::Error) -> Error {
     let message = error.to_string();
-    let failed = |what: &str| Error::new(ErrorKind::Unavailable, what);
     if message.contains("lookup address") {
-        return failed("the host has no address").advice("check its name in the URL");
+        return unavailable("the host has no address").advice("check its name in the URL");
     }
     match error.kind() {
         io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => {
-            failed("no server listens there").advice("check host and port, and that the server runs")
+            unavailable("no server listens there").advice("check host and port, and that the server runs")
         }
-        _ => failed(&format!("the connection to the server failed: {}", plain(&message))).maybe(),
+        _ => unavailable(format!("the connection to the server failed: {}", plain(&message))).maybe(),
     }
 }
 

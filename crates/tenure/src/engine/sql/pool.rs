@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use super::codec::{no_answer, no_connection};
 use crate::background::Background;
 use crate::engine::Stake;
 use crate::error::{Error, ErrorKind, Result};
@@ -174,9 +175,7 @@ impl<D: Driver> Pool<D> {
                             pool.keep(whole);
                         }
                     });
-                    let error = Error::new(ErrorKind::Unavailable, format!("no answer within {limit:?}"));
-                    let advice = "see whether the server answers, and which session has locked its tables";
-                    return Err(Refusal::Failed(error.advice(advice).maybe()));
+                    return Err(Refusal::Failed(no_answer(limit).maybe()));
                 }
             };
             // After a long wait for a row, a retry would time out as if the server were silent.
@@ -208,11 +207,8 @@ impl<D: Driver> Pool<D> {
 
     /// Fails if getting a connection exceeds the time limit.
     async fn in_time<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        let limit = self.limit;
-        tokio::time::timeout(limit, work).await.unwrap_or_else(|_| {
-            let what = format!("{}: no connection within {limit:?}", self.driver.address());
-            Err(Error::new(ErrorKind::Unavailable, what).advice("see whether the server answers"))
-        })
+        let late = |_| no_connection(self.limit).prefixed(&format!("{}: ", self.driver.address()));
+        tokio::time::timeout(self.limit, work).await.map_err(late)?
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<(D::Connection, Moment)>> {

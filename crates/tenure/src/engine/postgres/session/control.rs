@@ -14,8 +14,9 @@ use tokio_postgres::{AsyncMessage, Client, Row};
 
 use super::backend::{Backend, backend_of, pooled};
 use super::worker::{Command, Request};
-use super::{Shared, Value, gone};
+use super::{Shared, Value};
 use crate::engine::postgres::connection::{Connection, Messages, dial, driven, failure};
+use crate::engine::sql::codec::unavailable;
 use crate::error::{Error, Result};
 use crate::key::Owner;
 
@@ -219,7 +220,7 @@ pub(super) async fn query(shared: &Shared, text: &str, parameters: &[Value<'_>])
         answer = running => answer,
         () = background.sleep_until(until) => {
             shared.suspect();
-            Err(Error::maybe(gone("the database did not answer in time")))
+            Err(Error::maybe(unavailable("the database did not answer in time")))
         }
     }
 }

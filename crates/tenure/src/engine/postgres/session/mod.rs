@@ -30,7 +30,7 @@ use self::worker::{Command, Request, SHORTEST_IDLE_TIMEOUT, Worker};
 use super::connection::dial;
 use crate::background::Background;
 use crate::engine::driver;
-use crate::engine::sql::codec::{self, LONGEST_QUEUE, PAGE, owner_bytes};
+use crate::engine::sql::codec::{self, LONGEST_QUEUE, PAGE, owner_bytes, unavailable};
 use crate::engine::sql::pool::on;
 use crate::engine::{
     Answer, Claim, Cursor, Doubt, Engine, Mode, Page, Record, Released, Renewed, Stake, View, Wake,
@@ -94,7 +94,7 @@ impl Shared {
         tokio::select! {
             biased;
             done = work => done,
-            () = self.background.sleep_until(until) => Err(gone("no session could be opened in time")),
+            () = self.background.sleep_until(until) => Err(unavailable("no session could be opened in time")),
         }
     }
 
@@ -190,10 +190,6 @@ fn worker_of(lock: i64, workers: usize) -> usize {
     usize::try_from(lock.unsigned_abs() % workers as u64).unwrap_or_default()
 }
 
-fn gone(what: &str) -> Error {
-    Error::new(ErrorKind::Unavailable, what)
-}
-
 /// The server reported that the session did not hold the lock.
 fn unlock_refused() {
     tracing::warn!("the server had no lock to release: something else unlocked it in this session");
@@ -225,7 +221,7 @@ async fn revoke(shared: Arc<Shared>, stake: Stake) -> Result<Released> {
             0 | 1 => return Ok(Released::Released),
             _ if background.now() >= until => {
                 let pid: i32 = get(row, "pid")?;
-                return Err(gone("the client that holds it was asked to let go and did not").maybe().advice(
+                return Err(unavailable("the client that holds it was asked to let go and did not").maybe().advice(
                     format!(
                         "end its session: select pg_terminate_backend({pid}); what else that holds is lost too"
                     ),
@@ -245,7 +241,7 @@ fn not_promised(what: &str) -> Error {
 }
 
 fn unanswered<T>(_: T) -> Error {
-    gone("the client's connection ended before the answer came").maybe()
+    unavailable("the client's connection ended before the answer came").maybe()
 }
 
 impl driver::Driver for Sessions {
@@ -279,7 +275,7 @@ impl driver::Driver for Sessions {
                 biased;
                 // The channel closes if the worker has ended, and its session with it.
                 answer = answer => answer.unwrap_or(Renewed::Lost),
-                () = background.sleep_until(until) => Renewed::Unknown(gone("the session did not answer in time")),
+                () = background.sleep_until(until) => Renewed::Unknown(unavailable("the session did not answer in time")),
             });
         }
         Ok(renewed)

@@ -17,9 +17,10 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, oneshot};
 
 use super::backend::{ClaimReply, How, Session, SessionConnection};
-use super::{Shared, gone, unlock_refused};
+use super::{Shared, unlock_refused};
 use crate::engine::batch::Blocker;
 use crate::engine::postgres::connection::failure;
+use crate::engine::sql::codec::unavailable;
 use crate::engine::{Answer, Busy, Claim, Grant, Record, Released, Renewed, Wake, Woken};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Owner;
@@ -199,14 +200,14 @@ impl Worker {
                 sleep.set(sleep_until(sleeps_until));
             }
             let Some(connection) = self.connection.as_mut() else {
-                return End::Broken(gone("the session is gone"));
+                return End::Broken(unavailable("the session is gone"));
             };
             tokio::select! {
                 biased;
                 message = connection.messages.next() => match message {
                     Some(Ok(_)) => {}
                     Some(Err(error)) => return End::Broken(failure(&error)),
-                    None => return End::Broken(gone("the server closed the session")),
+                    None => return End::Broken(unavailable("the server closed the session")),
                 },
                 Some(handler) = self.in_flight.next(), if !self.in_flight.is_empty() => {
                     let mut next = Some(handler);
@@ -247,7 +248,7 @@ impl Worker {
     fn on_timer(&mut self) -> Result<()> {
         let now = self.now();
         if self.sent.front().is_some_and(|sent| *sent + self.shared.options.limit <= now) {
-            return Err(gone("the session did not answer in time and was given up"));
+            return Err(unavailable("the session did not answer in time and was given up"));
         }
         while let Some(&(at, lock)) = self.timers.first().filter(|(at, _)| *at <= now) {
             self.timers.remove(&(at, lock));
@@ -459,7 +460,7 @@ impl Worker {
             let until = held.filter(|held| held.owner == owner).map(|held| held.until);
             let answer = match (answer, until) {
                 (Ok(Some(raw)), Some(until)) => grant(raw, until.since(worker.now()), false),
-                (Ok(_), _) => Err(gone("the hold ended meanwhile").maybe()),
+                (Ok(_), _) => Err(unavailable("the hold ended meanwhile").maybe()),
                 (Err(error), _) => Err(error),
             };
             let _ = done.send(answer.map(Answer::Granted));
@@ -483,7 +484,7 @@ impl Worker {
     fn send_claim(&mut self, lock: i64, mut pending: PendingClaim) {
         self.extend_idle_timeout(pending.claim.term);
         if self.connection.is_none() {
-            pending.answer(Err(gone("the session is gone")));
+            pending.answer(Err(unavailable("the session is gone")));
             return;
         }
         let entry = self.locks.entry(lock).or_default();

@@ -1,14 +1,13 @@
 //! Connecting and logging in to a server that accepts writes, and what the server's errors mean.
 
 use std::error::Error as _;
-use std::future::poll_fn;
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::stream::{Stream, StreamExt as _, poll_fn as stream_of};
+use futures_util::FutureExt as _;
+use futures_util::stream::{BoxStream, StreamExt as _, poll_fn};
 use tokio_postgres::error::{DbError, SqlState};
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::types::{FromSql, Type};
@@ -31,8 +30,7 @@ const ENCRYPT: &str =
 const INIT: &str = "run: tenure init URL";
 
 /// The server's asynchronous messages. The connection makes progress only while this is polled, and closes with it.
-pub(super) type Messages =
-    Pin<Box<dyn Stream<Item = std::result::Result<AsyncMessage, tokio_postgres::Error>> + Send>>;
+pub(super) type Messages = BoxStream<'static, Result<AsyncMessage, tokio_postgres::Error>>;
 
 /// A connection that is logged in.
 pub(super) struct Connection {
@@ -98,7 +96,7 @@ where
     let made = host.connect(tls).await;
     // Nothing was sent yet, so nothing can have taken effect.
     let (client, mut connection) = made.map_err(|error| failure(&error).surely())?;
-    let messages = Box::pin(stream_of(move |cx| connection.poll_message(cx)));
+    let messages = Box::pin(poll_fn(move |cx| connection.poll_message(cx)));
     Ok(Connection { client: Arc::new(client), messages })
 }
 
@@ -130,31 +128,27 @@ async fn check(client: &Client, hold: Hold) -> Result<()> {
     Ok(())
 }
 
-/// Runs work that waits for replies, and drives the connection meanwhile. Asynchronous messages are dropped.
+/// Drives a connection until it ends, and passes the payloads of notifications on. Returns why it ended.
+pub(super) async fn drive(messages: &mut Messages, mut notified: impl FnMut(&str)) -> Error {
+    loop {
+        match messages.next().await {
+            Some(Ok(AsyncMessage::Notification(notification))) => notified(notification.payload()),
+            Some(Ok(_)) => {}
+            Some(Err(error)) => return failure(&error),
+            None => return unavailable("the server closed the connection"),
+        }
+    }
+}
+
+/// Runs work that waits for replies, and drives the connection meanwhile. Notifications are dropped.
 pub(super) async fn driven<T>(messages: &mut Messages, work: impl Future<Output = Result<T>>) -> Result<T> {
     let mut work = pin!(work);
-    let mut ended = None;
-    poll_fn(|cx| {
-        while ended.is_none() {
-            match messages.poll_next_unpin(cx) {
-                Poll::Ready(Some(Ok(_))) => {}
-                Poll::Ready(Some(Err(error))) => ended = Some(failure(&error)),
-                Poll::Ready(None) => {
-                    ended = Some(unavailable("the server closed the connection"));
-                }
-                Poll::Pending => break,
-            }
-        }
+    tokio::select! {
+        biased;
         // The last replies may have arrived with the close.
-        if let Poll::Ready(result) = work.as_mut().poll(cx) {
-            return Poll::Ready(result);
-        }
-        match &ended {
-            Some(error) => Poll::Ready(Err(error.clone())),
-            None => Poll::Pending,
-        }
-    })
-    .await
+        ended = drive(messages, |_| {}) => work.now_or_never().unwrap_or(Err(ended)),
+        result = &mut work => result,
+    }
 }
 
 /// Runs a script on a connection of its own: for the schema, which takes longer than a lock may.
@@ -170,10 +164,7 @@ pub(super) async fn run(options: Options, script: String) -> Result<()> {
 struct Sent<'a>(&'a [u8]);
 
 impl<'a> FromSql<'a> for Sent<'a> {
-    fn from_sql(
-        _: &Type,
-        bytes: &'a [u8],
-    ) -> std::result::Result<Sent<'a>, Box<dyn std::error::Error + Sync + Send>> {
+    fn from_sql(_: &Type, bytes: &'a [u8]) -> Result<Sent<'a>, Box<dyn std::error::Error + Sync + Send>> {
         Ok(Sent(bytes))
     }
 
@@ -225,16 +216,6 @@ pub(super) fn failure(error: &tokio_postgres::Error) -> Error {
         }
         None => unavailable(plain(&text)).maybe(),
     }
-}
-
-/// Whether another transaction blocked the call for the moment: nothing was done, and it may be retried.
-pub(super) fn is_not_acquired(error: &tokio_postgres::Error) -> bool {
-    let passing = [
-        &SqlState::T_R_SERIALIZATION_FAILURE,
-        &SqlState::T_R_DEADLOCK_DETECTED,
-        &SqlState::LOCK_NOT_AVAILABLE,
-    ];
-    error.code().is_some_and(|code| passing.contains(&code))
 }
 
 fn refused(refusal: &DbError) -> Error {

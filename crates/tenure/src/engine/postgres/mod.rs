@@ -25,8 +25,6 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::promises::{Promises, Wakes};
 
 const ENGINE: &str = "postgres";
-/// Run on each connection that is not a pooler's. A request that the client gave up must not run for long in the server.
-const SETUP: &str = "set default_transaction_isolation = 'read committed'; set statement_timeout = '3s'";
 
 /// The syntax of this engine's URLs.
 pub(super) const URLS: &[&str] = &["postgres://[user[:password]@]host[:port]/database"];
@@ -104,11 +102,10 @@ impl Options {
         let (first, is_notified) =
             pool::on(background.renewals(), first(self.clone(), channel.clone())).await?;
         let statements = Statements::new(&self, if is_notified { channel.clone() } else { String::new() });
-        let subscription = is_notified.then(|| Arc::new(Subscription::new(channel)));
+        let subscription = is_notified.then(|| Arc::new(Subscription { channel, ..Subscription::default() }));
         let mut first = Some(first);
         let driver = |role| PostgresDriver {
             options: self.clone(),
-            setup: if is_notified { SETUP } else { "" },
             // Behind a transaction pooler the next request may run in another session, which has none of this one's state.
             prepared: is_notified.then(|| match role {
                 Role::Renewals => statements.renew(&[]),
@@ -123,7 +120,7 @@ impl Options {
         tables.renewals.open().await?;
         tables.check_version().await?;
         let rows = Batched::new(tables, &self.prefix, background);
-        subscription.iter().for_each(|subscription| subscription.deliver_to(rows.mailboxes()));
+        let _ = subscription.map(|subscription| subscription.mailboxes.set(rows.mailboxes()));
         Ok(rows)
     }
 }

@@ -1,18 +1,18 @@
 //! Lease rows: calls of the functions of a schema, and the connections for them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::StreamExt as _;
+use futures_util::FutureExt as _;
 use futures_util::future::join;
 use tokio::task::AbortHandle;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{AsyncMessage, Client, Row, Statement};
+use tokio_postgres::{Client, Row, Statement};
 
-use super::connection::{Connection, dial, driven, failure, is_not_acquired};
+use super::connection::{Connection, dial, drive, driven, failure};
 use super::options::Options;
 use super::schema::quoted;
 use crate::engine::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
@@ -30,6 +30,8 @@ const VERSION: i64 = 1;
 const MOST_BATCHES: usize = 3;
 /// The most requests in one batch.
 const MOST: usize = 128;
+/// Run on each connection that is not a pooler's. A request that the client gave up must not run for long in the server.
+const SETUP: &str = "set default_transaction_isolation = 'read committed'; set statement_timeout = '3s'";
 
 /// The tables of one schema.
 #[derive(Debug)]
@@ -212,9 +214,8 @@ impl Call {
 /// Executes calls of the functions of a schema.
 pub(super) struct PostgresDriver {
     pub(super) options: Options,
-    /// Run on each new connection; empty behind a pooler, which may give the connection to another client.
-    pub(super) setup: &'static str,
-    /// The most frequent call. Prepared on each new connection, except behind a pooler.
+    /// The most frequent call, prepared on each new connection. `None` behind a pooler, which may give the connection to another
+    /// client: there nothing is set up.
     pub(super) prepared: Option<Call>,
     /// A connection that was made before.
     pub(super) first: Mutex<Option<Connection>>,
@@ -227,8 +228,24 @@ pub(super) struct Pooled {
     client: Arc<Client>,
     /// What the server has parsed and planned already.
     prepared: Option<(String, Statement)>,
-    listener: Option<Arc<Listener>>,
+    /// Owned by the task, so that the subscription ends with the connection.
+    listener: Option<Weak<Listener>>,
     task: AbortHandle,
+}
+
+impl Pooled {
+    async fn query(&mut self, call: &Call) -> Result<Vec<Row>, tokio_postgres::Error> {
+        let values = || call.values.iter().map(|(value, _)| &**value as &(dyn ToSql + Sync));
+        if let Some((_, statement)) = self.prepared.as_ref().filter(|(sql, _)| *sql == call.sql) {
+            let plain: Vec<_> = values().collect();
+            match self.client.query(statement, &plain).await {
+                Err(error) if is_forgotten(&error) => self.prepared = None,
+                reply => return reply,
+            }
+        }
+        let typed: Vec<_> = values().zip(call.types()).collect();
+        self.client.query_typed(&call.sql, &typed).await
+    }
 }
 
 impl Drop for Pooled {
@@ -239,21 +256,12 @@ impl Drop for Pooled {
 
 /// Where a client is notified of hand-overs. Only one of its connections listens, since a duplicate notification would be taken
 /// for a new one. A hand-over while none listens is found by the next refresh of the queue entry.
+#[derive(Default)]
 pub(super) struct Subscription {
-    channel: String,
+    pub(super) channel: String,
     /// Whether a connection listens.
-    is_taken: AtomicBool,
-    mailboxes: OnceLock<Arc<Mailboxes>>,
-}
-
-impl Subscription {
-    pub(super) fn new(channel: String) -> Subscription {
-        Subscription { channel, is_taken: AtomicBool::new(false), mailboxes: OnceLock::new() }
-    }
-
-    pub(super) fn deliver_to(&self, mailboxes: Arc<Mailboxes>) {
-        let _ = self.mailboxes.set(mailboxes);
-    }
+    pub(super) is_taken: AtomicBool,
+    pub(super) mailboxes: OnceLock<Arc<Mailboxes>>,
 }
 
 /// One connection's part in the subscription.
@@ -279,22 +287,11 @@ impl Listener {
             self.subscription.mailboxes.get().into_iter().for_each(|mailboxes| mailboxes.ask_all());
         }
     }
-
-    fn receive(&self, message: &AsyncMessage) {
-        if let (AsyncMessage::Notification(message), Some(mailboxes)) =
-            (message, self.subscription.mailboxes.get())
-        {
-            mailboxes.deliver(message.payload().as_bytes(), 0);
-        }
-    }
 }
 
-/// Unsubscribes when the task of the connection ends.
-struct ListenGuard(Option<Arc<Listener>>);
-
-impl Drop for ListenGuard {
+impl Drop for Listener {
     fn drop(&mut self) {
-        self.0.iter().for_each(|listener| listener.unsubscribe());
+        self.unsubscribe();
     }
 }
 
@@ -317,41 +314,31 @@ impl Driver for PostgresDriver {
             Some(made) => made,
             None => dial(&self.options).await?,
         };
-        let new_listener = |subscription: &Arc<Subscription>| {
-            Arc::new(Listener { subscription: subscription.clone(), listens: AtomicBool::new(false) })
-        };
-        let listener = self.subscription.as_ref().map(new_listener);
-        let guard = ListenGuard(listener.clone());
-        let listen = listener.as_ref().and_then(|listener| listener.subscribe());
-        let setup: Vec<&str> = [self.setup, listen.as_deref().unwrap_or_default()]
-            .into_iter()
-            .filter(|text| !text.is_empty())
-            .collect();
-        let introduce = async {
-            let setup = async {
-                match setup.is_empty() {
-                    true => Ok(()),
-                    false => client.batch_execute(&setup.join("; ")).await,
-                }
-            };
-            let prepared = async {
-                let call = self.prepared.as_ref()?;
-                // If the function does not exist yet, the first request reports that.
-                let statement = client.prepare_typed(&call.sql, &call.types()).await;
-                Some((call.sql.clone(), statement.ok()?))
-            };
+        let new_listener =
+            |subscription| Arc::new(Listener { subscription, listens: AtomicBool::new(false) });
+        let listener = self.subscription.clone().map(new_listener);
+        let mut prepared = None;
+        if let Some(call) = &self.prepared {
+            let listen = listener.as_ref().and_then(|listener| listener.subscribe());
+            let setup = listen.map_or_else(|| SETUP.to_owned(), |listen| format!("{SETUP}; {listen}"));
+            let types = call.types();
             // Pipelined: the server may be far away.
-            let (done, prepared) = join(setup, prepared).await;
+            let both = join(client.batch_execute(&setup), client.prepare_typed(&call.sql, &types));
+            let (done, statement) = driven(&mut messages, both.map(Ok)).await?;
             done.map_err(|error| failure(&error))?;
-            Ok(prepared)
-        };
-        let prepared = driven(&mut messages, introduce).await?;
-        let task = tokio::spawn(async move {
-            while let Some(Ok(message)) = messages.next().await {
-                guard.0.iter().for_each(|listener| listener.receive(&message));
+            // If the function does not exist yet, the first request reports that.
+            prepared = statement.ok().map(|statement| (call.sql.clone(), statement));
+        }
+        let weak = listener.as_ref().map(Arc::downgrade);
+        let deliver = move |payload: &str| {
+            if let Some(mailboxes) =
+                listener.as_ref().and_then(|listener| listener.subscription.mailboxes.get())
+            {
+                mailboxes.deliver(payload.as_bytes(), 0);
             }
-        });
-        Ok(Pooled { client, prepared, listener, task: task.abort_handle() })
+        };
+        let task = tokio::spawn(async move { drive(&mut messages, deliver).await });
+        Ok(Pooled { client, prepared, listener: weak, task: task.abort_handle() })
     }
 
     async fn is_alive(&self, pooled: &mut Pooled, ping: bool) -> bool {
@@ -360,37 +347,20 @@ impl Driver for PostgresDriver {
 
     async fn execute(&self, mut pooled: Pooled, call: &Call) -> (Option<Pooled>, Rows<Self>) {
         // The connection that listened may be gone.
-        if let Some((listener, listen)) =
-            pooled.listener.as_ref().and_then(|listener| Some((listener, listener.subscribe()?)))
+        if let Some(listener) = pooled.listener.as_ref().and_then(Weak::upgrade)
+            && let Some(listen) = listener.subscribe()
             && pooled.client.batch_execute(&listen).await.is_err()
         {
             listener.unsubscribe();
         }
-        let values = || call.values.iter().map(|(value, _)| &**value as &(dyn ToSql + Sync));
-        let reply = match pooled.prepared.as_ref().filter(|(sql, _)| *sql == call.sql) {
-            Some((_, statement)) => {
-                let plain: Vec<_> = values().collect();
-                match pooled.client.query(statement, &plain).await {
-                    Err(error) if is_forgotten(&error) => {
-                        // Retry without the prepared statement.
-                        pooled.prepared = None;
-                        return (Some(pooled), Err(Refusal::Again(failure(&error))));
-                    }
-                    reply => reply,
-                }
-            }
-            None => {
-                let typed: Vec<_> = values().zip(call.types()).collect();
-                pooled.client.query_typed(&call.sql, &typed).await
-            }
-        };
+        let reply = pooled.query(call).await;
+        let code = reply.as_ref().err().and_then(tokio_postgres::Error::code).map(SqlState::code);
         // Another server accepts writes now.
-        let is_over =
-            matches!(&reply, Err(error) if error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION));
-        let reply = reply.map_err(|error| match is_not_acquired(&error) {
-            true => Refusal::NotAcquired(failure(&error)),
-            false => Refusal::Failed(failure(&error)),
-        });
+        let is_over = code == Some(SqlState::READ_ONLY_SQL_TRANSACTION.code());
+        // A serialization failure, a deadlock, or a lock timeout.
+        let is_blocked = matches!(code, Some("40001" | "40P01" | "55P03"));
+        let refusal = if is_blocked { Refusal::NotAcquired } else { Refusal::Failed };
+        let reply = reply.map_err(|error| refusal(failure(&error)));
         ((!is_over && !pooled.client.is_closed()).then_some(pooled), reply)
     }
 }

@@ -59,8 +59,6 @@ pub(in crate::engine) type Rows<D> = Result<Vec<<D as Driver>::Row>, Refusal>;
 pub(in crate::engine) enum Refusal {
     /// Another transaction blocked the call; nothing was done.
     NotAcquired(Error),
-    /// Nothing was done, and a retry on the same connection will work.
-    Again(Error),
     /// Anything else.
     Failed(Error),
 }
@@ -68,7 +66,7 @@ pub(in crate::engine) enum Refusal {
 impl From<Refusal> for Error {
     fn from(refusal: Refusal) -> Error {
         match refusal {
-            Refusal::NotAcquired(error) | Refusal::Again(error) | Refusal::Failed(error) => error,
+            Refusal::NotAcquired(error) | Refusal::Failed(error) => error,
         }
     }
 }
@@ -182,7 +180,6 @@ impl<D: Driver> Pool<D> {
             let has_time = tries < TRIES && self.background.now().since(begun) < limit / 3;
             match finished {
                 (Some(whole), Err(Refusal::NotAcquired(_))) if patient && has_time => connection = whole,
-                (Some(whole), Err(Refusal::Again(_))) => connection = whole,
                 finished => break finished,
             }
         };

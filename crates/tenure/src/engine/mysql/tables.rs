@@ -9,7 +9,7 @@ use sqlx::mysql::MySqlRow;
 
 use super::connection::{Call, MysqlDriver, Value};
 use crate::engine::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
-use crate::engine::sql::codec::{self, Arguments, Columns, PAGE, bad_reply, micros, owner_bytes};
+use crate::engine::sql::codec::{self, Arguments, Columns, bad_reply, micros, owner_bytes};
 use crate::engine::sql::pool::Pool;
 use crate::engine::{Cursor, Mode, Page, Record, Stake};
 use crate::error::Result;
@@ -123,9 +123,9 @@ impl Database for Tables {
     }
 
     async fn list(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
-        let text = |text: &str| Value::Bytes(format!("{}{text}", self.prefix).into_bytes());
-        let after = after.map_or(Value::Bytes(Vec::new()), |after| text(&after.0));
-        let values = vec![text(starts_with), after, Value::Number(i64::from(PAGE) + 1)];
+        let (starts, after, most) = codec::listing(&self.prefix, starts_with, after);
+        let values =
+            vec![Value::Bytes(starts.into()), Value::Bytes(after.into()), Value::Number(most.into())];
         codec::page(&self.call("call tenure_list(?, ?, ?)", values).await?, &self.prefix)
     }
 

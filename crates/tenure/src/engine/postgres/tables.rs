@@ -17,7 +17,7 @@ use super::options::Options;
 use super::schema::quoted;
 use crate::engine::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use crate::engine::mailboxes::Mailboxes;
-use crate::engine::sql::codec::{self, Arguments, PAGE, bad_reply, micros, owner_bytes};
+use crate::engine::sql::codec::{self, Arguments, bad_reply, micros, owner_bytes};
 use crate::engine::sql::pool::{Driver, Pool, Refusal, Rows};
 use crate::engine::{Cursor, Mode, Page, Record, Stake};
 use crate::error::{Error, ErrorKind, Result};
@@ -104,11 +104,8 @@ impl Database for Tables {
 
     async fn list(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
         let prefix = &self.statements.prefix;
-        let values = vec![
-            value(format!("{prefix}{starts_with}"), Type::TEXT),
-            value(after.map(|after| format!("{prefix}{}", after.0)).unwrap_or_default(), Type::TEXT),
-            value(i32::from(PAGE) + 1, Type::INT4),
-        ];
+        let (starts, after, most) = codec::listing(prefix, starts_with, after);
+        let values = vec![value(starts, Type::TEXT), value(after, Type::TEXT), value(most, Type::INT4)];
         codec::page(&self.call(self.statements.call("select * from @.list($1,$2,$3)", values)).await?, prefix)
     }
 

@@ -13,7 +13,7 @@ use crate::key::{Key, Owner, Token};
 /// Clients that may wait for one key. The routines have the number, too.
 pub(in crate::engine) const LONGEST_QUEUE: u16 = 1024;
 /// Keys in one page of a listing.
-pub(in crate::engine) const PAGE: u16 = 1000;
+const PAGE: u16 = 1000;
 
 /// One request of a batch, as the routines take it.
 pub(in crate::engine) struct Arguments<'a> {
@@ -182,7 +182,17 @@ pub(in crate::engine) fn mode(mode: Option<i64>, take: Option<u32>, of: Option<u
     }
 }
 
-/// A page of a listing, from a query for one name more than a page has. The names begin with `prefix`.
+/// The arguments of a query for a page: how names begin, the name before the first, and one more than a page has.
+pub(in crate::engine) fn listing(
+    prefix: &str,
+    starts: &str,
+    after: Option<&Cursor>,
+) -> (String, String, i32) {
+    let after = after.map(|after| format!("{prefix}{}", after.0)).unwrap_or_default();
+    (format!("{prefix}{starts}"), after, i32::from(PAGE) + 1)
+}
+
+/// A page of a listing, from the reply to that query. The names begin with `prefix`.
 pub(in crate::engine) fn page(rows: &[impl Columns], prefix: &str) -> Result<Page> {
     let most = usize::from(PAGE);
     let mut names = Vec::with_capacity(rows.len().min(most));

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Row, Statement};
 
+use super::names::Names;
 use super::worker::{Refresh, Renewal, linger};
 use super::{Shared, Value};
 use crate::engine::Claim;
@@ -80,7 +81,7 @@ impl SessionConnection {
     /// Sets up a session over an open connection.
     pub(super) async fn over(shared: &Arc<Shared>, made: Connection, idle_timeout: Duration) -> Result<Self> {
         let Connection { client, mut messages } = made;
-        let set_up = set_up(&client, &shared.names.quoted, idle_timeout);
+        let set_up = set_up(&client, &shared.names, idle_timeout);
         let (backend, minimum, calls) = driven(&mut messages, set_up).await?;
         Ok(SessionConnection {
             session: Arc::new(Session { client, shared: shared.clone(), backend, minimum, calls }),
@@ -162,7 +163,7 @@ impl Session {
 
     /// Gets another number for the holder. `None`: the owner no longer holds the key.
     pub(super) async fn again(&self, lock: i64, owner: Owner, value: Vec<u8>) -> Result<Option<i64>> {
-        let text = format!("select pid, raw from {}.session_again($1, $2, $3)", self.shared.names.quoted);
+        let text = self.shared.names.sql("select pid, raw from @.session_again($1, $2, $3)");
         let values: [Value<'_>; 3] =
             [(&lock, Type::INT8), (&owner_bytes(owner), Type::BYTEA), (&value, Type::BYTEA)];
         let rows = self.client.query_typed(&text, &values).await.map_err(|error| failure(&error))?;
@@ -176,8 +177,7 @@ impl Session {
 
     /// Stores a record in the session that holds the key. False if it does not.
     pub(super) async fn note(&self, lock: i64, owner: Owner, row: String, record: Vec<u8>) -> Result<bool> {
-        let schema = &self.shared.names.quoted;
-        let text = format!("select pid, stored from {schema}.session_note($1, $2, $3, $4)");
+        let text = self.shared.names.sql("select pid, stored from @.session_note($1, $2, $3, $4)");
         let values: [Value<'_>; 4] = [
             (&lock, Type::INT8),
             (&owner_bytes(owner), Type::BYTEA),
@@ -192,7 +192,7 @@ impl Session {
 
     /// Raises the counter again, after a number that was not above the minimum.
     pub(super) async fn raise(&self) -> Result<()> {
-        self.execute(&format!("select {}.session_raise(true)", self.shared.names.quoted)).await
+        self.execute(&self.shared.names.sql("select @.session_raise(true)")).await
     }
 
     /// Sets how long the server keeps the session after its last request.
@@ -215,12 +215,12 @@ impl Session {
     }
 }
 
-async fn set_up(client: &Client, schema: &str, idle_timeout: Duration) -> Result<(Backend, i64, Calls)> {
+async fn set_up(client: &Client, names: &Names, idle_timeout: Duration) -> Result<(Backend, i64, Calls)> {
     let setup = format!("{SETUP}; {}", idle_timeout_sql(idle_timeout));
     client.batch_execute(&setup).await.map_err(|error| failure(&error))?;
-    let (backend, minimum) = backend_of(client, &format!("{schema}.session_raise(false)")).await?;
+    let (backend, minimum) = backend_of(client, &names.sql("@.session_raise(false)")).await?;
     let call = |text: &str| {
-        let text = text.replace('@', schema);
+        let text = names.sql(text);
         async move { client.prepare(&text).await.map_err(|error| failure(&error)) }
     };
     let claim = call(

@@ -7,23 +7,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use tokio::sync::mpsc;
+use tokio_postgres::Client;
 use tokio_postgres::types::Type;
-use tokio_postgres::{AsyncMessage, Client, Row};
 
 use super::backend::{Backend, backend_of, pooled};
 use super::worker::{Command, Request};
-use super::{Shared, Value};
-use crate::engine::postgres::connection::{Connection, Messages, dial, driven, failure};
-use crate::engine::sql::codec::unavailable;
-use crate::error::{Error, Result};
-use crate::key::Owner;
+use super::{Shared, Value, dispatch};
+use crate::engine::postgres::connection::{Connection, dial, drive, driven};
+use crate::error::Result;
 
 /// How soon a session that may be dead has to reply.
 const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
-/// The base of the delay before a failed connect is retried.
-const AGAIN: std::ops::Range<Duration> = Duration::from_millis(50)..Duration::from_millis(150);
+/// The delay before a failed connect is retried.
+const AGAIN: std::ops::Range<Duration> = Duration::from_millis(250)..Duration::from_millis(750);
 
 pub(super) enum ControlCommand {
     /// Terminate this session: the client has given it up.
@@ -83,144 +80,90 @@ pub(super) async fn run(
     shared: Arc<Shared>,
     mut commands: mpsc::UnboundedReceiver<ControlCommand>,
     workers: Vec<mpsc::UnboundedSender<Command>>,
-    first: Control,
+    mut control: Control,
 ) {
-    let (mut next, mut to_end) = (Some(first), VecDeque::new());
+    let mut to_end = VecDeque::new();
     loop {
-        if let Some(control) = next.take() {
-            let backend = control.backend;
-            if !serve(&shared, &mut commands, &workers, control, &mut to_end).await {
+        let Connection { client, mut messages } = control.connection;
+        tokio::select! {
+            biased;
+            _ = drive(&mut messages, |payload| forward(payload, &workers)) => {}
+            is_wanted = serve(&shared, &client, &mut commands, &mut to_end) => if !is_wanted {
                 return;
-            }
-            shared.client.send_replace(None);
-            to_end.push_back(backend);
+            },
         }
-        match shared.in_time(Control::open(&shared, None)).await {
-            Ok(control) => {
-                control.introduce(&shared);
-                // Queue entries still name the liveness lock of the old session.
-                for worker in &workers {
-                    let _ = worker.send(Command::Rewake);
-                }
-                next = Some(control);
-            }
+        drop(messages);
+        shared.client.send_replace(None);
+        to_end.push_back(control.backend);
+        let Some(next) = reopen(&shared, &mut commands, &mut to_end).await else { return };
+        control = next;
+        control.introduce(&shared);
+        // Queue entries still name the liveness lock of the old session.
+        for worker in &workers {
+            let _ = worker.send(Command::Rewake);
+        }
+    }
+}
+
+/// Tries until a session is open. `None`: the engine was dropped.
+async fn reopen(
+    shared: &Shared,
+    commands: &mut mpsc::UnboundedReceiver<ControlCommand>,
+    to_end: &mut VecDeque<Backend>,
+) -> Option<Control> {
+    loop {
+        match shared.in_time(Control::open(shared, None)).await {
+            Ok(control) => return Some(control),
             Err(error) => {
-                tracing::warn!(%error, "the session that listens could not be reopened; waiters poll");
-                let background = &shared.background;
-                let again = background.now() + background.jitter(AGAIN) * 5;
-                loop {
-                    tokio::select! {
-                        biased;
-                        command = commands.recv() => match command {
-                            None => return,
-                            Some(ControlCommand::End(backend)) => to_end.push_back(backend),
-                            Some(ControlCommand::Suspect) => {}
-                        },
-                        () = background.sleep_until(again) => break,
-                    }
-                }
+                tracing::warn!(%error, "the session that listens could not be reopened; waiters poll")
+            }
+        }
+        let again = shared.background.now() + shared.background.jitter(AGAIN);
+        while let Some(command) = shared.before(again, commands.recv()).await {
+            if let ControlCommand::End(backend) = command? {
+                to_end.push_back(backend);
             }
         }
     }
 }
 
-/// Serves until the session ends (true) or the engine does (false).
+/// Executes commands until the session fails (true) or the engine is dropped (false).
 async fn serve(
     shared: &Shared,
+    client: &Client,
     commands: &mut mpsc::UnboundedReceiver<ControlCommand>,
-    workers: &[mpsc::UnboundedSender<Command>],
-    control: Control,
     to_end: &mut VecDeque<Backend>,
 ) -> bool {
-    let Connection { client, mut messages } = control.connection;
+    let soon = || shared.background.now() + SIGN_OF_LIFE;
+    let end = shared.names.sql("select @.session_end($1, $2)");
     loop {
-        while let Some(backend) = to_end.front().copied() {
-            let ending = end(shared, &client, backend);
-            if !driven_in_time(shared, &mut messages, workers, ending).await {
+        while let Some(Backend { pid, started }) = to_end.front().copied() {
+            let values: [Value<'_>; 2] = [(&pid, Type::INT4), (&started, Type::INT8)];
+            let reply = shared.before(soon(), client.query_typed(&end, &values)).await;
+            // A refusal will do, too: it shows that the control session is alive.
+            if reply.is_none_or(|reply| reply.is_err_and(|error| error.as_db_error().is_none())) {
                 return true;
             }
             to_end.pop_front();
         }
-        tokio::select! {
-            biased;
-            message = messages.next() => match message {
-                Some(Ok(message)) => forward(message, workers),
-                _ => return true,
-            },
-            command = commands.recv() => match command {
-                None => return false,
-                Some(ControlCommand::End(backend)) => to_end.push_back(backend),
-                Some(ControlCommand::Suspect) => {
-                    let ping = async { client.batch_execute("").await.is_ok() };
-                    if !driven_in_time(shared, &mut messages, workers, ping).await {
-                        return true;
-                    }
-                }
-            },
-        }
-    }
-}
-
-async fn end(shared: &Shared, client: &Client, backend: Backend) -> bool {
-    let text = format!("select {}.session_end($1, $2)", shared.names.quoted);
-    let parameters: [Value<'_>; 2] = [(&backend.pid, Type::INT4), (&backend.started, Type::INT8)];
-    // A refusal will do, too: the result says whether the control session is alive.
-    match client.query_typed(&text, &parameters).await {
-        Ok(_) => true,
-        Err(error) => error.as_db_error().is_some(),
-    }
-}
-
-/// Waits for a reply and forwards notifications meanwhile. False: no reply came.
-async fn driven_in_time(
-    shared: &Shared,
-    messages: &mut Messages,
-    workers: &[mpsc::UnboundedSender<Command>],
-    work: impl Future<Output = bool>,
-) -> bool {
-    let mut work = std::pin::pin!(work);
-    let until = shared.background.now() + SIGN_OF_LIFE;
-    loop {
-        tokio::select! {
-            biased;
-            answered = &mut work => return answered,
-            message = messages.next() => match message {
-                Some(Ok(message)) => forward(message, workers),
-                _ => return false,
-            },
-            () = shared.background.sleep_until(until) => return false,
+        match commands.recv().await {
+            None => return false,
+            Some(ControlCommand::End(backend)) => to_end.push_back(backend),
+            Some(ControlCommand::Suspect) => {
+                let Some(Ok(())) = shared.before(soon(), client.batch_execute("")).await else { return true };
+            }
         }
     }
 }
 
 /// Reads a notification: `wake LOCK OWNER` or `revoke LOCK OWNER`.
-fn forward(message: AsyncMessage, workers: &[mpsc::UnboundedSender<Command>]) {
-    let AsyncMessage::Notification(notification) = message else { return };
-    let mut parts = notification.payload().split(' ');
+fn forward(payload: &str, workers: &[mpsc::UnboundedSender<Command>]) {
+    let mut parts = payload.split(' ');
     let (Some(kind), Some(lock), Some(owner)) = (parts.next(), parts.next(), parts.next()) else { return };
-    let (Ok(lock), Ok(owner)) = (lock.parse::<i64>(), owner.parse::<Owner>()) else { return };
-    let request = match kind {
-        "wake" => Request::Wake,
-        "revoke" => Request::Revoke,
-        _ => return,
-    };
-    let _ = workers[super::worker_of(lock, workers.len())].send(Command::For(lock, owner, request));
-}
-
-/// Runs a query that concerns no hold.
-pub(super) async fn query(shared: &Shared, text: &str, parameters: &[Value<'_>]) -> Result<Vec<Row>> {
-    let background = &shared.background;
-    let until = background.now() + shared.options.limit;
-    let running = async {
-        let client = shared.client().await;
-        client.query_typed(text, parameters).await.map_err(|error| failure(&error))
-    };
-    tokio::select! {
-        biased;
-        answer = running => answer,
-        () = background.sleep_until(until) => {
-            shared.suspect();
-            Err(Error::maybe(unavailable("the database did not answer in time")))
-        }
+    let (Ok(lock), Ok(owner)) = (lock.parse(), owner.parse()) else { return };
+    match kind {
+        "wake" => dispatch(workers, lock, owner, Request::Wake),
+        "revoke" => dispatch(workers, lock, owner, Request::Revoke),
+        _ => {}
     }
 }

@@ -19,18 +19,20 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot, watch};
-use tokio_postgres::Client;
+use tokio::sync::oneshot::{self, Receiver, Sender};
+use tokio::sync::{mpsc, watch};
 use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{Client, Row};
 
 use self::backend::{Backend, SessionConnection, get};
 use self::control::{Control, ControlCommand};
 use self::names::Names;
 use self::worker::{Command, Request, SHORTEST_IDLE_TIMEOUT, Worker};
-use super::connection::dial;
+use super::connection::{dial, failure};
 use crate::background::Background;
 use crate::engine::driver;
-use crate::engine::sql::codec::{self, LONGEST_QUEUE, PAGE, owner_bytes, unavailable};
+use crate::engine::sql::codec::{self, LONGEST_QUEUE, owner_bytes, unavailable};
+use crate::engine::sql::options::SHORTEST_TERM;
 use crate::engine::sql::pool::on;
 use crate::engine::{
     Answer, Claim, Cursor, Doubt, Engine, Mode, Page, Record, Released, Renewed, Stake, View, Wake,
@@ -38,9 +40,9 @@ use crate::engine::{
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 use crate::promises::{Ends, Promises, Wakes};
+use crate::time::Moment;
 
 pub(super) const NAME: &str = "postgres-session";
-const SHORTEST_TERM: Duration = Duration::from_millis(100);
 /// What the server's timeouts can be set to is 24 days.
 const LONGEST_TERM: Duration = Duration::from_secs(20 * 24 * 3600);
 
@@ -88,14 +90,19 @@ struct Shared {
 }
 
 impl Shared {
-    /// Limits the time to open a session.
-    async fn in_time<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        let until = self.background.now() + self.options.limit;
+    /// `None` if `work` is not done by the deadline.
+    async fn before<T>(&self, deadline: Moment, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
-            done = work => done,
-            () = self.background.sleep_until(until) => Err(unavailable("no session could be opened in time")),
+            done = work => Some(done),
+            () = self.background.sleep_until(deadline) => None,
         }
+    }
+
+    /// Limits the time to open a session.
+    async fn in_time<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let done = self.before(self.background.now() + self.options.limit, work).await;
+        done.ok_or_else(|| unavailable("no session could be opened in time"))?
     }
 
     fn life(&self) -> i64 {
@@ -108,26 +115,21 @@ impl Shared {
         }
     }
 
-    /// The client of the control session, once there is one.
-    async fn client(&self) -> Arc<Client> {
-        let mut clients = self.client.subscribe();
-        loop {
-            if let Some(client) = &*clients.borrow_and_update() {
-                return client.clone();
-            }
-            if clients.changed().await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        }
+    /// Runs a query that concerns no hold in the control session, once there is one. `@` stands for the schema.
+    async fn query(&self, text: &str, values: &[Value<'_>]) -> Result<Vec<Row>> {
+        let running = async {
+            let client = self.client.subscribe().wait_for(Option::is_some).await.ok()?.clone()?;
+            Some(client.query_typed(&self.names.sql(text), values).await.map_err(|error| failure(&error)))
+        };
+        self.before(self.background.now() + self.options.limit, running).await.flatten().ok_or_else(|| {
+            let _ = self.control.send(ControlCommand::Suspect);
+            unavailable("the database did not answer in time").maybe()
+        })?
     }
 
-    /// A session may be dead.
-    fn suspect(&self) {
-        let _ = self.control.send(ControlCommand::Suspect);
-    }
-
+    /// Has a session terminated that was given up. What broke it may have broken the control session, too.
     fn end(&self, backend: Backend) {
-        self.suspect();
+        let _ = self.control.send(ControlCommand::Suspect);
         let _ = self.control.send(ControlCommand::End(backend));
     }
 }
@@ -185,9 +187,10 @@ async fn open_all(shared: Arc<Shared>) -> Result<(Vec<SessionConnection>, Contro
     Ok((connections, control))
 }
 
-/// The session of a lock.
-fn worker_of(lock: i64, workers: usize) -> usize {
-    usize::try_from(lock.unsigned_abs() % workers as u64).unwrap_or_default()
+/// Passes a request to the worker whose session the lock selects.
+fn dispatch(workers: &[mpsc::UnboundedSender<Command>], lock: i64, owner: Owner, request: Request) {
+    let at = usize::try_from(lock.unsigned_abs() % workers.len() as u64).unwrap_or_default();
+    let _ = workers[at].send(Command::For(lock, owner, request));
 }
 
 /// The server reported that the session did not hold the lock.
@@ -197,24 +200,25 @@ fn unlock_refused() {
 }
 
 impl Sessions {
-    fn send(&self, key: &Key, owner: Owner, request: Request) {
-        let lock = self.shared.names.lock(key);
+    /// Sends a request to the worker of a key, and returns where its reply arrives.
+    fn send<T>(&self, key: &Key, owner: Owner, request: impl FnOnce(Sender<T>) -> Request) -> Receiver<T> {
+        let (done, reply) = oneshot::channel();
         // A worker ends only with the background; the caller then sees its reply channel close.
-        let _ = self.workers[worker_of(lock, self.workers.len())].send(Command::For(lock, owner, request));
+        dispatch(&self.workers, self.shared.names.lock(key), owner, request(done));
+        reply
     }
 }
 
 /// Releases for an owner of another client: deletes a queue entry at once, or asks the client to release its hold.
 async fn revoke(shared: Arc<Shared>, stake: Stake) -> Result<Released> {
     let (lock, owner) = (shared.names.lock(&stake.key), owner_bytes(stake.owner));
-    let text = format!("select verdict, pid from {}.session_revoke($1, $2, $3)", shared.names.quoted);
-    let background = shared.background.clone();
+    let background = &shared.background;
     let until = background.now() + shared.options.limit * 3 / 4;
     let (mut notifies, mut pause) = (true, Duration::from_millis(2));
     loop {
-        let parameters: [Value<'_>; 3] =
-            [(&lock, Type::INT8), (&owner, Type::BYTEA), (&notifies, Type::BOOL)];
-        let rows = control::query(&shared, &text, &parameters).await.map_err(Error::maybe)?;
+        let values: [Value<'_>; 3] = [(&lock, Type::INT8), (&owner, Type::BYTEA), (&notifies, Type::BOOL)];
+        let rows = shared.query("select verdict, pid from @.session_revoke($1, $2, $3)", &values).await;
+        let rows = rows.map_err(Error::maybe)?;
         let row = rows.first().ok_or_else(|| Error::new(ErrorKind::Internal, "no answer"))?;
         match get::<i16>(row, "verdict")? {
             0 if notifies => return Ok(Released::WasLost),
@@ -255,37 +259,29 @@ impl driver::Driver for Sessions {
             Mode::Shared => return Err(not_promised("shared holds")),
             Mode::Permits { .. } => return Err(not_promised("permits")),
         }
-        let (done, answer) = oneshot::channel();
-        self.send(&claim.key, claim.owner, Request::Claim(claim.clone(), done));
-        answer.await.map_err(unanswered)?
+        self.send(&claim.key, claim.owner, |done| Request::Claim(claim.clone(), done))
+            .await
+            .map_err(unanswered)?
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
-        let background = &self.shared.background;
-        let until = background.now() + self.shared.options.limit / 2;
-        let mut answers = Vec::with_capacity(stakes.len());
-        for stake in stakes {
-            let (done, answer) = oneshot::channel();
-            self.send(&stake.key, stake.owner, Request::Renew(stake.term, done));
-            answers.push(answer);
-        }
+        let until = self.shared.background.now() + self.shared.options.limit / 2;
+        let send =
+            |stake: &Stake| self.send(&stake.key, stake.owner, |done| Request::Renew(stake.term, done));
         let mut renewed = Vec::with_capacity(stakes.len());
-        for answer in answers {
-            renewed.push(tokio::select! {
-                biased;
+        for reply in stakes.iter().map(send).collect::<Vec<_>>() {
+            renewed.push(match self.shared.before(until, reply).await {
                 // The channel closes if the worker has ended, and its session with it.
-                answer = answer => answer.unwrap_or(Renewed::Lost),
-                () = background.sleep_until(until) => Renewed::Unknown(unavailable("the session did not answer in time")),
+                Some(reply) => reply.unwrap_or(Renewed::Lost),
+                None => Renewed::Unknown(unavailable("the session did not answer in time")),
             });
         }
         Ok(renewed)
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {
-        let (done, answer) = oneshot::channel();
-        self.send(&stake.key, stake.owner, Request::Release(Some(done)));
-        let answer = answer.await.map_err(unanswered)??;
-        if let Some(released) = answer {
+        let reply = self.send(&stake.key, stake.owner, |done| Request::Release(Some(done)));
+        if let Some(released) = reply.await.map_err(unanswered)?? {
             return Ok(released);
         }
         // Spawned, so that cancelling the caller does not cancel it.
@@ -294,36 +290,32 @@ impl driver::Driver for Sessions {
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        let (done, answer) = oneshot::channel();
         let row = self.shared.names.row(&stake.key);
-        self.send(&stake.key, stake.owner, Request::Note(row, record.clone(), done));
-        answer.await.map_err(unanswered)??.then_some(()).ok_or_else(driver::not_held)
+        let reply = self.send(&stake.key, stake.owner, |done| Request::Note(row, record.clone(), done));
+        reply.await.map_err(unanswered)??.then_some(()).ok_or_else(driver::not_held)
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
         let names = &self.shared.names;
-        let (lock, row) = (names.lock(key), names.row(key));
-        let text = format!(
-            "select kind, owner, 1, 0, 0, left_us, raw, host, since_ms, value from {}.session_look($1, $2)",
-            names.quoted
-        );
-        let rows = control::query(&self.shared, &text, &[(&lock, Type::INT8), (&row, Type::TEXT)]).await?;
+        let text =
+            "select kind, owner, 1, 0, 0, left_us, raw, host, since_ms, value from @.session_look($1, $2)";
+        let rows =
+            self.shared.query(text, &[(&names.lock(key), Type::INT8), (&names.row(key), Type::TEXT)]).await?;
         Ok(codec::snapshot(&rows, names.physical(key))?.view(Wake::never()))
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        let names = &self.shared.names;
-        let starts = format!("{}{starts_with}", names.prefix);
-        let after = after.map(|cursor| format!("{}{}", names.prefix, cursor.0)).unwrap_or_default();
-        let text = format!("select session_list from {}.session_list($1, $2, $3)", names.quoted);
-        let values: [Value<'_>; 3] =
-            [(&starts, Type::TEXT), (&after, Type::TEXT), (&(i32::from(PAGE) + 1), Type::INT4)];
-        codec::page(&control::query(&self.shared, &text, &values).await?, &names.prefix)
+        let prefix = &self.shared.names.prefix;
+        let (starts, after, most) = codec::listing(prefix, starts_with, after.as_ref());
+        let values: [Value<'_>; 3] = [(&starts, Type::TEXT), (&after, Type::TEXT), (&most, Type::INT4)];
+        codec::page(
+            &self.shared.query("select session_list from @.session_list($1, $2, $3)", &values).await?,
+            prefix,
+        )
     }
 
     async fn time(&self, _key: &Key) -> Result<Duration> {
-        let text = format!("select {}.session_now()", self.shared.names.quoted);
-        codec::only(&control::query(&self.shared, &text, &[]).await?).map(codec::span)
+        codec::only(&self.shared.query("select @.session_now()", &[]).await?).map(codec::span)
     }
 
     fn on_doubt(&self, doubt: Doubt) {

@@ -15,12 +15,17 @@ pub(super) struct Names {
     schema: String,
     pub(super) prefix: String,
     /// The schema as SQL writes it.
-    pub(super) quoted: String,
+    quoted: String,
 }
 
 impl Names {
     pub(super) fn new(schema: &str, prefix: &str) -> Names {
         Names { schema: schema.to_owned(), prefix: prefix.to_owned(), quoted: quoted(schema) }
+    }
+
+    /// A statement, in which `@` stands for the schema.
+    pub(super) fn sql(&self, text: &str) -> String {
+        text.replace('@', &self.quoted)
     }
 
     /// The first 64 bits of SHA-256 over label, schema, prefix and key. The parts end with a zero byte, which

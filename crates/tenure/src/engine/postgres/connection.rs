@@ -41,7 +41,7 @@ pub(super) struct Connection {
 impl Connection {
     /// Runs statements whose results do not matter.
     pub(super) async fn execute(&mut self, text: &str) -> Result<()> {
-        let running = async { self.client.batch_execute(text).await.map_err(|error| failure(&error)) };
+        let running = async { self.client.batch_execute(text).await.map_err(failure) };
         driven(&mut self.messages, running).await
     }
 
@@ -50,7 +50,7 @@ impl Connection {
         let received = tokio::time::timeout(ECHO, async {
             other.execute(&format!("select pg_notify('{channel}', 'echo')")).await?;
             while let Some(message) = self.messages.next().await {
-                if let AsyncMessage::Notification(_) = message.map_err(|error| failure(&error))? {
+                if let AsyncMessage::Notification(_) = message.map_err(failure)? {
                     return Ok(true);
                 }
             }
@@ -95,7 +95,7 @@ where
 {
     let made = host.connect(tls).await;
     // Nothing was sent yet, so nothing can have taken effect.
-    let (client, mut connection) = made.map_err(|error| failure(&error).surely())?;
+    let (client, mut connection) = made.map_err(|error| failure(error).surely())?;
     let messages = Box::pin(poll_fn(move |cx| connection.poll_message(cx)));
     Ok(Connection { client: Arc::new(client), messages })
 }
@@ -104,11 +104,9 @@ where
 async fn check(client: &Client, hold: Hold) -> Result<()> {
     const QUERY: &str = "select current_setting('server_version_num')::int, pg_is_in_recovery(), \
                             current_setting('transaction_read_only')::bool";
-    let row = client.query_typed_one(QUERY, &[]).await.map_err(|error| failure(&error).surely())?;
-    let column = |error: tokio_postgres::Error| failure(&error).surely();
-    let version: i32 = row.try_get(0).map_err(column)?;
-    let (replica, read_only): (bool, bool) =
-        (row.try_get(1).map_err(column)?, row.try_get(2).map_err(column)?);
+    let read = |row: Row| Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?));
+    let found = client.query_typed_one(QUERY, &[]).await.and_then(read);
+    let (version, replica, read_only): (i32, bool, bool) = found.map_err(|error| failure(error).surely())?;
     // Session locks need `idle_session_timeout`, which exists since 14.
     let (oldest, needed) = match hold {
         Hold::Rows => (120_000, "version 12 or later is needed"),
@@ -134,7 +132,7 @@ pub(super) async fn drive(messages: &mut Messages, mut notified: impl FnMut(&str
         match messages.next().await {
             Some(Ok(AsyncMessage::Notification(notification))) => notified(notification.payload()),
             Some(Ok(_)) => {}
-            Some(Err(error)) => return failure(&error),
+            Some(Err(error)) => return failure(error),
             None => return unavailable("the server closed the connection"),
         }
     }
@@ -192,7 +190,7 @@ impl Columns for Row {
 
 /// Converts an error of the driver. If the server refused, its transaction was rolled back and nothing took effect; but the
 /// server may end the connection after a commit.
-pub(super) fn failure(error: &tokio_postgres::Error) -> Error {
+pub(super) fn failure(error: tokio_postgres::Error) -> Error {
     if let Some(refusal) = error.as_db_error() {
         return refused(refusal);
     }

@@ -322,7 +322,7 @@ impl Driver for PostgresDriver {
             // Pipelined: the server may be far away.
             let both = join(client.batch_execute(&setup), client.prepare_typed(&call.sql, &types));
             let (done, statement) = driven(&mut messages, both.map(Ok)).await?;
-            done.map_err(|error| failure(&error))?;
+            done.map_err(failure)?;
             // If the function does not exist yet, the first request reports that.
             prepared = statement.ok().map(|statement| (call.sql.clone(), statement));
         }
@@ -357,7 +357,7 @@ impl Driver for PostgresDriver {
         // A serialization failure, a deadlock, or a lock timeout.
         let is_blocked = matches!(code, Some("40001" | "40P01" | "55P03"));
         let refusal = if is_blocked { Refusal::NotAcquired } else { Refusal::Failed };
-        let reply = reply.map_err(|error| refusal(failure(&error)));
+        let reply = reply.map_err(|error| refusal(failure(error)));
         ((!is_over && !pooled.client.is_closed()).then_some(pooled), reply)
     }
 }

@@ -7,14 +7,14 @@ use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Row, Statement};
 
 use super::names::Names;
-use super::worker::{Refresh, Renewal, linger};
+use super::worker::{Renewal, linger};
 use super::{Shared, Value};
 use crate::engine::Claim;
 use crate::engine::batch::Blocker;
 use crate::engine::postgres::connection::{Connection, Messages, dial, driven, failure};
 use crate::engine::sql::codec::{Columns as _, LONGEST_QUEUE, micros, owner_bytes};
 use crate::error::{Error, ErrorKind, Result};
-use crate::key::Owner;
+use crate::key::{Key, Owner};
 
 /// The settings of a session. Plans are cached while queues grow, so those made for an empty table must use its indexes. A query
 /// without an index then seems expensive, and JIT would compile it for longer than it runs.
@@ -65,7 +65,7 @@ pub(super) enum How {
 /// `Gone`: the queue entry is gone. `Low`: the number was not above the minimum, and the lock was released.
 #[derive(Debug)]
 pub(super) enum ClaimReply {
-    Granted { raw: i64 },
+    Granted { raw: u64 },
     Busy(Blocker),
     Full,
     Gone,
@@ -93,7 +93,7 @@ impl SessionConnection {
 impl Session {
     /// `takes`: whether the lock may be taken; false if another owner in this session has it.
     pub(super) async fn claim(
-        &self,
+        self: Arc<Self>,
         lock: i64,
         claim: Claim,
         how: How,
@@ -109,11 +109,9 @@ impl Session {
             &how, &takes, &lock, &row, &owner, &life, &channel, &host, &term, &value, &minimum, &linger,
             &most,
         ];
-        let reply = self.client.query_one(&self.calls.claim, &values).await;
-        let row = reply.map_err(|error| failure(&error))?;
-        self.check_pid(&row)?;
+        let row = self.call(&self.calls.claim, &values).await?;
         Ok(match get::<Option<i16>>(&row, "verdict")? {
-            Some(1) => ClaimReply::Granted { raw: get(&row, "raw")? },
+            Some(1) => ClaimReply::Granted { raw: unsigned(get(&row, "raw")?)? },
             Some(2) => ClaimReply::Busy(row.blocker(3, 4, 5)?),
             Some(3) => ClaimReply::Full,
             Some(4) => ClaimReply::Gone,
@@ -123,35 +121,32 @@ impl Session {
     }
 
     /// Releases a hold, or leaves the queue. True if there was a hold or a queue entry.
-    pub(super) async fn release(&self, lock: i64, row: String, owner: Owner, held: bool) -> Result<bool> {
-        let reply =
-            self.client.query_one(&self.calls.release, &[&lock, &row, &owner_bytes(owner), &held]).await;
-        let row = reply.map_err(|error| failure(&error))?;
-        self.check_pid(&row)?;
-        get(&row, "was")
+    pub(super) async fn release(
+        self: Arc<Self>,
+        lock: i64,
+        key: Key,
+        owner: Owner,
+        held: bool,
+    ) -> Result<bool> {
+        let row = self.shared.names.row(&key);
+        get(&self.call(&self.calls.release, &[&lock, &row, &owner_bytes(owner), &held]).await?, "was")
     }
 
-    /// Proves that this session is alive, and with it all its holds; writes the new expiry of `those` for other clients.
-    pub(super) async fn renew(&self, those: &[Renewal]) -> Result<()> {
-        let locks: Vec<i64> = those.iter().map(|one| one.lock).collect();
-        let rows: Vec<&str> = those.iter().map(|one| &*one.row).collect();
-        let owners: Vec<Vec<u8>> = those.iter().map(|one| owner_bytes(one.owner)).collect();
-        let terms: Vec<i64> = those.iter().map(|one| micros(one.term)).collect();
-        let reply = self.client.query_one(&self.calls.renew, &[&locks, &rows, &owners, &terms]).await;
-        self.check_pid(&reply.map_err(|error| failure(&error))?)
+    /// Proves that this session is alive, and with it all its holds; writes the new expiry of `holds` for other clients.
+    pub(super) async fn renew(&self, holds: &[Renewal]) -> Result<()> {
+        let (locks, owners, terms) = arrays(holds);
+        let rows: Vec<String> = holds.iter().map(|hold| self.shared.names.row(&hold.key)).collect();
+        self.call(&self.calls.renew, &[&locks, &rows, &owners, &terms]).await.map(drop)
     }
 
     /// Refreshes queue entries. Returns what blocks each; `None` for one that has expired.
-    pub(super) async fn refresh(&self, refreshes: &[Refresh]) -> Result<Vec<Option<Blocker>>> {
-        let locks: Vec<i64> = refreshes.iter().map(|refresh| refresh.lock).collect();
-        let owners: Vec<Vec<u8>> = refreshes.iter().map(|refresh| owner_bytes(refresh.owner)).collect();
-        let lingers: Vec<i64> = refreshes.iter().map(|refresh| micros(refresh.linger)).collect();
+    pub(super) async fn refresh(&self, entries: &[Renewal]) -> Result<Vec<Option<Blocker>>> {
+        let (locks, owners, lingers) = arrays(entries);
         let (life, channel) = (self.shared.life(), &*self.shared.channel);
         let reply =
             self.client.query(&self.calls.refresh, &[&locks, &owners, &lingers, &life, &channel]).await;
-        let rows = reply.map_err(|error| failure(&error))?;
-        let mut blockers: Vec<Option<Blocker>> = refreshes.iter().map(|_| None).collect();
-        for row in &rows {
+        let mut blockers = vec![None; entries.len()];
+        for row in &reply.map_err(failure)? {
             self.check_pid(row)?;
             let at = usize::try_from(get::<i64>(row, "at")? - 1).ok();
             let slot =
@@ -162,51 +157,59 @@ impl Session {
     }
 
     /// Gets another number for the holder. `None`: the owner no longer holds the key.
-    pub(super) async fn again(&self, lock: i64, owner: Owner, value: Vec<u8>) -> Result<Option<i64>> {
+    pub(super) async fn again(self: Arc<Self>, lock: i64, claim: Claim) -> Result<Option<u64>> {
         let text = self.shared.names.sql("select pid, raw from @.session_again($1, $2, $3)");
         let values: [Value<'_>; 3] =
-            [(&lock, Type::INT8), (&owner_bytes(owner), Type::BYTEA), (&value, Type::BYTEA)];
-        let rows = self.client.query_typed(&text, &values).await.map_err(|error| failure(&error))?;
+            [(&lock, Type::INT8), (&owner_bytes(claim.owner), Type::BYTEA), (&claim.value, Type::BYTEA)];
+        let rows = self.client.query_typed(&text, &values).await.map_err(failure)?;
         let Some(row) = rows.first() else { return Ok(None) };
         if get::<Option<i32>>(row, "pid")?.is_none() {
             return Ok(None);
         }
         self.check_pid(row)?;
-        get(row, "raw")
+        get::<Option<i64>>(row, "raw")?.map(unsigned).transpose()
     }
 
     /// Stores a record in the session that holds the key. False if it does not.
-    pub(super) async fn note(&self, lock: i64, owner: Owner, row: String, record: Vec<u8>) -> Result<bool> {
+    pub(super) async fn note(
+        self: Arc<Self>,
+        lock: i64,
+        key: Key,
+        owner: Owner,
+        record: Vec<u8>,
+    ) -> Result<bool> {
         let text = self.shared.names.sql("select pid, stored from @.session_note($1, $2, $3, $4)");
-        let values: [Value<'_>; 4] = [
-            (&lock, Type::INT8),
-            (&owner_bytes(owner), Type::BYTEA),
-            (&row, Type::TEXT),
-            (&record, Type::BYTEA),
-        ];
-        let rows = self.client.query_typed(&text, &values).await.map_err(|error| failure(&error))?;
+        let (owner, row) = (owner_bytes(owner), self.shared.names.row(&key));
+        let values: [Value<'_>; 4] =
+            [(&lock, Type::INT8), (&owner, Type::BYTEA), (&row, Type::TEXT), (&record, Type::BYTEA)];
+        let rows = self.client.query_typed(&text, &values).await.map_err(failure)?;
         let row = rows.first().ok_or_else(|| unexpected("no row"))?;
         self.check_pid(row)?;
         get(row, "stored")
     }
 
     /// Raises the counter again, after a number that was not above the minimum.
-    pub(super) async fn raise(&self) -> Result<()> {
+    pub(super) async fn raise(self: Arc<Self>) -> Result<()> {
         self.execute(&self.shared.names.sql("select @.session_raise(true)")).await
     }
 
     /// Sets how long the server keeps the session after its last request.
-    pub(super) async fn idle_timeout(&self, idle_timeout: Duration) -> Result<()> {
+    pub(super) async fn idle_timeout(self: Arc<Self>, idle_timeout: Duration) -> Result<()> {
         self.execute(&idle_timeout_sql(idle_timeout)).await
     }
 
     /// Nothing is held, so the server needs no heartbeats.
-    pub(super) async fn sleep(&self) -> Result<()> {
+    pub(super) async fn sleep(self: Arc<Self>) -> Result<()> {
         self.execute("set idle_session_timeout = 0").await
     }
 
     async fn execute(&self, text: &str) -> Result<()> {
-        self.client.batch_execute(text).await.map_err(|error| failure(&error))
+        self.client.batch_execute(text).await.map_err(failure)
+    }
+
+    async fn call(&self, statement: &Statement, values: &[&(dyn ToSql + Sync)]) -> Result<Row> {
+        let row = self.client.query_one(statement, values).await.map_err(failure)?;
+        self.check_pid(&row).map(|()| row)
     }
 
     /// Every reply names its server process: a different one proves that the connection is shared.
@@ -215,13 +218,22 @@ impl Session {
     }
 }
 
+/// The locks, owners and terms of renewals.
+fn arrays(renewals: &[Renewal]) -> (Vec<i64>, Vec<Vec<u8>>, Vec<i64>) {
+    renewals.iter().map(|renewal| (renewal.lock, owner_bytes(renewal.owner), micros(renewal.term))).collect()
+}
+
+fn unsigned(raw: i64) -> Result<u64> {
+    u64::try_from(raw).map_err(|_| Error::new(ErrorKind::Internal, "a negative number"))
+}
+
 async fn set_up(client: &Client, names: &Names, idle_timeout: Duration) -> Result<(Backend, i64, Calls)> {
     let setup = format!("{SETUP}; {}", idle_timeout_sql(idle_timeout));
-    client.batch_execute(&setup).await.map_err(|error| failure(&error))?;
+    client.batch_execute(&setup).await.map_err(failure)?;
     let (backend, minimum) = backend_of(client, &names.sql("@.session_raise(false)")).await?;
     let call = |text: &str| {
         let text = names.sql(text);
-        async move { client.prepare(&text).await.map_err(|error| failure(&error)) }
+        async move { client.prepare(&text).await.map_err(failure) }
     };
     let claim = call(
         "select * from @.session_claim($1::int2, $2::bool, $3::int8, $4::text, $5::bytea, $6::int8, $7::text, \
@@ -241,7 +253,7 @@ pub(super) async fn backend_of(client: &Client, number: &str) -> Result<(Backend
         "select pid, (extract(epoch from backend_start) * 1000000)::bigint as started, {number} as number \
          from pg_stat_activity where pid = pg_backend_pid()"
     );
-    let rows = client.query_typed(&text, &[]).await.map_err(|error| failure(&error))?;
+    let rows = client.query_typed(&text, &[]).await.map_err(failure)?;
     let row = rows.first().ok_or_else(|| unexpected("a session that is not there"))?;
     Ok((Backend { pid: get(row, "pid")?, started: get(row, "started")? }, get(row, "number")?))
 }
@@ -258,7 +270,7 @@ fn idle_timeout_sql(idle_timeout: Duration) -> String {
 }
 
 pub(super) fn get<'a, T: tokio_postgres::types::FromSql<'a>>(row: &'a Row, column: &str) -> Result<T> {
-    row.try_get(column).map_err(|error| failure(&error))
+    row.try_get(column).map_err(failure)
 }
 
 pub(super) fn pooled() -> Error {

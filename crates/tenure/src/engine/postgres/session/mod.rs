@@ -119,7 +119,7 @@ impl Shared {
     async fn query(&self, text: &str, values: &[Value<'_>]) -> Result<Vec<Row>> {
         let running = async {
             let client = self.client.subscribe().wait_for(Option::is_some).await.ok()?.clone()?;
-            Some(client.query_typed(&self.names.sql(text), values).await.map_err(|error| failure(&error)))
+            Some(client.query_typed(&self.names.sql(text), values).await.map_err(failure))
         };
         self.before(self.background.now() + self.options.limit, running).await.flatten().ok_or_else(|| {
             let _ = self.control.send(ControlCommand::Suspect);
@@ -290,8 +290,7 @@ impl driver::Driver for Sessions {
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        let row = self.shared.names.row(&stake.key);
-        let reply = self.send(&stake.key, stake.owner, |done| Request::Note(row, record.clone(), done));
+        let reply = self.send(&stake.key, stake.owner, |done| Request::Note(record.clone(), done));
         reply.await.map_err(unanswered)??.then_some(()).ok_or_else(driver::not_held)
     }
 

@@ -5,25 +5,23 @@
 //! written in the order in which the worker decides on them.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
-use std::future::Future;
-use std::pin::Pin;
+use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use futures_util::task::noop_waker_ref;
 use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, oneshot};
 
 use super::backend::{ClaimReply, How, Session, SessionConnection};
 use super::{Shared, unlock_refused};
 use crate::engine::batch::Blocker;
-use crate::engine::postgres::connection::failure;
+use crate::engine::postgres::connection::{drive, failure};
 use crate::engine::sql::codec::unavailable;
 use crate::engine::{Answer, Busy, Claim, Grant, Record, Released, Renewed, Wake, Woken};
 use crate::error::{Error, ErrorKind, Result};
-use crate::key::Owner;
+use crate::key::{Key, Owner};
 use crate::time::{Moment, pushed_term, refresh_interval};
 
 /// The head of a queue retries after this long: a client that dies wakes no waiter.
@@ -50,8 +48,7 @@ pub(super) enum Request {
     Claim(Claim, ClaimSender),
     Release(ReleaseSender),
     Renew(Duration, oneshot::Sender<Renewed>),
-    /// Stores a record under the key's name in rows.
-    Note(String, Record, oneshot::Sender<Result<bool>>),
+    Note(Record, oneshot::Sender<Result<bool>>),
     /// A waiter may try now.
     Wake,
     /// An operator revokes the hold.
@@ -63,34 +60,18 @@ type ReleaseSender = Option<oneshot::Sender<Result<Option<Released>>>>;
 
 type ClaimSender = oneshot::Sender<Result<Answer>>;
 
-/// The renewal of a hold.
+/// The renewal of a hold, or the refresh of a queue entry.
 pub(super) struct Renewal {
     pub(super) lock: i64,
-    pub(super) row: String,
+    pub(super) key: Key,
     pub(super) owner: Owner,
+    /// How long the hold or the entry is to last.
     pub(super) term: Duration,
-    done: oneshot::Sender<Renewed>,
-}
-
-/// The refresh of a queue entry.
-pub(super) struct Refresh {
-    pub(super) lock: i64,
-    pub(super) owner: Owner,
-    pub(super) linger: Duration,
     done: oneshot::Sender<Renewed>,
 }
 
 /// Handles a reply. An error means that the session's locks are unknown.
 type Handler = Box<dyn FnOnce(&mut Worker) -> Result<()> + Send>;
-type InFlight = Pin<Box<dyn Future<Output = Handler> + Send>>;
-
-/// How serving a session ended.
-enum End {
-    /// The client is gone.
-    Closed,
-    /// The session is gone.
-    Broken(Error),
-}
 
 pub(super) struct Worker {
     shared: Arc<Shared>,
@@ -99,7 +80,7 @@ pub(super) struct Worker {
     /// When to check which lock again.
     timers: BTreeSet<(Moment, i64)>,
     connection: Option<SessionConnection>,
-    in_flight: FuturesUnordered<InFlight>,
+    in_flight: FuturesUnordered<BoxFuture<'static, Handler>>,
     /// When the requests in flight were sent: the server replies in order.
     sent: VecDeque<Moment>,
     last_sent: Moment,
@@ -107,7 +88,7 @@ pub(super) struct Worker {
     /// Whether the idle timeout is switched off, because nothing is held.
     asleep: bool,
     renewals: Vec<Renewal>,
-    refreshes: Vec<Refresh>,
+    refreshes: Vec<Renewal>,
     /// Commands that arrived while there was no session.
     later: VecDeque<Command>,
 }
@@ -151,30 +132,27 @@ impl Worker {
         loop {
             if self.connection.is_some() {
                 match self.serve().await {
-                    End::Closed => return self.close().await,
-                    End::Broken(error) => self.broken(&error).await,
+                    Ok(()) => return self.close().await,
+                    Err(error) => self.broken(&error).await,
                 }
             }
             let command = match self.later.pop_front() {
-                Some(command) => command,
-                None => match self.commands.recv().await {
-                    Some(command) => command,
-                    None => return,
-                },
+                None => self.commands.recv().await,
+                earlier => earlier,
             };
-            if let Some(command) = self.without_a_session(command) {
-                match SessionConnection::open(&self.shared, self.idle_timeout).await {
-                    Ok(connection) => {
-                        self.last_sent = self.now();
-                        self.asleep = false;
-                        self.connection = Some(connection);
+            let Some(command) = command else { return };
+            let Some(command) = self.without_a_session(command) else { continue };
+            self.later.push_front(command);
+            match SessionConnection::open(&self.shared, self.idle_timeout).await {
+                Ok(connection) => {
+                    self.last_sent = self.now();
+                    self.asleep = false;
+                    self.connection = Some(connection);
+                    for command in std::mem::take(&mut self.later) {
                         self.execute(command);
-                        for command in std::mem::take(&mut self.later) {
-                            self.execute(command);
-                        }
                     }
-                    Err(error) => self.refuse_all(command, &error),
                 }
+                Err(error) => self.refuse_all(&error),
             }
         }
     }
@@ -183,55 +161,44 @@ impl Worker {
         self.shared.background.now()
     }
 
-    async fn serve(&mut self) -> End {
+    /// Serves until the client is gone; or, with an error, until the session is.
+    async fn serve(&mut self) -> Result<()> {
         let background = self.shared.background.clone();
-        let sleep_until = |moment| {
-            let background = background.clone();
-            async move { background.sleep_until(moment).await }
-        };
         let mut sleeps_until = self.next_check();
-        let mut sleep = Box::pin(sleep_until(sleeps_until));
+        let mut sleep = pin!(background.sleep_until(sleeps_until));
         loop {
             self.flush_renewals();
             // A timer that is early enough is left alone: most requests do not change it.
             let due = self.next_check();
             if due < sleeps_until {
                 sleeps_until = due;
-                sleep.set(sleep_until(sleeps_until));
+                sleep.set(background.sleep_until(sleeps_until));
             }
-            let Some(connection) = self.connection.as_mut() else {
-                return End::Broken(unavailable("the session is gone"));
-            };
+            let connection = self.connection.as_mut().ok_or_else(session_gone)?;
             tokio::select! {
                 biased;
-                message = connection.messages.next() => match message {
-                    Some(Ok(_)) => {}
-                    Some(Err(error)) => return End::Broken(failure(&error)),
-                    None => return End::Broken(unavailable("the server closed the session")),
-                },
+                message = connection.messages.next() => {
+                    message.ok_or_else(|| unavailable("the server closed the session"))?.map_err(failure)?;
+                }
                 Some(handler) = self.in_flight.next(), if !self.in_flight.is_empty() => {
                     let mut next = Some(handler);
                     while let Some(handler) = next {
                         self.sent.pop_front();
-                        if let Err(error) = handler(self) {
-                            return End::Broken(error);
-                        }
+                        handler(self)?;
                         next = self.in_flight.next().now_or_never().flatten();
                     }
                 }
                 command = self.commands.recv() => {
-                    let Some(command) = command else { return End::Closed };
+                    let Some(command) = command else { return Ok(()) };
                     self.execute(command);
                     while let Ok(more) = self.commands.try_recv() {
                         self.execute(more);
                     }
                 }
                 () = &mut sleep => {
-                    if let Err(error) = self.on_timer() {
-                        return End::Broken(error);
-                    }
+                    self.on_timer()?;
                     sleeps_until = self.next_check();
-                    sleep.set(sleep_until(sleeps_until));
+                    sleep.set(background.sleep_until(sleeps_until));
                 }
             }
         }
@@ -266,21 +233,17 @@ impl Worker {
             return self.send_renewal(Vec::new(), false);
         }
         self.asleep = true;
-        self.send(|session| async move { session.sleep().await }, |_, answer| answer);
+        self.send(Session::sleep, |_, answer| answer);
     }
 
     /// Releases a hold that has expired, lets the head of the queue retry, and schedules the next check.
     fn check(&mut self, lock: i64, now: Moment) {
         let Some(entry) = self.locks.get_mut(&lock) else { return };
         entry.planned = None;
-        if let Some(held) = &entry.held
-            && held.until <= now
-        {
-            let owner = held.owner;
-            self.release_hold(lock, owner, None);
+        if let Some(owner) = entry.held.as_ref().filter(|held| held.until <= now).map(|held| held.owner) {
+            self.release(lock, owner, None);
         }
-        let Some(entry) = self.locks.get_mut(&lock) else { return };
-        if let Some(owner) = entry.due(now) {
+        if let Some(owner) = self.locks.get_mut(&lock).and_then(|entry| entry.due(now)) {
             self.try_again(lock, owner);
         }
         self.plan(lock);
@@ -312,12 +275,8 @@ impl Worker {
         }
         self.sent.clear();
         self.timers.clear();
-        for one in std::mem::take(&mut self.renewals) {
-            let _ = one.done.send(Renewed::Lost);
-        }
-        for one in std::mem::take(&mut self.refreshes) {
-            let _ = one.done.send(Renewed::Unknown(error.clone()));
-        }
+        answer_all(self.renewals.drain(..), |_| Renewed::Lost);
+        answer_all(self.refreshes.drain(..), |_| Renewed::Unknown(error.clone()));
         let mut lost = Vec::new();
         self.locks.retain(|_, entry| {
             lost.extend(entry.held.take().map(|held| held.owner));
@@ -333,10 +292,9 @@ impl Worker {
         self.wake_all();
         if let Some(backend) = backend {
             // The server may not have noticed. The control session terminates this one, once the holders know of their loss.
-            let (shared, background) = (self.shared.clone(), self.shared.background.clone());
-            background.renewals().spawn(async move {
-                let until = shared.background.now() + LOSS_DELAY;
-                shared.background.sleep_until(until).await;
+            let shared = self.shared.clone();
+            self.shared.background.renewals().spawn(async move {
+                shared.background.sleep_until(shared.background.now() + LOSS_DELAY).await;
                 shared.end(backend);
             });
         }
@@ -346,8 +304,8 @@ impl Worker {
     async fn close(&mut self) {
         let Some(mut connection) = self.connection.take() else { return };
         drop(connection.session);
-        let until_closed = async { while let Some(Ok(_)) = connection.messages.next().await {} };
-        let _ = tokio::time::timeout(Duration::from_millis(100), until_closed).await;
+        let _ =
+            tokio::time::timeout(Duration::from_millis(100), drive(&mut connection.messages, |_| {})).await;
     }
 }
 
@@ -371,7 +329,7 @@ impl Worker {
             Request::Claim(claim, done) => self.claim(lock, claim, done),
             Request::Release(done) => self.release(lock, owner, done),
             Request::Renew(term, done) => self.renew(lock, owner, term, done),
-            Request::Note(row, record, done) => self.note(lock, owner, row, record, done),
+            Request::Note(record, done) => self.note(lock, owner, record, done),
             Request::Wake => self.try_again(lock, owner),
             Request::Revoke => {
                 self.release(lock, owner, None);
@@ -391,7 +349,7 @@ impl Worker {
         match request {
             Request::Release(done) if !waits => drop(done.map(|done| done.send(Ok(None)))),
             Request::Renew(_, done) if !waits => drop(done.send(Renewed::Lost)),
-            Request::Note(_, _, done) => drop(done.send(Ok(false))),
+            Request::Note(_, done) => drop(done.send(Ok(false))),
             Request::Wake | Request::Revoke => {}
             request => return Some(Command::For(lock, owner, request)),
         }
@@ -399,28 +357,26 @@ impl Worker {
     }
 
     /// No session can be opened: fails all queued commands.
-    fn refuse_all(&mut self, first: Command, error: &Error) {
-        let mut command = Some(first);
-        while let Some(one) = command {
-            match self.without_a_session(one) {
-                Some(Command::For(_, _, Request::Claim(_, done))) => drop(done.send(Err(error.clone()))),
-                Some(Command::For(_, _, Request::Release(Some(done)))) => drop(done.send(Err(error.clone()))),
-                Some(Command::For(_, _, Request::Renew(_, done))) => {
-                    drop(done.send(Renewed::Unknown(error.clone())));
-                }
+    fn refuse_all(&mut self, error: &Error) {
+        while let Some(command) = self.later.pop_front().or_else(|| self.commands.try_recv().ok()) {
+            let Some(Command::For(_, _, request)) = self.without_a_session(command) else { continue };
+            match request {
+                Request::Claim(_, done) => drop(done.send(Err(error.clone()))),
+                Request::Release(Some(done)) => drop(done.send(Err(error.clone()))),
+                Request::Renew(_, done) => drop(done.send(Renewed::Unknown(error.clone()))),
                 _ => {}
             }
-            command = self.later.pop_front().or_else(|| self.commands.try_recv().ok());
         }
     }
 
     /// Makes all waiters refresh their queue entries.
     fn wake_all(&mut self) {
-        for waiter in self.locks.values_mut().flat_map(|entry| entry.waiting.values_mut()) {
-            if let Some(wake) = waiter.wake.take() {
-                let _ = wake.send(Woken::Ask);
-            }
-        }
+        self.locks.values_mut().flat_map(|entry| entry.waiting.values_mut()).for_each(Waiter::ask);
+    }
+
+    /// The hold of an owner, if it has one.
+    fn hold(&mut self, lock: i64, owner: Owner) -> Option<&mut Held> {
+        self.locks.get_mut(&lock)?.held.as_mut().filter(|held| held.owner == owner)
     }
 
     /// Writes a request now; `handler` gets its reply.
@@ -431,15 +387,12 @@ impl Worker {
     ) {
         let Some(connection) = &self.connection else { return };
         let future = request(connection.session.clone());
-        let mut future: InFlight = Box::pin(async move {
-            let answer = future.await;
-            Box::new(move |worker: &mut Worker| handler(worker, answer)) as Handler
-        });
+        let mut future =
+            future.map(|reply| Box::new(|worker: &mut Worker| handler(worker, reply)) as Handler).boxed();
         // Polled once, so that requests are written in the order in which they were decided on.
-        let future: InFlight = match future.as_mut().poll(&mut Context::from_waker(noop_waker_ref())) {
-            Poll::Ready(handler) => Box::pin(std::future::ready(handler)),
-            Poll::Pending => future,
-        };
+        if let Some(handler) = future.as_mut().now_or_never() {
+            future = std::future::ready(handler).boxed();
+        }
         self.last_sent = self.now();
         self.sent.push_back(self.last_sent);
         self.in_flight.push(future);
@@ -450,20 +403,25 @@ impl Worker {
 impl Worker {
     fn claim(&mut self, lock: i64, claim: Claim, done: ClaimSender) {
         let owner = claim.owner;
-        if !self.locks.get(&lock).is_some_and(|entry| entry.is_held_by(owner)) {
-            let (how, term) = (if claim.join { How::Join } else { How::Try }, claim.term);
-            return self.send_claim(lock, PendingClaim::new(claim, how, term, Some(done)));
+        if self.hold(lock, owner).is_none() {
+            let how = if claim.join { How::Join } else { How::Try };
+            self.locks
+                .entry(lock)
+                .or_default()
+                .claims
+                .insert(owner, PendingClaim::new(claim, how, Some(done)));
+            return self.send_claim(lock, owner);
         }
-        let again = move |session: Arc<Session>| async move { session.again(lock, owner, claim.value).await };
-        self.send(again, move |worker, answer| {
-            let held = worker.locks.get(&lock).and_then(|entry| entry.held.as_ref());
-            let until = held.filter(|held| held.owner == owner).map(|held| held.until);
-            let answer = match (answer, until) {
-                (Ok(Some(raw)), Some(until)) => grant(raw, until.since(worker.now()), false),
+        let again = |session: Arc<Session>| session.again(lock, claim);
+        self.send(again, move |worker, reply| {
+            let now = worker.now();
+            let _ = done.send(match (reply, worker.hold(lock, owner)) {
+                (Ok(Some(raw)), Some(held)) => {
+                    Ok(Answer::Granted(Grant { raw, term: held.until.since(now), made: false }))
+                }
                 (Ok(_), _) => Err(unavailable("the hold ended meanwhile").maybe()),
                 (Err(error), _) => Err(error),
-            };
-            let _ = done.send(answer.map(Answer::Granted));
+            });
             Ok(())
         });
     }
@@ -471,34 +429,33 @@ impl Worker {
     /// Retries the claim of a waiter, if the owner is one.
     fn try_again(&mut self, lock: i64, owner: Owner) {
         let Some(entry) = self.locks.get_mut(&lock) else { return };
-        if entry.claims.contains_key(&owner) {
+        let Some(waiter) = entry.waiting.get(&owner).filter(|_| !entry.claims.contains_key(&owner)) else {
             return;
-        }
-        let Some(waiter) = entry.waiting.get(&owner) else { return };
-        let claim = waiter.claim.clone();
+        };
+        entry.claims.insert(owner, PendingClaim::new(waiter.claim.clone(), How::Again, None));
         entry.no_recheck(owner);
-        let term = pushed_term(claim.term);
-        self.send_claim(lock, PendingClaim::new(claim, How::Again, term, None));
+        self.send_claim(lock, owner);
     }
 
-    fn send_claim(&mut self, lock: i64, mut pending: PendingClaim) {
-        self.extend_idle_timeout(pending.claim.term);
+    /// Sends the pending claim of an owner, for the first time or again.
+    fn send_claim(&mut self, lock: i64, owner: Owner) {
         if self.connection.is_none() {
-            pending.answer(Err(unavailable("the session is gone")));
-            return;
+            return self.finish_claim(lock, owner, Err(session_gone()));
         }
-        let entry = self.locks.entry(lock).or_default();
-        let owner = pending.claim.owner;
-        pending.takes = entry.taker.is_none();
-        if pending.takes {
-            entry.taker = Some(owner);
-        }
-        let (claim, how, takes, term) = (pending.claim.clone(), pending.how, pending.takes, pending.term);
+        let Some(entry) = self.locks.get_mut(&lock) else { return };
+        let Some(pending) = entry.claims.get_mut(&owner) else { return };
         pending.sent = self.shared.background.now();
-        entry.claims.insert(owner, pending);
-        let claim =
-            move |session: Arc<Session>| async move { session.claim(lock, claim, how, takes, term).await };
-        self.send(claim, move |worker, answer| worker.on_claim_reply(lock, owner, answer));
+        let (claim, how, term) = (pending.claim.clone(), pending.how, pending.term());
+        let takes = *entry.taker.get_or_insert(owner) == owner;
+        self.extend_idle_timeout(claim.term);
+        let claim = |session: Arc<Session>| session.claim(lock, claim, how, takes, term);
+        self.send(claim, move |worker, reply| match reply {
+            Ok(reply) => {
+                worker.on_claim_reply(lock, owner, reply);
+                Ok(())
+            }
+            Err(error) => worker.on_claim_failure(lock, owner, error),
+        });
     }
 
     /// Raises the session's idle timeout before a hold of a long term is requested.
@@ -509,366 +466,238 @@ impl Worker {
         self.idle_timeout = self.idle_timeout.max(term + MARGIN);
         self.asleep = false;
         let idle_timeout = self.idle_timeout;
-        self.send(move |session| async move { session.idle_timeout(idle_timeout).await }, |_, answer| answer);
+        self.send(|session| session.idle_timeout(idle_timeout), |_, reply| reply);
     }
 
-    fn on_claim_reply(&mut self, lock: i64, owner: Owner, answer: Result<ClaimReply>) -> Result<()> {
-        let Some(pending) = self.locks.get_mut(&lock).and_then(|entry| entry.claims.get_mut(&owner)) else {
-            return Ok(());
-        };
-        match answer {
-            Ok(ClaimReply::Granted { raw }) => self.granted(lock, owner, raw),
-            Ok(ClaimReply::Busy(blocker)) => self.busy(lock, owner, blocker),
-            Ok(ClaimReply::Full) => {
-                self.refuse(lock, owner, &Error::new(ErrorKind::Full, "the queue of this key is full"));
+    fn on_claim_reply(&mut self, lock: i64, owner: Owner, reply: ClaimReply) {
+        let now = self.now();
+        let Some(entry) = self.locks.get_mut(&lock) else { return };
+        let Some(pending) = entry.claims.get_mut(&owner) else { return };
+        let answer = match reply {
+            ClaimReply::Granted { raw } => {
+                let grant = Grant { raw, term: pending.term(), made: pending.reply.is_some() };
+                entry.held = Some(Held { owner, key: pending.claim.key.clone(), until: now + grant.term });
+                let wake = entry.waiting.remove(&owner).and_then(|waiter| waiter.wake);
+                if !grant.made && wake.is_some_and(|wake| wake.send(Woken::Granted(grant)).is_err()) {
+                    pending.then.push_back(Request::Release(None));
+                }
+                Ok(Answer::Granted(grant))
             }
-            Ok(ClaimReply::Gone) => self.queue_entry_gone(lock, owner),
-            Ok(ClaimReply::Low) if pending.raises < RAISES => {
+            ClaimReply::Busy(blocker) if pending.how == How::Try => Ok(Answer::Busy(busy_outside(blocker))),
+            ClaimReply::Busy(blocker) => return self.queued(lock, owner, blocker),
+            ClaimReply::Full => Err(Error::new(ErrorKind::Full, "the queue of this key is full")),
+            // The queue entry has expired, or the client was taken for dead.
+            ClaimReply::Gone => {
+                entry.dismiss(owner);
+                let wake = Wake::new(std::future::ready(Woken::Ask));
+                Ok(Answer::Busy(Busy { ahead: None, wake, ask_within: RECHECK.start, holder: None }))
+            }
+            ClaimReply::Low if pending.raises < RAISES => {
                 pending.raises += 1;
-                let raise = |session: Arc<Session>| async move { session.raise().await };
-                self.send(raise, move |worker, answer| {
-                    match answer {
-                        Ok(()) => worker.resend_claim(lock, owner, None),
-                        Err(error) => worker.refuse(lock, owner, &error),
+                return self.send(Session::raise, move |worker, reply| {
+                    match reply {
+                        Ok(()) => worker.send_claim(lock, owner),
+                        Err(error) => worker.finish_claim(lock, owner, Err(error)),
                     }
                     Ok(())
                 });
             }
-            Ok(ClaimReply::Low) => self.refuse(lock, owner, &numbers_went_back()),
-            Err(error) => return self.failed(lock, owner, error),
+            ClaimReply::Low => Err(numbers_went_back()),
+        };
+        self.finish_claim(lock, owner, answer);
+    }
+
+    /// Records the queue entry of a claim, and tells the caller.
+    fn queued(&mut self, lock: i64, owner: Owner, blocker: Blocker) {
+        let recheck = self.now() + self.shared.background.jitter(RECHECK);
+        let Some(entry) = self.locks.get_mut(&lock) else { return };
+        match blocker.ahead {
+            Some(0) => entry.recheck = Some((recheck, owner)),
+            _ => entry.no_recheck(owner),
         }
-        Ok(())
+        let Some(pending) = entry.claims.get_mut(&owner) else { return };
+        let (joined, over_at) = (pending.how == How::Join, pending.sent + linger(pending.claim.term));
+        let new = || Waiter { claim: pending.claim.clone(), wake: None, over_at };
+        let waiter = entry.waiting.entry(owner).or_insert_with(new);
+        if joined {
+            waiter.over_at = over_at;
+        }
+        entry.first_over = Some(waiter.over_at.min(entry.first_over.unwrap_or(waiter.over_at)));
+        // The entry is queued now, and any later release sees it. An earlier release did not, so the claim is tried once more.
+        if joined && !pending.is_unwanted() {
+            pending.how = How::Again;
+            return self.send_claim(lock, owner);
+        }
+        let wake = if pending.reply.is_some() { waiter.new_wake() } else { Wake::never() };
+        let busy = waiter.busy(blocker, wake);
+        self.finish_claim(lock, owner, Ok(Answer::Busy(busy)));
     }
 
     /// A claim that failed may have taken the lock, so the lock is released before any other request for it.
-    fn failed(&mut self, lock: i64, owner: Owner, error: Error) -> Result<()> {
-        let pending = self.locks.get(&lock).and_then(|entry| entry.claims.get(&owner));
-        let taken =
-            pending.filter(|pending| pending.takes).map(|pending| self.shared.names.row(&pending.claim.key));
+    fn on_claim_failure(&mut self, lock: i64, owner: Owner, error: Error) -> Result<()> {
+        let entry = self.locks.get(&lock).filter(|entry| entry.taker == Some(owner));
+        let taken = entry.and_then(|entry| entry.claims.get(&owner)).map(|pending| pending.claim.key.clone());
         if error.kind() == ErrorKind::Unsupported {
-            self.refuse(lock, owner, &error);
+            self.finish_claim(lock, owner, Err(error.clone()));
             return Err(error);
         }
         match (&self.connection, taken) {
-            (Some(_), Some(row)) => {
-                let settle =
-                    move |session: Arc<Session>| async move { session.release(lock, row, owner, true).await };
-                self.send(settle, move |worker, answer| {
-                    worker.refuse(lock, owner, &error);
-                    answer.map(drop)
+            (Some(_), Some(key)) => {
+                let release = |session: Arc<Session>| session.release(lock, key, owner, true);
+                self.send(release, move |worker, reply| {
+                    worker.finish_claim(lock, owner, Err(error));
+                    reply.map(drop)
                 });
             }
-            (Some(_), None) => self.refuse(lock, owner, &error),
-            (None, _) => self.refuse(lock, owner, &error.maybe()),
+            (Some(_), None) => self.finish_claim(lock, owner, Err(error)),
+            (None, _) => self.finish_claim(lock, owner, Err(error.maybe())),
         }
         Ok(())
     }
 
-    fn refuse(&mut self, lock: i64, owner: Owner, error: &Error) {
-        self.finish_claim(lock, owner, |pending| pending.answer(Err(error.clone())));
-    }
-
-    /// Ends a claim, and executes the requests that arrived for its owner meanwhile.
-    fn finish_claim<T>(&mut self, lock: i64, owner: Owner, end: impl FnOnce(PendingClaim) -> T) -> Option<T> {
-        let entry = self.locks.get_mut(&lock)?;
-        let mut pending = entry.claims.remove(&owner)?;
-        if pending.takes && !entry.is_held_by(owner) {
+    /// Answers a claim, and executes the requests that arrived for its owner meanwhile. If the caller has gone, its hold or its
+    /// queue entry is released.
+    fn finish_claim(&mut self, lock: i64, owner: Owner, answer: Result<Answer>) {
+        let Some(entry) = self.locks.get_mut(&lock) else { return };
+        let Some(PendingClaim { reply, mut then, .. }) = entry.claims.remove(&owner) else { return };
+        if entry.taker == Some(owner) && entry.held.is_none() {
             entry.taker = None;
         }
-        let then = std::mem::take(&mut pending.then);
-        let ended = end(pending);
+        if reply.is_some_and(|done| done.send(answer).is_err()) {
+            then.push_back(Request::Release(None));
+        }
         for request in then {
             self.execute(Command::For(lock, owner, request));
         }
         self.plan(lock);
-        Some(ended)
-    }
-
-    fn granted(&mut self, lock: i64, owner: Owner, raw: i64) {
-        let now = self.now();
-        let Some(entry) = self.locks.get_mut(&lock) else { return };
-        let Some(pending) = entry.claims.get(&owner) else { return };
-        let term = pending.term;
-        let row = self.shared.names.row(&pending.claim.key);
-        entry.held = Some(Held { owner, row, until: now + term });
-        let wake = entry.waiting.remove(&owner).and_then(|waiter| waiter.wake);
-        let undelivered = self.finish_claim(lock, owner, |pending| {
-            let wanted_back = pending.is_unwanted();
-            let delivered = match pending.reply {
-                Some(done) => done.send(grant(raw, term, true).map(Answer::Granted)).is_ok(),
-                None => wake.is_none_or(|wake| {
-                    grant(raw, term, false).is_ok_and(|grant| wake.send(Woken::Granted(grant)).is_ok())
-                }),
-            };
-            !delivered && !wanted_back
-        });
-        if undelivered == Some(true) && self.locks.get(&lock).is_some_and(|entry| entry.is_held_by(owner)) {
-            self.release_hold(lock, owner, None);
-            self.plan(lock);
-        }
-    }
-
-    fn busy(&mut self, lock: i64, owner: Owner, blocker: Blocker) {
-        let recheck = self.shared.background.jitter(RECHECK);
-        let now = self.now();
-        let Some(entry) = self.locks.get_mut(&lock) else { return };
-        let Some(pending) = entry.claims.get(&owner) else { return };
-        if pending.how == How::Try {
-            self.finish_claim(lock, owner, |pending| pending.answer(Ok(Answer::Busy(busy_outside(blocker)))));
-            return;
-        }
-        let (joined, is_unwanted) = (pending.how == How::Join, pending.is_unwanted());
-        if joined || !entry.waiting.contains_key(&owner) {
-            let (over_at, claim) = (pending.sent + linger(pending.claim.term), pending.claim.clone());
-            entry.wait(&claim, over_at);
-        }
-        match blocker.ahead {
-            Some(0) => entry.recheck(now + recheck, owner),
-            _ => entry.no_recheck(owner),
-        }
-        // The entry is queued now, and any later release sees it. An earlier release did not, so the claim is tried once more.
-        if joined && !is_unwanted {
-            return self.resend_claim(lock, owner, Some(How::Again));
-        }
-        self.reply_queued(lock, owner, blocker);
-    }
-
-    fn resend_claim(&mut self, lock: i64, owner: Owner, how: Option<How>) {
-        let Some(entry) = self.locks.get_mut(&lock) else { return };
-        let Some(pending) = entry.claims.remove(&owner) else { return };
-        if pending.takes {
-            entry.taker = None;
-        }
-        self.send_claim(lock, PendingClaim { how: how.unwrap_or(pending.how), ..pending });
-    }
-
-    /// Tells the caller that it is queued.
-    fn reply_queued(&mut self, lock: i64, owner: Owner, blocker: Blocker) {
-        let Some(entry) = self.locks.get_mut(&lock) else { return };
-        let Some(waiter) = entry.waiting.get_mut(&owner) else { return };
-        let wake = match entry.claims.get(&owner).map(|pending| &pending.reply) {
-            Some(Some(_)) => waiter.new_wake(),
-            _ => Wake::never(),
-        };
-        let busy = waiter.busy(blocker, wake);
-        let deserted = self.finish_claim(lock, owner, |pending| {
-            let unwanted = pending.is_unwanted();
-            !pending.answer(Ok(Answer::Busy(busy))) && !unwanted
-        });
-        if deserted == Some(true) {
-            self.release(lock, owner, None);
-            self.plan(lock);
-        }
-    }
-
-    /// The queue entry has expired, or the client was taken for dead.
-    fn queue_entry_gone(&mut self, lock: i64, owner: Owner) {
-        let Some(entry) = self.locks.get_mut(&lock) else { return };
-        let wake = entry.waiting.remove(&owner).and_then(|waiter| waiter.wake);
-        if let Some(wake) = wake {
-            let _ = wake.send(Woken::Ask);
-        }
-        self.finish_claim(lock, owner, |pending| {
-            let wake = Wake::new(std::future::ready(Woken::Ask));
-            pending.answer(Ok(Answer::Busy(Busy {
-                ahead: None,
-                wake,
-                ask_within: RECHECK.start,
-                holder: None,
-            })))
-        });
     }
 }
 
-/// Releases.
+/// Releases, renewals and notes.
 impl Worker {
     fn release(&mut self, lock: i64, owner: Owner, done: ReleaseSender) {
-        let (mut held, mut waited) = (false, None);
-        if let Some(entry) = self.locks.get_mut(&lock) {
-            held = entry.is_held_by(owner);
-            waited = entry.waiting.remove(&owner);
-        }
-        if held {
-            self.release_hold(lock, owner, done);
-        } else if let Some(waiter) = waited {
-            let row = self.shared.names.row(&waiter.claim.key);
-            self.send_release(lock, row, owner, false, done);
-        } else if let Some(done) = done {
-            let _ = done.send(Ok(None));
-        }
-    }
-
-    fn release_hold(&mut self, lock: i64, owner: Owner, done: ReleaseSender) {
-        let Some(entry) = self.locks.get_mut(&lock) else { return };
-        let Some(held) = entry.held.take() else { return };
-        // From here on another owner may claim: its request is written after this one.
-        entry.taker = None;
-        self.send_release(lock, held.row, owner, true, done);
-    }
-
-    fn send_release(&mut self, lock: i64, row: String, owner: Owner, held: bool, done: ReleaseSender) {
-        let release =
-            move |session: Arc<Session>| async move { session.release(lock, row, owner, held).await };
-        self.send(release, move |_, answer| {
-            let failed = answer.as_ref().err().filter(|_| held).cloned();
-            if held && matches!(answer, Ok(false)) {
+        let Some((key, held)) = self.locks.get_mut(&lock).and_then(|entry| entry.remove(owner)) else {
+            return drop(done.map(|done| done.send(Ok(None))));
+        };
+        let release = |session: Arc<Session>| session.release(lock, key, owner, held);
+        self.send(release, move |_, reply| {
+            let failed = reply.as_ref().err().filter(|_| held).cloned();
+            if held && matches!(reply, Ok(false)) {
                 unlock_refused();
             }
             if let Some(done) = done {
                 let outcome = |was| Some(if was { Released::Released } else { Released::WasLost });
-                let _ = done.send(answer.map(outcome).map_err(Error::maybe));
+                let _ = done.send(reply.map(outcome).map_err(Error::maybe));
             }
             // After a failure the session may still hold the lock.
             failed.map_or(Ok(()), Err)
         });
     }
-}
 
-/// Renewals and notes.
-impl Worker {
     fn renew(&mut self, lock: i64, owner: Owner, term: Duration, done: oneshot::Sender<Renewed>) {
-        match self.locks.get(&lock) {
-            Some(Lock { held: Some(held), .. }) if held.owner == owner => {
-                let row = held.row.clone();
-                self.renewals.push(Renewal { lock, row, owner, term, done });
-            }
-            Some(entry) if entry.waiting.contains_key(&owner) => {
-                self.refreshes.push(Refresh { lock, owner, linger: Duration::ZERO, done });
-            }
-            _ => drop(done.send(Renewed::Lost)),
+        if let Some(key) = self.hold(lock, owner).map(|held| held.key.clone()) {
+            return self.renewals.push(Renewal { lock, key, owner, term, done });
         }
+        let Some(waiter) = self.locks.get_mut(&lock).and_then(|entry| entry.waiting.get_mut(&owner)) else {
+            return drop(done.send(Renewed::Lost));
+        };
+        let term = linger(waiter.claim.term);
+        // Keep the entry until the reply says otherwise: the server may have refreshed it.
+        waiter.over_at = waiter.over_at.max(self.shared.background.now() + term);
+        self.refreshes.push(Renewal { lock, key: waiter.claim.key.clone(), owner, term, done });
     }
 
     /// Sends the pending renewals as one batch, and the refreshes as another.
     fn flush_renewals(&mut self) {
-        if !self.renewals.is_empty() {
-            let those = std::mem::take(&mut self.renewals);
-            self.send_renewal(those, true);
+        let (holds, entries) = (std::mem::take(&mut self.renewals), std::mem::take(&mut self.refreshes));
+        if !holds.is_empty() {
+            self.send_renewal(holds, true);
         }
-        if !self.refreshes.is_empty() {
-            let those = std::mem::take(&mut self.refreshes);
-            self.send_refresh(those);
+        if !entries.is_empty() {
+            self.send_refresh(entries);
         }
     }
 
     /// `noted`: the new expiry is written for other clients, which needs space in the database. Proving the hold does not.
-    fn send_renewal(&mut self, those: Vec<Renewal>, noted: bool) {
-        let longest = those.iter().map(|one| one.term).max().unwrap_or_default();
+    fn send_renewal(&mut self, holds: Vec<Renewal>, noted: bool) {
+        let longest = holds.iter().map(|hold| hold.term).max().unwrap_or_default();
         self.extend_idle_timeout(longest);
         let renew = move |session: Arc<Session>| async move {
-            let answer = session.renew(if noted { &those[..] } else { &[] }).await;
-            (those, answer)
+            (session.renew(if noted { &holds[..] } else { &[] }).await, holds)
         };
-        self.send(renew, move |worker, (those, answer)| {
-            if noted && answer.is_err() && worker.connection.is_some() {
-                worker.send_renewal(those, false);
-            } else {
-                worker.renewed(those, &answer);
+        self.send(renew, move |worker, (reply, holds)| {
+            match reply {
+                Ok(()) => answer_all(holds, |hold| worker.renewed(hold)),
+                Err(_) if noted && worker.connection.is_some() => worker.send_renewal(holds, false),
+                Err(error) => answer_all(holds, |_| Renewed::Unknown(error.clone())),
             }
             Ok(())
         });
     }
 
-    fn renewed(&mut self, those: Vec<Renewal>, answer: &Result<()>) {
+    fn renewed(&mut self, renewal: &Renewal) -> Renewed {
         let now = self.now();
-        for one in those {
-            let held = self.locks.get_mut(&one.lock).and_then(|entry| entry.held.as_mut());
-            let outcome = match (answer, held.filter(|held| held.owner == one.owner)) {
-                (Ok(()), Some(held)) => {
-                    held.until = held.until.max(now + one.term);
-                    Renewed::Kept(held.until.since(now))
-                }
-                (Ok(()), None) => Renewed::Lost,
-                (Err(error), _) => Renewed::Unknown(error.clone()),
-            };
-            let _ = one.done.send(outcome);
-        }
+        let Some(held) = self.hold(renewal.lock, renewal.owner) else { return Renewed::Lost };
+        held.until = held.until.max(now + renewal.term);
+        Renewed::Kept(held.until.since(now))
     }
 
     /// Refreshes queue entries in one call: a client may have thousands. Only the head of a queue checks whether the key is free.
-    fn send_refresh(&mut self, those: Vec<Refresh>) {
-        let (mut sent, now) = (Vec::with_capacity(those.len()), self.now());
-        for mut one in those {
-            let waiter = self.locks.get_mut(&one.lock).and_then(|entry| entry.waiting.get_mut(&one.owner));
-            let Some(waiter) = waiter else {
-                // The waiter has just left the queue, or acquired the key.
-                self.finish_refresh(one, None);
-                continue;
-            };
-            one.linger = linger(waiter.claim.term);
-            // Keep the entry until the reply says otherwise: the server may have refreshed it.
-            waiter.over_at = waiter.over_at.max(now + one.linger);
-            sent.push(one);
-        }
-        if sent.is_empty() {
-            return;
-        }
-        let refresh = |session: Arc<Session>| async move { (session.refresh(&sent).await, sent) };
-        self.send(refresh, |worker, (answer, those)| {
-            match answer {
+    fn send_refresh(&mut self, entries: Vec<Renewal>) {
+        let refresh = |session: Arc<Session>| async move { (session.refresh(&entries).await, entries) };
+        self.send(refresh, |worker, (reply, entries)| {
+            match reply {
                 Ok(blockers) => {
-                    for (one, blocker) in those.into_iter().zip(blockers) {
-                        let lock = one.lock;
-                        worker.finish_refresh(one, blocker);
+                    for (Renewal { lock, owner, done, .. }, blocker) in entries.into_iter().zip(blockers) {
+                        let _ = done.send(worker.refreshed(lock, owner, blocker));
                         worker.plan(lock);
                     }
                 }
-                Err(error) => {
-                    for one in those {
-                        let _ = one.done.send(Renewed::Unknown(error.clone()));
-                    }
-                }
+                Err(error) => answer_all(entries, |_| Renewed::Unknown(error.clone())),
             }
             Ok(())
         });
     }
 
-    /// Replies with the current state: the owner may have acquired the key since the refresh was sent.
-    fn finish_refresh(&mut self, one: Refresh, blocker: Option<Blocker>) {
-        let Refresh { lock, owner, done, .. } = one;
+    /// The current state: the owner may have left the queue or acquired the key since the refresh was requested.
+    fn refreshed(&mut self, lock: i64, owner: Owner, blocker: Option<Blocker>) -> Renewed {
         let now = self.now();
-        let outcome = match self.locks.get_mut(&lock) {
-            None => Renewed::Lost,
-            Some(entry) => match (entry.held.as_ref(), entry.waiting.get_mut(&owner), blocker) {
-                (Some(held), ..) if held.owner == owner => Renewed::Kept(held.until.since(now)),
-                (_, Some(waiter), Some(blocker)) => {
-                    // The wake of the first reply stays in force.
-                    let has_wake = waiter.wake.as_ref().is_some_and(|wake| !wake.is_closed());
-                    let wake = if has_wake { Wake::never() } else { waiter.new_wake() };
-                    let (is_head, busy) = (blocker.ahead == Some(0), waiter.busy(blocker, wake));
-                    if is_head && !entry.rechecks(owner) && !entry.claims.contains_key(&owner) {
-                        // The waiter has become the head: those ahead of it may have gone without a notification.
-                        entry.recheck(now, owner);
-                    }
-                    Renewed::Waiting(busy)
-                }
-                (_, waiter, _) => {
-                    let wake = waiter.and_then(|waiter| waiter.wake.take());
-                    wake.map(|wake| wake.send(Woken::Ask));
-                    entry.waiting.remove(&owner);
-                    Renewed::Lost
-                }
-            },
+        if let Some(held) = self.hold(lock, owner) {
+            return Renewed::Kept(held.until.since(now));
+        }
+        let Some(entry) = self.locks.get_mut(&lock) else { return Renewed::Lost };
+        let (Some(waiter), Some(blocker)) = (entry.waiting.get_mut(&owner), blocker) else {
+            entry.dismiss(owner);
+            return Renewed::Lost;
         };
-        let _ = done.send(outcome);
+        let retries =
+            entry.recheck.is_some_and(|(_, head)| head == owner) || entry.claims.contains_key(&owner);
+        if blocker.ahead == Some(0) && !retries {
+            // The waiter has become the head: those ahead of it may have gone without a notification.
+            entry.recheck = Some((now, owner));
+        }
+        // The wake of the first reply stays in force.
+        let has_wake = waiter.wake.as_ref().is_some_and(|wake| !wake.is_closed());
+        let wake = if has_wake { Wake::never() } else { waiter.new_wake() };
+        Renewed::Waiting(waiter.busy(blocker, wake))
     }
 
-    fn note(
-        &mut self,
-        lock: i64,
-        owner: Owner,
-        row: String,
-        record: Record,
-        done: oneshot::Sender<Result<bool>>,
-    ) {
-        if !self.locks.get(&lock).is_some_and(|entry| entry.is_held_by(owner)) {
+    fn note(&mut self, lock: i64, owner: Owner, record: Record, done: oneshot::Sender<Result<bool>>) {
+        let Some(key) = self.hold(lock, owner).map(|held| held.key.clone()) else {
             return drop(done.send(Ok(false)));
-        }
-        let note = move |session: Arc<Session>| async move { session.note(lock, owner, row, record.0).await };
-        self.send(note, move |_, answer| {
-            let _ = done.send(answer);
+        };
+        let note = |session: Arc<Session>| session.note(lock, key, owner, record.0);
+        self.send(note, move |_, reply| {
+            let _ = done.send(reply);
             Ok(())
         });
+    }
+}
+
+fn answer_all(renewals: impl IntoIterator<Item = Renewal>, mut answer: impl FnMut(&Renewal) -> Renewed) {
+    for renewal in renewals {
+        let answer = answer(&renewal);
+        let _ = renewal.done.send(answer);
     }
 }
 
@@ -893,8 +722,7 @@ struct Lock {
 #[derive(Debug)]
 struct Held {
     owner: Owner,
-    /// The key's name in rows.
-    row: String,
+    key: Key,
     /// When the hold is released, unless it is renewed.
     until: Moment,
 }
@@ -903,8 +731,6 @@ struct Held {
 struct PendingClaim {
     claim: Claim,
     how: How,
-    term: Duration,
-    takes: bool,
     sent: Moment,
     raises: u8,
     /// `None`: a waiter retries, and gets the result through its wake.
@@ -922,28 +748,24 @@ struct Waiter {
 }
 
 impl Lock {
-    fn is_held_by(&self, owner: Owner) -> bool {
-        self.held.as_ref().is_some_and(|held| held.owner == owner)
-    }
-
     fn is_empty(&self) -> bool {
         self.taker.is_none() && self.claims.is_empty() && self.waiting.is_empty()
     }
 
-    /// Records a queue entry that lasts until `over_at` unless it is refreshed.
-    fn wait(&mut self, claim: &Claim, over_at: Moment) {
-        self.first_over = Some(self.first_over.map_or(over_at, |first| first.min(over_at)));
-        let new = || Waiter { claim: claim.clone(), wake: None, over_at };
-        self.waiting.entry(claim.owner).or_insert_with(new).over_at = over_at;
+    /// Forgets the hold or the queue entry of an owner. Returns its key, and whether it was a hold.
+    fn remove(&mut self, owner: Owner) -> Option<(Key, bool)> {
+        let waiter = self.waiting.remove(&owner);
+        let Some(held) = self.held.take_if(|held| held.owner == owner) else {
+            return waiter.map(|waiter| (waiter.claim.key, false));
+        };
+        // From here on another owner may claim: its request is written after the release.
+        self.taker = None;
+        Some((held.key, true))
     }
 
-    /// The head of the queue retries at this time, unless it is notified earlier.
-    fn recheck(&mut self, at: Moment, owner: Owner) {
-        self.recheck = Some((at, owner));
-    }
-
-    fn rechecks(&self, owner: Owner) -> bool {
-        self.recheck.is_some_and(|(_, whose)| whose == owner)
+    /// Forgets a queue entry that the server no longer has, and wakes its waiter.
+    fn dismiss(&mut self, owner: Owner) {
+        self.waiting.remove(&owner).iter_mut().for_each(Waiter::ask);
     }
 
     /// The owner retries now, or is not the head.
@@ -972,6 +794,11 @@ impl Lock {
 }
 
 impl Waiter {
+    /// Makes the waiter refresh its queue entry.
+    fn ask(&mut self) {
+        let _ = self.wake.take().map(|wake| wake.send(Woken::Ask));
+    }
+
     /// Replaces the wake.
     fn new_wake(&mut self) -> Wake {
         let (sender, receiver) = oneshot::channel();
@@ -991,14 +818,13 @@ impl Waiter {
 }
 
 impl PendingClaim {
-    fn new(claim: Claim, how: How, term: Duration, reply: Option<ClaimSender>) -> PendingClaim {
-        let sent = Moment::default();
-        PendingClaim { claim, how, term, takes: false, sent, raises: 0, reply, then: VecDeque::new() }
+    fn new(claim: Claim, how: How, reply: Option<ClaimSender>) -> PendingClaim {
+        PendingClaim { claim, how, sent: Moment::default(), raises: 0, reply, then: VecDeque::new() }
     }
 
-    /// False if the caller has gone.
-    fn answer(self, answer: Result<Answer>) -> bool {
-        self.reply.is_none_or(|done| done.send(answer).is_ok())
+    /// A grant that no caller waits for is a hand-over, and has its short term (R7).
+    fn term(&self) -> Duration {
+        if self.reply.is_some() { self.claim.term } else { pushed_term(self.claim.term) }
     }
 
     /// Whether a release arrived while the claim was in flight.
@@ -1017,9 +843,8 @@ fn busy_outside(blocker: Blocker) -> Busy {
     Busy { ahead: None, wake: Wake::never(), ask_within, holder: blocker.holder }
 }
 
-fn grant(raw: i64, term: Duration, made: bool) -> Result<Grant> {
-    let raw = u64::try_from(raw).map_err(|_| Error::new(ErrorKind::Internal, "a negative number"))?;
-    Ok(Grant { raw, term, made })
+fn session_gone() -> Error {
+    unavailable("the session is gone")
 }
 
 fn numbers_went_back() -> Error {

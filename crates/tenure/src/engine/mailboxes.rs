@@ -4,10 +4,9 @@
 //! has no waiter any more is released.
 
 use std::collections::{HashMap, HashSet};
-use std::future::Future;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -21,16 +20,21 @@ pub(in crate::engine) type ReleaseUnwanted = Box<dyn Fn(Unwanted) + Send + Sync>
 
 pub(in crate::engine) struct Mailboxes {
     prefix: String,
-    boxes: Mutex<HashMap<Owner, Mailbox>>,
-    /// The length of `boxes`, readable without the lock.
+    state: Mutex<State>,
+    /// The number of mailboxes, readable without the lock.
     count: AtomicUsize,
-    /// Waiters that learned of their hold from a reply. A notification of the same grant may still be in flight, and may arrive
-    /// late if it has its own connection. Locked after `boxes`.
-    replied: Mutex<HashSet<Owner>>,
-    /// The length of `replied`, readable without the lock.
-    replied_count: AtomicUsize,
+    /// Whether `state` knows any owner, readable without the lock.
+    is_used: AtomicBool,
     next_id: AtomicU64,
     release_unwanted: ReleaseUnwanted,
+}
+
+#[derive(Default)]
+struct State {
+    boxes: HashMap<Owner, Mailbox>,
+    /// Waiters that learned of their hold from a reply. A notification of the same grant may still be in flight, and may arrive
+    /// late if it has its own connection.
+    replied: HashSet<Owner>,
 }
 
 struct Mailbox {
@@ -62,21 +66,22 @@ impl Mailboxes {
     pub(in crate::engine) fn new(prefix: &str, release_unwanted: ReleaseUnwanted) -> Mailboxes {
         Mailboxes {
             prefix: prefix.to_owned(),
-            boxes: Mutex::default(),
+            state: Mutex::default(),
             count: AtomicUsize::new(0),
-            replied: Mutex::default(),
-            replied_count: AtomicUsize::new(0),
+            is_used: AtomicBool::new(false),
             next_id: AtomicU64::new(1),
             release_unwanted,
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<Owner, Mailbox>> {
-        self.boxes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn counted(&self, boxes: &HashMap<Owner, Mailbox>) {
-        self.count.store(boxes.len(), Ordering::Release);
+    /// `change` returns a mailbox that it removes, so that it is dropped outside the lock: its waker may be the last reference to
+    /// a task that has a mailbox, too.
+    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let result = change(&mut state);
+        self.count.store(state.boxes.len(), Ordering::Release);
+        self.is_used.store(!state.boxes.is_empty() || !state.replied.is_empty(), Ordering::Release);
+        result
     }
 
     /// The number of waiters.
@@ -88,69 +93,46 @@ impl Mailboxes {
     pub(in crate::engine) fn register(self: &Arc<Self>, key: &Key, owner: Owner) -> Registration {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let mailbox = Mailbox { id, key: key.clone(), notification: None, listener: Listener::Listens(None) };
-        let mut boxes = self.lock();
-        boxes.insert(owner, mailbox);
-        self.counted(&boxes);
+        self.change(|state| state.boxes.insert(owner, mailbox));
         Registration { mailboxes: self.clone(), owner, id, closes: true, ended: false }
     }
 
     /// Returns another wake for a waiter whose previous wake resolved with `Ask`.
     pub(in crate::engine) fn listen_again(self: &Arc<Self>, owner: Owner) -> Wake {
-        let mut boxes = self.lock();
-        match boxes.get_mut(&owner) {
-            Some(mailbox) if matches!(mailbox.listener, Listener::Asked) => {
-                mailbox.listener = Listener::Listens(None);
-                let id = mailbox.id;
-                drop(boxes);
-                Wake::new(Registration { mailboxes: self.clone(), owner, id, closes: false, ended: false })
+        self.change(|state| match state.boxes.get_mut(&owner) {
+            Some(Mailbox { id, listener: listener @ Listener::Asked, .. }) => {
+                *listener = Listener::Listens(None);
+                Wake::new(Registration {
+                    mailboxes: self.clone(),
+                    owner,
+                    id: *id,
+                    closes: false,
+                    ended: false,
+                })
             }
             _ => Wake::never(),
-        }
+        })
     }
 
     /// Closes the mailbox of an owner that learned of its hold from a reply, so that a late notification of the same grant does
     /// not release the hold.
     pub(in crate::engine) fn granted(&self, owner: Owner) {
         if self.count() > 0 {
-            let mut boxes = self.lock();
-            let mailbox = boxes.remove(&owner);
-            self.counted(&boxes);
-            if mailbox.is_some() {
-                self.change_replied(|replied| replied.insert(owner));
-            }
-            drop(boxes);
-            drop(mailbox);
+            self.change(|state| state.boxes.remove(&owner).inspect(|_| _ = state.replied.insert(owner)));
         }
-    }
-
-    fn change_replied(&self, change: impl FnOnce(&mut HashSet<Owner>) -> bool) -> bool {
-        let mut replied = self.replied.lock().unwrap_or_else(PoisonError::into_inner);
-        let changed = change(&mut replied);
-        self.replied_count.store(replied.len(), Ordering::Release);
-        changed
     }
 
     /// Closes the mailbox of an owner whose acquisition is over.
     pub(in crate::engine) fn forget(&self, owner: Owner) {
-        if self.replied_count.load(Ordering::Acquire) > 0 {
-            self.change_replied(|replied| replied.remove(&owner));
-        }
-        if self.count() > 0 {
-            let mut boxes = self.lock();
-            let mailbox = boxes.remove(&owner);
-            self.counted(&boxes);
-            drop(boxes);
-            // Dropped outside the lock: its waker may be the last reference to a task that has a mailbox, too.
-            drop(mailbox);
+        if self.is_used.load(Ordering::Acquire) {
+            self.change(|state| (state.replied.remove(&owner), state.boxes.remove(&owner)));
         }
     }
 
     /// Makes all waiters refresh their queue entries: notifications may have been lost.
     pub(in crate::engine) fn ask_all(&self) {
-        let wakers: Vec<Waker> = {
-            let mut boxes = self.lock();
-            boxes.values_mut().filter_map(|mailbox| mailbox.notify(Woken::Ask)).collect()
-        };
+        let ask = |mailbox: &mut Mailbox| mailbox.notify(Woken::Ask);
+        let wakers: Vec<Waker> = self.change(|state| state.boxes.values_mut().filter_map(ask).collect());
         wakers.into_iter().for_each(Waker::wake);
     }
 
@@ -158,26 +140,18 @@ impl Mailboxes {
     /// entry, finds that it holds the key, and requests a new number. That hold is not released here: the owner's request may
     /// already be in flight, and a release after it would end a hold that is in use.
     pub(in crate::engine) fn deliver(&self, payload: &[u8], minimum: u64) {
-        let Some(message) = Message::read(payload) else { return };
-        let (waker, unwanted) = {
-            let mut boxes = self.lock();
-            match boxes.get_mut(&message.owner) {
-                Some(mailbox) if message.grant.raw > minimum => {
-                    (mailbox.notify(Woken::Granted(message.grant)), false)
-                }
-                Some(mailbox) => (mailbox.notify(Woken::Ask), false),
-                // A grant is notified only once.
-                None => (None, !self.change_replied(|replied| replied.remove(&message.owner))),
-            }
-        };
+        let Some((owner, grant, lock)) = read(payload) else { return };
+        let notification = if grant.raw > minimum { Woken::Granted(grant) } else { Woken::Ask };
+        let (waker, is_unwanted) = self.change(|state| match state.boxes.get_mut(&owner) {
+            Some(mailbox) => (mailbox.notify(notification), false),
+            // A grant is notified only once.
+            None => (None, !state.replied.remove(&owner)),
+        });
         if let Some(waker) = waker {
             waker.wake();
         }
-        if unwanted {
-            let key = message.lock.strip_prefix(self.prefix.as_str()).and_then(|key| Key::new(key).ok());
-            if let Some(key) = key {
-                (self.release_unwanted)((key, message.owner));
-            }
+        if is_unwanted && let Some(Ok(key)) = lock.strip_prefix(self.prefix.as_str()).map(Key::new) {
+            (self.release_unwanted)((key, owner));
         }
     }
 }
@@ -211,28 +185,19 @@ impl Future for Registration {
     type Output = Woken;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Woken> {
-        let this = &mut *self;
-        let mut boxes = this.mailboxes.lock();
-        let Some(mailbox) = boxes.get_mut(&this.owner).filter(|mailbox| mailbox.id == this.id) else {
-            return Poll::Pending; // settled otherwise
-        };
-        match mailbox.notification.take() {
-            None => {
-                mailbox.listener = Listener::Listens(Some(cx.waker().clone()));
-                Poll::Pending
+        let woken = self.mailboxes.change(|state| {
+            // Without its mailbox the claim was settled otherwise.
+            let mailbox = state.boxes.get_mut(&self.owner).filter(|mailbox| mailbox.id == self.id)?;
+            let notification = mailbox.notification.take();
+            match notification {
+                None => mailbox.listener = Listener::Listens(Some(cx.waker().clone())),
+                Some(Woken::Ask) => mailbox.listener = Listener::Asked,
+                Some(Woken::Granted(_)) => drop(state.boxes.remove(&self.owner)),
             }
-            Some(Woken::Ask) => {
-                mailbox.listener = Listener::Asked;
-                this.ended = true;
-                Poll::Ready(Woken::Ask)
-            }
-            Some(granted) => {
-                boxes.remove(&this.owner);
-                this.mailboxes.counted(&boxes);
-                this.ended = true;
-                Poll::Ready(granted)
-            }
-        }
+            notification
+        });
+        self.ended |= woken.is_some();
+        woken.map_or(Poll::Pending, Poll::Ready)
     }
 }
 
@@ -241,63 +206,48 @@ impl Drop for Registration {
         if self.ended {
             return;
         }
-        let unwanted = {
-            let mut boxes = self.mailboxes.lock();
-            let Some(mailbox) = boxes.get_mut(&self.owner).filter(|mailbox| mailbox.id == self.id) else {
-                return;
-            };
+        let closed = self.mailboxes.change(|state| {
+            let mailbox = state.boxes.get_mut(&self.owner).filter(|mailbox| mailbox.id == self.id)?;
             if !self.closes {
                 // An unread grant is kept: the owner may have learned of it from a refresh, and be using it.
                 mailbox.listener = Listener::Asked;
-                return;
+                return None;
             }
-            let mailbox = boxes.remove(&self.owner);
-            self.mailboxes.counted(&boxes);
-            mailbox.filter(|mailbox| matches!(mailbox.notification, Some(Woken::Granted(_))))
-        };
-        if let Some(mailbox) = unwanted {
-            (self.mailboxes.release_unwanted)((mailbox.key, self.owner));
+            state.boxes.remove(&self.owner)
+        });
+        if let Some(Mailbox { key, notification: Some(Woken::Granted(_)), .. }) = closed {
+            (self.mailboxes.release_unwanted)((key, self.owner));
         }
     }
 }
 
-/// `g1:<owner>:<raw>:<term ms>:<physical name of the lock>`
-struct Message<'a> {
-    owner: Owner,
-    grant: Grant,
-    lock: &'a str,
-}
-
-impl Message<'_> {
-    fn read(payload: &[u8]) -> Option<Message<'_>> {
-        let mut fields = std::str::from_utf8(payload).ok()?.strip_prefix("g1:")?.splitn(4, ':');
-        let owner = fields.next()?.parse().ok()?;
-        let raw = fields.next()?.parse().ok().filter(|raw| *raw < crate::Token::RAW_END)?;
-        let term = Duration::from_millis(fields.next()?.parse().ok()?);
-        Some(Message { owner, grant: Grant { raw, term, made: false }, lock: fields.next()? })
-    }
+/// Reads a notification: `g1:<owner>:<raw>:<term ms>:<physical name of the lock>`.
+fn read(payload: &[u8]) -> Option<(Owner, Grant, &str)> {
+    let mut fields = std::str::from_utf8(payload).ok()?.strip_prefix("g1:")?.splitn(4, ':');
+    let owner = fields.next()?.parse().ok()?;
+    let raw = fields.next()?.parse().ok().filter(|raw| *raw < crate::Token::RAW_END)?;
+    let term = Duration::from_millis(fields.next()?.parse().ok()?);
+    Some((owner, Grant { raw, term, made: false }, fields.next()?))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::pin::pin;
+    use futures_util::FutureExt as _;
 
     use super::*;
 
     type Returned = Arc<Mutex<Vec<Unwanted>>>;
 
-    fn mailboxes() -> (Arc<Mailboxes>, Returned) {
+    /// Mailboxes, the holds that they release, and a key and an owner to wait with.
+    fn mailboxes() -> (Arc<Mailboxes>, Returned, Key, Owner) {
         let returned = Returned::default();
         let sink = returned.clone();
         let mailboxes = Mailboxes::new("p:", Box::new(move |unwanted| sink.lock().unwrap().push(unwanted)));
-        (Arc::new(mailboxes), returned)
+        (Arc::new(mailboxes), returned, Key::new("a:b").unwrap(), Owner::from_id(7))
     }
 
     fn poll(wake: &mut (impl Future<Output = Woken> + Unpin)) -> Option<Woken> {
-        match pin!(wake).poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(woken) => Some(woken),
-            Poll::Pending => None,
-        }
+        wake.now_or_never()
     }
 
     fn message(owner: Owner) -> Vec<u8> {
@@ -308,8 +258,7 @@ mod tests {
 
     #[test]
     fn a_message_reaches_its_mailbox_and_is_consumed_once() {
-        let (mailboxes, returned) = mailboxes();
-        let (key, owner) = (Key::new("a:b").unwrap(), Owner::from_id(7));
+        let (mailboxes, returned, key, owner) = mailboxes();
         let mut wake = mailboxes.register(&key, owner).into_wake();
         assert_eq!(poll(&mut wake), None);
         mailboxes.deliver(&message(owner), 999);
@@ -321,8 +270,7 @@ mod tests {
 
     #[test]
     fn a_grant_that_nobody_wants_is_handed_back() {
-        let (mailboxes, returned) = mailboxes();
-        let (key, owner) = (Key::new("a:b").unwrap(), Owner::from_id(7));
+        let (mailboxes, returned, key, owner) = mailboxes();
         mailboxes.deliver(&message(owner), 0);
         assert_eq!(returned.lock().unwrap().drain(..).collect::<Vec<_>>(), [(key.clone(), owner)]);
         // A wake that is dropped with its grant undelivered.
@@ -340,8 +288,7 @@ mod tests {
 
     #[test]
     fn a_message_that_comes_after_the_answer_hands_nothing_back() {
-        let (mailboxes, returned) = mailboxes();
-        let (key, owner) = (Key::new("a:b").unwrap(), Owner::from_id(7));
+        let (mailboxes, returned, key, owner) = mailboxes();
         let wake = mailboxes.register(&key, owner).into_wake();
         mailboxes.granted(owner);
         drop(wake);
@@ -358,8 +305,7 @@ mod tests {
 
     #[test]
     fn a_number_not_above_the_floor_is_no_grant() {
-        let (mailboxes, returned) = mailboxes();
-        let (key, owner) = (Key::new("a:b").unwrap(), Owner::from_id(7));
+        let (mailboxes, returned, key, owner) = mailboxes();
         let mut wake = mailboxes.register(&key, owner).into_wake();
         mailboxes.deliver(&message(owner), 1000);
         assert_eq!(poll(&mut wake), Some(Woken::Ask));
@@ -369,8 +315,7 @@ mod tests {
 
     #[test]
     fn a_second_wake_that_is_ignored_hands_nothing_back() {
-        let (mailboxes, returned) = mailboxes();
-        let (key, owner) = (Key::new("a:b").unwrap(), Owner::from_id(7));
+        let (mailboxes, returned, key, owner) = mailboxes();
         let mut first = mailboxes.register(&key, owner).into_wake();
         mailboxes.ask_all();
         assert_eq!(poll(&mut first), Some(Woken::Ask));
@@ -384,8 +329,7 @@ mod tests {
 
     #[test]
     fn after_a_reconnect_all_ask_and_a_second_wake_goes_on() {
-        let (mailboxes, returned) = mailboxes();
-        let (key, owner) = (Key::new("a:b").unwrap(), Owner::from_id(7));
+        let (mailboxes, returned, key, owner) = mailboxes();
         let mut first = mailboxes.register(&key, owner).into_wake();
         assert_eq!(poll(&mut mailboxes.listen_again(owner)), None);
         mailboxes.ask_all();
@@ -400,7 +344,7 @@ mod tests {
 
     #[test]
     fn foreign_messages_are_ignored() {
-        let (mailboxes, returned) = mailboxes();
+        let (mailboxes, returned, ..) = mailboxes();
         for text in ["", "g1:", "p1", "g1:zz:1:1:p:a", "g2:0000"] {
             mailboxes.deliver(text.as_bytes(), 0);
         }

@@ -147,9 +147,7 @@ pub(super) trait Database: fmt::Debug + Send + Sync + 'static {
 
 /// An engine that sends its requests to a database in batches.
 pub struct Batched {
-    database: Arc<dyn Database>,
     promises: Promises,
-    background: Background,
     batcher: Arc<Batcher>,
     /// Used only if the database sends notifications.
     mailboxes: Arc<Mailboxes>,
@@ -158,7 +156,7 @@ pub struct Batched {
 
 impl fmt::Debug for Batched {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Batched").field(&self.database).finish()
+        f.debug_tuple("Batched").field(&self.batcher.database).finish()
     }
 }
 
@@ -166,10 +164,10 @@ impl Batched {
     /// An engine over a connected database. In the database's notifications keys begin with `prefix`.
     pub(super) fn new(database: Arc<dyn Database>, prefix: &str, background: &Background) -> Batched {
         let promises = database.promises();
-        let batcher = Arc::new(Batcher::new(database.clone(), background));
-        let mailboxes = Arc::new(Mailboxes::new(prefix, release_unwanted(&batcher, background)));
+        let batcher = Arc::new(Batcher::new(database, background));
+        let mailboxes = Arc::new(Mailboxes::new(prefix, release_unwanted(&batcher)));
         let waits = Waits::new(promises.wakes == Wakes::Poll, background);
-        Batched { database, promises, background: background.clone(), batcher, mailboxes, waits }
+        Batched { promises, batcher, mailboxes, waits }
     }
 
     /// Where the database's notifications go.
@@ -178,13 +176,9 @@ impl Batched {
         self.mailboxes.clone()
     }
 
-    fn is_notified(&self) -> bool {
-        self.promises.wakes != Wakes::Poll
-    }
-
     /// `sent`: when the request was made.
     fn busy(&self, stake: &Stake, blocker: Blocker, wake: Wake, sent: Moment) -> Busy {
-        let took = self.background.now().since(sent);
+        let took = self.batcher.background.now().since(sent);
         let ask_within = self.waits.ask_within(stake.owner, stake.term, &blocker, took);
         Busy { ahead: blocker.ahead, wake, ask_within, holder: blocker.holder }
     }
@@ -193,8 +187,7 @@ impl Batched {
         match reply {
             RenewReply::Holds(term) => Renewed::Kept(term),
             RenewReply::Waits(blocker) => {
-                let wake =
-                    if self.is_notified() { self.mailboxes.listen_again(stake.owner) } else { Wake::never() };
+                let wake = self.mailboxes.listen_again(stake.owner);
                 Renewed::Waiting(self.busy(stake, blocker, wake, sent))
             }
             RenewReply::Lost => {
@@ -215,13 +208,13 @@ impl Batched {
 }
 
 /// Releases a key that was handed to a waiter that has gone.
-fn release_unwanted(batcher: &Arc<Batcher>, background: &Background) -> super::mailboxes::ReleaseUnwanted {
-    let (batcher, background) = (Arc::downgrade(batcher), background.clone());
+fn release_unwanted(batcher: &Arc<Batcher>) -> super::mailboxes::ReleaseUnwanted {
+    let batcher = Arc::downgrade(batcher);
     Box::new(move |(key, owner)| {
         let Some(batcher) = batcher.upgrade() else { return };
         let mode = super::Mode::Exclusive;
         let stake = Stake { key, owner, mode, term: Duration::ZERO, raw: None };
-        background.spawn(async move {
+        batcher.background.clone().spawn(async move {
             // If this fails, the hold expires with its short term.
             let _ = batcher.send(Request::Release(stake)).await;
         });
@@ -240,10 +233,10 @@ impl driver::Driver for Batched {
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
         // A full batch of the longest values is half of what MariaDB accepts in one message.
         driver::check_value(claim)?;
-        let notified = claim.join && self.is_notified();
+        let notified = claim.join && !self.waits.polls;
         // Register before sending, so that no notification is missed.
         let mailbox = notified.then(|| self.mailboxes.register(&claim.key, claim.owner));
-        let sent = self.background.now();
+        let sent = self.batcher.background.now();
         match self.batcher.send(Request::Claim(claim.clone())).await? {
             Reply::Granted { raw, term, made } => {
                 self.mailboxes.granted(claim.owner);
@@ -261,8 +254,8 @@ impl driver::Driver for Batched {
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
-        let sent = self.background.now();
-        let replies = self.database.renew(stakes).await?;
+        let sent = self.batcher.background.now();
+        let replies = self.batcher.database.renew(stakes).await?;
         Ok(stakes.iter().zip(replies).map(|(stake, reply)| self.renewed(stake, reply, sent)).collect())
     }
 
@@ -277,20 +270,20 @@ impl driver::Driver for Batched {
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        self.database.note(stake, record).await?.then_some(()).ok_or_else(driver::not_held)
+        self.batcher.database.note(stake, record).await?.then_some(()).ok_or_else(driver::not_held)
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        let snapshot = self.database.look(key).await?;
-        Ok(snapshot.view(super::look_again(&self.background)))
+        let snapshot = self.batcher.database.look(key).await?;
+        Ok(snapshot.view(super::look_again(&self.batcher.background)))
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        self.database.list(starts_with, after.as_ref()).await
+        self.batcher.database.list(starts_with, after.as_ref()).await
     }
 
     async fn time(&self, _key: &Key) -> Result<Duration> {
-        self.database.time().await
+        self.batcher.database.time().await
     }
 }
 
@@ -455,26 +448,16 @@ impl Batcher {
         }
         if !batch.is_empty() {
             let requests: Vec<Request> = batch.iter().map(|pending| pending.request.clone()).collect();
+            let mut replies = self.database.execute(&requests, false).await.map(Vec::into_iter);
             let mut alone = BTreeMap::<Key, Vec<Pending>>::new();
-            match self.database.execute(&requests, false).await {
-                Ok(replies) => {
-                    for (pending, reply) in batch.into_iter().zip(replies) {
-                        match reply {
-                            Reply::Alone => alone.entry(pending.key().clone()).or_default().push(pending),
-                            reply => self.complete(pending, Ok(reply)),
-                        }
+            for pending in batch {
+                match replies.as_mut().map(Iterator::next) {
+                    Err(error) if error.may_have_taken_effect() => self.complete(pending, Err(error.clone())),
+                    // A batch that failed changed nothing, and one request may have caused the failure.
+                    Err(_) | Ok(Some(Reply::Alone)) => {
+                        alone.entry(pending.key().clone()).or_default().push(pending)
                     }
-                }
-                Err(error) if error.may_have_taken_effect() => {
-                    for pending in batch {
-                        self.complete(pending, Err(error.clone()));
-                    }
-                }
-                // The batch changed nothing, and one request may have caused the failure.
-                Err(_) => {
-                    for pending in batch {
-                        alone.entry(pending.key().clone()).or_default().push(pending);
-                    }
+                    Ok(reply) => self.complete(pending, reply.ok_or_else(unexpected)),
                 }
             }
             alone.into_values().for_each(|requests| self.send_alone(requests));
@@ -496,8 +479,7 @@ impl Batcher {
                 let reply = if pending.is_dropped() { Err(dropped()) } else { batcher.alone(&pending).await };
                 batcher.complete(pending, reply);
             }
-            let mut state = batcher.lock();
-            batcher.schedule(&mut state);
+            batcher.schedule(&mut batcher.lock());
         });
     }
 
@@ -595,16 +577,13 @@ impl Waits {
     }
 
     fn poll(&self, owner: Owner, ahead: usize, took: Duration) -> Duration {
-        let times = {
-            let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
-            let count = counts.entry(owner).or_insert(PollCount { times: 0, ahead });
-            if ahead < count.ahead {
-                *count = PollCount { times: 0, ahead };
-            }
-            count.times += 1;
-            count.times
-        };
-        let span = FIRST.saturating_mul(1 << (times - 1).min(10)).min(LAST).max(took * BACKOFF);
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = counts.entry(owner).or_insert(PollCount { times: 0, ahead });
+        if ahead < count.ahead {
+            *count = PollCount { times: 0, ahead };
+        }
+        let span = FIRST.saturating_mul(1 << count.times.min(10)).min(LAST).max(took * BACKOFF);
+        count.times += 1;
         let span = span.saturating_mul(u32::try_from(ahead).unwrap_or(u32::MAX).saturating_add(1));
         // Spreads the polls if many keys became free together.
         self.background.jitter(span * 3 / 4..span * 5 / 4)

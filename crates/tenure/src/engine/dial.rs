@@ -1,6 +1,7 @@
 //! Reaching a server by its name, which may have several addresses.
 
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -18,11 +19,31 @@ const SILENT: Duration = Duration::from_secs(60);
 /// # Errors
 /// The error of the last attempt.
 pub async fn dial(host: &str, port: u16) -> io::Result<TcpStream> {
-    let addresses: Vec<_> = tokio::net::lookup_host((host, port)).await?.map(TcpStream::connect).collect();
-    let stream = race(addresses, HEAD_START).await?;
+    any_address(host, port, HEAD_START, |address| connect(address, SILENT, SILENT / 4)).await
+}
+
+/// Races attempts at the addresses of a name.
+pub(in crate::engine) async fn any_address<T, E: From<io::Error>, A: Future<Output = Result<T, E>>>(
+    host: &str,
+    port: u16,
+    head_start: Duration,
+    attempt: impl FnMut(SocketAddr) -> A,
+) -> Result<T, E> {
+    let attempts = tokio::net::lookup_host((host, port)).await?.map(attempt).collect();
+    race(attempts, head_start).await
+}
+
+/// Connects to one address. Keepalive probes begin when the stream has been idle for `idle`.
+pub(in crate::engine) async fn connect(
+    address: SocketAddr,
+    idle: Duration,
+    interval: Duration,
+) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(&stream, true)?;
-    sockopt::set_tcp_keepidle(&stream, SILENT)?;
-    sockopt::set_tcp_keepintvl(&stream, SILENT / 4)?;
+    sockopt::set_tcp_keepidle(&stream, idle)?;
+    sockopt::set_tcp_keepintvl(&stream, interval)?;
     Ok(stream)
 }
 
@@ -40,7 +61,7 @@ pub(in crate::engine) async fn speaks_tls(host: &str, port: u16) -> bool {
 }
 
 /// The first attempt that succeeds. Each begins when the one before has failed, or has had its head start.
-pub(in crate::engine) async fn race<T, E: From<io::Error>>(
+async fn race<T, E: From<io::Error>>(
     attempts: Vec<impl Future<Output = Result<T, E>>>,
     head_start: Duration,
 ) -> Result<T, E> {

@@ -1,6 +1,7 @@
 //! Where the server is and how to log in: from a URL, or from settings the caller has.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use sqlx::mysql::{MySqlConnectOptions, MySqlConnection, MySqlSslMode};
 
 use super::connection::failure;
 use crate::engine::credentials::{Ask, Credentials};
-use crate::engine::dial::race;
+use crate::engine::dial::any_address;
 use crate::engine::sql::codec::no_connection;
 pub use crate::engine::sql::options::DEFAULT_REQUEST_LIMIT;
 use crate::engine::sql::options::{self, LONGEST_TERM, SHORTEST_TERM};
@@ -177,22 +178,20 @@ impl Options {
         made.map_err(|error| self.addressed(error))
     }
 
-    /// Logs in at the first address that answers. The driver would wait for a silent one, and never try the next.
+    /// Logs in at the first address that answers. The driver accepts no stream; left to itself, it would wait for a silent
+    /// address and never try the next.
     async fn reach(&self, login: &MySqlConnectOptions) -> sqlx::Result<MySqlConnection> {
         let Some(name) = &self.name else { return MySqlConnection::connect_with(login).await };
-        let mut attempts = Vec::new();
-        for address in tokio::net::lookup_host((name.as_str(), login.get_port())).await? {
+        let attempt = |address: SocketAddr| async move {
             let login = login.clone().host(&address.ip().to_string()).tls_sni_servername(name);
-            attempts.push(async move {
-                match MySqlConnection::connect_with(&login).await {
-                    Err(sqlx::Error::Io(error)) if error.raw_os_error().is_some() => Err(error),
-                    // A refusal is a reply of the server, too.
-                    answered => Ok(answered),
-                }
-            });
-        }
+            match MySqlConnection::connect_with(&login).await {
+                Err(sqlx::Error::Io(error)) if error.raw_os_error().is_some() => Err(error),
+                // A refusal is a reply of the server, too.
+                answered => Ok(answered),
+            }
+        };
         // Whole logins, and a long head start: the server blocks a host that hangs up too often.
-        race(attempts, self.limit / 3).await?
+        any_address(name, login.get_port(), self.limit / 3, attempt).await?
     }
 
     /// The server's address, for messages.

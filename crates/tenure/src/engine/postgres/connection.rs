@@ -2,19 +2,24 @@
 
 use std::error::Error as _;
 use std::io;
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::stream::{BoxStream, StreamExt as _, poll_fn};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UnixStream;
+use tokio_postgres::config::{Host, TargetSessionAttrs};
 use tokio_postgres::error::{DbError, SqlState};
-use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
+use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::types::{FromSql, Type};
-use tokio_postgres::{AsyncMessage, Client, Config, NoTls, Row, Socket};
+use tokio_postgres::{AsyncMessage, Client, Config, NoTls, Row};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::options::{Hold, Options};
+use super::options::{Hold, KEEPALIVE, Options};
+use crate::engine::dial::{any_address, connect};
 use crate::engine::sql::codec::{
     Columns, bad_reply, connection_failed, no_connection, plain, speaks_no_tls, unavailable,
 };
@@ -60,18 +65,19 @@ impl Connection {
     }
 }
 
-/// Connects to the first host that accepts writes, within the time limit. Only one query has run on the connection.
+/// Connects to the first host that accepts writes, within the time limit. The session has no state yet.
 pub(super) async fn dial(options: &Options) -> Result<Connection> {
-    let hosts = options.each_host();
+    let (config, servers) = (options.config(), options.servers());
     // A login at a distant server takes most of a second.
-    let limit = options.limit / u32::try_from(hosts.len().min(2)).unwrap_or(1);
+    let limit = if servers.len() > 1 { options.limit / 2 } else { options.limit };
     let mut trouble = unavailable("the URL names no host");
-    for host in hosts {
+    for (at, (host, port)) in servers.iter().enumerate() {
         let made = tokio::time::timeout(limit, async {
-            let mut connection = match &options.tls {
-                None => log_in(&host, NoTls).await?,
-                Some(tls) => log_in(&host, MakeRustlsConnect::new((**tls).clone())).await?,
-            };
+            let made = reach(options, &config, host, config.get_hostaddrs().get(at), *port).await;
+            // Nothing was sent yet, so nothing can have taken effect.
+            let failed =
+                |error: io::Error| error.downcast().unwrap_or_else(|io| connection_failed(&io)).surely();
+            let mut connection = made.map_err(failed)?;
             driven(&mut connection.messages, check(&connection.client, options.hold)).await?;
             Ok(connection)
         });
@@ -86,17 +92,55 @@ pub(super) async fn dial(options: &Options) -> Result<Connection> {
     Err(trouble.prefixed(&format!("{}: ", options.address())))
 }
 
-async fn log_in<T>(host: &Config, tls: T) -> Result<Connection>
+/// Logs in at any address of a host, or at its `hostaddr`. Whole logins are tried: one address may refuse what the next accepts.
+async fn reach(
+    options: &Options,
+    config: &Config,
+    host: &Host,
+    hostaddr: Option<&IpAddr>,
+    port: u16,
+) -> io::Result<Connection> {
+    let name = match host {
+        Host::Tcp(name) => name.as_str(),
+        Host::Unix(_) if hostaddr.is_some() => "",
+        Host::Unix(folder) => {
+            let stream = UnixStream::connect(folder.join(format!(".s.PGSQL.{port}"))).await?;
+            return log_in(options, config, stream, "").await.map_err(io::Error::other);
+        }
+    };
+    // An address that is silent leaves time for the next one.
+    let share = options.limit / 3;
+    let attempt = |address| async move {
+        let stream = tokio::time::timeout(share, connect(address, KEEPALIVE, KEEPALIVE / 3)).await;
+        let stream = stream.map_err(|_| io::Error::other("connection timed out"))??;
+        #[cfg(target_os = "linux")]
+        rustix::net::sockopt::set_tcp_user_timeout(&stream, super::options::UNCONFIRMED_MS)?;
+        log_in(options, config, stream, name).await.map_err(io::Error::other)
+    };
+    any_address(&hostaddr.map_or_else(|| name.to_owned(), IpAddr::to_string), port, share, attempt).await
+}
+
+/// `name`: what the server's certificate must be for.
+async fn log_in<S>(options: &Options, config: &Config, stream: S, name: &str) -> Result<Connection>
 where
-    T: MakeTlsConnect<Socket>,
-    T::Stream: Send + 'static,
-    T::TlsConnect: Send,
-    <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let made = host.connect(tls).await;
-    // Nothing was sent yet, so nothing can have taken effect.
-    let (client, mut connection) = made.map_err(|error| failure(error).surely())?;
-    let messages = Box::pin(poll_fn(move |cx| connection.poll_message(cx)));
+    let (client, mut messages) = match &options.tls {
+        None => {
+            let (client, mut connection) = config.connect_raw(stream, NoTls).await.map_err(failure)?;
+            (client, poll_fn(move |cx| connection.poll_message(cx)).boxed())
+        }
+        Some(tls) => {
+            let Ok(tls) =
+                MakeTlsConnect::<S>::make_tls_connect(&mut MakeRustlsConnect::new((**tls).clone()), name);
+            let (client, mut connection) = config.connect_raw(stream, tls).await.map_err(failure)?;
+            (client, poll_fn(move |cx| connection.poll_message(cx)).boxed())
+        }
+    };
+    // The caller's own settings may ask for the primary among the addresses of one name.
+    if config.get_target_session_attrs() != TargetSessionAttrs::Any {
+        driven(&mut messages, check(&client, options.hold)).await?;
+    }
     Ok(Connection { client: Arc::new(client), messages })
 }
 

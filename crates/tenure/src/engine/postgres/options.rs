@@ -37,9 +37,9 @@ const LONGEST_NAME: usize = 63;
 /// How many connections hold session locks by default.
 const CONNECTIONS: usize = 4;
 /// How long a connection may be idle before the kernel sends keep-alive probes.
-const KEEPALIVE: Duration = Duration::from_secs(15);
+pub(super) const KEEPALIVE: Duration = Duration::from_secs(15);
 /// How long what was sent may stay unconfirmed.
-const UNCONFIRMED: Duration = Duration::from_secs(20);
+pub(super) const UNCONFIRMED_MS: u32 = 20_000;
 
 /// What a hold rests on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,7 +103,7 @@ impl Options {
     /// Connects with `config`, without TLS: [`tls`](Options::tls) switches it on.
     pub fn from_config(mut config: Config) -> Options {
         config.keepalives(true).keepalives_idle(KEEPALIVE).keepalives_interval(KEEPALIVE / 3);
-        config.tcp_user_timeout(UNCONFIRMED);
+        config.tcp_user_timeout(Duration::from_millis(UNCONFIRMED_MS.into()));
         if config.get_application_name().is_none() {
             config.application_name("tenure");
         }
@@ -185,47 +185,15 @@ impl Options {
         config
     }
 
-    /// The same for each host alone. The driver waits without a limit of its own for a host that accepts a connection and stays
-    /// silent, and never tries the next.
-    pub(super) fn each_host(&self) -> Vec<Config> {
-        let all = self.config();
-        if all.get_hosts().len() < 2 {
-            return vec![all];
-        }
-        let ports = all.get_ports();
-        let alone = |(at, host): (usize, &Host)| {
-            let mut one = Config::new();
-            if let Some(user) = all.get_user() {
-                one.user(user);
-            }
-            if let Some(password) = all.get_password() {
-                one.password(password);
-            }
-            if let Some(name) = all.get_dbname() {
-                one.dbname(name);
-            }
-            if let Some(options) = all.get_options() {
-                one.options(options);
-            }
-            if let Some(name) = all.get_application_name() {
-                one.application_name(name);
-            }
-            if let Some(limit) = all.get_connect_timeout() {
-                one.connect_timeout(*limit);
-            }
-            if let Some(address) = all.get_hostaddrs().get(at) {
-                one.hostaddr(*address);
-            }
-            one.ssl_mode(all.get_ssl_mode()).channel_binding(all.get_channel_binding());
-            one.keepalives_idle(KEEPALIVE).keepalives_interval(KEEPALIVE / 3).tcp_user_timeout(UNCONFIRMED);
-            one.port(ports.get(at).or(ports.first()).copied().unwrap_or(PORT));
-            match host {
-                Host::Tcp(name) => one.host(name),
-                Host::Unix(path) => one.host_path(path),
-            };
-            one
+    /// The hosts with their ports, in the order in which they are tried.
+    pub(super) fn servers(&self) -> Vec<(Host, u16)> {
+        let hosts = match self.config.get_hosts() {
+            [] => self.config.get_hostaddrs().iter().map(|address| Host::Tcp(address.to_string())).collect(),
+            hosts => hosts.to_vec(),
         };
-        all.get_hosts().iter().enumerate().map(alone).collect()
+        let ports = self.config.get_ports();
+        let port = |at: usize| ports.get(at).or(ports.first()).copied().unwrap_or(PORT);
+        hosts.into_iter().zip((0..).map(port)).collect()
     }
 
     /// The same servers for sqlx, in whose transactions tokens are checked: one for each host.
@@ -254,28 +222,20 @@ impl Options {
         if let Some(cert) = cert {
             login = login.ssl_client_cert(cert).ssl_client_key(key.as_ref().unwrap_or(cert));
         }
-        let ports = config.get_ports();
-        let of = |(at, host): (usize, &Host)| {
-            let login = login.clone().port(ports.get(at).or(ports.first()).copied().unwrap_or(PORT));
-            match host {
-                Host::Tcp(name) => login.host(name),
-                Host::Unix(path) => login.socket(path),
-            }
+        let of = |(host, port)| match host {
+            Host::Tcp(name) => login.clone().port(port).host(&name),
+            Host::Unix(path) => login.clone().port(port).socket(path),
         };
-        config.get_hosts().iter().enumerate().map(of).collect()
+        self.servers().into_iter().map(of).collect()
     }
 
     /// The server's address, for messages.
     pub(super) fn address(&self) -> String {
-        let ports = self.config.get_ports();
-        let address = |(at, host): (usize, &Host)| {
-            let port = ports.get(at).or(ports.first()).copied().unwrap_or(PORT);
-            match host {
-                Host::Tcp(name) => format!("{name}:{port}"),
-                Host::Unix(path) => path.display().to_string(),
-            }
+        let address = |(host, port)| match host {
+            Host::Tcp(name) => format!("{name}:{port}"),
+            Host::Unix(path) => path.display().to_string(),
         };
-        self.config.get_hosts().iter().enumerate().map(address).collect::<Vec<_>>().join(",")
+        self.servers().into_iter().map(address).collect::<Vec<_>>().join(",")
     }
 }
 
@@ -332,9 +292,8 @@ mod tests {
 
         let many = Options::from_url("postgresql://a@127.0.0.1,[::1]:5433/x").unwrap();
         assert!(many.address().starts_with("127.0.0.1:"), "{}", many.address());
-        let each = many.each_host();
-        assert_eq!(each.iter().map(Config::get_ports).collect::<Vec<_>>(), [[5432], [5433]]);
-        assert!(each.iter().all(|one| one.get_user() == Some("a") && one.get_dbname() == Some("x")));
+        assert_eq!(many.servers().iter().map(|(_, port)| *port).collect::<Vec<_>>(), [5432, 5433]);
+        assert_eq!((many.config().get_user(), many.config().get_dbname()), (Some("a"), Some("x")));
         let socket = Options::from_url("postgres://%2Frun%2Fpostgresql/x").unwrap();
         assert_eq!(socket.address(), "/run/postgresql");
     }

@@ -2,7 +2,6 @@
 //!
 //! It also holds the client's liveness lock, by which other clients tell whether its queue entries still count.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -22,18 +21,10 @@ const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
 /// The delay before a failed connect is retried.
 const AGAIN: std::ops::Range<Duration> = Duration::from_millis(250)..Duration::from_millis(750);
 
-pub(super) enum ControlCommand {
-    /// Terminate this session: the client has given it up.
-    End(Backend),
-    /// The control session may be dead.
-    Suspect,
-}
-
 /// An open control session.
 pub(super) struct Control {
     connection: Connection,
     backend: Backend,
-    life: i64,
 }
 
 impl Control {
@@ -61,13 +52,10 @@ impl Control {
              select pg_advisory_lock(({life}::bigint >> 31)::int, ({life}::bigint & 2147483647)::int)"
         );
         connection.execute(&setup).await?;
-        Ok(Control { connection, backend, life })
-    }
-
-    /// From now on queue entries name this session's liveness lock, and queries use its connection.
-    pub(super) fn introduce(&self, shared: &Shared) {
-        shared.life.store(self.life, Ordering::Release);
-        shared.client.send_replace(Some(self.connection.client.clone()));
+        // From now on queue entries name this session's liveness lock, and queries use its connection.
+        shared.life.store(life, Ordering::Release);
+        shared.client.send_replace(Some(connection.client.clone()));
+        Ok(Control { connection, backend })
     }
 }
 
@@ -75,29 +63,26 @@ async fn process(connection: &mut Connection) -> Result<Backend> {
     Ok(driven(&mut connection.messages, backend_of(&connection.client, "0::bigint")).await?.0)
 }
 
-/// Listens, over one session after another, until the engine is dropped.
+/// Listens, over one session after another.
 pub(super) async fn run(
     shared: Arc<Shared>,
-    mut commands: mpsc::UnboundedReceiver<ControlCommand>,
+    mut given_up: mpsc::UnboundedReceiver<Backend>,
     workers: Vec<mpsc::UnboundedSender<Command>>,
     mut control: Control,
 ) {
-    let mut to_end = VecDeque::new();
+    // Outlives a control session that fails while it terminates this one.
+    let mut ending = None;
     loop {
         let Connection { client, mut messages } = control.connection;
         tokio::select! {
             biased;
             _ = drive(&mut messages, |payload| forward(payload, &workers)) => {}
-            is_wanted = serve(&shared, &client, &mut commands, &mut to_end) => if !is_wanted {
-                return;
-            },
+            () = serve(&shared, &client, &mut given_up, &mut ending) => {}
         }
         drop(messages);
         shared.client.send_replace(None);
-        to_end.push_back(control.backend);
-        let Some(next) = reopen(&shared, &mut commands, &mut to_end).await else { return };
-        control = next;
-        control.introduce(&shared);
+        shared.end(control.backend);
+        control = reopen(&shared).await;
         // Queue entries still name the liveness lock of the old session.
         for worker in &workers {
             let _ = worker.send(Command::Rewake);
@@ -105,52 +90,43 @@ pub(super) async fn run(
     }
 }
 
-/// Tries until a session is open. `None`: the engine was dropped.
-async fn reopen(
-    shared: &Shared,
-    commands: &mut mpsc::UnboundedReceiver<ControlCommand>,
-    to_end: &mut VecDeque<Backend>,
-) -> Option<Control> {
+async fn reopen(shared: &Shared) -> Control {
+    let background = &shared.background;
     loop {
         match shared.in_time(Control::open(shared, None)).await {
-            Ok(control) => return Some(control),
+            Ok(control) => return control,
             Err(error) => {
                 tracing::warn!(%error, "the session that listens could not be reopened; waiters poll")
             }
         }
-        let again = shared.background.now() + shared.background.jitter(AGAIN);
-        while let Some(command) = shared.before(again, commands.recv()).await {
-            if let ControlCommand::End(backend) = command? {
-                to_end.push_back(backend);
-            }
-        }
+        background.sleep_until(background.now() + background.jitter(AGAIN)).await;
     }
 }
 
-/// Executes commands until the session fails (true) or the engine is dropped (false).
+/// Terminates sessions that were given up, and pings on a suspicion, until the control session fails to reply.
 async fn serve(
     shared: &Shared,
     client: &Client,
-    commands: &mut mpsc::UnboundedReceiver<ControlCommand>,
-    to_end: &mut VecDeque<Backend>,
-) -> bool {
+    given_up: &mut mpsc::UnboundedReceiver<Backend>,
+    ending: &mut Option<Backend>,
+) {
     let soon = || shared.background.now() + SIGN_OF_LIFE;
     let end = shared.names.sql("select @.session_end($1, $2)");
     loop {
-        while let Some(Backend { pid, started }) = to_end.front().copied() {
+        if let Some(Backend { pid, started }) = *ending {
             let values: [Value<'_>; 2] = [(&pid, Type::INT4), (&started, Type::INT8)];
             let reply = shared.before(soon(), client.query_typed(&end, &values)).await;
             // A refusal will do, too: it shows that the control session is alive.
             if reply.is_none_or(|reply| reply.is_err_and(|error| error.as_db_error().is_none())) {
-                return true;
+                return;
             }
-            to_end.pop_front();
+            *ending = None;
         }
-        match commands.recv().await {
-            None => return false,
-            Some(ControlCommand::End(backend)) => to_end.push_back(backend),
-            Some(ControlCommand::Suspect) => {
-                let Some(Ok(())) = shared.before(soon(), client.batch_execute("")).await else { return true };
+        tokio::select! {
+            biased;
+            Some(backend) = given_up.recv() => *ending = Some(backend),
+            () = shared.suspicion.notified() => {
+                let Some(Ok(())) = shared.before(soon(), client.batch_execute("")).await else { return };
             }
         }
     }

@@ -20,12 +20,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::oneshot::{self, Receiver, Sender};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Row};
 
 use self::backend::{Backend, SessionConnection, get};
-use self::control::{Control, ControlCommand};
+use self::control::Control;
 use self::names::Names;
 use self::worker::{Command, Request, SHORTEST_IDLE_TIMEOUT, Worker};
 use super::connection::{dial, failure};
@@ -86,7 +86,9 @@ struct Shared {
     life: AtomicI64,
     doubt: OnceLock<Doubt>,
     client: watch::Sender<Option<Arc<Client>>>,
-    control: mpsc::UnboundedSender<ControlCommand>,
+    /// Tells the control session that it may be dead.
+    suspicion: Notify,
+    given_up: mpsc::UnboundedSender<Backend>,
 }
 
 impl Shared {
@@ -122,15 +124,14 @@ impl Shared {
             Some(client.query_typed(&self.names.sql(text), values).await.map_err(failure))
         };
         self.before(self.background.now() + self.options.limit, running).await.flatten().ok_or_else(|| {
-            let _ = self.control.send(ControlCommand::Suspect);
+            self.suspicion.notify_one();
             unavailable("the database did not answer in time").maybe()
         })?
     }
 
-    /// Has a session terminated that was given up. What broke it may have broken the control session, too.
+    /// Has the control session terminate a session that was given up.
     fn end(&self, backend: Backend) {
-        let _ = self.control.send(ControlCommand::Suspect);
-        let _ = self.control.send(ControlCommand::End(backend));
+        let _ = self.given_up.send(backend);
     }
 }
 
@@ -150,7 +151,7 @@ impl fmt::Debug for Sessions {
 /// Opens the sessions of a client.
 pub(super) async fn open(options: super::Options, background: &Background) -> Result<Arc<dyn Engine>> {
     let promises = Promises { longest_term: LONGEST_TERM.min(options.longest_term), ..promises() };
-    let (control, commands) = mpsc::unbounded_channel();
+    let (given_up, to_end) = mpsc::unbounded_channel();
     let shared = Arc::new(Shared {
         names: Names::new(&options.schema, &options.prefix),
         channel: format!("tenure_{}", background.owner()),
@@ -160,7 +161,8 @@ pub(super) async fn open(options: super::Options, background: &Background) -> Re
         life: AtomicI64::new(0),
         doubt: OnceLock::new(),
         client: watch::Sender::new(None),
-        control,
+        suspicion: Notify::new(),
+        given_up,
     });
     // Holds are renewed where they are claimed: the connection is the proof.
     let requests = background.requests();
@@ -171,14 +173,13 @@ pub(super) async fn open(options: super::Options, background: &Background) -> Re
         workers.push(worker);
         requests.spawn(Worker::new(shared.clone(), commands, connection).run());
     }
-    requests.spawn(control::run(shared.clone(), commands, workers.clone(), control));
+    requests.spawn(control::run(shared.clone(), to_end, workers.clone(), control));
     Ok(Arc::new(Sessions { shared, workers, promises }))
 }
 
 async fn open_all(shared: Arc<Shared>) -> Result<(Vec<SessionConnection>, Control)> {
     let mut first = shared.in_time(dial(&shared.options)).await?;
     let control = shared.in_time(Control::open(&shared, Some(&mut first))).await?;
-    control.introduce(&shared);
     let mut connections =
         vec![shared.in_time(SessionConnection::over(&shared, first, SHORTEST_IDLE_TIMEOUT)).await?];
     let others =

@@ -6,7 +6,6 @@ use std::time::Duration;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Row, Statement};
 
-use super::names::Names;
 use super::worker::{Renewal, linger};
 use super::{Shared, Value};
 use crate::engine::Claim;
@@ -34,7 +33,11 @@ pub(super) struct Session {
     pub(super) backend: Backend,
     /// The counter's value when the session was opened: no grant is below it.
     minimum: i64,
-    calls: Calls,
+    // The frequent calls, prepared: the server parses them once per session.
+    claim: Statement,
+    release: Statement,
+    renew: Statement,
+    refresh: Statement,
 }
 
 /// A server process, by pid and start time, so that no other is taken for it.
@@ -42,14 +45,6 @@ pub(super) struct Session {
 pub(super) struct Backend {
     pub(super) pid: i32,
     pub(super) started: i64,
-}
-
-/// The frequent calls, prepared: the server parses them once per session.
-struct Calls {
-    claim: Statement,
-    release: Statement,
-    renew: Statement,
-    refresh: Statement,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,12 +76,8 @@ impl SessionConnection {
     /// Sets up a session over an open connection.
     pub(super) async fn over(shared: &Arc<Shared>, made: Connection, idle_timeout: Duration) -> Result<Self> {
         let Connection { client, mut messages } = made;
-        let set_up = set_up(&client, &shared.names, idle_timeout);
-        let (backend, minimum, calls) = driven(&mut messages, set_up).await?;
-        Ok(SessionConnection {
-            session: Arc::new(Session { client, shared: shared.clone(), backend, minimum, calls }),
-            messages,
-        })
+        let session = Arc::new(driven(&mut messages, set_up(shared.clone(), client, idle_timeout)).await?);
+        Ok(SessionConnection { session, messages })
     }
 }
 
@@ -109,7 +100,7 @@ impl Session {
             &how, &takes, &lock, &row, &owner, &life, &channel, &host, &term, &value, &minimum, &linger,
             &most,
         ];
-        let row = self.call(&self.calls.claim, &values).await?;
+        let row = self.call(&self.claim, &values).await?;
         Ok(match get::<Option<i16>>(&row, "verdict")? {
             Some(1) => ClaimReply::Granted { raw: unsigned(get(&row, "raw")?)? },
             Some(2) => ClaimReply::Busy(row.blocker(3, 4, 5)?),
@@ -129,22 +120,21 @@ impl Session {
         held: bool,
     ) -> Result<bool> {
         let row = self.shared.names.row(&key);
-        get(&self.call(&self.calls.release, &[&lock, &row, &owner_bytes(owner), &held]).await?, "was")
+        get(&self.call(&self.release, &[&lock, &row, &owner_bytes(owner), &held]).await?, "was")
     }
 
     /// Proves that this session is alive, and with it all its holds; writes the new expiry of `holds` for other clients.
     pub(super) async fn renew(&self, holds: &[Renewal]) -> Result<()> {
         let (locks, owners, terms) = arrays(holds);
         let rows: Vec<String> = holds.iter().map(|hold| self.shared.names.row(&hold.key)).collect();
-        self.call(&self.calls.renew, &[&locks, &rows, &owners, &terms]).await.map(drop)
+        self.call(&self.renew, &[&locks, &rows, &owners, &terms]).await.map(drop)
     }
 
     /// Refreshes queue entries. Returns what blocks each; `None` for one that has expired.
     pub(super) async fn refresh(&self, entries: &[Renewal]) -> Result<Vec<Option<Blocker>>> {
         let (locks, owners, lingers) = arrays(entries);
         let (life, channel) = (self.shared.life(), &*self.shared.channel);
-        let reply =
-            self.client.query(&self.calls.refresh, &[&locks, &owners, &lingers, &life, &channel]).await;
+        let reply = self.client.query(&self.refresh, &[&locks, &owners, &lingers, &life, &channel]).await;
         let mut blockers = vec![None; entries.len()];
         for row in &reply.map_err(failure)? {
             self.check_pid(row)?;
@@ -227,14 +217,11 @@ fn unsigned(raw: i64) -> Result<u64> {
     u64::try_from(raw).map_err(|_| Error::new(ErrorKind::Internal, "a negative number"))
 }
 
-async fn set_up(client: &Client, names: &Names, idle_timeout: Duration) -> Result<(Backend, i64, Calls)> {
+async fn set_up(shared: Arc<Shared>, client: Arc<Client>, idle_timeout: Duration) -> Result<Session> {
     let setup = format!("{SETUP}; {}", idle_timeout_sql(idle_timeout));
     client.batch_execute(&setup).await.map_err(failure)?;
-    let (backend, minimum) = backend_of(client, &names.sql("@.session_raise(false)")).await?;
-    let call = |text: &str| {
-        let text = names.sql(text);
-        async move { client.prepare(&text).await.map_err(failure) }
-    };
+    let (backend, minimum) = backend_of(&client, &shared.names.sql("@.session_raise(false)")).await?;
+    let call = async |text| client.prepare(&shared.names.sql(text)).await.map_err(failure);
     let claim = call(
         "select * from @.session_claim($1::int2, $2::bool, $3::int8, $4::text, $5::bytea, $6::int8, $7::text, \
          $8::text, $9::int8, $10::bytea, $11::int8, $12::int8, $13::int4)",
@@ -244,7 +231,7 @@ async fn set_up(client: &Client, names: &Names, idle_timeout: Duration) -> Resul
     let refresh =
         call("select * from @.session_refresh($1::int8[], $2::bytea[], $3::int8[], $4::int8, $5::text)");
     let (claim, release, renew, refresh) = tokio::try_join!(claim, release, renew, refresh)?;
-    Ok((backend, minimum, Calls { claim, release, renew, refresh }))
+    Ok(Session { client, shared, backend, minimum, claim, release, renew, refresh })
 }
 
 /// The server process of a connection, and the value of the expression `number`.

@@ -71,30 +71,27 @@ pub(super) fn halves(lock: i64) -> (u32, u32) {
 mod tests {
     use super::*;
 
-    fn names(schema: &str, prefix: &str) -> Names {
-        Names::new(schema, prefix)
-    }
+    const PREFIXED: i64 = -1_716_013_402_353_437_684;
 
-    fn lock(names: &Names, key: &str) -> i64 {
-        names.lock(&Key::new(key).unwrap())
+    fn lock(schema: &str, prefix: &str, key: &str) -> i64 {
+        Names::new(schema, prefix).lock(&Key::new(key).unwrap())
     }
 
     /// Computed by another program: `printf 'tenure/postgres/session/1\0tenure\0\0orders/42' | sha256sum`.
     #[test]
     fn r9_golden_numbers() {
-        let plain = names("tenure", "");
-        assert_eq!(lock(&plain, "orders/42"), GOLDEN[0]);
-        assert_eq!(lock(&plain, "a"), GOLDEN[1]);
-        assert_eq!(lock(&plain, "日本語"), GOLDEN[2]);
-        assert_eq!(lock(&names("tenure", "app:"), "orders/42"), GOLDEN[3]);
-        assert_eq!(lock(&names("other", ""), "orders/42"), GOLDEN[4]);
-        assert_eq!(lock(&plain, &"x".repeat(1024)), GOLDEN[5]);
+        assert_eq!(lock("tenure", "", "orders/42"), 4_713_057_731_070_541_498);
+        assert_eq!(lock("tenure", "", "a"), -9_196_978_024_606_039_758);
+        assert_eq!(lock("tenure", "", "日本語"), -154_857_040_697_137_358);
+        assert_eq!(lock("tenure", "app:", "orders/42"), PREFIXED);
+        assert_eq!(lock("other", "", "orders/42"), 2_991_442_251_566_507_683);
+        assert_eq!(lock("tenure", "", &"x".repeat(1024)), -5_529_167_693_676_666_386);
     }
 
     #[test]
     fn r9_parts_do_not_run_into_each_other() {
-        assert_ne!(lock(&names("tenure", "a"), "b"), lock(&names("tenure", ""), "ab"));
-        assert_ne!(lock(&names("tenurea", ""), "b"), lock(&names("tenure", "a"), "b"));
+        assert_ne!(lock("tenure", "a", "b"), lock("tenure", "", "ab"));
+        assert_ne!(lock("tenurea", "", "b"), lock("tenure", "a", "b"));
     }
 
     #[test]
@@ -102,23 +99,13 @@ mod tests {
         assert_eq!(halves(0x0123_4567_89ab_cdef), (0x0123_4567, 0x89ab_cdef));
         assert_eq!(halves(-1), (u32::MAX, u32::MAX));
         let key = Key::new("orders/42").unwrap();
-        let physical = names("tenure", "app:").physical(&key);
-        let (classid, objid) = halves(GOLDEN[3]);
+        let physical = Names::new("tenure", "app:").physical(&key);
+        let (classid, objid) = halves(PREFIXED);
         assert_eq!(
             physical[0],
             format!(
-                "advisory lock {} (classid {classid}, objid {objid}, objsubid 1) of app:orders/42",
-                GOLDEN[3]
+                "advisory lock {PREFIXED} (classid {classid}, objid {objid}, objsubid 1) of app:orders/42"
             )
         );
     }
-
-    const GOLDEN: [i64; 6] = [
-        4_713_057_731_070_541_498,
-        -9_196_978_024_606_039_758,
-        -154_857_040_697_137_358,
-        -1_716_013_402_353_437_684,
-        2_991_442_251_566_507_683,
-        -5_529_167_693_676_666_386,
-    ];
 }

@@ -233,7 +233,7 @@ impl Worker {
             return self.send_renewal(Vec::new(), false);
         }
         self.asleep = true;
-        self.send(Session::sleep, |_, answer| answer);
+        self.send(Session::sleep, |_, reply| reply);
     }
 
     /// Releases a hold that has expired, lets the head of the queue retry, and schedules the next check.
@@ -405,11 +405,8 @@ impl Worker {
         let owner = claim.owner;
         if self.hold(lock, owner).is_none() {
             let how = if claim.join { How::Join } else { How::Try };
-            self.locks
-                .entry(lock)
-                .or_default()
-                .claims
-                .insert(owner, PendingClaim::new(claim, how, Some(done)));
+            let entry = self.locks.entry(lock).or_default();
+            entry.claims.insert(owner, PendingClaim::new(claim, how, Some(done)));
             return self.send_claim(lock, owner);
         }
         let again = |session: Arc<Session>| session.again(lock, claim);

@@ -21,10 +21,9 @@ use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{CWD, FileType, FlockOperation, Mode, OFlags, flock, mknodat, open};
-use rustix::io::Errno;
+use rustix::io::{Errno, retry_on_intr};
 use tokio::sync::oneshot;
 
-use super::transaction::Me;
 use super::worker::Queue;
 use crate::background::Background;
 use crate::engine::Grant;
@@ -50,6 +49,13 @@ impl ClientId {
     }
 }
 
+/// This client.
+pub(super) struct Me {
+    pub(super) id: ClientId,
+    pub(super) folder: Folder,
+    pub(super) host: String,
+}
+
 /// The folder of a database's clients: `PATH.clients`. Its files get the database's permissions, as SQLite's own do: otherwise a
 /// user could neither detect that another user's client is dead nor notify it.
 #[derive(Clone, Debug)]
@@ -60,16 +66,6 @@ pub(super) struct Folder {
     group: u32,
 }
 
-/// How a client can be notified.
-pub(super) enum Reach {
-    /// Through this pipe.
-    Pipe(OwnedFd),
-    /// Its process has ended.
-    Gone,
-    /// Not at all; the client finds out when it refreshes its queue entry.
-    Unreachable,
-}
-
 /// The name of a file beside the database.
 pub(super) fn beside(database: &Path, end: &str) -> PathBuf {
     let mut name = database.as_os_str().to_owned();
@@ -78,29 +74,24 @@ pub(super) fn beside(database: &Path, end: &str) -> PathBuf {
 }
 
 impl Folder {
-    pub(super) fn of(database: &Path) -> io::Result<Folder> {
+    /// Creates the folder if it is missing. Also returns it as an open file, on which clients queue for their turn to write.
+    pub(super) fn open(database: &Path) -> io::Result<(Folder, File)> {
         let like = std::fs::metadata(database)?;
-        Ok(Folder { path: beside(database, ".clients"), mode: like.mode() & 0o666, group: like.gid() })
-    }
-
-    /// Creates the folder if it is missing.
-    pub(super) fn make(&self) -> io::Result<()> {
-        match std::fs::create_dir(&self.path) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && self.path.is_dir() => Ok(()),
+        let (path, mode) = (beside(database, ".clients"), like.mode() & 0o666);
+        let folder = Folder { path: path.clone(), mode, group: like.gid() };
+        match std::fs::create_dir(&path) {
             // Add search permission wherever there is read permission.
-            made => made.map(|()| self.share(&self.path, self.mode | (self.mode & 0o444) >> 2)),
+            Ok(()) => folder.share(&path, mode | (mode & 0o444) >> 2),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
+            Err(error) => return Err(error),
         }
+        Ok((folder, File::open(path)?))
     }
 
     /// Gives a new file the database's group and this mode. If that is not permitted, the file stays the user's own.
     fn share(&self, path: &Path, mode: u32) {
         let _ = std::os::unix::fs::chown(path, None, Some(self.group));
         let _ = std::fs::set_permissions(path, Permissions::from_mode(mode));
-    }
-
-    /// The folder itself, on which clients queue for their turn to write.
-    pub(super) fn turnstile(&self) -> io::Result<File> {
-        File::open(&self.path)
     }
 
     fn file(&self, id: ClientId) -> PathBuf {
@@ -136,22 +127,15 @@ impl Folder {
     /// Whether a client is certainly dead: no process holds the lock of its file. If the file cannot be opened nothing is
     /// certain, and the term decides.
     pub(super) fn is_dead(&self, id: ClientId) -> bool {
-        match open(self.file(id), OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty()) {
-            Ok(file) => flock(&file, FlockOperation::NonBlockingLockShared).is_ok(),
-            Err(_) => false,
-        }
+        lock_if_dead(&self.file(id)).is_ok()
     }
 
     /// Whether another client may be alive. A client whose file cannot be opened counts as alive.
     pub(super) fn has_others(&self, me: ClientId) -> bool {
         let Ok(entries) = std::fs::read_dir(&self.path) else { return true };
         let is_client = |name: &str| name.len() == 32 && name != me.name();
-        entries.flatten().filter(|entry| entry.file_name().to_str().is_some_and(is_client)).any(|entry| {
-            match open(entry.path(), OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty()) {
-                Ok(file) => flock(&file, FlockOperation::NonBlockingLockShared).is_err(),
-                Err(error) => error != Errno::NOENT,
-            }
-        })
+        let mut others = entries.flatten().filter(|entry| entry.file_name().to_str().is_some_and(is_client));
+        others.any(|entry| lock_if_dead(&entry.path()).is_err_and(|error| error != Errno::NOENT))
     }
 
     /// Creates a client's notification pipe. It is opened for reading and writing, so it never reaches end of file.
@@ -166,19 +150,15 @@ impl Folder {
         Ok(open(&path, OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?)
     }
 
-    pub(super) fn reach(&self, id: ClientId) -> Reach {
-        match open(self.wakes(id), OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()) {
-            Ok(pipe) => Reach::Pipe(pipe),
-            Err(Errno::NXIO) => Reach::Gone,
-            Err(_) => Reach::Unreachable,
-        }
+    /// Opens another client's pipe for writing.
+    pub(super) fn open_pipe(&self, id: ClientId) -> Result<OwnedFd, Errno> {
+        open(self.wakes(id), OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())
     }
 
     /// Removes the files of a dead client that has no rows in the database any more.
     pub(super) fn remove(&self, id: ClientId) {
-        let Ok(file) = open(self.file(id), OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty()) else { return };
         // Locked until removed: a client that is just being created looks dead, and must not lose its file once it is alive.
-        if flock(&file, FlockOperation::NonBlockingLockShared).is_ok() {
+        if let Ok(_locked) = lock_if_dead(&self.file(id)) {
             self.forget(id);
         }
     }
@@ -214,34 +194,34 @@ impl Folder {
     }
 }
 
+/// Opens and locks a client's file, which succeeds only if that client is dead.
+fn lock_if_dead(path: &Path) -> Result<OwnedFd, Errno> {
+    let file = open(path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+    flock(&file, FlockOperation::NonBlockingLockShared)?;
+    Ok(file)
+}
+
 /// A client's turn to write, among all processes: first come, first served, which the database's own lock is not. It only adds
 /// fairness; if it fails, the database's lock still excludes.
-pub(super) struct Turn<'a>(Option<&'a File>);
+pub(super) struct Turn(Arc<File>);
 
-impl<'a> Turn<'a> {
-    pub(super) fn wait(turnstile: &'a File) -> Turn<'a> {
-        loop {
-            match flock(turnstile, FlockOperation::LockExclusive) {
-                Ok(()) => return Turn(Some(turnstile)),
-                Err(Errno::INTR) => {}
-                Err(_) => return Turn(None),
-            }
-        }
+impl Turn {
+    pub(super) fn wait(turnstile: &Arc<File>) -> Turn {
+        let _ = retry_on_intr(|| flock(turnstile, FlockOperation::LockExclusive));
+        Turn(turnstile.clone())
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for Turn {
     fn drop(&mut self) {
-        if let Some(turnstile) = self.0 {
-            let _ = flock(turnstile, FlockOperation::Unlock);
-        }
+        let _ = flock(&self.0, FlockOperation::Unlock);
     }
 }
 
-/// The waiters of a client.
+/// The waiters of a client, and what its threads share.
 pub(super) struct Wakes {
-    me: Arc<Me>,
-    queue: Arc<Queue>,
+    pub(super) me: Me,
+    pub(super) queue: Queue,
     waiters: Mutex<HashMap<Owner, Waiter>>,
     /// Whether the thread polls for the death of clients. Changed under the lock of `waiters`.
     looks: AtomicBool,
@@ -259,14 +239,9 @@ struct Waiter {
 }
 
 impl Wakes {
-    pub(super) fn new(me: Arc<Me>, queue: Arc<Queue>) -> Wakes {
-        let (waiters, pipe) = (Mutex::default(), Mutex::default());
+    pub(super) fn new(me: Me) -> Wakes {
+        let (queue, waiters, pipe) = (Queue::default(), Mutex::default(), Mutex::default());
         Wakes { me, queue, waiters, looks: AtomicBool::new(false), pipe, closed: AtomicBool::new(false) }
-    }
-
-    #[cfg(test)]
-    pub(super) fn me(&self) -> &Me {
-        &self.me
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Owner, Waiter>> {
@@ -352,6 +327,12 @@ impl Wakes {
         let _ = self.queue.submit(false, move |transaction| transaction.release_unwanted(&key, owner, raw));
     }
 
+    /// Removes all that a client has, if it is dead. That notifies the waiters that are admitted, of whichever client.
+    pub(super) fn bury(&self, client: ClientId) {
+        // If the queue is already closed, the next client does this.
+        let _ = self.queue.submit(false, move |transaction| transaction.bury_if_dead(client));
+    }
+
     pub(super) fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.nudge();
@@ -378,8 +359,7 @@ impl Wakes {
                 for waiter in self.lock().values_mut() {
                     waiter.before.retain(|watched| *watched != client);
                 }
-                // This notifies the waiter that is admitted, whether of this client or of another.
-                let _ = self.queue.submit(false, move |transaction| transaction.bury_if_dead(client));
+                self.bury(client);
             }
         }
     }

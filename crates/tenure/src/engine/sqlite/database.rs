@@ -11,7 +11,7 @@ use rusqlite::{Connection, ErrorCode, OpenFlags, TransactionBehavior};
 use rustix::fs::{Access, AtFlags, CWD, FileType, Mode, accessat, mknodat};
 use rustix::io::Errno;
 
-use super::clients::{ClientId, Folder, beside};
+use super::clients::{ClientId, Me, beside};
 use crate::background::Background;
 use crate::error::{Error, ErrorKind, Result};
 use crate::time::{Moment, since_1970};
@@ -90,11 +90,11 @@ impl Database {
         // A file that SQLite creates is writable by its owner only, whatever the umask. `mknodat` opens nothing: closing a
         // descriptor would release every lock that this process has on the file.
         let _ = mknodat(CWD, &given, FileType::RegularFile, Mode::from_raw_mode(0o666), 0);
-        let failed = |error: rusqlite::Error| explain(error, &given);
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
             | OpenFlags::SQLITE_OPEN_CREATE
             | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let connection = Connection::open_with_flags(&given, flags).map_err(failed)?;
+        let connection =
+            Connection::open_with_flags(&given, flags).map_err(|error| explain(error, &given))?;
         let path = std::fs::canonicalize(&given).map_err(|error| explain_io(error, "there is no", &given))?;
         if let Some(folder) = path.parent() {
             // Elsewhere, if the name was a symbolic link.
@@ -107,40 +107,33 @@ impl Database {
                 .advice("remove all but one: SQLite's log beside each would be another one"));
         }
         let identity = (metadata.dev(), metadata.ino());
-        let mut database = Database { connection, path, identity, boot: boot.clone() };
-        database.prepare()?;
+        let database = Database { connection, path, identity, boot: boot.clone() };
+        database.prepare().map_err(|trouble| trouble.explain(&database.path))?;
         Ok(database)
     }
 
     /// Creates the tables, and removes the holds of an earlier boot of the machine. Called once other clients can see that `me`
     /// is alive.
-    pub(super) fn begin(&mut self, folder: &Folder, me: ClientId) -> Result<()> {
-        let path = self.path.clone();
-        let failed = |error: rusqlite::Error| explain(error, &path);
-        self.connection.busy_timeout(OPENING).map_err(failed)?;
-        self.make_tables().map_err(failed)?;
-        self.forget_other_boots(folder, me).map_err(failed)?;
-        self.connection.busy_timeout(BUSY).map_err(failed)
+    pub(super) fn begin(&mut self, me: &Me) -> Result<()> {
+        let begun = self.make_tables().and_then(|()| self.forget_other_boots(me));
+        begun.and_then(|()| self.connection.busy_timeout(BUSY)).map_err(|error| explain(error, &self.path))
     }
 
-    fn prepare(&mut self) -> Result<()> {
-        let path = self.path.clone();
-        let failed = |error: rusqlite::Error| explain(error, &path);
-        self.connection.busy_timeout(OPENING).map_err(failed)?;
+    fn prepare(&self) -> Step<()> {
+        let path = self.path.display();
+        self.connection.busy_timeout(OPENING)?;
         self.connection.set_prepared_statement_cache_capacity(STATEMENTS);
-        if self.connection.is_readonly("main").map_err(failed)? {
-            return Err(Error::new(ErrorKind::Denied, format!("{} cannot be written", path.display()))
-                .advice("give the user write access, or name another file"));
+        if self.connection.is_readonly("main")? {
+            let error = Error::new(ErrorKind::Denied, format!("{path} cannot be written"));
+            return Err(error.advice("give the user write access, or name another file").into());
         }
-        if !self.is_ours()? {
-            self.check_foreign()?;
-        }
-        let mode = self.write_ahead().map_err(failed)?;
+        self.check_origin()?;
+        let mode = self.write_ahead()?;
         if mode != "wal" {
-            let what = format!("{} cannot have a write-ahead log here (SQLite says {mode})", path.display());
-            return Err(Error::new(ErrorKind::Unsupported, what).advice("put it on a local disk"));
+            let what = format!("{path} cannot have a write-ahead log here (SQLite says {mode})");
+            return Err(Error::new(ErrorKind::Unsupported, what).advice("put it on a local disk").into());
         }
-        self.connection.pragma_update(None, "synchronous", "NORMAL").map_err(failed)
+        Ok(self.connection.pragma_update(None, "synchronous", "NORMAL")?)
     }
 
     /// Switches to a write-ahead log. Where two processes open a new file at once, SQLite refuses one of them
@@ -157,48 +150,36 @@ impl Database {
         }
     }
 
-    fn number(&self, pragma: &str) -> rusqlite::Result<i64> {
-        self.connection.pragma_query_value(None, pragma, |row| row.get(0))
-    }
-
-    /// Whether it is a database of Tenure's, of this version; a newer one is refused.
-    fn is_ours(&self) -> Result<bool> {
-        let failed = |error: rusqlite::Error| explain(error, &self.path);
-        if self.number("application_id").map_err(failed)? != APPLICATION {
-            return Ok(false);
+    /// Refuses a database of another version of Tenure, and one of another program unless it is empty.
+    fn check_origin(&self) -> Step<()> {
+        let path = self.path.display();
+        if is_ours(&self.connection)? {
+            let version: i64 = self.connection.pragma_query_value(None, "user_version", |row| row.get(0))?;
+            if version == VERSION {
+                return Ok(());
+            }
+            let what = format!("{path} is of version {version}, and this Tenure knows {VERSION}");
+            let advice = "use one version of Tenure for it, the newer one";
+            return Err(Error::new(ErrorKind::Unsupported, what).advice(advice).into());
         }
-        match self.number("user_version").map_err(failed)? {
-            VERSION => Ok(true),
-            newer => Err(Error::new(
-                ErrorKind::Unsupported,
-                format!("{} is of version {newer}, and this Tenure knows {VERSION}", self.path.display()),
-            )
-            .advice("use one version of Tenure for it, the newer one")),
-        }
-    }
-
-    /// A database that is not Tenure's must be empty.
-    fn check_foreign(&self) -> Result<()> {
-        let failed = |error: rusqlite::Error| explain(error, &self.path);
         let tables =
             "SELECT count(*) FROM sqlite_master WHERE name NOT IN ('state', 'holds', 'places', 'notes')
                       AND name NOT LIKE 'places_by_owner' AND name NOT LIKE 'sqlite_%'";
-        let foreign: i64 = self.connection.query_row(tables, [], |row| row.get(0)).map_err(failed)?;
+        let foreign: i64 = self.connection.query_row(tables, [], |row| row.get(0))?;
         // Another client may have created the tables between the two queries.
-        if foreign == 0 || self.number("application_id").map_err(failed)? == APPLICATION {
+        if foreign == 0 || is_ours(&self.connection)? {
             return Ok(());
         }
-        let what = format!("{} is a database of another program, and was left alone", self.path.display());
-        Err(Error::new(ErrorKind::Invalid, what).advice("name another file"))
+        let what = format!("{path} is a database of another program, and was left alone");
+        Err(Error::new(ErrorKind::Invalid, what).advice("name another file").into())
     }
 
     fn make_tables(&mut self) -> rusqlite::Result<()> {
-        if self.number("application_id")? == APPLICATION {
+        if is_ours(&self.connection)? {
             return Ok(());
         }
         let making = self.connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        let made: i64 = making.pragma_query_value(None, "application_id", |row| row.get(0))?;
-        if made != APPLICATION {
+        if !is_ours(&making)? {
             making.execute_batch(TABLES)?;
             let now = i64::try_from(wall_micros()).unwrap_or(0);
             making.execute("INSERT INTO state VALUES (1, ?1, ?2)", (now, &*self.boot.0))?;
@@ -211,7 +192,7 @@ impl Database {
     /// Nothing that was held before the machine started can be held now, and its times are of another clock.
     ///
     /// Containers on one kernel may have a boot id each. A live client proves that the boot is the same: then the id stays.
-    fn forget_other_boots(&mut self, folder: &Folder, me: ClientId) -> rusqlite::Result<()> {
+    fn forget_other_boots(&mut self, me: &Me) -> rusqlite::Result<()> {
         let stored = |connection: &Connection| {
             connection.query_row("SELECT boot FROM state", [], |row| row.get::<_, String>(0))
         };
@@ -220,7 +201,7 @@ impl Database {
         }
         let forgetting = self.connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let before = stored(&forgetting)?;
-        if before != *self.boot.0 && folder.has_others(me) {
+        if before != *self.boot.0 && me.folder.has_others(me.id) {
             self.boot = Boot(before.into());
         } else if before != *self.boot.0 {
             forgetting.execute_batch("DELETE FROM holds; DELETE FROM places;")?;
@@ -234,6 +215,15 @@ impl Database {
     pub(super) fn is_in_place(&self) -> bool {
         rustix::fs::stat(&self.path).is_ok_and(|there| (there.st_dev, there.st_ino) == self.identity)
     }
+
+    pub(super) fn may_have_rows_of(&self, client: ClientId) -> bool {
+        let sql = "SELECT EXISTS (SELECT 1 FROM holds WHERE client = ?1) OR EXISTS (SELECT 1 FROM places WHERE client = ?1)";
+        self.connection.query_row(sql, [client.0.to_be_bytes()], |row| row.get(0)).unwrap_or(true)
+    }
+}
+
+fn is_ours(connection: &Connection) -> rusqlite::Result<bool> {
+    connection.pragma_query_value(None, "application_id", |row| Ok(row.get::<_, i64>(0)? == APPLICATION))
 }
 
 /// Fails with one error that names all files that this user may not write, for example because another user made them.
@@ -270,17 +260,13 @@ fn refuse_shared(folder: &Path) -> Result<()> {
 }
 
 fn refuse_type(kind: u32, folder: &Path) -> Result<()> {
-    match SHARED_FILE_SYSTEMS.iter().find(|(number, _)| *number == kind) {
-        None => Ok(()),
-        Some((_, name)) => Err(Error::new(
-            ErrorKind::Unsupported,
-            format!(
-                "{} is on {name}, which other machines may share: locks there do not exclude",
-                folder.display()
-            ),
-        )
-        .advice("put the file on a local disk; for several machines take an engine with a server")),
-    }
+    let Some((_, name)) = SHARED_FILE_SYSTEMS.iter().find(|(number, _)| *number == kind) else {
+        return Ok(());
+    };
+    let folder = folder.display();
+    let what = format!("{folder} is on {name}, which other machines may share: locks there do not exclude");
+    Err(Error::new(ErrorKind::Unsupported, what)
+        .advice("put the file on a local disk; for several machines take an engine with a server"))
 }
 
 /// Which boot of the machine this is: what was written in another one is over.
@@ -344,6 +330,15 @@ pub(super) enum Trouble {
     Refused(Error),
 }
 
+impl Trouble {
+    pub(super) fn explain(self, path: &Path) -> Error {
+        match self {
+            Trouble::Database(error) => explain(error, path),
+            Trouble::Refused(error) => error,
+        }
+    }
+}
+
 impl From<rusqlite::Error> for Trouble {
     fn from(error: rusqlite::Error) -> Trouble {
         Trouble::Database(error)
@@ -366,7 +361,7 @@ pub(super) fn is_busy(error: &rusqlite::Error) -> bool {
 
 /// Says what happened at the file `path`, and what to do. Nothing has taken effect: a transaction that
 /// fails is rolled back as a whole.
-pub(super) fn explain(error: rusqlite::Error, path: &Path) -> Error {
+fn explain(error: rusqlite::Error, path: &Path) -> Error {
     let file = path.display();
     let (kind, what, advice) = match error.sqlite_error_code() {
         Some(ErrorCode::DiskFull) => (

@@ -15,6 +15,7 @@ mod worker;
 use std::fmt;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
@@ -22,12 +23,12 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use self::clients::{Folder, Wakes};
-use self::database::{Boot, Database, Step, StoreClock, explain_io};
+use self::clients::Wakes;
+use self::database::{Boot, Step, explain_io};
 use self::options::Options;
 pub use self::options::url_of;
-use self::transaction::{Me, Swept, Transaction};
-use self::worker::{Queue, Worker};
+use self::transaction::Transaction;
+use self::worker::Worker;
 use super::{Answer, Busy, Claim, Cursor, Engine, Page, Record, Released, Renewed, Stake, View, Wake};
 use crate::background::Background;
 use crate::engine::driver;
@@ -56,18 +57,14 @@ const LEAVING: Duration = Duration::from_millis(500);
 /// written; `Unsupported` on a network file system, or for a file of a newer version; `Unavailable` if the
 /// disk is full or fails.
 pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
-    let start = async {
-        let options = Options::from_url(url)?;
-        Sqlite::start(Boot::current()?, options, background).await
-    };
-    Ok(Arc::new(start.await.map_err(named("connect"))?))
+    let options = Options::from_url(url).map_err(at_connect)?;
+    Ok(Arc::new(Sqlite::connect(options, background).await?))
 }
 
 /// The engine for one file.
 pub struct Sqlite {
     path: PathBuf,
     longest_term: Duration,
-    queue: Arc<Queue>,
     wakes: Arc<Wakes>,
     background: Background,
     /// `None` only during drop.
@@ -88,9 +85,12 @@ impl Sqlite {
     /// # Errors
     /// As [`open`], without those about URLs.
     pub async fn at(path: impl AsRef<Path>, background: &Background) -> Result<Sqlite> {
-        let options = Options { path: path.as_ref().to_owned(), longest_term: LONGEST_TERM };
-        let start = async { Sqlite::start(Boot::current()?, options, background).await };
-        start.await.map_err(named("connect"))
+        Sqlite::connect(Options { path: path.as_ref().to_owned(), longest_term: LONGEST_TERM }, background)
+            .await
+    }
+
+    async fn connect(options: Options, background: &Background) -> Result<Sqlite> {
+        Sqlite::start(Boot::current().map_err(at_connect)?, options, background).await.map_err(at_connect)
     }
 
     /// As if the machine had been started as `boot`.
@@ -98,17 +98,13 @@ impl Sqlite {
         let Options { path, longest_term } = options;
         let (opened, answer) = oneshot::channel();
         let (ends, ended) = mpsc::channel::<()>();
-        let clock = StoreClock::new(background);
-        let ids = background.clone();
+        let of_worker = background.clone();
         let work = move || {
             let _ends = ends;
-            match prepare(&path, boot, clock, &ids) {
+            match Worker::open(&path, &boot, of_worker) {
                 Ok((worker, liveness)) => {
-                    let (path, queue) = (worker.database.path.clone(), worker.queue.clone());
-                    let ready = (path, queue, worker.wakes.clone(), liveness);
-                    // The clocks and random numbers of a client end with it.
-                    drop(ids);
-                    if opened.send(Ok(ready)).is_ok() {
+                    if opened.send(Ok((worker.database.path.clone(), worker.wakes.clone(), liveness))).is_ok()
+                    {
                         worker.run();
                     }
                 }
@@ -119,9 +115,9 @@ impl Sqlite {
             Error::new(ErrorKind::Internal, "a thread could not be started").source_error(error)
         })?;
         let no_answer = |_| Err(Error::new(ErrorKind::Internal, "the thread at the database ended"));
-        let (path, queue, wakes, liveness) = answer.await.unwrap_or_else(no_answer)?;
+        let (path, wakes, liveness) = answer.await.unwrap_or_else(no_answer)?;
         let (background, liveness, ended) = (background.clone(), Some(liveness), Mutex::new(ended));
-        Ok(Sqlite { path, longest_term, queue, wakes, background, liveness, ended })
+        Ok(Sqlite { path, longest_term, wakes, background, liveness, ended })
     }
 
     /// The open file whose lock shows that this client is alive.
@@ -153,53 +149,31 @@ impl Sqlite {
             true => (self.background.renewals(), RENEWAL_LIMIT),
             false => (self.background.requests(), LIMIT),
         };
-        let submitted = self.queue.submit(is_renewal, work)?;
-        let answer = tokio::select! {
+        let (taken, answer) = self.wakes.queue.submit(is_renewal, work)?;
+        tokio::select! {
             biased;
-            answer = submitted.answer => Ok(answer),
-            () = patience(runtime, limit) => Err(()),
-        };
-        match answer {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(_)) if submitted.stage.was_begun() => {
-                Err(Error::new(ErrorKind::Internal, "the thread at the database failed").maybe())
-            }
-            Ok(Err(_)) => Err(Error::new(ErrorKind::Closed, "the client was closed")),
-            Err(()) => {
+            answer = answer => answer.unwrap_or_else(|_| match taken.load(Ordering::Acquire) {
+                true => Err(Error::new(ErrorKind::Internal, "the thread at the database failed").maybe()),
+                false => Err(worker::closed()),
+            }),
+            () = patience(runtime, limit) => {
                 let what = format!("{} could not be written for {limit:?}", self.path.display());
                 let error = Error::new(ErrorKind::Unavailable, what)
                     .advice("look for a process that is stopped in the middle of a write, or a slow disk");
-                Err(if submitted.stage.abandon() { error } else { error.maybe() })
+                // A request that has not begun by now never will.
+                Err(if taken.swap(true, Ordering::AcqRel) { error.maybe() } else { error })
             }
         }
     }
 }
 
-/// Opens the database and the client's files, on the worker thread.
-fn prepare(path: &Path, boot: Boot, clock: StoreClock, background: &Background) -> Result<(Worker, OwnedFd)> {
-    let mut database = Database::open(path, &boot)?;
-    let beside = |error| explain_io(error, "no files of clients can be made beside", &database.path);
-    let folder = Folder::of(&database.path).map_err(beside)?;
-    folder.make().map_err(beside)?;
-    let turnstile = folder.turnstile().map_err(beside)?;
-    let (id, liveness) = folder.register(background).map_err(beside)?;
-    database.begin(&folder, id)?;
-    let host = super::host();
-    let me = Arc::new(Me { id, folder, host });
-    let queue = Arc::new(Queue::default());
-    let wakes = Arc::new(Wakes::new(me.clone(), queue.clone()));
-    let worker =
-        Worker { queue, wakes, me, clock, database, turnstile, swept: Swept::default(), transactions: 0 };
-    Ok((worker, liveness))
-}
-
 impl Drop for Sqlite {
     fn drop(&mut self) {
-        self.queue.leave();
+        self.wakes.queue.leave();
         // From here on other clients see this one as dead, unless a copy of the file is open.
         self.liveness = None;
         self.wakes.close();
-        self.queue.close();
+        self.wakes.queue.close();
         // If the program exits before the worker is done, the next client removes what is left.
         let _ = self.ended.get_mut().unwrap_or_else(PoisonError::into_inner).recv_timeout(LEAVING);
     }
@@ -215,8 +189,8 @@ async fn patience(runtime: &Handle, limit: Duration) {
     }
 }
 
-fn named(operation: &'static str) -> impl Fn(Error) -> Error {
-    move |error| error.operation(operation).engine(ENGINE)
+fn at_connect(error: Error) -> Error {
+    error.operation("connect").engine(ENGINE)
 }
 
 pub(super) const URLS: &[&str] = &["sqlite:PATH"];
@@ -249,16 +223,12 @@ impl driver::Driver for Sqlite {
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
+        let mailbox = claim.join.then(|| self.wakes.register(&claim.key, claim.owner)).transpose();
         let mailbox =
-            match claim.join {
-                false => None,
-                true => Some(self.wakes.register(&claim.key, claim.owner).map_err(|error| {
-                    explain_io(error, "no pipe for wakes can be made beside", &self.path)
-                })?),
-            };
-        let (request, owner, queue) = (claim.clone(), claim.owner, self.queue.clone());
+            mailbox.map_err(|error| explain_io(error, "no pipe for wakes can be made beside", &self.path))?;
+        let (request, owner, wakes) = (claim.clone(), claim.owner, self.wakes.clone());
         let work = move |transaction: &mut Transaction<'_>| {
-            queue.refuse_if_leaving()?;
+            wakes.queue.refuse_if_leaving()?;
             transaction.claim(&request)
         };
         match self.submit(false, work).await? {

@@ -349,7 +349,7 @@ async fn a_client_with_nothing_left_removes_its_files_though_a_copy_of_its_liven
 async fn a_claim_that_is_queued_when_the_client_ends_is_not_made() {
     let fixture = Fixture::new();
     let engine = Arc::new(fixture.open().await);
-    let (folder, queue) = (Folder::of(engine.path()).unwrap(), engine.queue.clone());
+    let (folder, wakes) = (engine.wakes.me.folder.clone(), engine.wakes.clone());
     let slow = rusqlite::Connection::open(fixture.path()).unwrap();
     slow.execute_batch("BEGIN IMMEDIATE").unwrap();
     let (claiming, claim) = (engine.clone(), fixture.claim());
@@ -362,7 +362,7 @@ async fn a_claim_that_is_queued_when_the_client_ends_is_not_made() {
     assert_eq!(dead.len(), 1);
     dead.into_iter().for_each(|client| folder.remove(client));
     slow.execute_batch("ROLLBACK").unwrap();
-    while Arc::strong_count(&queue) > 1 {
+    while Arc::strong_count(&wakes) > 1 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let holds: i64 = slow.query_row("SELECT count(*) FROM holds", [], |row| row.get(0)).unwrap();
@@ -374,8 +374,7 @@ async fn a_pipe_that_was_made_before_something_failed_is_taken_again() {
     let _guard = without_time_limits();
     let fixture = Fixture::new();
     let engine = fixture.open().await;
-    let (folder, id) = (Folder::of(engine.path()).unwrap(), engine.wakes.me().id);
-    drop(folder.make_wakes(id).unwrap());
+    drop(engine.wakes.me.folder.make_wakes(engine.wakes.me.id).unwrap());
     let (held, waits) = (fixture.claim(), Claim { join: true, ..fixture.claim() });
     granted(&engine, &held).await;
     assert!(is_busy(&engine, &waits).await);
@@ -386,7 +385,7 @@ async fn a_client_that_is_being_made_is_not_taken_for_dead() {
     let _guard = without_time_limits();
     let fixture = Fixture::new();
     let engine = fixture.open().await;
-    let folder = Folder::of(engine.path()).unwrap();
+    let folder = engine.wakes.me.folder.clone();
     let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
     let (sweeper, stopped) = (folder.clone(), stop.clone());
     let sweeping = std::thread::spawn(move || {

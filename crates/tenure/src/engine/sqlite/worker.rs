@@ -3,15 +3,18 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
+use std::os::fd::OwnedFd;
 use std::panic::AssertUnwindSafe;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
-use super::clients::{Turn, Wakes, notify};
-use super::database::{Database, Step, StoreClock, Trouble, explain, is_busy};
-use super::transaction::{Batched, Me, Notification, Swept, To, Transaction};
+use super::clients::{Folder, Me, Turn, Wakes, notify};
+use super::database::{Boot, Database, Step, StoreClock, Trouble, explain_io, is_busy};
+use super::transaction::{Effects, Swept, Transaction};
+use crate::background::Background;
 use crate::error::{Error, ErrorKind, Result};
 
 /// Expired rows are swept once in this many transactions.
@@ -23,21 +26,35 @@ const BATCH: usize = 512;
 const RENEWALS: usize = 4;
 
 pub(super) struct Worker {
-    pub(super) queue: Arc<Queue>,
     pub(super) wakes: Arc<Wakes>,
-    pub(super) me: Arc<Me>,
-    pub(super) clock: StoreClock,
     pub(super) database: Database,
-    pub(super) turnstile: File,
-    pub(super) swept: Swept,
-    pub(super) transactions: u64,
+    clock: StoreClock,
+    turnstile: Arc<File>,
+    swept: Swept,
+    transactions: u64,
 }
 
 impl Worker {
+    /// Opens the database and the client's files. Also returns the file whose lock shows that the client is alive.
+    pub(super) fn open(path: &Path, boot: &Boot, background: Background) -> Result<(Worker, OwnedFd)> {
+        let mut database = Database::open(path, boot)?;
+        let beside = |error| explain_io(error, "no files of clients can be made beside", &database.path);
+        let (folder, turnstile) = Folder::open(&database.path).map_err(beside)?;
+        let (id, liveness) = folder.register(&background).map_err(beside)?;
+        let me = Me { id, folder, host: crate::engine::host() };
+        database.begin(&me)?;
+        let (wakes, clock) = (Arc::new(Wakes::new(me)), StoreClock::new(&background));
+        let turnstile = Arc::new(turnstile);
+        Ok((Worker { wakes, database, clock, turnstile, swept: Swept::default(), transactions: 0 }, liveness))
+    }
+
     /// Works until the queue is closed and empty.
     pub(super) fn run(mut self) {
-        self.bury_the_dead();
-        while self.queue.wait() {
+        // The holds of dead clients would also expire with their terms, but later.
+        for client in self.wakes.me.folder.dead() {
+            self.wakes.bury(client);
+        }
+        while self.wakes.queue.wait() {
             let carried = std::panic::catch_unwind(AssertUnwindSafe(|| self.carry_batch()));
             if carried.is_err() {
                 tracing::error!("a request at the database panicked; please report this");
@@ -56,177 +73,105 @@ impl Worker {
     }
 
     fn carry_batch(&mut self) {
-        let queue = self.queue.clone();
-        let turnstile = self.turnstile.try_clone();
-        let turn = turnstile.as_ref().ok().map(Turn::wait);
-        if let Err(error) = self.reopen_if_replaced() {
-            drop(turn);
-            return end_all(queue.take(), &error);
-        }
-        match self.database.connection.execute_batch("BEGIN IMMEDIATE") {
-            Ok(()) => {}
+        let turn = Turn::wait(&self.turnstile);
+        let begun = self.reopen_if_replaced().and_then(|()| self.begin());
+        if matches!(&begun, Err(Trouble::Database(error)) if is_busy(error)) {
             // The requests stay queued for the next round; each caller has a time limit of its own.
-            Err(error) if is_busy(&error) => return,
-            Err(error) => {
-                drop(turn);
-                let error = explain(error, &self.database.path);
-                return end_all(queue.take(), &error);
-            }
+            return;
         }
         // Taken now, so that requests that arrived while we waited for the lock join the batch.
-        let mut tasks = queue.take();
-        match self.carry(&mut tasks) {
-            Ok(notifications) => {
-                drop(turn);
-                tasks.into_iter().for_each(|task| task.end(None));
-                self.notify(notifications);
-            }
-            Err(error) if tasks.len() <= 1 => {
-                drop(turn);
-                end_all(tasks, &error);
-            }
-            Err(error) => {
+        let mut tasks = self.wakes.queue.take();
+        // A failed batch changed nothing, and may have failed because of one member.
+        let may_retry = begun.is_ok() && tasks.len() > 1;
+        match self.carry(begun, |transaction| tasks.iter_mut().try_for_each(|task| task.run(transaction))) {
+            Err(error) if may_retry => {
                 tracing::debug!(%error, "a batch failed; its requests are retried one by one");
-                let results: Vec<_> = tasks.into_iter().map(|task| self.carry_alone(task)).collect();
+                let alone = |task: &mut Box<dyn Task>| self.carry(self.begin(), |alone| task.run(alone));
+                let outcomes: Vec<_> = tasks.iter_mut().map(alone).collect();
                 drop(turn);
-                for (task, result) in results {
-                    let failure = result.map(|notifications| self.notify(notifications)).err();
-                    task.end(failure);
-                }
+                tasks.into_iter().zip(outcomes).for_each(|(task, outcome)| self.end([task], outcome));
+            }
+            outcome => {
+                drop(turn);
+                self.end(tasks, outcome);
             }
         }
     }
 
-    /// Runs one task in its own transaction. A failed batch changed nothing, and may have failed because of one member.
-    fn carry_alone(&mut self, task: Box<dyn Task>) -> (Box<dyn Task>, Result<Vec<Notification>>) {
-        let begun = self.database.connection.execute_batch("BEGIN IMMEDIATE");
-        let mut one = vec![task];
-        let result = match begun {
-            Ok(()) => self.carry(&mut one),
-            Err(error) => Err(explain(error, &self.database.path)),
-        };
-        (one.remove(0), result)
+    fn begin(&self) -> Step<()> {
+        Ok(self.database.connection.execute_batch("BEGIN IMMEDIATE")?)
     }
 
-    /// Does the tasks in the transaction that was begun, and commits it, or rolls it back.
-    fn carry(&mut self, tasks: &mut [Box<dyn Task>]) -> Result<Vec<Notification>> {
-        // Read after the requests were taken: a term must not count from before its request.
-        let now = self.clock.now();
-        self.transactions += 1;
-        let me = self.me.clone();
-        let mut transaction =
-            Transaction::new(Batched(&self.database.connection), &me, &self.database.boot, now);
-        let mut work = || -> Step<()> {
-            for task in &mut *tasks {
-                task.run(&mut transaction)?;
-            }
+    /// Does the work if a transaction was begun, and commits it, or rolls it back.
+    fn carry(
+        &mut self,
+        begun: Step<()>,
+        work: impl FnOnce(&mut Transaction<'_>) -> Step<()>,
+    ) -> Result<Effects> {
+        let committed = begun.and_then(|()| {
+            // The clock is read after the requests were taken: a term must not count from before its request.
+            let mut transaction = Transaction::new(&self.database, &self.wakes.me, self.clock.now());
+            self.transactions += 1;
+            work(&mut transaction)?;
             if self.transactions.is_multiple_of(SWEEP_EVERY) {
                 transaction.sweep(&mut self.swept)?;
             }
-            transaction.finish()
-        };
-        let done = work();
-        let (notifications, buried) = (transaction.notifications, transaction.buried);
-        let committed = done.and_then(|()| Ok(self.database.connection.execute_batch("COMMIT")?));
-        match committed {
-            Ok(()) => {
-                buried.into_iter().for_each(|client| me.folder.remove(client));
-                Ok(notifications)
-            }
-            Err(trouble) => {
-                self.roll_back();
-                Err(match trouble {
-                    Trouble::Database(error) => explain(error, &self.database.path),
-                    Trouble::Refused(error) => error,
-                })
-            }
+            transaction.commit()
+        });
+        match &committed {
+            Ok(effects) => effects.buried.iter().for_each(|client| self.wakes.me.folder.remove(*client)),
+            Err(_) => self.roll_back(),
         }
+        committed.map_err(|trouble| trouble.explain(&self.database.path))
     }
 
-    fn notify(&self, notifications: Vec<Notification>) {
-        for Notification { to, key, owner, grant } in notifications {
-            match to {
-                To::Us => self.wakes.deliver(&key, owner, grant),
-                To::Other(pipe) => notify(&pipe, &key, owner, grant),
+    /// Sends the replies and the notifications of a transaction.
+    fn end(&self, tasks: impl IntoIterator<Item = Box<dyn Task>>, outcome: Result<Effects>) {
+        tasks.into_iter().for_each(|task| task.end(outcome.as_ref().err().cloned()));
+        let Ok(Effects { hand_overs, pipes, .. }) = outcome else { return };
+        for (client, key, owner, grant) in hand_overs {
+            if client == self.wakes.me.id {
+                self.wakes.deliver(&key, owner, grant);
+            } else if let Some(pipe) = pipes.get(&client) {
+                notify(pipe, &key, owner, grant);
             }
         }
     }
 
     /// Reopens the path if the file was deleted or replaced, since other clients see the new file. Holds in the old file are
     /// lost, which their next renewal reports.
-    fn reopen_if_replaced(&mut self) -> Result<()> {
+    fn reopen_if_replaced(&mut self) -> Step<()> {
         if self.database.is_in_place() {
             return Ok(());
         }
         tracing::warn!(file = %self.database.path.display(), "the database was deleted or replaced; what was held in it is lost");
         let mut database = Database::open(&self.database.path, &self.database.boot)?;
-        database.begin(&self.me.folder, self.me.id)?;
+        database.begin(&self.wakes.me)?;
         self.database = database;
         Ok(())
     }
 
-    /// Removes what dead clients left behind. Their holds would also expire with their terms, but later.
-    fn bury_the_dead(&self) {
-        for client in self.me.folder.dead() {
-            // If the queue is already closed, the next client does this.
-            let _ = self.queue.submit(false, move |transaction| transaction.bury_if_dead(client));
-        }
-    }
-
     /// Releases this client's holds and queue entries, unless a copy of its liveness file is open in another process.
     fn leave(&mut self) {
-        let id = self.me.id;
-        let knows = |database: &Database| Batched(&database.connection).has_client(id).unwrap_or(true);
-        if knows(&self.database) {
-            let turnstile = self.turnstile.try_clone();
-            let _turn = turnstile.as_ref().ok().map(Turn::wait);
-            let (_, left) = self.carry_alone(own(move |transaction| transaction.bury_if_dead(id)));
-            match left {
-                Ok(notifications) => self.notify(notifications),
-                Err(error) => {
-                    tracing::warn!(%error, "the client's locks could not be released; they end with their terms")
-                }
+        let id = self.wakes.me.id;
+        if self.database.may_have_rows_of(id) {
+            let _turn = Turn::wait(&self.turnstile);
+            let outcome = self.carry(self.begin(), |transaction| transaction.bury_if_dead(id));
+            if let Err(error) = &outcome {
+                tracing::warn!(%error, "the client's locks could not be released; they end with their terms");
             }
+            self.end([], outcome);
         }
-        if !knows(&self.database) {
-            self.me.folder.forget(id);
+        if !self.database.may_have_rows_of(id) {
+            self.wakes.me.folder.forget(id);
         }
-    }
-}
-
-fn end_all(tasks: Vec<Box<dyn Task>>, error: &Error) {
-    for task in tasks {
-        task.end(Some(error.clone()));
-    }
-}
-
-/// How far a request is.
-#[derive(Debug, Default)]
-pub(super) struct Stage(AtomicU8);
-
-const QUEUED: u8 = 0;
-const TAKEN: u8 = 1;
-const ABANDONED: u8 = 2;
-
-impl Stage {
-    fn advance(&self, to: u8) -> bool {
-        self.0.compare_exchange(QUEUED, to, Ordering::AcqRel, Ordering::Acquire).is_ok()
-    }
-
-    /// Abandons a request. Returns true if it had not begun, and now never will.
-    pub(super) fn abandon(&self) -> bool {
-        self.advance(ABANDONED)
-    }
-
-    pub(super) fn was_begun(&self) -> bool {
-        self.0.load(Ordering::Acquire) == TAKEN
     }
 }
 
 /// A request of whatever kind.
 trait Task: Send {
     /// Runs the request in a transaction, perhaps not for the first time: a transaction that failed changed nothing.
-    fn run(&mut self, transaction: &mut Transaction<'_>) -> rusqlite::Result<()>;
+    fn run(&mut self, transaction: &mut Transaction<'_>) -> Step<()>;
 
     /// Sends the reply, once the transaction has committed or failed.
     fn end(self: Box<Self>, failure: Option<Error>);
@@ -239,11 +184,11 @@ struct Job<T, F> {
 }
 
 impl<T: Send, F: FnMut(&mut Transaction<'_>) -> Step<T> + Send> Task for Job<T, F> {
-    fn run(&mut self, transaction: &mut Transaction<'_>) -> rusqlite::Result<()> {
+    fn run(&mut self, transaction: &mut Transaction<'_>) -> Step<()> {
         self.answer = Some(match (self.work)(transaction) {
             Ok(answer) => Ok(answer),
             Err(Trouble::Refused(error)) => Err(error),
-            Err(Trouble::Database(error)) => return Err(error),
+            Err(failure) => return Err(failure),
         });
         Ok(())
     }
@@ -259,16 +204,8 @@ impl<T: Send, F: FnMut(&mut Transaction<'_>) -> Step<T> + Send> Task for Job<T, 
     }
 }
 
-/// A task whose reply has no receiver.
-fn own(work: impl FnMut(&mut Transaction<'_>) -> Step<()> + Send + 'static) -> Box<dyn Task> {
-    let (to, _) = oneshot::channel();
-    Box::new(Job { work, answer: None, to })
-}
-
-struct Waiting {
-    stage: Arc<Stage>,
-    task: Box<dyn Task>,
-}
+/// Set by whichever comes first: the worker that begins a request, or the caller that abandons it.
+pub(super) type Taken = Arc<AtomicBool>;
 
 /// Pending requests. Renewals are taken first, however many claims there are.
 #[derive(Default)]
@@ -279,16 +216,10 @@ pub(super) struct Queue {
 
 #[derive(Default)]
 struct Inside {
-    renewals: VecDeque<Waiting>,
-    others: VecDeque<Waiting>,
+    renewals: VecDeque<(Taken, Box<dyn Task>)>,
+    others: VecDeque<(Taken, Box<dyn Task>)>,
     leaving: bool,
     closed: bool,
-}
-
-/// A request that was queued.
-pub(super) struct Submitted<T> {
-    pub(super) stage: Arc<Stage>,
-    pub(super) answer: oneshot::Receiver<Result<T>>,
 }
 
 impl Queue {
@@ -301,30 +232,27 @@ impl Queue {
         &self,
         first: bool,
         work: impl FnMut(&mut Transaction<'_>) -> Step<T> + Send + 'static,
-    ) -> Result<Submitted<T>> {
+    ) -> Result<(Taken, oneshot::Receiver<Result<T>>)> {
         let (to, answer) = oneshot::channel();
-        let stage = Arc::new(Stage::default());
+        let taken = Taken::default();
         let task = Box::new(Job { work, answer: None, to });
         let mut inside = self.lock();
         if inside.closed {
-            return Err(Error::new(ErrorKind::Closed, "the client was closed"));
+            return Err(closed());
         }
         let queue = if first { &mut inside.renewals } else { &mut inside.others };
         if queue.len() >= LONGEST {
             // Abandoned requests are otherwise removed only when they reach the front.
-            queue.retain(|waiting| waiting.stage.0.load(Ordering::Acquire) == QUEUED);
+            queue.retain(|(taken, _)| !taken.load(Ordering::Acquire));
         }
         if queue.len() >= LONGEST {
-            return Err(Error::new(
-                ErrorKind::Full,
-                format!("{LONGEST} requests wait for the database already"),
-            )
-            .advice("wait and try again"));
+            let what = format!("{LONGEST} requests wait for the database already");
+            return Err(Error::new(ErrorKind::Full, what).advice("wait and try again"));
         }
-        queue.push_back(Waiting { stage: stage.clone(), task });
+        queue.push_back((taken.clone(), task));
         drop(inside);
         self.arrived.notify_one();
-        Ok(Submitted { stage, answer })
+        Ok((taken, answer))
     }
 
     /// Waits for a request. False at the end: closed, and empty.
@@ -338,19 +266,14 @@ impl Queue {
     /// Takes the next batch.
     fn take(&self) -> Vec<Box<dyn Task>> {
         let mut inside = self.lock();
-        let mut taken = Vec::new();
         let Inside { renewals, others, .. } = &mut *inside;
+        let mut batch = Vec::new();
         for (queue, most) in [(renewals, RENEWALS), (others, BATCH)] {
-            let most = taken.len() + most;
-            while taken.len() < most
-                && let Some(waiting) = queue.pop_front()
-            {
-                if waiting.stage.advance(TAKEN) {
-                    taken.push(waiting.task);
-                }
-            }
+            let wanted = std::iter::from_fn(|| queue.pop_front())
+                .filter_map(|(taken, task)| (!taken.swap(true, Ordering::AcqRel)).then_some(task));
+            batch.extend(wanted.take(most));
         }
-        taken
+        batch
     }
 
     /// From here on no new rows may be made for this client, not even by queued requests. Called before other clients see it as
@@ -362,7 +285,7 @@ impl Queue {
     /// Fails if the client is leaving. Called within a transaction, so another client's cleanup runs before or after it.
     pub(super) fn refuse_if_leaving(&self) -> Result<()> {
         match self.lock().leaving {
-            true => Err(Error::new(ErrorKind::Closed, "the client was closed")),
+            true => Err(closed()),
             false => Ok(()),
         }
     }
@@ -372,4 +295,8 @@ impl Queue {
         self.lock().closed = true;
         self.arrived.notify_one();
     }
+}
+
+pub(super) fn closed() -> Error {
+    Error::new(ErrorKind::Closed, "the client was closed")
 }

@@ -28,6 +28,7 @@ mod dial;
 pub(crate) mod driver;
 #[cfg(feature = "etcd")]
 pub mod etcd;
+mod hand_over;
 #[cfg(any(feature = "etcd", feature = "mysql", feature = "postgres", feature = "redis-plain"))]
 mod mailboxes;
 pub mod memory;

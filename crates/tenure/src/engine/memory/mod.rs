@@ -9,20 +9,17 @@ mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
-use std::future::Future;
 use std::ops::Bound;
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::admission;
 use super::{
     Answer, Busy, Claim, Cursor, Engine, Grant, Holder, Mode, Page, Record, Released, Renewed, Stake, View,
     Wake, Woken,
 };
+use super::{admission, hand_over};
 use crate::background::Background;
 use crate::engine::driver;
 use crate::error::{Error, ErrorKind, Result};
@@ -408,11 +405,11 @@ impl Store {
         let (sender, receiver) = oneshot::channel();
         waiter.mailboxes.push(sender);
         let (store, key, owner) = (self.clone(), claim.key.clone(), claim.owner);
-        Wake::new(Mailbox::new(receiver, move |grant| {
+        hand_over::wake(receiver, move |grant| {
             if let Some(grant) = grant {
                 store.release_unwanted(&key, owner, grant.raw);
             }
-        }))
+        })
     }
 
     fn renew(&self, stake: &Stake) -> Renewed {
@@ -590,45 +587,4 @@ impl Entry {
 fn mint(counter: &mut u64) -> u64 {
     *counter += 1;
     *counter
-}
-
-/// Receives the hand-over to a waiter.
-pub(in crate::engine) struct Mailbox {
-    receiver: Option<oneshot::Receiver<Grant>>,
-    on_drop: Box<dyn Fn(Option<Grant>) + Send>,
-}
-
-impl Mailbox {
-    /// `on_drop` is called if the mailbox is dropped before it resolves, with any unread grant, which it must release.
-    pub(in crate::engine) fn new(
-        receiver: oneshot::Receiver<Grant>,
-        on_drop: impl Fn(Option<Grant>) + Send + 'static,
-    ) -> Mailbox {
-        Mailbox { receiver: Some(receiver), on_drop: Box::new(on_drop) }
-    }
-}
-
-impl Future for Mailbox {
-    type Output = Woken;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Woken> {
-        let Some(receiver) = self.receiver.as_mut() else { return Poll::Pending };
-        match Pin::new(receiver).poll(cx) {
-            Poll::Pending => Poll::Pending,
-            Poll::Ready(received) => {
-                self.receiver = None;
-                // The queue entry was removed without a hand-over. As on a server, only a refresh reports that.
-                received.map_or(Poll::Pending, |grant| Poll::Ready(Woken::Granted(grant)))
-            }
-        }
-    }
-}
-
-impl Drop for Mailbox {
-    fn drop(&mut self) {
-        let Some(mut receiver) = self.receiver.take() else { return };
-        // Closed first: from here on a hand-over finds no receiver and skips the queue entry.
-        receiver.close();
-        (self.on_drop)(receiver.try_recv().ok());
-    }
 }

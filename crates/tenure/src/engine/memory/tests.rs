@@ -1,6 +1,6 @@
 //! What the memory engine does, on a paused clock.
 
-use std::task::Waker;
+use std::task::{Context, Poll, Waker};
 
 use tokio::time::{advance, sleep};
 

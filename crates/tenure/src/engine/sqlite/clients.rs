@@ -26,8 +26,7 @@ use tokio::sync::oneshot;
 
 use super::worker::Queue;
 use crate::background::Background;
-use crate::engine::Grant;
-use crate::engine::memory::Mailbox;
+use crate::engine::{Grant, Wake, hand_over};
 use crate::key::{Key, Owner};
 
 /// How many entries a sweep looks at.
@@ -249,12 +248,12 @@ impl Wakes {
     }
 
     /// Registers a waiter before its claim is sent, so that no notification is missed.
-    pub(super) fn register(self: &Arc<Wakes>, key: &Key, owner: Owner) -> io::Result<Mailbox> {
+    pub(super) fn register(self: &Arc<Wakes>, key: &Key, owner: Owner) -> io::Result<Wake> {
         self.listen()?;
         let (sender, receiver) = oneshot::channel();
         self.lock().entry(owner).or_default().mailboxes.push(sender);
         let (wakes, key) = (self.clone(), key.clone());
-        Ok(Mailbox::new(receiver, move |grant| match grant {
+        Ok(hand_over::wake(receiver, move |grant| match grant {
             Some(grant) => wakes.release_unwanted(&key, owner, grant.raw),
             None => wakes.forget_closed(owner),
         }))

@@ -235,7 +235,7 @@ impl driver::Driver for Sqlite {
             (Answer::Busy(busy), before) => {
                 self.wakes.watch(owner, before);
                 let mailbox = mailbox.filter(|_| busy.ahead.is_some());
-                Ok(Answer::Busy(Busy { wake: mailbox.map_or_else(Wake::never, Wake::new), ..busy }))
+                Ok(Answer::Busy(Busy { wake: mailbox.unwrap_or_else(Wake::never), ..busy }))
             }
             (granted, _) => {
                 // Any notification of an earlier grant is out of date.

@@ -67,7 +67,8 @@ impl Memory {
     /// A client of a new store, whose clock is that of `background`.
     #[must_use]
     pub fn new(background: &Background) -> Memory {
-        Memory::of(Store::new(background))
+        let state = State { counter: background.now().as_nanos() / 1000, ..State::default() };
+        Memory::of(Arc::new(Store { clock: background.clone(), state: Mutex::new(state) }))
     }
 
     /// Another client of the same store. The store keeps its own clock; `background` is the client's.
@@ -79,7 +80,10 @@ impl Memory {
     }
 
     fn of(store: Arc<Store>) -> Memory {
-        let host = format!("{}@client-{}", std::process::id(), store.new_client());
+        let mut state = store.lock();
+        state.clients += 1;
+        let host = format!("{}@client-{}", std::process::id(), state.clients);
+        drop(state);
         Memory { store, host }
     }
 
@@ -87,24 +91,25 @@ impl Memory {
     /// it changes nothing: even a key that has just run out is not handed over because of it.
     #[must_use]
     pub fn peek(&self, key: &Key) -> (Vec<Owner>, Vec<Owner>) {
-        let now = self.store.now();
+        let now = self.store.clock.now();
         let state = self.store.lock();
-        let Some(entry) = state.keys.get(key) else { return (Vec::new(), Vec::new()) };
-        let holders = entry.holders.iter().filter(|held| held.until > now).map(|held| held.owner);
-        let waiters = entry.queue.iter().filter(|waiter| waiter.deadline > now).map(|waiter| waiter.owner);
-        (holders.collect(), waiters.collect())
+        let Some(queue) = state.keys.get(key) else { return (Vec::new(), Vec::new()) };
+        let owner = |entry: &Entry| entry.owner;
+        (live(&queue.holders, now).map(owner).collect(), live(&queue.waiters, now).map(owner).collect())
     }
 
     /// Counts what is in the store now. Changes nothing, hands nothing over.
     #[must_use]
     pub fn census(&self) -> Census {
-        let now = self.store.now();
+        let now = self.store.clock.now();
         let state = self.store.lock();
         let mut census = Census::default();
-        for entry in state.keys.values() {
-            census.holders += entry.holders.iter().filter(|held| held.until > now).count();
-            census.waiters += entry.queue.iter().filter(|waiter| waiter.deadline > now).count();
-            census.listeners += entry.listeners(now);
+        for queue in state.keys.values() {
+            census.holders += live(&queue.holders, now).count();
+            census.waiters += live(&queue.waiters, now).count();
+            let mailboxes = live(&queue.waiters, now).flat_map(|waiter| &waiter.mailboxes);
+            census.listeners += mailboxes.filter(|mailbox| !mailbox.is_closed()).count();
+            census.listeners += queue.watchers.iter().filter(|watcher| !watcher.is_closed()).count();
         }
         census
     }
@@ -120,16 +125,11 @@ pub(super) const URLS: &[&str] = &["memory:"];
 
 /// A new store, for one client.
 pub(super) async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
-    only_ttl(url)?;
-    Ok(Arc::new(Memory::new(background)))
-}
-
-/// The memory engine takes neither an address nor parameters of its own.
-fn only_ttl(url: &str) -> Result<()> {
+    // This engine takes neither an address nor parameters of its own.
     let rest = url.strip_prefix("memory:").unwrap_or(url);
     let known = |parameters: &str| parameters.split('&').all(|one| one.is_empty() || one.starts_with("ttl="));
     if rest.is_empty() || rest.strip_prefix('?').is_some_and(known) {
-        return Ok(());
+        return Ok(Arc::new(Memory::new(background)));
     }
     Err(Error::new(ErrorKind::Invalid, "the URL says more than memory: and ttl")
         .engine("memory")
@@ -161,47 +161,85 @@ impl driver::Driver for Memory {
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        self.store.claim(claim, self.host.clone())
+        self.store.at(&claim.key, |queue, counter, now| {
+            let all = queue.entries().map(|entry| (entry.owner, entry.mode));
+            admission::check(claim.mode, admission::in_use(all, claim.owner))?;
+            if let Some(held) = queue.holders.iter().position(|held| held.owner == claim.owner) {
+                return Ok(queue.claim_again(held, claim, counter, now));
+            }
+            let new = |until, raw| Entry::of(claim, self.host.clone(), until, raw);
+            let position = match queue.position(claim.owner) {
+                Some(position) => position,
+                None if admission::fits(queue.entries().map(|entry| entry.mode), claim.mode) => {
+                    let raw = mint(counter);
+                    queue.hold(new(now + claim.term, raw));
+                    queue.changed();
+                    return Ok(Answer::Granted(Grant { raw, term: claim.term, made: true }));
+                }
+                None if claim.join => queue.join(new(deadline(claim.term, now), 0))?,
+                None => return Ok(Answer::Busy(queue.busy(None, claim.term, Wake::never(), now))),
+            };
+            let waiter = &mut queue.waiters[position];
+            waiter.value.clone_from(&claim.value);
+            waiter.until = deadline(waiter.term, now);
+            let wake = self.store.mailbox(&claim.key, waiter);
+            Ok(Answer::Busy(queue.busy(Some(position), claim.term, wake, now)))
+        })
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
-        Ok(stakes.iter().map(|stake| self.store.renew(stake)).collect())
+        Ok(stakes
+            .iter()
+            .map(|stake| self.store.at(&stake.key, |queue, _, now| queue.renew(stake, now)))
+            .collect())
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {
-        Ok(self.store.release(stake))
+        Ok(self.store.at(&stake.key, |queue, _, _| match queue.remove(|entry| entry.owner == stake.owner) {
+            true => Released::Released,
+            false => Released::WasLost,
+        }))
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        self.store.at(&stake.key, |entry, _, now| {
-            if !entry.holders.iter().any(|held| held.owner == stake.owner) {
+        self.store.at(&stake.key, |queue, _, now| {
+            if !queue.holders.iter().any(|held| held.owner == stake.owner) {
                 return Err(driver::not_held());
             }
-            entry.note = Some((record.clone(), now));
-            entry.changed();
+            queue.note = Some((record.clone(), now));
+            queue.changed();
             Ok(())
         })
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        self.store.at(key, |entry, _, now| {
+        self.store.at(key, |queue, _, now| {
+            let holder = |held: &Entry| Holder {
+                owner: Some(held.owner),
+                mode: held.mode,
+                remaining: held.until.since(now),
+                raw: Some(held.raw),
+                host: Some(held.host.clone()),
+                since_unix_ms: None,
+                value: held.value.clone(),
+            };
             Ok(View {
-                holders: holders(entry, now),
-                waiters: entry.queue.iter().map(|waiter| waiter.owner).collect(),
-                note: entry.note.as_ref().map(|(record, stored)| (record.clone(), now.since(*stored))),
+                holders: queue.holders.iter().map(holder).collect(),
+                waiters: queue.waiters.iter().map(|waiter| waiter.owner).collect(),
+                note: queue.note.as_ref().map(|(record, stored)| (record.clone(), now.since(*stored))),
                 physical: vec![key.as_str().to_owned()],
-                wake: entry.watch(),
+                wake: queue.watch(),
             })
         })
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        let now = self.store.now();
+        let now = self.store.clock.now();
         let state = self.store.lock();
-        let held = state.keys.iter().filter(|(key, entry)| {
+        let held = state.keys.iter().filter(|(key, queue)| {
             key.as_str().starts_with(starts_with)
                 && after.as_ref().is_none_or(|last| key.as_str() > last.0.as_str())
-                && entry.holders.iter().any(|held| held.until > now)
+                && queue.holders.iter().any(|held| held.until > now)
         });
         let mut keys: Vec<Key> = held.map(|(key, _)| key.clone()).take(PAGE + 1).collect();
         let more = keys.len() > PAGE;
@@ -215,19 +253,6 @@ impl driver::Driver for Memory {
     }
 }
 
-fn holders(entry: &Entry, now: Moment) -> Vec<Holder> {
-    let view = |held: &Held| Holder {
-        owner: Some(held.owner),
-        mode: held.mode,
-        remaining: held.until.since(now),
-        raw: Some(held.raw),
-        host: Some(held.host.clone()),
-        since_unix_ms: None,
-        value: held.value.clone(),
-    };
-    entry.holders.iter().map(view).collect()
-}
-
 /// The store itself: what a script would do on a server, in one step.
 struct Store {
     clock: Background,
@@ -236,20 +261,20 @@ struct Store {
 
 #[derive(Default)]
 struct State {
-    keys: BTreeMap<Key, Entry>,
+    keys: BTreeMap<Key, Queue>,
     /// One counter for all keys, as on a server: the number of the last grant.
     counter: u64,
     clients: u64,
-    /// How far the sweep of expired entries has come.
+    /// How far the sweep of expired keys has come.
     swept: Option<Key>,
 }
 
 impl State {
-    /// Checks one entry and removes it if it has expired, so that a store does not grow with all keys that were ever used.
+    /// Checks one key and removes it if all of it has expired, so that a store does not grow with all keys that were ever used.
     fn sweep_one(&mut self, now: Moment) {
         let after = self.swept.take().map_or(Bound::Unbounded, Bound::Excluded);
         let next = self.keys.range((after, Bound::Unbounded)).next();
-        let Some((key, spent)) = next.map(|(key, entry)| (key.clone(), entry.is_spent(now))) else {
+        let Some((key, spent)) = next.map(|(key, queue)| (key.clone(), queue.is_spent(now))) else {
             return;
         };
         if spent {
@@ -261,252 +286,161 @@ impl State {
 
 /// All that is known of one key.
 #[derive(Default)]
-struct Entry {
-    holders: Vec<Held>,
-    queue: VecDeque<Waiter>,
+struct Queue {
+    holders: Vec<Entry>,
+    waiters: VecDeque<Entry>,
     note: Option<(Record, Moment)>,
     watchers: Vec<oneshot::Sender<()>>,
     /// No hold or queue entry expires before this time. There may be thousands, so they are not scanned on each request.
     nothing_over_before: Moment,
 }
 
-struct Held {
-    owner: Owner,
-    mode: Mode,
-    until: Moment,
-    raw: u64,
-    host: String,
-    value: Vec<u8>,
-}
-
-struct Waiter {
+/// A holder or a waiter.
+struct Entry {
     owner: Owner,
     mode: Mode,
     term: Duration,
-    deadline: Moment,
+    until: Moment,
+    /// 0 while it waits.
+    raw: u64,
     host: String,
     value: Vec<u8>,
     /// Receivers of the hand-over. More than one if the same claim was sent twice.
     mailboxes: Vec<oneshot::Sender<Grant>>,
 }
 
-impl Waiter {
-    fn refresh(&mut self, now: Moment) {
-        self.deadline = now + refresh_interval(self.term) * 3;
-    }
-
-    fn forget_closed(&mut self) {
-        self.mailboxes.retain(|mailbox| !mailbox.is_closed());
+impl Entry {
+    fn of(claim: &Claim, host: String, until: Moment, raw: u64) -> Entry {
+        let Claim { owner, mode, term, .. } = *claim;
+        Entry { owner, mode, term, until, raw, host, value: claim.value.clone(), mailboxes: Vec::new() }
     }
 }
 
+fn live<'a>(entries: impl IntoIterator<Item = &'a Entry>, now: Moment) -> impl Iterator<Item = &'a Entry> {
+    entries.into_iter().filter(move |entry| entry.until > now)
+}
+
+/// When a queue entry expires that is refreshed now.
+fn deadline(term: Duration, now: Moment) -> Moment {
+    now + refresh_interval(term) * 3
+}
+
 impl Store {
-    fn new(clock: &Background) -> Arc<Store> {
-        let counter = clock.now().as_nanos() / 1000;
-        let state = State { counter, ..State::default() };
-        Arc::new(Store { clock: clock.clone(), state: Mutex::new(state) })
-    }
-
-    fn new_client(&self) -> u64 {
-        let mut state = self.lock();
-        state.clients += 1;
-        state.clients
-    }
-
-    fn now(&self) -> Moment {
-        self.clock.now()
-    }
-
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Runs one atomic step on a key, like a script on a server. Before and after it, expired holds are removed and waiters that
-    /// fit are admitted; an empty entry is removed at the end.
-    fn at<T>(&self, key: &Key, step: impl FnOnce(&mut Entry, &mut u64, Moment) -> T) -> T {
-        let now = self.now();
+    /// fit are admitted; an empty queue is removed at the end.
+    fn at<T>(&self, key: &Key, step: impl FnOnce(&mut Queue, &mut u64, Moment) -> T) -> T {
+        let now = self.clock.now();
         let mut state = self.lock();
         let State { keys, counter, .. } = &mut *state;
-        let entry = keys.entry(key.clone()).or_default();
-        entry.settle(counter, now);
-        let answer = step(entry, counter, now);
-        entry.settle(counter, now);
-        if entry.is_spent(now) {
+        let queue = keys.entry(key.clone()).or_default();
+        queue.settle(counter, now);
+        let answer = step(queue, counter, now);
+        queue.settle(counter, now);
+        if queue.is_spent(now) {
             keys.remove(key);
         }
         state.sweep_one(now);
         answer
     }
 
-    fn claim(self: &Arc<Store>, claim: &Claim, host: String) -> Result<Answer> {
-        self.at(&claim.key, |entry, counter, now| {
-            admission::check(claim.mode, entry.in_use(claim.owner))?;
-            if let Some(held) = entry.holders.iter().position(|held| held.owner == claim.owner) {
-                return Ok(entry.claim_again(held, claim, counter, now));
-            }
-            if let Some(position) = entry.queue.iter().position(|waiter| waiter.owner == claim.owner) {
-                let waiting = &mut entry.queue[position];
-                waiting.value.clone_from(&claim.value);
-                waiting.refresh(now);
-                waiting.forget_closed();
-                let wake = self.mailbox(claim, waiting);
-                return Ok(Answer::Busy(entry.busy(Some(position), claim.term, wake, now)));
-            }
-            if admission::fits(entry.modes(), claim.mode) {
-                let raw = mint(counter);
-                entry.hold(Held {
-                    owner: claim.owner,
-                    mode: claim.mode,
-                    until: now + claim.term,
-                    raw,
-                    host,
-                    value: claim.value.clone(),
-                });
-                entry.changed();
-                return Ok(Answer::Granted(Grant { raw, term: claim.term, made: true }));
-            }
-            if !claim.join {
-                return Ok(Answer::Busy(entry.busy(None, claim.term, Wake::never(), now)));
-            }
-            self.join(entry, claim, host, now)
-        })
-    }
-
-    fn join(
-        self: &Arc<Store>,
-        entry: &mut Entry,
-        claim: &Claim,
-        host: String,
-        now: Moment,
-    ) -> Result<Answer> {
-        if entry.queue.len() >= LONGEST_QUEUE {
-            let what = format!("{LONGEST_QUEUE} clients wait for the key already");
-            return Err(Error::new(ErrorKind::Full, what).advice("wait and try again"));
-        }
-        let mut waiter = Waiter {
-            owner: claim.owner,
-            mode: claim.mode,
-            term: claim.term,
-            deadline: now,
-            host,
-            value: claim.value.clone(),
-            mailboxes: Vec::new(),
-        };
-        waiter.refresh(now);
-        let wake = self.mailbox(claim, &mut waiter);
-        entry.nothing_over_before = entry.nothing_over_before.min(waiter.deadline);
-        entry.queue.push_back(waiter);
-        entry.changed();
-        let ahead = entry.queue.len() - 1;
-        Ok(Answer::Busy(entry.busy(Some(ahead), claim.term, wake, now)))
-    }
-
-    fn mailbox(self: &Arc<Store>, claim: &Claim, waiter: &mut Waiter) -> Wake {
+    fn mailbox(self: &Arc<Store>, key: &Key, waiter: &mut Entry) -> Wake {
         let (sender, receiver) = oneshot::channel();
+        waiter.mailboxes.retain(|mailbox| !mailbox.is_closed());
         waiter.mailboxes.push(sender);
-        let (store, key, owner) = (self.clone(), claim.key.clone(), claim.owner);
-        hand_over::wake(receiver, move |grant| {
-            if let Some(grant) = grant {
-                store.release_unwanted(&key, owner, grant.raw);
+        let (store, key, owner) = (self.clone(), key.clone(), waiter.owner);
+        hand_over::wake(receiver, move |unread| {
+            // A grant whose notification had no receiver is released, unless it has become another grant since.
+            if let Some(Grant { raw, .. }) = unread {
+                store.at(&key, |queue, _, _| queue.remove(|held| held.owner == owner && held.raw == raw));
             }
         })
-    }
-
-    fn renew(&self, stake: &Stake) -> Renewed {
-        self.at(&stake.key, |entry, _, now| {
-            if let Some(held) = entry.holders.iter_mut().find(|held| held.owner == stake.owner) {
-                // Never shortens: a late and shorter request cannot undo a longer one.
-                held.until = held.until.max(now + stake.term);
-                return Renewed::Kept(held.until.since(now));
-            }
-            let position = entry.queue.iter().position(|waiter| waiter.owner == stake.owner);
-            let Some(position) = position else { return Renewed::Lost };
-            entry.queue[position].refresh(now);
-            Renewed::Waiting(entry.busy(Some(position), stake.term, Wake::never(), now))
-        })
-    }
-
-    fn release(&self, stake: &Stake) -> Released {
-        self.at(&stake.key, |entry, _, _| {
-            let before = entry.holders.len() + entry.queue.len();
-            entry.holders.retain(|held| held.owner != stake.owner);
-            entry.queue.retain(|waiter| waiter.owner != stake.owner);
-            if entry.holders.len() + entry.queue.len() == before {
-                return Released::WasLost;
-            }
-            entry.changed();
-            Released::Released
-        })
-    }
-
-    /// Releases a grant whose notification had no receiver, unless it has become another grant since.
-    fn release_unwanted(&self, key: &Key, owner: Owner, raw: u64) {
-        self.at(key, |entry, _, _| {
-            let before = entry.holders.len();
-            entry.holders.retain(|held| held.owner != owner || held.raw != raw);
-            if entry.holders.len() < before {
-                entry.changed();
-            }
-        });
     }
 }
 
-impl Entry {
+impl Queue {
+    fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.holders.iter().chain(&self.waiters)
+    }
+
+    fn position(&self, owner: Owner) -> Option<usize> {
+        self.waiters.iter().position(|waiter| waiter.owner == owner)
+    }
+
     /// Removes expired holds and queue entries, and hands the key to the waiters that fit.
     fn settle(&mut self, counter: &mut u64, now: Moment) {
-        let mut changed = self.nothing_over_before <= now && self.drop_what_is_over(now);
+        if self.nothing_over_before <= now {
+            self.remove(|entry| entry.until <= now);
+            let ends = self.entries().map(|entry| entry.until);
+            self.nothing_over_before = ends.min().unwrap_or(Moment::from_nanos(u64::MAX));
+        }
         loop {
             let held = self.holders.iter().map(|held| held.mode);
-            let enter = admission::admitted(held, self.queue.iter().map(|waiter| waiter.mode));
+            let enter = admission::admitted(held, self.waiters.iter().map(|waiter| waiter.mode));
             if enter == 0 {
                 break;
             }
-            changed = true;
             // A waiter that cannot be notified is skipped, which may make room for another: hence the outer loop.
             for _ in 0..enter {
-                if let Some(head) = self.queue.pop_front() {
+                if let Some(head) = self.waiters.pop_front() {
                     self.hand_over(head, counter, now);
                 }
             }
-        }
-        if changed {
             self.changed();
         }
     }
 
-    /// Returns whether anything had expired.
-    fn drop_what_is_over(&mut self, now: Moment) -> bool {
-        let before = (self.holders.len(), self.queue.len());
-        self.holders.retain(|held| held.until > now);
-        self.queue.retain(|waiter| waiter.deadline > now);
-        let ends =
-            self.holders.iter().map(|held| held.until).chain(self.queue.iter().map(|waiter| waiter.deadline));
-        self.nothing_over_before = ends.min().unwrap_or(Moment::from_nanos(u64::MAX));
-        before != (self.holders.len(), self.queue.len())
+    /// Returns whether anything was removed.
+    fn remove(&mut self, is_over: impl Fn(&Entry) -> bool) -> bool {
+        let before = self.holders.len() + self.waiters.len();
+        self.holders.retain(|held| !is_over(held));
+        self.waiters.retain(|waiter| !is_over(waiter));
+        let removed = self.holders.len() + self.waiters.len() < before;
+        if removed {
+            self.changed();
+        }
+        removed
     }
 
-    fn hold(&mut self, held: Held) {
+    fn hold(&mut self, held: Entry) {
         self.nothing_over_before = self.nothing_over_before.min(held.until);
         self.holders.push(held);
     }
 
+    /// Returns the waiter's position.
+    fn join(&mut self, waiter: Entry) -> Result<usize> {
+        if self.waiters.len() >= LONGEST_QUEUE {
+            let what = format!("{LONGEST_QUEUE} clients wait for the key already");
+            return Err(Error::new(ErrorKind::Full, what).advice("wait and try again"));
+        }
+        self.nothing_over_before = self.nothing_over_before.min(waiter.until);
+        self.waiters.push_back(waiter);
+        self.changed();
+        Ok(self.waiters.len() - 1)
+    }
+
     /// Notifies first and then grants: a waiter that cannot be notified is skipped, and the next one gets the key.
-    fn hand_over(&mut self, mut head: Waiter, counter: &mut u64, now: Moment) {
-        head.forget_closed();
+    fn hand_over(&mut self, mut head: Entry, counter: &mut u64, now: Moment) {
         let term = pushed_term(head.term);
         let grant = Grant { raw: *counter + 1, term, made: false };
-        if !head.mailboxes.drain(..).any(|mailbox| mailbox.send(grant).is_ok()) {
-            return;
+        if head.mailboxes.drain(..).any(|mailbox| mailbox.send(grant).is_ok()) {
+            self.hold(Entry { until: now + term, raw: mint(counter), ..head });
         }
-        let raw = mint(counter);
-        self.hold(Held {
-            owner: head.owner,
-            mode: head.mode,
-            until: now + term,
-            raw,
-            host: head.host,
-            value: head.value,
-        });
+    }
+
+    fn renew(&mut self, stake: &Stake, now: Moment) -> Renewed {
+        if let Some(held) = self.holders.iter_mut().find(|held| held.owner == stake.owner) {
+            // Never shortens: a late and shorter request cannot undo a longer one.
+            held.until = held.until.max(now + stake.term);
+            return Renewed::Kept(held.until.since(now));
+        }
+        let Some(position) = self.position(stake.owner) else { return Renewed::Lost };
+        let waiter = &mut self.waiters[position];
+        waiter.until = deadline(waiter.term, now);
+        Renewed::Waiting(self.busy(Some(position), stake.term, Wake::never(), now))
     }
 
     /// A claim by a holder: a new value and a new number, never a new term. In another mode it is a conversion, without a gap or
@@ -533,16 +467,6 @@ impl Entry {
         Busy { ahead, wake, ask_within, holder }
     }
 
-    fn in_use(&self, owner: Owner) -> Option<Mode> {
-        let holders = self.holders.iter().map(|held| (held.owner, held.mode));
-        admission::in_use(holders.chain(self.queue.iter().map(|waiter| (waiter.owner, waiter.mode))), owner)
-    }
-
-    fn modes(&self) -> impl Iterator<Item = Mode> {
-        let holders = self.holders.iter().map(|held| held.mode);
-        holders.chain(self.queue.iter().map(|waiter| waiter.mode))
-    }
-
     /// Notifies the key's observers.
     fn changed(&mut self) {
         for watcher in self.watchers.drain(..) {
@@ -567,18 +491,9 @@ impl Entry {
         })
     }
 
-    /// The number of open wakes on this key: of unexpired waiters, and of observers.
-    fn listeners(&self, now: Moment) -> usize {
-        let waiting = self.queue.iter().filter(|waiter| waiter.deadline > now);
-        let mailboxes = waiting.flat_map(|waiter| &waiter.mailboxes);
-        mailboxes.filter(|mailbox| !mailbox.is_closed()).count()
-            + self.watchers.iter().filter(|watcher| !watcher.is_closed()).count()
-    }
-
-    /// Whether the entry can be removed.
+    /// Whether the key can be forgotten.
     fn is_spent(&self, now: Moment) -> bool {
-        self.holders.iter().all(|held| held.until <= now)
-            && self.queue.iter().all(|waiter| waiter.deadline <= now)
+        self.entries().all(|entry| entry.until <= now)
             && self.note.is_none()
             && self.watchers.iter().all(oneshot::Sender::is_closed)
     }

@@ -67,11 +67,7 @@ impl TokenColumn {
     /// # Errors
     /// `Unsupported` for permits, and for a shared lease where there is no column for readers; `Degraded`
     /// for the token 0.
-    pub fn fragment(
-        &self,
-        stamp: impl Into<Stamp>,
-        placeholder: usize,
-    ) -> std::result::Result<Fragment, FenceError> {
+    pub fn fragment(&self, stamp: impl Into<Stamp>, placeholder: usize) -> Result<Fragment, FenceError> {
         let stamp: Stamp = stamp.into();
         admissible(stamp.mode(), stamp.token())?;
         let value = match self.dialect {
@@ -79,7 +75,7 @@ impl TokenColumn {
             Dialect::MySql => "?".to_owned(),
             Dialect::Sqlite => format!("?{placeholder}"),
         };
-        let larger = if self.dialect == Dialect::Sqlite { "max" } else { "greatest" };
+        let larger = self.dialect.larger();
         let writers = &self.writers;
         let (set, guard) = match (stamp.mode(), &self.readers) {
             (Mode::Exclusive, None) => (format!("{writers} = {value}"), format!("{writers} <= {value}")),
@@ -130,7 +126,7 @@ impl Fragment {
     /// # Errors
     /// [`NotWritten`](FenceError::NotWritten) if there were none: a later holder was here, or there is no
     /// such row.
-    pub fn check(&self, rows_affected: u64) -> std::result::Result<(), FenceError> {
+    pub fn check(&self, rows_affected: u64) -> Result<(), FenceError> {
         match rows_affected {
             0 => Err(FenceError::NotWritten { given: self.token }),
             _ => Ok(()),

@@ -28,24 +28,14 @@
 
 mod column;
 #[cfg(any(feature = "sqlx-postgres", feature = "sqlx-mysql", feature = "sqlx-sqlite"))]
-mod database;
-#[cfg(any(feature = "sqlx-postgres", feature = "sqlx-mysql", feature = "sqlx-sqlite"))]
-mod failure;
-#[cfg(any(feature = "sqlx-postgres", feature = "sqlx-mysql", feature = "sqlx-sqlite"))]
-mod gate;
-#[cfg(any(feature = "sqlx-postgres", feature = "sqlx-mysql", feature = "sqlx-sqlite"))]
 mod guard;
 mod text;
 
 pub use column::{Fragment, TokenColumn};
 #[cfg(any(feature = "sqlx-postgres", feature = "sqlx-mysql", feature = "sqlx-sqlite"))]
-pub use database::Database;
+pub(crate) use guard::is_contention;
 #[cfg(any(feature = "sqlx-postgres", feature = "sqlx-mysql", feature = "sqlx-sqlite"))]
-pub(crate) use failure::is_contention;
-#[cfg(any(feature = "sqlx-postgres", feature = "sqlx-mysql", feature = "sqlx-sqlite"))]
-pub use gate::Gate;
-#[cfg(any(feature = "sqlx-postgres", feature = "sqlx-mysql", feature = "sqlx-sqlite"))]
-pub use guard::{Fence, MAX_LISTED, Shown};
+pub use guard::{Database, Fence, Gate, MAX_LISTED, Shown};
 pub use text::script;
 
 /// A language of SQL.
@@ -67,5 +57,10 @@ impl Dialect {
             Dialect::Postgres | Dialect::Sqlite => format!("\"{}\"", name.replace('"', "\"\"")),
             Dialect::MySql => format!("`{}`", name.replace('`', "``")),
         }
+    }
+
+    /// The function that returns the larger of two numbers.
+    fn larger(self) -> &'static str {
+        if self == Dialect::Sqlite { "max" } else { "greatest" }
     }
 }

@@ -2,8 +2,7 @@
 
 use async_trait::async_trait;
 
-use super::database::Database;
-use super::guard::Fence;
+use super::{Database, Fence};
 use crate::error::{Error, ErrorKind};
 use crate::fence::{FenceError, Guard, Stamp};
 

@@ -1,15 +1,24 @@
 //! The guard.
 
+mod database;
+mod failure;
+mod gate;
+mod statements;
+
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+pub use self::database::Database;
+use self::database::Value;
+use self::failure::failure;
+pub(crate) use self::failure::is_contention;
+pub use self::gate::Gate;
+use self::statements::Statements;
 use crate::engine::Mode;
 use crate::error::{Error, ErrorKind, Result};
 use crate::fence::mark::admissible;
-use crate::fence::sql::database::{Database, Value};
-use crate::fence::sql::failure::failure;
-use crate::fence::sql::text::Texts;
+use crate::fence::sql::Dialect;
 use crate::fence::stamp::check_name;
 use crate::fence::{FenceError, Mark, Stamp};
 use crate::key::Key;
@@ -21,7 +30,7 @@ pub const MAX_LISTED: u16 = 1000;
 ///
 /// Cheap to clone; make it once. See [the module](crate::fence::sql) for how to use it.
 pub struct Fence<DB> {
-    texts: Arc<Texts>,
+    statements: Arc<Statements>,
     realm: Option<Arc<str>>,
     database: PhantomData<fn() -> DB>,
 }
@@ -47,7 +56,7 @@ impl Fence<sqlx::Postgres> {
     /// A guard on PostgreSQL, in the table `tenure.marks`.
     #[must_use]
     pub fn postgres() -> Self {
-        Fence::by_default()
+        Fence::new()
     }
 }
 
@@ -56,7 +65,7 @@ impl Fence<sqlx::MySql> {
     /// A guard on MySQL or MariaDB, in the table `tenure_marks` of the connection's database.
     #[must_use]
     pub fn mysql() -> Self {
-        Fence::by_default()
+        Fence::new()
     }
 }
 
@@ -65,21 +74,17 @@ impl Fence<sqlx::Sqlite> {
     /// A guard on SQLite, in the table `tenure_marks`.
     #[must_use]
     pub fn sqlite() -> Self {
-        Fence::by_default()
+        Fence::new()
     }
 }
 
 impl<DB: Database> Fence<DB> {
-    fn by_default() -> Self {
-        let texts = Texts::new(DB::DIALECT, None);
-        let texts = texts.unwrap_or_else(|error| unreachable!("our own names are good: {error}"));
-        Fence { texts: Arc::new(texts), realm: None, database: PhantomData }
-    }
-
     /// As the constructor of the database, for what is generic over it.
     #[must_use]
     pub fn new() -> Self {
-        Fence::by_default()
+        let statements = Statements::new(DB::DIALECT, None);
+        let statements = statements.unwrap_or_else(|error| unreachable!("our own names are good: {error}"));
+        Fence { statements: Arc::new(statements), realm: None, database: PhantomData }
     }
 
     /// Marks in another schema of PostgreSQL, another database of MySQL, an attached one of SQLite.
@@ -87,7 +92,7 @@ impl<DB: Database> Fence<DB> {
     /// # Errors
     /// `Invalid` for a name that is empty, longer than 128 bytes, or holds a control character.
     pub fn in_schema(mut self, schema: &str) -> Result<Self> {
-        self.texts = Arc::new(Texts::new(DB::DIALECT, Some(schema))?);
+        self.statements = Arc::new(Statements::new(DB::DIALECT, Some(schema))?);
         Ok(self)
     }
 
@@ -123,54 +128,41 @@ impl<DB: Database> Fence<DB> {
         transaction: &mut DB::Connection,
         name: &str,
         stamp: impl Into<Stamp>,
-    ) -> std::result::Result<(), FenceError> {
-        let stamp = self.completed(stamp.into()).map_err(|error| error.operation(ENTER))?;
-        self.enter_stamp(transaction, name, &stamp).await.map_err(|error| error.at(name))
-    }
-
-    fn completed(&self, stamp: Stamp) -> Result<Stamp> {
-        match &self.realm {
-            Some(realm) if stamp.realm().is_none() => stamp.in_realm(&**realm),
-            _ => Ok(stamp),
+    ) -> Result<(), FenceError> {
+        let mut stamp: Stamp = stamp.into();
+        if let (Some(realm), None) = (&self.realm, stamp.realm()) {
+            stamp = stamp.in_realm(&**realm).map_err(|error| error.operation(ENTER))?;
         }
-    }
-
-    async fn enter_stamp(
-        &self,
-        transaction: &mut DB::Connection,
-        name: &str,
-        stamp: &Stamp,
-    ) -> std::result::Result<(), FenceError> {
-        admissible(stamp.mode(), stamp.token())?;
-        let name = Key::new(name).map_err(|error| error.operation(ENTER))?;
+        admissible(stamp.mode(), stamp.token()).map_err(|error| error.at(name))?;
+        Key::new(name).map_err(|error| error.operation(ENTER))?;
         if !DB::is_in_transaction(transaction) {
             return Err(outside().into());
         }
         let token = Value::Number(i64::try_from(stamp.token().get()).unwrap_or(i64::MAX));
         let realm = stamp.realm().unwrap_or_default();
         let lock = [Value::Text(stamp.engine()), Value::Text(realm), Value::Text(stamp.key().as_str())];
-        let mut values = vec![Value::Text(name.as_str())];
+        let mut values = vec![Value::Text(name)];
         values.extend(lock);
         values.push(token);
-        if DB::DIALECT == super::Dialect::MySql {
+        if DB::DIALECT == Dialect::MySql {
             // It has no numbered placeholders.
             values.extend(lock);
             values.extend([token, token]);
         }
-        let text = if stamp.mode() == Mode::Exclusive { &self.texts.write } else { &self.texts.read };
+        let text = if stamp.mode() == Mode::Exclusive { &self.statements.write } else { &self.statements.read };
         let passed = DB::pass(transaction, text, &values).await;
-        match passed.map_err(|error| failure(ENTER, &self.texts.table, error))? {
+        match passed.map_err(|error| failure(ENTER, &self.statements.table, error))? {
             true => Ok(()),
-            false => Err(self.reason(transaction, &name, stamp).await),
+            false => Err(self.reason(transaction, name, &stamp).await.at(name)),
         }
     }
 
     /// Finds out why the stamp was refused. The refusing statement has locked the row, so the row is unchanged.
-    async fn reason(&self, transaction: &mut DB::Connection, name: &Key, stamp: &Stamp) -> FenceError {
-        let found = DB::marks(transaction, &self.texts.explain, &[Value::Text(name.as_str())]).await;
+    async fn reason(&self, transaction: &mut DB::Connection, name: &str, stamp: &Stamp) -> FenceError {
+        let found = DB::marks(transaction, &self.statements.explain, &[Value::Text(name)]).await;
         let shown = match found {
             Ok(found) => found.into_iter().next(),
-            Err(error) => return failure(ENTER, &self.texts.table, error),
+            Err(error) => return failure(ENTER, &self.statements.table, error),
         };
         let Some(shown) = shown else { return unclear().into() };
         let lock = (stamp.engine(), stamp.realm().unwrap_or_default(), stamp.key().as_str());
@@ -190,8 +182,8 @@ impl<DB: Database> Fence<DB> {
     ///
     /// # Cancel safety
     /// The table is there or not. Call it again.
-    pub async fn create(&self, connection: &mut DB::Connection) -> std::result::Result<(), FenceError> {
-        if DB::DIALECT == super::Dialect::MySql && DB::is_in_transaction(connection) {
+    pub async fn create(&self, connection: &mut DB::Connection) -> Result<(), FenceError> {
+        if DB::DIALECT == Dialect::MySql && DB::is_in_transaction(connection) {
             return Err(Error::new(ErrorKind::Invalid, "creating a table would commit the open transaction")
                 .operation(CREATE)
                 .advice("create it before")
@@ -201,8 +193,8 @@ impl<DB: Database> Fence<DB> {
         if !DB::is_in_transaction(connection) && self.list(connection, "", None, 0).await.is_ok() {
             return Ok(());
         }
-        let created = DB::script(connection, &self.texts.create).await;
-        created.map_err(|error| failure(CREATE, &self.texts.table, error))
+        let created = DB::script(connection, &self.statements.create).await;
+        created.map_err(|error| failure(CREATE, &self.statements.table, error))
     }
 
     /// The mark of a name, if a holder has entered it.
@@ -216,9 +208,9 @@ impl<DB: Database> Fence<DB> {
         &self,
         connection: &mut DB::Connection,
         name: &str,
-    ) -> std::result::Result<Option<Shown>, FenceError> {
-        let found = DB::marks(connection, &self.texts.show, &[Value::Text(name)]).await;
-        let found = found.map_err(|error| failure("fence show", &self.texts.table, error))?;
+    ) -> Result<Option<Shown>, FenceError> {
+        let found = DB::marks(connection, &self.statements.show, &[Value::Text(name)]).await;
+        let found = found.map_err(|error| failure("fence show", &self.statements.table, error))?;
         Ok(found.into_iter().next())
     }
 
@@ -236,12 +228,12 @@ impl<DB: Database> Fence<DB> {
         starts_with: &str,
         after: Option<&str>,
         most: u16,
-    ) -> std::result::Result<Vec<Shown>, FenceError> {
+    ) -> Result<Vec<Shown>, FenceError> {
         let most = most.min(MAX_LISTED);
         let values =
             [Value::Text(starts_with), Value::Text(after.unwrap_or_default()), Value::Number(most.into())];
-        let found = DB::marks(connection, &self.texts.list, &values).await;
-        let mut found = found.map_err(|error| failure("fence show", &self.texts.table, error))?;
+        let found = DB::marks(connection, &self.statements.list, &values).await;
+        let mut found = found.map_err(|error| failure("fence show", &self.statements.table, error))?;
         // Names with the prefix are adjacent in this order.
         let end = found.iter().position(|shown| !shown.name.starts_with(starts_with));
         found.truncate(end.unwrap_or(found.len()));
@@ -263,10 +255,10 @@ impl<DB: Database> Fence<DB> {
         &self,
         connection: &mut DB::Connection,
         name: &str,
-    ) -> std::result::Result<Option<Shown>, FenceError> {
+    ) -> Result<Option<Shown>, FenceError> {
         let shown = self.show(connection, name).await?;
-        let reset = DB::pass(connection, &self.texts.reset, &[Value::Text(name)]).await;
-        reset.map_err(|error| failure("fence reset", &self.texts.table, error))?;
+        let reset = DB::pass(connection, &self.statements.reset, &[Value::Text(name)]).await;
+        reset.map_err(|error| failure("fence reset", &self.statements.table, error))?;
         Ok(shown)
     }
 }
@@ -291,18 +283,18 @@ fn unclear() -> Error {
 
 impl<DB: Database> Default for Fence<DB> {
     fn default() -> Self {
-        Fence::by_default()
+        Fence::new()
     }
 }
 
 impl<DB> Clone for Fence<DB> {
     fn clone(&self) -> Self {
-        Fence { texts: self.texts.clone(), realm: self.realm.clone(), database: PhantomData }
+        Fence { statements: self.statements.clone(), realm: self.realm.clone(), database: PhantomData }
     }
 }
 
 impl<DB> fmt::Debug for Fence<DB> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Fence").field("table", &self.texts.table).field("realm", &self.realm).finish()
+        f.debug_struct("Fence").field("table", &self.statements.table).field("realm", &self.realm).finish()
     }
 }

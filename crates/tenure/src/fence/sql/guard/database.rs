@@ -1,0 +1,122 @@
+//! The database operations that a guard needs, over sqlx.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use sqlx::query::Query;
+use sqlx::{AssertSqlSafe, Encode, Row as _, Type};
+
+use crate::fence::Mark;
+use crate::fence::sql::{Dialect, Shown};
+
+/// A value of a statement.
+#[derive(Clone, Copy, Debug)]
+pub enum Value<'a> {
+    /// A name.
+    Text(&'a str),
+    /// A token, or a count.
+    Number(i64),
+}
+
+/// A database of sqlx that can keep marks. This trait is sealed.
+#[async_trait]
+pub trait Database: sqlx::Database + private::Sealed {
+    /// The database's SQL dialect.
+    const DIALECT: Dialect;
+
+    /// Whether sqlx has begun a transaction on it.
+    #[doc(hidden)]
+    fn is_in_transaction(connection: &Self::Connection) -> bool;
+
+    /// Runs statements without values.
+    #[doc(hidden)]
+    async fn script(connection: &mut Self::Connection, text: &Arc<str>) -> sqlx::Result<()>;
+
+    /// Runs one statement; whether it let the holder in, or changed something.
+    #[doc(hidden)]
+    async fn pass(
+        connection: &mut Self::Connection,
+        text: &Arc<str>,
+        values: &[Value<'_>],
+    ) -> sqlx::Result<bool>;
+
+    /// Reads marks.
+    #[doc(hidden)]
+    async fn marks(
+        connection: &mut Self::Connection,
+        text: &Arc<str>,
+        values: &[Value<'_>],
+    ) -> sqlx::Result<Vec<Shown>>;
+}
+
+mod private {
+    pub trait Sealed {}
+}
+
+/// A statement with its values bound; names as the type `Name`.
+fn bound<'q, DB: sqlx::Database, Name>(text: &Arc<str>, values: &[Value<'_>]) -> Query<'q, DB, DB::Arguments>
+where
+    Name: for<'a> From<&'a str> + Encode<'q, DB> + Type<DB>,
+    i64: Encode<'q, DB> + Type<DB>,
+{
+    values.iter().fold(sqlx::query(AssertSqlSafe(text.clone())), |query, value| match *value {
+        Value::Text(text) => query.bind(Name::from(text)),
+        Value::Number(number) => query.bind(number),
+    })
+}
+
+/// The same for each database, whose types differ.
+macro_rules! database {
+    ($database:ty, $dialect:expr, $name:ty, $passed:expr) => {
+        impl private::Sealed for $database {}
+
+        #[async_trait]
+        impl Database for $database {
+            const DIALECT: Dialect = $dialect;
+
+            fn is_in_transaction(connection: &Self::Connection) -> bool {
+                sqlx::Connection::is_in_transaction(connection)
+            }
+
+            async fn script(connection: &mut Self::Connection, text: &Arc<str>) -> sqlx::Result<()> {
+                sqlx::raw_sql(AssertSqlSafe(text.clone())).execute(connection).await.map(|_| ())
+            }
+
+            async fn pass(
+                connection: &mut Self::Connection,
+                text: &Arc<str>,
+                values: &[Value<'_>],
+            ) -> sqlx::Result<bool> {
+                bound::<Self, $name>(text, values).execute(connection).await.map($passed)
+            }
+
+            async fn marks(
+                connection: &mut Self::Connection,
+                text: &Arc<str>,
+                values: &[Value<'_>],
+            ) -> sqlx::Result<Vec<Shown>> {
+                // Not cached: the query runs once, and behind a pooler the prepared statement's name would clash.
+                let rows = bound::<Self, $name>(text, values).persistent(false).fetch_all(connection).await?;
+                let shown = |row: <Self as sqlx::Database>::Row| {
+                    let text = |name: $name| String::from_utf8_lossy(name.as_ref()).into_owned();
+                    let name = |at: usize| row.try_get(at).map(text);
+                    // A token is below 2^63; a negative number is not ours, and refuses no holder.
+                    let number = |at: usize| row.try_get(at).map(|n: i64| u64::try_from(n).unwrap_or(0));
+                    let mark = Mark { writers: number(4)?, readers: number(5)? };
+                    Ok(Shown { name: name(0)?, engine: name(1)?, realm: name(2)?, key: name(3)?, mark })
+                };
+                rows.into_iter().map(shown).collect()
+            }
+        }
+    };
+}
+
+#[cfg(feature = "sqlx-postgres")]
+database!(sqlx::Postgres, Dialect::Postgres, String, |done| done.rows_affected() == 1);
+
+#[cfg(feature = "sqlx-sqlite")]
+database!(sqlx::Sqlite, Dialect::Sqlite, String, |done| done.rows_affected() == 1);
+
+// Names are bytes there, so that no collation has a say.
+#[cfg(feature = "sqlx-mysql")]
+database!(sqlx::MySql, Dialect::MySql, Vec<u8>, |done| done.last_insert_id() == super::statements::PASSED);

@@ -205,14 +205,9 @@ impl IsConflict for crate::fence::FenceError {
 
 impl IsConflict for Box<dyn StdError + Send + Sync> {
     fn is_conflict(&self) -> bool {
-        let of = |error: &(dyn StdError + 'static)| {
-            let version = error.downcast_ref::<VersionError>().map(IsConflict::is_conflict);
-            let version =
-                version.or_else(|| error.downcast_ref::<sqlx::Error>().map(IsConflict::is_conflict));
-            let fence = || error.downcast_ref::<crate::fence::FenceError>().map(IsConflict::is_conflict);
-            version.or_else(fence).unwrap_or(false)
-        };
-        of(&**self)
+        self.downcast_ref().is_some_and(VersionError::is_conflict)
+            || self.downcast_ref().is_some_and(sqlx::Error::is_conflict)
+            || self.downcast_ref().is_some_and(crate::fence::FenceError::is_conflict)
     }
 }
 

@@ -103,9 +103,17 @@ impl FenceError {
     pub fn is_contended(&self) -> bool {
         matches!(self, FenceError::Contended(_))
     }
+}
 
-    fn parts(&self) -> (&str, String) {
-        match self {
+fn lock_in_words(engine: &str, realm: Option<&str>, key: &str) -> String {
+    let realm = realm.filter(|realm| !realm.is_empty());
+    let realm = realm.map_or(String::new(), |realm| format!(" in the realm \"{}\"", realm.escape_debug()));
+    format!("the key {} on {engine}{realm}", quoted(key))
+}
+
+impl fmt::Display for FenceError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (name, what): (&str, _) = match self {
             FenceError::Stale { name, seen, given } => (
                 name,
                 format!(
@@ -139,24 +147,9 @@ impl FenceError {
                      row; stop, and do not try again with this lease"
                 ),
             ),
-            FenceError::Contended(error) | FenceError::Store(error) => ("", error.to_string()),
-        }
-    }
-}
-
-fn lock_in_words(engine: &str, realm: Option<&str>, key: &str) -> String {
-    let realm = realm.filter(|realm| !realm.is_empty());
-    let realm = realm.map_or(String::new(), |realm| format!(" in the realm \"{}\"", realm.escape_debug()));
-    format!("the key {} on {engine}{realm}", quoted(key))
-}
-
-impl fmt::Display for FenceError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (self, self.parts()) {
-            (FenceError::Contended(error) | FenceError::Store(error), _) => fmt::Display::fmt(error, f),
-            (_, ("", what)) => write!(f, "fence: {what}"),
-            (_, (name, what)) => write!(f, "fence {}: {what}", quoted(name)),
-        }
+            FenceError::Contended(error) | FenceError::Store(error) => return fmt::Display::fmt(error, f),
+        };
+        if name.is_empty() { write!(f, "fence: {what}") } else { write!(f, "fence {}: {what}", quoted(name)) }
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
 
+use crate::fence::mark::admissible;
 use crate::fence::{FenceError, Mark, Stamp};
 
 /// A guard that keeps its marks apart from the resource: it admits a holder, and the write follows in a separate step.
@@ -38,19 +39,14 @@ pub struct MemoryGuard(Mutex<HashMap<String, (Stamp, Mark)>>);
 #[async_trait]
 impl Guard for MemoryGuard {
     async fn enter(&self, name: &str, stamp: &Stamp) -> Result<(), FenceError> {
+        admissible(stamp.mode(), stamp.token()).map_err(|error| error.at(name))?;
         let mut marks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = marks.get(name);
-        let mark = known.map_or_else(Mark::default, |(_, mark)| *mark);
-        let entered = mark.enter(stamp.mode(), stamp.token()).map_err(|error| error.at(name));
-        if let Some((first, _)) = known
-            && (first.engine(), first.realm(), first.key()) != (stamp.engine(), stamp.realm(), stamp.key())
-            && !matches!(entered, Err(FenceError::Unsupported { .. } | FenceError::Degraded { .. }))
-        {
+        let (first, mark) = marks.entry(name.to_owned()).or_insert_with(|| (stamp.clone(), Mark::default()));
+        if (first.engine(), first.realm(), first.key()) != (stamp.engine(), stamp.realm(), stamp.key()) {
             let (engine, realm) = (first.engine(), first.realm());
             return Err(FenceError::mismatch(engine, realm, first.key().as_str(), stamp).at(name));
         }
-        let entered = entered?;
-        marks.entry(name.to_owned()).or_insert_with(|| (stamp.clone(), mark)).1 = entered;
+        *mark = mark.enter(stamp.mode(), stamp.token()).map_err(|error| error.at(name))?;
         Ok(())
     }
 }

@@ -95,31 +95,24 @@ impl Problem {
     }
 
     fn refused(error: &FenceError) -> Problem {
-        let message = error.to_string();
-        match error {
-            FenceError::Stale { seen, given, .. } => {
-                let status = StatusCode::PRECONDITION_FAILED;
-                Problem {
-                    tokens: Some((*seen, *given)),
-                    ..Problem::new(status, "the fencing token is stale", message)
-                }
+        let (status, title) = match error {
+            FenceError::Stale { .. } | FenceError::NotWritten { .. } => {
+                (StatusCode::PRECONDITION_FAILED, "the fencing token is stale")
             }
-            FenceError::NotWritten { .. } => {
-                Problem::new(StatusCode::PRECONDITION_FAILED, "the fencing token is stale", message)
-            }
-            FenceError::Mismatch { .. } => {
-                Problem::new(StatusCode::CONFLICT, "the fencing token is of another lock", message)
-            }
+            FenceError::Mismatch { .. } => (StatusCode::CONFLICT, "the fencing token is of another lock"),
             FenceError::Unsupported { .. } | FenceError::Degraded { .. } => {
-                Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "such a lease cannot be fenced", message)
+                (StatusCode::UNPROCESSABLE_ENTITY, "such a lease cannot be fenced")
             }
             FenceError::Contended(_) | FenceError::Store(_) => {
                 // The error may name hosts and tables.
                 tracing::warn!(%error, "a fencing token could not be checked");
                 let detail = "the token could not be checked, and nothing was let in";
-                Problem::new(StatusCode::SERVICE_UNAVAILABLE, "try again", detail)
+                return Problem::new(StatusCode::SERVICE_UNAVAILABLE, "try again", detail);
             }
-        }
+        };
+        let tokens =
+            if let FenceError::Stale { seen, given, .. } = *error { Some((seen, given)) } else { None };
+        Problem { status, title, detail: error.to_string(), tokens }
     }
 
     /// The body, as `application/problem+json`.
@@ -199,17 +192,16 @@ impl FenceLayer {
         &self,
         name: Option<String>,
         stamp: Result<Option<Stamp>>,
-    ) -> std::result::Result<Option<Stamp>, Problem> {
+    ) -> Result<Option<Stamp>, Problem> {
         let stamp = stamp.map_err(|error| Problem::unreadable(&error))?;
-        match (name, stamp) {
-            (None, stamp) => Ok(stamp),
-            (Some(_), None) if self.required => Err(Problem::missing()),
-            (Some(_), None) => Ok(None),
-            (Some(name), Some(stamp)) => match self.guard.enter(&name, &stamp).await {
-                Ok(()) => Ok(Some(stamp)),
-                Err(error) => Err(Problem::refused(&error)),
-            },
+        match (name, &stamp) {
+            (Some(name), Some(stamp)) => {
+                self.guard.enter(&name, stamp).await.map_err(|error| Problem::refused(&error))?
+            }
+            (Some(_), None) if self.required => return Err(Problem::missing()),
+            _ => {}
         }
+        Ok(stamp)
     }
 }
 
@@ -238,9 +230,9 @@ where
 {
     type Response = Response<R>;
     type Error = S::Error;
-    type Future = Pin<Box<dyn Future<Output = std::result::Result<Response<R>, S::Error>> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<R>, S::Error>> + Send>>;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<std::result::Result<(), S::Error>> {
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(cx)
     }
 
@@ -301,7 +293,7 @@ impl<S: Service<Request<B>>, B> Service<Request<B>> for StampService<S> {
     type Error = S::Error;
     type Future = S::Future;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<std::result::Result<(), S::Error>> {
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(cx)
     }
 
@@ -323,12 +315,9 @@ impl<S: Sync> axum_core::extract::FromRequestParts<S> for FencingToken {
     async fn from_request_parts(
         parts: &mut http::request::Parts,
         _state: &S,
-    ) -> std::result::Result<FencingToken, Problem> {
-        match read_header(&parts.headers) {
-            Ok(Some(stamp)) => Ok(FencingToken(stamp)),
-            Ok(None) => Err(Problem::missing()),
-            Err(error) => Err(Problem::unreadable(&error)),
-        }
+    ) -> Result<FencingToken, Problem> {
+        let stamp = read_header(&parts.headers).map_err(|error| Problem::unreadable(&error))?;
+        stamp.map(FencingToken).ok_or_else(Problem::missing)
     }
 }
 

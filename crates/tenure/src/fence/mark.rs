@@ -40,10 +40,11 @@ impl Mark {
     pub fn enter(self, mode: Mode, token: Token) -> Result<Mark, FenceError> {
         admissible(mode, token)?;
         let given = token.get();
+        let stale = || Err(FenceError::stale(self.seen(), given));
         match mode {
-            Mode::Exclusive if given < self.writers || given <= self.readers => Err(self.stale(token)),
+            Mode::Exclusive if given < self.writers || given <= self.readers => stale(),
             Mode::Exclusive => Ok(Mark { writers: given, ..self }),
-            Mode::Shared if given < self.writers => Err(self.stale(token)),
+            Mode::Shared if given < self.writers => stale(),
             Mode::Shared => Ok(Mark { readers: self.readers.max(given), ..self }),
             Mode::Permits { .. } => Err(FenceError::unsupported()),
         }
@@ -54,17 +55,13 @@ impl Mark {
     pub fn seen(self) -> u64 {
         self.writers.max(self.readers)
     }
-
-    fn stale(self, given: Token) -> FenceError {
-        FenceError::stale(self.seen(), given.get())
-    }
 }
 
 /// Refuses what no mark can admit: permits, and the token of a degraded lease.
 pub(crate) fn admissible(mode: Mode, token: Token) -> Result<(), FenceError> {
     match mode {
-        Mode::Permits { .. } => Err(FenceError::unsupported()),
         // Several holders at once have several numbers, and the largest must not bar the others.
+        Mode::Permits { .. } => Err(FenceError::unsupported()),
         Mode::Exclusive | Mode::Shared if token.get() == 0 => Err(FenceError::degraded()),
         Mode::Exclusive | Mode::Shared => Ok(()),
     }

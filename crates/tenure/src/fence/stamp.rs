@@ -1,6 +1,7 @@
 //! What a holder shows: which lock it holds, how, and the token.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
@@ -182,141 +183,100 @@ fn read(text: &str) -> Result<Stamp, String> {
     if text.len() > MOST_BYTES {
         return Err(format!("it has {} bytes, more than {MOST_BYTES}", text.len()));
     }
-    let mut reader = Reader(text.trim_matches(' '));
-    let token = reader.quoted()?;
-    let mut found = Found::default();
-    while !reader.0.is_empty() {
-        let (name, value) = reader.parameter()?;
-        let slot = match name {
-            "engine" => &mut found.engine,
-            "realm" => &mut found.realm,
-            "key" => &mut found.key,
-            "mode" => &mut found.mode,
-            "take" => &mut found.take,
-            "of" => &mut found.of,
-            _ => return Err(format!("the parameter {} is not known", name.escape_debug())),
-        };
-        if slot.replace(value).is_some() {
+    let mut rest = text.trim_matches(' ');
+    let token = read_quoted(&mut rest)?;
+    let mut found = BTreeMap::new();
+    while !rest.is_empty() {
+        let (name, value) = read_parameter(&mut rest)?;
+        if !["engine", "realm", "key", "mode", "take", "of"].contains(&name) {
+            return Err(format!("the parameter {} is not known", name.escape_debug()));
+        }
+        if found.insert(name, value).is_some() {
             return Err(format!("the parameter {name} comes twice"));
         }
     }
-    found.stamp(&token)
-}
-
-/// The parameters, as they are read.
-#[derive(Default)]
-struct Found {
-    engine: Option<Value>,
-    realm: Option<Value>,
-    key: Option<Value>,
-    mode: Option<Value>,
-    take: Option<Value>,
-    of: Option<Value>,
-}
-
-impl Found {
-    fn stamp(self, token: &str) -> Result<Stamp, String> {
-        let name = |value: Option<Value>, of: &str| match value {
-            Some(Value::Quoted(text)) => decoded(&text).map(Some),
-            Some(Value::Bare(_)) => Err(format!("the parameter {of} must be quoted")),
-            None => Ok(None),
-        };
-        let number = |value: Option<Value>| match value {
-            Some(Value::Bare(text)) if text.bytes().all(|b| b.is_ascii_digit()) => text.parse::<u32>().ok(),
-            _ => None,
-        };
-        let mode = match &self.mode {
-            Some(Value::Bare(mode)) => mode.clone(),
-            _ => return Err("the parameter mode is missing, or quoted".to_owned()),
-        };
-        let mode = match (mode.as_str(), &self.take, &self.of) {
-            ("exclusive", None, None) => Mode::Exclusive,
-            ("shared", None, None) => Mode::Shared,
-            ("permits", Some(_), Some(_)) => match (number(self.take), number(self.of)) {
-                (Some(take), Some(of)) => Mode::Permits { take, of },
-                _ => return Err("take and of are no numbers".to_owned()),
-            },
-            _ => return Err("the mode is not known, or take and of do not fit to it".to_owned()),
-        };
-        let token: Token = token.parse().map_err(|error: Error| error.to_string())?;
-        let engine = name(self.engine, "engine")?.ok_or("the parameter engine is missing")?;
-        let key = name(self.key, "key")?.ok_or("the parameter key is missing")?;
-        let key = Key::new(key).map_err(|error| error.to_string())?;
-        let stamp = Stamp::new(engine, key, mode, token).map_err(|error| error.to_string())?;
-        match name(self.realm, "realm")? {
-            Some(realm) => stamp.in_realm(realm).map_err(|error| error.to_string()),
-            None => Ok(stamp),
-        }
+    let mode = mode_of(&found)?;
+    let name = |of: &str| match found.get(of) {
+        Some(Value::Quoted(text)) => decoded(text).map(Some),
+        Some(Value::Bare(_)) => Err(format!("the parameter {of} must be quoted")),
+        None => Ok(None),
+    };
+    let in_words = |error: Error| error.to_string();
+    let token: Token = token.parse().map_err(in_words)?;
+    let engine = name("engine")?.ok_or("the parameter engine is missing")?;
+    let key = Key::new(name("key")?.ok_or("the parameter key is missing")?).map_err(in_words)?;
+    let stamp = Stamp::new(engine, key, mode, token).map_err(in_words)?;
+    match name("realm")? {
+        Some(realm) => stamp.in_realm(realm).map_err(in_words),
+        None => Ok(stamp),
     }
 }
 
-enum Value {
+fn mode_of(found: &BTreeMap<&str, Value<'_>>) -> Result<Mode, &'static str> {
+    let Some(Value::Bare(mode)) = found.get("mode") else {
+        return Err("the parameter mode is missing, or quoted");
+    };
+    let number = |value: &Value<'_>| match value {
+        Value::Bare(text) => text.parse().ok(),
+        Value::Quoted(_) => None,
+    };
+    match (*mode, found.get("take").map(number), found.get("of").map(number)) {
+        ("exclusive", None, None) => Ok(Mode::Exclusive),
+        ("shared", None, None) => Ok(Mode::Shared),
+        ("permits", Some(Some(take)), Some(Some(of))) => Ok(Mode::Permits { take, of }),
+        ("permits", Some(_), Some(_)) => Err("take and of are no numbers"),
+        _ => Err("the mode is not known, or take and of do not fit to it"),
+    }
+}
+
+enum Value<'a> {
     Quoted(String),
-    Bare(String),
+    /// Letters and digits.
+    Bare(&'a str),
 }
 
-/// What is left to read.
-struct Reader<'a>(&'a str);
-
-impl<'a> Reader<'a> {
-    /// A structured string, without its quotes and escapes.
-    fn quoted(&mut self) -> Result<String, String> {
-        let mut text = String::new();
-        let mut rest = self.0.strip_prefix('"').ok_or("a quoted text is missing")?.char_indices();
-        while let Some((at, c)) = rest.next() {
-            match c {
-                '"' => {
-                    self.0 = &self.0[at + 2..];
-                    return Ok(text);
-                }
-                '\\' => match rest.next() {
-                    Some((_, escaped @ ('"' | '\\'))) => text.push(escaped),
-                    _ => return Err("only a quote and a backslash can be escaped".to_owned()),
-                },
-                ' '..='~' => text.push(c),
-                _ => return Err("a quoted text holds what is not printable ASCII".to_owned()),
-            }
+/// Takes a structured string from the start of `rest`. Returns it without its quotes and escapes.
+fn read_quoted(rest: &mut &str) -> Result<String, &'static str> {
+    let mut text = String::new();
+    let mut chars = rest.strip_prefix('"').ok_or("a quoted text is missing")?.chars();
+    loop {
+        match chars.next().ok_or("a quoted text does not end")? {
+            '"' => break,
+            '\\' => match chars.next() {
+                Some(escaped @ ('"' | '\\')) => text.push(escaped),
+                _ => return Err("only a quote and a backslash can be escaped"),
+            },
+            plain @ ' '..='~' => text.push(plain),
+            _ => return Err("a quoted text holds what is not printable ASCII"),
         }
-        Err("a quoted text does not end".to_owned())
     }
+    *rest = chars.as_str();
+    Ok(text)
+}
 
-    fn parameter(&mut self) -> Result<(&'a str, Value), String> {
-        let rest = self.0.strip_prefix(';').ok_or("there is more than one item, or a ; is missing")?;
-        let rest = rest.trim_start_matches(' ');
-        let (name, rest) = rest.split_once('=').ok_or("a parameter has no value")?;
-        self.0 = rest;
-        if rest.starts_with('"') {
-            return Ok((name, Value::Quoted(self.quoted()?)));
-        }
-        let end = rest.find(|c: char| !c.is_ascii_alphanumeric()).unwrap_or(rest.len());
-        let (value, rest) = rest.split_at(end);
-        self.0 = rest;
-        if value.is_empty() {
-            return Err("a parameter has no value".to_owned());
-        }
-        Ok((name, Value::Bare(value.to_owned())))
+/// Takes `;name=value` from the start of `rest`.
+fn read_parameter<'a>(rest: &mut &'a str) -> Result<(&'a str, Value<'a>), &'static str> {
+    let parameter = rest.strip_prefix(';').ok_or("there is more than one item, or a ; is missing")?;
+    let (name, value) =
+        parameter.trim_start_matches(' ').split_once('=').ok_or("a parameter has no value")?;
+    *rest = value.trim_start_matches(|c: char| c.is_ascii_alphanumeric());
+    match &value[..value.len() - rest.len()] {
+        "" if value.starts_with('"') => Ok((name, Value::Quoted(read_quoted(rest)?))),
+        "" => Err("a parameter has no value"),
+        bare => Ok((name, Value::Bare(bare))),
     }
 }
 
 fn decoded(text: &str) -> Result<String, String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, after @ ..] = rest {
-        rest = after;
-        if *first != b'%' {
-            bytes.push(*first);
-            continue;
-        }
-        let digit = |byte: &u8| char::from(*byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-        let [high, low, after @ ..] = rest else {
-            return Err("a % is not followed by two digits".to_owned());
-        };
-        match (digit(high), digit(low)) {
-            (Some(high), Some(low)) => bytes.push(high << 4 | low),
-            _ => return Err("a % is not followed by two hexadecimal digits".to_owned()),
-        }
+    let (mut bytes, mut rest) = (Vec::with_capacity(text.len()), text);
+    while let Some((plain, after)) = rest.split_once('%') {
+        let (hex, after) = after.split_at_checked(2).ok_or("a % is not followed by two digits")?;
+        // A sign is no digit.
+        let byte = u8::from_str_radix(hex, 16).ok().filter(|_| !hex.starts_with('+'));
+        bytes.extend(plain.bytes().chain([byte.ok_or("a % is not followed by two hexadecimal digits")?]));
         rest = after;
     }
+    bytes.extend(rest.bytes());
     String::from_utf8(bytes).map_err(|_| "a name is no UTF-8".to_owned())
 }
 

@@ -6,21 +6,17 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use tenure::{ErrorKind, LossCause, MAX_OFFICE_VALUE_BYTES, Policy};
 
-use crate::support::{Lossy, another, client, holders, ms, settle, waiters};
+use crate::support::{Lossy, assert_unused, client, force_release, holders, ms, settle, two_clients};
 
 #[tokio::test(start_paused = true)]
 async fn one_leads_after_the_other_in_the_order_they_came() {
-    let (one, memory) = client();
-    let other = another(&memory, 2);
+    let (one, other, memory) = two_clients();
     let office = one.election("k").campaign("one").await.unwrap();
     // Two candidates of one client, too.
-    let waiting: Vec<_> = [(&one, "two"), (&other, "three"), (&one, "four")]
-        .into_iter()
-        .map(|(tenure, name)| {
-            let election = tenure.election("k");
-            tokio::spawn(async move { election.campaign(name).await.unwrap() })
-        })
-        .collect();
+    let waiting = [(&one, "two"), (&other, "three"), (&one, "four")].map(|(tenure, name)| {
+        let election = tenure.election("k");
+        tokio::spawn(async move { election.campaign(name).await.unwrap() })
+    });
     settle().await;
     let (mut office, mut last) = (office, None);
     for (next, name) in waiting.into_iter().zip(["one", "two", "three"]) {
@@ -32,13 +28,12 @@ async fn one_leads_after_the_other_in_the_order_they_came() {
     }
     let _ = office.resign().await.unwrap();
     assert_eq!(one.election("k").leader().await.unwrap(), None);
-    assert_eq!((holders(&memory, "k").await, waiters(&memory, "k").await), (0, 0));
+    assert_unused(&memory, &["k"]).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_observer_is_told_of_each_leader_of_what_it_proclaims_and_of_nobody() {
-    let (one, memory) = client();
-    let other = another(&memory, 2);
+    let (one, other, _memory) = two_clients();
     let mut seen = pin!(other.election("k").observe());
     assert_eq!(seen.next().await.unwrap().unwrap(), None);
 
@@ -70,11 +65,9 @@ async fn an_observer_is_told_of_each_leader_of_what_it_proclaims_and_of_nobody()
 
 #[tokio::test(start_paused = true)]
 async fn who_does_not_lead_any_more_proclaims_nothing() {
-    let (one, memory) = client();
-    let other = another(&memory, 2);
+    let (one, other, memory) = two_clients();
     let office = one.election("k").ttl(Duration::from_secs(30)).campaign("a").await.unwrap();
-    let seen = other.look("k").await.unwrap().holders;
-    other.force_release("k", &seen).await.unwrap();
+    force_release(&other, "k").await;
     assert!(office.proclaim("b").await.unwrap_err().is_lost());
     assert_eq!(office.lost().await, LossCause::Taken);
     settle().await;

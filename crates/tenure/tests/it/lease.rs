@@ -1,9 +1,9 @@
 //! Leases: renewal, loss, extension, dropping, closing.
 
 use tenure::engine::{Engine, Mode, Stake};
-use tenure::{ErrorKind, Key, Lease, LossCause, Moment, Released};
+use tenure::{Background, ErrorKind, Key, Lease, LossCause, Moment, Released};
 
-use crate::support::{Lossy, another, client, holders, ms, settle};
+use crate::support::{Lossy, client, client_on, holders, ms, settle, two_clients, waiting_for};
 
 fn stake_of(lease: &Lease) -> Stake {
     Stake { key: lease.key().clone(), owner: lease.owner(), mode: Mode::Exclusive, term: ms(300), raw: None }
@@ -11,8 +11,7 @@ fn stake_of(lease: &Lease) -> Stake {
 
 #[tokio::test(start_paused = true)]
 async fn a_lease_is_renewed_for_as_long_as_it_is_held() {
-    let (tenure, memory) = client();
-    let other = another(&memory, 2);
+    let (tenure, other, _memory) = two_clients();
     let lease = tenure.mutex("k").ttl(ms(300)).acquire().await.unwrap();
     for _ in 0..100 {
         tokio::time::sleep(ms(37)).await;
@@ -111,11 +110,7 @@ async fn dropping_a_lease_releases_it() {
 async fn closing_tells_holders_and_waiters_and_gives_everything_back() {
     let (tenure, memory) = client();
     let lease = tenure.mutex("k").acquire().await.unwrap();
-    let waiting = tokio::spawn({
-        let lock = tenure.mutex("k");
-        async move { lock.acquire().await.map(|_| ()) }
-    });
-    settle().await;
+    let waiting = waiting_for(tenure.mutex("k")).await;
     tenure.clone().close().await.unwrap();
     assert_eq!(lease.lost().await, LossCause::Closed);
     assert_eq!(waiting.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
@@ -142,12 +137,7 @@ async fn thousands_of_leases_are_renewed_together() {
 #[test]
 fn dropping_the_last_handle_waits_for_the_release_even_without_a_runtime() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let (tenure, memory) = runtime.block_on(async {
-        let background = tenure::Background::threads().unwrap();
-        let memory = tenure::engine::memory::Memory::new(&background);
-        let other = memory.client(&background);
-        (tenure::Tenure::with_background(std::sync::Arc::new(memory), background), other)
-    });
+    let (tenure, memory) = runtime.block_on(async { client_on(Background::threads().unwrap()) });
     let lease = runtime.block_on(tenure.mutex("k").acquire()).unwrap();
     assert!(lease.valid_until() > Moment::now());
     drop(runtime);
@@ -187,9 +177,7 @@ impl tenure::Clock for Jumping {
 #[tokio::test(start_paused = true)]
 async fn after_a_standstill_no_work_begins_under_a_lease_that_is_over() {
     let clock = std::sync::Arc::new(Jumping::default());
-    let background = tenure::Background::on_this_runtime_with(1, clock.clone());
-    let memory = tenure::engine::memory::Memory::new(&background);
-    let tenure = tenure::Tenure::with_background(std::sync::Arc::new(memory), background);
+    let (tenure, _memory) = client_on(Background::on_this_runtime_with(1, clock.clone()));
     let lock = tenure.mutex("a").ttl(ms(900));
     let lease = lock.acquire().await.unwrap();
     let waiting = tokio::spawn(async move { lock.acquire_within(ms(3000)).await });
@@ -219,10 +207,7 @@ async fn what_the_last_handle_began_is_carried_out() {
 
 #[tokio::test]
 async fn beside_the_caller_dropping_the_last_handle_does_not_block_what_it_waits_for() {
-    let background = tenure::Background::beside_the_caller().unwrap();
-    let memory = tenure::engine::memory::Memory::new(&background);
-    let other = memory.client(&background);
-    let tenure = tenure::Tenure::with_background(std::sync::Arc::new(memory), background);
+    let (tenure, other) = client_on(Background::beside_the_caller().unwrap());
     let lease = tenure.mutex("a").ttl(ms(3_600_000)).acquire().await.unwrap();
     drop(tenure);
     let began = std::time::Instant::now();

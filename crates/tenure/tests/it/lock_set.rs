@@ -4,19 +4,16 @@ use std::time::Duration;
 
 use tenure::{ErrorKind, LossCause, Released};
 
-use crate::support::{another, client, holders, ms, settle, waiters};
+use crate::support::{assert_unused, force_release, holders, ms, settle, two_clients};
 
 async fn is_empty(memory: &tenure::engine::memory::Memory, keys: &[&str]) {
     settle().await;
-    for key in keys {
-        assert_eq!((holders(memory, key).await, waiters(memory, key).await), (0, 0), "{key}");
-    }
+    assert_unused(memory, keys).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn sets_in_any_order_never_wait_for_each_other() {
-    let (one, memory) = client();
-    let other = another(&memory, 2);
+    let (one, other, memory) = two_clients();
     let mut tasks = Vec::new();
     for (tenure, keys) in [(one, ["a", "b", "c"]), (other, ["c", "b", "a"])] {
         tasks.push(tokio::spawn(async move {
@@ -37,8 +34,7 @@ async fn sets_in_any_order_never_wait_for_each_other() {
 
 #[tokio::test(start_paused = true)]
 async fn one_that_is_taken_leaves_none_behind() {
-    let (one, memory) = client();
-    let other = another(&memory, 2);
+    let (one, other, memory) = two_clients();
     let held = other.mutex("b").acquire().await.unwrap();
     let set = one.lock_set(["c", "b", "a"].map(|key| one.mutex(key)));
     assert!(set.try_acquire().await.unwrap().is_none());
@@ -56,13 +52,11 @@ async fn one_that_is_taken_leaves_none_behind() {
 
 #[tokio::test(start_paused = true)]
 async fn all_are_lost_with_one() {
-    let (one, memory) = client();
-    let other = another(&memory, 2);
+    let (one, other, memory) = two_clients();
     let locks = [one.mutex("a").ttl(ms(900)), one.rw_lock("b").read().ttl(ms(900))];
     let leases = one.lock_set(locks).acquire().await.unwrap();
     assert!(leases.token("a").is_some() && leases.token("b").is_some() && leases.token("c").is_none());
-    let seen = other.look("b").await.unwrap().holders;
-    other.force_release("b", &seen).await.unwrap();
+    force_release(&other, "b").await;
     let error = leases.run(std::future::pending::<()>()).await.unwrap_err();
     assert!(error.is_lost() && error.to_string().contains("\"b\""), "{error}");
     assert_eq!(leases.lost().await.1, LossCause::Taken);
@@ -73,8 +67,7 @@ async fn all_are_lost_with_one() {
 
 #[tokio::test(start_paused = true)]
 async fn what_makes_no_set_is_refused_before_any_request() {
-    let (one, memory) = client();
-    let other = another(&memory, 2);
+    let (one, other, memory) = two_clients();
     let sets = [
         one.lock_set([]),
         one.lock_set([one.mutex("a"), one.rw_lock("a").read()]),

@@ -2,27 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use metrics_util::debugging::DebuggingRecorder;
 use tenure::Policy;
 
-use crate::support::{client, ms};
+use crate::support::{client, ms, recorded};
 
 /// What a client of the memory engine registers: the type of each, with its labels.
 fn registered() -> Vec<metrics_util::CompositeKey> {
-    let recorder = DebuggingRecorder::new();
-    let snapshotter = recorder.snapshotter();
-    metrics::with_local_recorder(&recorder, || {
-        let runtime =
-            tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-        runtime.block_on(async {
-            let (tenure, _memory) = client();
-            let lock = tenure.mutex("orders/42").class("orders").ttl(ms(300)).policy(Policy::new());
-            let lease = lock.acquire().await.unwrap();
-            assert!(lock.try_acquire().await.unwrap().is_none());
-            lock.acquire_within(ms(10)).await.unwrap_err();
-            tokio::time::sleep(ms(250)).await;
-            let _ = lease.release().await.unwrap();
-        });
+    let snapshotter = recorded(async {
+        let (tenure, _memory) = client();
+        let lock = tenure.mutex("orders/42").class("orders").ttl(ms(300)).policy(Policy::new());
+        let lease = lock.acquire().await.unwrap();
+        assert!(lock.try_acquire().await.unwrap().is_none());
+        lock.acquire_within(ms(10)).await.unwrap_err();
+        tokio::time::sleep(ms(250)).await;
+        let _ = lease.release().await.unwrap();
     });
     snapshotter.snapshot().into_vec().into_iter().map(|(key, ..)| key).collect()
 }

@@ -6,12 +6,14 @@ use futures_util::FutureExt as _;
 use tenure::engine::Mode;
 use tenure::{ErrorKind, LossCause, Released};
 
-use crate::support::{Lossy, another, client, holders, ms, settle, waiters};
+use crate::support::{
+    Lossy, another, assert_error, assert_unused, client, holders, ms, settle, two_clients, waiters,
+    waiting_for,
+};
 
 #[tokio::test(start_paused = true)]
 async fn readers_share_also_within_one_client_and_writers_do_not() {
-    let (one, memory) = client();
-    let other = another(&memory, 2);
+    let (one, other, memory) = two_clients();
     let mut readers = Vec::new();
     for tenure in [&one, &one, &other] {
         readers.push(tenure.rw_lock("k").read().acquire().await.unwrap());
@@ -32,57 +34,41 @@ async fn readers_share_also_within_one_client_and_writers_do_not() {
 
 #[tokio::test(start_paused = true)]
 async fn a_reader_that_comes_after_a_waiting_writer_waits_behind_it() {
-    let (one, memory) = client();
-    let other = another(&memory, 2);
+    let (one, other, _memory) = two_clients();
     let reader = one.rw_lock("k").read().acquire().await.unwrap();
-    let writing = tokio::spawn({
-        let lock = other.rw_lock("k").write();
-        async move { lock.acquire().await.unwrap() }
-    });
-    settle().await;
+    let writing = waiting_for(other.rw_lock("k").write()).await;
     assert!(one.rw_lock("k").read().try_acquire().await.unwrap().is_none());
-    let late = tokio::spawn({
-        let lock = one.rw_lock("k").read();
-        async move { lock.acquire().await.unwrap() }
-    });
-    settle().await;
+    let late = waiting_for(one.rw_lock("k").read()).await;
     assert!(!late.is_finished() && !writing.is_finished());
     let first = reader.token();
     let _ = reader.release().await.unwrap();
-    let writer = writing.await.unwrap();
+    let writer = writing.await.unwrap().unwrap();
     settle().await;
     assert!(!late.is_finished() && writer.token() > first);
     let _ = writer.release().await.unwrap();
-    let _ = late.await.unwrap().release().await.unwrap();
+    let _ = late.await.unwrap().unwrap().release().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_downgrade_lets_readers_in_and_no_writer() {
-    let (one, memory) = client();
-    let other = another(&memory, 2);
+    let (one, other, memory) = two_clients();
     let writer = one.rw_lock("k").write().ttl(ms(900)).acquire().await.unwrap();
-    let wait = |tenure: &tenure::Tenure, lock: fn(&tenure::RwLock) -> tenure::Lock| {
-        let lock = lock(&tenure.rw_lock("k"));
-        tokio::spawn(async move { lock.acquire().await.unwrap() })
-    };
-    let first_reader = wait(&other, tenure::RwLock::read);
-    settle().await;
+    let first_reader = waiting_for(other.rw_lock("k").read()).await;
     // This writer is in the local queue of the converted hold, so it must claim again.
-    let next_writer = wait(&one, tenure::RwLock::write);
-    settle().await;
+    let next_writer = waiting_for(one.rw_lock("k").write()).await;
     let (owner, token) = (writer.owner(), writer.token());
     let reader = writer.downgrade().await.unwrap();
     assert_eq!((reader.mode(), reader.owner()), (Mode::Shared, owner));
     assert!(reader.token() > token);
-    let first_reader = first_reader.await.unwrap();
+    let first_reader = first_reader.await.unwrap().unwrap();
     // Renewed in its new mode, for many terms.
     tokio::time::sleep(ms(5_000)).await;
     assert!(reader.is_held() && first_reader.is_held() && !next_writer.is_finished());
     let _ = reader.release().await.unwrap();
     let _ = first_reader.release().await.unwrap();
-    let _ = next_writer.await.unwrap().release().await.unwrap();
+    let _ = next_writer.await.unwrap().unwrap().release().await.unwrap();
     settle().await;
-    assert_eq!((holders(&memory, "k").await, waiters(&memory, "k").await), (0, 0));
+    assert_unused(&memory, &["k"]).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -111,13 +97,11 @@ async fn a_downgrade_whose_answer_is_lost_lets_nobody_write_beside_readers() {
     let (other, memory) = client();
     let (one, connection) = Lossy::client(&memory, 2);
     let writer = one.mutex("k").acquire().await.unwrap();
-    let next = one.mutex("k");
-    let next = tokio::spawn(async move { next.acquire().await.unwrap() });
-    settle().await;
+    let next = waiting_for(one.mutex("k")).await;
     connection.lose_the_next_answer();
     let error = writer.downgrade().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    let next = next.await.unwrap();
+    let next = next.await.unwrap().unwrap();
     assert!(
         other.rw_lock("k").read().try_acquire().await.unwrap().is_none(),
         "a reader overlaps with a writer"
@@ -127,8 +111,7 @@ async fn a_downgrade_whose_answer_is_lost_lets_nobody_write_beside_readers() {
 
 #[tokio::test(start_paused = true)]
 async fn permits_are_counted_from_holders() {
-    let (one, memory) = client();
-    let other = another(&memory, 2);
+    let (one, other, _memory) = two_clients();
     let (here, there) = (one.semaphore("k", 5), other.semaphore("k", 5));
     let two = here.permits(2).ttl(ms(600)).acquire().await.unwrap();
     let three = there.permits(3).ttl(ms(600)).renewal(false).acquire().await.unwrap();
@@ -147,13 +130,11 @@ async fn who_wants_many_is_not_passed_by_who_wants_few() {
     let (one, memory) = client();
     let (two, three) = (another(&memory, 2), another(&memory, 3));
     let held = one.semaphore("k", 4).permits(3).acquire().await.unwrap();
-    let many = two.semaphore("k", 4).permits(4);
-    let many = tokio::spawn(async move { many.acquire().await.unwrap() });
-    settle().await;
+    let many = waiting_for(two.semaphore("k", 4).permits(4)).await;
     let few = three.semaphore("k", 4).permits(1);
     assert!(few.try_acquire().await.unwrap().is_none(), "one is free, and spoken for");
     let _ = held.release().await.unwrap();
-    let _ = many.await.unwrap().release().await.unwrap();
+    let _ = many.await.unwrap().unwrap().release().await.unwrap();
     let _ = few.acquire().await.unwrap().release().await.unwrap();
 }
 
@@ -167,7 +148,7 @@ async fn permits_that_make_no_sense_are_refused() {
     }
     let _held = tenure.semaphore("k", 5).permits(1).acquire().await.unwrap();
     let error = tenure.semaphore("k", 4).permits(1).acquire().await.unwrap_err();
-    assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("total of 5"), "{error}");
+    assert_error(&error, ErrorKind::Invalid, "total of 5");
     assert_eq!(tenure.mutex("k").try_acquire().await.unwrap_err().kind(), ErrorKind::Invalid);
     assert_eq!((holders(&memory, "k").await, waiters(&memory, "k").await), (1, 0));
 }
@@ -198,14 +179,9 @@ async fn a_lease_that_is_entered_again_ends_with_the_last() {
 
 #[tokio::test(start_paused = true)]
 async fn closing_tells_readers_and_gives_back() {
-    let (tenure, memory) = client();
-    let other = another(&memory, 2);
+    let (tenure, other, _memory) = two_clients();
     let reader = tenure.rw_lock("k").read().acquire().await.unwrap();
-    let writing = tokio::spawn({
-        let lock = tenure.rw_lock("k").write();
-        async move { lock.acquire().await.map(drop) }
-    });
-    settle().await;
+    let writing = waiting_for(tenure.rw_lock("k").write()).await;
     tenure.clone().close().await.unwrap();
     assert_eq!(reader.lost().await, LossCause::Closed);
     assert_eq!(writing.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);

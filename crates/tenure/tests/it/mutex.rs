@@ -5,8 +5,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tenure::{ErrorKind, Released};
+use tokio::task::JoinSet;
 
-use crate::support::{another, client, holders, ms, settle, waiters};
+use crate::support::{
+    another, assert_error, assert_unused, client, holders, ms, settle, two_clients, waiters, waiting_for,
+};
 
 #[tokio::test(start_paused = true)]
 async fn one_holds_at_a_time_and_tokens_grow() {
@@ -14,11 +17,11 @@ async fn one_holds_at_a_time_and_tokens_grow() {
     let clients: Vec<_> = (0..5).map(|n| another(&memory, 10 + n)).chain([first]).collect();
     let inside = Arc::new(AtomicBool::new(false));
     let last_token = Arc::new(std::sync::Mutex::new(0));
-    let mut tasks = Vec::new();
+    let mut tasks = JoinSet::new();
     for n in 0..50 {
         let lock = clients[n % clients.len()].mutex("k").ttl(ms(600));
         let (inside, last_token) = (inside.clone(), last_token.clone());
-        tasks.push(tokio::spawn(async move {
+        tasks.spawn(async move {
             let lease = lock.acquire().await.unwrap();
             assert!(!inside.swap(true, Ordering::SeqCst), "two inside");
             {
@@ -29,20 +32,16 @@ async fn one_holds_at_a_time_and_tokens_grow() {
             tokio::time::sleep(ms(7)).await;
             inside.store(false, Ordering::SeqCst);
             assert_eq!(lease.release().await.unwrap(), Released::Released);
-        }));
+        });
     }
-    for task in tasks {
-        task.await.unwrap();
-    }
+    tasks.join_all().await;
     settle().await;
-    assert_eq!(holders(&memory, "k").await, 0);
-    assert_eq!(waiters(&memory, "k").await, 0);
+    assert_unused(&memory, &["k"]).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_try_does_not_wait_and_leaves_nothing() {
-    let (tenure, memory) = client();
-    let other = another(&memory, 2);
+    let (tenure, other, memory) = two_clients();
     let lease = tenure.mutex("k").try_acquire().await.unwrap().unwrap();
     assert!(tenure.mutex("k").try_acquire().await.unwrap().is_none(), "own client");
     assert!(other.mutex("k").try_acquire().await.unwrap().is_none(), "another client");
@@ -55,16 +54,13 @@ async fn a_try_does_not_wait_and_leaves_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn a_wait_ends_in_time_and_leaves_the_queue() {
-    let (tenure, memory) = client();
-    let other = another(&memory, 2);
+    let (tenure, other, memory) = two_clients();
     let _lease = tenure.mutex("k").acquire().await.unwrap();
     let began = tokio::time::Instant::now();
     let error = other.mutex("k").acquire_within(ms(700)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TimedOut);
-    assert!(
-        error.to_string().starts_with("acquire_within \"k\" on memory: not granted within 700ms"),
-        "{error}"
-    );
+    let expected = "acquire_within \"k\" on memory: not granted within 700ms";
+    assert!(error.to_string().starts_with(expected), "{error}");
     assert!(began.elapsed() < ms(705));
     settle().await;
     assert_eq!(waiters(&memory, "k").await, 0);
@@ -90,14 +86,9 @@ async fn who_waits_for_its_own_client_is_told_so() {
 
 #[tokio::test(start_paused = true)]
 async fn a_cancelled_acquire_leaves_nothing_and_passes_the_turn_on() {
-    let (tenure, memory) = client();
-    let other = another(&memory, 2);
+    let (tenure, other, memory) = two_clients();
     let lease = tenure.mutex("k").acquire().await.unwrap();
-    let waiting = tokio::spawn({
-        let lock = other.mutex("k");
-        async move { lock.acquire().await }
-    });
-    settle().await;
+    let waiting = waiting_for(other.mutex("k")).await;
     assert_eq!(waiters(&memory, "k").await, 1);
     waiting.abort();
     settle().await;
@@ -111,20 +102,18 @@ async fn tasks_of_one_client_take_turns_on_one_grant() {
     let (tenure, _memory) = client();
     let first = tenure.mutex("k").acquire().await.unwrap();
     let raws = Arc::new(std::sync::Mutex::new(Vec::new()));
-    let mut tasks = Vec::new();
+    let mut tasks = JoinSet::new();
     for _ in 0..20 {
         let (lock, raws) = (tenure.mutex("k"), raws.clone());
-        tasks.push(tokio::spawn(async move {
+        tasks.spawn(async move {
             let lease = lock.acquire().await.unwrap();
             raws.lock().unwrap().push(lease.token().get());
             let _ = lease.release().await.unwrap();
-        }));
+        });
     }
     settle().await;
     let _ = first.release().await.unwrap();
-    for task in tasks {
-        task.await.unwrap();
-    }
+    tasks.join_all().await;
     let tokens = raws.lock().unwrap().clone();
     assert!(tokens.windows(2).all(|pair| pair[0] < pair[1]), "tokens grow with each turn: {tokens:?}");
     let distinct: std::collections::BTreeSet<_> = tokens.iter().map(|token| token >> 10).collect();
@@ -133,8 +122,7 @@ async fn tasks_of_one_client_take_turns_on_one_grant() {
 
 #[tokio::test(start_paused = true)]
 async fn turns_are_bounded_so_that_another_client_gets_in() {
-    let (tenure, memory) = client();
-    let other = another(&memory, 2);
+    let (tenure, other, _memory) = two_clients();
     let stop = Arc::new(AtomicBool::new(false));
     let turns = Arc::new(AtomicUsize::new(0));
     for _ in 0..4 {
@@ -161,15 +149,11 @@ async fn without_renewal_every_task_has_a_grant_of_its_own() {
     let (tenure, _memory) = client();
     let lock = tenure.mutex("k").renewal(false).ttl(ms(500));
     let first = lock.acquire().await.unwrap();
-    let second = tokio::spawn({
-        let lock = lock.clone();
-        async move { lock.acquire().await.unwrap() }
-    });
-    settle().await;
+    let second = waiting_for(lock.clone()).await;
     tokio::time::sleep(ms(300)).await;
     let raw = first.raw_token();
     let _ = first.release().await.unwrap();
-    let second = second.await.unwrap();
+    let second = second.await.unwrap().unwrap();
     assert!(second.raw_token() > raw);
     assert!(second.remaining() > ms(450), "a full term: {:?}", second.remaining());
 }
@@ -181,8 +165,7 @@ async fn bad_input_is_refused_with_a_clear_message() {
         [(Duration::ZERO, "out of bounds"), (ms(99), "from 100ms to"), (Duration::MAX, "out of bounds")]
     {
         let error = tenure.mutex("k").ttl(term).acquire().await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Invalid);
-        assert!(error.to_string().contains(part), "{error}");
+        assert_error(&error, ErrorKind::Invalid, part);
     }
     for key in ["", "a\nb", &"x".repeat(1025)] {
         let error = tenure.mutex(key).try_acquire().await.unwrap_err();
@@ -190,8 +173,7 @@ async fn bad_input_is_refused_with_a_clear_message() {
         assert!(!error.may_have_taken_effect());
     }
     let error = tenure.mutex("k").value("x".repeat(4097)).acquire().await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Invalid);
-    assert!(error.to_string().contains("this one has 4097"), "{error}");
+    assert_error(&error, ErrorKind::Invalid, "this one has 4097");
     assert_eq!(holders(&memory, "k").await, 0);
     let error = tenure::connect("mongo://user:secret@host").await.unwrap_err();
     assert!(error.to_string().contains("\"mongo:\""), "{error}");

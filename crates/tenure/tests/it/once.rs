@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use tenure::{Begun, ErrorKind, Key, LastRun, Once, Run, RunState, Tenure};
+use tokio::task::JoinSet;
 
-use crate::support::{another, client, holders, ms, settle};
+use crate::support::{another, assert_error, client, force_release, holders, ms, settle, two_clients};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -13,6 +14,13 @@ async fn begins(once: &Once) -> Run {
         Begun::Now(run) => run,
         Begun::Already(last) => panic!("it should run: {last:?}"),
     }
+}
+
+/// 1 if the job ran. The run ends at once, before other callers arrive.
+async fn runs_if_due(once: &Once) -> u32 {
+    let Begun::Now(run) = once.begin().await.unwrap() else { return 0 };
+    let _ = run.end(true).await.unwrap();
+    1
 }
 
 async fn is_over(once: &Once) -> LastRun {
@@ -27,27 +35,11 @@ async fn many_start_it_and_one_runs_it() {
     let (one, memory) = client();
     let clients: Vec<Tenure> = (2..12).map(|seed| another(&memory, seed)).chain([one]).collect();
     for _ in 0..5 {
-        let tasks: Vec<_> = clients
-            .iter()
-            .map(|tenure| {
-                let once = tenure.once("job").every(HOUR);
-                tokio::spawn(async move {
-                    match once.begin().await.unwrap() {
-                        Begun::Already(_) => 0,
-                        Begun::Now(run) => {
-                            // The run ends at once, before the other callers arrive.
-                            let _ = run.end(true).await.unwrap();
-                            1
-                        }
-                    }
-                })
-            })
-            .collect();
-        let mut runs = 0;
-        for task in tasks {
-            runs += task.await.unwrap();
-        }
-        assert_eq!(runs, 1);
+        let starts = clients.iter().map(|tenure| {
+            let once = tenure.once("job").every(HOUR);
+            async move { runs_if_due(&once).await }
+        });
+        assert_eq!(JoinSet::from_iter(starts).join_all().await.into_iter().sum::<u32>(), 1);
         tokio::time::sleep(HOUR * 95 / 100).await;
     }
     assert_eq!(holders(&memory, "job").await, 0);
@@ -95,8 +87,7 @@ async fn one_that_fails_or_dies_is_tried_again_only_if_that_is_said() {
 /// A holder that keeps the lock after the work has recorded the outcome: losing the lock changes nothing then.
 #[tokio::test(start_paused = true)]
 async fn what_was_told_stays_when_the_lock_is_lost_after_it() {
-    let (one, memory) = client();
-    let other = another(&memory, 2);
+    let (one, other, _memory) = two_clients();
     let run = begins(&one.once("job").every(HOUR)).await;
     tokio::time::sleep(ms(10_000)).await;
     run.tell(true).await.unwrap();
@@ -159,10 +150,7 @@ async fn a_late_run_takes_nothing_from_the_next_day() {
     let mut runs = 0;
     for _ in 0..48 {
         tokio::time::sleep(HOUR).await;
-        if let Begun::Now(run) = nightly.begin().await.unwrap() {
-            let _ = run.end(true).await.unwrap();
-            runs += 1;
-        }
+        runs += runs_if_due(&nightly).await;
     }
     assert_eq!(runs, 2, "started every hour, it runs once a day");
 }
@@ -192,19 +180,16 @@ async fn the_zone_stays_with_the_key() {
     let berlin = tenure.once("job").daily_at("02:00 Europe/Berlin").slack(Duration::ZERO).retry_failed(true);
     let _ = begins(&berlin).await.end(false).await.unwrap();
     let error = tenure.once("job").daily().retry_failed(true).begin().await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Invalid);
-    assert!(error.to_string().contains("in the time zone Europe/Berlin, not UTC; name that zone"), "{error}");
+    assert_error(&error, ErrorKind::Invalid, "in the time zone Europe/Berlin, not UTC; name that zone");
     let _ = begins(&berlin).await.end(true).await.unwrap();
     let _ = begins(&tenure.once("job").tick("2999-12-31")).await.end(true).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_run_that_lost_its_lock_says_so() {
-    let (one, memory) = client();
-    let other = another(&memory, 2);
+    let (one, other, _memory) = two_clients();
     let run = begins(&one.once("job").every(HOUR)).await;
-    let seen = other.look("job").await.unwrap().holders;
-    other.force_release("job", &seen).await.unwrap();
+    force_release(&other, "job").await;
     assert!(run.end(true).await.unwrap_err().is_lost());
     assert_eq!(is_over(&other.once("job").every(HOUR)).await.state, RunState::Failed);
 }

@@ -3,13 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
+use futures_util::future::{join_all, try_join_all};
+use metrics_util::debugging::{DebugValue, Snapshotter};
 use tenure::engine::memory::Memory;
 use tenure::fence::{FenceError, Guard, Mark, MemoryGuard, Stamp};
 use tenure::{ErrorKind, LossCause, Outage, Policy, Released, Retry, Tenure};
 use tokio::time::Instant;
 
-use crate::support::{LIMIT, Lossy, client, holders, ms, settle, waiters};
+use crate::support::{
+    LIMIT, Lossy, assert_error, assert_unused, client, holders, ms, recorded, settle, waiters,
+};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -45,7 +48,7 @@ async fn refused(tenure: &Tenure, policy: Policy, tasks: usize) -> usize {
             0
         }
     });
-    futures_util::future::join_all(attempts).await.into_iter().sum()
+    join_all(attempts).await.into_iter().sum()
 }
 
 #[tokio::test(start_paused = true)]
@@ -84,7 +87,7 @@ async fn the_breaker_opens_lets_three_through_and_closes() {
 
 #[tokio::test(start_paused = true)]
 async fn busy_is_an_answer() {
-    let (tenure, _line, other, _memory) = clients();
+    let (tenure, _connection, other, _memory) = clients();
     let lock = tenure.mutex("k").policy(Policy::new().breaker(1, SECOND));
     let lease = other.mutex("k").acquire().await.unwrap();
     for _ in 0..20 {
@@ -143,28 +146,23 @@ async fn who_waits_outlasts_an_outage() {
     let lock = tenure.mutex("k").policy(BREAKER.outage(Outage::Wait(30 * SECOND)));
     connection.set_dead(true);
     let begun = Instant::now();
-    let tasks: Vec<_> = (0..3)
-        .map(|task| {
-            let lock = lock.clone();
-            tokio::spawn(async move {
-                let lease = lock.acquire().await.unwrap();
-                assert!(lease.is_held() && !lease.is_degraded());
-                tokio::time::sleep(ms(1)).await;
-                let token = lease.token();
-                let _ = lease.release().await.unwrap();
-                (token, task)
-            })
+    let tasks = [0, 1, 2].map(|task| {
+        let lock = lock.clone();
+        tokio::spawn(async move {
+            let lease = lock.acquire().await.unwrap();
+            assert!(lease.is_held() && !lease.is_degraded());
+            tokio::time::sleep(ms(1)).await;
+            let token = lease.token();
+            let _ = lease.release().await.unwrap();
+            (token, task)
         })
-        .collect();
+    });
     tokio::time::sleep(20 * SECOND).await;
     connection.set_dead(false);
-    let mut order = Vec::new();
-    for task in tasks {
-        order.push(task.await.unwrap());
-    }
+    let order = try_join_all(tasks).await.unwrap();
     assert!(order.is_sorted(), "in the order in which they came: {order:?}");
     assert!(begun.elapsed() < 32 * SECOND, "{:?}", begun.elapsed());
-    assert_eq!((holders(&memory, "k").await, waiters(&memory, "k").await), (0, 0));
+    assert_unused(&memory, &["k"]).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -192,13 +190,10 @@ async fn who_waits_gives_up_at_the_limit_and_not_before() {
     assert_eq!(free.try_acquire().await.unwrap_err().kind(), ErrorKind::Unavailable);
     assert!(about(begun.elapsed(), LIMIT), "{:?}", begun.elapsed());
     let error = lock.acquire_within(4 * SECOND).await.unwrap_err();
-    assert!(
-        error.kind() == ErrorKind::Unavailable && error.to_string().contains("did not answer"),
-        "{error}"
-    );
+    assert_error(&error, ErrorKind::Unavailable, "did not answer");
     connection.set_dead(false);
     tokio::time::sleep(60 * SECOND).await;
-    assert_eq!((holders(&memory, "k").await, waiters(&memory, "k").await), (0, 0));
+    assert_unused(&memory, &["k"]).await;
 }
 
 /// After a reply in between, the next outage has its own limit.
@@ -233,11 +228,7 @@ fn count(snapshotter: &Snapshotter, name: &str, label: &str) -> u64 {
 /// Counted, visible, without a token that fits anywhere, and without a request of its own.
 #[test]
 fn r13_a_degraded_lease_says_that_it_excludes_nobody() {
-    let recorder = DebuggingRecorder::new();
-    let snapshotter = recorder.snapshotter();
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    metrics::with_local_recorder(&recorder, || runtime.block_on(degraded()));
+    let snapshotter = recorded(degraded());
     assert_eq!(count(&snapshotter, "tenure_acquires_total", "degraded"), 4);
 }
 
@@ -289,7 +280,7 @@ async fn degraded() {
     assert!(holder.is_held());
     let _ = holder.release().await.unwrap();
     tokio::time::sleep(60 * SECOND).await;
-    assert_eq!((holders(&memory, "k").await, waiters(&memory, "k").await), (0, 0));
+    assert_unused(&memory, &["k"]).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -319,15 +310,11 @@ async fn what_is_held_is_renewed_and_given_back_whatever_the_policy_refuses() {
 
 #[tokio::test(start_paused = true)]
 async fn so_many_of_a_class_wait_at_a_time() {
-    let (tenure, _line, other, memory) = clients();
+    let (tenure, _connection, other, memory) = clients();
     let lease = other.mutex("k").acquire().await.unwrap();
     let lock = tenure.mutex("k").policy(Policy::new().most_waiting(2));
-    let waiting: Vec<_> = (0..2)
-        .map(|_| {
-            let lock = lock.clone();
-            tokio::spawn(async move { lock.acquire().await.unwrap().release().await.unwrap() })
-        })
-        .collect();
+    let waiting = [lock.clone(), lock.clone()]
+        .map(|lock| tokio::spawn(async move { lock.acquire().await.unwrap().release().await.unwrap() }));
     settle().await;
     for lock in [lock.clone(), tenure.mutex("free").policy(Policy::new().most_waiting(2))] {
         let error = lock.acquire().await.unwrap_err();
@@ -338,9 +325,7 @@ async fn so_many_of_a_class_wait_at_a_time() {
     // Another class has its own.
     drop(tenure.mutex("free").class("other").policy(Policy::new().most_waiting(2)).acquire().await.unwrap());
     let _ = lease.release().await.unwrap();
-    for task in waiting {
-        let _ = task.await.unwrap();
-    }
+    try_join_all(waiting).await.unwrap();
     let _ = lock.acquire().await.unwrap().release().await.unwrap();
 }
 
@@ -378,8 +363,7 @@ async fn r14_a_policy_out_of_bounds_is_refused_with_the_bounds() {
         (Policy::new().outage(Outage::RunWithoutLock(day + ms(1))), "to 86400s"),
     ] {
         let error = tenure.mutex("k").policy(policy).acquire().await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Invalid, "{policy:?}");
-        assert!(error.to_string().contains(part), "{policy:?}: {error}");
+        assert_error(&error, ErrorKind::Invalid, part);
     }
     assert_eq!(connection.claims(), 0);
     for number in 1..=1001 {

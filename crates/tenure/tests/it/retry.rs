@@ -5,7 +5,7 @@ use std::time::Duration;
 use tenure::{ErrorKind, Retry, connect_retrying};
 use tokio::time::Instant;
 
-use crate::support::{another, client, ms, waiters};
+use crate::support::{another, client, ms, two_clients, waiters};
 
 /// How long the failed tries took in total, and the error.
 async fn exhaust(seed: u64, retry: Retry) -> (Duration, String) {
@@ -54,8 +54,7 @@ async fn jitter_shortens_the_pauses_by_the_seed() {
 
 #[tokio::test(start_paused = true)]
 async fn it_gets_the_lock_once_that_is_free() {
-    let (tenure, memory) = client();
-    let other = another(&memory, 2);
+    let (tenure, other, _memory) = two_clients();
     let lease = tenure.mutex("k").acquire().await.unwrap();
     let lock = other.mutex("k");
     let trying = tokio::spawn(async move { lock.acquire_retrying(&Retry::new(5, ms(100))).await });

@@ -8,7 +8,7 @@ use tenure::engine::memory::Memory;
 use tenure::engine::{Answer, Claim, Engine, Mode};
 use tenure::{ErrorKind, Key, LeaseSet, LockSet, Owner, Released, Tenure};
 
-use crate::support::{another, client, holders, ms, settle};
+use crate::support::{another, assert_unused, client, force_release, holders, ms, settle, two_clients};
 
 fn numbered(tenure: &Tenure, total: u32) -> LockSet {
     tenure.semaphore("ids", total).permits(1).ttl(ms(900)).numbered()
@@ -27,8 +27,7 @@ async fn dies_with(memory: &Memory, key: &str, mode: Mode, term: Duration) {
 
 #[tokio::test(start_paused = true)]
 async fn each_has_the_lowest_number_that_is_free() {
-    let (one, memory) = client();
-    let other = another(&memory, 2);
+    let (one, other, memory) = two_clients();
     let mut all = Vec::new();
     for tenure in [&one, &other, &one] {
         all.push(numbered(tenure, 3).acquire().await.unwrap());
@@ -46,9 +45,7 @@ async fn each_has_the_lowest_number_that_is_free() {
     assert!(number(&next) == 1 && next.slot().unwrap().1.token() > token);
     drop((all, next));
     settle().await;
-    for key in ["ids", "ids (slot 0)", "ids (slot 1)", "ids (slot 2)"] {
-        assert_eq!(holders(&memory, key).await, 0, "{key}");
-    }
+    assert_unused(&memory, &["ids", "ids (slot 0)", "ids (slot 1)", "ids (slot 2)"]).await;
 }
 
 /// The permit of a holder that died may be free before its number is.
@@ -70,12 +67,10 @@ async fn a_dead_holders_number_is_not_given_before_its_term_is_over() {
 
 #[tokio::test(start_paused = true)]
 async fn both_are_lost_with_one() {
-    let (one, memory) = client();
-    let other = another(&memory, 2);
+    let (one, other, memory) = two_clients();
     for key in ["ids", "ids (slot 0)"] {
         let leases = numbered(&one, 2).acquire().await.unwrap();
-        let seen = other.look(key).await.unwrap().holders;
-        other.force_release(key, &seen).await.unwrap();
+        force_release(&other, key).await;
         assert_eq!(leases.lost().await.0.as_str(), key);
         let released = leases.release().await.unwrap();
         assert!(released.or_lost().unwrap_err().is_lost());
@@ -128,7 +123,5 @@ async fn no_number_is_given_twice_and_none_stays() {
     }
     assert!(tasks.join_all().await.into_iter().all(|granted| granted > 0));
     settle().await;
-    for key in ["ids", "ids (slot 0)", "ids (slot 1)", "ids (slot 2)", "ids (slot 3)"] {
-        assert_eq!(holders(&memory, key).await, 0, "{key}");
-    }
+    assert_unused(&memory, &["ids", "ids (slot 0)", "ids (slot 1)", "ids (slot 2)", "ids (slot 3)"]).await;
 }

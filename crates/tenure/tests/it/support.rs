@@ -5,9 +5,11 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use metrics_util::debugging::{DebuggingRecorder, Snapshotter};
 use tenure::engine::memory::Memory;
 use tenure::engine::{Answer, Claim, Cursor, Doubt, Engine, Page, Record, Released, Renewed, Stake, View};
-use tenure::{Background, Error, ErrorKind, Key, Promises, Result, Tenure};
+use tenure::{Background, Error, ErrorKind, Key, Lease, Lock, Promises, Result, Tenure};
+use tokio::task::JoinHandle;
 
 pub(crate) fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -15,7 +17,10 @@ pub(crate) fn ms(millis: u64) -> Duration {
 
 /// A client of a new store.
 pub(crate) fn client() -> (Tenure, Memory) {
-    let background = Background::on_this_runtime(1);
+    client_on(Background::on_this_runtime(1))
+}
+
+pub(crate) fn client_on(background: Background) -> (Tenure, Memory) {
     let memory = Memory::new(&background);
     let other = memory.client(&background);
     (Tenure::with_background(Arc::new(memory), background), other)
@@ -27,6 +32,12 @@ pub(crate) fn another(memory: &Memory, seed: u64) -> Tenure {
     Tenure::with_background(Arc::new(memory.client(&background)), background)
 }
 
+/// Two clients of a new store.
+pub(crate) fn two_clients() -> (Tenure, Tenure, Memory) {
+    let (one, memory) = client();
+    (one, another(&memory, 2), memory)
+}
+
 /// Lets the background work be done.
 pub(crate) async fn settle() {
     for _ in 0..50 {
@@ -35,11 +46,48 @@ pub(crate) async fn settle() {
 }
 
 pub(crate) async fn holders(engine: &dyn Engine, key: &str) -> usize {
-    engine.look(&tenure::Key::new(key).unwrap()).await.unwrap().holders.len()
+    engine.look(&Key::new(key).unwrap()).await.unwrap().holders.len()
 }
 
 pub(crate) async fn waiters(engine: &dyn Engine, key: &str) -> usize {
-    engine.look(&tenure::Key::new(key).unwrap()).await.unwrap().waiters.len()
+    engine.look(&Key::new(key).unwrap()).await.unwrap().waiters.len()
+}
+
+/// None of the keys has a holder or a waiter.
+pub(crate) async fn assert_unused(engine: &dyn Engine, keys: &[&str]) {
+    for key in keys {
+        assert_eq!((holders(engine, key).await, waiters(engine, key).await), (0, 0), "{key}");
+    }
+}
+
+#[track_caller]
+pub(crate) fn assert_error(error: &Error, kind: ErrorKind, part: &str) {
+    assert!(
+        error.kind() == kind && error.to_string().contains(part),
+        "not {kind:?} with {part:?}: {error:?}"
+    );
+}
+
+/// Acquires in a task of its own, which has come as far as it can when this returns.
+pub(crate) async fn waiting_for(lock: Lock) -> JoinHandle<Result<Lease>> {
+    let task = tokio::spawn(async move { lock.acquire().await });
+    settle().await;
+    task
+}
+
+/// Takes a key from its holders, as an operator does.
+pub(crate) async fn force_release(tenure: &Tenure, key: &str) {
+    let seen = tenure.look(key).await.unwrap().holders;
+    tenure.force_release(key, &seen).await.unwrap();
+}
+
+/// Runs a scenario on a paused clock, and returns its metrics.
+pub(crate) fn recorded(scenario: impl Future<Output = ()>) -> Snapshotter {
+    let recorder = DebuggingRecorder::new();
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+    metrics::with_local_recorder(&recorder, || runtime.block_on(scenario));
+    recorder.snapshotter()
 }
 
 /// A connection to a store. The reply to the next claim can be delayed, or lost after the claim took effect. While the connection

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions};
-use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
-use sqlx::sqlite::{SqliteConnectOptions, SqlitePoolOptions};
-use sqlx::{AssertSqlSafe, Connection as _, MySql, Pool, Postgres, Sqlite};
+use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
+use sqlx::pool::PoolOptions;
+use sqlx::postgres::{PgConnectOptions, PgSslMode};
+use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};
+use sqlx::{AssertSqlSafe, Connection, MySql, Pool, Postgres, Sqlite};
 use tenure::engine::memory::Memory;
 use tenure::engine::{Answer, Claim, Engine as _, Mode};
 use tenure::fence::sql::{Database, Fence, TokenColumn, script};
@@ -55,7 +56,7 @@ fn writer(token: u64) -> Stamp {
 }
 
 /// Enters in a transaction of its own.
-async fn enter<DB: Kind>(db: &TestDb<DB>, name: &str, stamp: &Stamp) -> Result<(), FenceError> {
+async fn enter<DB: Kind>(db: &TestDb<DB>, name: &str, stamp: impl Into<Stamp>) -> Result<(), FenceError> {
     let mut transaction = db.pool.begin().await.unwrap();
     let entered = db.fence.enter(&mut *transaction, name, stamp).await;
     match entered {
@@ -76,12 +77,10 @@ async fn a_stale_holder_is_refused<DB: Kind>() {
     let early = tenure.mutex("account/7").acquire().await.unwrap();
     let late_token = early.token().get() + 1024;
     for _ in 0..2 {
-        let mut transaction = db.pool.begin().await.unwrap();
-        db.fence.enter(&mut *transaction, "account/7", &early).await.unwrap();
-        transaction.commit().await.unwrap();
+        enter(&db, "account/7", &early).await.unwrap();
     }
     for _ in 0..2 {
-        enter(&db, "account/7", &writer(late_token)).await.unwrap();
+        enter(&db, "account/7", writer(late_token)).await.unwrap();
     }
     let mut transaction = db.pool.begin().await.unwrap();
     let error = db.fence.enter(&mut *transaction, "account/7", &early).await.unwrap_err();
@@ -101,14 +100,8 @@ async fn shared_and_exclusive_leases_follow_the_rule<DB: Kind>() {
     let background = Background::threads().unwrap();
     let memory = Memory::new(&background);
     let grant = async |mode| {
-        let claim = Claim {
-            key: Key::new("account/7").unwrap(),
-            owner: background.owner(),
-            mode,
-            term: std::time::Duration::from_secs(30),
-            value: Vec::new(),
-            join: false,
-        };
+        let (key, owner) = (Key::new("account/7").unwrap(), background.owner());
+        let claim = Claim { key, owner, mode, term: Duration::from_secs(30), value: Vec::new(), join: false };
         let Answer::Granted(grant) = memory.claim(&claim).await.unwrap() else { panic!("not granted") };
         let token = Token::new(grant.raw, 0).unwrap();
         (Stamp::new("memory", claim.key.clone(), mode, token).unwrap(), claim.stake())
@@ -144,7 +137,7 @@ async fn what_cannot_be_fenced_is_refused<DB: Kind>() {
     let degraded = stamp_of("memory", "k", Mode::Exclusive, 0);
     assert!(matches!(enter(&db, "a", &degraded).await, Err(FenceError::Degraded { .. })));
     for name in ["", "a\nb", &"n".repeat(1025)] {
-        let error = enter(&db, name, &writer(1)).await.unwrap_err();
+        let error = enter(&db, name, writer(1)).await.unwrap_err();
         let FenceError::Store(error) = error else { panic!("{error:?}") };
         assert_eq!(error.kind(), ErrorKind::Invalid);
     }
@@ -181,14 +174,14 @@ async fn another_lock_is_a_mismatch<DB: Kind>() {
 
 async fn a_rollback_takes_the_mark_back<DB: Kind>() {
     let db = TestDb::<DB>::new().await;
-    enter(&db, "a", &writer(5)).await.unwrap();
+    enter(&db, "a", writer(5)).await.unwrap();
     let mut transaction = db.pool.begin().await.unwrap();
     db.fence.enter(&mut *transaction, "a", &writer(9)).await.unwrap();
     db.fence.enter(&mut *transaction, "new", &writer(9)).await.unwrap();
     transaction.rollback().await.unwrap();
     assert_eq!(mark(&db, "a").await, Some(Mark { writers: 5, readers: 0 }));
     assert_eq!(mark(&db, "new").await, None);
-    enter(&db, "a", &writer(6)).await.unwrap();
+    enter(&db, "a", writer(6)).await.unwrap();
 
     let mut transaction = db.pool.begin().await.unwrap();
     let mut inner = transaction.begin().await.unwrap();
@@ -215,7 +208,7 @@ async fn outside_a_transaction_it_is_refused<DB: Kind>() {
 
 async fn without_the_table_the_message_says_what_to_do<DB: Kind>() {
     let db = TestDb::<DB>::bare().await;
-    let error = enter(&db, "a", &writer(5)).await.unwrap_err();
+    let error = enter(&db, "a", writer(5)).await.unwrap_err();
     assert!(error.to_string().contains("run: tenure init URL"), "{error}");
     // As often as one likes, and two at once.
     let (mut one, mut two) = (db.pool.acquire().await.unwrap(), db.pool.acquire().await.unwrap());
@@ -226,13 +219,13 @@ async fn without_the_table_the_message_says_what_to_do<DB: Kind>() {
         DB::run(&mut *two, statement).await.unwrap();
     }
     drop((one, two));
-    enter(&db, "a", &writer(5)).await.unwrap();
+    enter(&db, "a", writer(5)).await.unwrap();
 }
 
 async fn marks_are_listed_shown_and_reset<DB: Kind>() {
     let db = TestDb::<DB>::new().await;
     for name in ["b/2", "a", "b/1", "b/3", "c", "b", "b0"] {
-        enter(&db, name, &writer(5)).await.unwrap();
+        enter(&db, name, writer(5)).await.unwrap();
     }
     let mut connection = db.pool.acquire().await.unwrap();
     let mut names = async |starts_with: &str, after: Option<&str>, most| {
@@ -249,7 +242,7 @@ async fn marks_are_listed_shown_and_reset<DB: Kind>() {
     assert_eq!(shown.mark, Mark { writers: 5, readers: 0 });
     assert_eq!(db.fence.reset(&mut *connection, "a").await.unwrap(), None);
     drop(connection);
-    enter(&db, "a", &stamp_of("redis", "other", Mode::Exclusive, 1)).await.unwrap();
+    enter(&db, "a", stamp_of("redis", "other", Mode::Exclusive, 1)).await.unwrap();
 }
 
 async fn names_are_compared_byte_by_byte<DB: Kind>() {
@@ -257,7 +250,7 @@ async fn names_are_compared_byte_by_byte<DB: Kind>() {
     let longest = "ä".repeat(512);
     let names = ["a", "A", "a ", "ä", "a\u{308}", "%", "_", "'; drop table x; --", "\\", &longest];
     for (at, name) in names.iter().enumerate() {
-        enter(&db, name, &writer(at as u64 + 1)).await.unwrap();
+        enter(&db, name, writer(at as u64 + 1)).await.unwrap();
     }
     for (at, name) in names.iter().enumerate() {
         assert_eq!(mark(&db, name).await, Some(Mark { writers: at as u64 + 1, readers: 0 }), "{name}");
@@ -302,8 +295,7 @@ async fn the_token_in_a_column<DB: Kind>() {
     let mut connection = db.pool.acquire().await.unwrap();
     let create = "create table orders (id bigint primary key, token bigint not null default 0, \
                   readers bigint not null default 0)";
-    DB::run(&mut *connection, create).await.unwrap();
-    DB::run(&mut *connection, "insert into orders (id) values (42)").await.unwrap();
+    db.run(&[create, "insert into orders (id) values (42)"]).await;
     let column = TokenColumn::new(DB::DIALECT, "token").unwrap().with_readers("readers").unwrap();
     let mut model = Mark::default();
     let (w, r) = (Mode::Exclusive, Mode::Shared);
@@ -399,12 +391,8 @@ async fn who_enters_meanwhile_waits_and_is_judged_by_what_was_committed<DB: Kind
                     }
                     break (db, entered, case);
                 };
-                match passes {
-                    true => assert!(entered.is_ok(), "{case}: {entered:?}"),
-                    false => {
-                        assert!(entered.as_ref().is_err_and(FenceError::is_stale), "{case}: {entered:?}")
-                    }
-                }
+                let verdict = entered.as_ref().map_err(FenceError::is_stale);
+                assert_eq!(verdict, if passes { Ok(&()) } else { Err(true) }, "{case}: {entered:?}");
                 let seen = if commits || !passes { open.max(token) } else { token };
                 assert_eq!(mark(&db, "a").await, Some(Mark { writers: seen, readers: 0 }), "{case}");
             }
@@ -415,13 +403,8 @@ async fn who_enters_meanwhile_waits_and_is_judged_by_what_was_committed<DB: Kind
 /// Many tokens in random order from several connections: those that pass, pass in the order of the tokens.
 async fn nobody_gets_through_in_a_crowd<DB: Kind>() {
     let db = TestDb::<DB>::new().await;
-    let mut connection = db.pool.acquire().await.unwrap();
-    DB::run(&mut *connection, "create table log (token bigint not null)").await.unwrap();
-    DB::run(&mut *connection, "create table row_of (id bigint primary key, token bigint not null)")
-        .await
-        .unwrap();
-    DB::run(&mut *connection, "insert into row_of values (1, 0)").await.unwrap();
-    drop(connection);
+    let row_of = "create table row_of (id bigint primary key, token bigint not null)";
+    db.run(&["create table log (token bigint not null)", row_of, "insert into row_of values (1, 0)"]).await;
     let order = Arc::new(Mutex::new(Vec::new()));
     let mut tasks = tokio::task::JoinSet::new();
     for task in 0..5u64 {
@@ -496,14 +479,8 @@ async fn statements_sent<DB: Kind>() {
         tracing::callsite::rebuild_interest_cache();
     }
     let mut sent = Vec::new();
-    for (mode, token) in [
-        (Mode::Exclusive, 5),
-        (Mode::Exclusive, 5),
-        (Mode::Exclusive, 6),
-        (Mode::Shared, 7),
-        (Mode::Shared, 7),
-        (Mode::Exclusive, 1),
-    ] {
+    let (w, r) = (Mode::Exclusive, Mode::Shared);
+    for (mode, token) in [(w, 5), (w, 5), (w, 6), (r, 7), (r, 7), (w, 1)] {
         let before = counter.0.load(Ordering::SeqCst);
         let stamp = stamp_of("memory", "account/7", mode, token);
         let _ = db.fence.enter(&mut *transaction, "a", stamp).await;
@@ -526,17 +503,15 @@ async fn an_aborted_transaction_is_named() {
 /// A wait for a row lock ends at the database's timeout, and is reported as contention.
 #[tokio::test]
 async fn a_lock_timeout_is_no_refusal() {
-    let db = TestDb::<MySql>::new().await;
-    let pool = db.at("set session innodb_lock_wait_timeout = 1").await;
-    let mut open = db.pool.begin().await.unwrap();
-    db.fence.enter(&mut open, "a", writer(9)).await.unwrap();
-    let error = enter_meanwhile(&pool, &db.fence, 5).await.unwrap().unwrap_err();
-    assert!(error.is_contended(), "{error:?}");
+    times_out::<MySql>("set session innodb_lock_wait_timeout = 1").await;
+    times_out::<Postgres>("set lock_timeout = '50ms'").await;
+}
 
-    let db = TestDb::<Postgres>::new().await;
-    let pool = db.at("set lock_timeout = '50ms'").await;
+async fn times_out<DB: Kind>(set_timeout: &'static str) {
+    let db = TestDb::<DB>::new().await;
+    let pool = db.at(set_timeout).await;
     let mut open = db.pool.begin().await.unwrap();
-    db.fence.enter(&mut open, "a", writer(9)).await.unwrap();
+    db.fence.enter(&mut *open, "a", writer(9)).await.unwrap();
     let error = enter_meanwhile(&pool, &db.fence, 5).await.unwrap().unwrap_err();
     assert!(error.is_contended(), "{error:?}");
 }
@@ -558,26 +533,17 @@ async fn a_transaction_of_sqlite_that_has_read_before_is_told_to_begin_anew() {
 #[tokio::test]
 async fn least_privilege() {
     let db = TestDb::<Postgres>::new().await;
-    let mut admin = alone(&db).await;
-    for sql in [
-        "drop role if exists weak",
-        "create role weak",
-        "grant usage on schema tenure to weak",
-        "grant select, insert on tenure.marks to weak",
-    ] {
-        Postgres::run(&mut admin, sql).await.unwrap();
-    }
+    db.run(&["drop role if exists weak", "create role weak"]).await;
+    db.run(&["grant usage on schema tenure to weak", "grant select, insert on tenure.marks to weak"]).await;
     let weak = db.at("set role weak").await;
     let error = enter_meanwhile(&weak, &db.fence, 5).await.unwrap().unwrap_err();
     assert!(error.to_string().contains("a right on \"tenure\".\"marks\" is missing"), "{error}");
-    Postgres::run(&mut admin, "grant update on tenure.marks to weak").await.unwrap();
+    db.run(&["grant update on tenure.marks to weak"]).await;
     enter_meanwhile(&weak, &db.fence, 5).await.unwrap().unwrap();
     // Where the table is there, to create it again needs no right to create.
     db.fence.create(&mut weak.acquire().await.unwrap()).await.unwrap();
     weak.close().await;
-    for sql in ["drop owned by weak", "drop role weak"] {
-        Postgres::run(&mut admin, sql).await.unwrap();
-    }
+    db.run(&["drop owned by weak", "drop role weak"]).await;
 }
 
 // The databases that guards are tested on.
@@ -595,16 +561,37 @@ trait Kind: Database {
     /// Isolation levels, as the statement that sets one for a session says them.
     const LEVELS: &'static [&'static str];
     /// Whether a transaction that began before another one committed is refused by the database itself.
-    fn refuses_by_itself(level: &str) -> bool;
+    fn refuses_by_itself(_level: &str) -> bool {
+        false
+    }
     /// How a transaction begins that cannot write.
     const READ_ONLY: &'static str;
 
     fn start() -> (String, Box<dyn Debug + Send + Sync>);
-    async fn pool(url: &str, on_connect: &'static str) -> Pool<Self>;
-    fn run(connection: &mut Self::Connection, sql: &str) -> impl Future<Output = sqlx::Result<u64>> + Send;
+    fn options(url: &str) -> <Self::Connection as Connection>::Options;
     async fn number(connection: &mut Self::Connection, sql: &str) -> i64;
     /// Runs a statement with numbers in its placeholders.
-    async fn bound(connection: &mut Self::Connection, sql: &str, numbers: &[i64]) -> sqlx::Result<u64>;
+    fn bound(
+        connection: &mut Self::Connection,
+        sql: &str,
+        numbers: &[i64],
+    ) -> impl Future<Output = sqlx::Result<u64>> + Send;
+
+    fn run(connection: &mut Self::Connection, sql: &str) -> impl Future<Output = sqlx::Result<u64>> + Send {
+        Self::bound(connection, sql, &[])
+    }
+}
+
+async fn pool<DB: Kind>(url: &str, on_connect: &'static str) -> Pool<DB> {
+    let pool = PoolOptions::<DB>::new().max_connections(6).after_connect(move |connection, _| {
+        Box::pin(async move {
+            if !on_connect.is_empty() {
+                DB::run(connection, on_connect).await?;
+            }
+            Ok(())
+        })
+    });
+    pool.connect_with(DB::options(url)).await.unwrap()
 }
 
 impl<DB: Kind> TestDb<DB> {
@@ -618,75 +605,35 @@ impl<DB: Kind> TestDb<DB> {
     /// Without the table.
     async fn bare() -> TestDb<DB> {
         let (url, server) = DB::start();
-        let pool = DB::pool(&url, "").await;
+        let pool = pool(&url, "").await;
         TestDb { pool, fence: Fence::new(), url, _server: server }
     }
 
     /// Sessions of another isolation level.
     async fn at(&self, level: &'static str) -> Pool<DB> {
-        DB::pool(&self.url, level).await
+        pool(&self.url, level).await
+    }
+
+    async fn run(&self, statements: &[&str]) {
+        let mut connection = self.pool.acquire().await.unwrap();
+        for statement in statements {
+            DB::run(&mut *connection, statement).await.unwrap();
+        }
     }
 }
 
 macro_rules! kind {
-    ($options:ty, $pool:ty) => {
-        async fn pool(url: &str, on_connect: &'static str) -> Pool<Self> {
-            let options = Self::options(url);
-            let pool = <$pool>::new().max_connections(6).after_connect(move |connection, _| {
-                Box::pin(async move {
-                    if !on_connect.is_empty() {
-                        sqlx::query(on_connect).execute(connection).await?;
-                    }
-                    Ok(())
-                })
-            });
-            pool.connect_with(options).await.unwrap()
-        }
-
-        async fn run(connection: &mut Self::Connection, sql: &str) -> sqlx::Result<u64> {
-            let done = sqlx::query(AssertSqlSafe(sql)).execute(connection).await?;
-            Ok(done.rows_affected())
-        }
-
+    () => {
         async fn number(connection: &mut Self::Connection, sql: &str) -> i64 {
             sqlx::query_scalar(AssertSqlSafe(sql)).fetch_one(connection).await.unwrap()
         }
 
         async fn bound(connection: &mut Self::Connection, sql: &str, numbers: &[i64]) -> sqlx::Result<u64> {
-            let mut query = sqlx::query(AssertSqlSafe(sql));
-            for number in numbers {
-                query = query.bind(*number);
-            }
+            let query =
+                numbers.iter().fold(sqlx::query(AssertSqlSafe(sql)), |query, number| query.bind(*number));
             query.execute(connection).await.map(|done| done.rows_affected())
         }
     };
-}
-
-trait Options: Kind {
-    type Options;
-    fn options(url: &str) -> Self::Options;
-}
-
-impl Options for Postgres {
-    type Options = PgConnectOptions;
-    fn options(url: &str) -> PgConnectOptions {
-        PgConnectOptions::from_str(url).unwrap().ssl_mode(sqlx::postgres::PgSslMode::Disable)
-    }
-}
-
-impl Options for MySql {
-    type Options = MySqlConnectOptions;
-    fn options(url: &str) -> MySqlConnectOptions {
-        MySqlConnectOptions::from_str(url).unwrap().ssl_mode(sqlx::mysql::MySqlSslMode::Disabled)
-    }
-}
-
-impl Options for Sqlite {
-    type Options = SqliteConnectOptions;
-    fn options(url: &str) -> SqliteConnectOptions {
-        let wal = sqlx::sqlite::SqliteJournalMode::Wal;
-        SqliteConnectOptions::from_str(url).unwrap().create_if_missing(true).journal_mode(wal)
-    }
 }
 
 impl Kind for Postgres {
@@ -706,7 +653,11 @@ impl Kind for Postgres {
         (server.url(), Box::new(server))
     }
 
-    kind!(PgConnectOptions, PgPoolOptions);
+    fn options(url: &str) -> PgConnectOptions {
+        PgConnectOptions::from_str(url).unwrap().ssl_mode(PgSslMode::Disable)
+    }
+
+    kind!();
 }
 
 impl Kind for MySql {
@@ -717,32 +668,35 @@ impl Kind for MySql {
     ];
     const READ_ONLY: &'static str = "start transaction read only";
 
-    fn refuses_by_itself(_: &str) -> bool {
-        false
-    }
-
     fn start() -> (String, Box<dyn Debug + Send + Sync>) {
         let server = MariadbServer::start(MariadbOptions::default()).unwrap();
         (server.url(), Box::new(server))
     }
 
-    kind!(MySqlConnectOptions, MySqlPoolOptions);
+    fn options(url: &str) -> MySqlConnectOptions {
+        MySqlConnectOptions::from_str(url).unwrap().ssl_mode(MySqlSslMode::Disabled)
+    }
+
+    kind!();
 }
 
 impl Kind for Sqlite {
     const LEVELS: &'static [&'static str] = &[""];
     const READ_ONLY: &'static str = "";
 
-    fn refuses_by_itself(_: &str) -> bool {
-        false
-    }
-
     fn start() -> (String, Box<dyn Debug + Send + Sync>) {
         let folder = tempfile::tempdir().unwrap();
         (format!("sqlite://{}", folder.path().join("data.db").display()), Box::new(folder))
     }
 
-    kind!(SqliteConnectOptions, SqlitePoolOptions);
+    fn options(url: &str) -> SqliteConnectOptions {
+        SqliteConnectOptions::from_str(url)
+            .unwrap()
+            .create_if_missing(true)
+            .journal_mode(SqliteJournalMode::Wal)
+    }
+
+    kind!();
 }
 
 /// One connection, outside any pool.

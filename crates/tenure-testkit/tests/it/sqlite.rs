@@ -1,21 +1,20 @@
 //! The sqlite engine and the processes of a machine: a death, a copied descriptor, namespaces and a full disk.
 
 use std::os::fd::AsFd;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 use tenure::engine::sqlite::{Sqlite, url_of};
 use tenure::engine::{Answer, Claim, Engine, Mode};
-use tenure::{Background, ErrorKind, Key, Owner, Tenure};
+use tenure::{Background, ErrorKind, Key, Lease, Lock, Owner, Tenure};
 use tenure_testkit::harness::{Harness as _, SqliteHarness};
 use tenure_testkit::patience::{HANG, until};
 use tenure_testkit::server::{Process, can_run};
 
 const KEY: &str = "a/key";
 const LONG: Duration = Duration::from_secs(3600);
-const SOON: Duration = HANG;
 
 fn folder() -> TempDir {
     tempfile::Builder::new().prefix("tenure-hold-").tempdir().unwrap()
@@ -23,11 +22,9 @@ fn folder() -> TempDir {
 
 /// A worker, perhaps under a wrapper command.
 fn worker(around: &[&str], task: &str, url: &str, folder: &Path) -> Process {
-    let mut words = around.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
-    words.extend([env!("CARGO_BIN_EXE_tenure-worker"), task, url, KEY].map(str::to_owned));
-    words.extend([folder.to_str().unwrap().to_owned(), LONG.as_millis().to_string()]);
-    let mut command = Command::new(&words[0]);
-    command.args(&words[1..]);
+    let words = [around, &[env!("CARGO_BIN_EXE_tenure-worker"), task, url, KEY]].concat();
+    let mut command = Command::new(words[0]);
+    command.args(&words[1..]).arg(folder).arg(LONG.as_millis().to_string());
     Process::start(command, &folder.join("log"), None).unwrap()
 }
 
@@ -42,6 +39,22 @@ async fn held(folder: &Path) {
         marker.exists()
     };
     until("the worker's hold", HANG, there).await;
+}
+
+async fn until_one_waits(tenure: &Tenure) {
+    let key = Key::new(KEY).unwrap();
+    until("the waiter", HANG, async || tenure.engine().look(&key).await.unwrap().waiters.len() == 1).await;
+}
+
+/// Waits for the lock, and gets it once `free` has run. `tenure` sees that it waits.
+async fn follow(tenure: &Tenure, lock: Lock, free: impl AsyncFnOnce()) -> Lease {
+    let waiting = tokio::spawn(async move { lock.acquire().await.unwrap() });
+    until_one_waits(tenure).await;
+    let begun = Instant::now();
+    free().await;
+    let next = tokio::time::timeout(HANG, waiting).await.expect("at once").unwrap();
+    println!("followed after {:?}", begun.elapsed());
+    next
 }
 
 /// Whether this machine lets us make namespaces. None without, unless everything is required.
@@ -63,20 +76,7 @@ async fn a_killed_holder_is_followed_at_once() {
         let lock = tenure.mutex(KEY).ttl(LONG);
         assert!(lock.try_acquire().await.unwrap().is_none(), "it is held");
         let next = match waits {
-            true => {
-                let waits = lock.clone();
-                let waiting = tokio::spawn(async move { waits.acquire().await.unwrap() });
-                let key = Key::new(KEY).unwrap();
-                until("the waiter", SOON, async || {
-                    tenure.engine().look(&key).await.unwrap().waiters.len() == 1
-                })
-                .await;
-                let killed = Instant::now();
-                drop(holder);
-                let next = tokio::time::timeout(SOON, waiting).await.expect("at once").unwrap();
-                println!("followed after {:?}", killed.elapsed());
-                next
-            }
+            true => follow(&tenure, lock.clone(), async || drop(holder)).await,
             false => {
                 drop(holder);
                 lock.try_acquire().await.unwrap().expect("it is free")
@@ -87,7 +87,7 @@ async fn a_killed_holder_is_followed_at_once() {
         let _ = next.release().await.unwrap();
         drop(lock);
         tenure.close().await.unwrap();
-        until("nothing but the locks is left", SOON, async || file.files() == ["locks.sqlite"]).await;
+        until("nothing but the locks is left", HANG, async || file.files() == ["locks.sqlite"]).await;
     }
 }
 
@@ -97,14 +97,8 @@ async fn a_copied_liveness_keeps_the_hold() {
     let file = SqliteHarness::default();
     let background = Background::threads().unwrap();
     let engine = Sqlite::at(file.path(), &background).await.unwrap();
-    let claim = Claim {
-        key: Key::new(KEY).unwrap(),
-        owner: Owner::from_id(7),
-        mode: Mode::Exclusive,
-        term: LONG,
-        value: Vec::new(),
-        join: false,
-    };
+    let (key, owner) = (Key::new(KEY).unwrap(), Owner::from_id(7));
+    let claim = Claim { key, owner, mode: Mode::Exclusive, term: LONG, value: Vec::new(), join: false };
     assert!(matches!(engine.claim(&claim).await, Ok(Answer::Granted(_))));
     let copy = engine.liveness().as_fd().try_clone_to_owned().unwrap();
     let mut child = Command::new("sleep").arg("600").stdin(Stdio::from(copy)).spawn().unwrap();
@@ -115,15 +109,14 @@ async fn a_copied_liveness_keeps_the_hold() {
         assert!(lock.try_acquire().await.unwrap().is_none(), "the copy lives");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let waiting = tokio::spawn(async move { lock.acquire().await.unwrap() });
-    until("the waiter", SOON, async || tenure.engine().look(&claim.key).await.unwrap().waiters.len() == 1)
-        .await;
-    child.kill().unwrap();
-    child.wait().unwrap();
-    let next = tokio::time::timeout(SOON, waiting).await.expect("at once").unwrap();
+    let end_the_copy = async move || {
+        child.kill().unwrap();
+        child.wait().unwrap();
+    };
+    let next = follow(&tenure, lock, end_the_copy).await;
     let _ = next.release().await.unwrap();
     tenure.close().await.unwrap();
-    until("nothing but the locks is left", SOON, async || file.files() == ["locks.sqlite"]).await;
+    until("nothing but the locks is left", HANG, async || file.files() == ["locks.sqlite"]).await;
 }
 
 /// Two pid namespaces that share a folder exclude each other, and see each other's deaths.
@@ -138,18 +131,12 @@ async fn pid_namespaces_share_a_folder() {
     held(one.path()).await;
     let _second = worker(&apart, "hold", &file.url(), two.path());
     let (tenure, key) = (file.tenure().await, Key::new(KEY).unwrap());
-    until("the waiter", HANG, async || tenure.engine().look(&key).await.unwrap().waiters.len() == 1).await;
+    until_one_waits(&tenure).await;
     assert!(!two.path().join("held").exists(), "both are in");
     let host = tenure.engine().look(&key).await.unwrap().holders[0].host.clone().unwrap();
     assert!(host.starts_with("1@"), "not in a namespace of its own: {host}");
     drop(first);
-    until("the other's hold", SOON, async || two.path().join("held").exists()).await;
-}
-
-/// A small disk of its own, in a namespace of its own, with a worker on it.
-fn on_a_small_disk(script: &str, task: &str, disk: &Path, url: &str, folder: &Path) -> Process {
-    let script = format!("mount -t tmpfs -o size=1m tenure \"$0\" && {script} exec \"$@\"");
-    worker(&["unshare", "-rm", "sh", "-c", &script, disk.to_str().unwrap()], task, url, folder)
+    until("the other's hold", HANG, async || two.path().join("held").exists()).await;
 }
 
 async fn ended(process: &mut Process) -> bool {
@@ -194,8 +181,10 @@ async fn a_read_only_disk_is_told() {
     // An empty disk, and one with a database that was made before.
     let used = r#""$@" & until [ -e "$5/held" ]; do sleep 0.05; done; kill -9 $!; wait;"#;
     for before in ["", used] {
-        let script = format!("{before} mount -o remount,ro \"$0\" &&");
-        let mut process = on_a_small_disk(&script, "hold", disk.path(), &url, marks.path());
+        let mount = "mount -t tmpfs -o size=1m tenure \"$0\"";
+        let script = format!("{mount} && {before} mount -o remount,ro \"$0\" && exec \"$@\"");
+        let around = ["unshare", "-rm", "sh", "-c", &script, disk.path().to_str().unwrap()];
+        let mut process = worker(&around, "hold", &url, marks.path());
         assert!(!ended(&mut process).await, "it worked on a disk that cannot be written");
         let log = log(marks.path());
         assert!(log.contains("Denied") && log.contains("write access"), "{log}");
@@ -209,11 +198,8 @@ async fn a_read_only_disk_is_told() {
 async fn what_is_no_database_of_ours_is_refused_and_left_alone() {
     let folder = folder();
     let path_of = |name: &str| folder.path().join(name);
-    std::fs::write(
-        path_of("text"),
-        "important, and no database at all, for it is longer than a head ".repeat(20),
-    )
-    .unwrap();
+    let text = "important, and no database at all, for it is longer than a head ".repeat(20);
+    std::fs::write(path_of("text"), text).unwrap();
     std::fs::create_dir(path_of("folder")).unwrap();
     let made = rusqlite::Connection::open(path_of("other")).unwrap();
     made.execute_batch("CREATE TABLE people (name TEXT); INSERT INTO people VALUES ('Ada')").unwrap();
@@ -249,17 +235,12 @@ async fn connect(path: &Path) -> tenure::Result<Tenure> {
 #[tokio::test]
 async fn symbolic_links_lead_to_the_same_store() {
     let folder = folder();
-    let (real, link): (PathBuf, PathBuf) = (folder.path().join("real"), folder.path().join("link"));
+    let (real, link) = (folder.path().join("real"), folder.path().join("link"));
     // Before there is a file, too.
     std::os::unix::fs::symlink("real", &link).unwrap();
     let (one, two) = (connect(&link).await.unwrap(), connect(&real).await.unwrap());
     let lease = one.mutex(KEY).ttl(LONG).acquire().await.unwrap();
     assert!(two.mutex(KEY).ttl(LONG).try_acquire().await.unwrap().is_none());
-    let lock = two.mutex(KEY).ttl(LONG);
-    let waiting = tokio::spawn(async move { lock.acquire().await.unwrap() });
-    until("the waiter", SOON, async || one.engine().look(lease.key()).await.unwrap().waiters.len() == 1)
-        .await;
-    let _ = lease.release().await.unwrap();
-    let next = tokio::time::timeout(SOON, waiting).await.expect("told").unwrap();
+    let next = follow(&one, two.mutex(KEY).ttl(LONG), async || drop(lease.release().await.unwrap())).await;
     let _ = next.release().await.unwrap();
 }

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+use futures_util::future::try_join_all;
+use rusqlite::Connection;
 use tempfile::TempDir;
 
 use super::*;
@@ -17,13 +19,6 @@ use crate::time::Moment;
 const LONG: Duration = Duration::from_secs(3600);
 /// Ends a test that hangs.
 const HANG: Duration = Duration::from_secs(60);
-
-/// Keeps the time limits of requests from ending while the result lives: a paused clock does not move while a task blocks.
-fn without_time_limits() -> mpsc::Sender<()> {
-    let (guard, dropped) = mpsc::channel::<()>();
-    tokio::task::spawn_blocking(move || dropped.recv_timeout(HANG));
-    guard
-}
 
 /// The machine's clock, plus the simulated time in suspend.
 #[derive(Debug, Default)]
@@ -45,6 +40,7 @@ struct Fixture {
     folder: TempDir,
     clock: Arc<Suspended>,
     background: Background,
+    _stops_the_clock: Option<mpsc::Sender<()>>,
 }
 
 impl Fixture {
@@ -52,11 +48,29 @@ impl Fixture {
         let folder = tempfile::Builder::new().prefix("tenure-sqlite-").tempdir().unwrap();
         let clock = Arc::new(Suspended::default());
         let background = Background::on_this_runtime_with(1, clock.clone());
-        Fixture { folder, clock, background }
+        Fixture { folder, clock, background, _stops_the_clock: None }
+    }
+
+    /// Keeps the time limits of requests from ending while it lives: a paused clock does not move while a task blocks.
+    fn without_time_limits() -> Fixture {
+        let (guard, dropped) = mpsc::channel::<()>();
+        tokio::task::spawn_blocking(move || dropped.recv_timeout(HANG));
+        Fixture { _stops_the_clock: Some(guard), ..Fixture::new() }
     }
 
     fn path(&self) -> PathBuf {
         self.folder.path().join("locks.sqlite")
+    }
+
+    fn clients(&self) -> PathBuf {
+        self.folder.path().join("locks.sqlite.clients")
+    }
+
+    /// Another connection, which has run these statements.
+    fn after(&self, statements: &str) -> Connection {
+        let connection = Connection::open(self.path()).unwrap();
+        connection.execute_batch(statements).unwrap();
+        connection
     }
 
     async fn open(&self) -> Sqlite {
@@ -113,7 +127,7 @@ async fn r1_terms_run_on_while_the_machine_is_suspended() {
 
 /// Inserts a hold as left by a process that died with the machine.
 fn leave_behind(fixture: &Fixture, key: &str, client: u128) {
-    let database = rusqlite::Connection::open(fixture.path()).unwrap();
+    let database = Connection::open(fixture.path()).unwrap();
     let hold = "INSERT INTO holds VALUES (?1, ?2, 1, 0, 0, ?3, 9000000000000000000, 1, 'somebody', 0, x'')";
     let (owner, client) = (fixture.background.owner().id().to_be_bytes(), client.to_be_bytes());
     database.execute(hold, (key, &owner[..], &client[..])).unwrap();
@@ -121,13 +135,12 @@ fn leave_behind(fixture: &Fixture, key: &str, client: u128) {
 
 #[tokio::test(start_paused = true)]
 async fn what_was_held_in_another_boot_is_over() {
-    let _guard = without_time_limits();
-    let fixture = Fixture::new();
+    let fixture = Fixture::without_time_limits();
     let before = fixture.open_in("before").await;
     let first = granted(&before, &fixture.claim()).await;
     drop(before);
     leave_behind(&fixture, "a/key", 7);
-    std::fs::write(fixture.folder.path().join(format!("locks.sqlite.clients/{:032x}", 7)), "").unwrap();
+    std::fs::write(fixture.clients().join(format!("{:032x}", 7)), "").unwrap();
     let after = fixture.open_in("after").await;
     let next = granted(&after, &fixture.claim()).await;
     assert!(next.raw > first.raw, "{next:?} after {first:?}");
@@ -136,11 +149,10 @@ async fn what_was_held_in_another_boot_is_over() {
 /// A file that cannot be opened may belong to a live client: in a container, or of another user.
 #[tokio::test(start_paused = true)]
 async fn whoever_cannot_be_asked_keeps_what_he_has() {
-    let _guard = without_time_limits();
-    let fixture = Fixture::new();
+    let fixture = Fixture::without_time_limits();
     drop(fixture.open_in("before").await);
     leave_behind(&fixture, "a/key", 7);
-    let file = fixture.folder.path().join(format!("locks.sqlite.clients/{:032x}", 7));
+    let file = fixture.clients().join(format!("{:032x}", 7));
     std::os::unix::fs::symlink(&file, &file).unwrap();
     let after = fixture.open_in("after").await;
     assert!(is_busy(&after, &fixture.claim()).await);
@@ -149,8 +161,7 @@ async fn whoever_cannot_be_asked_keeps_what_he_has() {
 /// Containers on one kernel may have a boot id each. They exclude each other, in whatever order they come and go.
 #[tokio::test(start_paused = true)]
 async fn containers_with_boot_ids_of_their_own_share_a_file() {
-    let _guard = without_time_limits();
-    let fixture = Fixture::new();
+    let fixture = Fixture::without_time_limits();
     let mut engine = fixture.open_in("0").await;
     for round in 1..20 {
         let held = fixture.claim();
@@ -165,8 +176,7 @@ async fn containers_with_boot_ids_of_their_own_share_a_file() {
 
 #[tokio::test(start_paused = true)]
 async fn r6_numbers_grow_whatever_becomes_of_the_file() {
-    let _guard = without_time_limits();
-    let fixture = Fixture::new();
+    let fixture = Fixture::without_time_limits();
     let (mut last, mut engine) = (0, fixture.open().await);
     for round in 0..12 {
         let claim = fixture.claim();
@@ -182,18 +192,14 @@ async fn r6_numbers_grow_whatever_becomes_of_the_file() {
                 fixture.delete();
                 engine = fixture.open().await;
             }
-            _ => {
-                let raw = rusqlite::Connection::open(fixture.path()).unwrap();
-                raw.execute_batch("DELETE FROM holds; UPDATE state SET raw = 0").unwrap();
-            }
+            _ => drop(fixture.after("DELETE FROM holds; UPDATE state SET raw = 0")),
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_file_that_goes_under_its_clients_is_told_and_made_anew() {
-    let _guard = without_time_limits();
-    let fixture = Fixture::new();
+    let fixture = Fixture::without_time_limits();
     let (one, two) = (fixture.open().await, fixture.open().await);
     let held = fixture.claim();
     let first = granted(&one, &held).await;
@@ -208,8 +214,7 @@ async fn a_file_that_goes_under_its_clients_is_told_and_made_anew() {
 
 #[tokio::test(start_paused = true)]
 async fn a_file_that_cannot_be_made_anew_is_an_error_until_it_can() {
-    let _guard = without_time_limits();
-    let fixture = Fixture::new();
+    let fixture = Fixture::without_time_limits();
     let engine = fixture.open().await;
     let away = fixture.folder.path().with_extension("away");
     std::fs::rename(fixture.folder.path(), &away).unwrap();
@@ -223,13 +228,11 @@ async fn a_file_that_cannot_be_made_anew_is_an_error_until_it_can() {
 /// The claims are queued before the renewal, while another connection writes, and fill more than one batch.
 #[tokio::test(start_paused = true)]
 async fn r16_a_renewal_passes_claims_that_wait() {
-    let _guard = without_time_limits();
-    let fixture = Fixture::new();
+    let fixture = Fixture::without_time_limits();
     let engine = Arc::new(fixture.open().await);
     let held = fixture.claim();
     granted(&engine, &held).await;
-    let slow = rusqlite::Connection::open(fixture.path()).unwrap();
-    slow.execute_batch("BEGIN IMMEDIATE").unwrap();
+    let slow = fixture.after("BEGIN IMMEDIATE");
     // Tasks go on in the order in which they were answered, however slow the machine is.
     let answered = Arc::new(AtomicUsize::new(0));
     let mut claims = Vec::new();
@@ -249,17 +252,14 @@ async fn r16_a_renewal_passes_claims_that_wait() {
         answered.load(Ordering::Relaxed)
     });
     assert!(renewal.await.unwrap() < 600, "the renewal came after all claims");
-    for claim in claims {
-        claim.await.unwrap();
-    }
+    try_join_all(claims).await.unwrap();
 }
 
 #[tokio::test]
 async fn r3_a_request_that_nobody_could_take_up_is_given_up_for_certain() {
     let fixture = Fixture::new();
     let engine = fixture.open().await;
-    let slow = rusqlite::Connection::open(fixture.path()).unwrap();
-    slow.execute_batch("BEGIN IMMEDIATE").unwrap();
+    let slow = fixture.after("BEGIN IMMEDIATE");
     let claim = fixture.claim();
     let error = engine.claim(&claim).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
@@ -274,23 +274,16 @@ async fn r3_a_request_that_nobody_could_take_up_is_given_up_for_certain() {
 async fn r16_a_flight_that_fails_changes_nothing_and_its_members_go_alone() {
     let fixture = Fixture::new();
     let engine = Arc::new(fixture.open().await);
-    let slow = rusqlite::Connection::open(fixture.path()).unwrap();
     let refuse =
         "CREATE TRIGGER no BEFORE INSERT ON holds WHEN NEW.key = 'bad' BEGIN SELECT RAISE(ABORT, 'no'); END";
-    slow.execute_batch(refuse).unwrap();
-    slow.execute_batch("BEGIN IMMEDIATE").unwrap();
-    let mut asked = Vec::new();
-    for key in ["good", "bad", "well"] {
-        let claim = Claim { key: Key::new(key).unwrap(), ..fixture.claim() };
-        let engine = engine.clone();
-        asked.push(tokio::spawn(async move { engine.claim(&claim).await }));
-    }
+    let slow = fixture.after(&format!("{refuse}; BEGIN IMMEDIATE"));
+    let asked = ["good", "bad", "well"].map(|key| {
+        let (engine, claim) = (engine.clone(), Claim { key: Key::new(key).unwrap(), ..fixture.claim() });
+        tokio::spawn(async move { engine.claim(&claim).await })
+    });
     tokio::time::sleep(Duration::from_millis(20)).await;
     slow.execute_batch("ROLLBACK").unwrap();
-    let mut answers = Vec::new();
-    for task in asked {
-        answers.push(task.await.unwrap());
-    }
+    let answers = try_join_all(asked).await.unwrap();
     let [Ok(Answer::Granted(good)), Err(error), Ok(Answer::Granted(well))] = &answers[..] else {
         panic!("{answers:?}");
     };
@@ -304,13 +297,12 @@ async fn r16_a_flight_that_fails_changes_nothing_and_its_members_go_alone() {
 /// store without liveness checks.
 #[tokio::test(start_paused = true)]
 async fn without_the_clients_files_terms_and_refreshes_decide() {
-    let _guard = without_time_limits();
-    let fixture = Fixture::new();
+    let fixture = Fixture::without_time_limits();
     let (one, two) = (fixture.open().await, fixture.open().await);
     let (held, waits) = (fixture.claim(), Claim { join: true, ..fixture.claim() });
     granted(&one, &held).await;
     let Ok(Answer::Busy(_busy)) = two.claim(&waits).await else { panic!("it is held") };
-    std::fs::remove_dir_all(format!("{}.clients", fixture.path().display())).unwrap();
+    std::fs::remove_dir_all(fixture.clients()).unwrap();
     assert!(matches!(two.renew(&[waits.stake()]).await[..], [Renewed::Waiting(_)]));
     assert!(matches!(one.renew(&[held.stake()]).await[..], [Renewed::Kept(_)]));
     assert_eq!(one.release(&held.stake()).await.unwrap(), Released::Released);
@@ -321,15 +313,13 @@ async fn without_the_clients_files_terms_and_refreshes_decide() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_with_nothing_left_removes_its_files_though_a_copy_of_its_liveness_is_open() {
-    let _guard = without_time_limits();
-    let fixture = Fixture::new();
+    let fixture = Fixture::without_time_limits();
     let engine = fixture.open().await;
     let claim = Claim { join: true, ..fixture.claim() };
     granted(&engine, &claim).await;
     assert!(is_busy(&engine, &Claim { join: true, ..fixture.claim() }).await);
     let copy = engine.liveness().try_clone_to_owned().unwrap();
-    let folder = format!("{}.clients", fixture.path().display());
-    assert_eq!(std::fs::read_dir(&folder).unwrap().count(), 2);
+    assert_eq!(std::fs::read_dir(fixture.clients()).unwrap().count(), 2);
     for owner in engine.look(&claim.key).await.unwrap().waiters {
         let _ = engine.release(&Claim { owner, ..claim.clone() }.stake()).await.unwrap();
     }
@@ -337,7 +327,7 @@ async fn a_client_with_nothing_left_removes_its_files_though_a_copy_of_its_liven
     drop(engine);
     // Dropping waits only briefly for the worker thread, which removes the files.
     let until = Moment::now() + HANG;
-    while std::fs::read_dir(&folder).unwrap().count() > 0 {
+    while std::fs::read_dir(fixture.clients()).unwrap().count() > 0 {
         assert!(Moment::now() < until, "the client's files are still there");
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -350,8 +340,7 @@ async fn a_claim_that_is_queued_when_the_client_ends_is_not_made() {
     let fixture = Fixture::new();
     let engine = Arc::new(fixture.open().await);
     let (folder, wakes) = (engine.wakes.me.folder.clone(), engine.wakes.clone());
-    let slow = rusqlite::Connection::open(fixture.path()).unwrap();
-    slow.execute_batch("BEGIN IMMEDIATE").unwrap();
+    let slow = fixture.after("BEGIN IMMEDIATE");
     let (claiming, claim) = (engine.clone(), fixture.claim());
     let asked = tokio::spawn(async move { claiming.claim(&claim).await });
     tokio::time::sleep(Duration::from_millis(20)).await;
@@ -371,8 +360,7 @@ async fn a_claim_that_is_queued_when_the_client_ends_is_not_made() {
 
 #[tokio::test(start_paused = true)]
 async fn a_pipe_that_was_made_before_something_failed_is_taken_again() {
-    let _guard = without_time_limits();
-    let fixture = Fixture::new();
+    let fixture = Fixture::without_time_limits();
     let engine = fixture.open().await;
     drop(engine.wakes.me.folder.make_wakes(engine.wakes.me.id).unwrap());
     let (held, waits) = (fixture.claim(), Claim { join: true, ..fixture.claim() });
@@ -382,8 +370,7 @@ async fn a_pipe_that_was_made_before_something_failed_is_taken_again() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_is_being_made_is_not_taken_for_dead() {
-    let _guard = without_time_limits();
-    let fixture = Fixture::new();
+    let fixture = Fixture::without_time_limits();
     let engine = fixture.open().await;
     let folder = engine.wakes.me.folder.clone();
     let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
@@ -404,7 +391,7 @@ async fn a_client_that_is_being_made_is_not_taken_for_dead() {
     let owner = Owner::from_id(1);
     granted(&engine, &Claim { owner, ..fixture.claim() }).await;
     folder.dead().into_iter().for_each(|client| folder.remove(client));
-    assert_eq!(std::fs::read_dir(format!("{}.clients", engine.path().display())).unwrap().count(), 1);
+    assert_eq!(std::fs::read_dir(fixture.clients()).unwrap().count(), 1);
 }
 
 #[test]

@@ -125,6 +125,19 @@ async fn r1_terms_run_on_while_the_machine_is_suspended() {
     assert_eq!(tokio::time::timeout(LONG / 10, lease.lost()).await.unwrap(), LossCause::Expired);
 }
 
+#[tokio::test(start_paused = true)]
+async fn max_ttl_bounds_claims_but_not_what_was_renewed() {
+    let fixture = Fixture::without_time_limits();
+    let options = Options { path: fixture.path(), longest_term: LONG };
+    let (engine, held) = (Sqlite::connect(options, &fixture.background).await.unwrap(), fixture.claim());
+    let error = engine.claim(&Claim { term: LONG * 2, ..fixture.claim() }).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
+    granted(&engine, &held).await;
+    assert!(matches!(engine.renew(&[held.stake()]).await[..], [Renewed::Kept(_)]));
+    fixture.clock.sleep(LONG * 2);
+    assert!(is_busy(&engine, &fixture.claim()).await, "a suspended machine lost its lock");
+}
+
 /// Inserts a hold as left by a process that died with the machine.
 fn leave_behind(fixture: &Fixture, key: &str, client: u128) {
     let database = Connection::open(fixture.path()).unwrap();

@@ -480,7 +480,8 @@ impl<'a> Transaction<'a> {
 
     /// Extends a hold that has not expired, never shortens it. Returns how long it lasts.
     ///
-    /// A client's death is detected directly, so a renewed hold gets the longest term, not the stake's.
+    /// A client's death is detected directly, so a renewed hold gets the engine's longest term, not the stake's. Nor does
+    /// `max_ttl` shorten it: that bounds what a claim may ask for, and a suspended machine must keep its locks (`Ends::Process`).
     fn extend(&self, key: &Key, owner: Owner) -> Sql<Option<Duration>> {
         let sql = "UPDATE holds SET until = max(until, ?4) WHERE key = ?1 AND owner = ?2 AND until > ?3 RETURNING until";
         let until =

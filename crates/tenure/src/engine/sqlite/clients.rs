@@ -226,7 +226,6 @@ pub(super) struct Wakes {
     looks: AtomicBool,
     /// This client's own pipe, created for its first waiter.
     pipe: Mutex<Option<Arc<OwnedFd>>>,
-    closed: AtomicBool,
 }
 
 #[derive(Default)]
@@ -239,8 +238,8 @@ struct Waiter {
 
 impl Wakes {
     pub(super) fn new(me: Me) -> Wakes {
-        let (queue, waiters, pipe) = (Queue::default(), Mutex::default(), Mutex::default());
-        Wakes { me, queue, waiters, looks: AtomicBool::new(false), pipe, closed: AtomicBool::new(false) }
+        let (waiters, looks, pipe) = Default::default();
+        Wakes { me, queue: Queue::default(), waiters, looks, pipe }
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Owner, Waiter>> {
@@ -262,7 +261,7 @@ impl Wakes {
     /// Makes the pipe and starts its thread, the first time.
     fn listen(self: &Arc<Wakes>) -> io::Result<()> {
         let mut pipe = self.pipe.lock().unwrap_or_else(PoisonError::into_inner);
-        if pipe.is_none() && !self.closed.load(Ordering::Acquire) {
+        if pipe.is_none() {
             let made = Arc::new(self.me.folder.make_wakes(self.me.id)?);
             let (wakes, reads) = (self.clone(), made.clone());
             std::thread::Builder::new().name("tenure-wakes".to_owned()).spawn(move || wakes.run(&reads))?;
@@ -272,7 +271,7 @@ impl Wakes {
     }
 
     /// Wakes the thread so that it rereads its state.
-    fn nudge(&self) {
+    pub(super) fn nudge(&self) {
         if let Some(pipe) = &*self.pipe.lock().unwrap_or_else(PoisonError::into_inner) {
             let _ = rustix::io::write(pipe, b"\n");
         }
@@ -332,11 +331,6 @@ impl Wakes {
         let _ = self.queue.submit(false, move |transaction| transaction.bury_if_dead(client));
     }
 
-    pub(super) fn close(&self) {
-        self.closed.store(true, Ordering::Release);
-        self.nudge();
-    }
-
     fn watched(&self) -> BTreeSet<ClientId> {
         let waiters = self.lock();
         let watched: BTreeSet<ClientId> =
@@ -347,7 +341,7 @@ impl Wakes {
 
     fn run(&self, pipe: &OwnedFd) {
         let mut partial = Vec::new();
-        while !self.closed.load(Ordering::Acquire) {
+        while !self.queue.is_leaving() {
             let watched = self.watched();
             let patience = Timespec { tv_sec: 0, tv_nsec: i64::from(LOOK.subsec_nanos()) };
             let mut fds = [PollFd::new(pipe, PollFlags::IN)];

@@ -85,8 +85,8 @@ impl Sqlite {
     /// # Errors
     /// As [`open`], without those about URLs.
     pub async fn at(path: impl AsRef<Path>, background: &Background) -> Result<Sqlite> {
-        Sqlite::connect(Options { path: path.as_ref().to_owned(), longest_term: LONGEST_TERM }, background)
-            .await
+        let options = Options { path: path.as_ref().to_owned(), longest_term: LONGEST_TERM };
+        Sqlite::connect(options, background).await
     }
 
     async fn connect(options: Options, background: &Background) -> Result<Sqlite> {
@@ -103,8 +103,8 @@ impl Sqlite {
             let _ends = ends;
             match Worker::open(&path, &boot, of_worker) {
                 Ok((worker, liveness)) => {
-                    if opened.send(Ok((worker.database.path.clone(), worker.wakes.clone(), liveness))).is_ok()
-                    {
+                    let ready = (worker.database.path.clone(), worker.wakes.clone(), liveness);
+                    if opened.send(Ok(ready)).is_ok() {
                         worker.run();
                     }
                 }
@@ -172,7 +172,7 @@ impl Drop for Sqlite {
         self.wakes.queue.leave();
         // From here on other clients see this one as dead, unless a copy of the file is open.
         self.liveness = None;
-        self.wakes.close();
+        self.wakes.nudge();
         self.wakes.queue.close();
         // If the program exits before the worker is done, the next client removes what is left.
         let _ = self.ended.get_mut().unwrap_or_else(PoisonError::into_inner).recv_timeout(LEAVING);
@@ -228,8 +228,8 @@ impl driver::Driver for Sqlite {
             mailbox.map_err(|error| explain_io(error, "no pipe for wakes can be made beside", &self.path))?;
         let (request, owner, wakes) = (claim.clone(), claim.owner, self.wakes.clone());
         let work = move |transaction: &mut Transaction<'_>| {
-            wakes.queue.refuse_if_leaving()?;
-            transaction.claim(&request)
+            // Checked within the transaction, so another client's cleanup runs before or after it.
+            if wakes.queue.is_leaving() { Err(worker::closed().into()) } else { transaction.claim(&request) }
         };
         match self.submit(false, work).await? {
             (Answer::Busy(busy), before) => {

@@ -282,12 +282,8 @@ impl Queue {
         self.lock().leaving = true;
     }
 
-    /// Fails if the client is leaving. Called within a transaction, so another client's cleanup runs before or after it.
-    pub(super) fn refuse_if_leaving(&self) -> Result<()> {
-        match self.lock().leaving {
-            true => Err(closed()),
-            false => Ok(()),
-        }
+    pub(super) fn is_leaving(&self) -> bool {
+        self.lock().leaving
     }
 
     /// Refuses further requests.

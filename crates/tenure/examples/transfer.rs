@@ -215,9 +215,8 @@ where
     }
 
     async fn count(&self) -> Result<i64, Failure> {
-        Ok(sqlx::query_scalar("select count(*) from audit")
-            .fetch_one(&mut DB::Connection::connect(self.url).await?)
-            .await?)
+        let mut bank = DB::Connection::connect(self.url).await?;
+        Ok(sqlx::query_scalar("select count(*) from audit").fetch_one(&mut bank).await?)
     }
 
     /// What is wrong, if anything.
@@ -233,10 +232,9 @@ where
     async fn prepare(&self) -> Result<(), Failure> {
         let mut bank = DB::Connection::connect(self.url).await?;
         // Numbers of a sequence are in the order of the rows of one account, whose writers come one after another.
-        let seq = if DB::DIALECT == Dialect::Sqlite {
-            "integer primary key autoincrement"
-        } else {
-            "bigserial primary key"
+        let seq = match DB::DIALECT {
+            Dialect::Sqlite => "integer primary key autoincrement",
+            _ => "bigserial primary key",
         };
         let accounts = "create table accounts (id bigint primary key, balance bigint, version bigint)";
         let audit = format!(

@@ -34,10 +34,11 @@ impl Statements {
         let show = format!("select {COLUMNS} from {table} where name = {one}");
         // MySQL's plain reads may be older than the row that the same transaction has just been refused by.
         let explain = if dialect == Dialect::MySql { format!("{show} for update") } else { show.clone() };
-        // Concurrent creators must be serialised: `if not exists` does not do that.
-        let alone = "select pg_advisory_xact_lock(hashtextextended('tenure.marks', 0));\n";
-        let create =
-            if dialect == Dialect::Postgres { alone } else { "" }.to_owned() + &script(dialect, schema)?;
+        let mut create = script(dialect, schema)?;
+        if dialect == Dialect::Postgres {
+            // Concurrent creators must be serialised: `if not exists` does not do that.
+            create.insert_str(0, "select pg_advisory_xact_lock(hashtextextended('tenure.marks', 0));\n");
+        }
         let [write, read] = enter(dialect, &table).map(Arc::from);
         Ok(Statements {
             create: create.into(),
@@ -85,8 +86,8 @@ fn enter(dialect: Dialect, table: &str) -> [String; 2] {
         ),
         format!(
             "insert into {table} as mark ({COLUMNS}) values ($1, $2, $3, $4, 0, $5) \
-                 on conflict (name) do update set readers = {larger}(mark.readers, excluded.readers) \
-                 where {same_lock} and mark.writers <= excluded.readers"
+             on conflict (name) do update set readers = {larger}(mark.readers, excluded.readers) \
+             where {same_lock} and mark.writers <= excluded.readers"
         ),
     ]
 }

@@ -292,10 +292,10 @@ async fn random_entries_agree_with_the_rule<DB: Kind>() {
 
 async fn the_token_in_a_column<DB: Kind>() {
     let db = TestDb::<DB>::bare().await;
-    let mut connection = db.pool.acquire().await.unwrap();
     let create = "create table orders (id bigint primary key, token bigint not null default 0, \
                   readers bigint not null default 0)";
     db.run(&[create, "insert into orders (id) values (42)"]).await;
+    let mut connection = db.pool.acquire().await.unwrap();
     let column = TokenColumn::new(DB::DIALECT, "token").unwrap().with_readers("readers").unwrap();
     let mut model = Mark::default();
     let (w, r) = (Mode::Exclusive, Mode::Shared);

@@ -241,6 +241,6 @@ async fn symbolic_links_lead_to_the_same_store() {
     let (one, two) = (connect(&link).await.unwrap(), connect(&real).await.unwrap());
     let lease = one.mutex(KEY).ttl(LONG).acquire().await.unwrap();
     assert!(two.mutex(KEY).ttl(LONG).try_acquire().await.unwrap().is_none());
-    let next = follow(&one, two.mutex(KEY).ttl(LONG), async || drop(lease.release().await.unwrap())).await;
+    let next = follow(&one, two.mutex(KEY).ttl(LONG), async || _ = lease.release().await.unwrap()).await;
     let _ = next.release().await.unwrap();
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tenure::{DEFAULT_TERM, ErrorKind, Moment, Tenure, connect};
 
-use crate::support::ms;
+use crate::support::{assert_error, ms};
 
 /// Bounds on the term that a lock of this client gets: what remains of it, and that plus the time that has passed.
 async fn granted(tenure: &Tenure, ttl: Option<Duration>) -> RangeInclusive<Duration> {
@@ -43,9 +43,8 @@ async fn a_bad_ttl_is_refused_at_connect() {
         ("memory:?ttl=-5s", "not a duration"),
     ] {
         let error = connect(url).await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Invalid, "{url}");
+        assert_error(&error, ErrorKind::Invalid, part);
         assert!(error.to_string().starts_with("connect"), "{error}");
-        assert!(error.to_string().contains(part), "{error}");
     }
 }
 
@@ -60,8 +59,7 @@ async fn what_is_no_url_of_an_engine_is_refused_and_never_shown() {
         ("localhost:6379", "\"localhost:\""),
     ] {
         let error = connect(url).await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Invalid, "{url}");
-        assert!(error.to_string().contains(part), "{error}");
+        assert_error(&error, ErrorKind::Invalid, part);
         assert!(!format!("{error:?}").contains("secret"), "{error:?}");
     }
 }

@@ -1,7 +1,6 @@
 //! What the memory engine does, on a paused clock.
 
-use std::task::{Context, Poll, Waker};
-
+use futures_util::FutureExt as _;
 use tokio::time::{advance, sleep};
 
 use super::*;
@@ -25,6 +24,13 @@ async fn granted(engine: &Memory, claim: &Claim) -> Grant {
     }
 }
 
+/// A new store that has granted this claim.
+async fn held_by(claim: &Claim) -> Memory {
+    let engine = engine();
+    granted(&engine, claim).await;
+    engine
+}
+
 async fn busy(engine: &Memory, claim: &Claim) -> Busy {
     match engine.claim(claim).await.unwrap() {
         Answer::Busy(busy) => busy,
@@ -41,10 +47,7 @@ async fn release(engine: &Memory, claim: &Claim) -> Released {
 }
 
 fn woken(wake: &mut Wake) -> Option<Woken> {
-    match std::pin::Pin::new(wake).poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(woken) => Some(woken),
-        Poll::Pending => None,
-    }
+    wake.now_or_never()
 }
 
 fn pushed(wake: &mut Wake) -> Option<Grant> {
@@ -74,8 +77,7 @@ async fn a_release_hands_the_key_to_the_head_with_a_short_term_and_a_new_number(
 
 #[tokio::test(start_paused = true)]
 async fn a_dead_waiter_costs_three_refreshes_at_most() {
-    let engine = engine();
-    granted(&engine, &ask(1, EXCLUSIVE)).await;
+    let engine = held_by(&ask(1, EXCLUSIVE)).await;
     let mut dead = busy(&engine, &ask(2, EXCLUSIVE)).await;
     let mut next = busy(&engine, &ask(3, EXCLUSIVE)).await;
     let _ = release(&engine, &ask(1, EXCLUSIVE)).await;
@@ -90,8 +92,7 @@ async fn a_dead_waiter_costs_three_refreshes_at_most() {
 
 #[tokio::test(start_paused = true)]
 async fn a_waiter_nobody_can_tell_is_skipped_and_a_grant_nobody_takes_is_handed_back() {
-    let engine = engine();
-    granted(&engine, &ask(1, EXCLUSIVE)).await;
+    let engine = held_by(&ask(1, EXCLUSIVE)).await;
     drop(busy(&engine, &ask(2, EXCLUSIVE)).await);
     let notified = busy(&engine, &ask(3, EXCLUSIVE)).await;
     let mut last = busy(&engine, &ask(4, EXCLUSIVE)).await;
@@ -104,8 +105,7 @@ async fn a_waiter_nobody_can_tell_is_skipped_and_a_grant_nobody_takes_is_handed_
 
 #[tokio::test(start_paused = true)]
 async fn a_late_hand_back_does_not_take_what_was_granted_anew() {
-    let engine = engine();
-    granted(&engine, &ask(1, EXCLUSIVE)).await;
+    let engine = held_by(&ask(1, EXCLUSIVE)).await;
     let waiting = busy(&engine, &ask(2, EXCLUSIVE)).await;
     let _ = release(&engine, &ask(1, EXCLUSIVE)).await;
     // The notification is in flight; a refresh reports the hold first, and the owner requests its number.
@@ -118,8 +118,7 @@ async fn a_late_hand_back_does_not_take_what_was_granted_anew() {
 
 #[tokio::test(start_paused = true)]
 async fn places_run_out_unless_they_are_refreshed() {
-    let engine = engine();
-    granted(&engine, &ask(1, EXCLUSIVE)).await;
+    let engine = held_by(&ask(1, EXCLUSIVE)).await;
     let _second = busy(&engine, &ask(2, EXCLUSIVE)).await;
     let _third = busy(&engine, &ask(3, EXCLUSIVE)).await;
     for _ in 0..4 {
@@ -133,9 +132,7 @@ async fn places_run_out_unless_they_are_refreshed() {
 
 #[tokio::test(start_paused = true)]
 async fn the_head_asks_when_the_hold_ends_and_others_when_their_place_needs_it() {
-    let engine = engine();
-    let holder = Claim { term: Duration::from_millis(500), ..ask(1, EXCLUSIVE) };
-    granted(&engine, &holder).await;
+    let engine = held_by(&Claim { term: Duration::from_millis(500), ..ask(1, EXCLUSIVE) }).await;
     let head = busy(&engine, &ask(2, EXCLUSIVE)).await;
     let next = busy(&engine, &ask(3, EXCLUSIVE)).await;
     assert_eq!(head.ask_within, Duration::from_millis(502));
@@ -146,8 +143,7 @@ async fn the_head_asks_when_the_hold_ends_and_others_when_their_place_needs_it()
 
 #[tokio::test(start_paused = true)]
 async fn a_newcomer_at_expiry_does_not_pass_who_waits() {
-    let engine = engine();
-    granted(&engine, &Claim { term: Duration::from_millis(500), ..ask(1, EXCLUSIVE) }).await;
+    let engine = held_by(&Claim { term: Duration::from_millis(500), ..ask(1, EXCLUSIVE) }).await;
     let mut head = busy(&engine, &ask(2, EXCLUSIVE)).await;
     advance(Duration::from_millis(600)).await;
     let newcomer = Claim { join: false, ..ask(3, EXCLUSIVE) };
@@ -177,8 +173,7 @@ async fn asking_twice_is_asking_once_and_changes_the_value_but_never_the_term() 
 
 #[tokio::test(start_paused = true)]
 async fn a_renewal_never_shortens_and_never_creates() {
-    let engine = engine();
-    granted(&engine, &ask(1, EXCLUSIVE)).await;
+    let engine = held_by(&ask(1, EXCLUSIVE)).await;
     let short = Claim { term: Duration::from_secs(1), ..ask(1, EXCLUSIVE) };
     assert!(matches!(renew(&engine, &short).await, Renewed::Kept(left) if left == TERM));
     advance(TERM).await;
@@ -204,8 +199,7 @@ async fn a_hold_is_converted_without_a_gap_or_not_at_all() {
 
 #[tokio::test(start_paused = true)]
 async fn a_writer_is_not_starved_and_permits_are_weighed() {
-    let engine = engine();
-    granted(&engine, &ask(1, Mode::Shared)).await;
+    let engine = held_by(&ask(1, Mode::Shared)).await;
     let mut writer = busy(&engine, &ask(2, EXCLUSIVE)).await;
     let mut reader = busy(&engine, &ask(3, Mode::Shared)).await;
     let _ = release(&engine, &ask(1, Mode::Shared)).await;
@@ -229,8 +223,7 @@ async fn a_writer_is_not_starved_and_permits_are_weighed() {
 
 #[tokio::test(start_paused = true)]
 async fn leaving_the_queue_lets_the_next_one_in() {
-    let engine = engine();
-    granted(&engine, &ask(1, Mode::Shared)).await;
+    let engine = held_by(&ask(1, Mode::Shared)).await;
     let _writer = busy(&engine, &ask(2, EXCLUSIVE)).await;
     let mut reader = busy(&engine, &ask(3, Mode::Shared)).await;
     assert_eq!(release(&engine, &ask(2, EXCLUSIVE)).await, Released::Released);
@@ -239,8 +232,7 @@ async fn leaving_the_queue_lets_the_next_one_in() {
 
 #[tokio::test(start_paused = true)]
 async fn a_queue_is_bounded() {
-    let engine = engine();
-    granted(&engine, &ask(1, EXCLUSIVE)).await;
+    let engine = held_by(&ask(1, EXCLUSIVE)).await;
     let mut waiters = Vec::new();
     for owner in 2..2 + LONGEST_QUEUE {
         waiters.push(busy(&engine, &ask(owner as u128, EXCLUSIVE)).await);

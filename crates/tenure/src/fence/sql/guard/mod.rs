@@ -149,7 +149,8 @@ impl<DB: Database> Fence<DB> {
             values.extend(lock);
             values.extend([token, token]);
         }
-        let text = if stamp.mode() == Mode::Exclusive { &self.statements.write } else { &self.statements.read };
+        let text =
+            if stamp.mode() == Mode::Exclusive { &self.statements.write } else { &self.statements.read };
         let passed = DB::pass(transaction, text, &values).await;
         match passed.map_err(|error| failure(ENTER, &self.statements.table, error))? {
             true => Ok(()),

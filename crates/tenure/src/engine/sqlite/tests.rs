@@ -171,6 +171,29 @@ async fn whoever_cannot_be_asked_keeps_what_he_has() {
     assert!(is_busy(&after, &fixture.claim()).await);
 }
 
+/// The rows of a key are in the order of their owners. Here a page's worth of holders that do not count comes before the one
+/// that does.
+#[tokio::test(start_paused = true)]
+async fn a_key_is_listed_whose_live_holder_comes_after_many_expired_or_dead_ones() {
+    let fixture = Fixture::without_time_limits();
+    let engine = fixture.open().await;
+    let keys = ["dead", "expired"].map(|name| Key::new(name).unwrap());
+    for key in keys.clone() {
+        let last = Claim { key, owner: Owner::from_id(u128::MAX), mode: Mode::Shared, ..fixture.claim() };
+        granted(&engine, &last).await;
+    }
+    // No process locks the file of client 0, so it is dead. Client 1 has no file, so its terms decide.
+    std::fs::write(fixture.clients().join(format!("{:032x}", 0)), "").unwrap();
+    for (key, client, until) in [("dead", 0, i64::MAX), ("expired", 1, 0), ("free", 1, 0)] {
+        drop(fixture.after(&format!(
+            "WITH RECURSIVE owners (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM owners WHERE n < 1000)
+             INSERT INTO holds SELECT '{key}', CAST(printf('%016d', n) AS BLOB), 1, 0, 0, x'{client:032x}', {until},
+             1, 'somebody', 0, x'' FROM owners"
+        )));
+    }
+    assert_eq!(engine.list("", None).await.unwrap(), Page { keys: keys.to_vec(), next: None });
+}
+
 /// Containers on one kernel may have a boot id each. They exclude each other, in whatever order they come and go.
 #[tokio::test(start_paused = true)]
 async fn containers_with_boot_ids_of_their_own_share_a_file() {

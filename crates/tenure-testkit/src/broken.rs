@@ -4,22 +4,23 @@
 //! run with one [`Plot`], since the mistake may need to know what the others did.
 
 use std::collections::{HashMap, HashSet};
-use std::future::Future;
-use std::sync::Arc;
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::FutureExt as _;
 use tenure::engine::{
     Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, Record, Released, Renewed, Stake, View,
     Wake, Woken,
 };
-use tenure::{Key, Owner, Promises, Result, pushed_term, refresh_interval};
+use tenure::{Error, Key, Owner, Promises, Result, pushed_term, refresh_interval};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// One row for each mistake: its name, who makes it, and what it does.
+/// One row for each mistake: its name, and who makes it.
 macro_rules! mistakes {
-    ($($(#[$doc:meta])+ $mistake:ident = $name:literal, $side:ident, $flaw:expr;)+) => {
+    ($($(#[$doc:meta])+ $mistake:ident = $name:literal, $side:ident;)+) => {
         /// A mistake.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         #[non_exhaustive]
@@ -46,62 +47,53 @@ macro_rules! mistakes {
                     $(Broken::$mistake => Side::$side,)+
                 }
             }
-
-            /// The mistake, ready to be made by all clients of one run.
-            #[must_use]
-            pub fn plot(self) -> Plot {
-                let flaw: Arc<dyn Flaw> = match self {
-                    $(Broken::$mistake => Arc::new($flaw),)+
-                };
-                Plot { broken: self, flaw }
-            }
         }
     };
 }
 
 mistakes! {
     /// A release deletes whatever holder the key has.
-    ReleaseWithoutOwnerCheck = "release_without_owner_check", Store, WithoutOwnerCheck;
+    ReleaseWithoutOwnerCheck = "release_without_owner_check", Store;
     /// Validity counts from the reply, not from before the request was sent.
-    ValidityAfterReply = "validity_after_reply", Client, AfterReply;
+    ValidityAfterReply = "validity_after_reply", Client;
     /// A holder believes in its whole term, however fast the store's clock is.
-    NoAllowance = "no_allowance", Client, NoAllowance;
+    NoAllowance = "no_allowance", Client;
     /// The counter starts again when the key was free.
-    CounterRestarts = "counter_restarts", Store, Restarts::default();
+    CounterRestarts = "counter_restarts", Store;
     /// Renewing what is gone creates it again.
-    RenewalRecreates = "renewal_recreates", Store, Recreates;
+    RenewalRecreates = "renewal_recreates", Store;
     /// Renewing what is gone is answered *kept*.
-    RenewalAlwaysKept = "renewal_always_kept", Store, AlwaysKept;
+    RenewalAlwaysKept = "renewal_always_kept", Store;
     /// A claim that timed out is not undone.
-    NoUndoAfterTimeout = "no_undo_after_timeout", Client, NoUndo::default();
+    NoUndoAfterTimeout = "no_undo_after_timeout", Client;
     /// After an undo the client claims again as the same owner.
-    OwnerReusedAfterUndo = "owner_reused_after_undo", Client, OwnerReused::default();
+    OwnerReusedAfterUndo = "owner_reused_after_undo", Client;
     /// A claim is sent again, although its owner was released meanwhile.
-    ClaimResentAfterRelease = "claim_resent_after_release", Store, ClaimResent::default();
+    ClaimResentAfterRelease = "claim_resent_after_release", Store;
     /// The key is handed over, and the waiter is not notified, not even by a refresh.
-    WaiterNotWoken = "waiter_not_woken", Store, NotWoken::default();
+    WaiterNotWoken = "waiter_not_woken", Store;
     /// A departure wakes all waiters.
-    EveryoneWoken = "everyone_woken", Store, Everyone::default();
+    EveryoneWoken = "everyone_woken", Store;
     /// A waiter that comes later is served before the head of the queue.
-    HeadIsSkipped = "head_is_skipped", Store, HeadSkipped;
+    HeadIsSkipped = "head_is_skipped", Store;
     /// A grant by hand-over gets its full term before its owner has shown that it is alive.
-    PushedGrantWithoutShortTerm = "pushed_grant_without_short_term", Store, FullTerm::default();
+    PushedGrantWithoutShortTerm = "pushed_grant_without_short_term", Store;
     /// One notification wakes two waiters.
-    PushCountedTwice = "push_counted_twice", Store, CountedTwice::default();
+    PushCountedTwice = "push_counted_twice", Store;
     /// The number is minted with the claim, not with the grant.
-    TokenMintedBeforeTheGrant = "token_minted_before_the_grant", Client, MintedBefore::default();
+    TokenMintedBeforeTheGrant = "token_minted_before_the_grant", Client;
     /// A reader passes a writer that waits.
-    ReadersPassWriter = "readers_pass_writer", Store, ReadersPass::default();
+    ReadersPassWriter = "readers_pass_writer", Store;
     /// Takers of permits are counted, not their permits.
-    PermitsWithoutWeight = "permits_without_weight", Store, Weightless;
+    PermitsWithoutWeight = "permits_without_weight", Store;
     /// The first reader that leaves frees the key.
-    OneReaderFreesAll = "one_reader_frees_all", Store, OneReaderFreesAll;
+    OneReaderFreesAll = "one_reader_frees_all", Store;
     /// A writer that becomes a reader releases the key first.
-    DowngradeWithGap = "downgrade_with_gap", Store, DowngradeWithGap;
+    DowngradeWithGap = "downgrade_with_gap", Store;
     /// The permits of a taker that died never come back.
-    PermitsWithoutTerm = "permits_without_term", Store, PermitsWithoutTerm::default();
+    PermitsWithoutTerm = "permits_without_term", Store;
     /// One released permit wakes all waiters for permits.
-    PermitWakesEveryone = "permit_wakes_everyone", Store, Everyone::of_permits();
+    PermitWakesEveryone = "permit_wakes_everyone", Store;
 }
 
 /// On which side of what delays and loses requests a mistake is made.
@@ -119,66 +111,79 @@ impl Broken {
     pub fn by_name(name: &str) -> Option<Broken> {
         Broken::ALL.into_iter().find(|broken| broken.name() == name)
     }
+
+    /// The mistake, ready to be made by all clients of one run.
+    #[must_use]
+    pub fn plot(self) -> Plot {
+        Plot { broken: self, state: Arc::default() }
+    }
 }
 
 /// A mistake that the clients of one run make together.
 pub struct Plot {
     broken: Broken,
-    flaw: Arc<dyn Flaw>,
+    state: Arc<Mutex<State>>,
 }
 
 impl Plot {
     /// The engine of one more client, broken.
     #[must_use]
     pub fn wrap(&self, inner: Arc<dyn Engine>) -> Arc<dyn Engine> {
-        Arc::new(Flawed { inner, flaw: self.flaw.clone(), name: self.broken.name() })
+        Arc::new(Flawed { inner, broken: self.broken, state: self.state.clone() })
+    }
+
+    /// As [`wrap`](Plot::wrap) if the mistake is made on this side; otherwise the engine as it is.
+    pub(crate) fn wrap_on(&self, side: Side, inner: Arc<dyn Engine>) -> Arc<dyn Engine> {
+        if self.broken.side() == side { self.wrap(inner) } else { inner }
     }
 }
 
-impl std::fmt::Debug for Plot {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Debug for Plot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Plot({})", self.broken.name())
     }
 }
 
-/// A value that all clients of a run share.
-#[derive(Debug, Default)]
-struct Shared<T>(std::sync::Mutex<T>);
-
-impl<T> Shared<T> {
-    fn lock(&self) -> std::sync::MutexGuard<'_, T> {
-        self.0.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-    }
+/// What a mistake remembers. All clients of a run share it, as if the store made the mistake.
+#[derive(Default)]
+struct State {
+    /// The last claim of each owner.
+    claims: HashMap<Owner, Claim>,
+    /// The owners whose later requests the mistake changes.
+    affected: HashSet<Owner>,
+    /// The waiters that the mistake wakes itself, in order.
+    waiters: HashMap<Key, Vec<Waiter>>,
+    /// Wakes that were overtaken: kept, so that their queue entries can still be granted.
+    overtaken: Vec<Wake>,
+    /// What the store calls an owner of the core's.
+    aliases: HashMap<Owner, Owner>,
+    /// What the store calls the owners whose unknown claims were undone.
+    undone: HashMap<Key, Vec<Owner>>,
+    /// The number that each owner took before its claim.
+    numbers: HashMap<Owner, u64>,
+    counters: HashMap<Key, Counter>,
 }
 
-// What a flaw is: the requests that it carries out wrongly; the others go through.
+type Waiter = (Claim, oneshot::Sender<Woken>);
 
-/// One deliberate mistake. Its state is shared by all clients of a run, as if the store made it.
-#[async_trait]
-trait Flaw: Send + Sync + 'static {
-    async fn claim(&self, inner: &Arc<dyn Engine>, claim: &Claim) -> Result<Answer> {
-        inner.claim(claim).await
-    }
-
-    async fn renew(&self, inner: &Arc<dyn Engine>, stakes: &[Stake]) -> Vec<Renewed> {
-        inner.renew(stakes).await
-    }
-
-    async fn release(&self, inner: &Arc<dyn Engine>, stake: &Stake) -> Result<Released> {
-        inner.release(stake).await
-    }
+#[derive(Default)]
+struct Counter {
+    /// What was counted when the key was free for the last time.
+    base: u64,
+    last: u64,
 }
 
-/// An engine with a flaw.
+/// An engine that makes one mistake, before a request or after its reply. All else goes through.
+#[derive(Clone)]
 struct Flawed {
     inner: Arc<dyn Engine>,
-    flaw: Arc<dyn Flaw>,
-    name: &'static str,
+    broken: Broken,
+    state: Arc<Mutex<State>>,
 }
 
-impl std::fmt::Debug for Flawed {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Broken({}, {:?})", self.name, self.inner)
+impl fmt::Debug for Flawed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Broken({}, {:?})", self.broken.name(), self.inner)
     }
 }
 
@@ -190,15 +195,56 @@ impl Engine for Flawed {
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        self.flaw.claim(&self.inner, claim).await
+        if self.broken == Broken::DowngradeWithGap
+            && claim.mode == Mode::Shared
+            && mode_of(claim.owner, &self.inner.look(&claim.key).await?) == Some(Mode::Exclusive)
+        {
+            return self.release_and_claim(claim).await;
+        }
+        let sent = Instant::now();
+        let answer = self.inner.claim(&self.before_claim(claim)).await;
+        if matches!(self.broken, Broken::NoUndoAfterTimeout | Broken::OwnerReusedAfterUndo)
+            && answer.as_ref().is_err_and(Error::may_have_taken_effect)
+        {
+            self.state().affected.insert(claim.owner);
+        }
+        Ok(self.after_claim(claim, answer?, sent))
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        self.flaw.renew(&self.inner, stakes).await
+        let mut answers = Vec::new();
+        if self.broken == Broken::ReadersPassWriter {
+            for stake in stakes {
+                match self.is_waiter(stake) && self.admit_writer(&stake.key).await.is_ok() {
+                    true => answers.push(still_waiting(stake)),
+                    false => answers.extend(self.inner.renew(std::slice::from_ref(stake)).await),
+                }
+            }
+            return answers;
+        }
+        let sent = Instant::now();
+        let aliased: Vec<Stake> = stakes.iter().map(|stake| self.aliased(stake)).collect();
+        for (stake, answer) in stakes.iter().zip(self.inner.renew(&aliased).await) {
+            answers.push(self.after_renewal(stake, answer, sent).await);
+        }
+        answers
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {
-        self.flaw.release(&self.inner, stake).await
+        match self.broken {
+            // A timeout was taken for a *no*.
+            Broken::NoUndoAfterTimeout if self.is_affected(stake) => return Ok(Released::WasLost),
+            Broken::ReadersPassWriter if self.remove_waiter(stake).is_some() => {
+                return Ok(Released::Released);
+            }
+            _ => {}
+        }
+        for owner in self.victims(stake).await? {
+            let _ = self.inner.release(&Stake { owner, ..stake.clone() }).await?;
+        }
+        let answer = self.inner.release(&self.aliased(stake)).await?;
+        self.after_release(stake).await?;
+        Ok(if self.broken == Broken::ReleaseWithoutOwnerCheck { Released::Released } else { answer })
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
@@ -222,274 +268,214 @@ impl Engine for Flawed {
     }
 }
 
-/// Changes every grant of an answer, at once or pushed later.
-fn change_grants(answer: Answer, change: impl Fn(Grant) -> Grant + Clone + Send + 'static) -> Answer {
-    match answer {
-        Answer::Granted(grant) => Answer::Granted(change(grant)),
-        Answer::Busy(busy) => Answer::Busy(change_wake(busy, |wake| async move {
-            match wake.await {
-                Woken::Granted(grant) => Woken::Granted(change(grant)),
-                Woken::Ask => Woken::Ask,
+impl Flawed {
+    /// The claim as the store gets it.
+    fn before_claim(&self, claim: &Claim) -> Claim {
+        let (mut claim, mut state) = (claim.clone(), self.state());
+        match (self.broken, claim.mode) {
+            (Broken::PushedGrantWithoutShortTerm | Broken::ClaimResentAfterRelease, _) => {
+                state.claims.insert(claim.owner, claim.clone());
             }
-        })),
+            // Writers are not queued: each retries after a departure, and readers enter meanwhile.
+            (Broken::ReadersPassWriter, Mode::Exclusive) => claim.join = false,
+            (Broken::PermitsWithoutWeight, Mode::Permits { of, .. }) => {
+                claim.mode = Mode::Permits { take: 1, of }
+            }
+            // Permits are counted down and up, so those of a dead taker never come back.
+            (Broken::PermitsWithoutTerm, Mode::Permits { .. }) => claim.term = self.promises().longest_term,
+            // One id for each client and key, not for each acquisition.
+            (Broken::OwnerReusedAfterUndo, _) => {
+                let undone = state.undone.get_mut(&claim.key).and_then(Vec::pop);
+                let alias = state.aliases.entry(claim.owner).or_insert(claim.owner);
+                *alias = undone.unwrap_or(*alias);
+                claim.owner = *alias;
+            }
+            // The owner takes a number first, like at a bakery, and then asks to enter.
+            (Broken::TokenMintedBeforeTheGrant, _) => {
+                let next = state.numbers.len() as u64 + 1;
+                state.numbers.entry(claim.owner).or_insert(next);
+            }
+            _ => {}
+        }
+        claim
     }
-}
 
-/// Replaces the wake of a busy answer.
-fn change_wake<F>(busy: Busy, change: impl FnOnce(Wake) -> F) -> Busy
-where
-    F: Future<Output = Woken> + Send + 'static,
-{
-    Busy { wake: Wake::new(change(busy.wake)), ..busy }
-}
-
-// Mistakes with how long a hold lasts.
-
-/// Starts its stopwatch when the answer is there: the term looks longer by the round trip.
-struct AfterReply;
-
-#[async_trait]
-impl Flaw for AfterReply {
-    async fn claim(&self, inner: &Arc<dyn Engine>, claim: &Claim) -> Result<Answer> {
-        let sent = Instant::now();
-        match inner.claim(claim).await? {
-            Answer::Granted(grant) => {
-                Ok(Answer::Granted(Grant { term: grant.term + sent.elapsed(), ..grant }))
+    /// The answer as the client gets it.
+    fn after_claim(&self, claim: &Claim, answer: Answer, sent: Instant) -> Answer {
+        let takes_permits = matches!(claim.mode, Mode::Permits { .. });
+        match (self.broken, answer) {
+            // The stopwatch starts when the answer is there: the term looks longer by the round trip.
+            (Broken::ValidityAfterReply, Answer::Granted(grant)) => {
+                Answer::Granted(Grant { term: grant.term + sent.elapsed(), ..grant })
             }
-            busy @ Answer::Busy(_) => Ok(busy),
+            (Broken::NoAllowance, answer) => {
+                change_grants(answer, |grant| Grant { term: without_allowance(grant.term), ..grant })
+            }
+            (Broken::CounterRestarts, answer) => {
+                let (flawed, key) = (self.clone(), claim.key.clone());
+                change_grants(answer, move |grant| {
+                    let mut state = flawed.state();
+                    let counter = state.counters.entry(key).or_default();
+                    counter.last = counter.last.max(grant.raw);
+                    Grant { raw: grant.raw.saturating_sub(counter.base).max(1), ..grant }
+                })
+            }
+            (Broken::TokenMintedBeforeTheGrant, answer) => {
+                let raw = self.state().numbers[&claim.owner];
+                change_grants(answer, move |grant| Grant { raw, ..grant })
+            }
+            (Broken::PermitsWithoutTerm, Answer::Granted(grant)) if takes_permits => {
+                self.state().affected.insert(claim.owner);
+                Answer::Granted(Grant { term: claim.term, ..grant })
+            }
+            (Broken::ReadersPassWriter, Answer::Busy(busy))
+                if claim.mode == Mode::Exclusive && claim.join =>
+            {
+                Answer::Busy(Busy { ahead: Some(0), wake: self.add_waiter(claim), ..busy })
+            }
+            (Broken::PermitWakesEveryone, answer) if !takes_permits => answer,
+            (_, Answer::Busy(busy)) if busy.ahead.is_some() => {
+                Answer::Busy(Busy { wake: self.change_wake(claim, busy.wake), ..busy })
+            }
+            (_, answer) => answer,
         }
     }
 
-    async fn renew(&self, inner: &Arc<dyn Engine>, stakes: &[Stake]) -> Vec<Renewed> {
-        let sent = Instant::now();
-        let answers = inner.renew(stakes).await;
-        let late = |answer| match answer {
-            Renewed::Kept(term) => Renewed::Kept(term + sent.elapsed()),
-            other => other,
-        };
-        answers.into_iter().map(late).collect()
-    }
-}
-
-/// Reports a term so much longer that nothing is left of the allowance for clocks: 2 % and 2 ms.
-struct NoAllowance;
-
-fn without_allowance(term: Duration) -> Duration {
-    (term + Duration::from_millis(2)).mul_f64(1.0 / 0.98)
-}
-
-#[async_trait]
-impl Flaw for NoAllowance {
-    async fn claim(&self, inner: &Arc<dyn Engine>, claim: &Claim) -> Result<Answer> {
-        let longer = |grant: Grant| Grant { term: without_allowance(grant.term), ..grant };
-        Ok(change_grants(inner.claim(claim).await?, longer))
-    }
-
-    async fn renew(&self, inner: &Arc<dyn Engine>, stakes: &[Stake]) -> Vec<Renewed> {
-        let longer = |answer| match answer {
-            Renewed::Kept(term) => Renewed::Kept(without_allowance(term)),
-            other => other,
-        };
-        inner.renew(stakes).await.into_iter().map(longer).collect()
-    }
-}
-
-/// `SET` where `PEXPIRE` would do.
-struct Recreates;
-
-#[async_trait]
-impl Flaw for Recreates {
-    async fn renew(&self, inner: &Arc<dyn Engine>, stakes: &[Stake]) -> Vec<Renewed> {
-        let mut answers = inner.renew(stakes).await;
-        for (stake, answer) in stakes.iter().zip(&mut answers) {
-            if !matches!(answer, Renewed::Lost) {
-                continue;
+    /// The wake of a queued owner, as its client gets it.
+    fn change_wake(&self, claim: &Claim, mut wake: Wake) -> Wake {
+        let (flawed, key, owner) = (self.clone(), claim.key.clone(), claim.owner);
+        match self.broken {
+            // The wake is received, and swallowed.
+            Broken::WaiterNotWoken => {
+                self.state().affected.insert(owner);
+                Wake::new(async {
+                    wake.await;
+                    std::future::pending().await
+                })
             }
-            let claim = Claim {
-                key: stake.key.clone(),
-                owner: stake.owner,
-                mode: stake.mode,
-                term: stake.term,
-                value: Vec::new(),
-                join: false,
-            };
-            if let Ok(Answer::Granted(grant)) = inner.claim(&claim).await {
-                *answer = Renewed::Kept(grant.term);
+            Broken::EveryoneWoken | Broken::PermitWakesEveryone => {
+                let departure = self.add_waiter(claim);
+                Wake::new(async move {
+                    tokio::select! {
+                        biased;
+                        woken = &mut wake => woken,
+                        woken = departure => {
+                            flawed.state().overtaken.push(wake);
+                            woken
+                        }
+                    }
+                })
             }
+            // Two waiters share a channel, and neither checks whom a message is for.
+            Broken::PushCountedTwice => {
+                let overheard = self.add_waiter(claim);
+                Wake::new(async move {
+                    tokio::select! {
+                        biased;
+                        woken = &mut wake => {
+                            if matches!(woken, Woken::Granted(_)) {
+                                flawed.notify_another(&key, owner, woken);
+                            }
+                            woken
+                        }
+                        woken = overheard => woken,
+                    }
+                })
+            }
+            _ => wake,
         }
-        answers
-    }
-}
-
-/// Ignores that the store reports a loss.
-struct AlwaysKept;
-
-#[async_trait]
-impl Flaw for AlwaysKept {
-    async fn renew(&self, inner: &Arc<dyn Engine>, stakes: &[Stake]) -> Vec<Renewed> {
-        let answers = inner.renew(stakes).await;
-        let kept = |(stake, answer): (&Stake, Renewed)| match answer {
-            Renewed::Lost => Renewed::Kept(stake.term),
-            other => other,
-        };
-        stakes.iter().zip(answers).map(kept).collect()
-    }
-}
-
-/// Hands over with the full term, so that a dead waiter costs all of it.
-#[derive(Default)]
-struct FullTerm(Shared<HashMap<Owner, Duration>>);
-
-#[async_trait]
-impl Flaw for FullTerm {
-    async fn claim(&self, inner: &Arc<dyn Engine>, claim: &Claim) -> Result<Answer> {
-        self.0.lock().insert(claim.owner, claim.term);
-        inner.claim(claim).await
     }
 
-    async fn release(&self, inner: &Arc<dyn Engine>, stake: &Stake) -> Result<Released> {
-        let answer = inner.release(stake).await?;
-        for holder in inner.look(&stake.key).await?.holders {
-            let Some(owner) = holder.owner else { continue };
-            let term = self.0.lock().get(&owner).copied();
-            if let Some(term) = term {
-                inner.renew(&[Stake { owner, mode: holder.mode, term, ..stake.clone() }]).await;
+    /// The answer to a renewal as the client gets it.
+    async fn after_renewal(&self, stake: &Stake, answer: Renewed, sent: Instant) -> Renewed {
+        match (self.broken, answer) {
+            (Broken::ValidityAfterReply, Renewed::Kept(term)) => Renewed::Kept(term + sent.elapsed()),
+            (Broken::NoAllowance, Renewed::Kept(term)) => Renewed::Kept(without_allowance(term)),
+            (Broken::RenewalAlwaysKept, Renewed::Lost) => Renewed::Kept(stake.term),
+            // `SET` where `PEXPIRE` would do.
+            (Broken::RenewalRecreates, Renewed::Lost) => {
+                let Stake { key, owner, mode, term, .. } = stake.clone();
+                let claim = Claim { key, owner, mode, term, value: Vec::new(), join: false };
+                match self.inner.claim(&claim).await {
+                    Ok(Answer::Granted(grant)) => Renewed::Kept(grant.term),
+                    _ => Renewed::Lost,
+                }
             }
+            (Broken::PermitsWithoutTerm, Renewed::Kept(_)) if self.is_affected(stake) => {
+                Renewed::Kept(stake.term)
+            }
+            (Broken::WaiterNotWoken, Renewed::Kept(_)) if self.is_affected(stake) => still_waiting(stake),
+            (_, answer) => answer,
         }
-        Ok(answer)
     }
-}
 
-// Mistakes with readers and permits.
-
-/// Writers are not queued: each retries after a departure, and readers enter meanwhile.
-#[derive(Default)]
-struct ReadersPass(Shared<HashMap<Key, Vec<Waiter>>>);
-
-type Waiter = (Claim, oneshot::Sender<Grant>);
-
-impl ReadersPass {
-    fn wait(&self, claim: &Claim, busy: Busy) -> Busy {
-        let (sender, receiver) = oneshot::channel();
-        self.0.lock().entry(claim.key.clone()).or_default().push((claim.clone(), sender));
-        let wake = Wake::new(async {
-            match receiver.await {
-                Ok(grant) => Woken::Granted(grant),
-                Err(_) => std::future::pending().await,
+    /// The owners that a release removes before its own.
+    async fn victims(&self, stake: &Stake) -> Result<Vec<Owner>> {
+        let holders = |view: View| view.holders.into_iter().filter_map(|holder| holder.owner);
+        Ok(match self.broken {
+            // `DEL key`, the oldest mistake of all.
+            Broken::ReleaseWithoutOwnerCheck => holders(self.inner.look(&stake.key).await?).collect(),
+            // `DEL readers`: the first reader to leave removes the others.
+            Broken::OneReaderFreesAll => {
+                let view = self.inner.look(&stake.key).await?;
+                let reads = mode_of(stake.owner, &view) == Some(Mode::Shared);
+                holders(view).filter(|owner| reads && *owner != stake.owner).collect()
             }
-        });
-        Busy { ahead: Some(0), wake, ..busy }
-    }
-
-    fn leave(&self, stake: &Stake) -> Option<Waiter> {
-        let mut waiting = self.0.lock();
-        let waiting = waiting.get_mut(&stake.key)?;
-        let at = waiting.iter().position(|(claim, _)| claim.owner == stake.owner)?;
-        Some(waiting.remove(at))
-    }
-
-    async fn let_in(&self, inner: &Arc<dyn Engine>, key: &Key) -> Result<()> {
-        let next = self.0.lock().get(key).and_then(|waiting| waiting.first().map(|(claim, _)| claim.clone()));
-        let Some(claim) = next else { return Ok(()) };
-        let short = Claim { term: pushed_term(claim.term), join: false, ..claim };
-        if let Answer::Granted(grant) = inner.claim(&short).await? {
-            let sent =
-                self.leave(&short.stake()).map(|(_, sender)| sender.send(Grant { made: false, ..grant }));
-            if !matches!(sent, Some(Ok(()))) {
-                let _ = inner.release(&short.stake()).await?;
+            // The head is taken out of the queue before the key goes on.
+            Broken::HeadIsSkipped => {
+                let view = self.inner.look(&stake.key).await?;
+                match view.waiters[..] {
+                    [head, _, ..] if mode_of(stake.owner, &view).is_some() => vec![head],
+                    _ => Vec::new(),
+                }
             }
+            _ => Vec::new(),
+        })
+    }
+
+    async fn after_release(&self, stake: &Stake) -> Result<()> {
+        match self.broken {
+            // The hand-over gets the full term, so that a dead waiter costs all of it.
+            Broken::PushedGrantWithoutShortTerm => {
+                for holder in self.inner.look(&stake.key).await?.holders {
+                    let Some(owner) = holder.owner else { continue };
+                    let Some(term) = self.state().claims.get(&owner).map(|claim| claim.term) else {
+                        continue;
+                    };
+                    self.inner.renew(&[Stake { owner, mode: holder.mode, term, ..stake.clone() }]).await;
+                }
+            }
+            // A retry that does not know that its owner has left.
+            Broken::ClaimResentAfterRelease => {
+                let Some(claim) = self.state().claims.remove(&stake.owner) else { return Ok(()) };
+                self.inner.claim(&Claim { join: false, ..claim }).await?;
+            }
+            Broken::OwnerReusedAfterUndo if self.state().affected.remove(&stake.owner) => {
+                let Stake { key, owner, .. } = self.aliased(stake);
+                self.state().undone.entry(key).or_default().push(owner);
+            }
+            // The counter lives with the lock, and goes with it.
+            Broken::CounterRestarts if self.inner.look(&stake.key).await?.holders.is_empty() => {
+                let mut state = self.state();
+                let counter = state.counters.entry(stake.key.clone()).or_default();
+                counter.base = counter.last;
+            }
+            Broken::EveryoneWoken | Broken::PermitWakesEveryone => {
+                for (_, sender) in self.state().waiters.remove(&stake.key).unwrap_or_default() {
+                    // The waiter may be gone.
+                    let _ = sender.send(Woken::Ask);
+                }
+            }
+            Broken::ReadersPassWriter => self.admit_writer(&stake.key).await?,
+            _ => {}
         }
         Ok(())
     }
-}
 
-#[async_trait]
-impl Flaw for ReadersPass {
-    async fn claim(&self, inner: &Arc<dyn Engine>, claim: &Claim) -> Result<Answer> {
-        if claim.mode != Mode::Exclusive || !claim.join {
-            return inner.claim(claim).await;
-        }
-        match inner.claim(&Claim { join: false, ..claim.clone() }).await? {
-            Answer::Busy(busy) => Ok(Answer::Busy(self.wait(claim, busy))),
-            granted @ Answer::Granted(_) => Ok(granted),
-        }
-    }
-
-    async fn renew(&self, inner: &Arc<dyn Engine>, stakes: &[Stake]) -> Vec<Renewed> {
-        let mut answers = Vec::with_capacity(stakes.len());
-        for stake in stakes {
-            let waits = self
-                .0
-                .lock()
-                .get(&stake.key)
-                .is_some_and(|waiting| waiting.iter().any(|(claim, _)| claim.owner == stake.owner));
-            if waits && self.let_in(inner, &stake.key).await.is_ok() {
-                let ask_within = refresh_interval(stake.term);
-                let busy = Busy { ahead: Some(0), wake: Wake::never(), ask_within, holder: None };
-                answers.push(Renewed::Waiting(busy));
-            } else {
-                answers.extend(inner.renew(std::slice::from_ref(stake)).await);
-            }
-        }
-        answers
-    }
-
-    async fn release(&self, inner: &Arc<dyn Engine>, stake: &Stake) -> Result<Released> {
-        if self.leave(stake).is_some() {
-            return Ok(Released::Released);
-        }
-        let answer = inner.release(stake).await?;
-        self.let_in(inner, &stake.key).await?;
-        Ok(answer)
-    }
-}
-
-/// Each taker counts as one, whatever it takes.
-struct Weightless;
-
-#[async_trait]
-impl Flaw for Weightless {
-    async fn claim(&self, inner: &Arc<dyn Engine>, claim: &Claim) -> Result<Answer> {
-        let mode = match claim.mode {
-            Mode::Permits { of, .. } => Mode::Permits { take: 1, of },
-            other => other,
-        };
-        inner.claim(&Claim { mode, ..claim.clone() }).await
-    }
-}
-
-/// `DEL readers`: the first reader to leave removes the others.
-struct OneReaderFreesAll;
-
-#[async_trait]
-impl Flaw for OneReaderFreesAll {
-    async fn release(&self, inner: &Arc<dyn Engine>, stake: &Stake) -> Result<Released> {
-        let holders = inner.look(&stake.key).await?.holders;
-        let reads = holders.iter().any(|one| one.owner == Some(stake.owner) && one.mode == Mode::Shared);
-        for owner in holders.into_iter().filter(|_| reads).filter_map(|one| one.owner) {
-            if owner != stake.owner {
-                let _ = inner.release(&Stake { owner, ..stake.clone() }).await?;
-            }
-        }
-        inner.release(stake).await
-    }
-}
-
-/// Releases the writer's hold, then claims a reader's.
-struct DowngradeWithGap;
-
-#[async_trait]
-impl Flaw for DowngradeWithGap {
-    async fn claim(&self, inner: &Arc<dyn Engine>, claim: &Claim) -> Result<Answer> {
-        let holders =
-            if claim.mode == Mode::Shared { inner.look(&claim.key).await?.holders } else { Vec::new() };
-        let writes =
-            |one: &tenure::engine::Holder| one.owner == Some(claim.owner) && one.mode == Mode::Exclusive;
-        if !holders.iter().any(writes) {
-            return inner.claim(claim).await;
-        }
-        let _ = inner.release(&claim.stake()).await?;
-        let grant = match inner.claim(&Claim { join: true, ..claim.clone() }).await? {
+    /// Releases the writer's hold, then claims a reader's.
+    async fn release_and_claim(&self, claim: &Claim) -> Result<Answer> {
+        let _ = self.inner.release(&claim.stake()).await?;
+        let grant = match self.inner.claim(&Claim { join: true, ..claim.clone() }).await? {
             Answer::Granted(grant) => grant,
             Answer::Busy(busy) => match busy.wake.await {
                 Woken::Granted(grant) => grant,
@@ -498,356 +484,97 @@ impl Flaw for DowngradeWithGap {
         };
         Ok(Answer::Granted(Grant { made: false, ..grant }))
     }
-}
 
-/// Counts permits down and up, so those of a dead taker never come back.
-#[derive(Default)]
-struct PermitsWithoutTerm(Shared<HashSet<Owner>>);
-
-#[async_trait]
-impl Flaw for PermitsWithoutTerm {
-    async fn claim(&self, inner: &Arc<dyn Engine>, claim: &Claim) -> Result<Answer> {
-        if !matches!(claim.mode, Mode::Permits { .. }) {
-            return inner.claim(claim).await;
+    /// Claims the key for the first of the writers that wait outside the store's queue.
+    async fn admit_writer(&self, key: &Key) -> Result<()> {
+        let next = self.state().waiters.get(key).and_then(|waiters| Some(waiters.first()?.0.clone()));
+        let Some(claim) = next else { return Ok(()) };
+        let short = Claim { term: pushed_term(claim.term), join: false, ..claim };
+        let Answer::Granted(grant) = self.inner.claim(&short).await? else { return Ok(()) };
+        let woken = Woken::Granted(Grant { made: false, ..grant });
+        if self.remove_waiter(&short.stake()).is_none_or(|(_, sender)| sender.send(woken).is_err()) {
+            let _ = self.inner.release(&short.stake()).await?;
         }
-        let term = inner.promises().longest_term;
-        match inner.claim(&Claim { term, ..claim.clone() }).await? {
-            Answer::Granted(grant) => {
-                self.0.lock().insert(claim.owner);
-                Ok(Answer::Granted(Grant { term: claim.term, ..grant }))
-            }
-            busy @ Answer::Busy(_) => Ok(busy),
-        }
+        Ok(())
     }
 
-    async fn renew(&self, inner: &Arc<dyn Engine>, stakes: &[Stake]) -> Vec<Renewed> {
-        let answers = inner.renew(stakes).await;
-        let said = |(stake, answer): (&Stake, Renewed)| match answer {
-            Renewed::Kept(_) if self.0.lock().contains(&stake.owner) => Renewed::Kept(stake.term),
-            other => other,
-        };
-        stakes.iter().zip(answers).map(said).collect()
-    }
-}
-
-// Mistakes with releases and undoing.
-
-/// `DEL key`, the oldest mistake of all.
-struct WithoutOwnerCheck;
-
-#[async_trait]
-impl Flaw for WithoutOwnerCheck {
-    async fn release(&self, inner: &Arc<dyn Engine>, stake: &Stake) -> Result<Released> {
-        for holder in inner.look(&stake.key).await?.holders {
-            if let Some(owner) = holder.owner {
-                let _ = inner.release(&Stake { owner, ..stake.clone() }).await?;
-            }
-        }
-        let _ = inner.release(stake).await?;
-        Ok(Released::Released)
-    }
-}
-
-/// Takes a timeout for a *no*.
-#[derive(Default)]
-struct NoUndo(Shared<HashSet<Owner>>);
-
-#[async_trait]
-impl Flaw for NoUndo {
-    async fn claim(&self, inner: &Arc<dyn Engine>, claim: &Claim) -> Result<Answer> {
-        let answer = inner.claim(claim).await;
-        if answer.as_ref().is_err_and(tenure::Error::may_have_taken_effect) {
-            self.0.lock().insert(claim.owner);
-        }
-        answer
-    }
-
-    async fn release(&self, inner: &Arc<dyn Engine>, stake: &Stake) -> Result<Released> {
-        if self.0.lock().contains(&stake.owner) {
-            return Ok(Released::WasLost);
-        }
-        inner.release(stake).await
-    }
-}
-
-/// One id for each client and key, not for each acquisition.
-#[derive(Default)]
-struct OwnerReused(Shared<Reused>);
-
-#[derive(Default)]
-struct Reused {
-    /// Claims that are unknown, and what the store calls their owner.
-    undone: HashMap<Key, Vec<Owner>>,
-    unknown: HashSet<Owner>,
-    /// What the store calls an owner of the core's.
-    names: HashMap<Owner, Owner>,
-}
-
-impl OwnerReused {
-    fn name(&self, owner: Owner) -> Owner {
-        self.0.lock().names.get(&owner).copied().unwrap_or(owner)
-    }
-
-    fn stake(&self, stake: &Stake) -> Stake {
-        Stake { owner: self.name(stake.owner), ..stake.clone() }
-    }
-}
-
-#[async_trait]
-impl Flaw for OwnerReused {
-    async fn claim(&self, inner: &Arc<dyn Engine>, claim: &Claim) -> Result<Answer> {
-        let owner = {
-            let mut state = self.0.lock();
-            let undone = state.undone.get_mut(&claim.key).and_then(Vec::pop);
-            let owner = undone.or(state.names.get(&claim.owner).copied()).unwrap_or(claim.owner);
-            state.names.insert(claim.owner, owner);
-            owner
-        };
-        let answer = inner.claim(&Claim { owner, ..claim.clone() }).await;
-        if answer.as_ref().is_err_and(tenure::Error::may_have_taken_effect) {
-            self.0.lock().unknown.insert(claim.owner);
-        }
-        answer
-    }
-
-    async fn renew(&self, inner: &Arc<dyn Engine>, stakes: &[Stake]) -> Vec<Renewed> {
-        let stakes: Vec<Stake> = stakes.iter().map(|stake| self.stake(stake)).collect();
-        inner.renew(&stakes).await
-    }
-
-    async fn release(&self, inner: &Arc<dyn Engine>, stake: &Stake) -> Result<Released> {
-        let named = self.stake(stake);
-        let answer = inner.release(&named).await?;
-        let mut state = self.0.lock();
-        if state.unknown.remove(&stake.owner) {
-            state.undone.entry(stake.key.clone()).or_default().push(named.owner);
-        }
-        Ok(answer)
-    }
-}
-
-/// A retry that does not know that its owner has left.
-#[derive(Default)]
-struct ClaimResent(Shared<HashMap<Owner, Claim>>);
-
-#[async_trait]
-impl Flaw for ClaimResent {
-    async fn claim(&self, inner: &Arc<dyn Engine>, claim: &Claim) -> Result<Answer> {
-        self.0.lock().insert(claim.owner, Claim { join: false, ..claim.clone() });
-        inner.claim(claim).await
-    }
-
-    async fn release(&self, inner: &Arc<dyn Engine>, stake: &Stake) -> Result<Released> {
-        let answer = inner.release(stake).await?;
-        let claim = self.0.lock().remove(&stake.owner);
-        if let Some(claim) = claim {
-            inner.claim(&claim).await?;
-        }
-        Ok(answer)
-    }
-}
-
-/// Takes the head out of the queue before the key goes on.
-struct HeadSkipped;
-
-#[async_trait]
-impl Flaw for HeadSkipped {
-    async fn release(&self, inner: &Arc<dyn Engine>, stake: &Stake) -> Result<Released> {
-        let view = inner.look(&stake.key).await?;
-        let holds = view.holders.iter().any(|holder| holder.owner == Some(stake.owner));
-        if let (true, [head, _, ..]) = (holds, view.waiters.as_slice()) {
-            let _ = inner.release(&Stake { owner: *head, ..stake.clone() }).await?;
-        }
-        inner.release(stake).await
-    }
-}
-
-// Mistakes with numbers.
-
-/// The counter lives with the lock, and goes with it.
-#[derive(Default)]
-struct Restarts(Arc<Shared<HashMap<Key, Counter>>>);
-
-#[derive(Default)]
-struct Counter {
-    /// What was counted when the key was free for the last time.
-    base: u64,
-    last: u64,
-}
-
-#[async_trait]
-impl Flaw for Restarts {
-    async fn claim(&self, inner: &Arc<dyn Engine>, claim: &Claim) -> Result<Answer> {
-        let (counters, key) = (self.0.clone(), claim.key.clone());
-        let change = move |grant: Grant| {
-            let mut counters = counters.lock();
-            let counter = counters.entry(key.clone()).or_default();
-            counter.last = counter.last.max(grant.raw);
-            Grant { raw: grant.raw.saturating_sub(counter.base).max(1), ..grant }
-        };
-        Ok(change_grants(inner.claim(claim).await?, change))
-    }
-
-    async fn release(&self, inner: &Arc<dyn Engine>, stake: &Stake) -> Result<Released> {
-        let answer = inner.release(stake).await?;
-        if inner.look(&stake.key).await?.holders.is_empty() {
-            let mut counters = self.0.lock();
-            let counter = counters.entry(stake.key.clone()).or_default();
-            counter.base = counter.last;
-        }
-        Ok(answer)
-    }
-}
-
-/// Takes a number first, like at a bakery, and then asks to enter.
-#[derive(Default)]
-struct MintedBefore(Shared<Bakery>);
-
-#[derive(Default)]
-struct Bakery {
-    last: u64,
-    taken: HashMap<Owner, u64>,
-}
-
-#[async_trait]
-impl Flaw for MintedBefore {
-    async fn claim(&self, inner: &Arc<dyn Engine>, claim: &Claim) -> Result<Answer> {
-        let raw = {
-            let mut bakery = self.0.lock();
-            let Bakery { last, taken } = &mut *bakery;
-            *taken.entry(claim.owner).or_insert_with(|| {
-                *last += 1;
-                *last
-            })
-        };
-        Ok(change_grants(inner.claim(claim).await?, move |grant| Grant { raw, ..grant }))
-    }
-}
-
-// Mistakes with waking.
-
-/// Hands over without notifying.
-#[derive(Default)]
-struct NotWoken(Shared<HashSet<Owner>>);
-
-#[async_trait]
-impl Flaw for NotWoken {
-    async fn claim(&self, inner: &Arc<dyn Engine>, claim: &Claim) -> Result<Answer> {
-        match inner.claim(claim).await? {
-            Answer::Busy(busy) if busy.ahead.is_some() => {
-                self.0.lock().insert(claim.owner);
-                // Receives the wake and swallows it.
-                Ok(Answer::Busy(change_wake(busy, |wake| async {
-                    wake.await;
-                    std::future::pending().await
-                })))
-            }
-            other => Ok(other),
+    fn notify_another(&self, key: &Key, owner: Owner, woken: Woken) {
+        let mut state = self.state();
+        let Some(waiters) = state.waiters.get_mut(key) else { return };
+        waiters.retain(|(claim, sender)| claim.owner != owner && !sender.is_closed());
+        if !waiters.is_empty() {
+            let (_, sender) = waiters.remove(0);
+            let _ = sender.send(woken);
         }
     }
 
-    async fn renew(&self, inner: &Arc<dyn Engine>, stakes: &[Stake]) -> Vec<Renewed> {
-        let answers = inner.renew(stakes).await;
-        let silent = |(stake, answer): (&Stake, Renewed)| match answer {
-            Renewed::Kept(_) if self.0.lock().contains(&stake.owner) => Renewed::Waiting(Busy {
-                ahead: Some(0),
-                wake: Wake::never(),
-                ask_within: refresh_interval(stake.term),
-                holder: None,
-            }),
-            other => other,
-        };
-        stakes.iter().zip(answers).map(silent).collect()
-    }
-}
-
-/// Wakes all waiters at each release.
-#[derive(Default)]
-struct Everyone {
-    /// Only waiters for permits.
-    of_permits: bool,
-    waiting: Shared<HashMap<Key, Vec<oneshot::Sender<()>>>>,
-    /// Wakes that were overtaken: kept, so that their queue entries can still be granted.
-    kept: Arc<Shared<Vec<Wake>>>,
-}
-
-impl Everyone {
-    fn of_permits() -> Everyone {
-        Everyone { of_permits: true, ..Everyone::default() }
-    }
-}
-
-#[async_trait]
-impl Flaw for Everyone {
-    async fn claim(&self, inner: &Arc<dyn Engine>, claim: &Claim) -> Result<Answer> {
-        let answer = inner.claim(claim).await?;
-        let Answer::Busy(busy) = answer else { return Ok(answer) };
-        if busy.ahead.is_none() || (self.of_permits && !matches!(claim.mode, Mode::Permits { .. })) {
-            return Ok(Answer::Busy(busy));
-        }
+    fn add_waiter(&self, claim: &Claim) -> Wake {
         let (sender, receiver) = oneshot::channel();
-        self.waiting.lock().entry(claim.key.clone()).or_default().push(sender);
-        let kept = self.kept.clone();
-        Ok(Answer::Busy(change_wake(busy, |mut wake| async move {
-            tokio::select! {
-                biased;
-                woken = &mut wake => woken,
-                Ok(()) = receiver => {
-                    kept.lock().push(wake);
-                    Woken::Ask
-                }
+        self.state().waiters.entry(claim.key.clone()).or_default().push((claim.clone(), sender));
+        Wake::new(async {
+            match receiver.await {
+                Ok(woken) => woken,
+                Err(_) => std::future::pending().await,
             }
-        })))
+        })
     }
 
-    async fn release(&self, inner: &Arc<dyn Engine>, stake: &Stake) -> Result<Released> {
-        let answer = inner.release(stake).await?;
-        for sender in self.waiting.lock().remove(&stake.key).unwrap_or_default() {
-            // The waiter may be gone.
-            let _ = sender.send(());
-        }
-        Ok(answer)
+    fn remove_waiter(&self, stake: &Stake) -> Option<Waiter> {
+        let mut state = self.state();
+        let waiters = state.waiters.get_mut(&stake.key)?;
+        let at = waiters.iter().position(|(claim, _)| claim.owner == stake.owner)?;
+        Some(waiters.remove(at))
+    }
+
+    fn is_waiter(&self, stake: &Stake) -> bool {
+        self.state()
+            .waiters
+            .get(&stake.key)
+            .into_iter()
+            .flatten()
+            .any(|(claim, _)| claim.owner == stake.owner)
+    }
+
+    fn is_affected(&self, stake: &Stake) -> bool {
+        self.state().affected.contains(&stake.owner)
+    }
+
+    /// The stake as the store knows it.
+    fn aliased(&self, stake: &Stake) -> Stake {
+        let owner = self.state().aliases.get(&stake.owner).copied().unwrap_or(stake.owner);
+        Stake { owner, ..stake.clone() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Two waiters share a channel, and neither checks whom a message is for.
-#[derive(Default)]
-struct CountedTwice(Arc<Shared<Listeners>>);
-
-type Listeners = HashMap<Key, Vec<(Owner, oneshot::Sender<Grant>)>>;
-
-#[async_trait]
-impl Flaw for CountedTwice {
-    async fn claim(&self, inner: &Arc<dyn Engine>, claim: &Claim) -> Result<Answer> {
-        let answer = inner.claim(claim).await?;
-        let Answer::Busy(busy) = answer else { return Ok(answer) };
-        if busy.ahead.is_none() {
-            return Ok(Answer::Busy(busy));
-        }
-        let (sender, receiver) = oneshot::channel();
-        self.0.lock().entry(claim.key.clone()).or_default().push((claim.owner, sender));
-        let (listeners, key, owner) = (self.0.clone(), claim.key.clone(), claim.owner);
-        Ok(Answer::Busy(change_wake(busy, |mut wake| async move {
-            tokio::select! {
-                biased;
-                woken = &mut wake => {
-                    if let Woken::Granted(grant) = woken {
-                        notify_another(&listeners, &key, owner, grant);
-                    }
-                    woken
-                }
-                Ok(grant) = receiver => Woken::Granted(grant),
-            }
-        })))
-    }
+/// The mode in which an owner holds a key, if it does.
+fn mode_of(owner: Owner, view: &View) -> Option<Mode> {
+    view.holders.iter().find(|holder| holder.owner == Some(owner)).map(|holder| holder.mode)
 }
 
-fn notify_another(listeners: &Shared<Listeners>, key: &Key, owner: Owner, grant: Grant) {
-    let mut listeners = listeners.lock();
-    let Some(waiting) = listeners.get_mut(key) else { return };
-    waiting.retain(|(other, sender)| *other != owner && !sender.is_closed());
-    if !waiting.is_empty() {
-        let (_, sender) = waiting.remove(0);
-        let _ = sender.send(grant);
+/// A term so much longer that nothing is left of the allowance for clocks: 2 % and 2 ms.
+fn without_allowance(term: Duration) -> Duration {
+    (term + Duration::from_millis(2)).mul_f64(1.0 / 0.98)
+}
+
+fn still_waiting(stake: &Stake) -> Renewed {
+    let ask_within = refresh_interval(stake.term);
+    Renewed::Waiting(Busy { ahead: Some(0), wake: Wake::never(), ask_within, holder: None })
+}
+
+/// Changes the grant of an answer, at once or pushed later.
+fn change_grants(answer: Answer, change: impl FnOnce(Grant) -> Grant + Send + 'static) -> Answer {
+    match answer {
+        Answer::Granted(grant) => Answer::Granted(change(grant)),
+        Answer::Busy(busy) => {
+            let wake = Wake::new(busy.wake.map(|woken| match woken {
+                Woken::Granted(grant) => Woken::Granted(change(grant)),
+                Woken::Ask => Woken::Ask,
+            }));
+            Answer::Busy(Busy { wake, ..busy })
+        }
     }
 }

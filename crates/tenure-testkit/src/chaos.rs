@@ -6,13 +6,11 @@
 //! is lost. So every engine and every core must be sound under it.
 
 use std::fmt;
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::Poll;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::future::poll_immediate;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tenure::engine::redis::redlock::protocol::{Bid, Held, Return, Silent, Voter, Votes};
@@ -93,13 +91,11 @@ impl Faults {
 /// An engine that breaks now and then. Each client has its own: it is the client's connection to the store.
 pub struct Chaos {
     inner: Arc<dyn Engine>,
-    connection: Arc<Connection>,
+    pub(crate) connection: Arc<Connection>,
 }
 
 /// What one client's requests and notifications go through.
-struct Connection {
-    state: Mutex<State>,
-}
+pub(crate) struct Connection(Mutex<State>);
 
 struct State {
     faults: Faults,
@@ -148,28 +144,27 @@ impl Chaos {
 
     /// Cuts the client off for a while: no request, reply or notification gets through.
     pub fn cut_off(&self, span: Duration) {
-        self.connection.lock().off_until = Some(Instant::now() + span);
+        self.connection.cut_off(span);
     }
 
     /// Cuts the client off for good, as if it had died: the store still counts its notifications as delivered.
     pub fn die(&self) {
-        self.connection.lock().dead = true;
+        self.connection.die();
     }
 
-    async fn pass<T, F, W>(&self, copies: Copies, work: W) -> Result<T>
+    async fn pass<A, F>(
+        &self,
+        copies: Copies,
+        request: A,
+        work: fn(Arc<dyn Engine>, A) -> F,
+    ) -> Result<F::Output>
     where
-        T: Send + 'static,
-        F: Future<Output = T> + Send,
-        W: Fn(Arc<dyn Engine>) -> F + Send + Sync + 'static,
+        A: Clone + Send + Sync + 'static,
+        F: Future<Output: Send> + Send + 'static,
     {
         let inner = self.inner.clone();
-        self.connection.pass(copies, move || work(inner.clone())).await.ok_or_else(|| self.no_answer())
-    }
-
-    fn no_answer(&self) -> Error {
-        Error::new(ErrorKind::Unavailable, "no answer came within the time limit")
-            .maybe()
-            .engine(self.inner.promises().engine)
+        let answer = self.connection.pass(copies, move || work(inner.clone(), request.clone())).await;
+        answer.map_err(|error| error.engine(self.inner.promises().engine))
     }
 }
 
@@ -177,22 +172,34 @@ impl Connection {
     fn new(faults: Faults, seed: u64) -> Arc<Connection> {
         let random = StdRng::seed_from_u64(seed);
         let state = State { faults, random, off_until: None, held_until: None, dead: false };
-        Arc::new(Connection { state: Mutex::new(state) })
+        Arc::new(Connection(Mutex::new(state)))
     }
 
-    fn calm(&self) {
+    pub(crate) fn calm(&self) {
         let mut state = self.lock();
         state.faults = Faults { limit: state.faults.limit, ..Faults::none() };
         (state.off_until, state.held_until) = (None, None);
     }
 
-    /// Sends a request and returns the reply; `None` if none comes within the time limit. The request runs in a task of its own,
+    pub(crate) fn cut_off(&self, span: Duration) {
+        self.lock().off_until = Some(Instant::now() + span);
+    }
+
+    pub(crate) fn hold_up(&self, span: Duration) {
+        self.lock().held_until = Some(Instant::now() + span);
+    }
+
+    pub(crate) fn die(&self) {
+        self.lock().dead = true;
+    }
+
+    /// Sends a request and returns the reply; an error if none comes within the time limit. The request runs in a task of its own,
     /// so dropping the future does not cancel it.
     async fn pass<T, F>(
         self: &Arc<Self>,
         copies: Copies,
         work: impl Fn() -> F + Send + Sync + 'static,
-    ) -> Option<T>
+    ) -> Result<T>
     where
         T: Send + 'static,
         F: Future<Output = T> + Send,
@@ -222,11 +229,11 @@ impl Connection {
             (!plan.lost_reply && !connection.is_off()).then_some(answer)
         });
         match timeout_at(give_up, request).await {
-            Ok(Ok(Some(answer))) => Some(answer),
+            Ok(Ok(Some(answer))) => Ok(answer),
             Ok(Err(failed)) if failed.is_panic() => std::panic::resume_unwind(failed.into_panic()),
             _ => {
                 sleep_until(give_up).await;
-                None
+                Err(Error::new(ErrorKind::Unavailable, "no answer came within the time limit").maybe())
             }
         }
     }
@@ -241,7 +248,7 @@ impl Connection {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether nothing gets through now.
@@ -302,78 +309,50 @@ impl Engine for Chaos {
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        let asked = claim.clone();
-        let connection = self.connection.clone();
-        let fault = self.connection.draw_wake_fault();
-        let answer = self.pass(Copies::Close, move |inner| {
-            let (asked, connection) = (asked.clone(), connection.clone());
-            async move {
-                match inner.claim(&asked).await {
-                    Ok(Answer::Busy(busy)) => {
-                        Ok(Answer::Busy(Busy { wake: through(connection, busy.wake, fault), ..busy }))
-                    }
-                    other => other,
+        let request = (claim.clone(), self.connection.clone(), self.connection.draw_wake_fault());
+        let answer = self.pass(Copies::Close, request, |inner, (claim, connection, fault)| async move {
+            Ok(match inner.claim(&claim).await? {
+                Answer::Busy(busy) => {
+                    Answer::Busy(Busy { wake: through(connection, busy.wake, fault), ..busy })
                 }
-            }
+                granted => granted,
+            })
         });
         answer.await?
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        let asked = stakes.to_vec();
-        let answer = self.pass(Copies::Late, move |inner| {
-            let asked = asked.clone();
-            async move { inner.renew(&asked).await }
-        });
-        match answer.await {
-            Ok(answers) => answers,
-            Err(error) => stakes.iter().map(|_| Renewed::Unknown(error.clone())).collect(),
-        }
+        let answers = self
+            .pass(Copies::Late, stakes.to_vec(), |inner, stakes| async move { inner.renew(&stakes).await });
+        answers.await.unwrap_or_else(|error| stakes.iter().map(|_| Renewed::Unknown(error.clone())).collect())
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {
-        let asked = stake.clone();
-        let answer = self.pass(Copies::Late, move |inner| {
-            let asked = asked.clone();
-            async move { inner.release(&asked).await }
-        });
-        answer.await?
+        self.pass(Copies::Late, stake.clone(), |inner, stake| async move { inner.release(&stake).await })
+            .await?
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        let asked = (stake.clone(), record.clone());
-        let answer = self.pass(Copies::Late, move |inner| {
-            let (stake, record) = asked.clone();
-            async move { inner.note(&stake, &record).await }
-        });
-        answer.await?
+        let note = |inner: Arc<dyn Engine>, (stake, record)| async move { inner.note(&stake, &record).await };
+        self.pass(Copies::Late, (stake.clone(), record.clone()), note).await?
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        let key = key.clone();
-        let answer = self.pass(Copies::Late, move |inner| {
-            let key = key.clone();
-            async move { inner.look(&key).await }
-        });
-        answer.await?
+        self.pass(Copies::Late, key.clone(), |inner, key| async move { inner.look(&key).await }).await?
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        let asked = (starts_with.to_owned(), after);
-        let answer = self.pass(Copies::Late, move |inner| {
-            let (starts_with, after) = asked.clone();
-            async move { inner.list(&starts_with, after).await }
-        });
-        answer.await?
+        let request = (starts_with.to_owned(), after);
+        self.pass(
+            Copies::Late,
+            request,
+            |inner, (start, after)| async move { inner.list(&start, after).await },
+        )
+        .await?
     }
 
     async fn time(&self, key: &Key) -> Result<Duration> {
-        let key = key.clone();
-        let answer = self.pass(Copies::Late, move |inner| {
-            let key = key.clone();
-            async move { inner.time(&key).await }
-        });
-        answer.await?
+        self.pass(Copies::Late, key.clone(), |inner, key| async move { inner.time(&key).await }).await?
     }
 
     fn on_doubt(&self, doubt: Doubt) {
@@ -416,7 +395,7 @@ impl Connection {
 const FORGOTTEN: Duration = Duration::from_secs(60);
 
 /// The wake as it reaches the waiter. A waiter that is cut off when the notification comes misses it.
-fn through(connection: Arc<Connection>, wake: Wake, fault: WakeFault) -> Wake {
+fn through(connection: Arc<Connection>, mut wake: Wake, fault: WakeFault) -> Wake {
     match fault {
         WakeFault::Straight => Wake::new(async move {
             let woken = wake.await;
@@ -430,7 +409,6 @@ fn through(connection: Arc<Connection>, wake: Wake, fault: WakeFault) -> Wake {
         }
         WakeFault::Late(span) => Wake::new(late(connection, wake, span)),
         WakeFault::Deaf(span) => Wake::new(async move {
-            let mut wake = wake;
             match timeout(span, &mut wake).await {
                 Ok(woken) => deliver(&connection, woken).await,
                 Err(_) => {
@@ -446,7 +424,7 @@ fn through(connection: Arc<Connection>, wake: Wake, fault: WakeFault) -> Wake {
 /// store takes the grant back.
 async fn late(connection: Arc<Connection>, mut wake: Wake, span: Duration) -> Woken {
     loop {
-        if let Some(woken) = look(&mut wake).await {
+        if let Some(woken) = poll_immediate(&mut wake).await {
             return deliver(&connection, woken).await;
         }
         sleep(span).await;
@@ -457,21 +435,13 @@ async fn deliver(connection: &Connection, woken: Woken) -> Woken {
     if connection.is_off() { std::future::pending().await } else { woken }
 }
 
-async fn look(wake: &mut Wake) -> Option<Woken> {
-    std::future::poll_fn(|cx| match Pin::new(&mut *wake).poll(cx) {
-        Poll::Ready(woken) => Poll::Ready(Some(woken)),
-        Poll::Pending => Poll::Ready(None),
-    })
-    .await
-}
-
 // The same chaos between a client and one of several servers that vote.
 
 /// A voter behind a bad connection. Each client has its own connection to each voter.
 #[derive(Clone)]
 pub struct ChaosVoter {
     inner: Arc<dyn Voter>,
-    connection: Arc<Connection>,
+    pub(crate) connection: Arc<Connection>,
 }
 
 impl ChaosVoter {
@@ -488,30 +458,27 @@ impl ChaosVoter {
 
     /// As [`Chaos::cut_off`](Chaos::cut_off).
     pub fn cut_off(&self, span: Duration) {
-        self.connection.lock().off_until = Some(Instant::now() + span);
+        self.connection.cut_off(span);
     }
 
     /// Delays all messages for a while, as a paused process does.
     pub fn hold_up(&self, span: Duration) {
-        self.connection.lock().held_until = Some(Instant::now() + span);
+        self.connection.hold_up(span);
     }
 
     /// As [`Chaos::die`](Chaos::die).
     pub fn die(&self) {
-        self.connection.lock().dead = true;
+        self.connection.die();
     }
 
-    async fn pass<T, F>(&self, work: impl Fn(Arc<dyn Voter>) -> F + Send + Sync + 'static) -> Result<T>
+    async fn pass<A, F>(&self, request: A, work: fn(Arc<dyn Voter>, A) -> F) -> Result<F::Output>
     where
-        T: Send + 'static,
-        F: Future<Output = Result<T>> + Send,
+        A: Clone + Send + Sync + 'static,
+        F: Future<Output: Send> + Send + 'static,
     {
         let inner = self.inner.clone();
         // Every request may come again, much later: a ballot counts once.
-        let answer = self.connection.pass(Copies::Late, move || work(inner.clone())).await;
-        answer.unwrap_or_else(|| {
-            Err(Error::new(ErrorKind::Unavailable, "no answer came within the time limit").maybe())
-        })
+        self.connection.pass(Copies::Late, move || work(inner.clone(), request.clone())).await
     }
 }
 
@@ -524,60 +491,33 @@ impl fmt::Debug for ChaosVoter {
 #[async_trait]
 impl Voter for ChaosVoter {
     async fn bid(&self, bids: &[Bid]) -> Result<Votes> {
-        let bids = bids.to_vec();
-        let ask = move |voter: Arc<dyn Voter>| {
-            let bids = bids.clone();
-            async move { voter.bid(&bids).await }
-        };
-        self.pass(ask).await
+        self.pass(bids.to_vec(), |voter, bids| async move { voter.bid(&bids).await }).await?
     }
 
     async fn renew(&self, holds: &[Held]) -> Result<Vec<Option<Duration>>> {
-        let holds = holds.to_vec();
-        let ask = move |voter: Arc<dyn Voter>| {
-            let holds = holds.clone();
-            async move { voter.renew(&holds).await }
-        };
-        self.pass(ask).await
+        self.pass(holds.to_vec(), |voter, holds| async move { voter.renew(&holds).await }).await?
     }
 
     async fn release(&self, backs: &[Return]) -> Result<Vec<Option<bool>>> {
-        let backs = backs.to_vec();
-        let ask = move |voter: Arc<dyn Voter>| {
-            let backs = backs.clone();
-            async move { voter.release(&backs).await }
-        };
-        self.pass(ask).await
+        self.pass(backs.to_vec(), |voter, backs| async move { voter.release(&backs).await }).await?
     }
 
     async fn silent(&self) -> Result<Option<Silent>> {
-        self.pass(|voter: Arc<dyn Voter>| async move { voter.silent().await }).await
+        self.pass((), |voter, ()| async move { voter.silent().await }).await?
     }
 
     async fn forgot(&self, mark: &[u8], age: Duration) -> Result<()> {
-        let mark = mark.to_vec();
-        let ask = move |voter: Arc<dyn Voter>| {
-            let mark = mark.clone();
-            async move { voter.forgot(&mark, age).await }
-        };
-        self.pass(ask).await
+        let request = (mark.to_vec(), age);
+        self.pass(request, |voter, (mark, age)| async move { voter.forgot(&mark, age).await }).await?
     }
 
     async fn look(&self, key: &Key) -> Result<Option<Holder>> {
-        let key = key.clone();
-        let ask = move |voter: Arc<dyn Voter>| {
-            let key = key.clone();
-            async move { voter.look(&key).await }
-        };
-        self.pass(ask).await
+        self.pass(key.clone(), |voter, key| async move { voter.look(&key).await }).await?
     }
 
     async fn list(&self, starts_with: &str, after: Option<&str>) -> Result<Page> {
-        let asked = (starts_with.to_owned(), after.map(str::to_owned));
-        let ask = move |voter: Arc<dyn Voter>| {
-            let (starts_with, after) = asked.clone();
-            async move { voter.list(&starts_with, after.as_deref()).await }
-        };
-        self.pass(ask).await
+        let request = (starts_with.to_owned(), after.map(str::to_owned));
+        self.pass(request, |voter, (start, after)| async move { voter.list(&start, after.as_deref()).await })
+            .await?
     }
 }

@@ -42,7 +42,7 @@ use tenure::{Background, Clock, Error, Key, Lease, Moment, Owner, Result, Tenure
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::broken::{Broken, Plot, Side};
-use crate::chaos::{Chaos, Faults};
+use crate::chaos::{Chaos, Connection, Faults};
 use crate::judge::{
     Attempt, Expectations, History, LeaseId, Outcome, Recorder, Verdict, Watched, What, judge,
 };
@@ -92,8 +92,17 @@ impl Simulation {
     pub fn run(self) -> Report {
         let setup = Setup::of(self.seed);
         let _names_the_seed = NamesTheSeed(self);
-        let (seed, world) = (self.seed, setup.clone());
-        let history = on_a_paused_clock(async move { run(seed, World::new(seed, world, self.broken)).await });
+        let history = on_a_paused_clock(async {
+            let store =
+                Memory::new(&Background::on_this_runtime_with(self.seed, SimClock::new(setup.store_rate)));
+            let mut world =
+                World::new(self.seed, setup.clone(), self.broken, SimClock::new(1000), String::new());
+            for _ in 0..setup.clients {
+                let background = world.background(world.next_seed());
+                world.add_behind_chaos(Arc::new(store.client(&background)), background);
+            }
+            run(world, Arc::new(store)).await
+        });
         let verdict = judge(&history, &setup.expectations(true));
         Report { seed: self.seed, broken: self.broken, setup, history, verdict }
     }
@@ -232,13 +241,8 @@ impl Clock for SimClock {
 }
 
 impl SimClock {
-    /// For clients: as the runtime's.
-    fn of_clients() -> Arc<SimClock> {
-        SimClock::of_clients_at(1000)
-    }
-
-    /// For clients whose store is real, so that theirs have to differ.
-    fn of_clients_at(rate: u64) -> Arc<SimClock> {
+    /// `rate`: in thousandths of the runtime's clock.
+    fn new(rate: u64) -> Arc<SimClock> {
         Arc::new(SimClock { start: Instant::now(), rate })
     }
 }
@@ -246,65 +250,22 @@ impl SimClock {
 struct Client {
     number: u32,
     tenure: Tenure,
-    chaos: Arc<dyn Weather>,
-}
-
-/// What the clients of a run do wrong, or their store.
-struct Mistake(Option<(Side, Plot)>);
-
-impl Mistake {
-    fn of(broken: Option<Broken>) -> Mistake {
-        Mistake(broken.map(|broken| (broken.side(), broken.plot())))
-    }
-
-    fn made_by(&self, side: Side, engine: Arc<dyn Engine>) -> Arc<dyn Engine> {
-        match &self.0 {
-            Some((who, plot)) if *who == side => plot.wrap(engine),
-            _ => engine,
-        }
-    }
+    /// One to each server.
+    connections: Vec<Arc<Connection>>,
 }
 
 impl Client {
-    /// A client that reaches its engine through chaos.
-    fn new(
-        number: u32,
-        engine: Arc<dyn Engine>,
-        background: Background,
-        setup: &Setup,
-        seed: u64,
-        mistake: &Mistake,
-        recorder: &Recorder,
-    ) -> Client {
-        let engine = mistake.made_by(Side::Store, engine);
-        let chaos = Arc::new(Chaos::new(engine, setup.faults.clone(), seed ^ 0xc4a0_5000));
-        let engine = mistake.made_by(Side::Client, chaos.clone());
-        let engine = Arc::new(Watched::new(engine, recorder, number));
-        Client { number, tenure: Tenure::with_background(engine, background), chaos }
-    }
-}
-
-/// What can go wrong between a client and its store, from outside.
-trait Weather: Send + Sync {
-    /// From here on nothing goes wrong any more.
-    fn calm(&self);
-    /// Cuts the client off for a while.
-    fn cut_off(&self, span: Duration);
-    /// Cuts the client off for good.
-    fn die(&self);
-}
-
-impl Weather for Chaos {
-    fn calm(&self) {
-        Chaos::calm(self);
-    }
-
+    /// Cuts the client off for a while. A client of several servers is cut off from all or from some, or it pauses.
     fn cut_off(&self, span: Duration) {
-        Chaos::cut_off(self, span);
-    }
-
-    fn die(&self) {
-        Chaos::die(self);
+        let chance = span.as_micros();
+        for (number, connection) in self.connections.iter().enumerate() {
+            match chance % 3 {
+                _ if self.connections.len() == 1 => connection.cut_off(span),
+                0 => connection.hold_up(span),
+                1 if (chance >> (number + 2)) & 1 == 0 => {}
+                _ => connection.cut_off(span),
+            }
+        }
     }
 }
 
@@ -330,57 +291,72 @@ impl Store for Memory {
 }
 
 struct World {
+    seed: u64,
     setup: Setup,
+    /// What the clients do wrong, or their store.
+    plot: Option<Plot>,
+    /// The clock of all clients.
+    clock: Arc<SimClock>,
     recorder: Recorder,
-    store: Arc<dyn Store>,
     clients: Vec<Client>,
     keys: Vec<Key>,
-    /// What the names of all keys begin with.
-    own: String,
+    /// What the names of all keys begin with, where others use the same store.
+    prefix: String,
     /// What the keys protect: registers that compare tokens. What each has seen.
     registers: Mutex<HashMap<Key, Mark>>,
 }
 
 impl World {
-    fn new(seed: u64, setup: Setup, broken: Option<Broken>) -> World {
-        let start = Instant::now();
-        let clock = Arc::new(SimClock { start, rate: 1000 });
-        let store_clock = Arc::new(SimClock { start, rate: setup.store_rate });
-        let store = Memory::new(&Background::on_this_runtime_with(seed, store_clock));
-        let recorder = Recorder::new(clock.clone());
-        let mistake = Mistake::of(broken);
-        let clients = (0..setup.clients).map(|number| {
-            let own_seed = seed.wrapping_mul(1_000_003).wrapping_add(u64::from(number));
-            let background = Background::on_this_runtime_with(own_seed, clock.clone());
-            let engine = Arc::new(store.client(&background));
-            Client::new(number, engine, background, &setup, own_seed, &mistake, &recorder)
-        });
-        let clients = clients.collect();
-        World::of(setup, recorder, Arc::new(store), clients)
-    }
-
-    fn of(setup: Setup, recorder: Recorder, store: Arc<dyn Store>, clients: Vec<Client>) -> World {
-        let world = World {
+    /// A world without clients yet.
+    fn new(seed: u64, setup: Setup, broken: Option<Broken>, clock: Arc<SimClock>, prefix: String) -> World {
+        let keys =
+            (0..setup.keys).filter_map(|number| Key::new(format!("{prefix}key/{number}")).ok()).collect();
+        let (plot, recorder) = (broken.map(Broken::plot), Recorder::new(clock.clone()));
+        World {
+            seed,
             setup,
+            plot,
+            clock,
             recorder,
-            store,
-            clients,
-            keys: Vec::new(),
-            own: String::new(),
+            clients: Vec::new(),
+            keys,
+            prefix,
             registers: Mutex::default(),
-        };
-        world.with_keys_below("")
+        }
     }
 
-    /// Where others use the same store.
-    fn with_keys_below(mut self, own: &str) -> World {
-        own.clone_into(&mut self.own);
-        self.keys = (0..self.setup.keys).filter_map(|number| self.key(&format!("key/{number}"))).collect();
-        self
+    /// The seed of the client that is added next.
+    fn next_seed(&self) -> u64 {
+        self.seed.wrapping_mul(1_000_003).wrapping_add(self.clients.len() as u64)
     }
 
-    fn key(&self, name: &str) -> Option<Key> {
-        Key::new(format!("{}{name}", self.own)).ok()
+    fn background(&self, seed: u64) -> Background {
+        Background::on_this_runtime_with(seed, self.clock.clone())
+    }
+
+    /// Adds a client that reaches its engine through chaos.
+    fn add_behind_chaos(&mut self, engine: Arc<dyn Engine>, background: Background) {
+        let engine = self.broken_on(Side::Store, engine);
+        let chaos = Chaos::new(engine, self.setup.faults.clone(), self.next_seed() ^ 0xc4a0_5000);
+        let connections = vec![chaos.connection.clone()];
+        self.add(Arc::new(chaos), background, connections);
+    }
+
+    fn add(&mut self, engine: Arc<dyn Engine>, background: Background, connections: Vec<Arc<Connection>>) {
+        let number = u32::try_from(self.clients.len()).expect("a setup counts its clients in 32 bits");
+        let engine = Arc::new(Watched::new(self.broken_on(Side::Client, engine), &self.recorder, number));
+        self.clients.push(Client {
+            number,
+            tenure: Tenure::with_background(engine, background),
+            connections,
+        });
+    }
+
+    fn broken_on(&self, side: Side, engine: Arc<dyn Engine>) -> Arc<dyn Engine> {
+        match &self.plot {
+            Some(plot) => plot.wrap_on(side, engine),
+            None => engine,
+        }
     }
 
     /// How a task wants to hold a key. Draws only where there is a choice.
@@ -397,8 +373,7 @@ impl World {
     /// Acquires a key as `how` says, and records the outcome.
     async fn acquire(&self, client: &Client, key: &Key, mode: Mode, how: How) -> Option<Held<'_>> {
         let attempt = self.recorder.next_id();
-        let record = |what| self.recorder.record(client.number, key, what);
-        record(What::AcquireBegins { attempt, mode });
+        self.recorder.record(client.number, key, What::AcquireBegins { attempt, mode });
         let lock = match mode {
             Mode::Exclusive => client.tenure.mutex(key),
             Mode::Shared => client.tenure.rw_lock(key).read(),
@@ -420,42 +395,23 @@ impl World {
             }
             How::CancelAtPoll(polls) => give_up_at_poll(lock.acquire(), polls).await,
         };
-        match result {
-            Ok(lease) => Some(self.hand_out(client.number, key, attempt, lease)),
-            Err(outcome) => {
-                record(What::AcquireEnds { attempt, outcome });
-                None
-            }
-        }
+        self.end_attempt(client.number, key, attempt, result)
     }
 
-    fn hand_out(&self, client: u32, key: &Key, attempt: Attempt, lease: Lease) -> Held<'_> {
-        let id = self.recorder.next_id();
-        let what = What::Acquired {
-            attempt,
-            lease: id,
-            owner: lease.owner(),
-            token: lease.token().get(),
-            valid_until: lease.valid_until(),
-        };
-        self.recorder.record(client, key, what);
-        Held { world: self, client, key: key.clone(), id, lease }
-    }
-
-    /// A write, with the lease's token, to what the key protects.
-    fn write(&self, client: u32, key: &Key, id: LeaseId, lease: &Lease) {
-        let mut registers = self.registers.lock().unwrap_or_else(PoisonError::into_inner);
-        let mark = registers.entry(key.clone()).or_default();
-        let entered = match mark.enter(lease.mode(), lease.token()) {
-            // No mark tells which of several takers is late.
-            Err(FenceError::Unsupported { .. }) => return,
-            entered => entered,
-        };
-        let accepted = entered.is_ok();
-        *mark = entered.unwrap_or(*mark);
-        drop(registers);
-        let token = lease.token().get();
-        self.recorder.record(client, key, What::Wrote { lease: id, token, accepted });
+    /// Records how an attempt ended.
+    fn end_attempt(
+        &self,
+        client: u32,
+        key: &Key,
+        attempt: Attempt,
+        result: Result<Lease, Outcome>,
+    ) -> Option<Held<'_>> {
+        let record = |what| self.recorder.record(client, key, what);
+        let lease = result.map_err(|outcome| record(What::AcquireEnds { attempt, outcome })).ok()?;
+        let (id, token) = (self.recorder.next_id(), lease.token().get());
+        let (owner, valid_until) = (lease.owner(), lease.valid_until());
+        record(What::Acquired { attempt, lease: id, owner, token, valid_until });
+        Some(Held { world: self, client, key: key.clone(), id, lease })
     }
 }
 
@@ -527,12 +483,12 @@ impl Held<'_> {
         self.record(What::Stated { lease: self.id, valid_until: self.lease.valid_until() });
     }
 
-    /// Works for a while. False if the lease was lost meanwhile.
-    async fn work(&self, span: Duration) -> bool {
+    /// Does some work, or extends the term: whatever the result, the lease states its validity. False if it was lost meanwhile.
+    async fn during(&self, work: impl Future) -> bool {
         let kept = tokio::select! {
             biased;
             _ = self.lease.lost() => false,
-            () = sleep(span) => true,
+            _ = work => true,
         };
         self.state_validity();
         if !kept {
@@ -541,56 +497,38 @@ impl Held<'_> {
         kept
     }
 
-    /// A new term. False if the lease was lost meanwhile.
-    async fn extend(&self, term: Duration) -> bool {
-        let kept = tokio::select! {
-            biased;
-            _ = self.lease.lost() => false,
-            // Whatever the result, the lease states its validity.
-            _ = self.lease.extend(term) => true,
-        };
-        self.state_validity();
-        if !kept {
-            self.record(What::ToldLost { lease: self.id });
-        }
-        kept
-    }
-
+    /// A write, with the lease's token, to what the key protects.
     fn write(&self) {
-        self.world.write(self.client, &self.key, self.id, &self.lease);
-    }
-
-    fn writes(&self) -> bool {
-        self.lease.mode() == Mode::Exclusive
+        let mut registers = self.world.registers.lock().unwrap_or_else(PoisonError::into_inner);
+        let (mark, token) = (registers.entry(self.key.clone()).or_default(), self.lease.token());
+        let entered = match mark.enter(self.lease.mode(), token) {
+            // No mark tells which of several takers is late.
+            Err(FenceError::Unsupported { .. }) => return,
+            entered => entered,
+        };
+        self.record(What::Wrote { lease: self.id, token: token.get(), accepted: entered.is_ok() });
+        *mark = entered.unwrap_or(*mark);
     }
 
     /// A writer becomes a reader. `None` if that failed: then the key is released.
     async fn downgrade(self) -> Option<Self> {
         self.state_validity();
-        let (world, client, key) = (self.world, self.client, self.key.clone());
-        let attempt = world.recorder.next_id();
+        let attempt = self.world.recorder.next_id();
         self.record(What::ConversionBegins { attempt, lease: self.id, mode: Mode::Shared });
-        match self.lease.downgrade().await {
-            Ok(lease) => Some(world.hand_out(client, &key, attempt, lease)),
-            Err(error) => {
-                let what = What::AcquireEnds { attempt, outcome: outcome(error) };
-                world.recorder.record(client, &key, what);
-                None
-            }
-        }
+        let result = self.lease.downgrade().await.map_err(outcome);
+        self.world.end_attempt(self.client, &self.key, attempt, result)
+    }
+
+    /// The lease counts no more: it is about to be released, or dropped.
+    fn begin_release(&self) {
+        self.state_validity();
+        self.record(What::ReleaseBegins { lease: self.id });
     }
 
     async fn release(self) {
-        self.state_validity();
-        self.record(What::ReleaseBegins { lease: self.id });
-        let (world, client, key, id) = (self.world, self.client, self.key, self.id);
+        self.begin_release();
         let answer = self.lease.release().await.ok();
-        world.recorder.record(client, &key, What::ReleaseEnds { lease: id, answer });
-    }
-
-    fn drop_it(self) {
-        self.state_validity();
-        self.record(What::ReleaseBegins { lease: self.id });
+        self.world.recorder.record(self.client, &self.key, What::ReleaseEnds { lease: self.id, answer });
     }
 }
 
@@ -629,13 +567,13 @@ impl Times {
     }
 }
 
-async fn run(seed: u64, world: World) -> History {
-    let setup = world.setup.clone();
+async fn run(world: World, store: Arc<dyn Store>) -> History {
+    let (seed, setup) = (world.seed, world.setup.clone());
     let world = Arc::new(world);
     let times = Times::of(&setup);
 
-    let auditor = tokio::spawn(audit(world.clone()));
-    let weather = tokio::spawn(partition(world.clone(), seed));
+    let auditor = tokio::spawn(audit(world.clone(), store.clone()));
+    let weather = tokio::spawn(partition(world.clone()));
     let mut tasks = Vec::new();
     for client in 0..setup.clients {
         for task in 0..setup.tasks {
@@ -645,9 +583,9 @@ async fn run(seed: u64, world: World) -> History {
     }
     sleep_until(times.storm_ends).await;
     weather.abort();
-    world.store.calm();
-    for client in &world.clients {
-        client.chaos.calm();
+    store.calm();
+    for connection in world.clients.iter().flat_map(|client| &client.connections) {
+        connection.calm();
     }
     sleep_until(times.calm_begins).await;
     world.recorder.record_plain(NOBODY, What::Calm);
@@ -665,30 +603,29 @@ async fn run(seed: u64, world: World) -> History {
     let at_rest = setup.settling() + setup.longest_term();
     // Twice: with the clients open, nothing may keep anything alive; closed, nothing may be left.
     sleep(at_rest).await;
-    take_stock(&world).await;
+    take_stock(&world, &*store).await;
     for client in world.clients.iter().filter(|client| Some(client.number) != left) {
         // An error means that a request was still in flight; the census shows whether that matters.
         let _ = client.tenure.clone().close().await;
     }
-    take_stock(&world).await;
+    take_stock(&world, &*store).await;
     auditor.abort();
     world.recorder.history()
 }
 
-async fn take_stock(world: &World) {
-    let census = world.store.census().await;
-    let (holders, waiters, listeners) = (census.holders, census.waiters, census.listeners);
+async fn take_stock(world: &World, store: &dyn Store) {
+    let Census { holders, waiters, listeners, .. } = store.census().await;
     world.recorder.record_plain(NOBODY, What::End { holders, waiters, listeners });
 }
 
 /// Records the holders of each key periodically.
-async fn audit(world: Arc<World>) {
+async fn audit(world: Arc<World>, store: Arc<dyn Store>) {
     let mut last = vec![(Vec::new(), 0); world.keys.len()];
     loop {
         sleep(AUDIT).await;
         for (key, (seen, age)) in world.keys.iter().zip(&mut last) {
             let asked = world.recorder.now();
-            let holders = world.store.holders(key).await;
+            let holders = store.holders(key).await;
             *age += 1;
             // Unchanged holders are recorded again only now and then.
             if !holders.is_empty() && (*seen != holders || *age >= 10) {
@@ -701,8 +638,8 @@ async fn audit(world: Arc<World>) {
 }
 
 /// Cuts clients off for a while, some for longer than their terms.
-async fn partition(world: Arc<World>, seed: u64) {
-    let mut random = StdRng::seed_from_u64(seed ^ 0x0b10_3000);
+async fn partition(world: Arc<World>) {
+    let mut random = StdRng::seed_from_u64(world.seed ^ 0x0b10_3000);
     let most = (world.setup.term * 3).min(Duration::from_secs(6));
     if !world.setup.faults.partitions {
         return;
@@ -711,7 +648,7 @@ async fn partition(world: Arc<World>, seed: u64) {
         sleep(Duration::from_millis(random.random_range(200..3_000))).await;
         let client = random.random_range(0..world.clients.len());
         let span = most.mul_f64(random.random_range(0.0..1.0));
-        world.clients[client].chaos.cut_off(span);
+        world.clients[client].cut_off(span);
     }
 }
 
@@ -738,8 +675,8 @@ async fn use_lease(setup: &Setup, mut held: Held<'_>, random: &mut StdRng, storm
         let span = most.mul_f64(random.random_range(0.0..1.0));
         let extend = stormy && random.random_bool(0.1);
         let kept = match extend {
-            true => held.extend(setup.term.mul_f64(random.random_range(0.5..2.0))).await,
-            false => held.work(span).await,
+            true => held.during(held.lease.extend(setup.term.mul_f64(random.random_range(0.5..2.0)))).await,
+            false => held.during(sleep(span)).await,
         };
         if !kept {
             // A holder that ignores its loss writes late, with its old token.
@@ -753,32 +690,31 @@ async fn use_lease(setup: &Setup, mut held: Held<'_>, random: &mut StdRng, storm
             held.write();
         }
         // The writer goes on as a reader.
-        if setup.readers > 0 && held.writes() && random.random_bool(0.3) {
+        if setup.readers > 0 && held.lease.mode() == Mode::Exclusive && random.random_bool(0.3) {
             let Some(reader) = held.downgrade().await else { return };
             held = reader;
         }
     }
     match random.random_bool(0.7) {
         true => held.release().await,
-        false => held.drop_it(),
+        false => held.begin_release(),
     }
 }
 
 /// A waiter dies at the head of a queue, and the next one must still be served. Returns the client that died.
 async fn finale(world: &Arc<World>, patience: Duration) -> Option<u32> {
     let [holder, victim, next, ..] = world.clients.as_slice() else { return None };
-    let key = world.key("finale")?;
+    let key = Key::new(format!("{}finale", world.prefix)).ok()?;
     let held = world.acquire(holder, &key, Mode::Exclusive, How::Within(patience)).await?;
     let pause = refresh_interval(world.setup.term) / 4;
     let dying = wait_in_task(world, victim, &key);
-    held.work(pause).await;
-    let waiting = wait_in_task(world, next, &key);
-    held.work(pause).await;
-    victim.chaos.die();
+    held.during(sleep(pause)).await;
+    let mut waiting = wait_in_task(world, next, &key);
+    held.during(sleep(pause)).await;
+    victim.connections.iter().for_each(|connection| connection.die());
     world.recorder.record_plain(victim.number, What::Died);
-    held.work(pause).await;
+    held.during(sleep(pause)).await;
     held.release().await;
-    let mut waiting = waiting;
     if timeout(patience, &mut waiting).await.is_err() {
         waiting.abort();
     }
@@ -791,7 +727,7 @@ fn wait_in_task(world: &Arc<World>, client: &Client, key: &Key) -> tokio::task::
     tokio::spawn(async move {
         let held = world.acquire(&world.clients[number], &key, Mode::Exclusive, How::Wait).await;
         if let Some(held) = held {
-            held.work(Duration::from_millis(5)).await;
+            held.during(sleep(Duration::from_millis(5))).await;
             held.release().await;
         }
     })
@@ -812,7 +748,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 struct Server {
     redis: Redis,
     /// What all keys of the run begin with.
-    own: String,
+    prefix: String,
 }
 
 #[async_trait]
@@ -825,7 +761,7 @@ impl Store for Server {
     async fn census(&self) -> Census {
         let asked = tokio::time::Instant::now();
         loop {
-            match self.redis.list(&self.own, None).await {
+            match self.redis.list(&self.prefix, None).await {
                 Ok(page) => return Census { holders: page.keys.len(), ..Census::default() },
                 Err(error) => assert!(asked.elapsed() < PATIENCE, "what is left cannot be seen: {error}"),
             }
@@ -870,23 +806,17 @@ impl Setup {
 /// # Errors
 /// If the server cannot be reached.
 pub async fn on_redis(url: &str, seed: u64, setup: Setup, broken: Option<Broken>) -> Result<Report> {
-    let own = format!("tenure-torture/{:08x}/", rand::rng().random::<u32>());
+    let prefix = format!("tenure-torture/{:08x}/", rand::rng().random::<u32>());
     let options = Redis::options(url)?;
-    let clock = SimClock::of_clients_at(RATE);
-    let recorder = Recorder::new(clock.clone());
-    let mistake = Mistake::of(broken);
-    let mut clients = Vec::new();
-    // Other runs use the same server, perhaps with the same seed, so owners must not come from it.
-    for number in 0..setup.clients {
-        let own_seed = seed.wrapping_mul(1_000_003).wrapping_add(u64::from(number));
-        let background = Background::on_this_runtime_with(rand::random(), clock.clone());
-        let engine: Arc<dyn Engine> = Arc::new(options.clone().connect(&background).await?);
-        clients.push(Client::new(number, engine, background, &setup, own_seed, &mistake, &recorder));
+    let mut world = World::new(seed, setup.clone(), broken, SimClock::new(RATE), prefix.clone());
+    for _ in 0..setup.clients {
+        // Other runs use the same server, perhaps with the same seed, so owners must not come from it.
+        let background = world.background(rand::random());
+        let engine = Arc::new(options.clone().connect(&background).await?);
+        world.add_behind_chaos(engine, background);
     }
     let redis = options.connect(&Background::on_this_runtime(rand::random())).await?;
-    let server = Arc::new(Server { redis, own: own.clone() });
-    let world = World::of(setup.clone(), recorder, server, clients).with_keys_below(&own);
-    let history = run(seed, world).await;
+    let history = run(world, Arc::new(Server { redis, prefix })).await;
     // A notification that chaos loses, or that comes after its term, counts as one without a listener: the client releases such a
     // grant, and the next waiter gets it.
     let in_time = setup.faults.late_push == 0 || setup.faults.limit / 2 < refresh_interval(setup.term) * 3;

@@ -18,14 +18,14 @@ use tenure::engine::redis::redlock::Redlock;
 use tenure::engine::redis::redlock::protocol::{
     AHEAD, Bid, Held, REMEMBERED, Return, Says, Silent, Voter, Votes, silence,
 };
-use tenure::engine::{Engine, Holder, Mode, Page};
-use tenure::{Background, Error, ErrorKind, Key, Owner, Result, Tenure};
+use tenure::engine::{Holder, Mode, Page};
+use tenure::{Error, ErrorKind, Key, Owner, Result};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Client, Setup, SimClock, Store, Weather, World, on_a_paused_clock, run};
+use super::{Setup, SimClock, Store, World, on_a_paused_clock, run};
 use crate::broken::Broken;
 use crate::chaos::ChaosVoter;
-use crate::judge::{Expectations, History, Recorder, Verdict, Watched, judge};
+use crate::judge::{Expectations, History, Verdict, judge};
 
 /// One run, to be made.
 #[derive(Clone, Copy, Debug)]
@@ -71,11 +71,10 @@ impl Voting {
     #[must_use]
     pub fn run(self) -> Report {
         let setup = VoteSetup::of(self.seed);
-        let expectations = setup.expectations();
-        let world = setup.clone();
-        let history =
-            on_a_paused_clock(async move { run(self.seed, world.build(self.seed, self.wrong)).await });
-        let verdict = judge(&history, &expectations);
+        let history = on_a_paused_clock(setup.clone().run(self));
+        // A client that died during its claim blocks the key for a term.
+        let patience = setup.common.term + Duration::from_secs(6);
+        let verdict = judge(&history, &Expectations { patience, ..setup.common.expectations(false) });
         Report { voting: self, setup, history, verdict }
     }
 }
@@ -140,102 +139,56 @@ impl VoteSetup {
         VoteSetup { common, clocks, remembered, crash, up: up.map(Duration::from_secs) }
     }
 
-    fn expectations(&self) -> Expectations {
-        let common = self.common.expectations(false);
-        // A client that died during its claim blocks the key for a term.
-        let patience = self.common.term + Duration::from_secs(6);
-        Expectations { patience, ..common }
-    }
-
-    fn build(self, seed: u64, wrong: Option<Wrong>) -> World {
+    async fn run(self, Voting { seed, wrong }: Voting) -> History {
         let VoteSetup { mut common, clocks, remembered, crash, up } = self;
         // These show only where a hold lasts to the end of its term.
         common.renewal &= !matches!(wrong, Some(Wrong::ValidityAfterReply | Wrong::NoAllowance));
-        let longest_term = common.longest_term();
+        let (term, longest_term) = (common.term, common.longest_term());
         let node = |(ahead, rate)| Arc::new(Node::new(ahead, rate, longest_term, remembered, wrong));
         let nodes: Arc<[Arc<Node>]> = clocks.into_iter().map(node).collect();
-        up.into_iter().for_each(|up| nodes.iter().for_each(|node| node.is_new(up)));
-        let clock = SimClock::of_clients();
-        let recorder = Recorder::new(clock.clone());
-        let clients = (0..common.clients).map(|number| {
-            let own_seed = seed.wrapping_mul(1_000_003).wrapping_add(u64::from(number));
-            let background = Background::on_this_runtime_with(own_seed, clock.clone());
-            let connection = |(number, node): (usize, &Arc<Node>)| {
-                let seed = own_seed ^ 0xc4a0_5000 ^ ((number as u64) << 40);
-                ChaosVoter::new(node.clone(), common.faults.clone(), seed)
-            };
-            let connections = Connections(nodes.iter().enumerate().map(connection).collect());
-            let voter = |connection: &ChaosVoter| as_seen_by(connection.clone(), wrong);
-            let voters = connections.0.iter().map(voter).collect();
-            let engine: Arc<dyn Engine> = Arc::new(Redlock::over(voters, longest_term, &background));
-            let engine = match wrong {
-                Some(Wrong::ValidityAfterReply) => Broken::ValidityAfterReply.plot().wrap(engine),
-                Some(Wrong::NoAllowance) => Broken::NoAllowance.plot().wrap(engine),
-                _ => engine,
-            };
-            let engine = Arc::new(Watched::new(engine, &recorder, number));
-            Client {
-                number,
-                tenure: Tenure::with_background(engine, background),
-                chaos: Arc::new(connections),
+        up.into_iter().for_each(|up| nodes.iter().for_each(|node| node.state().has_been_up(up)));
+        let broken = match wrong {
+            Some(Wrong::ValidityAfterReply) => Some(Broken::ValidityAfterReply),
+            Some(Wrong::NoAllowance) => Some(Broken::NoAllowance),
+            _ => None,
+        };
+        let mut world = World::new(seed, common, broken, SimClock::new(1000), String::new());
+        for _ in 0..world.setup.clients {
+            let background = world.background(world.next_seed());
+            let (mut connections, mut voters) = (Vec::new(), Vec::<Arc<dyn Voter>>::new());
+            for (number, node) in (0_u64..).zip(nodes.iter()) {
+                let seed = world.next_seed() ^ 0xc4a0_5000 ^ (number << 40);
+                let inner = ChaosVoter::new(node.clone(), world.setup.faults.clone(), seed);
+                connections.push(inner.connection.clone());
+                voters.push(match wrong {
+                    Some(wrong) => Arc::new(WrongVoter { inner, wrong, rounds: Mutex::default() }),
+                    None => Arc::new(inner),
+                });
             }
-        });
-        let clients = clients.collect();
-        let breaking = tokio::spawn(break_servers(nodes.clone(), crash, wrong, common.term, seed));
-        let store = Servers { nodes, crash, breaking: Mutex::new(Some(breaking.abort_handle())) };
-        World::of(common, recorder, Arc::new(store), clients)
-    }
-}
-
-fn as_seen_by(connection: ChaosVoter, wrong: Option<Wrong>) -> Arc<dyn Voter> {
-    match wrong {
-        Some(wrong) => Arc::new(WrongVoter { inner: Arc::new(connection), wrong, rounds: Mutex::default() }),
-        None => Arc::new(connection),
-    }
-}
-
-/// One client's connections to all servers.
-struct Connections(Vec<ChaosVoter>);
-
-impl Weather for Connections {
-    fn calm(&self) {
-        self.0.iter().for_each(ChaosVoter::calm);
-    }
-
-    /// The client is cut off from all servers or from some, or it pauses.
-    fn cut_off(&self, span: Duration) {
-        let chance = span.as_micros();
-        for (number, connection) in self.0.iter().enumerate() {
-            match chance % 3 {
-                0 => connection.hold_up(span),
-                1 if (chance >> (number + 2)) & 1 == 1 => connection.cut_off(span),
-                1 => {}
-                _ => connection.cut_off(span),
-            }
+            world.add(Arc::new(Redlock::over(voters, longest_term, &background)), background, connections);
         }
-    }
-
-    fn die(&self) {
-        self.0.iter().for_each(ChaosVoter::die);
+        let breaking = tokio::spawn(break_servers(nodes.clone(), crash, wrong, term, seed)).abort_handle();
+        run(world, Arc::new(Servers { nodes, crash, breaking })).await
     }
 }
 
 struct Servers {
     nodes: Arc<[Arc<Node>]>,
     crash: Option<Crash>,
-    breaking: Mutex<Option<tokio::task::AbortHandle>>,
+    breaking: tokio::task::AbortHandle,
 }
 
 #[async_trait]
 impl Store for Servers {
     /// The owner that holds the key on a majority; and any owner that a server has again after its final release there.
     async fn holders(&self, key: &Key) -> Vec<Owner> {
-        let all: Vec<Option<Owner>> = self.nodes.iter().map(|node| node.holder(key)).collect();
+        let all: Vec<Option<Owner>> = self.nodes.iter().map(|node| node.state().holder(key)).collect();
         let mut holders = Vec::new();
         for (node, owner) in self.nodes.iter().zip(&all) {
             let Some(owner) = *owner else { continue };
             let on = all.iter().flatten().filter(|other| **other == owner).count();
-            if (on > self.nodes.len() / 2 || node.has_released(owner)) && !holders.contains(&owner) {
+            if (on > self.nodes.len() / 2 || node.state().gone.contains(&owner)) && !holders.contains(&owner)
+            {
                 holders.push(owner);
             }
         }
@@ -243,14 +196,13 @@ impl Store for Servers {
     }
 
     async fn census(&self) -> Census {
-        Census { holders: self.nodes.iter().map(|node| node.held()).sum(), ..Census::default() }
+        Census { holders: self.nodes.iter().map(|node| node.state().held()).sum(), ..Census::default() }
     }
 
     fn calm(&self) {
-        let breaking = self.breaking.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
-        breaking.into_iter().for_each(|breaking| breaking.abort());
-        for node in self.nodes.iter().filter(|node| node.is_down()) {
-            node.start(self.crash.unwrap_or(Crash::Kept));
+        self.breaking.abort();
+        for mut state in self.nodes.iter().map(|node| node.state()).filter(|state| state.down) {
+            state.start(self.crash.unwrap_or(Crash::Kept));
         }
     }
 }
@@ -280,18 +232,20 @@ async fn break_servers(
             }
             crash => crash,
         };
-        let hit: Vec<&Arc<Node>> = nodes.iter().cycle().skip(first).take(count).collect();
+        let hit = || nodes.iter().cycle().skip(first).take(count).map(|node| node.state());
         let span = random.random_range(0.0..1.0);
         match (crash, wrong) {
-            (_, Some(Wrong::ClocksStep)) => hit.iter().for_each(|node| node.step(term.mul_f64(span * 2.0))),
+            (_, Some(Wrong::ClocksStep)) => {
+                hit().for_each(|mut state| state.ahead += micros(term.mul_f64(span * 2.0)))
+            }
             (Some(crash), _) => {
-                hit.iter().for_each(|node| node.stop());
+                hit().for_each(|mut state| state.down = true);
                 sleep(Duration::from_secs(1).mul_f64(span * span)).await;
-                hit.iter().for_each(|node| node.start(crash));
+                hit().for_each(|mut state| state.start(crash));
             }
             (None, _) => return,
         }
-        nodes.iter().for_each(|node| node.save());
+        nodes.iter().for_each(|node| node.state().save());
     }
 }
 
@@ -315,7 +269,9 @@ enum Crash {
     Replaced,
 }
 
-struct Node {
+struct Node(Mutex<State>);
+
+struct State {
     started: Instant,
     /// How fast its clock runs, in thousandths.
     rate: u64,
@@ -323,12 +279,10 @@ struct Node {
     /// For how long it keeps the last ballot of a key.
     remembered: Duration,
     wrong: Option<Wrong>,
-    state: Mutex<State>,
-}
-
-struct State {
     /// How far its clock is ahead, in microseconds.
     ahead: u64,
+    /// What its clock showed when the state was locked.
+    now: u64,
     down: bool,
     data: Data,
     /// What it knew a while ago.
@@ -352,7 +306,7 @@ struct Data {
     last: BTreeMap<Key, (u64, u64)>,
 }
 
-#[derive(Clone)]
+#[derive(Clone, Copy)]
 struct Lock {
     owner: Owner,
     ballot: u64,
@@ -367,8 +321,14 @@ impl Node {
         remembered: Duration,
         wrong: Option<Wrong>,
     ) -> Node {
-        let state = State {
+        Node(Mutex::new(State {
+            started: Instant::now(),
+            rate,
+            longest_term,
+            remembered,
+            wrong,
             ahead: micros(ahead),
+            now: 0,
             down: false,
             data: Data::default(),
             saved: Data::default(),
@@ -378,178 +338,154 @@ impl Node {
             minimum: 0,
             ready: 0,
             gone: BTreeSet::new(),
-        };
-        Node { started: Instant::now(), rate, longest_term, remembered, wrong, state: Mutex::new(state) }
+        }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, State> {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        state.now = EPOCH + state.ahead + micros(state.started.elapsed()) / 1000 * state.rate;
+        state
     }
 
-    fn clock(&self, state: &State) -> u64 {
-        EPOCH + state.ahead + micros(self.started.elapsed()) / 1000 * self.rate
+    /// The state for a request, if the server runs. On the first one after a start, the server begins its silence.
+    fn awake(&self) -> Result<MutexGuard<'_, State>> {
+        let mut state = self.state();
+        if state.down {
+            return Err(Error::new(ErrorKind::Unavailable, "the server does not run"));
+        }
+        if state.mark.is_none() {
+            let silence = match state.wrong {
+                Some(Wrong::NoSilence) => Duration::ZERO,
+                Some(Wrong::ShortSilence) => state.longest_term / 8,
+                _ => silence(state.longest_term),
+            };
+            (state.mark, state.minimum, state.ready) =
+                (Some(state.now), state.after(AHEAD), state.after(silence));
+        }
+        Ok(state)
     }
+}
 
+impl State {
     fn is(&self, wrong: Wrong) -> bool {
         self.wrong == Some(wrong)
     }
 
+    /// What its clock will show after a span.
+    fn after(&self, span: Duration) -> u64 {
+        self.now + micros(span)
+    }
+
     /// Remembers what it knows now, for a crash that loses the rest.
-    fn save(&self) {
-        let mut state = self.lock();
-        state.saved = state.data.clone();
-    }
-
-    fn stop(&self) {
-        self.lock().down = true;
-    }
-
-    fn is_down(&self) -> bool {
-        self.lock().down
+    fn save(&mut self) {
+        self.saved = self.data.clone();
     }
 
     /// Makes it a server that has been up for this long and has had no request yet.
-    fn is_new(&self, up: Duration) {
-        let mut state = self.lock();
-        (state.born, state.mark) = (self.clock(&state) - micros(up), None);
+    fn has_been_up(&mut self, span: Duration) {
+        (self.born, self.lost, self.mark) = (self.now - micros(span), false, None);
     }
 
     /// It starts again, as another run: it may have forgotten what it granted.
-    fn start(&self, crash: Crash) {
-        let mut state = self.lock();
-        let now = self.clock(&state);
+    fn start(&mut self, crash: Crash) {
         match crash {
             Crash::Kept => {}
-            Crash::Old => state.data = state.saved.clone(),
-            Crash::Wiped | Crash::Emptied | Crash::Replaced => state.data = Data::default(),
+            Crash::Old => self.data = self.saved.clone(),
+            Crash::Wiped | Crash::Emptied | Crash::Replaced => self.data = Data::default(),
         }
         match crash {
-            Crash::Emptied => state.lost = true,
-            Crash::Replaced => (state.born, state.lost) = (now - micros(Duration::from_secs(3600)), false),
-            _ => (state.born, state.lost) = (now, false),
+            Crash::Emptied => (self.lost, self.mark) = (true, None),
+            Crash::Replaced => self.has_been_up(Duration::from_secs(3600)),
+            _ => self.has_been_up(Duration::ZERO),
         }
-        (state.down, state.mark) = (false, None);
+        self.down = false;
     }
 
-    /// On the first request after a start, the server begins its silence.
-    fn begin(&self, state: &mut State, now: u64) {
-        let silence = match self.wrong {
-            Some(Wrong::NoSilence) => Duration::ZERO,
-            Some(Wrong::ShortSilence) => self.longest_term / 8,
-            _ => silence(self.longest_term),
-        };
-        (state.mark, state.minimum, state.ready) = (Some(now), now + micros(AHEAD), now + micros(silence));
-    }
-
-    /// Its clock is set forward.
-    fn step(&self, span: Duration) {
-        self.lock().ahead += micros(span);
+    /// The lock of a key, unless it has expired.
+    fn lock_of(&self, key: &Key) -> Option<Lock> {
+        self.data.locks.get(key).copied().filter(|lock| lock.until > self.now)
     }
 
     /// The holder of a key on this server.
     fn holder(&self, key: &Key) -> Option<Owner> {
-        let state = self.lock();
-        let now = self.clock(&state);
-        let votes = !state.down && state.mark.is_some() && now >= state.ready;
-        state.data.locks.get(key).filter(|lock| votes && lock.until > now).map(|lock| lock.owner)
-    }
-
-    /// Whether an owner's final release came here.
-    fn has_released(&self, owner: Owner) -> bool {
-        self.lock().gone.contains(&owner)
+        let votes = !self.down && self.mark.is_some() && self.now >= self.ready;
+        self.lock_of(key).filter(|_| votes).map(|lock| lock.owner)
     }
 
     /// How many holds this server has.
     fn held(&self) -> usize {
-        let state = self.lock();
-        let now = self.clock(&state);
-        state.data.locks.values().filter(|lock| lock.until > now).count()
-    }
-
-    /// The state, if it runs, and the time.
-    fn awake(&self) -> Result<(MutexGuard<'_, State>, u64)> {
-        let mut state = self.lock();
-        if state.down {
-            return Err(Error::new(ErrorKind::Unavailable, "the server does not run"));
-        }
-        let now = self.clock(&state);
-        if state.mark.is_none() {
-            self.begin(&mut state, now);
-        }
-        Ok((state, now))
+        self.data.locks.values().filter(|lock| lock.until > self.now).count()
     }
 
     /// The greatest ballot of a key. What was forgotten is older than all that it stands for.
-    fn last_of(&self, state: &State, key: &Key, now: u64) -> u64 {
-        let known = state.data.last.get(key).filter(|(_, until)| *until > now).map_or(0, |(last, _)| *last);
-        known.max(state.minimum).max(now - micros(self.remembered) + micros(AHEAD))
+    fn last_of(&self, key: &Key) -> u64 {
+        let known =
+            self.data.last.get(key).filter(|(_, until)| *until > self.now).map_or(0, |(last, _)| *last);
+        known.max(self.minimum).max(self.after(AHEAD) - micros(self.remembered))
     }
 
-    fn vote(&self, state: &mut State, now: u64, bid: &Bid) -> Says {
-        if now < state.ready {
-            return Says::Silent { remaining: Duration::from_micros(state.ready - now) };
+    fn vote(&mut self, bid: &Bid) -> Says {
+        if self.now < self.ready {
+            return Says::Silent { remaining: Duration::from_micros(self.ready - self.now) };
         }
-        let held = state.data.locks.get(&bid.key).filter(|lock| lock.until > now).cloned();
-        let mine = held.as_ref().filter(|lock| lock.owner == bid.owner);
-        match (&held, mine) {
-            (Some(other), None) => {
-                let (remaining, holder) = (Duration::from_micros(other.until - now), None);
-                return Says::Held { remaining, holder };
+        let held = self.lock_of(&bid.key);
+        match held {
+            Some(other) if other.owner != bid.owner => {
+                return Says::Held { remaining: Duration::from_micros(other.until - self.now), holder: None };
             }
-            (None, None) if bid.again => return Says::Held { remaining: Duration::ZERO, holder: None },
+            Some(own) if own.ballot == bid.ballot => return Says::Yes,
+            None if bid.again => return Says::Held { remaining: Duration::ZERO, holder: None },
             _ => {}
         }
-        if mine.is_some_and(|lock| lock.ballot == bid.ballot) {
-            return Says::Yes;
-        }
-        let last = self.last_of(state, &bid.key, now);
+        let last = self.last_of(&bid.key);
         if bid.ballot < last || (bid.ballot == last && !self.is(Wrong::SameBallotTwice)) {
             return Says::Old { last };
         }
-        if bid.ballot > now + micros(AHEAD) {
+        if bid.ballot > self.after(AHEAD) {
             return Says::Far;
         }
-        let until = mine.filter(|_| bid.again).map_or(now + micros(bid.term), |lock| lock.until);
-        state.data.locks.insert(bid.key.clone(), Lock { owner: bid.owner, ballot: bid.ballot, until });
+        let until = held.filter(|_| bid.again).map_or(self.after(bid.term), |own| own.until);
+        self.data.locks.insert(bid.key.clone(), Lock { owner: bid.owner, ballot: bid.ballot, until });
         if !self.is(Wrong::BallotForgotten) {
-            let forgotten = now + micros(self.remembered);
-            state.data.last.insert(bid.key.clone(), (bid.ballot, forgotten));
+            self.data.last.insert(bid.key.clone(), (bid.ballot, self.after(self.remembered)));
         }
         Says::Yes
     }
 
-    fn renew_one(&self, state: &mut State, now: u64, held: &Held) -> Option<Duration> {
-        let (ballot, until) = (held.ballot.unwrap_or(0), now + micros(held.term));
-        let there = state.data.locks.get_mut(&held.key).filter(|lock| lock.until > now);
+    fn renew(&mut self, held: &Held) -> Option<Duration> {
+        let (ballot, until) = (held.ballot.unwrap_or(0), self.after(held.term));
+        let there = self.lock_of(&held.key);
         if self.is(Wrong::RenewalOverwrites) || (there.is_none() && self.is(Wrong::RenewalRecreates)) {
-            state.data.locks.insert(held.key.clone(), Lock { owner: held.owner, ballot, until });
+            self.data.locks.insert(held.key.clone(), Lock { owner: held.owner, ballot, until });
             return Some(held.term);
         }
         let lock = there.filter(|lock| lock.owner == held.owner && lock.ballot >= ballot)?;
-        lock.until = lock.until.max(until);
-        Some(Duration::from_micros(lock.until - now))
+        let until = lock.until.max(until);
+        self.data.locks.insert(held.key.clone(), Lock { until, ..lock });
+        Some(Duration::from_micros(until - self.now))
     }
 
-    fn release_one(&self, state: &mut State, now: u64, held: &Held, last: u64) -> bool {
-        let any = held.ballot.is_none() || self.is(Wrong::ReleaseOfLaterBids);
-        let is_own = |lock: &Lock| {
-            lock.owner == held.owner && (any || held.ballot.is_some_and(|ballot| lock.ballot <= ballot))
+    fn release(&mut self, held: &Held, last: u64) -> bool {
+        let is_own = |lock: Lock| {
+            lock.owner == held.owner
+                && (held.ballot.is_none_or(|ballot| lock.ballot <= ballot)
+                    || self.is(Wrong::ReleaseOfLaterBids))
         };
-        let there = state.data.locks.get(&held.key).filter(|lock| lock.until > now);
-        let there = there.is_some_and(|lock| is_own(lock) || self.is(Wrong::ReleaseOfAnybody));
+        let there =
+            self.lock_of(&held.key).is_some_and(|lock| is_own(lock) || self.is(Wrong::ReleaseOfAnybody));
         if there {
-            state.data.locks.remove(&held.key);
+            self.data.locks.remove(&held.key);
         }
         if held.ballot.is_none() {
-            state.gone.insert(held.owner);
+            self.gone.insert(held.owner);
         }
         if self.is(Wrong::ReleaseForgets) {
-            state.data.last.remove(&held.key);
-        } else if last <= now + micros(AHEAD)
-            && last > self.last_of(state, &held.key, now)
+            self.data.last.remove(&held.key);
+        } else if last <= self.after(AHEAD)
+            && last > self.last_of(&held.key)
             && !self.is(Wrong::ReleaseRaisesNothing)
         {
-            state.data.last.insert(held.key.clone(), (last, now + micros(self.remembered)));
+            self.data.last.insert(held.key.clone(), (last, self.after(self.remembered)));
         }
         there
     }
@@ -557,44 +493,43 @@ impl Node {
 
 impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Node({} ahead)", self.lock().ahead)
+        write!(f, "Node({} ahead)", self.state().ahead)
     }
 }
 
 #[async_trait]
 impl Voter for Node {
     async fn bid(&self, bids: &[Bid]) -> Result<Votes> {
-        let (mut state, clock) = self.awake()?;
-        Ok(Votes { clock, says: bids.iter().map(|bid| self.vote(&mut state, clock, bid)).collect() })
+        let mut state = self.awake()?;
+        Ok(Votes { clock: state.now, says: bids.iter().map(|bid| state.vote(bid)).collect() })
     }
 
     async fn renew(&self, holds: &[Held]) -> Result<Vec<Option<Duration>>> {
-        let (mut state, now) = self.awake()?;
-        if now < state.ready {
+        let mut state = self.awake()?;
+        if state.now < state.ready {
             return Err(Error::new(ErrorKind::Unavailable, "it does not vote yet"));
         }
-        Ok(holds.iter().map(|held| self.renew_one(&mut state, now, held)).collect())
+        Ok(holds.iter().map(|held| state.renew(held)).collect())
     }
 
     async fn release(&self, backs: &[Return]) -> Result<Vec<Option<bool>>> {
-        let (mut state, now) = self.awake()?;
-        let mut there = |back: &Return| Some(self.release_one(&mut state, now, &back.held, back.last));
-        Ok(backs.iter().map(&mut there).collect())
+        let mut state = self.awake()?;
+        Ok(backs.iter().map(|back| Some(state.release(&back.held, back.last))).collect())
     }
 
     async fn silent(&self) -> Result<Option<Silent>> {
-        let (state, now) = self.awake()?;
+        let state = self.awake()?;
         let mark = state.mark.unwrap_or_default().to_be_bytes().to_vec();
-        let remembers =
-            (!state.lost || self.is(Wrong::LossUnseen)).then(|| Duration::from_micros(now - state.born));
-        Ok((now < state.ready).then_some(Silent { mark, remembers }))
+        let remembers = (!state.lost || state.is(Wrong::LossUnseen))
+            .then(|| Duration::from_micros(state.now - state.born));
+        Ok((state.now < state.ready).then_some(Silent { mark, remembers }))
     }
 
     async fn forgot(&self, mark: &[u8], age: Duration) -> Result<()> {
-        let (mut state, now) = self.awake()?;
+        let mut state = self.awake()?;
         if state.mark.is_some_and(|own| own.to_be_bytes() == mark) {
-            let (since, apart) = (now - micros(age), 2 * micros(AHEAD));
-            let silence = micros(silence(self.longest_term)).max(apart);
+            let (since, apart) = (state.now - micros(age), 2 * micros(AHEAD));
+            let silence = micros(silence(state.longest_term)).max(apart);
             (state.minimum, state.ready) =
                 (state.minimum.min(since + apart), state.ready.min(since + silence));
         }
@@ -602,12 +537,11 @@ impl Voter for Node {
     }
 
     async fn look(&self, key: &Key) -> Result<Option<Holder>> {
-        let (state, now) = self.awake()?;
-        let lock = state.data.locks.get(key).filter(|lock| lock.until > now);
-        Ok(lock.map(|lock| Holder {
+        let state = self.awake()?;
+        Ok(state.lock_of(key).map(|lock| Holder {
             owner: Some(lock.owner),
             mode: Mode::Exclusive,
-            remaining: Duration::from_micros(lock.until - now),
+            remaining: Duration::from_micros(lock.until - state.now),
             raw: Some(lock.ballot),
             host: None,
             since_unix_ms: None,
@@ -616,7 +550,7 @@ impl Voter for Node {
     }
 
     async fn list(&self, starts_with: &str, _: Option<&str>) -> Result<Page> {
-        let (state, _) = self.awake()?;
+        let state = self.awake()?;
         let keys = state.data.locks.keys().filter(|key| key.as_str().starts_with(starts_with));
         Ok(Page { keys: keys.cloned().collect(), next: None })
     }
@@ -702,7 +636,7 @@ const IMPATIENCE: Duration = Duration::from_millis(80);
 
 /// A connection to a voter, as a client with a mistake sees it.
 struct WrongVoter {
-    inner: Arc<dyn Voter>,
+    inner: ChaosVoter,
     wrong: Wrong,
     /// How long each hold lasted after the last round of renewals that was answered.
     rounds: Mutex<HashMap<Owner, Option<Duration>>>,

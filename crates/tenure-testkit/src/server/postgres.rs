@@ -3,13 +3,14 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Mutex;
 
 use rustix::process::Signal;
 use sqlx::postgres::{PgConnectOptions, PgConnection, PgSslMode};
 use sqlx::{AssertSqlSafe, Executor as _, Row as _, ValueRef as _};
 
 use super::process::{Server, run, until};
-use super::sql::{Database, Dialect, Operator, Rows, Shared, Sql, SqlOptions, USER, texts};
+use super::sql::{Database, Dialect, Rows, Shared, Sql, SqlOptions, USER, texts};
 
 /// The superuser, which needs no password.
 const SUPERUSER: &str = "postgres";
@@ -179,8 +180,8 @@ fn create_with(server: &Server<Sql<Postgres>>, name: &str, script: &str) -> io::
     let model = server.administer(&number)?.into_iter().flatten().flatten().next().unwrap_or_default();
     if server.administer(&format!("select 1 from pg_database where datname = '{model}'"))?.is_empty() {
         Postgres::create_database(server, &model)?;
-        let operator = Operator::start::<Postgres>(Postgres::superuser(server, &model))?;
-        operator.ask(&format!("set session authorization {}; {script}", owner(server)))?;
+        let script = format!("set session authorization {}; {script}", owner(server));
+        server.ask(&Mutex::default(), &model, &script)?;
     }
     create_from(server, name, &model)
 }
@@ -210,7 +211,7 @@ impl PostgresServer {
             run(copy)?;
             Ok(server)
         })?;
-        let standby = Database::of(server, self.database().to_owned())?;
+        let standby = Database::of(server, self.database().to_owned(), "");
         standby.spoil();
         Ok(standby)
     }

@@ -5,17 +5,17 @@
 
 use std::fmt;
 use std::io;
-use std::marker::PhantomData;
 use std::net::SocketAddr;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{OnceLock, mpsc};
+use std::sync::{LazyLock, Mutex, OnceLock, PoisonError};
 
 use rand::Rng;
 use rustix::process::Signal;
 use sqlx::{Column as _, Connection, Row};
+use tokio::runtime::{Builder, Runtime};
 
 use super::Data;
 use super::pool::Pool;
@@ -47,7 +47,7 @@ pub struct SqlOptions {
 /// What differs between the databases.
 pub trait Dialect: fmt::Debug + Send + Sync + Sized + 'static {
     /// The type of a connection.
-    type Connection: Connection + Send;
+    type Connection: Connection + fmt::Debug;
 
     /// The database's name in messages and folders.
     const NAME: &'static str;
@@ -142,19 +142,21 @@ impl<D: Dialect> Shared<D> {
     }
 }
 
+/// A connection from outside the code under test, kept from one request to the next.
+type Operator<D> = Mutex<Option<<D as Dialect>::Connection>>;
+
 /// The state of a server, independent of any test's database.
 #[derive(Debug)]
-pub struct Sql<D> {
+pub struct Sql<D: Dialect> {
     pub(super) options: SqlOptions,
-    admin: OnceLock<Operator>,
+    admin: Operator<D>,
     /// Emptied databases for reuse: the script that created the tables, and the name.
     kept: Pool<(String, String)>,
-    dialect: PhantomData<D>,
 }
 
-impl<D> Sql<D> {
+impl<D: Dialect> Sql<D> {
     pub(super) fn new(options: SqlOptions) -> Sql<D> {
-        Sql { options, admin: OnceLock::new(), kept: Pool::new(), dialect: PhantomData }
+        Sql { options, admin: Mutex::default(), kept: Pool::new() }
     }
 }
 
@@ -193,16 +195,50 @@ impl<D: Dialect> Server<Sql<D>> {
 
     /// Runs statements as the superuser, in no test's database.
     pub(super) fn administer(&self, sql: &str) -> io::Result<Rows> {
-        let start = || Operator::start::<D>(D::superuser(self, D::FIRST)).expect("a test can start a thread");
-        self.store.admin.get_or_init(start).ask(sql)
+        self.ask(&self.store.admin, D::FIRST, sql)
     }
+
+    /// Runs statements as the superuser, and blocks until the reply arrives. Reconnects when needed.
+    pub(super) fn ask(&self, operator: &Operator<D>, database: &str, sql: &str) -> io::Result<Rows> {
+        let mut operator = operator.lock().unwrap_or_else(PoisonError::into_inner);
+        // Put back only after a success: otherwise it may be in the middle of a transaction, or of a reply.
+        let (mut kept, options) = (operator.take(), D::superuser(self, database));
+        let work = async move {
+            if let Some(connection) = &mut kept
+                && connection.ping().await.is_err()
+            {
+                kept = None;
+            }
+            let mut connection = match kept {
+                Some(connection) => connection,
+                None => D::Connection::connect_with(&options).await?,
+            };
+            Ok((D::ask(&mut connection, sql.to_owned()).await?, connection))
+        };
+        let (rows, connection) =
+            block_on(work).map_err(|error| io::Error::other(format!("{sql}: {error}")))?;
+        *operator = Some(connection);
+        Ok(rows)
+    }
+}
+
+/// Runs a request on another thread, since the caller may be inside a runtime.
+fn block_on<T: Send>(work: impl Future<Output = sqlx::Result<T>> + Send) -> sqlx::Result<T> {
+    // Connections belong to the runtime that opened them.
+    static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+        Builder::new_current_thread().enable_all().build().expect("a test can make a runtime")
+    });
+    let run = || RUNTIME.block_on(async { tokio::time::timeout(HANG, work).await });
+    let answer = std::thread::scope(|scope| scope.spawn(run).join());
+    let answer = answer.map_err(|_| io::Error::other("the operator is gone"))?;
+    answer.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "no answer in time"))?
 }
 
 /// A running server, and a database in it that no other test uses.
 #[derive(Debug)]
 pub struct Database<D: Dialect> {
-    // Declared before the server, so that connections close first.
-    operator: Option<Operator>,
+    operator: Operator<D>,
+    /// `Some` until this is dropped.
     server: Option<Server<Sql<D>>>,
     name: String,
     /// The script that created the tables.
@@ -258,9 +294,7 @@ impl<D: Dialect> Database<D> {
                 name
             }
         };
-        let mut database = Database::of(server, name)?;
-        script.clone_into(&mut database.script);
-        Ok(database)
+        Ok(Database::of(server, name, script))
     }
 
     /// Declares that only rows of locks were changed: the next test that needs these tables gets them, emptied. Creating them
@@ -269,10 +303,9 @@ impl<D: Dialect> Database<D> {
         self.reusable.store(true, Ordering::SeqCst);
     }
 
-    pub(super) fn of(server: Server<Sql<D>>, name: String) -> io::Result<Database<D>> {
-        let operator = Some(Operator::start::<D>(D::superuser(&server, &name))?);
-        let (script, spoilt, reusable) = Default::default();
-        Ok(Database { operator, server: Some(server), name, script, spoilt, reusable })
+    pub(super) fn of(server: Server<Sql<D>>, name: String, script: &str) -> Database<D> {
+        let (operator, spoilt, reusable) = Default::default();
+        Database { operator, server: Some(server), name, script: script.to_owned(), spoilt, reusable }
     }
 
     /// The database of this test.
@@ -307,7 +340,7 @@ impl<D: Dialect> Database<D> {
     /// # Errors
     /// If the server does not reply, or refuses.
     pub fn try_sql(&self, sql: &str) -> io::Result<Rows> {
-        self.operator.as_ref().expect("it is there until it is dropped").ask(sql)
+        self.ask(&self.operator, &self.name, sql)
     }
 
     /// As [`try_sql`](Database::try_sql), for statements that must succeed.
@@ -369,7 +402,8 @@ impl<D: Dialect> Drop for Database<D> {
             D::empty(self);
             self.store.kept.give((self.script.clone(), self.name.clone()));
         }
-        self.operator = None;
+        // The connection closes before its database or its server goes.
+        self.operator = Mutex::default();
         let Some(server) = self.server.take() else { return };
         let SqlOptions { own_clock, extra, .. } = &server.store.options;
         let clean = !self.spoilt.load(Ordering::SeqCst) && !own_clock && extra.is_empty();
@@ -387,70 +421,4 @@ pub(super) fn texts<R: Row>(
     text: impl Fn(&R, usize) -> sqlx::Result<Option<String>>,
 ) -> sqlx::Result<Rows> {
     rows.iter().map(|row| row.columns().iter().map(|column| text(row, column.ordinal())).collect()).collect()
-}
-
-type Question = (String, mpsc::SyncSender<sqlx::Result<Rows>>);
-
-/// A thread with a connection from outside the code under test, which reconnects when needed: for callers that cannot
-/// wait asynchronously.
-pub(super) struct Operator {
-    questions: tokio::sync::mpsc::UnboundedSender<Question>,
-}
-
-impl fmt::Debug for Operator {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Operator")
-    }
-}
-
-impl Operator {
-    /// Starts the thread. It ends when this is dropped.
-    pub(super) fn start<D: Dialect>(options: <D::Connection as Connection>::Options) -> io::Result<Operator> {
-        let (questions, asked) = tokio::sync::mpsc::unbounded_channel();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        std::thread::Builder::new()
-            .name("operator".to_owned())
-            .spawn(move || runtime.block_on(answer::<D>(options, asked)))?;
-        Ok(Operator { questions })
-    }
-
-    /// Sends statements, and blocks until the reply arrives.
-    pub(super) fn ask(&self, sql: &str) -> io::Result<Rows> {
-        let (to, answer) = mpsc::sync_channel(1);
-        let gone = |_| io::Error::other("the operator is gone");
-        self.questions.send((sql.to_owned(), to)).map_err(|_| gone(()))?;
-        match answer.recv_timeout(HANG * 2) {
-            Ok(answer) => answer.map_err(|error| io::Error::other(format!("{sql}: {error}"))),
-            Err(_) => Err(gone(())),
-        }
-    }
-}
-
-async fn answer<D: Dialect>(
-    options: <D::Connection as Connection>::Options,
-    mut asked: tokio::sync::mpsc::UnboundedReceiver<Question>,
-) {
-    let mut kept: Option<D::Connection> = None;
-    while let Some((sql, to)) = asked.recv().await {
-        let work = async {
-            if let Some(connection) = &mut kept
-                && connection.ping().await.is_err()
-            {
-                kept = None;
-            }
-            let connection = match kept.take() {
-                Some(connection) => kept.insert(connection),
-                None => kept.insert(D::Connection::connect_with(&options).await?),
-            };
-            D::ask(connection, sql).await
-        };
-        let answer = tokio::time::timeout(HANG, work).await;
-        if !matches!(answer, Ok(Ok(_))) {
-            // The connection may be in the middle of a transaction, or of a reply.
-            kept = None;
-        }
-        let late = |_| Err(sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, "no answer in time")));
-        // The caller may have stopped waiting.
-        let _ = to.send(answer.unwrap_or_else(late));
-    }
 }

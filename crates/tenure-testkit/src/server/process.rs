@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -98,18 +98,18 @@ impl<S: Store> Server<S> {
 
     /// Starts a new server and waits until it is ready; retries with another if a process took one of its ports.
     pub(super) fn started(mut new: impl FnMut() -> io::Result<Server<S>>) -> io::Result<Server<S>> {
-        for _ in 1..STARTS {
+        let mut starts = 1..STARTS;
+        loop {
             let server = new()?;
+            let is_taken = || server.log().to_lowercase().contains("address already in use");
             match server.launch() {
-                Err(_) if server.log().to_lowercase().contains("address already in use") => {}
+                Err(_) if is_taken() && starts.next().is_some() => {}
                 launched => return launched.map(|()| server),
             }
         }
-        let last = new()?;
-        last.launch().map(|()| last)
     }
 
-    pub(super) fn launch(&self) -> io::Result<()> {
+    fn launch(&self) -> io::Result<()> {
         self.spawn()?;
         self.wait()
     }
@@ -128,18 +128,18 @@ impl<S: Store> Server<S> {
 
     /// Waits until the server is ready for clients.
     pub(super) fn wait(&self) -> io::Result<()> {
-        let deadline = Instant::now() + HANG;
+        let begun = Instant::now();
         let failed = loop {
-            if self.lock().as_mut().is_none_or(|process| !matches!(process.ended(), Ok(None))) {
+            if !self.lock().as_mut().is_some_and(Process::runs) {
                 break "it ended";
             }
             if S::serves(self) {
                 return Ok(());
             }
-            if Instant::now() > deadline {
+            if begun.elapsed() > HANG {
                 break "it did not answer in time";
             }
-            std::thread::sleep(pause(deadline - HANG));
+            std::thread::sleep(pause(begun));
         };
         self.kill();
         let (name, log) = (S::NAME, tail(&self.log()));
@@ -248,7 +248,8 @@ impl<S: Store> Server<S> {
     /// Shuts the server down with a signal, as an operator does.
     pub(super) fn end_by(&self, signal: Signal) {
         if let Some(mut process) = self.lock().take() {
-            process.end_by(signal, ENDS_WITHIN);
+            let _ = (process.resume(), process.signal(signal));
+            poll(ENDS_WITHIN, || (!process.runs()).then_some(()));
         }
     }
 
@@ -279,19 +280,29 @@ impl<S: Store> Drop for Server<S> {
 
 /// Whether a program prints its version, which shows that it can be started.
 pub(super) fn is_installed(program: impl AsRef<Path>, asked: &str) -> bool {
-    Command::new(program.as_ref()).arg(asked).output().is_ok_and(|said| said.status.success())
+    Command::new(program.as_ref()).arg(asked).output().is_ok_and(|output| output.status.success())
+}
+
+/// Polls until something is found; `None` after `limit`.
+pub(super) fn poll<T>(limit: Duration, mut find: impl FnMut() -> Option<T>) -> Option<T> {
+    let begun = Instant::now();
+    loop {
+        let found = find();
+        if found.is_some() || begun.elapsed() > limit {
+            return found;
+        }
+        std::thread::sleep((begun.elapsed() / 3).clamp(Duration::from_millis(1), Duration::from_millis(20)));
+    }
+}
+
+/// Waits until something is found, and fails on a hang.
+pub(super) fn wait_for<T>(what: &str, find: impl FnMut() -> Option<T>) -> io::Result<T> {
+    poll(HANG, find).ok_or_else(|| io::Error::other(format!("not within {HANG:?}: {what}")))
 }
 
 /// Waits until a condition holds.
 pub(super) fn until(what: &str, mut is_so: impl FnMut() -> bool) -> io::Result<()> {
-    let deadline = Instant::now() + HANG;
-    while !is_so() {
-        if Instant::now() > deadline {
-            return Err(io::Error::other(format!("not within {HANG:?}: {what}")));
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    Ok(())
+    wait_for(what, || is_so().then_some(()))
 }
 
 pub(crate) fn loopback(port: u16) -> SocketAddr {
@@ -314,10 +325,8 @@ impl Process {
     /// If the program cannot be started.
     pub fn start(mut command: Command, log: &Path, home: Option<&Path>) -> io::Result<Process> {
         let log = File::options().create(true).append(true).open(log)?;
-        let child =
-            command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn().map_err(|error| {
-                io::Error::new(error.kind(), format!("{:?}: {error}", command.get_program()))
-            })?;
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        let child = command.spawn().map_err(|error| not_started(&command, &error))?;
         let mut process = Process { child, watchdog: None };
         process.watchdog = Some(Watchdog::start(Some(process.id()), home)?);
         Ok(process)
@@ -346,11 +355,8 @@ impl Process {
         self.signal(Signal::STOP)?;
         self.signal_children(Signal::STOP);
         // A thread keeps serving until the signal reaches it, which takes a while on a busy machine.
-        let all = || children(self.id()).into_iter().chain([Pid::from_child(&self.child)]);
-        let begun = Instant::now();
-        while all().any(is_at_work) && begun.elapsed() < HANG {
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        let all = || self.children().into_iter().chain([Pid::from_child(&self.child)]);
+        poll(HANG, || all().all(|process| is_in(process, "TtZX")).then_some(()));
         Ok(())
     }
 
@@ -363,51 +369,38 @@ impl Process {
         self.signal(Signal::CONT)
     }
 
-    /// Sends a signal and waits up to `limit` for the process to exit. Returns whether it exited.
-    pub(crate) fn end_by(&mut self, signal: Signal, limit: Duration) -> bool {
-        let deadline = Instant::now() + limit;
-        let _ = (self.resume(), self.signal(signal));
-        while Instant::now() < deadline {
-            if !matches!(self.ended(), Ok(None)) {
-                return true;
-            }
-            std::thread::sleep(Duration::from_millis(2));
-        }
-        false
+    fn runs(&mut self) -> bool {
+        matches!(self.ended(), Ok(None))
     }
 
     fn signal(&self, signal: Signal) -> io::Result<()> {
         Ok(kill_process(Pid::from_child(&self.child), signal)?)
     }
 
+    fn children(&self) -> Vec<Pid> {
+        let lists = of_threads(Pid::from_child(&self.child), "children").join(" ");
+        lists.split_whitespace().filter_map(|number| Pid::from_raw(number.parse().ok()?)).collect()
+    }
+
     fn signal_children(&self, signal: Signal) {
-        for child in children(self.id()) {
+        for child in self.children() {
             // A child that has exited needs no signal.
             let _ = kill_process(child, signal);
         }
     }
 }
 
-/// Whether a thread of a process may still run.
-fn is_at_work(process: Pid) -> bool {
-    let threads = std::fs::read_dir(format!("/proc/{}/task", process.as_raw_nonzero()));
-    threads.into_iter().flatten().flatten().any(|thread| {
-        let stat = std::fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
-        let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
-        state.is_some_and(|state| !"TtZX".contains(state))
-    })
-}
-
 impl Drop for Process {
     fn drop(&mut self) {
-        if matches!(self.ended(), Ok(None)) {
+        if self.runs() {
             // Works on a stopped process too. An error means that it has ended already.
             let _ = self.pause();
-            let children = children(self.id());
+            let children = self.children();
             self.signal_children(Signal::KILL);
             let _ = self.child.kill();
             let _ = self.child.wait();
-            wait_for(&children);
+            // Their shared resources are free once they are gone, or zombies.
+            poll(Duration::from_secs(5), || children.iter().all(|child| is_in(*child, "ZX")).then_some(()));
         }
         let _ = self.child.wait();
         // libfaketime (see `use_clock`) leaves these files behind when the process is killed.
@@ -417,24 +410,16 @@ impl Drop for Process {
     }
 }
 
-/// The children of a process, as `/proc` lists them.
-fn children(id: u32) -> Vec<Pid> {
-    let threads = std::fs::read_dir(format!("/proc/{id}/task")).into_iter().flatten().flatten();
-    let lists = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok());
-    let numbers = lists.flat_map(|list| list.split_whitespace().map(str::to_owned).collect::<Vec<_>>());
-    numbers.filter_map(|number| Pid::from_raw(number.parse().ok()?)).collect()
+/// What a file of `/proc` says for each thread of a process.
+fn of_threads(process: Pid, file: &str) -> Vec<String> {
+    let threads = std::fs::read_dir(format!("/proc/{}/task", process.as_raw_nonzero())).into_iter().flatten();
+    threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join(file)).ok()).collect()
 }
 
-/// Waits until killed processes are gone or are zombies, so that their shared resources are free.
-fn wait_for(killed: &[Pid]) {
-    let lives = |id: &Pid| {
-        let status = std::fs::read_to_string(format!("/proc/{}/stat", id.as_raw_nonzero()));
-        status.is_ok_and(|status| !status.contains(") Z ") && !status.contains(") X "))
-    };
-    let deadline = Instant::now() + Duration::from_secs(5);
-    while killed.iter().any(lives) && Instant::now() < deadline {
-        std::thread::sleep(Duration::from_millis(1));
-    }
+/// Whether each thread that is left of a process is in one of these states.
+fn is_in(process: Pid, states: &str) -> bool {
+    let state = |stat: &String| stat.rsplit_once(") ")?.1.chars().next();
+    of_threads(process, "stat").iter().filter_map(state).all(|state| states.contains(state))
 }
 
 /// The watchdog's script. It waits for the end of its input, which comes when the process that holds the other end
@@ -458,9 +443,7 @@ fi
 
 /// A shell that outlives this process by just as long as it takes to clean up after it.
 #[derive(Debug)]
-pub(crate) struct Watchdog {
-    shell: Child,
-}
+pub(crate) struct Watchdog(Child);
 
 impl Watchdog {
     /// Watches over a process, a folder, or both.
@@ -470,15 +453,15 @@ impl Watchdog {
         shell.arg(home.map(Path::as_os_str).unwrap_or_default());
         // A group of its own, so that a signal to that of the tests leaves it alone.
         shell.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-        Ok(Watchdog { shell: shell.spawn()? })
+        shell.spawn().map(Watchdog)
     }
 }
 
 impl Drop for Watchdog {
     fn drop(&mut self) {
         // Before its input ends: there is nothing to clean up any more.
-        let _ = self.shell.kill();
-        let _ = self.shell.wait();
+        let _ = self.0.kill();
+        let _ = self.0.wait();
     }
 }
 
@@ -535,34 +518,29 @@ impl Account {
             return Ok(None);
         }
         let accounts = std::fs::read_to_string("/etc/passwd")?;
-        let line = accounts.lines().map(|line| line.split(':').collect::<Vec<_>>());
-        let mut found = line.filter(|parts| parts.first() == Some(&name)).filter_map(|parts| {
-            Some(Account { user: parts.get(2)?.parse().ok()?, group: parts.get(3)?.parse().ok()? })
+        let account = accounts.lines().find_map(|line| {
+            let mut ids = line.strip_prefix(name)?.strip_prefix(':')?.split(':').skip(1);
+            Some(Account { user: ids.next()?.parse().ok()?, group: ids.next()?.parse().ok()? })
         });
-        match found.next() {
-            Some(account) => Ok(Some(account)),
-            None => Err(io::Error::other(format!("there is no user {name} to run the server as"))),
-        }
+        account
+            .map(Some)
+            .ok_or_else(|| io::Error::other(format!("there is no user {name} to run the server as")))
     }
 }
 
-/// Runs a program and returns its output; fails unless the program succeeds.
-pub(crate) fn run(mut command: Command) -> io::Result<String> {
-    let output = command
-        .output()
-        .map_err(|error| io::Error::new(error.kind(), format!("{:?}: {error}", command.get_program())))?;
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    match output.status.success() {
-        true => Ok(said),
-        false => {
-            let complaint = String::from_utf8_lossy(&output.stderr);
-            Err(io::Error::other(format!(
-                "{:?}: {}\n{said}{complaint}",
-                command.get_program(),
-                output.status
-            )))
-        }
+/// Runs a program; fails unless the program succeeds.
+pub(super) fn run(mut command: Command) -> io::Result<()> {
+    let Output { status, stdout, stderr } =
+        command.output().map_err(|error| not_started(&command, &error))?;
+    if status.success() {
+        return Ok(());
     }
+    let (stdout, stderr) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
+    Err(io::Error::other(format!("{:?}: {status}\n{stdout}{stderr}", command.get_program())))
+}
+
+fn not_started(command: &Command, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{:?}: {error}", command.get_program()))
 }
 
 /// The last lines of a log.

@@ -4,14 +4,16 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tempfile::TempDir;
 
 use super::Data;
-use super::process::{Server, Store, loopback, until, write_certificate};
+use super::process::{Server, Store, loopback, poll, until, wait_for, write_certificate};
 use crate::patience::HANG;
 use crate::raw::{Raw, Value};
+
+const REPLICATION: [&str; 2] = ["INFO", "replication"];
 
 /// A server's role in a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -122,12 +124,8 @@ impl Store for Redis {
     }
 
     fn serves(server: &RedisServer) -> bool {
-        let ask = || {
-            let mut raw = server.raw(0)?;
-            raw.demand(&["PING"])?;
-            raw.demand(&["INFO", "server"])
-        };
-        let information = ask().ok().and_then(Value::text).unwrap_or_default();
+        let information =
+            server.demand(&["PING"]).map(|_| server.text(&["INFO", "server"])).unwrap_or_default();
         let id = information.lines().find_map(|line| line.strip_prefix("process_id:")?.parse().ok());
         let answers = id.is_some() && id == server.process_id();
         answers && (server.store.0.member != Member::Alone || server.takes_over().is_ok())
@@ -201,11 +199,22 @@ impl RedisServer {
         Raw::connect(self.address(), self.password(), database, HANG)
     }
 
-    /// The reply to `CLUSTER INFO`, or to `INFO replication` if `of` is empty.
-    fn info(&self, of: &str) -> String {
-        let words = if of.is_empty() { ["INFO", "replication"] } else { [of, "INFO"] };
-        let said = self.raw(0).and_then(|mut raw| raw.demand(&words));
-        said.ok().and_then(Value::text).unwrap_or_default()
+    /// Sends one command on a connection of its own; a refusal is an error.
+    fn demand(&self, words: &[&str]) -> io::Result<Value> {
+        self.raw(0)?.demand(words)
+    }
+
+    /// The reply to a command; empty if there is none.
+    fn text(&self, words: &[&str]) -> String {
+        self.demand(words).ok().and_then(Value::text).unwrap_or_default()
+    }
+
+    fn is_primary(&self) -> bool {
+        self.text(&REPLICATION).contains("role:master")
+    }
+
+    fn serves_its_slots(&self) -> bool {
+        self.text(&["CLUSTER", "INFO"]).contains("cluster_state:ok")
     }
 
     /// A primary serves no client for two seconds after its start. So a lone node starts as a replica without a primary,
@@ -220,12 +229,11 @@ impl RedisServer {
     }
 
     fn takes_over(&self) -> io::Result<()> {
-        if !self.info("CLUSTER").contains("cluster_state:ok") {
+        if !self.serves_its_slots() {
             return Err(io::Error::other("it does not serve its slots"));
         }
-        let mut raw = self.raw(0)?;
-        raw.demand(&["CLUSTER", "FAILOVER", "TAKEOVER"])?;
-        raw.demand(&["CLUSTER", "FORGET", IDS[1]]).map(drop)
+        self.demand(&["CLUSTER", "FAILOVER", "TAKEOVER"])?;
+        self.demand(&["CLUSTER", "FORGET", IDS[1]]).map(drop)
     }
 }
 
@@ -304,9 +312,9 @@ impl RedisCluster {
             raw.demand(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus])?;
         }
         let all = format!("cluster_known_nodes:{}\r", cluster.nodes.len());
-        cluster.until("all know each other", |node| node.info("CLUSTER").contains(&all))?;
+        cluster.until("all know each other", |node| node.text(&["CLUSTER", "INFO"]).contains(&all))?;
         for (node, primary) in cluster.nodes[primaries..].iter().zip(&cluster.ids) {
-            node.raw(0)?.demand(&["CLUSTER", "REPLICATE", primary])?;
+            node.demand(&["CLUSTER", "REPLICATE", primary])?;
         }
         cluster.agree()?;
         Ok(cluster)
@@ -318,10 +326,8 @@ impl RedisCluster {
     /// If that takes too long.
     pub fn agree(&self) -> io::Result<()> {
         self.until("all nodes agree", |node| {
-            let replication = node.info("");
-            let follows =
-                replication.contains("role:master") || replication.contains("master_link_status:up");
-            follows && node.info("CLUSTER").contains("cluster_state:ok")
+            let follows = node.is_primary() || node.text(&REPLICATION).contains("master_link_status:up");
+            follows && node.serves_its_slots()
         })
     }
 
@@ -344,13 +350,13 @@ impl RedisCluster {
     /// The URL for clients, which names all nodes.
     #[must_use]
     pub fn url(&self) -> String {
-        let place = |node: &RedisServer| node.tls_address().unwrap_or(node.address()).to_string();
-        let places: Vec<String> = self.nodes.iter().map(place).collect();
+        let address = |node: &RedisServer| node.tls_address().unwrap_or(node.address()).to_string();
+        let addresses: Vec<String> = self.nodes.iter().map(address).collect();
         match &self.tls {
-            None => format!("redis+cluster://{}", places.join(",")),
+            None => format!("redis+cluster://{}", addresses.join(",")),
             Some(folder) => {
                 let ca = folder.path().join("certificate.pem");
-                format!("rediss+cluster://{}?ca={}", places.join(","), ca.display())
+                format!("rediss+cluster://{}?ca={}", addresses.join(","), ca.display())
             }
         }
     }
@@ -361,7 +367,7 @@ impl RedisCluster {
     /// If no node answers.
     #[must_use]
     pub fn slot(&self, name: &str) -> String {
-        let ask = |node: &RedisServer| node.raw(0).ok()?.demand(&["CLUSTER", "KEYSLOT", name]).ok()?.int();
+        let ask = |node: &RedisServer| node.demand(&["CLUSTER", "KEYSLOT", name]).ok()?.int();
         self.nodes.iter().find_map(ask).expect("a node answers").to_string()
     }
 
@@ -371,23 +377,11 @@ impl RedisCluster {
     /// If no node becomes the primary in time.
     #[must_use]
     pub fn pair(&self, name: &str) -> (usize, usize) {
-        let deadline = Instant::now() + HANG;
-        loop {
-            let has = |node: &RedisServer| {
-                node.info("").contains("role:master")
-                    && node
-                        .raw(0)
-                        .and_then(|mut raw| raw.ask(&["EXISTS", name]))
-                        .is_ok_and(|said| said.int().is_some())
-            };
-            if let Some(primary) = self.nodes.iter().position(has) {
-                // Pairs never change: a failover only swaps the roles within a pair.
-                let half = self.nodes.len() / 2;
-                return (primary, (primary + half) % self.nodes.len());
-            }
-            assert!(Instant::now() < deadline, "no node has {name}");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        let has = |node: &RedisServer| node.is_primary() && node.demand(&["EXISTS", name]).is_ok();
+        let primary =
+            poll(HANG, || self.nodes.iter().position(has)).unwrap_or_else(|| panic!("no node has {name}"));
+        // Pairs never change: a failover only swaps the roles within a pair.
+        (primary, (primary + self.nodes.len() / 2) % self.nodes.len())
     }
 
     /// Starts migrating a slot between two nodes. Until the migration ends, neither accepts requests for names that it lacks.
@@ -395,8 +389,8 @@ impl RedisCluster {
     /// # Errors
     /// If a node refuses.
     pub fn open_slot(&self, slot: &str, from: usize, to: usize) -> io::Result<()> {
-        self.nodes[to].raw(0)?.demand(&["CLUSTER", "SETSLOT", slot, "IMPORTING", &self.ids[from]])?;
-        self.nodes[from].raw(0)?.demand(&["CLUSTER", "SETSLOT", slot, "MIGRATING", &self.ids[to]])?;
+        self.nodes[to].demand(&["CLUSTER", "SETSLOT", slot, "IMPORTING", &self.ids[from]])?;
+        self.nodes[from].demand(&["CLUSTER", "SETSLOT", slot, "MIGRATING", &self.ids[to]])?;
         Ok(())
     }
 
@@ -432,12 +426,8 @@ impl RedisCluster {
         for _ in 0..10 {
             // A replica that is still catching up abandons the failover after some seconds.
             node.raw(0)?.ask(&["CLUSTER", "FAILOVER"])?;
-            let deadline = Instant::now() + HANG / 10;
-            while Instant::now() < deadline {
-                if node.info("").contains("role:master") {
-                    return self.agree();
-                }
-                std::thread::sleep(Duration::from_millis(20));
+            if poll(HANG / 10, || node.is_primary().then_some(())).is_some() {
+                return self.agree();
             }
         }
         Err(io::Error::other("the replica does not take over"))
@@ -488,18 +478,9 @@ impl Store for Watch {
 
     /// Also shortens the sentinel's intervals: by default it takes seconds to discover the others.
     fn serves(server: &Sentinel) -> bool {
-        let mut words = vec!["SENTINEL", "DEBUG", "min-link-reconnect-period", "200"];
-        words.extend([
-            "publish-period",
-            "100",
-            "info-period",
-            "200",
-            "ask-period",
-            "200",
-            "tilt-period",
-            "500",
-        ]);
-        server.ask(&words).is_ok()
+        let command = "SENTINEL DEBUG min-link-reconnect-period 200 publish-period 100 info-period 200 \
+                       ask-period 200 tilt-period 500";
+        server.ask(&command.split(' ').collect::<Vec<_>>()).is_ok()
     }
 }
 
@@ -588,7 +569,7 @@ impl WatchedRedis {
 
     /// Whether both replicas follow the primary.
     fn is_in_step(&self) -> bool {
-        self.servers[0].info("").matches("state=online").count() == 2
+        self.servers[0].text(&REPLICATION).matches("state=online").count() == 2
     }
 
     /// The servers and the sentinels, for a caller that has to own them.
@@ -615,21 +596,18 @@ impl WatchedRedis {
     /// If they do not agree in time.
     pub fn successor_of(&self, server: usize) -> io::Result<usize> {
         let old = self.servers[server].address();
-        let mut successor = None;
-        until("the sentinels name another primary", || {
+        wait_for("the sentinels name another primary", || {
             let mut named: Vec<_> = self.sentinels.iter().filter_map(Sentinel::names).collect();
             named.dedup();
-            let [new] = named[..] else { return false };
-            successor = self.servers.iter().position(|server| server.address() == new && new != old);
-            successor.is_some()
-        })?;
-        successor.ok_or_else(|| io::Error::other("no primary was named"))
+            let [new] = named[..] else { return None };
+            self.servers.iter().position(|server| server.address() == new && new != old)
+        })
     }
 
     /// The URL for clients.
     #[must_use]
     pub fn url(&self) -> String {
-        let places: Vec<String> = self.sentinels.iter().map(|it| it.address().to_string()).collect();
-        format!("redis+sentinel://{}?master={PRIMARY}", places.join(","))
+        let addresses: Vec<String> = self.sentinels.iter().map(|it| it.address().to_string()).collect();
+        format!("redis+sentinel://{}?master={PRIMARY}", addresses.join(","))
     }
 }

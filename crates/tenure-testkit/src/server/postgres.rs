@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use sqlx::postgres::{PgConnectOptions, PgConnection, PgSslMode};
 use sqlx::{AssertSqlSafe, Executor as _, Row as _, ValueRef as _};
 
-use super::process::{Server, run, until};
+use super::process::{Server, run, until, wait_for};
 use super::sql::{Database, Dialect, Rows, Shared, Sql, SqlOptions, USER, texts};
 
 /// The superuser, which needs no password.
@@ -219,27 +219,26 @@ impl PostgresServer {
     /// Stops replication to a standby: it never receives later writes.
     ///
     /// # Errors
-    /// If the server does not reply.
+    /// If the server does not reply, or does not stop in time.
     pub fn detach(&self) -> io::Result<()> {
         self.try_sql("alter system set primary_conninfo = ''")?;
         self.try_sql("select pg_reload_conf()")?;
-        while !self.try_sql("select 1 from pg_stat_wal_receiver")?.is_empty() {
-            std::thread::sleep(std::time::Duration::from_millis(5));
-        }
-        Ok(())
+        self.until("the standby stops receiving", "not exists (select 1 from pg_stat_wal_receiver)")
     }
 
     /// Waits until a standby has replayed all writes to the primary so far.
     ///
     /// # Errors
-    /// If one of them does not answer.
+    /// If one of them does not answer, or the standby does not catch up in time.
     pub fn catch_up(&self, primary: &PostgresServer) -> io::Result<()> {
         let written = primary.value("select pg_current_wal_lsn()").unwrap_or_default();
-        let there = format!("select 1 where pg_last_wal_replay_lsn() >= '{written}'");
-        while self.try_sql(&there)?.is_empty() {
-            std::thread::sleep(std::time::Duration::from_millis(5));
-        }
-        Ok(())
+        self.until("the standby catches up", &format!("pg_last_wal_replay_lsn() >= '{written}'"))
+    }
+
+    /// Waits until a condition in SQL holds.
+    fn until(&self, what: &str, condition: &str) -> io::Result<()> {
+        let ask = || self.try_sql(&format!("select 1 where {condition}")).map(|mut rows| rows.pop());
+        wait_for(what, || ask().transpose())?.map(drop)
     }
 
     /// Promotes a standby, so that it accepts writes.

@@ -41,11 +41,8 @@ impl Value {
     /// The texts of a list.
     #[must_use]
     pub fn texts(self) -> Vec<String> {
-        if let Value::List(list) = self {
-            list.into_iter().filter_map(Value::text).collect()
-        } else {
-            Vec::new()
-        }
+        let Value::List(list) = self else { return Vec::new() };
+        list.into_iter().filter_map(Value::text).collect()
     }
 }
 
@@ -66,11 +63,7 @@ impl Raw {
         database: u8,
         limit: Duration,
     ) -> io::Result<Raw> {
-        let stream = TcpStream::connect_timeout(&address, limit)?;
-        stream.set_read_timeout(Some(limit))?;
-        stream.set_write_timeout(Some(limit))?;
-        stream.set_nodelay(true)?;
-        let mut raw = Raw { stream: BufReader::new(stream) };
+        let mut raw = Raw::over(dial(address, limit)?);
         if let Some(password) = password {
             raw.demand(&["AUTH", password])?;
         }
@@ -139,6 +132,15 @@ impl<S: Read + Write> Raw<S> {
             _ => return Err(malformed(line)),
         })
     }
+}
+
+/// A connection on which nothing takes longer than `limit`.
+pub(crate) fn dial(address: SocketAddr, limit: Duration) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect_timeout(&address, limit)?;
+    stream.set_read_timeout(Some(limit))?;
+    stream.set_write_timeout(Some(limit))?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
 }
 
 fn malformed(line: &str) -> io::Error {

@@ -4,6 +4,8 @@ use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
+use super::dial;
+
 /// The code for a node that does not exist.
 pub const NO_NODE: i32 = -101;
 
@@ -56,10 +58,7 @@ impl Zk {
     /// # Errors
     /// If the server cannot be reached, or does not answer within `limit`.
     pub fn connect(address: SocketAddr, timeout: Duration, limit: Duration) -> io::Result<Zk> {
-        let stream = TcpStream::connect_timeout(&address, limit)?;
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(limit))?;
-        Zk::begin(stream, timeout)
+        Zk::begin(dial(address, limit)?, timeout)
     }
 }
 
@@ -75,9 +74,7 @@ impl<S: Read + Write> Zk<S> {
         greeting.extend([0; 8]);
         greeting.extend(16_i32.to_be_bytes());
         greeting.extend([0; 17]);
-        zk.send(&greeting)?;
-        let answer = zk.receive()?;
-        zk.session = long(&answer, 8)?;
+        zk.session = long(&zk.exchange(&greeting)?, 8)?;
         Ok(zk)
     }
 
@@ -87,27 +84,26 @@ impl<S: Read + Write> Zk<S> {
         self.session
     }
 
-    fn send(&mut self, message: &[u8]) -> io::Result<()> {
-        let length = i32::try_from(message.len()).map_err(io::Error::other)?;
-        self.stream.write_all(&[&length.to_be_bytes(), message].concat())
-    }
-
-    fn receive(&mut self) -> io::Result<Vec<u8>> {
+    /// Sends a message and returns the next one of the server.
+    fn exchange(&mut self, message: &[u8]) -> io::Result<Vec<u8>> {
+        self.stream.write_all(&bytes(message))?;
         let mut length = [0; 4];
         self.stream.read_exact(&mut length)?;
-        let mut message = vec![0; u32::from_be_bytes(length) as usize];
-        self.stream.read_exact(&mut message)?;
-        Ok(message)
+        let mut answer = vec![0; u32::from_be_bytes(length) as usize];
+        self.stream.read_exact(&mut answer)?;
+        Ok(answer)
     }
 
-    /// Sends one operation; returns its reply, or the code of a refusal.
-    fn ask(&mut self, operation: i32, body: &[&[u8]]) -> io::Result<Result<Vec<u8>, i32>> {
+    /// Sends one operation on a node and returns its reply; `None` if the node does not exist.
+    fn ask(&mut self, operation: i32, path: &str, rest: &[u8]) -> io::Result<Option<Vec<u8>>> {
         self.number += 1;
         let head = [self.number.to_be_bytes(), operation.to_be_bytes()].concat();
-        self.send(&[&head[..], &body.concat()].concat())?;
-        let answer = self.receive()?;
-        let code = int(&answer, 12)?;
-        Ok(if code == 0 { Ok(answer[16..].to_vec()) } else { Err(code) })
+        let answer = self.exchange(&[&head, &text(path), rest].concat())?;
+        match int(&answer, 12)? {
+            0 => Ok(Some(answer[16..].to_vec())),
+            NO_NODE => Ok(None),
+            code => Err(refused(path, code)),
+        }
     }
 
     /// Creates a node that every client may use; returns its path.
@@ -121,15 +117,8 @@ impl<S: Read + Write> Zk<S> {
             Lives::WithSessionNumbered => 3,
         };
         let everybody = [1_i32.to_be_bytes(), 31_i32.to_be_bytes()].concat();
-        let body = [
-            &text(path)[..],
-            &bytes(data),
-            &everybody,
-            &text("world"),
-            &text("anyone"),
-            &flags.to_be_bytes(),
-        ];
-        let made = self.ask(1, &body)?.map_err(|code| refused(path, code))?;
+        let rest = [bytes(data), everybody, text("world"), text("anyone"), flags.to_be_bytes().to_vec()];
+        let made = self.ask(1, path, &rest.concat())?.ok_or_else(|| refused(path, NO_NODE))?;
         String::from_utf8(made[4..].to_vec()).map_err(io::Error::other)
     }
 
@@ -138,11 +127,7 @@ impl<S: Read + Write> Zk<S> {
     /// # Errors
     /// If the server does not answer, or refuses.
     pub fn delete(&mut self, path: &str) -> io::Result<bool> {
-        match self.ask(2, &[&text(path), &(-1_i32).to_be_bytes()])? {
-            Ok(_) => Ok(true),
-            Err(NO_NODE) => Ok(false),
-            Err(code) => Err(refused(path, code)),
-        }
+        Ok(self.ask(2, path, &(-1_i32).to_be_bytes())?.is_some())
     }
 
     /// A node; `None` if there is none.
@@ -150,21 +135,15 @@ impl<S: Read + Write> Zk<S> {
     /// # Errors
     /// If the server does not answer, or refuses.
     pub fn node(&mut self, path: &str) -> io::Result<Option<Node>> {
-        match self.ask(4, &[&text(path), &[0]])? {
-            Ok(answer) => {
-                let length = usize::try_from(int(&answer, 0)?).unwrap_or(0);
-                let record = 4 + length;
-                Ok(Some(Node {
-                    data: answer[4..record].to_vec(),
-                    made_by: long(&answer, record)?,
-                    session: long(&answer, record + 44)?,
-                    changes: int(&answer, record + 36)?,
-                    children: int(&answer, record + 56)?,
-                }))
-            }
-            Err(NO_NODE) => Ok(None),
-            Err(code) => Err(refused(path, code)),
-        }
+        let Some(answer) = self.ask(4, path, &[0])? else { return Ok(None) };
+        let record = 4 + usize::try_from(int(&answer, 0)?).unwrap_or(0);
+        Ok(Some(Node {
+            data: answer[4..record].to_vec(),
+            made_by: long(&answer, record)?,
+            session: long(&answer, record + 44)?,
+            changes: int(&answer, record + 36)?,
+            children: int(&answer, record + 56)?,
+        }))
     }
 
     /// The names of a node's children, in order; none if there is no such node.
@@ -172,20 +151,15 @@ impl<S: Read + Write> Zk<S> {
     /// # Errors
     /// If the server does not answer, or refuses.
     pub fn children(&mut self, path: &str) -> io::Result<Vec<String>> {
-        match self.ask(8, &[&text(path), &[0]])? {
-            Ok(answer) => {
-                let (mut names, mut at) = (Vec::new(), 4);
-                for _ in 0..int(&answer, 0)? {
-                    let end = at + 4 + usize::try_from(int(&answer, at)?).unwrap_or(0);
-                    names.push(String::from_utf8_lossy(&answer[at + 4..end]).into_owned());
-                    at = end;
-                }
-                names.sort_unstable();
-                Ok(names)
-            }
-            Err(NO_NODE) => Ok(Vec::new()),
-            Err(code) => Err(refused(path, code)),
+        let Some(answer) = self.ask(8, path, &[0])? else { return Ok(Vec::new()) };
+        let (mut names, mut at) = (Vec::new(), 4);
+        for _ in 0..int(&answer, 0)? {
+            let end = at + 4 + usize::try_from(int(&answer, at)?).unwrap_or(0);
+            names.push(String::from_utf8_lossy(&answer[at + 4..end]).into_owned());
+            at = end;
         }
+        names.sort_unstable();
+        Ok(names)
     }
 }
 
@@ -194,9 +168,7 @@ impl<S: Read + Write> Zk<S> {
 /// # Errors
 /// If it does not answer within `limit`.
 pub fn word(address: SocketAddr, word: &str, limit: Duration) -> io::Result<String> {
-    let stream = TcpStream::connect_timeout(&address, limit)?;
-    stream.set_read_timeout(Some(limit))?;
-    word_over(stream, word)
+    word_over(dial(address, limit)?, word)
 }
 
 /// As [`word`], over an existing connection, which ends with the reply.

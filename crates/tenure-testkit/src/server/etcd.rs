@@ -1,7 +1,7 @@
 //! An `etcd` process, alone or in a cluster, and the operator's requests to it.
 
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io::{self, Read, Write};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use super::Data;
 use super::process::{Server, Store, is_installed, loopback};
 use crate::patience::HANG;
+use crate::raw::dial;
 
 /// The number of client listeners: one for the clients under test, one for the operator.
 const LISTENERS: usize = 2;
@@ -211,27 +212,21 @@ impl EtcdServer {
     }
 
     fn send(&self, method: &str, path: &str, body: &str, token: &str) -> io::Result<Value> {
-        let mut line = TcpStream::connect_timeout(&self.of_operator(), HANG)?;
-        line.set_read_timeout(Some(HANG))?;
+        let mut stream = dial(self.of_operator(), HANG)?;
         let token = if token.is_empty() { String::new() } else { format!("Authorization: {token}\r\n") };
         let head = format!(
             "{method} {path} HTTP/1.0\r\nHost: etcd\r\n{token}Content-Length: {}\r\n\r\n",
             body.len()
         );
-        line.write_all((head + body).as_bytes())?;
-        let mut answer = BufReader::new(line);
-        let mut status = String::new();
-        answer.read_line(&mut status)?;
-        let mut header = String::new();
-        while answer.read_line(&mut header)? > 2 {
-            header.clear();
-        }
-        let mut said = String::new();
+        stream.write_all((head + body).as_bytes())?;
+        let mut reply = String::new();
         // In HTTP/1.0 a reply ends when the connection closes.
-        answer.read_to_string(&mut said)?;
+        stream.read_to_string(&mut reply)?;
+        let status = reply.lines().next().unwrap_or_default();
+        let (_, body) = reply.split_once("\r\n\r\n").unwrap_or_default();
         match status.split(' ').nth(1) {
-            Some("200") => serde_json::from_str(&said).map_err(io::Error::other),
-            _ => Err(io::Error::other(format!("{} {said}", status.trim()))),
+            Some("200") => serde_json::from_str(body).map_err(io::Error::other),
+            _ => Err(io::Error::other(format!("{status} {body}"))),
         }
     }
 

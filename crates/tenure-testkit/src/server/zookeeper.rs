@@ -1,7 +1,7 @@
 //! ZooKeeper servers: one, or an ensemble.
 
 use std::io;
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use std::time::Duration;
 use super::Data;
 use super::process::{Server, Store, is_installed, loopback};
 use crate::patience::HANG;
+use crate::raw::dial;
 use crate::raw::tls::secure;
 use crate::raw::zookeeper::{Zk, word, word_over};
 
@@ -84,7 +85,7 @@ impl Store for Zookeeper {
     /// The first TLS handshake is slow. A request that arrives while the server starts may never get a reply.
     fn serves(server: &ZookeeperServer) -> bool {
         let patience = Duration::from_millis(if server.store.options.tls { 1000 } else { 300 });
-        server.word_within("srvr", patience).is_ok_and(|said| said.contains("Mode:"))
+        server.word_within("srvr", patience).is_ok_and(|reply| reply.contains("Mode:"))
     }
 }
 
@@ -120,10 +121,10 @@ impl ZookeeperServer {
     pub fn ensemble(options: &ZookeeperOptions, count: usize) -> io::Result<Vec<ZookeeperServer>> {
         let servers = (0..count).map(|_| Server::new(Zookeeper { options: options.clone(), member: None }));
         let mut servers = servers.collect::<io::Result<Vec<_>>>()?;
-        let place = |(id, server): (usize, &ZookeeperServer)| {
+        let setting = |(id, server): (usize, &ZookeeperServer)| {
             format!("server.{id}=127.0.0.1:{}:{}", server.ports[2], server.ports[3])
         };
-        let all: Vec<String> = (1..).zip(&servers).map(place).collect();
+        let all: Vec<String> = (1..).zip(&servers).map(setting).collect();
         for (id, server) in (1..).zip(&mut servers) {
             server.store.member = Some((id, all.clone()));
             server.spawn()?;
@@ -136,7 +137,7 @@ impl ZookeeperServer {
     /// Whether it is the leader of its ensemble.
     #[must_use]
     pub fn is_leader(&self) -> bool {
-        self.word("srvr").is_ok_and(|said| said.contains("Mode: leader"))
+        self.word("srvr").is_ok_and(|reply| reply.contains("Mode: leader"))
     }
 
     fn settings(&self) -> io::Result<Vec<String>> {
@@ -197,9 +198,7 @@ impl ZookeeperServer {
     fn word_within(&self, asked: &str, limit: Duration) -> io::Result<String> {
         // Uses the port that clients use: each listener reports only its own connections.
         let Some(address) = self.tls_address() else { return word(self.address(), asked, limit) };
-        let stream = TcpStream::connect_timeout(&address, limit)?;
-        stream.set_read_timeout(Some(limit))?;
-        word_over(secure(stream, "127.0.0.1", Some(&self.certificate()))?, asked)
+        word_over(secure(dial(address, limit)?, "127.0.0.1", Some(&self.certificate()))?, asked)
     }
 
     /// Kills the server if it runs, and restarts it on the same port.

@@ -30,20 +30,6 @@ struct Acquisition {
     notified_before: Option<(Owner, Moment)>,
 }
 
-impl Acquisition {
-    fn new(mode: Mode, asked_at: usize, at: Moment) -> Acquisition {
-        Acquisition {
-            mode,
-            asked_at,
-            queued_at: None,
-            refreshed: at,
-            over: false,
-            granted: false,
-            notified_before: None,
-        }
-    }
-}
-
 /// Looks for an acquisition that was granted before an earlier one.
 ///
 /// # Errors
@@ -58,20 +44,25 @@ pub fn check(history: &History, expectations: &Expectations) -> Result<(), Viola
         let acquisitions = keys.entry(key).or_default();
         match &event.what {
             What::ClaimBegins { owner, mode } => {
-                acquisitions.entry(*owner).or_insert_with(|| Acquisition::new(*mode, at, event.at));
+                acquisitions.entry(*owner).or_insert(Acquisition {
+                    mode: *mode,
+                    asked_at: at,
+                    queued_at: None,
+                    refreshed: event.at,
+                    over: false,
+                    granted: false,
+                    notified_before: None,
+                });
             }
             What::Queued { owner, sent } => {
-                if let Some(acquisition) = acquisitions.get_mut(owner) {
-                    acquisition.queued_at.get_or_insert(at);
-                    acquisition.refreshed = acquisition.refreshed.max(*sent);
-                    if let Some((other, since)) =
-                        acquisition.notified_before.filter(|(_, since)| sent > since)
-                    {
-                        let what = format!(
-                            "{other} was granted {key:?} at {since:?}, and {owner}, who came before it, still waits"
-                        );
-                        return Err(Violation::new(at, what));
-                    }
+                let Some(acquisition) = acquisitions.get_mut(owner) else { continue };
+                acquisition.queued_at.get_or_insert(at);
+                acquisition.refreshed = acquisition.refreshed.max(*sent);
+                if let Some((other, since)) = acquisition.notified_before.filter(|(_, since)| sent > since) {
+                    let what = format!(
+                        "{other} was granted {key:?} at {since:?}, and {owner}, who came before it, still waits"
+                    );
+                    return Err(Violation::new(at, what));
                 }
             }
             What::Granted { owner } => {

@@ -1,9 +1,15 @@
 //! R2: the holder of a lost lease is notified before its stated validity ends. So no task is handed a lease that has already
 //! expired.
 
-use super::leases::leases;
-use super::pauses::Pauses;
+use std::time::Duration;
+
+use tenure::Moment;
+
+use super::leases::{Lease, leases};
 use super::{Expectations, History, Violation, What};
+
+/// A resumed process needs a moment to read the clock.
+const AWAKE: Duration = Duration::from_millis(100);
 
 /// Looks for a lease whose validity ended before it was released or reported lost.
 ///
@@ -11,9 +17,11 @@ use super::{Expectations, History, Violation, What};
 /// The first violation.
 pub fn check(history: &History, _: &Expectations) -> Result<(), Violation> {
     let Some(last) = history.events().last() else { return Ok(()) };
-    let pauses = Pauses::of(history);
+    let pauses = pauses(history);
     for lease in leases(history) {
-        if pauses.was_paused(lease.client, lease.valid_until) {
+        let mut own =
+            pauses.iter().filter(|(client, from, _)| *client == lease.client && *from <= lease.valid_until);
+        if own.any(|(.., until)| until.is_none_or(|until| lease.valid_until <= until)) {
             continue;
         }
         let known = [lease.told, lease.given_back].into_iter().flatten().min();
@@ -37,8 +45,23 @@ pub fn check(history: &History, _: &Expectations) -> Result<(), Violation> {
     Ok(())
 }
 
+/// Which client could report nothing, from when to when: its process was paused, or dead.
+fn pauses(history: &History) -> Vec<(u32, Moment, Option<Moment>)> {
+    let mut pauses = Vec::new();
+    for event in history.events() {
+        if matches!(event.what, What::StandsStill | What::Died) {
+            pauses.push((event.client, event.at, None));
+        } else if event.what == What::GoesOn
+            && let Some((.., until)) = pauses.iter_mut().rfind(|(client, ..)| *client == event.client)
+        {
+            *until = Some(event.at + AWAKE);
+        }
+    }
+    pauses
+}
+
 /// The event of the late report, or the first one after the validity ended.
-fn shown_at(history: &History, lease: &super::leases::Lease) -> usize {
+fn shown_at(history: &History, lease: &Lease) -> usize {
     let shows = |what: &What| matches!(what, What::ToldLost { lease: told } if *told == lease.id);
     let events = history.events();
     let after = events.iter().position(|event| event.at > lease.valid_until);

@@ -18,7 +18,6 @@ pub mod loss_told;
 pub mod no_herd;
 pub mod no_stale_write;
 pub mod nothing_left;
-mod pauses;
 pub mod saved;
 pub mod served;
 pub mod tokens_grow;

@@ -2,7 +2,7 @@
 //!
 //! The events of tasks are kept, the requests between clients and engines are not. Others may read the format: version 1.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use tenure::engine::{Mode, Released};
 use tenure::{Key, Moment, Owner};
 
@@ -12,18 +12,13 @@ use super::{Event, History, Outcome, What};
 #[must_use]
 pub fn line(event: &Event) -> Option<String> {
     let (name, fields) = described(&event.what)?;
-    let mut all = Map::new();
-    all.insert("v".to_owned(), json!(1));
-    all.insert("at_ns".to_owned(), json!(event.at.as_nanos()));
-    all.insert("client".to_owned(), json!(event.client));
+    let mut all = json!({"v": 1, "at_ns": event.at.as_nanos(), "client": event.client});
     if let Some(key) = &event.key {
-        all.insert("key".to_owned(), json!(key.as_str()));
+        all["key"] = json!(key.as_str());
     }
-    all.insert("what".to_owned(), json!(name));
-    if let Value::Object(fields) = fields {
-        all.extend(fields);
-    }
-    Some(Value::Object(all).to_string())
+    all["what"] = json!(name);
+    all.as_object_mut()?.extend(fields.as_object()?.clone());
+    Some(all.to_string())
 }
 
 fn described(what: &What) -> Option<(&'static str, Value)> {

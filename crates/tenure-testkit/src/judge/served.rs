@@ -6,7 +6,6 @@
 //!   some slack, plus `3 H` for each dead waiter of the key.
 
 use std::collections::{HashMap, HashSet};
-use std::time::Duration;
 
 use tenure::engine::Mode;
 use tenure::{Key, Moment, Owner};
@@ -24,61 +23,40 @@ pub fn check(history: &History, expectations: &Expectations) -> Result<(), Viola
 }
 
 fn every_attempt_ends(history: &History, expectations: &Expectations) -> Result<(), Violation> {
-    let mut open: HashMap<Attempt, (usize, u32, bool)> = HashMap::new();
+    let (events, patience) = (history.events(), expectations.patience);
+    let calm_at = events.iter().position(|event| event.what == What::Calm).unwrap_or(usize::MAX);
+    // The index of the event that began each open attempt.
+    let mut open: HashMap<Attempt, usize> = HashMap::new();
     let mut dead: HashSet<u32> = HashSet::new();
-    let mut calm = false;
-    for (at, event) in history.events().iter().enumerate() {
-        match &event.what {
-            What::Calm => calm = true,
+    for (at, event) in events.iter().enumerate() {
+        let (attempt, outcome) = match &event.what {
             What::Died => {
                 dead.insert(event.client);
+                continue;
             }
             What::AcquireBegins { attempt, .. } | What::ConversionBegins { attempt, .. } => {
-                open.insert(*attempt, (at, event.client, calm));
+                open.insert(*attempt, at);
+                continue;
             }
-            What::Acquired { attempt, .. } => {
-                in_time(history, at, open.remove(attempt), expectations)?;
-            }
-            What::AcquireEnds { attempt, outcome } => {
-                let attempt = open.remove(attempt);
-                let alive = !dead.contains(&event.client);
-                if let (Outcome::Failed(error) | Outcome::Unknown(error), Some((_, _, true)), true) =
-                    (outcome, attempt, alive)
-                {
-                    let what = format!("nothing is broken, and an attempt failed: {error}");
-                    return Err(Violation::new(at, what));
-                }
-                if alive {
-                    in_time(history, at, attempt, expectations)?;
-                }
-            }
-            _ => {}
-        }
+            What::Acquired { attempt, .. } => (attempt, None),
+            What::AcquireEnds { attempt, outcome } => (attempt, Some(outcome)),
+            _ => continue,
+        };
+        let Some(begun) = open.remove(attempt).filter(|begun| *begun > calm_at) else { continue };
+        let waited = event.at.since(events[begun].at);
+        let what = match outcome {
+            Some(_) if dead.contains(&event.client) => continue,
+            Some(Outcome::Failed(error) | Outcome::Unknown(error)) => format!("failed: {error}"),
+            _ if waited > patience => format!("took {waited:?}; patience is {patience:?}"),
+            _ => continue,
+        };
+        return Err(Violation::new(at, format!("nothing is broken, and an attempt {what}")));
     }
-    let forgotten = open.values().filter(|(_, client, _)| !dead.contains(client)).min();
-    match forgotten {
-        None => Ok(()),
-        Some((at, client, _)) => {
-            Err(Violation::new(*at, format!("an attempt of client {client} was neither served nor notified")))
-        }
-    }
-}
-
-fn in_time(
-    history: &History,
-    at: usize,
-    attempt: Option<(usize, u32, bool)>,
-    expectations: &Expectations,
-) -> Result<(), Violation> {
-    let Some((begun, _, true)) = attempt else { return Ok(()) };
-    let events = history.events();
-    let waited = events[at].at.since(events[begun].at);
-    if waited <= expectations.patience {
+    let Some(at) = open.into_values().filter(|at| !dead.contains(&events[*at].client)).min() else {
         return Ok(());
-    }
-    let what =
-        format!("nothing is broken, and an attempt took {waited:?}; patience is {:?}", expectations.patience);
-    Err(Violation::new(at, what))
+    };
+    let client = events[at].client;
+    Err(Violation::new(at, format!("an attempt of client {client} was neither served nor notified")))
 }
 
 /// What is known of one key's queue.
@@ -108,8 +86,7 @@ impl KeyState {
             }
             What::Granted { owner } if !self.gone.contains(owner) => {
                 self.stops_waiting(*owner);
-                let mode = self.modes.get(owner).copied().unwrap_or(Mode::Exclusive);
-                self.holding.insert(*owner, mode);
+                self.holding.insert(*owner, self.mode_of(owner));
                 self.free = None;
             }
             What::Gone { owner } | What::Given { owner, .. } => {
@@ -122,6 +99,10 @@ impl KeyState {
         }
     }
 
+    fn mode_of(&self, owner: &Owner) -> Mode {
+        self.modes.get(owner).copied().unwrap_or(Mode::Exclusive)
+    }
+
     fn stops_waiting(&mut self, owner: Owner) {
         self.waiting.remove(&owner);
         self.over.insert(owner);
@@ -129,10 +110,7 @@ impl KeyState {
 
     /// Whether the head of the queue can enter, whichever waiter that is.
     fn could_go_on(&self, dead: &HashSet<u32>) -> bool {
-        let enters = |owner: &Owner| {
-            let mode = self.modes.get(owner).copied().unwrap_or(Mode::Exclusive);
-            fits(mode, self.holding.values().copied())
-        };
+        let enters = |owner| fits(self.mode_of(owner), self.holding.values().copied());
         self.waiting.values().any(|client| !dead.contains(client)) && self.waiting.keys().all(enters)
     }
 }
@@ -152,13 +130,7 @@ fn every_key_goes_on(history: &History, expectations: &Expectations) -> Result<(
         let Some(key) = &event.key else { continue };
         let state = keys.entry(key).or_default();
         state.take_in(event);
-        match calm && state.could_go_on(&dead) {
-            true => state.free.get_or_insert((event.at, at)),
-            false => {
-                state.free = None;
-                continue;
-            }
-        };
+        state.free = (calm && state.could_go_on(&dead)).then_some(state.free.unwrap_or((event.at, at)));
     }
     Ok(())
 }
@@ -174,7 +146,7 @@ fn overdue(
         let dead_waiters = state.waiting.values().filter(|client| dead.contains(client)).count();
         let limit = expectations.refresh * (1 + 3 * u32::try_from(dead_waiters).unwrap_or(u32::MAX))
             + expectations.slack;
-        let free: Duration = now.since(since);
+        let free = now.since(since);
         if free > limit {
             let what = format!(
                 "{key:?} could go on at {since:?}, and no waiter knows of a grant {free:?} later; \

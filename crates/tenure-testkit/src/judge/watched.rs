@@ -1,16 +1,13 @@
 //! An engine that records a client's requests and their replies.
 
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::{
     Answer, Busy, Claim, Cursor, Doubt, Engine, Page, Record, Released, Renewed, Stake, View, Wake, Woken,
 };
-use tenure::{Key, Moment, Owner, Promises, Result};
+use tenure::{Key, Owner, Promises, Result};
 
 use super::history::{Recorder, What};
 
@@ -34,27 +31,6 @@ impl Watched {
     fn record(&self, key: &Key, what: What) {
         self.recorder.record(self.client, key, what);
     }
-
-    fn listen(&self, claim: &Claim, busy: Busy) -> Busy {
-        let wake = WatchedWake {
-            inner: Some(busy.wake),
-            recorder: self.recorder.clone(),
-            client: self.client,
-            key: claim.key.clone(),
-            owner: claim.owner,
-        };
-        Busy { wake: Wake::new(wake), ..busy }
-    }
-
-    fn note_renewal(&self, stake: &Stake, sent: Moment, renewed: &Renewed) {
-        let owner = stake.owner;
-        match renewed {
-            Renewed::Kept(_) => self.record(&stake.key, What::Granted { owner }),
-            Renewed::Waiting(_) => self.record(&stake.key, What::Queued { owner, sent }),
-            Renewed::Lost => self.record(&stake.key, What::Gone { owner }),
-            Renewed::Unknown(_) => {}
-        }
-    }
 }
 
 #[async_trait]
@@ -68,27 +44,21 @@ impl Engine for Watched {
         let owner = claim.owner;
         let sent = self.recorder.now();
         self.record(&claim.key, What::ClaimBegins { owner, mode: claim.mode });
-        match self.inner.claim(claim).await {
-            Ok(Answer::Granted(grant)) => {
-                self.record(&claim.key, What::Granted { owner });
-                Ok(Answer::Granted(grant))
+        let answer = self.inner.claim(claim).await;
+        let what = match &answer {
+            Ok(Answer::Granted(_)) => What::Granted { owner },
+            Ok(Answer::Busy(busy)) if busy.ahead.is_some() => What::Queued { owner, sent },
+            Err(error) if error.may_have_taken_effect() => What::ClaimUnknown { owner, sent },
+            Ok(Answer::Busy(_)) | Err(_) => What::Gone { owner },
+        };
+        self.record(&claim.key, what);
+        match answer? {
+            Answer::Busy(busy) if busy.ahead.is_some() => {
+                let (recorder, key) = (self.recorder.clone(), claim.key.clone());
+                let listener = Listener { recorder, client: self.client, key, owner, woken: None };
+                Ok(Answer::Busy(Busy { wake: Wake::new(listener.listen(busy.wake)), ..busy }))
             }
-            Ok(Answer::Busy(busy)) if busy.ahead.is_some() => {
-                self.record(&claim.key, What::Queued { owner, sent });
-                Ok(Answer::Busy(self.listen(claim, busy)))
-            }
-            Ok(Answer::Busy(busy)) => {
-                self.record(&claim.key, What::Gone { owner });
-                Ok(Answer::Busy(busy))
-            }
-            Err(error) if error.may_have_taken_effect() => {
-                self.record(&claim.key, What::ClaimUnknown { owner, sent });
-                Err(error)
-            }
-            Err(error) => {
-                self.record(&claim.key, What::Gone { owner });
-                Err(error)
-            }
+            answer => Ok(answer),
         }
     }
 
@@ -96,7 +66,13 @@ impl Engine for Watched {
         let sent = self.recorder.now();
         let answers = self.inner.renew(stakes).await;
         for (stake, answer) in stakes.iter().zip(&answers) {
-            self.note_renewal(stake, sent, answer);
+            let what = match answer {
+                Renewed::Kept(_) => What::Granted { owner: stake.owner },
+                Renewed::Waiting(_) => What::Queued { owner: stake.owner, sent },
+                Renewed::Lost => What::Gone { owner: stake.owner },
+                Renewed::Unknown(_) => continue,
+            };
+            self.record(&stake.key, what);
         }
         answers
     }
@@ -132,35 +108,27 @@ impl Engine for Watched {
 }
 
 /// Records what a wake returned, or that it was dropped before that.
-struct WatchedWake {
-    inner: Option<Wake>,
+struct Listener {
     recorder: Recorder,
     client: u32,
     key: Key,
     owner: Owner,
+    woken: Option<Woken>,
 }
 
-impl Future for WatchedWake {
-    type Output = Woken;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Woken> {
-        let Some(wake) = self.inner.as_mut() else { return Poll::Pending };
-        let Poll::Ready(woken) = Pin::new(wake).poll(cx) else { return Poll::Pending };
-        self.inner = None;
-        let owner = self.owner;
-        let what = match woken {
-            Woken::Granted(_) => What::Granted { owner },
-            Woken::Ask => What::Woken { owner },
-        };
-        self.recorder.record(self.client, &self.key, what);
-        Poll::Ready(woken)
+impl Listener {
+    async fn listen(mut self, wake: Wake) -> Woken {
+        *self.woken.insert(wake.await)
     }
 }
 
-impl Drop for WatchedWake {
+impl Drop for Listener {
     fn drop(&mut self) {
-        if self.inner.take().is_some() {
-            self.recorder.record(self.client, &self.key, What::StoppedListening { owner: self.owner });
-        }
+        let what = match self.woken {
+            Some(Woken::Granted(_)) => What::Granted { owner: self.owner },
+            Some(Woken::Ask) => What::Woken { owner: self.owner },
+            None => What::StoppedListening { owner: self.owner },
+        };
+        self.recorder.record(self.client, &self.key, what);
     }
 }

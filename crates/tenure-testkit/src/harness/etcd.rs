@@ -15,7 +15,7 @@ use crate::server::etcd::{bytes, end_of, number, text};
 use crate::server::pool::Pool;
 use crate::server::{Data, EtcdOptions, EtcdServer};
 
-/// Empty servers that are not in use.
+/// Empty servers that are not in use; only plain ones, without TLS and users.
 static POOL: Pool<EtcdServer> = Pool::new();
 
 /// A server of its own, and a proxy to it.
@@ -35,8 +35,8 @@ impl Drop for EtcdHarness {
         // From here on no client gets through.
         self.proxy.refuse(true);
         self.proxy.cut();
-        let server = self.server.take().filter(|_| self.options.password.is_none() && !self.options.tls);
-        if let Some(server) = server.filter(|server| server.empty().is_ok()) {
+        if let Some(server) = self.server.take().filter(|server| !server.has_tls() && server.empty().is_ok())
+        {
             POOL.give(server);
         }
     }
@@ -69,9 +69,8 @@ impl EtcdHarness {
     }
 
     fn start(name: &'static str, options: EtcdOptions) -> EtcdHarness {
-        let plain = options.password.is_none() && !options.tls;
         let server = POOL
-            .take(|_| plain)
+            .take(|_| !options.tls)
             .unwrap_or_else(|| EtcdServer::start(options.clone()).unwrap_or_else(|error| panic!("{error}")));
         let proxy = proxy_to(&server);
         EtcdHarness { name, proxy, server: Some(server), options }
@@ -95,7 +94,7 @@ impl EtcdHarness {
             password.as_ref().map(|password| format!("app:{}@", percent(password))).unwrap_or_default();
         let rest = format!("{login}{}?prefix={}", proxy.address(), percent(prefix));
         match tls {
-            true => format!("etcds://{rest}&ca={}", percent(&self.server().certificate().to_string_lossy())),
+            true => format!("etcds://{rest}&ca={}", self.server().ca()),
             false => format!("etcd://{rest}"),
         }
     }
@@ -120,12 +119,6 @@ impl EtcdHarness {
             holders.push(entry);
         }
         holders
-    }
-
-    fn delete(&self, entries: &[Entry]) {
-        for Entry { name, .. } in entries {
-            self.server().ask("/v3/kv/deleterange", &json!({"key": bytes(name)}));
-        }
     }
 }
 
@@ -186,12 +179,14 @@ impl Harness for EtcdHarness {
     }
 
     async fn evict(&self, key: &Key) {
-        self.delete(&self.holders(key));
+        for Entry { name, .. } in self.holders(key) {
+            self.server().ask("/v3/kv/deleterange", &json!({"key": bytes(&name)}));
+        }
     }
 
     /// As a program in Go would hold it.
     async fn usurp(&self, key: &Key, term: Duration) {
-        self.delete(&self.holders(key));
+        self.evict(key).await;
         let lease = rand::rng().random_range(1..i64::MAX);
         self.server()
             .ask("/v3/lease/grant", &json!({"ID": lease.to_string(), "TTL": term.as_secs().to_string()}));

@@ -1,5 +1,6 @@
 //! One MariaDB server behind a proxy. The truth is read by the superuser with plain SQL.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +23,6 @@ pub struct MysqlHarness {
     // Dropped before the server, so that clients see their connections close and not a server that is gone.
     proxy: Proxy,
     server: MariadbServer,
-    tls: bool,
     prefix: &'static str,
 }
 
@@ -42,10 +42,9 @@ impl MysqlHarness {
     }
 
     fn start(name: &'static str, options: MariadbOptions, prefix: &'static str) -> MysqlHarness {
-        let tls = options.tls;
         let server = MariadbServer::for_locks(options).unwrap_or_else(|error| panic!("{error}"));
         let proxy = proxy_to(&server);
-        let harness = MysqlHarness { name, proxy, server, tls, prefix };
+        let harness = MysqlHarness { name, proxy, server, prefix };
         if harness.server.sql("show tables").is_empty() {
             harness.init();
         }
@@ -54,7 +53,7 @@ impl MysqlHarness {
 
     /// Creates the tables, as the user that the clients log in as.
     fn init(&self) {
-        let url = self.url_at(&self.server.address().to_string()) + "&timeout=60s";
+        let url = self.url_at(self.server.address()) + "&timeout=60s";
         std::thread::scope(|scope| {
             let init = scope.spawn(|| {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -77,25 +76,14 @@ impl MysqlHarness {
         name.bytes().fold("x'".to_owned(), |text, byte| format!("{text}{byte:02x}")) + "'"
     }
 
-    /// The first values of all rows.
-    fn column(&self, sql: &str) -> Vec<String> {
-        self.server.sql(sql).into_iter().filter_map(|row| row.into_iter().next()?).collect()
-    }
-
-    fn url_at(&self, address: &str) -> String {
-        let (login, database) = (self.server.login(), self.server.database());
-        let mut url = format!("mysql://{login}@{address}/{database}?prefix={}", percent(self.prefix));
-        if self.tls {
-            let certificate = self.server.certificate();
-            url.push_str(&format!("&sslmode=verify-full&ca={}", percent(&certificate.to_string_lossy())));
-        }
-        url
+    fn url_at(&self, address: SocketAddr) -> String {
+        self.server.url_with(address, &format!("prefix={}", percent(self.prefix)))
     }
 
     /// The URL by which clients connect through the proxy.
     #[must_use]
     pub fn url(&self) -> String {
-        self.url_at(&self.proxy.address().to_string())
+        self.url_at(self.proxy.address())
     }
 }
 
@@ -123,14 +111,14 @@ impl Harness for MysqlHarness {
 
     async fn truth(&self, key: &Key) -> Vec<String> {
         let name = self.literal(key);
-        self.column(&format!(
+        self.server.column(&format!(
             "select lower(hex(owner)) from tenure_held where name = {name} and until_us > {NOW}"
         ))
     }
 
     async fn remaining(&self, key: &Key) -> Option<Duration> {
         let name = self.literal(key);
-        let left = self.column(&format!(
+        let left = self.server.column(&format!(
             "select cast(until_us - {NOW} as char) from tenure_held where name = {name} and until_us > {NOW}"
         ));
         left.first()?.parse().ok().map(Duration::from_micros)
@@ -158,7 +146,7 @@ impl Harness for MysqlHarness {
     }
 
     async fn leftovers(&self) -> Vec<String> {
-        self.column(&format!(
+        self.server.column(&format!(
             "select concat('hold of ', hex(name)) from tenure_held where until_us > {NOW}
              union all select concat('place at ', hex(name)) from tenure_places where deadline_us > {NOW}"
         ))
@@ -213,6 +201,6 @@ impl Faults for MysqlHarness {
     }
 
     async fn lone_client(&self) -> LoneClient {
-        alone_on(proxy_to(&self.server), |proxy| self.url_at(&proxy.address().to_string())).await
+        alone_on(proxy_to(&self.server), |proxy| self.url_at(proxy.address())).await
     }
 }

@@ -1,6 +1,5 @@
 //! One PostgreSQL server behind a proxy, perhaps with a pooler between. The truth is read by the superuser with plain SQL.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,62 +24,46 @@ pub struct PostgresHarness {
     proxy: Proxy,
     pooler: Option<PgBouncer>,
     server: PostgresServer,
-    access: Access,
-}
-
-/// How clients get in, and what they find.
-#[derive(Clone, Debug)]
-struct Access {
-    tls: bool,
     schema: &'static str,
     prefix: &'static str,
 }
 
-impl Access {
-    /// The script that creates the schema.
-    fn script(&self) -> String {
-        let url = format!("postgres://localhost/any?schema={}", self.schema);
-        postgres::script(&url).unwrap_or_else(|error| panic!("{error}"))
-    }
-}
-
-const PLAIN: Access = Access { tls: false, schema: "tenure", prefix: "" };
+/// The schema, and the prefix of keys.
+type Names = (&'static str, &'static str);
 
 impl PostgresHarness {
     /// Plain TCP, as the superuser, without a password.
     #[must_use]
     pub fn plain() -> PostgresHarness {
-        PostgresHarness::start("postgres", PostgresOptions::default(), PLAIN, false)
+        PostgresHarness::start("postgres", PostgresOptions::default(), ("tenure", ""), false)
     }
 
     /// TLS, a user with a password and no rights but its own, another schema, and a prefix.
     #[must_use]
     pub fn dressed() -> PostgresHarness {
-        let access = Access { tls: true, schema: "locks", prefix: "app:" };
         let password = Some("open:sesame/%".to_owned());
         let options = PostgresOptions { password, tls: true, ..PostgresOptions::default() };
-        PostgresHarness::start("postgres-tls", options, access, false)
+        PostgresHarness::start("postgres-tls", options, ("locks", "app:"), false)
     }
 
     /// Behind a pooler, where one transaction after another may meet another connection.
     #[must_use]
     pub fn pooled() -> PostgresHarness {
-        PostgresHarness::start("postgres-pooled", PostgresOptions::default(), PLAIN, true)
+        PostgresHarness::start("postgres-pooled", PostgresOptions::default(), ("tenure", ""), true)
     }
 
-    fn start(name: &'static str, options: PostgresOptions, access: Access, pooled: bool) -> PostgresHarness {
+    fn start(name: &'static str, options: PostgresOptions, names: Names, pooled: bool) -> PostgresHarness {
+        let (schema, prefix) = names;
         let server =
-            PostgresServer::start_with(options, &access.script()).unwrap_or_else(|error| panic!("{error}"));
+            PostgresServer::start_with(options, &script(schema)).unwrap_or_else(|error| panic!("{error}"));
         let start = || PgBouncer::start(&server, LIFETIME).unwrap_or_else(|error| panic!("{error}"));
         let pooler = pooled.then(start);
-        let upstream = pooler.as_ref().map_or_else(|| server.address(), PgBouncer::address);
-        let proxy = proxy_to(upstream, access.tls);
-        PostgresHarness { name, proxy, pooler, server, access }
+        PostgresHarness { name, proxy: proxy_to(&server, pooler.as_ref()), pooler, server, schema, prefix }
     }
 
     /// Creates the schema, as the user that the clients log in as.
     fn init(&self) {
-        let (script, user) = (self.access.script(), self.server.login());
+        let (script, user) = (script(self.schema), self.server.login());
         let user = user.split(':').next().unwrap_or_default();
         self.sql(&format!("set session authorization {user}; {script}; reset session authorization"));
     }
@@ -102,7 +85,7 @@ impl PostgresHarness {
     /// # Panics
     /// If the server does not answer, or refuses.
     pub fn sql(&self, sql: &str) -> crate::server::Rows {
-        self.server.sql(&sql.replace("@.", &format!("{}.", self.access.schema)))
+        self.server.sql(&sql.replace("@.", &format!("{}.", self.schema)))
     }
 
     /// The first values of all rows.
@@ -113,7 +96,7 @@ impl PostgresHarness {
     /// The name of a key in the tables, as a literal of SQL.
     #[must_use]
     pub fn literal(&self, key: &Key) -> String {
-        format!("'{}{}'", self.access.prefix, key.as_str().replace('\'', "''"))
+        format!("'{}{}'", self.prefix, key.as_str().replace('\'', "''"))
     }
 
     /// The URL by which clients connect through the proxy.
@@ -123,23 +106,20 @@ impl PostgresHarness {
     }
 
     fn url_over(&self, proxy: &Proxy) -> String {
-        let Access { tls, schema, prefix } = &self.access;
-        let mut url = self.server.url_at(proxy.address());
-        url.push_str(&format!("?schema={schema}&prefix={}", percent(prefix)));
-        if *tls {
-            let certificate = self.server.certificate();
-            url.push_str(&format!("&sslmode=verify-full&ca={}", percent(&certificate.to_string_lossy())));
-        }
-        url
-    }
-
-    fn upstream(&self) -> SocketAddr {
-        self.pooler.as_ref().map_or_else(|| self.server.address(), PgBouncer::address)
+        self.server
+            .url_with(proxy.address(), &format!("schema={}&prefix={}", self.schema, percent(self.prefix)))
     }
 }
 
-fn proxy_to(upstream: SocketAddr, tls: bool) -> Proxy {
-    let proxy = if tls { Proxy::start(upstream, Opaque) } else { Proxy::start(upstream, Pg) };
+/// The script that creates a schema.
+pub(super) fn script(schema: &str) -> String {
+    postgres::script(&format!("postgres://localhost/any?schema={schema}"))
+        .unwrap_or_else(|error| panic!("{error}"))
+}
+
+pub(super) fn proxy_to(server: &PostgresServer, pooler: Option<&PgBouncer>) -> Proxy {
+    let upstream = pooler.map_or_else(|| server.address(), PgBouncer::address);
+    let proxy = if server.has_tls() { Proxy::start(upstream, Opaque) } else { Proxy::start(upstream, Pg) };
     proxy.expect("a test can start a proxy")
 }
 
@@ -264,7 +244,7 @@ impl Faults for PostgresHarness {
     }
 
     fn is_readable(&self) -> bool {
-        !self.access.tls
+        !self.server.has_tls()
     }
 
     fn term_on_the_line(&self, term: Duration) -> Vec<u8> {
@@ -273,6 +253,6 @@ impl Faults for PostgresHarness {
     }
 
     async fn lone_client(&self) -> LoneClient {
-        alone_on(proxy_to(self.upstream(), self.access.tls), |proxy| self.url_over(proxy)).await
+        alone_on(proxy_to(&self.server, self.pooler()), |proxy| self.url_over(proxy)).await
     }
 }

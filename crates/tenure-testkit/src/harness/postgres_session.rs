@@ -10,9 +10,10 @@ use tenure::engine::{Engine, postgres};
 use tenure::{Key, Promises, Tenure};
 use tokio::sync::Mutex;
 
+use super::postgres::{proxy_to, script};
 use super::{Faults, Harness, LoneClient, alone_on, background, connected, patient, promises};
 use crate::patience::HANG;
-use crate::proxy::{Pg, Proxy};
+use crate::proxy::Proxy;
 use crate::server::{Data, PostgresOptions, PostgresServer};
 
 /// A server of its own, and a proxy to it.
@@ -28,9 +29,9 @@ impl PostgresSessionHarness {
     /// Plain TCP, the default schema, no prefix.
     #[must_use]
     pub fn plain() -> PostgresSessionHarness {
-        let server = PostgresServer::start_with(PostgresOptions::default(), &script());
+        let server = PostgresServer::start_with(PostgresOptions::default(), &script("tenure"));
         let server = server.unwrap_or_else(|error| panic!("{error}"));
-        let proxy = proxy_to(&server);
+        let proxy = proxy_to(&server, None);
         PostgresSessionHarness { proxy, usurpers: Mutex::default(), server }
     }
 
@@ -74,15 +75,6 @@ fn lock_of(key: &Key) -> String {
     )
 }
 
-fn proxy_to(server: &PostgresServer) -> Proxy {
-    Proxy::start(server.address(), Pg).expect("a test can start a proxy")
-}
-
-/// The script that creates the schema.
-fn script() -> String {
-    postgres::script("postgres://localhost/any").unwrap_or_else(|error| panic!("{error}"))
-}
-
 #[async_trait]
 impl Harness for PostgresSessionHarness {
     fn name(&self) -> &'static str {
@@ -94,9 +86,8 @@ impl Harness for PostgresSessionHarness {
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
-        postgres::open(&patient(&self.url_over(&self.proxy)), &background())
-            .await
-            .unwrap_or_else(|error| panic!("{error}"))
+        let url = patient(&self.url_over(&self.proxy));
+        postgres::open(&url, &background()).await.unwrap_or_else(|error| panic!("{error}"))
     }
 
     async fn tenure(&self) -> Tenure {
@@ -135,7 +126,7 @@ impl Harness for PostgresSessionHarness {
     }
 
     async fn leftovers(&self) -> Vec<String> {
-        let rows = self.server.sql(
+        self.server.column(
             "select 'lock ' || ((l.classid::bigint << 32) | l.objid::bigint) || ' of '
                     || coalesce(h.key, 'nothing known') || ' by ' || a.application_name
              from pg_locks l join pg_stat_activity a using (pid)
@@ -145,8 +136,7 @@ impl Harness for PostgresSessionHarness {
              union all
              select 'place of ' || encode(owner, 'hex') from tenure.session_places
              where deadline > (extract(epoch from clock_timestamp()) * 1000000)::bigint",
-        );
-        rows.into_iter().flatten().flatten().collect()
+        )
     }
 
     fn passed(&self) {
@@ -179,7 +169,7 @@ impl Faults for PostgresSessionHarness {
     async fn restart(&self, data: Data) {
         self.server.restart(data).unwrap_or_else(|error| panic!("{error}"));
         if data == Data::Dropped {
-            self.server.sql(&script());
+            self.server.sql(&script("tenure"));
         }
     }
 
@@ -202,6 +192,6 @@ impl Faults for PostgresSessionHarness {
     }
 
     async fn lone_client(&self) -> LoneClient {
-        alone_on(proxy_to(&self.server), |proxy| self.url_over(proxy)).await
+        alone_on(proxy_to(&self.server, None), |proxy| self.url_over(proxy)).await
     }
 }

@@ -19,63 +19,48 @@ pub struct RedisHarness {
     // Dropped before the server, so that clients see their connections close and not a server that is gone.
     proxy: Proxy,
     server: RedisServer,
-    access: Access,
-}
-
-/// How clients get in.
-#[derive(Clone, Debug, Default)]
-struct Access {
-    password: Option<String>,
+    /// Clients get in by what the server was set up for. Its Unix socket bypasses the proxy.
+    options: RedisOptions,
     database: u8,
-    prefix: String,
-    tls: bool,
-    /// Whether clients use the server's Unix socket, which bypasses the proxy.
-    unix: bool,
-    /// Whether clients treat the server as a cluster.
-    cluster: bool,
+    prefix: &'static str,
 }
 
 impl RedisHarness {
     /// Plain TCP, no password, the first database, no prefix.
     #[must_use]
     pub fn plain() -> RedisHarness {
-        RedisHarness::start("redis", RedisOptions::default(), Access::default())
+        RedisHarness::start("redis", RedisOptions::default(), 0, "")
     }
 
     /// TLS, a password, another database, and a prefix.
     #[must_use]
     pub fn dressed() -> RedisHarness {
-        let access = Access {
-            password: Some("open:sesame/%".to_owned()),
-            database: 3,
-            prefix: "app:".to_owned(),
-            tls: true,
-            ..Access::default()
-        };
-        let options =
-            RedisOptions { password: access.password.clone(), tls: true, ..RedisOptions::default() };
-        RedisHarness::start("redis-tls", options, access)
+        let password = Some("open:sesame/%".to_owned());
+        let options = RedisOptions { password, tls: true, ..RedisOptions::default() };
+        RedisHarness::start("redis-tls", options, 3, "app:")
     }
 
     /// The server's Unix socket, no password, another database.
     #[must_use]
     pub fn local() -> RedisHarness {
-        let access = Access { database: 2, unix: true, ..Access::default() };
         let options = RedisOptions { unix: true, ..RedisOptions::default() };
-        RedisHarness::start("redis-unix", options, access)
+        RedisHarness::start("redis-unix", options, 2, "")
     }
 
     /// A node that has all slots of its cluster.
     #[must_use]
     pub fn cluster() -> RedisHarness {
         let options = RedisOptions { member: Member::Alone, ..RedisOptions::default() };
-        RedisHarness::start("cluster", options, Access { cluster: true, ..Access::default() })
+        RedisHarness::start("cluster", options, 0, "")
     }
 
-    fn start(name: &'static str, options: RedisOptions, access: Access) -> RedisHarness {
-        let server = RedisServer::start(options).unwrap_or_else(|error| panic!("{error}"));
-        let proxy = proxy_to(&server, &access);
-        RedisHarness { name, proxy, server, access }
+    fn start(name: &'static str, options: RedisOptions, database: u8, prefix: &'static str) -> RedisHarness {
+        let server = RedisServer::start(options.clone()).unwrap_or_else(|error| panic!("{error}"));
+        RedisHarness { name, proxy: proxy_to(&server, options.member), server, options, database, prefix }
+    }
+
+    fn is_cluster(&self) -> bool {
+        self.options.member == Member::Alone
     }
 
     /// The server.
@@ -90,9 +75,7 @@ impl RedisHarness {
     /// If the server does not answer.
     #[must_use]
     pub fn raw(&self) -> Raw {
-        self.server
-            .raw(self.access.database)
-            .unwrap_or_else(|error| panic!("the truth cannot be asked: {error}"))
+        self.server.raw(self.database).unwrap_or_else(|error| panic!("the truth cannot be asked: {error}"))
     }
 
     /// Sends one raw command that must not be refused.
@@ -106,7 +89,7 @@ impl RedisHarness {
     /// The name of a key's lock in the database: prefix and key, nothing else.
     #[must_use]
     pub fn physical(&self, key: &Key) -> String {
-        format!("{}{}", self.access.prefix, key.as_str())
+        format!("{}{}", self.prefix, key.as_str())
     }
 
     /// How many requests have passed the proxy. With TLS, how many reads.
@@ -122,24 +105,19 @@ impl RedisHarness {
     }
 
     fn url_over(&self, proxy: &Proxy) -> String {
-        if self.access.unix {
-            let path = percent_path(&self.server.socket().to_string_lossy());
-            return format!("redis+unix://{path}?db={}", self.access.database);
+        let (address, database, prefix) = (proxy.address(), self.database, percent(self.prefix));
+        let login =
+            self.server.password().map(|password| format!(":{}@", percent(password))).unwrap_or_default();
+        if self.options.unix {
+            let path = percent(&self.server.socket().to_string_lossy()).replace("%2F", "/");
+            format!("redis+unix://{path}?db={database}")
+        } else if self.is_cluster() {
+            format!("redis+cluster://{address}")
+        } else if self.options.tls {
+            format!("rediss://{login}{address}/{database}?prefix={prefix}&ca={}", self.server.ca())
+        } else {
+            format!("redis://{login}{address}/{database}?prefix={prefix}")
         }
-        if self.access.cluster {
-            return format!("redis+cluster://{}", proxy.address());
-        }
-        let scheme = if self.access.tls { "rediss" } else { "redis" };
-        let login = match &self.access.password {
-            Some(password) => format!(":{}@", percent(password)),
-            None => String::new(),
-        };
-        let mut url = format!("{scheme}://{login}{}/{}", proxy.address(), self.access.database);
-        url.push_str(&format!("?prefix={}", percent(&self.access.prefix)));
-        if self.access.tls {
-            url.push_str(&format!("&ca={}", percent(&self.server.certificate().to_string_lossy())));
-        }
-        url
     }
 
     /// Everything in the database, counters included.
@@ -158,28 +136,20 @@ impl RedisHarness {
 
     /// Whether a name is that of the counter of tokens or what belongs to it, meant to stay for ever.
     fn is_counter(&self, name: &str) -> bool {
-        let in_slot = |name: &str| self.access.cluster && name.ends_with("}:token");
-        name.strip_prefix(&self.access.prefix)
+        let in_slot = |name: &str| self.is_cluster() && name.ends_with("}:token");
+        name.strip_prefix(self.prefix)
             .is_some_and(|name| ["tenure:token", "tenure:token:run"].contains(&name) || in_slot(name))
     }
 }
 
-fn proxy_to(server: &RedisServer, access: &Access) -> Proxy {
-    let proxy = if access.tls {
-        let address = server.tls_address().expect("it was started with TLS");
-        Proxy::start(address, Opaque)
-    } else if access.cluster {
+fn proxy_to(server: &RedisServer, member: Member) -> Proxy {
+    let proxy = match server.tls_address() {
+        Some(address) => Proxy::start(address, Opaque),
         // A node that knows no other one reports its port and no host, so clients keep the host they connected to.
-        Proxy::beside(server.address(), Resp)
-    } else {
-        Proxy::start(server.address(), Resp)
+        None if member == Member::Alone => Proxy::beside(server.address(), Resp),
+        None => Proxy::start(server.address(), Resp),
     };
     proxy.expect("a test can start a proxy")
-}
-
-/// Percent-encodes a path.
-fn percent_path(path: &str) -> String {
-    path.split('/').map(percent).collect::<Vec<_>>().join("/")
 }
 
 /// The owner in a lock's value, or the whole value if it is not one of Tenure's.
@@ -195,12 +165,12 @@ impl Harness for RedisHarness {
     }
 
     fn promises(&self) -> Promises {
-        promises(if self.access.cluster { "cluster" } else { "redis" })
+        promises(if self.is_cluster() { "cluster" } else { "redis" })
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
         let (url, background) = (self.url(), background());
-        let engine = match self.access.cluster {
+        let engine = match self.is_cluster() {
             true => redis::cluster::open(&patient(&url), &background).await,
             false => redis::open(&patient(&url), &background).await,
         };
@@ -216,7 +186,7 @@ impl Harness for RedisHarness {
         match self.command(&["GET", &name]).text() {
             // Test keys have no braces.
             Some(value) if value.starts_with("t1:shared:") => {
-                let holders = format!("{}tenure:{{{name}}}:holders", self.access.prefix);
+                let holders = format!("{}tenure:{{{name}}}:holders", self.prefix);
                 self.command(&["ZRANGE", &holders, "0", "-1"]).texts()
             }
             value => value.map(owner_in).into_iter().collect(),
@@ -246,11 +216,11 @@ impl Harness for RedisHarness {
     }
 
     fn faults(&self) -> Option<&dyn Faults> {
-        (!self.access.unix).then_some(self as &dyn Faults)
+        (!self.options.unix).then_some(self as &dyn Faults)
     }
 
     fn redis(&self) -> Option<&RedisHarness> {
-        (!self.access.cluster).then_some(self)
+        (!self.is_cluster()).then_some(self)
     }
 }
 
@@ -279,7 +249,7 @@ impl Faults for RedisHarness {
     }
 
     fn is_readable(&self) -> bool {
-        !self.access.tls
+        !self.options.tls
     }
 
     fn term_on_the_line(&self, term: Duration) -> Vec<u8> {
@@ -291,6 +261,6 @@ impl Faults for RedisHarness {
     }
 
     async fn lone_client(&self) -> LoneClient {
-        alone_on(proxy_to(&self.server, &self.access), |proxy| self.url_over(proxy)).await
+        alone_on(proxy_to(&self.server, self.options.member), |proxy| self.url_over(proxy)).await
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use async_trait::async_trait;
 use rustix::time::{ClockId, clock_gettime};
 use tenure::engine::Engine;
-use tenure::engine::zookeeper::Zookeeper;
+use tenure::engine::zookeeper::{self, Zookeeper};
 use tenure::{Key, Promises, Tenure};
 
 use super::{Faults, Harness, LoneClient, alone_on, background, connected, patient, percent, promises};
@@ -28,7 +28,6 @@ static POOL: Pool<ZookeeperServer> = Pool::new();
 /// A server of its own, and a proxy to it.
 #[derive(Debug)]
 pub struct ZookeeperHarness {
-    tls: bool,
     // Dropped before the server, so that clients see their connections close and not a server that is gone.
     proxy: Proxy,
     raw: Mutex<Option<Zk>>,
@@ -76,7 +75,7 @@ impl ZookeeperHarness {
     }
 
     fn start(tls: bool) -> ZookeeperHarness {
-        let server = POOL.take(|server| server.tls_address().is_some() == tls).unwrap_or_else(|| {
+        let server = POOL.take(|server| server.has_tls() == tls).unwrap_or_else(|| {
             let mut options = ZookeeperOptions { tls, ..ZookeeperOptions::default() };
             if !tls {
                 options.extra.push(NO_METRICS.to_owned());
@@ -85,7 +84,7 @@ impl ZookeeperHarness {
         });
         let proxy = proxy_to(&server);
         let (raw, sessions) = (Mutex::default(), Mutex::default());
-        ZookeeperHarness { tls, proxy, raw, sessions, server: Some(server) }
+        ZookeeperHarness { proxy, raw, sessions, server: Some(server) }
     }
 
     /// The URL by which clients connect through the proxy.
@@ -95,11 +94,10 @@ impl ZookeeperHarness {
     }
 
     fn url_over(&self, proxy: &Proxy) -> String {
-        match self.tls {
+        match self.server().has_tls() {
             true => {
-                let ca = self.server().certificate();
                 let login = format!("app:{}", percent("open:sesame/%"));
-                format!("zks://{login}@{}/locks?ca={}", proxy.address(), percent(&ca.to_string_lossy()))
+                format!("zks://{login}@{}/locks?ca={}", proxy.address(), self.server().ca())
             }
             false => format!("zk://{}/locks", proxy.address()),
         }
@@ -203,7 +201,7 @@ fn owner(name: &str) -> String {
 #[async_trait]
 impl Harness for ZookeeperHarness {
     fn name(&self) -> &'static str {
-        if self.tls { "zookeeper-tls" } else { "zookeeper" }
+        if self.server().has_tls() { "zookeeper-tls" } else { "zookeeper" }
     }
 
     fn promises(&self) -> Promises {
@@ -211,9 +209,7 @@ impl Harness for ZookeeperHarness {
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
-        tenure::engine::zookeeper::open(&patient(&self.url()), &background())
-            .await
-            .unwrap_or_else(|error| panic!("{error}"))
+        zookeeper::open(&patient(&self.url()), &background()).await.unwrap_or_else(|error| panic!("{error}"))
     }
 
     async fn tenure(&self) -> Tenure {
@@ -290,7 +286,7 @@ impl Faults for ZookeeperHarness {
     }
 
     fn is_readable(&self) -> bool {
-        !self.tls
+        !self.server().has_tls()
     }
 
     fn term_on_the_line(&self, term: Duration) -> Vec<u8> {

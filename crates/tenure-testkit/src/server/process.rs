@@ -197,6 +197,15 @@ impl<S: Store> Server<S> {
         self.folder().join("certificate.pem")
     }
 
+    /// The path of the certificate, as the parameter `ca` of a URL has it.
+    pub(crate) fn ca(&self) -> String {
+        crate::harness::percent(&self.certificate().to_string_lossy())
+    }
+
+    pub(crate) fn has_tls(&self) -> bool {
+        self.store.tls()
+    }
+
     pub(super) fn key(&self) -> PathBuf {
         self.folder().join("key.pem")
     }

@@ -360,6 +360,20 @@ impl<D: Dialect> Database<D> {
         self.sql(sql).into_iter().next()?.into_iter().next()?
     }
 
+    /// The first values of all rows.
+    pub(crate) fn column(&self, sql: &str) -> Vec<String> {
+        self.sql(sql).into_iter().filter_map(|row| row.into_iter().next()?).collect()
+    }
+
+    /// The URL at another address, with parameters, and over TLS if the server demands it.
+    pub(crate) fn url_with(&self, address: SocketAddr, parameters: &str) -> String {
+        let url = format!("{}?{parameters}", self.url_at(address));
+        match self.has_tls() {
+            true => format!("{url}&sslmode=verify-full&ca={}", self.ca()),
+            false => url,
+        }
+    }
+
     /// Keeps the server out of the pool, for a test whose changes would affect other tests.
     pub fn spoil(&self) {
         self.spoilt.store(true, Ordering::SeqCst);

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
@@ -16,7 +16,7 @@ use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_send_buffer_s
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 mod protocol;
@@ -57,7 +57,7 @@ impl Message<'_> {
     /// Whether the message holds these bytes.
     #[must_use]
     pub fn holds_bytes(&self, bytes: &[u8]) -> bool {
-        self.bytes.windows(bytes.len()).any(|part| part == bytes)
+        protocol::holds(self.bytes, bytes)
     }
 
     /// Whether it is the answer to a request that holds this text, in any case.
@@ -99,7 +99,6 @@ struct Shared {
     protocol: Box<dyn Protocol>,
     rule: Mutex<Option<Rule>>,
     state: watch::Sender<State>,
-    refuse: AtomicBool,
     requests: AtomicU64,
     replies: AtomicU64,
     reads: AtomicU64,
@@ -123,6 +122,9 @@ struct Passed {
 /// The faults that apply to the connections.
 #[derive(Clone, Copy, Debug, Default)]
 struct State {
+    /// The proxy was dropped.
+    stopped: bool,
+    refuse: bool,
     /// Connections older than this are cut.
     cut_before: u64,
     /// Connections older than this are silent: nothing passes and nothing is closed.
@@ -138,7 +140,6 @@ type Frontend = (std::net::TcpListener, Option<SocketAddr>);
 pub struct Proxy {
     addresses: Vec<SocketAddr>,
     shared: Arc<Shared>,
-    stop: Option<oneshot::Sender<()>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
@@ -200,7 +201,6 @@ impl Proxy {
             protocol: Box::new(protocol),
             rule: Mutex::new(None),
             state: watch::Sender::default(),
-            refuse: AtomicBool::new(false),
             requests: AtomicU64::new(0),
             replies: AtomicU64::new(0),
             reads: AtomicU64::new(0),
@@ -209,17 +209,16 @@ impl Proxy {
             last: Mutex::default(),
         });
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (stop, stopped) = oneshot::channel();
         let for_thread = shared.clone();
         let thread = std::thread::Builder::new().name("proxy".to_owned()).spawn(move || {
             runtime.block_on(async {
                 for frontend in frontends {
                     tokio::spawn(accept(frontend, for_thread.clone()));
                 }
-                let _ = stopped.await;
+                let _ = for_thread.state.subscribe().wait_for(|state| state.stopped).await;
             });
         })?;
-        Ok(Proxy { addresses, shared, stop: Some(stop), thread: Some(thread) })
+        Ok(Proxy { addresses, shared, thread: Some(thread) })
     }
 
     /// Where clients connect.
@@ -266,20 +265,18 @@ impl Proxy {
 
     /// Cuts all connections there are.
     pub fn cut(&self) {
-        let made = self.connections();
-        self.change(|state| state.cut_before = made);
+        self.change(|state| state.cut_before = self.connections());
     }
 
     /// Whether new connections are closed at once.
     pub fn refuse(&self, refuse: bool) {
-        self.shared.refuse.store(refuse, Ordering::SeqCst);
+        self.change(|state| state.refuse = refuse);
     }
 
     /// Makes all connections there are half-open: nothing passes any more, nothing is closed. New
     /// ones work.
     pub fn half_open(&self) {
-        let made = self.connections();
-        self.change(|state| state.silent_before = made);
+        self.change(|state| state.silent_before = self.connections());
     }
 
     /// Lets every message of a direction arrive so much later.
@@ -306,11 +303,7 @@ impl Proxy {
     /// made half-open stays so until it is cut.
     pub fn heal(&self) {
         self.clear_rule();
-        self.refuse(false);
-        self.change(|state| {
-            state.delay = Default::default();
-            state.held = Default::default();
-        });
+        self.change(|state| (state.refuse, state.delay, state.held) = Default::default());
     }
 
     /// The last messages, a line each: how long ago, on which connection, which way, how it begins.
@@ -334,7 +327,7 @@ impl Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        drop(self.stop.take());
+        self.change(|state| state.stopped = true);
         if let Some(thread) = self.thread.take() {
             // An error means that the thread panicked, and then the test has failed already.
             let _ = thread.join();
@@ -367,7 +360,7 @@ async fn accept((listener, server): Frontend, shared: Arc<Shared>) {
             tokio::time::sleep(Duration::from_millis(10)).await;
             continue;
         };
-        if shared.refuse.load(Ordering::SeqCst) {
+        if shared.state.borrow().refuse {
             continue;
         }
         let number = shared.connections.fetch_add(1, Ordering::SeqCst);
@@ -473,16 +466,12 @@ impl Pipe<'_> {
                 let message = bytes.split_to(length).freeze();
                 let verdict = self.judge(&message, index);
                 index += 1;
+                muted |= verdict == Verdict::Mute;
                 let delay = match verdict {
-                    _ if muted => continue,
-                    Verdict::Pass => Duration::ZERO,
-                    Verdict::Delay(delay) => delay,
-                    Verdict::Drop => continue,
-                    Verdict::Mute => {
-                        muted = true;
-                        continue;
-                    }
-                    Verdict::Cut => return End::Cut,
+                    Verdict::Pass if !muted => Duration::ZERO,
+                    Verdict::Delay(delay) if !muted => delay,
+                    Verdict::Cut if !muted => return End::Cut,
+                    _ => continue,
                 };
                 let delay = delay + self.shared.state.borrow().delay[self.direction as usize];
                 if send.send((Instant::now() + delay, message)).await.is_err() {

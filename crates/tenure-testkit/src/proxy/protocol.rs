@@ -61,10 +61,8 @@ impl Protocol for Resp {
         let mut words = request.split(|byte| *byte == b'\n').step_by(2);
         let count =
             words.next().and_then(|head| std::str::from_utf8(head.get(1..)?).ok()?.trim().parse().ok());
-        let subscribes = words.next().is_some_and(|word| {
-            let word = word.trim_ascii().to_ascii_uppercase();
-            word.ends_with(b"SUBSCRIBE")
-        });
+        let command = words.next().unwrap_or_default().trim_ascii().to_ascii_uppercase();
+        let subscribes = command.ends_with(b"SUBSCRIBE");
         // One answer for each channel.
         if subscribes { count.map_or(1, |count: usize| count.saturating_sub(1).max(1)) } else { 1 }
     }
@@ -183,7 +181,7 @@ fn reply_length(bytes: &[u8]) -> Option<usize> {
     }
 }
 
-fn holds(body: &[u8], part: &[u8]) -> bool {
+pub(super) fn holds(body: &[u8], part: &[u8]) -> bool {
     body.windows(part.len()).any(|window| window == part)
 }
 
@@ -201,8 +199,7 @@ fn xid(message: &[u8]) -> Option<i32> {
 
 impl Protocol for Jute {
     fn first(&self, _direction: Direction, bytes: &[u8]) -> Option<usize> {
-        let length = u32::from_be_bytes(bytes.get(..4)?.try_into().ok()?) as usize + 4;
-        Some(length).filter(|length| *length <= bytes.len())
+        Some(number(bytes)? as usize + 4).filter(|length| *length <= bytes.len())
     }
 
     fn is_push(&self, reply: &[u8]) -> bool {

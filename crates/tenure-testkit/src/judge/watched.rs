@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::FutureExt as _;
 use tenure::engine::{
     Answer, Busy, Claim, Cursor, Doubt, Engine, Page, Record, Released, Renewed, Stake, View, Wake, Woken,
 };
@@ -56,7 +57,8 @@ impl Engine for Watched {
             Answer::Busy(busy) if busy.ahead.is_some() => {
                 let (recorder, key) = (self.recorder.clone(), claim.key.clone());
                 let listener = Listener { recorder, client: self.client, key, owner, woken: None };
-                Ok(Answer::Busy(Busy { wake: Wake::new(listener.listen(busy.wake)), ..busy }))
+                // A wake that has fired may be polled again: it stays pending.
+                Ok(Answer::Busy(Busy { wake: Wake::new(listener.listen(busy.wake).fuse()), ..busy }))
             }
             answer => Ok(answer),
         }

@@ -3,27 +3,8 @@
 use clap::{Parser, Subcommand};
 
 #[cfg(feature = "lab")]
-use crate::bench::BenchArgs;
-#[cfg(feature = "lab")]
-use crate::doctor::{self, Doctor};
-use crate::elect::{self, Elect};
-use crate::engines::{self, Engines};
-use crate::exit;
-use crate::fence::{self, Fence};
-use crate::hold::{self, Hold};
-use crate::init::{self, Init};
-use crate::manual::{self, Completions, Man};
-use crate::observe::{self, Observe};
-use crate::prune::{self, Prune};
-use crate::release::{self, Release};
-use crate::run::{self, Run};
-#[cfg(feature = "lab")]
-use crate::torture::judge::{self, Judge};
-#[cfg(feature = "lab")]
-use crate::torture::worker::WorkerArgs;
-#[cfg(feature = "lab")]
-use crate::torture::{self, Torture};
-use crate::who::{self, Who};
+use crate::{bench, doctor, torture};
+use crate::{elect, engines, exit, fence, hold, init, manual, observe, prune, release, run, who};
 
 /// Holds a lock in a distributed system while a command runs.
 #[derive(Parser)]
@@ -43,7 +24,7 @@ pub(crate) enum Command {
     /// killed or stopped, or cannot renew the lock, the command is ended before the lock can pass to another
     /// holder; if the lock is taken away (`tenure release --force`), as soon as that is noticed.
     #[command(after_help = format!("{}\n\n{}", run::EXAMPLES, exit::HELP))]
-    Run(Run),
+    Run(run::Run),
 
     /// Run a command only while leading.
     ///
@@ -51,18 +32,18 @@ pub(crate) enum Command {
     /// command is ended as by `tenure run`, before another one leads, and it is a candidate again. When the command ends by
     /// itself, it resigns and ends with the command's code. The command's environment is that of `tenure run`.
     #[command(after_help = format!("{}\n\n{}", elect::EXAMPLES, exit::HELP))]
-    Elect(Elect),
+    Elect(elect::Elect),
 
     /// Show who leads, now and after every change, until a signal comes or the output is closed.
     #[command(after_help = observe::HELP)]
-    Observe(Observe),
+    Observe(observe::Observe),
 
     /// Measure what locks cost on an engine, beside the raw limits of its server.
     ///
     /// It uses names of its own, tenure-bench:..., and removes them at the end. A server that others use
     /// is loaded to its limit meanwhile.
     #[cfg(feature = "lab")]
-    Bench(BenchArgs),
+    Bench(bench::BenchArgs),
 
     /// Break what can break while processes work under locks, and see whether all holds that is promised.
     ///
@@ -71,57 +52,57 @@ pub(crate) enum Command {
     /// The run needs no more rights than `tenure run`, on names of its own, tenure-torture/...
     #[command(after_help = torture::HELP)]
     #[cfg(feature = "lab")]
-    Torture(Torture),
+    Torture(torture::Torture),
 
     /// Judge what `tenure torture --save` kept, again.
-    #[command(after_help = judge::HELP)]
+    #[command(after_help = torture::judge::HELP)]
     #[cfg(feature = "lab")]
-    Judge(Judge),
+    Judge(torture::judge::Judge),
 
     /// Find what in a store's settings makes locks unsafe, and say what to do about it.
     #[command(after_help = doctor::HELP)]
     #[cfg(feature = "lab")]
-    Doctor(Doctor),
+    Doctor(doctor::Doctor),
 
     /// A worker of `tenure torture`.
     #[command(hide = true)]
     #[cfg(feature = "lab")]
-    TortureWorker(WorkerArgs),
+    TortureWorker(torture::worker::WorkerArgs),
 
     /// Hold a lock for a program that reads lines of JSON, until standard input ends.
     #[command(after_help = hold::HELP)]
-    Hold(Hold),
+    Hold(hold::Hold),
 
     /// Show who holds what.
     #[command(after_help = who::HELP)]
-    Who(Who),
+    Who(who::Who),
 
     /// Take a lock from its holder, who may still be at work.
     #[command(after_help = release::HELP)]
-    Release(Release),
+    Release(release::Release),
 
     /// Make a database ready: create what locks and marks are kept in.
     #[command(after_help = init::HELP)]
-    Init(Init),
+    Init(init::Init),
 
     /// Remove names that have long been unused from the tables of a database.
     #[command(after_help = prune::HELP)]
-    Prune(Prune),
+    Prune(prune::Prune),
 
     /// Show or reset the marks by which resources refuse a stale holder.
     #[command(after_help = fence::HELP)]
-    Fence(Fence),
+    Fence(fence::Fence),
 
     /// List the engines of this build and what each promises.
     #[command(after_help = engines::HELP)]
-    Engines(Engines),
+    Engines(engines::Engines),
 
     /// Write the completions of a shell to standard output.
     #[command(after_help = manual::HELP)]
-    Completions(Completions),
+    Completions(manual::Completions),
 
     /// Write the manual pages.
-    Man(Man),
+    Man(manual::Man),
 }
 
 #[cfg(test)]

@@ -7,13 +7,13 @@ use tenure::Policy;
 
 use crate::duration;
 use crate::engine_url::EngineArgs;
-use crate::exit::Exit;
+use crate::exit::{Exit, Failure};
 use crate::held::Held;
 use crate::run::hook::Hook;
 use crate::run::job::{CommandArgs, End, Job};
-use crate::run::waiting::{self, For};
-use crate::session::{Patience, Session, not_run};
-use crate::wanted::held_by_caller;
+use crate::run::waiting;
+use crate::session::{Patience, Session};
+use crate::wanted::check_callers;
 
 /// For `--help`.
 pub(crate) const EXAMPLES: &str = "\
@@ -59,45 +59,31 @@ pub(crate) struct Elect {
 }
 
 /// Runs `tenure elect`: campaigns again after each loss, until the command ends.
-pub(crate) async fn elect(args: Elect) -> Exit {
+pub(crate) async fn elect(args: Elect) -> Result<Exit, Failure> {
     let (keys, verbose) = ([&args.key], args.command.verbose);
-    let opened = Session::open_for_a_command(&args.engine, keys, verbose, Patience::ENDLESS).await;
-    let mut session = match opened {
-        Ok(session) => session,
-        Err(exit) => return exit,
-    };
-    let exit = until_it_ends(&args, &mut session).await;
-    session.close(exit).await
+    let mut session = Session::open_for_a_command(&args.engine, keys, verbose, Patience::ENDLESS).await?;
+    let outcome = until_it_ends(&args, &mut session).await;
+    Ok(session.close(outcome.map_err(Failure::not_run)).await)
 }
 
-async fn until_it_ends<'a>(args: &'a Elect, session: &mut Session) -> Exit {
+/// Fails only while the command does not run.
+async fn until_it_ends<'a>(args: &'a Elect, session: &mut Session) -> Result<Exit, Failure> {
     let term = args.ttl.unwrap_or(session.tenure.default_term());
-    let mut job = match Job::new(&args.key, &args.command, term) {
-        Ok(job) => job,
-        Err(what) => return not_run(Exit::Usage, &what),
-    };
+    let mut job = Job::new(&args.key, &args.command, term)?;
     let hook = |option, line: &'a Option<String>| line.as_deref().map(|line| Hook { option, line });
     (job.before, job.after) = (hook("--on-gain", &args.on_gain), hook("--on-loss", &args.on_loss));
-    if let Some(what) = held_by_caller(&session.tenure, std::iter::once(&args.key), |_| true).await {
-        return not_run(Exit::Usage, &what);
-    }
+    check_callers(&session.tenure, std::iter::once(&args.key), |_| true).await?;
     let election = session.tenure.election(&args.key).ttl(term).class("elect").policy(Policy::new());
     loop {
         // An outage that ended the leadership must not end the candidacy, too.
         let mut patience = Patience::ENDLESS;
         let campaign = patience.retry(|_| election.campaign(&args.value));
-        let elected = tokio::select! {
-            // Dropping the other branch ends the candidacy.
-            signal = session.signals.next_end() => return Exit::of_signal(signal.as_raw()),
-            elected = waiting::reporting(&session.tenure, For::Key(&args.key), campaign) => elected,
-        };
-        let office = match elected {
-            Ok(office) => office,
-            Err(error) => return not_run(Exit::of_error(&error), &error.to_string()),
-        };
+        let campaign = waiting::reporting(&session.tenure, &args.key, None, campaign);
+        // Dropping the campaign ends the candidacy.
+        let office = session.signals.interrupt(campaign).await??;
         match job.under(Held::Office(office), session).await {
-            End::Exit(exit) => return exit,
-            End::Lost(Some(signal)) => return Exit::of_signal(signal.as_raw()),
+            End::Exit(exit) => return Ok(exit),
+            End::Lost(Some(signal)) => return Err(signal.into()),
             End::Lost(None) => {}
         }
     }

@@ -8,6 +8,8 @@ use std::path::PathBuf;
 use clap::Args;
 use tenure::engine::{Url, sqlite};
 
+use crate::exit::{Exit, Failure};
+
 /// The engine option of every subcommand that needs one.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct EngineArgs {
@@ -38,8 +40,8 @@ pub(crate) struct UrlArgs {
 }
 
 impl UrlArgs {
-    pub(crate) fn named(&self) -> Option<String> {
-        self.url.clone().or_else(|| self.engine.clone())
+    pub(crate) fn choose(&self) -> Result<EngineUrl, Failure> {
+        EngineArgs { engine: self.url.clone().or_else(|| self.engine.clone()) }.choose()
     }
 }
 
@@ -71,9 +73,13 @@ pub(crate) struct EngineUrl {
 }
 
 impl EngineArgs {
+    pub(crate) fn choose(&self) -> Result<EngineUrl, Failure> {
+        self.first_named().map_err(|what| Exit::Usage.because(what))
+    }
+
     /// `--engine`, else `TENURE_URL`, else what stands in the file `TENURE_URL_FILE`, else sqlite in the
     /// user's state directory.
-    pub(crate) fn choose(&self) -> Result<EngineUrl, String> {
+    fn first_named(&self) -> Result<EngineUrl, String> {
         if let Some(url) = &self.engine {
             return checked(url.clone(), Source::Option);
         }

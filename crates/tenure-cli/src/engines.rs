@@ -7,7 +7,7 @@ use serde::Serialize;
 use tenure::engine::{self, Known};
 use tenure::{Promises, Wakes};
 
-use crate::exit::Exit;
+use crate::exit::{Exit, Failure};
 use crate::{columns, json, streams};
 
 /// Examples and codes, as `--help` shows them.
@@ -78,16 +78,14 @@ impl From<Known> for Row {
 }
 
 /// Runs `tenure engines`.
-pub(crate) fn engines(args: &Engines) -> Exit {
+pub(crate) fn engines(args: &Engines) -> Result<Exit, Failure> {
     let rows: Vec<Row> = engine::known().into_iter().map(Row::from).collect();
     let text = match args.json {
-        true => rows.iter().map(json::line).collect::<Vec<_>>().join("\n"),
+        true => json::lines(&rows),
         false => table(&rows),
     };
-    match streams::print(&text) {
-        Ok(()) => Exit::Own(0),
-        Err(error) => streams::failed(&error),
-    }
+    streams::print(&text)?;
+    Ok(Exit::OK)
 }
 
 /// The short promises side by side, then those in words.
@@ -113,12 +111,11 @@ fn table(rows: &[Row]) -> String {
     let mut text = columns::align(&lines).join("\n");
     for row in rows {
         text.push_str(&format!("\n\n{}", row.name));
-        text.push_str(&format!(
-            "\n{}",
-            columns::wrap(&format!("URL: {}", row.urls.join(" or ")), "  ", WIDTH)
-        ));
+        let urls = row.urls.join(" or ");
         let exclusion = if row.exclusion.is_empty() { "nothing" } else { row.exclusion };
-        for (what, words) in [("Tokens grow because", row.token), ("Two can hold a key after", exclusion)] {
+        for (what, words) in
+            [("URL", &*urls), ("Tokens grow because", row.token), ("Two can hold a key after", exclusion)]
+        {
             text.push_str(&format!("\n{}", columns::wrap(&format!("{what}: {words}"), "  ", WIDTH)));
         }
     }

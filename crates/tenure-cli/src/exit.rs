@@ -3,7 +3,10 @@
 use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitCode, ExitStatus};
 
+use rustix::process::Signal;
 use tenure::{Error, ErrorKind};
+
+use crate::say;
 
 /// How `tenure` ends, apart from the child's own code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +23,12 @@ pub(crate) enum Exit {
 }
 
 impl Exit {
+    pub(crate) const OK: Exit = Exit::Own(0);
+
+    pub(crate) fn because(self, why: impl Into<String>) -> Failure {
+        Failure { exit: self, why: Some(why.into()) }
+    }
+
     pub(crate) fn code(self) -> u8 {
         match self {
             Exit::Own(code) => code,
@@ -63,6 +72,46 @@ impl Exit {
 impl From<Exit> for ExitCode {
     fn from(exit: Exit) -> ExitCode {
         ExitCode::from(exit.code())
+    }
+}
+
+/// What ends a command early: an error, a signal, a closed output.
+#[derive(Debug)]
+pub(crate) struct Failure {
+    pub(crate) exit: Exit,
+    /// `None` if the code tells all.
+    pub(crate) why: Option<String>,
+}
+
+impl Failure {
+    /// Prints the reason, and returns the code.
+    pub(crate) fn report(self) -> Exit {
+        self.why.inspect(|why| say::line(why));
+        self.exit
+    }
+
+    /// Adds that the command was never started, which a caller must be able to rely on.
+    pub(crate) fn not_run(self) -> Failure {
+        Failure { why: self.why.map(|why| format!("{why}; the command was not run")), ..self }
+    }
+
+    /// Any error of a subcommand that uses more than the library.
+    #[cfg(feature = "lab")]
+    pub(crate) fn of(subcommand: &str, error: Box<dyn std::error::Error + Send + Sync>) -> Failure {
+        let exit = error.downcast_ref().map_or(Exit::CouldNotRun, Exit::of_error);
+        exit.because(format!("{subcommand}: {error}"))
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        Exit::of_error(&error).because(error.to_string())
+    }
+}
+
+impl From<Signal> for Failure {
+    fn from(signal: Signal) -> Failure {
+        Failure { exit: Exit::of_signal(signal.as_raw()), why: None }
     }
 }
 

@@ -3,10 +3,10 @@
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 use tenure::engine::redis::redlock::Redlock;
-use tenure::{Background, ErrorKind, Ready, Result};
+use tenure::{Background, ErrorKind, Ready};
 
 use crate::engine_url::{EngineUrl, UrlArgs};
-use crate::exit::Exit;
+use crate::exit::{Exit, Failure};
 use crate::fence::store::Store;
 use crate::{json, say, session, streams};
 
@@ -64,42 +64,46 @@ struct Line<'a> {
 }
 
 /// Runs `tenure init`.
-pub(crate) async fn init(args: Init) -> Exit {
-    match session::once(args.url.named(), "init", async |url| carry_out(&args, url).await).await {
-        Err(exit) => exit,
-        Ok(text) => match streams::print(text.trim_end()) {
-            Ok(()) => Exit::Own(0),
-            Err(error) => streams::failed(&error),
-        },
-    }
+pub(crate) async fn init(args: Init) -> Result<Exit, Failure> {
+    let text = session::once(&args.url, "init", async |url| carry_out(&args, url).await).await?;
+    streams::print(text.trim_end())?;
+    Ok(Exit::OK)
 }
 
 /// Returns the text to print.
-async fn carry_out(args: &Init, url: &EngineUrl) -> Result<String> {
+async fn carry_out(args: &Init, url: &EngineUrl) -> tenure::Result<String> {
     let only_fence = args.only == Some(Part::Fence);
     if args.print {
         return script(only_fence, url);
     }
+    let report = |needed: bool, words: &str| match args.json {
+        true => json::line(&Line {
+            url: &url.to_string(),
+            part: if only_fence { "fence" } else { "locks" },
+            needed,
+        }),
+        false => format!("{url} {words}"),
+    };
     if url.secret().starts_with("redlock") && !only_fence {
         let background = Background::threads()?;
         Redlock::options(url.secret())?.connect(&background).await?.are_new().await?;
-        return Ok(match args.json {
-            true => json::line(&Line { url: &url.to_string(), part: "locks", needed: true }),
-            false => format!("{url} is ready for locks"),
-        });
+        return Ok(report(true, "is ready for locks"));
     }
     let ready = if only_fence { Ready::Schema } else { tenure::init(url.secret()).await? };
-    let mut marks = true;
     if ready == Ready::Schema {
         let mut open = Store::of(url.secret())?.open().await?;
-        if let Err(error) = open.create().await {
-            // A user may have the right to use the table but not to create it, and locks need no marks.
-            marks = open.list("", None, 1).await.is_ok();
-            if !marks && (only_fence || error.kind() != ErrorKind::Denied) {
+        let mut created = if only_fence { "marks" } else { "locks and marks" };
+        // A user may have the right to use the table but not to create it, and locks need no marks.
+        if let Err(error) = open.create().await
+            && open.list("", None, 1).await.is_err()
+        {
+            if only_fence || error.kind() != ErrorKind::Denied {
                 return Err(error);
             }
+            created = "locks";
         }
         open.close().await;
+        return Ok(report(true, &format!("is ready for {created}")));
     }
     // To connect to a file would create it.
     if ready == Ready::NothingNeeded && !url.secret().starts_with("sqlite:") {
@@ -109,18 +113,10 @@ async fn carry_out(args: &Init, url: &EngineUrl) -> Result<String> {
             client.close().await?;
         }
     }
-    let (needed, part) = (ready == Ready::Schema, if only_fence { "fence" } else { "locks" });
-    Ok(match (args.json, needed) {
-        (true, _) => json::line(&Line { url: &url.to_string(), part, needed }),
-        (false, true) => {
-            let for_what = if only_fence { "marks" } else { "locks" };
-            format!("{url} is ready for {for_what}{}", if marks && !only_fence { " and marks" } else { "" })
-        }
-        (false, false) => format!("{url} needs nothing"),
-    })
+    Ok(report(false, "needs nothing"))
 }
 
-fn script(only_fence: bool, url: &EngineUrl) -> Result<String> {
+fn script(only_fence: bool, url: &EngineUrl) -> tenure::Result<String> {
     let locks = if only_fence { Some(String::new()) } else { tenure::init_script(url.secret())? };
     match locks {
         None => Ok(format!("-- {url} needs nothing")),

@@ -24,6 +24,11 @@ pub(crate) fn line<T: Serialize>(what: &T) -> String {
     serde_json::to_string(&Line { v: VERSION, what }).unwrap_or_default()
 }
 
+/// A line for each object, without the last end.
+pub(crate) fn lines(all: impl IntoIterator<Item: Serialize>) -> String {
+    all.into_iter().map(|what| line(&what)).collect::<Vec<_>>().join("\n")
+}
+
 /// A time in UTC, to the millisecond. `None` where no calendar has it.
 pub(crate) fn stamp(unix_ms: u64) -> Option<String> {
     let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(unix_ms) * 1_000_000).ok()?;

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Parser;
 
 use crate::args::{Cli, Command};
-use crate::exit::Exit;
+use crate::exit::{Exit, Failure};
 
 #[cfg(not(target_os = "linux"))]
 compile_error!("the command tenure needs Linux: its guard is a subreaper, and reads /proc");
@@ -68,7 +68,7 @@ fn main() -> ExitCode {
     };
     let has_job = matches!(cli.command, Command::Run(_) | Command::Elect(_));
     // A bug must not end with 101, which could be the child's own code.
-    let exit = panic::catch_unwind(AssertUnwindSafe(|| carry_out(cli)));
+    let exit = panic::catch_unwind(AssertUnwindSafe(|| carry_out(cli).unwrap_or_else(Failure::report)));
     let exit = exit.unwrap_or(Exit::Bug);
     if has_job {
         signals::pass_interrupt_up(exit);
@@ -76,13 +76,12 @@ fn main() -> ExitCode {
     exit.into()
 }
 
-fn carry_out(cli: Cli) -> Exit {
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => return say::because(Exit::Bug, &format!("the runtime cannot be started: {error}")),
-    };
+fn carry_out(cli: Cli) -> Result<Exit, Failure> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime =
+        runtime.map_err(|error| Exit::Bug.because(format!("the runtime cannot be started: {error}")))?;
     match cli.command {
-        Command::Run(run) => runtime.block_on(run::run(run)),
+        Command::Run(run) => Ok(runtime.block_on(run::run(run))),
         Command::Elect(elect) => runtime.block_on(elect::elect(elect)),
         Command::Observe(observe) => runtime.block_on(observe::observe(observe)),
         Command::Hold(hold) => runtime.block_on(hold::hold(hold)),
@@ -95,7 +94,7 @@ fn carry_out(cli: Cli) -> Exit {
         Command::Completions(completions) => manual::completions(&completions),
         Command::Man(man) => manual::man(&man),
         #[cfg(feature = "lab")]
-        Command::Bench(bench) => bench::run(bench),
+        Command::Bench(bench) => runtime.block_on(bench::run(bench)),
         #[cfg(feature = "lab")]
         Command::Torture(torture) => runtime.block_on(torture::torture(torture)),
         #[cfg(feature = "lab")]

@@ -1,14 +1,13 @@
 //! Completions and manual pages, made of the same definitions as `--help`.
 
-use std::io;
 use std::path::PathBuf;
 
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
 
 use crate::args::Cli;
-use crate::exit::Exit;
-use crate::{say, streams};
+use crate::exit::{Exit, Failure};
+use crate::streams;
 
 /// Examples, as `--help` shows them.
 pub(crate) const HELP: &str = "\
@@ -34,31 +33,26 @@ pub(crate) struct Man {
 }
 
 /// Runs `tenure completions`.
-pub(crate) fn completions(args: &Completions) -> Exit {
+pub(crate) fn completions(args: &Completions) -> Result<Exit, Failure> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Cli::command(), "tenure", &mut script);
-    written(streams::print(String::from_utf8_lossy(&script).trim_end()))
+    print(&script)
 }
 
 /// Runs `tenure man`.
-pub(crate) fn man(args: &Man) -> Exit {
+pub(crate) fn man(args: &Man) -> Result<Exit, Failure> {
     let Some(folder) = &args.dir else {
         let mut page = Vec::new();
-        let rendered = clap_mangen::Man::new(Cli::command()).render(&mut page);
-        return written(rendered.and_then(|()| streams::print(String::from_utf8_lossy(&page).trim_end())));
+        // Writing to memory cannot fail.
+        let _ = clap_mangen::Man::new(Cli::command()).render(&mut page);
+        return print(&page);
     };
-    match clap_mangen::generate_to(Cli::command(), folder) {
-        Ok(()) => Exit::Own(0),
-        Err(error) => {
-            let what = format!("the pages cannot be written into {}: {error}", folder.display());
-            say::because(Exit::CouldNotRun, &what)
-        }
-    }
+    clap_mangen::generate_to(Cli::command(), folder).map(|()| Exit::OK).map_err(|error| {
+        Exit::CouldNotRun.because(format!("the pages cannot be written into {}: {error}", folder.display()))
+    })
 }
 
-fn written(result: io::Result<()>) -> Exit {
-    match result {
-        Ok(()) => Exit::Own(0),
-        Err(error) => streams::failed(&error),
-    }
+fn print(text: &[u8]) -> Result<Exit, Failure> {
+    streams::print(String::from_utf8_lossy(text).trim_end())?;
+    Ok(Exit::OK)
 }

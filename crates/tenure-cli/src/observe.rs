@@ -1,6 +1,5 @@
 //! `tenure observe`: who leads, and every change, in lines of JSON.
 
-use std::io;
 use std::pin::pin;
 
 use base64::Engine as _;
@@ -11,10 +10,10 @@ use serde::Serialize;
 use tenure::{Leader, Tenure};
 
 use crate::engine_url::EngineArgs;
-use crate::exit::Exit;
+use crate::exit::{Exit, Failure};
 use crate::host::Host;
 use crate::session::{Patience, Session};
-use crate::{json, say, streams};
+use crate::{json, streams};
 
 /// Examples and codes, as `--help` shows them.
 pub(crate) const HELP: &str = "\
@@ -99,39 +98,25 @@ impl More {
 }
 
 /// Runs `tenure observe`.
-pub(crate) async fn observe(args: Observe) -> Exit {
-    let mut session = match Session::open(&args.engine, [&args.key], Patience::ENDLESS).await {
-        Ok(session) => session,
-        Err(exit) => return exit,
-    };
-    let exit = match streams::ends(false) {
-        Ok(mut ended) => tokio::select! {
-            signal = session.signals.next_end() => Exit::of_signal(signal.as_raw()),
-            _ = &mut ended => streams::failed(&io::ErrorKind::BrokenPipe.into()),
-            exit = print_changes(&session.tenure, &args.key) => exit,
-        },
-        Err(error) => say::because(Exit::Bug, &format!("no thread can be started: {error}")),
-    };
-    session.close(exit).await
+pub(crate) async fn observe(args: Observe) -> Result<Exit, Failure> {
+    let mut session = Session::open(&args.engine, [&args.key], Patience::ENDLESS).await?;
+    let outcome = session.signals.while_read(print_changes(&session.tenure, &args.key)).await;
+    Ok(session.close(outcome).await)
 }
 
 /// Writes a line for each change, until an error occurs that retrying cannot fix.
-async fn print_changes(tenure: &Tenure, key: &str) -> Exit {
+async fn print_changes(tenure: &Tenure, key: &str) -> Result<Exit, Failure> {
     let engine = tenure.promises().engine;
     let mut changes = pin!(tenure.election(key).observe());
-    let mut last = None;
+    let mut last = Ok(None);
     while let Some(seen) = changes.next().await {
         // A full pipe must not block the handling of signals.
         streams::room().await;
-        if let Err(error) = streams::print(&json::line(&Line::of(&seen, json::now(), key, engine))) {
-            return streams::failed(&error);
-        }
-        last = seen.err();
+        streams::print(&json::line(&Line::of(&seen, json::now(), key, engine)))?;
+        last = seen;
     }
-    match last {
-        Some(error) => say::because(Exit::of_error(&error), &error.to_string()),
-        None => Exit::Bug,
-    }
+    last?;
+    Ok(Exit::Bug)
 }
 
 #[cfg(test)]

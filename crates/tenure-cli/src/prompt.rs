@@ -1,31 +1,25 @@
 //! A question on the terminal.
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 
-use tokio::sync::oneshot;
-
-use crate::exit::Exit;
-use crate::say;
+use crate::exit::{Exit, Failure};
 use crate::signals::Signals;
+use crate::streams;
 
-/// Prompts on the terminal. Any answer but yes means no.
-pub(crate) async fn confirm(question: &str, signals: &mut Signals) -> Result<bool, Exit> {
+/// Prompts, if there is a terminal. Any answer but yes fails as an interrupt does, and reports that `subject` was left alone.
+pub(crate) async fn confirm(question: &str, subject: &str, signals: &mut Signals) -> Result<(), Failure> {
+    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        return Ok(());
+    }
     let _ = write!(io::stderr(), "{question}");
-    let (sender, receiver) = oneshot::channel();
-    // On a thread, because a terminal cannot be read asynchronously.
-    let reading = std::thread::Builder::new().name("tenure-answer".to_owned()).spawn(move || {
+    let answer = streams::on_a_thread("tenure-answer", || {
         let mut answer = String::new();
         let _ = io::stdin().read_line(&mut answer);
-        let _ = sender.send(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"));
-    });
-    if let Err(error) = reading {
-        return Err(say::because(Exit::Bug, &format!("no thread can be started: {error}")));
-    }
-    tokio::select! {
-        signal = signals.next() => {
-            let _ = writeln!(io::stderr());
-            Err(Exit::of_signal(signal.as_raw()))
-        }
-        yes = receiver => Ok(yes.unwrap_or(false)),
+        answer.trim().to_lowercase()
+    })?;
+    let answer = signals.interrupt(answer).await.inspect_err(|_| drop(writeln!(io::stderr())))?;
+    match answer.as_deref() {
+        Ok("y" | "yes") => Ok(()),
+        _ => Err(Exit::of_signal(2).because(format!("{subject} was left alone"))),
     }
 }

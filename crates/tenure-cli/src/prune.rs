@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use clap::Args;
 use serde::Serialize;
-use tenure::Result;
 
 use crate::engine_url::{EngineUrl, UrlArgs};
-use crate::exit::Exit;
+use crate::exit::{Exit, Failure};
 use crate::fence::store::Store;
 use crate::{duration, json, session, streams};
 
@@ -53,28 +52,20 @@ struct Line<'a> {
 }
 
 /// Runs `tenure prune`.
-pub(crate) async fn prune(args: Prune) -> Exit {
-    match session::once(args.url.named(), "prune", async |url| carry_out(&args, url).await).await {
-        Err(exit) => exit,
-        Ok(text) => match streams::print(&text) {
-            Ok(()) => Exit::Own(0),
-            Err(error) => streams::failed(&error),
-        },
-    }
+pub(crate) async fn prune(args: Prune) -> Result<Exit, Failure> {
+    let text = session::once(&args.url, "prune", async |url| carry_out(&args, url).await).await?;
+    streams::print(&text)?;
+    Ok(Exit::OK)
 }
 
 /// Returns the text to print.
-async fn carry_out(args: &Prune, url: &EngineUrl) -> Result<String> {
+async fn carry_out(args: &Prune, url: &EngineUrl) -> tenure::Result<String> {
     let is_database = tenure::init_script(url.secret())?.is_some();
     let mut removed = 0;
     if is_database {
         let mut open = Store::of(url.secret())?.open().await?;
-        loop {
-            let some = open.prune(args.idle, BATCH).await?;
+        while let some @ 1.. = open.prune(args.idle, BATCH).await? {
             removed += some;
-            if some == 0 {
-                break;
-            }
         }
         open.close().await;
     }

@@ -1,18 +1,15 @@
 //! `tenure release --force`: takes a lock from its holder.
 
-use std::io::{self, IsTerminal};
-
 use clap::Args;
+use tenure::ErrorKind;
 use tenure::engine::{Holder, View};
-use tenure::{ErrorKind, Tenure};
 
 use crate::engine_url::EngineArgs;
-use crate::exit::Exit;
+use crate::exit::{Exit, Failure};
 use crate::host::{self, Host};
 use crate::names::{quoted, shown};
 use crate::prompt;
 use crate::session::{Patience, Session};
-use crate::signals::Signals;
 use crate::{json, say, streams};
 
 /// Examples and codes, as `--help` shows them.
@@ -52,59 +49,39 @@ pub(crate) struct Release {
 }
 
 /// Runs `tenure release`.
-pub(crate) async fn release(args: Release) -> Exit {
+pub(crate) async fn release(args: Release) -> Result<Exit, Failure> {
     if !args.force {
         let what = "only the holder releases a lock, and a holder that died loses it with its term; to take \
                     it from a holder that may be at work, say --force; `tenure who` shows who holds what";
-        return say::because(Exit::Usage, what);
+        return Err(Exit::Usage.because(what));
     }
-    let mut session = match Session::open(&args.engine, Some(&args.key), Patience::NONE).await {
-        Ok(session) => session,
-        Err(exit) => return exit,
-    };
-    let Session { tenure, signals, engine, .. } = &mut session;
-    let exit = match forced(&args, tenure, signals, engine).await {
-        Ok(exit) => exit,
-        Err(error) => say::because(Exit::of_error(&error), &error.to_string()),
-    };
-    session.close(exit).await
+    let mut session = Session::open(&args.engine, Some(&args.key), Patience::NONE).await?;
+    let outcome = forced(&args, &mut session).await;
+    Ok(session.close(outcome).await)
 }
 
-async fn forced(
-    args: &Release,
-    tenure: &Tenure,
-    signals: &mut Signals,
-    engine: &str,
-) -> tenure::Result<Exit> {
+async fn forced(args: &Release, session: &mut Session) -> Result<Exit, Failure> {
+    let Session { tenure, signals, engine, .. } = session;
     let key = quoted(&args.key);
-    let seen = tokio::select! {
-        signal = signals.next() => return Ok(Exit::of_signal(signal.as_raw())),
-        seen = tenure.look(&args.key) => seen?,
-    };
+    let seen = signals.interrupt(tenure.look(&args.key)).await??;
     if seen.holders.is_empty() {
-        return Ok(say::because(Exit::Own(1), &format!("no client holds {key} on {engine}")));
+        return Err(Exit::Own(1).because(format!("no client holds {key} on {engine}")));
     }
-    if !args.yes && io::stdin().is_terminal() && io::stderr().is_terminal() {
-        match prompt::confirm(&question(&key, engine, &seen), signals).await {
-            Ok(true) => {}
-            Ok(false) => return Ok(say::because(Exit::of_signal(2), &format!("{key} was left alone"))),
-            Err(exit) => return Ok(exit),
-        }
+    if !args.yes {
+        prompt::confirm(&question(&key, engine, &seen), &key, signals).await?;
     }
     // Signals do not cancel the release once it is confirmed.
     let gone =
         tenure.force_release(&args.key, &seen.holders).await.map_err(|error| add_advice(error, &seen))?;
     if gone.is_empty() {
         say::line(&format!("{key} had been released already"));
-        return Ok(Exit::Own(0));
+        return Ok(Exit::OK);
     }
     for holder in &gone {
-        if let Err(error) = streams::print(&format!("released {key}, held by {}", about(holder))) {
-            return Ok(streams::failed(&error));
-        }
+        streams::print(&format!("released {key}, held by {}", about(holder)))?;
     }
     say::line("a holder that is alive learns of it within a third of its term, and may work on until then");
-    Ok(Exit::Own(0))
+    Ok(Exit::OK)
 }
 
 /// Adds the physical name of a foreign hold to the error, so that the user can delete it by hand.

@@ -7,8 +7,8 @@ use std::time::Duration;
 use tenure::{ErrorKind, Key, Moment, Tenure};
 use tokio::time;
 
-use crate::engine_url::{EngineArgs, EngineUrl, Source};
-use crate::exit::Exit;
+use crate::engine_url::{EngineArgs, EngineUrl, Source, UrlArgs};
+use crate::exit::{Exit, Failure};
 use crate::signals::Signals;
 use crate::{duration, say};
 
@@ -33,24 +33,21 @@ pub(crate) struct Session {
     pub(crate) patience: Patience,
 }
 
-/// Reports the reason for an exit code, and returns the code.
-pub(crate) type Reporter = fn(Exit, &str) -> Exit;
-
 impl Session {
     /// Connects, and retries as `patience` allows. Keys are checked before anything is sent.
     pub(crate) async fn open(
         args: &EngineArgs,
         keys: impl IntoIterator<Item: AsRef<str>>,
         patience: Patience,
-    ) -> Result<Session, Exit> {
-        let url = choose(args, keys, say::because)?;
-        Session::connect(url.for_one_lock(), url, say::because, patience).await
+    ) -> Result<Session, Failure> {
+        let url = choose(args, keys)?;
+        Session::connect(url.for_one_lock(), url, patience).await
     }
 
-    /// For `hold --many`, which reports errors to its program as events.
-    pub(crate) async fn open_for_many(args: &EngineArgs, report: Reporter) -> Result<Session, Exit> {
-        let url = choose(args, [""; 0], report)?;
-        Session::connect(url.secret().to_owned(), url, report, Patience::NONE).await
+    /// For `hold --many`, which may use several connections.
+    pub(crate) async fn open_for_many(args: &EngineArgs) -> Result<Session, Failure> {
+        let url = args.choose()?;
+        Session::connect(url.secret().to_owned(), url, Patience::NONE).await
     }
 
     /// For `run` and `elect`, whose errors add that the command was not run.
@@ -59,8 +56,8 @@ impl Session {
         keys: impl IntoIterator<Item: AsRef<str>>,
         verbose: bool,
         patience: Patience,
-    ) -> Result<Session, Exit> {
-        let url = choose(args, keys, not_run)?;
+    ) -> Result<Session, Failure> {
+        let url = choose(args, keys).map_err(Failure::not_run)?;
         // Redlock servers may keep all clients waiting for a minute, so their warnings are printed without a terminal too.
         let concerns = std::io::stderr().is_terminal() || url.secret().starts_with("redlock");
         if verbose || concerns && !say::is_hushed() {
@@ -69,29 +66,22 @@ impl Session {
         if verbose {
             say::line(&format!("engine {url} (from {})", url.source));
         }
-        Session::connect(url.for_one_lock(), url, not_run, patience).await
+        Session::connect(url.for_one_lock(), url, patience).await.map_err(Failure::not_run)
     }
 
-    async fn connect(
-        address: String,
-        url: EngineUrl,
-        report: Reporter,
-        mut patience: Patience,
-    ) -> Result<Session, Exit> {
+    async fn connect(address: String, url: EngineUrl, mut patience: Patience) -> Result<Session, Failure> {
         // A user who passed no URL needs to know where a wrong one came from.
         let from = if url.source == Source::Option { String::new() } else { format!("{}: ", url.source) };
-        let mut signals = caught()?;
-        let tenure = tokio::select! {
-            connected = patience.retry(|_| tenure::connect(&address)) => connected
-                .map_err(|error| report(Exit::of_error(&error), &format!("{from}{error}")))?,
-            signal = signals.next() => return Err(Exit::of_signal(signal.as_raw())),
-        };
+        let mut signals = Signals::catch()?;
+        let connected = signals.interrupt(patience.retry(|_| tenure::connect(&address))).await?;
+        let tenure = connected.map_err(|error| Exit::of_error(&error).because(format!("{from}{error}")))?;
         let engine = format!("{} ({url})", tenure.promises().engine);
         Ok(Session { tenure, signals, url, engine, patience })
     }
 
-    /// Releases what is still held, and returns `exit`.
-    pub(crate) async fn close(self, exit: Exit) -> Exit {
+    /// Reports a failure, releases what is still held, and returns the exit code.
+    pub(crate) async fn close(self, outcome: Result<Exit, Failure>) -> Exit {
+        let exit = outcome.unwrap_or_else(Failure::report);
         let _ = time::timeout(GOODBYE, self.tenure.close()).await;
         exit
     }
@@ -155,48 +145,27 @@ fn shortened(pause: Duration) -> Duration {
 
 /// Does one thing on the engine that was chosen, with connections of its own. A signal ends it.
 pub(crate) async fn once<T>(
-    engine: Option<String>,
+    url: &UrlArgs,
     operation: &'static str,
     work: impl AsyncFnOnce(&EngineUrl) -> tenure::Result<T>,
-) -> Result<T, Exit> {
-    let url = EngineArgs { engine }.choose().map_err(|what| say::because(Exit::Usage, &what))?;
-    let mut signals = caught()?;
-    let failed =
-        |error: tenure::Error| say::because(Exit::of_error(&error), &error.operation(operation).to_string());
-    tokio::select! {
-        signal = signals.next() => Err(Exit::of_signal(signal.as_raw())),
-        done = work(&url) => done.map_err(failed),
-    }
+) -> Result<T, Failure> {
+    let url = url.choose()?;
+    let done = Signals::catch()?.interrupt(work(&url)).await?;
+    Ok(done.map_err(|error| error.operation(operation))?)
 }
 
-fn caught() -> Result<Signals, Exit> {
-    Signals::catch().map_err(|error| say::because(Exit::Bug, &format!("signals cannot be caught: {error}")))
-}
-
-fn choose(
-    args: &EngineArgs,
-    keys: impl IntoIterator<Item: AsRef<str>>,
-    report: Reporter,
-) -> Result<EngineUrl, Exit> {
-    let wrong = |what: String| report(Exit::Usage, &what);
+fn choose(args: &EngineArgs, keys: impl IntoIterator<Item: AsRef<str>>) -> Result<EngineUrl, Failure> {
     for key in keys {
-        let key = Key::new(key).map_err(|error| wrong(error.to_string()))?;
         // It would be the name of a lock on this machine, password and all.
-        if names_an_engine(key.as_str()) {
-            return Err(wrong(
-                "the key is the URL of an engine: say it with --engine, and a key behind it".to_owned(),
-            ));
+        if names_an_engine(Key::new(key)?.as_str()) {
+            let what = "the key is the URL of an engine: say it with --engine, and a key behind it";
+            return Err(Exit::Usage.because(what));
         }
     }
-    args.choose().map_err(wrong)
+    args.choose()
 }
 
 fn names_an_engine(key: &str) -> bool {
     let mut urls = tenure::engine::known().into_iter().flat_map(|known| known.urls);
     key.split_once("://").is_some_and(|(scheme, _)| urls.any(|url| url.starts_with(&format!("{scheme}://"))))
-}
-
-/// Ends without having started the command, which a caller must be able to rely on.
-pub(crate) fn not_run(exit: Exit, what: &str) -> Exit {
-    say::because(exit, &format!("{what}; the command was not run"))
 }

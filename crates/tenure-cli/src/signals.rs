@@ -6,7 +6,8 @@ use std::os::unix::process::CommandExt as _;
 use rustix::process::{self, Signal};
 use tokio::signal::unix::{self, SignalKind};
 
-use crate::exit::Exit;
+use crate::exit::{Exit, Failure};
+use crate::streams;
 
 /// Catches the terminating signals from now on, and others once there is a command to forward them to.
 ///
@@ -21,12 +22,13 @@ pub(crate) struct Signals {
 }
 
 impl Signals {
-    pub(crate) fn catch() -> io::Result<Signals> {
+    pub(crate) fn catch() -> Result<Signals, Failure> {
+        let failed = |error| Exit::Bug.because(format!("signals cannot be caught: {error}"));
         let ignored = ignored_at_start();
-        let children = unix::signal(SignalKind::child())?;
+        let children = unix::signal(SignalKind::child()).map_err(failed)?;
         let mut signals = Signals { caught: Vec::new(), ignored, _children: children };
         let ends = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
-        signals.add(&ends)?;
+        signals.add(&ends).map_err(failed)?;
         Ok(signals)
     }
 
@@ -43,6 +45,27 @@ impl Signals {
             }
         }
         Ok(())
+    }
+
+    /// Awaits `work`, or drops it and fails with the first terminating signal.
+    pub(crate) async fn interrupt<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Signal> {
+        tokio::select! {
+            biased;
+            signal = self.next_end() => Err(signal),
+            done = work => Ok(done),
+        }
+    }
+
+    /// The same for a command that prints without end, and is also over when its output is closed.
+    pub(crate) async fn while_read(
+        &mut self,
+        printing: impl Future<Output = Result<Exit, Failure>>,
+    ) -> Result<Exit, Failure> {
+        let closed = streams::ends(false)?;
+        tokio::select! {
+            exit = closed => Ok(exit),
+            outcome = self.interrupt(printing) => outcome?,
+        }
     }
 
     /// Waits for the next terminating signal, while there is no command to forward signals to. Other signals that are caught by

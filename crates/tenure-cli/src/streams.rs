@@ -6,34 +6,29 @@ use std::os::fd::AsFd;
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::Signal;
 use tokio::sync::oneshot;
 use tokio::time;
 
-use crate::exit::Exit;
+use crate::exit::{Exit, Failure};
 
 /// How often a job in the background looks whether it came to the foreground.
 const FOREGROUND: Duration = Duration::from_millis(500);
 /// How often to check whether the reader has made room for a line.
 const ROOM: Duration = Duration::from_millis(20);
 
-/// Which stream came to its end.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ended {
-    /// Nothing more comes in.
-    Input,
-    /// The reader has closed the output.
-    Output,
+/// Writes a line at once.
+pub(crate) fn print(line: &str) -> Result<(), Failure> {
+    write(&format!("{line}\n"))
 }
 
-/// Writes a line at once.
-///
-/// # Errors
-/// Any write error; `BrokenPipe` if the reader is gone.
-pub(crate) fn print(line: &str) -> io::Result<()> {
+/// Writes text at once. If the reader is gone, the code is that of a program that `SIGPIPE` ended.
+pub(crate) fn write(text: &str) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
-    out.write_all(line.as_bytes())?;
-    out.write_all(b"\n")?;
-    out.flush()
+    out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(|error| match error.kind() {
+        io::ErrorKind::BrokenPipe => Signal::PIPE.into(),
+        _ => Exit::CouldNotRun.because(format!("standard output cannot be written: {error}")),
+    })
 }
 
 /// Whether a line can be written without waiting for the reader.
@@ -52,35 +47,36 @@ pub(crate) async fn room() {
 }
 
 /// Writes a line, or drops it if the pipe is full: a reader that does not read must not block this process.
-pub(crate) fn offer(line: &str) -> io::Result<()> {
+pub(crate) fn offer(line: &str) -> Result<(), Failure> {
     if has_room() { print(line) } else { Ok(()) }
 }
 
-/// The exit code for a write error. If the reader is gone, it is that of a program that `SIGPIPE` ended.
-pub(crate) fn failed(error: &io::Error) -> Exit {
-    match error.kind() {
-        io::ErrorKind::BrokenPipe => Exit::of_signal(rustix::process::Signal::PIPE.as_raw()),
-        _ => crate::say::because(Exit::CouldNotRun, &format!("standard output cannot be written: {error}")),
-    }
-}
-
-/// Returns a channel that receives the first stream to close: the output or, if `input` is set, the input, whose contents are
-/// discarded. The channel stays pending if neither closes.
-pub(crate) fn ends(input: bool) -> io::Result<oneshot::Receiver<Ended>> {
+/// Runs `read` on a thread of its own, because a terminal or a file cannot be read asynchronously.
+pub(crate) fn on_a_thread<T: Send + 'static>(
+    name: &str,
+    read: impl FnOnce() -> T + Send + 'static,
+) -> Result<oneshot::Receiver<T>, Failure> {
     let (sender, receiver) = oneshot::channel();
-    // On a thread, because a terminal or a file cannot be read asynchronously.
-    std::thread::Builder::new().name("tenure-streams".to_owned()).spawn(move || {
-        if let Some(ended) = watch(input) {
-            let _ = sender.send(ended);
-        } else {
-            // The receiver must not take this for an end.
-            std::mem::forget(sender);
-        }
-    })?;
+    let started = std::thread::Builder::new().name(name.to_owned()).spawn(move || sender.send(read()));
+    started.map_err(|error| Exit::Bug.because(format!("no thread can be started: {error}")))?;
     Ok(receiver)
 }
 
-fn watch(input: bool) -> Option<Ended> {
+/// Returns a future of the exit code for the first stream to close: that of `SIGPIPE` for the output or, if `input` is set, 0 for
+/// the input, whose contents are discarded.
+pub(crate) fn ends(input: bool) -> Result<impl Future<Output = Exit>, Failure> {
+    let ended = on_a_thread("tenure-streams", move || watch(input))?;
+    Ok(async {
+        match ended.await {
+            Ok(Some(exit)) => exit,
+            // A stream that cannot be watched has not ended.
+            Ok(None) => std::future::pending().await,
+            Err(_) => Exit::Bug,
+        }
+    })
+}
+
+fn watch(input: bool) -> Option<Exit> {
     let (stdin, stdout) = (io::stdin(), io::stdout());
     let mut buffer = [0; 4096];
     loop {
@@ -94,7 +90,7 @@ fn watch(input: bool) -> Option<Ended> {
         }
         let [output, incoming] = streams.map(|stream| stream.revents());
         if output.intersects(PollFlags::ERR | PollFlags::HUP | PollFlags::NVAL) {
-            return Some(Ended::Output);
+            return Some(Exit::of_signal(Signal::PIPE.as_raw()));
         }
         if input && !incoming.is_empty() && belongs_to_others(&stdin) {
             std::thread::sleep(FOREGROUND);
@@ -102,7 +98,7 @@ fn watch(input: bool) -> Option<Ended> {
             match rustix::io::read(stdin.as_fd(), &mut buffer) {
                 Ok(1..) | Err(rustix::io::Errno::INTR | rustix::io::Errno::AGAIN) => {}
                 // A terminal that is gone answers with an error.
-                Ok(0) | Err(_) => return Some(Ended::Input),
+                Ok(0) | Err(_) => return Some(Exit::OK),
             }
         }
     }

@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use clap::Args;
 use tenure::engine::{Holder, Mode};
-use tenure::{LeaseSet, Lock, LockSet, Tenure};
+use tenure::{Lock, LockSet, Tenure};
 
 use crate::duration;
+use crate::exit::{Exit, Failure};
+use crate::held::Held;
 use crate::names::quoted;
 use crate::session::{ALWAYS, Patience};
 
@@ -94,21 +96,30 @@ impl Wanted {
         Patience { outlast, wait }
     }
 
-    /// Acquires the locks. `left` is what remains of `--wait`. Returns `None` if a key is busy with `--no-wait`.
-    pub(crate) async fn acquire(&self, locks: &LockSet, left: Duration) -> tenure::Result<Option<LeaseSet>> {
-        match self.wait {
-            _ if self.no_wait => locks.try_acquire().await,
-            Some(_) => locks.acquire_within(left).await.map(Some),
-            None => locks.acquire().await.map(Some),
-        }
+    /// Acquires the locks, and retries as `patience` allows.
+    pub(crate) async fn acquire(
+        &self,
+        locks: &LockSet,
+        engine: &str,
+        mut patience: Patience,
+    ) -> Result<Held, Failure> {
+        let attempt = |left| async move {
+            match self.wait {
+                _ if self.no_wait => locks.try_acquire().await,
+                Some(_) => locks.acquire_within(left).await.map(Some),
+                None => locks.acquire().await.map(Some),
+            }
+        };
+        let leases = patience.retry(attempt).await?;
+        leases.map(Held::Locks).ok_or_else(|| Exit::NotAcquired.because(self.busy(locks, engine)))
     }
 
-    /// Why waiting would never end, if the command that has started this one holds a key.
-    pub(crate) async fn held_by_caller(&self, tenure: &Tenure) -> Option<String> {
+    /// Fails if waiting would never end, because the command that has started this one holds a key.
+    pub(crate) async fn check_callers(&self, tenure: &Tenure) -> Result<(), Failure> {
         if self.no_wait {
-            return None;
+            return Ok(());
         }
-        held_by_caller(tenure, self.keys(), |held| self.is_excluded_by(held)).await
+        check_callers(tenure, self.keys(), |held| self.is_excluded_by(held)).await
     }
 
     fn is_excluded_by(&self, held: Mode) -> bool {
@@ -120,31 +131,31 @@ impl Wanted {
     }
 
     /// The message for a single try that found a key busy.
-    pub(crate) fn busy(&self, locks: &LockSet, engine: &str) -> String {
+    fn busy(&self, locks: &LockSet, engine: &str) -> String {
         let key = locks.waits_for().and_then(|lock| lock.key().ok());
         let why = if self.permits.is_some() { "too few permits are free" } else { "somebody else holds it" };
         format!("{} on {engine}: {why}", quoted(key.map_or(&self.key, |key| key.as_str())))
     }
 }
 
-/// Why waiting for these keys would never end, if the command that has started this one holds one of them.
-pub(crate) async fn held_by_caller(
+/// Fails if waiting for these keys would never end, because the command that has started this one holds one of them.
+pub(crate) async fn check_callers(
     tenure: &Tenure,
     keys: impl Iterator<Item = &String>,
     is_excluded_by: impl Fn(Mode) -> bool,
-) -> Option<String> {
+) -> Result<(), Failure> {
     // The environment alone is a hint: a service that was started under a lock keeps it for ever.
-    let callers = std::env::var("TENURE_OWNERS").or_else(|_| std::env::var("TENURE_OWNER")).ok()?;
+    let Ok(callers) = std::env::var("TENURE_OWNERS").or_else(|_| std::env::var("TENURE_OWNER")) else {
+        return Ok(());
+    };
     for key in keys {
         let Ok(seen) = tenure.look(key).await else { continue };
         let is_caller =
             |holder: &Holder| holder.owner.is_some_and(|owner| callers.contains(&owner.to_string()));
         if seen.holders.iter().any(|holder| is_caller(holder) && is_excluded_by(holder.mode)) {
-            let key = quoted(key);
-            return Some(format!(
-                "{key} is held by the command that has started this one, which would wait for ever"
-            ));
+            let what = "is held by the command that has started this one, which would wait for ever";
+            return Err(Exit::Usage.because(format!("{} {what}", quoted(key))));
         }
     }
-    None
+    Ok(())
 }

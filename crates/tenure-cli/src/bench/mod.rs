@@ -21,21 +21,21 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use rustix::process::Signal;
 use tenure::Tenure;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{oneshot, watch};
+use tokio::time::timeout;
 
 use self::figures::{Row, add_ratios, medians};
 use self::plan::Step;
 use self::target::{Store, Target};
-use crate::engine_url::{EngineArgs, UrlArgs};
-use crate::exit::Exit;
+use crate::engine_url::UrlArgs;
+use crate::exit::{Exit, Failure};
 use crate::progress::Progress;
 use crate::signals::Signals;
 use crate::{duration, say};
 
-type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
 
 /// The most leases that are held at a time.
 const MOST_LEASES: usize = 100_000;
@@ -166,97 +166,46 @@ impl Bench {
     }
 }
 
-/// Why there is no result.
-enum Ended {
-    Signal(Signal),
-    TooLong,
-    Failed(Box<dyn std::error::Error + Send + Sync>),
-}
-
-impl<E: Into<Box<dyn std::error::Error + Send + Sync>>> From<E> for Ended {
-    fn from(error: E) -> Ended {
-        Ended::Failed(error.into())
-    }
-}
-
 /// Runs `tenure bench`.
-pub(crate) fn run(args: BenchArgs) -> Exit {
-    let url = match (EngineArgs { engine: args.url.named() }).choose() {
-        Ok(url) => url,
-        Err(what) => return say::because(Exit::Usage, &what),
-    };
+pub(crate) async fn run(args: BenchArgs) -> Result<Exit, Failure> {
+    let url = args.url.choose()?;
     if let Some(count) = args.held.iter().find(|count| !(1..=MOST_LEASES).contains(*count)) {
-        return say::because(Exit::Usage, &format!("--held {count} is not between 1 and {MOST_LEASES}"));
+        return Err(Exit::Usage.because(format!("--held {count} is not between 1 and {MOST_LEASES}")));
     }
     let target = Target::of(url.secret());
-    let outcome = measure_all(&args, &target);
-    match (outcome, clean(&target)) {
-        (Ok(results), Ok(())) => print(&args, &results),
-        (Ok(_), Err(error)) => {
-            let what = format!("what was left on the server could not be removed: {error}");
-            say::because(Exit::CouldNotRun, &what)
-        }
-        (Err(Ended::Signal(signal)), _) => Exit::of_signal(signal.as_raw()),
-        (Err(Ended::TooLong), _) => {
-            let what = format!("not done within --max-time {:?}; measure less with --only", args.max_time);
-            say::because(Exit::NotAcquired, &what)
-        }
-        (Err(Ended::Failed(error)), _) => {
-            let exit = error.downcast_ref::<tenure::Error>().map_or(Exit::CouldNotRun, Exit::of_error);
-            say::because(exit, &format!("bench: {error}"))
-        }
-    }
+    let (stop, stopped) = watch::channel(false);
+    let measuring = timeout(args.max_time, all_runs(&args, &target, stopped));
+    let measured = Signals::catch()?.interrupt(measuring).await;
+    let _ = stop.send(true);
+    // An interrupted measurement releases its leases, then drops the last receiver.
+    let _ = timeout(GOODBYE, stop.closed()).await;
+    let removed = target.remove_all().await;
+    let Ok(results) = measured? else {
+        let what = format!("not done within --max-time {:?}; measure less with --only", args.max_time);
+        return Err(Exit::NotAcquired.because(what));
+    };
+    let results = results.map_err(|error| Failure::of("bench", error))?;
+    let printed =
+        removed.map_err(|error| format!("what was left on the server could not be removed: {error}"));
+    printed.and_then(|()| print(&args, &results)).map_err(|what| Exit::CouldNotRun.because(what))
 }
 
-fn clean(target: &Target) -> Result<()> {
-    Builder::new_current_thread().enable_all().build()?.block_on(target.remove_all())
-}
-
-fn print(args: &BenchArgs, results: &Results) -> Exit {
+fn print(args: &BenchArgs, results: &Results) -> Result<Exit, String> {
     if let Some(folder) = &args.plot {
-        match plot::write(folder, &results.rows) {
-            Ok(names) => say::line(&format!("written into {}: {}", folder.display(), names.join(", "))),
-            Err(error) => {
-                let what = format!("charts cannot be written into {}: {error}", folder.display());
-                return say::because(Exit::CouldNotRun, &what);
-            }
-        }
+        let names = plot::write(folder, &results.rows)
+            .map_err(|error| format!("charts cannot be written into {}: {error}", folder.display()))?;
+        say::line(&format!("written into {}: {}", folder.display(), names.join(", ")));
     }
     let text = match (args.json, args.markdown) {
         (true, _) => figures::lines(results),
         (_, true) => figures::markdown(results),
         _ => figures::text(results),
     };
-    match std::io::stdout().lock().write_all(text.as_bytes()) {
-        Ok(()) => Exit::Own(0),
-        Err(error) => say::because(Exit::CouldNotRun, &format!("the results cannot be written: {error}")),
-    }
+    let written = std::io::stdout().lock().write_all(text.as_bytes());
+    written.map(|()| Exit::OK).map_err(|error| format!("the results cannot be written: {error}"))
 }
 
-fn measure_all(args: &BenchArgs, target: &Target) -> std::result::Result<Results, Ended> {
-    let control = Builder::new_current_thread().enable_all().build()?;
-    control.block_on(async {
-        let mut signals = Signals::catch()?;
-        let (stop, stopped) = watch::channel(false);
-        let ended = tokio::select! {
-            biased;
-            signal = signals.next() => Err(Ended::Signal(signal)),
-            () = tokio::time::sleep(args.max_time) => Err(Ended::TooLong),
-            results = all_runs(args, target, &stopped) => results,
-        };
-        let _ = stop.send(true);
-        // An interrupted measurement releases its leases, then drops the last receiver.
-        drop(stopped);
-        let _ = tokio::time::timeout(GOODBYE, stop.closed()).await;
-        ended
-    })
-}
-
-async fn all_runs(
-    args: &BenchArgs,
-    target: &Target,
-    stop: &watch::Receiver<bool>,
-) -> std::result::Result<Results, Ended> {
+async fn all_runs(args: &BenchArgs, target: &Target, stop: watch::Receiver<bool>) -> Result<Results> {
     let place = if args.beside { Place::Beside } else { Place::Own };
     // Report a wrong URL before anything else.
     let promises = {

@@ -19,10 +19,10 @@ use tenure::{Error, Tenure};
 use self::finding::{Finding, Level};
 use self::pace::Pace;
 use crate::engine_url::{EngineUrl, UrlArgs};
-use crate::exit::Exit;
+use crate::exit::{Exit, Failure};
 use crate::{duration, session, streams};
 
-type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
 
 /// The time limit of a request to a server.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -69,20 +69,13 @@ struct Report {
 }
 
 /// Runs `tenure doctor`.
-pub(crate) async fn doctor(args: Doctor) -> Exit {
-    let examining = async |url: &EngineUrl| examine(url, args.ttl).await;
-    let report = match session::once(args.url.named(), "doctor", examining).await {
-        Ok(report) => report,
-        Err(exit) => return exit,
-    };
-    let failed = report.findings.iter().any(|finding| finding.level >= args.fail_on);
-    match streams::print(&if args.json { show::json(&report) } else { show::text(&report) }) {
-        Ok(()) => Exit::Own(u8::from(failed)),
-        Err(error) => streams::failed(&error),
-    }
+pub(crate) async fn doctor(args: Doctor) -> Result<Exit, Failure> {
+    let report = session::once(&args.url, "doctor", async |url| examine(url, args.ttl).await).await?;
+    streams::print(&if args.json { show::json(&report) } else { show::text(&report) })?;
+    Ok(Exit::Own(u8::from(report.findings.iter().any(|finding| finding.level >= args.fail_on))))
 }
 
-async fn examine(url: &EngineUrl, term: Option<Duration>) -> std::result::Result<Report, Error> {
+async fn examine(url: &EngineUrl, term: Option<Duration>) -> Result<Report, Error> {
     let tenure = tenure::connect(url.secret()).await?;
     let mut findings = of_the_store(url.secret(), &tenure).await;
     if tenure::engine::Url::read(url.secret()).is_ok_and(|url| url.parameter("verify") == Some("no")) {

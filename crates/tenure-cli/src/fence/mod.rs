@@ -1,15 +1,12 @@
 //! `tenure fence`: the marks by which resources refuse a stale holder, seen and reset by hand.
 
-use std::io::{self, IsTerminal};
-
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use tenure::Result;
 
 use self::store::{Kept, Open, Store};
 use crate::columns;
 use crate::engine_url::{EngineArgs, EngineUrl};
-use crate::exit::Exit;
+use crate::exit::{Exit, Failure};
 use crate::names::{quoted, word};
 use crate::prompt;
 use crate::signals::Signals;
@@ -111,50 +108,32 @@ struct Line<'a> {
 }
 
 /// Runs `tenure fence`.
-pub(crate) async fn fence(args: Fence) -> Exit {
-    let mut signals = match Signals::catch() {
-        Ok(signals) => signals,
-        Err(error) => return say::because(Exit::Bug, &format!("signals cannot be caught: {error}")),
-    };
+pub(crate) async fn fence(args: Fence) -> Result<Exit, Failure> {
+    let mut signals = Signals::catch()?;
     let (What::Show(Show { url, .. }) | What::Reset(Reset { url, .. })) = &args.what;
-    let (store, url) = match chosen(url) {
-        Ok(chosen) => chosen,
-        Err(exit) => return exit,
-    };
-    let done = match &args.what {
-        What::Show(args) => tokio::select! {
-            signal = signals.next() => return Exit::of_signal(signal.as_raw()),
-            done = show(args, &store, &url) => done,
-        },
-        What::Reset(args) => reset(args, &store, &url, &mut signals).await,
-    };
-    done.unwrap_or_else(|error| say::because(Exit::of_error(&error), &error.to_string()))
+    let engine = (url != "-").then(|| url.clone());
+    if engine.is_none() && EngineArgs::in_environment().is_none() {
+        return Err(Exit::Usage.because("-: neither TENURE_URL nor TENURE_URL_FILE is set"));
+    }
+    let url = EngineArgs { engine }.choose()?;
+    let store =
+        Store::of(url.secret()).map_err(|error| Exit::Usage.because(error.operation("fence").to_string()))?;
+    match &args.what {
+        What::Show(args) => signals.interrupt(show(args, &store, &url)).await??,
+        What::Reset(args) => reset(args, &store, &url, &mut signals).await?,
+    }
+    Ok(Exit::OK)
 }
 
-/// The store of marks that is meant.
-fn chosen(url: &str) -> std::result::Result<(Store, EngineUrl), Exit> {
-    let wrong = |what: String| say::because(Exit::Usage, &what);
-    let engine = (url != "-").then(|| url.to_owned());
-    let url = match (engine, EngineArgs::in_environment()) {
-        (None, None) => return Err(wrong("-: neither TENURE_URL nor TENURE_URL_FILE is set".to_owned())),
-        (engine, _) => EngineArgs { engine }.choose().map_err(wrong)?,
-    };
-    let store = Store::of(url.secret()).map_err(|error| wrong(error.operation("fence").to_string()))?;
-    Ok((store, url))
-}
-
-async fn show(args: &Show, store: &Store, url: &EngineUrl) -> Result<Exit> {
+async fn show(args: &Show, store: &Store, url: &EngineUrl) -> Result<(), Failure> {
     let mut open = store.open().await?;
     let (marks, complete) = match &args.resource {
         Some(resource) => (open.show(resource).await?.into_iter().collect(), true),
         None => list(&mut open, &args.starts_with, args.limit).await?,
     };
     open.close().await;
-    let text = if args.json { lines(&marks) } else { table(&marks) };
-    if !marks.is_empty()
-        && let Err(error) = streams::print(&text)
-    {
-        return Ok(streams::failed(&error));
+    if !marks.is_empty() {
+        streams::print(&if args.json { json::lines(marks.iter().map(line)) } else { table(&marks) })?;
     }
     if !complete {
         say::line(&format!(
@@ -169,11 +148,11 @@ async fn show(args: &Show, store: &Store, url: &EngineUrl) -> Result<Exit> {
         };
         say::line(&format!("{what} on {url}"));
     }
-    Ok(Exit::Own(0))
+    Ok(())
 }
 
 /// Up to so many marks, page by page, and whether that is all.
-async fn list(open: &mut Open, starts_with: &str, limit: usize) -> Result<(Vec<Kept>, bool)> {
+async fn list(open: &mut Open, starts_with: &str, limit: usize) -> tenure::Result<(Vec<Kept>, bool)> {
     const PAGE: u16 = tenure::fence::sql::MAX_LISTED;
     let mut marks: Vec<Kept> = Vec::new();
     loop {
@@ -191,18 +170,15 @@ async fn list(open: &mut Open, starts_with: &str, limit: usize) -> Result<(Vec<K
     }
 }
 
-fn lines(marks: &[Kept]) -> String {
-    let line = |mark: &Kept| {
-        json::line(&Line {
-            resource: &mark.resource,
-            engine: &mark.engine,
-            realm: Some(&*mark.realm).filter(|realm| !realm.is_empty()),
-            key: &mark.key,
-            writers: mark.writers.to_string(),
-            readers: mark.readers.to_string(),
-        })
-    };
-    marks.iter().map(line).collect::<Vec<_>>().join("\n")
+fn line(mark: &Kept) -> Line<'_> {
+    Line {
+        resource: &mark.resource,
+        engine: &mark.engine,
+        realm: Some(&*mark.realm).filter(|realm| !realm.is_empty()),
+        key: &mark.key,
+        writers: mark.writers.to_string(),
+        readers: mark.readers.to_string(),
+    }
 }
 
 fn table(marks: &[Kept]) -> String {
@@ -216,39 +192,26 @@ fn table(marks: &[Kept]) -> String {
     columns::align(&rows).join("\n")
 }
 
-async fn reset(args: &Reset, store: &Store, url: &EngineUrl, signals: &mut Signals) -> Result<Exit> {
+async fn reset(args: &Reset, store: &Store, url: &EngineUrl, signals: &mut Signals) -> Result<(), Failure> {
     if !args.force {
         let what = "until the next holder enters, a stale one is not refused; stop the writers, wait for the \
                     longest term, and say --force; `tenure fence show` shows the mark";
-        return Ok(say::because(Exit::Usage, what));
+        return Err(Exit::Usage.because(what));
     }
     let resource = quoted(&args.resource);
-    let opened = async {
-        let mut open = store.open().await?;
-        let seen = open.show(&args.resource).await?;
-        Ok::<_, tenure::Error>((open, seen))
-    };
-    let (mut open, seen) = tokio::select! {
-        signal = signals.next() => return Ok(Exit::of_signal(signal.as_raw())),
-        opened = opened => opened?,
-    };
+    let mut open = signals.interrupt(store.open()).await??;
+    let seen = signals.interrupt(open.show(&args.resource)).await??;
     let Some(seen) = seen else {
         say::line(&format!("no holder has entered {resource} on {url}: there was nothing to reset"));
-        return Ok(Exit::Own(0));
+        return Ok(());
     };
-    if !args.yes && io::stdin().is_terminal() && io::stderr().is_terminal() {
+    if !args.yes {
         let question = format!(
             "{resource} on {url} has seen\n  {}\nUntil the next holder enters, a stale one is not refused. \
              Forget it? [y/N] ",
             about(&seen)
         );
-        match prompt::confirm(&question, signals).await {
-            Ok(true) => {}
-            Ok(false) => {
-                return Ok(say::because(Exit::of_signal(2), &format!("{resource} was left alone")));
-            }
-            Err(exit) => return Ok(exit),
-        }
+        prompt::confirm(&question, &resource, signals).await?;
     }
     // Signals do not cancel the reset once it is confirmed.
     let gone = open.reset(&args.resource).await?;
@@ -256,14 +219,11 @@ async fn reset(args: &Reset, store: &Store, url: &EngineUrl, signals: &mut Signa
     match gone {
         None => say::line(&format!("{resource} had been reset already")),
         Some(gone) => {
-            if let Err(error) = streams::print(&format!("reset {resource}, which had seen {}", about(&gone)))
-            {
-                return Ok(streams::failed(&error));
-            }
+            streams::print(&format!("reset {resource}, which had seen {}", about(&gone)))?;
             say::line("the next holder that enters sets a new mark; until then a stale one is not refused");
         }
     }
-    Ok(Exit::Own(0))
+    Ok(())
 }
 
 /// A mark, for people.

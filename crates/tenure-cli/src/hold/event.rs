@@ -4,6 +4,25 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use serde_json::Value;
+use tokio::sync::Mutex;
+
+use crate::exit::Failure;
+use crate::{json, streams};
+
+/// Standard output has one writer at a time, among all holds of a process.
+static OUTPUT: Mutex<()> = Mutex::const_new(());
+
+/// Waits for room in the pipe, then builds and writes the event. Other holds continue meanwhile.
+pub(super) async fn emit(event: impl FnOnce() -> Event) -> Result<(), Failure> {
+    let _turn = OUTPUT.lock().await;
+    streams::room().await;
+    streams::print(&json::line(&event()))
+}
+
+/// Writes the event, or drops it if the pipe is full.
+pub(super) fn offer(event: &Event) -> Result<(), Failure> {
+    OUTPUT.try_lock().map_or(Ok(()), |_turn| streams::offer(&json::line(event)))
+}
 
 #[derive(Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
@@ -88,7 +107,6 @@ pub(super) struct Blocker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::json;
 
     fn about() -> About {
         About { id: None, at: "2025-12-01T02:30:05.007Z".to_owned(), key: "k".to_owned(), engine: "redis" }

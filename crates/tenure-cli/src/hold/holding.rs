@@ -1,26 +1,22 @@
 //! One hold from its claim to its end, and the events that report it.
 
 use std::collections::BTreeMap;
-use std::future::Future;
-use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use clap::Args;
 use serde_json::Value;
 use tenure::{LockSet, LossCause, Moment, Released, Tenure};
-use tokio::sync::oneshot;
 use tokio::time;
 
-use super::event::{About, Blocker, Event};
-use super::output::Output;
+use super::event::{About, Blocker, Event, emit, offer};
 use super::program::{Program, ProgramArgs};
-use crate::exit::Exit;
+use crate::exit::{Exit, Failure};
 use crate::held::Held;
 use crate::host::Host;
+use crate::json;
 use crate::session::Patience;
 use crate::wanted::Wanted;
-use crate::{json, say, streams};
 
 /// A lock that is granted within this time causes no `waiting` event.
 const SOON: Duration = Duration::from_millis(100);
@@ -31,7 +27,7 @@ const LOOK_AGAIN: Duration = Duration::from_secs(1);
 #[derive(Args)]
 pub(super) struct Options {
     #[command(flatten)]
-    wanted: Wanted,
+    pub(super) wanted: Wanted,
 
     /// What `tenure who` shows beside the holder; others can read it.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
@@ -45,96 +41,59 @@ pub(super) struct Options {
     program: ProgramArgs,
 }
 
-impl Options {
-    pub(super) fn keys(&self) -> impl Iterator<Item = &String> {
-        self.wanted.keys()
-    }
-
-    /// How long failed requests are retried.
-    pub(super) fn patience(&self) -> Patience {
-        self.wanted.patience(Duration::ZERO)
-    }
-}
-
-/// How a hold ended.
-pub(super) enum End {
-    /// The last event has reported the outcome.
-    Reported(Exit),
-    /// The hold was cancelled before it was granted.
-    Before(Exit),
-    /// The lock could not be acquired or released, for this reason.
-    Failed(Exit, String),
-}
-
-impl End {
-    /// Prints a failure that no event has reported, and returns the exit code.
-    pub(super) fn report(self) -> Exit {
-        match self {
-            End::Reported(exit) | End::Before(exit) => exit,
-            End::Failed(exit, why) => say::because(exit, &why),
-        }
-    }
-}
-
-/// A hold, and the output for its events.
+/// A hold. Its last event reports how it ended, unless it fails: then the lock could not be acquired or released.
 pub(super) struct Holding<'a> {
-    tenure: &'a Tenure,
-    id: Option<Value>,
-    options: &'a Options,
-    output: Output,
+    pub(super) tenure: &'a Tenure,
+    /// With `--many`: the request's.
+    pub(super) id: Option<Value>,
+    pub(super) options: &'a Options,
 }
 
-impl<'a> Holding<'a> {
-    pub(super) fn new(tenure: &'a Tenure, id: Option<Value>, options: &'a Options, output: Output) -> Self {
-        Holding { tenure, id, options, output }
-    }
-
+impl Holding<'_> {
     /// Acquires the locks, and releases them when `end` delivers an exit code.
-    pub(super) async fn until_the_end(
+    pub(super) async fn until(
         &self,
-        mut patience: Patience,
-        mut end: oneshot::Receiver<Exit>,
-    ) -> End {
+        end: impl Future<Output = Exit>,
+        patience: Patience,
+    ) -> Result<Exit, Failure> {
         let (wanted, term) = (&self.options.wanted, self.options.wanted.term(self.tenure));
-        let program = match Program::named(&self.options.program, term) {
-            Ok(program) => program,
-            Err(what) => return End::Failed(Exit::Usage, what),
-        };
+        let program = Program::named(&self.options.program, term)?;
         let locks = wanted.locks(self.tenure, "hold", &self.options.value);
-        if let Some(what) = wanted.held_by_caller(self.tenure).await {
-            return End::Failed(Exit::Usage, what);
-        }
+        wanted.check_callers(self.tenure).await?;
+        let mut end = pin!(end);
+        let acquiring = async {
+            tokio::select! {
+                biased;
+                held = wanted.acquire(&locks, self.tenure.promises().engine, patience) => Ok(held),
+                unwritten = self.report_blockers(&locks) => Err(unwritten),
+            }
+        };
         let held = tokio::select! {
             // Dropping the other branch leaves the queue.
-            exit = ended(&mut end) => return End::Before(exit),
-            acquired = self.reporting(&locks, patience.retry(|left| wanted.acquire(&locks, left))) => match acquired {
-                Err(error) => return End::Reported(streams::failed(&error)),
-                Ok(Err(error)) => return End::Failed(Exit::of_error(&error), error.to_string()),
-                Ok(Ok(None)) => {
-                    let busy = wanted.busy(&locks, self.tenure.promises().engine);
-                    return End::Failed(Exit::NotAcquired, busy);
-                }
-                Ok(Ok(Some(leases))) => Held::Locks(leases),
+            exit = &mut end => return Ok(self.cancelled(exit).await),
+            acquired = acquiring => match acquired {
+                Ok(held) => held?,
+                Err(unwritten) => return Ok(unwritten.report()),
             },
         };
         let kept = tokio::select! {
-            exit = ended(&mut end) => return self.release(held, exit).await,
+            exit = &mut end => return self.release(held, exit).await,
             kept = self.granted_in_full(&held, term) => kept,
         };
         match kept {
             Ok(Ok(())) => self.keep(held, term, program, end).await,
-            Ok(Err(error)) => self.release(held, streams::failed(&error)).await,
-            Err(cause) => self.lost(&held, cause).await,
+            Ok(Err(unwritten)) => self.release(held, unwritten.report()).await,
+            Err(cause) => Ok(self.lost(self.token(&held), cause).await),
         }
     }
 
     /// Reports the grant once it has its full term: a grant that was handed over starts with a short term, and the program should
     /// get a whole one.
-    async fn granted_in_full(&self, held: &Held, term: Duration) -> Result<io::Result<()>, LossCause> {
+    async fn granted_in_full(&self, held: &Held, term: Duration) -> Result<Result<(), Failure>, LossCause> {
         held.full_term(term).await.map_err(|(_, cause)| cause)?;
         tokio::select! {
             (_, cause) = held.lost() => Err(cause),
-            written = self.output.emit(|| self.granted(held, term)) => Ok(written),
+            written = emit(|| self.granted(held, term)) => Ok(written),
         }
     }
 
@@ -144,8 +103,8 @@ impl<'a> Holding<'a> {
         held: Held,
         term: Duration,
         mut program: Option<Program>,
-        mut end: oneshot::Receiver<Exit>,
-    ) -> End {
+        mut end: Pin<&mut impl Future<Output = Exit>>,
+    ) -> Result<Exit, Failure> {
         let mut valid_until = held.valid_until();
         loop {
             let due = program.as_ref().map_or(Duration::MAX, |program| program.pause(valid_until));
@@ -156,23 +115,23 @@ impl<'a> Holding<'a> {
                         let Some(mut program) = program else { return };
                         // The program was signalled already, unless the lock was taken away.
                         let grace = if cause == LossCause::Taken { program.ask() } else { Duration::ZERO };
-                        if time::timeout(grace, ended(&mut end)).await.is_err() {
+                        if time::timeout(grace, &mut end).await.is_err() {
                             program.kill();
                         }
                     };
                     // A stalled program may not read its pipe, which would block the event.
-                    let ((), written) = tokio::join!(ending, self.lost(&held, cause));
-                    return written;
+                    let ((), exit) = tokio::join!(ending, self.lost(self.token(&held), cause));
+                    return Ok(exit);
                 }
-                exit = ended(&mut end) => return self.release(held, exit).await,
+                exit = &mut end => return self.release(held, exit).await,
                 () = time::sleep(due.min(term / 12)), if self.options.renewals || program.is_some() => {}
             }
             if held.valid_until() != valid_until {
                 valid_until = held.valid_until();
                 if self.options.renewals
-                    && let Err(error) = self.output.offer(&self.renewed(&held))
+                    && let Err(unwritten) = offer(&self.renewed(&held))
                 {
-                    return self.release(held, streams::failed(&error)).await;
+                    return self.release(held, unwritten.report()).await;
                 }
             }
             if let Some(program) = &mut program {
@@ -181,27 +140,18 @@ impl<'a> Holding<'a> {
         }
     }
 
-    /// Drives `acquiring`, and writes a `waiting` event whenever the blocker changes.
-    async fn reporting<T>(&self, locks: &LockSet, acquiring: impl Future<Output = T>) -> io::Result<T> {
-        let mut acquiring = pin!(acquiring);
+    /// Writes a `waiting` event whenever the blocker changes, until the output fails.
+    async fn report_blockers(&self, locks: &LockSet) -> Failure {
+        time::sleep(SOON).await;
         let mut last = None;
-        let mut pause = SOON;
         loop {
-            let looking = async {
-                time::sleep(pause).await;
-                self.blocker(locks).await
-            };
-            let blocker = tokio::select! {
-                biased;
-                acquired = &mut acquiring => return Ok(acquired),
-                blocker = looking => blocker,
-            };
-            if last.as_ref() != Some(&blocker) {
-                let about = self.about();
-                self.output.offer(&Event::Waiting { about, blocker: blocker.clone() })?;
-                last = Some(blocker);
+            let blocker = self.blocker(locks).await;
+            if last.replace(blocker.clone()).as_ref() != Some(&blocker)
+                && let Err(unwritten) = offer(&Event::Waiting { about: self.about(), blocker })
+            {
+                return unwritten;
             }
-            pause = LOOK_AGAIN;
+            time::sleep(LOOK_AGAIN).await;
         }
     }
 
@@ -260,37 +210,42 @@ impl<'a> Holding<'a> {
     /// Writes the last event. With `--many` it must not be dropped. For a single hold, the end of the output implies it.
     async fn last(&self, event: Event) {
         let written = match self.id {
-            Some(_) => self.output.emit(|| event).await,
-            None => self.output.offer(&event),
+            Some(_) => emit(|| event).await,
+            None => offer(&event),
         };
         // The reader may be gone.
         drop(written);
     }
 
-    async fn lost(&self, held: &Held, cause: LossCause) -> End {
+    /// Reports a hold that was ended before its grant: with `--many`, each request has a last event.
+    async fn cancelled(&self, exit: Exit) -> Exit {
+        if self.id.is_some() {
+            self.last(Event::Released { about: self.about(), token: None }).await;
+        }
+        exit
+    }
+
+    async fn lost(&self, token: String, cause: LossCause) -> Exit {
         let cause = match cause {
             LossCause::Taken => "taken",
             LossCause::Expired => "expired",
             _ => "closed",
         };
-        self.last(Event::Lost { about: self.about(), token: self.token(held), cause }).await;
-        End::Reported(Exit::Lost)
+        self.last(Event::Lost { about: self.about(), token, cause }).await;
+        Exit::Lost
     }
 
     /// Releases and reports it. The result has the code `exit`, unless the lock had been lost.
-    async fn release(&self, held: Held, exit: Exit) -> End {
+    async fn release(&self, held: Held, exit: Exit) -> Result<Exit, Failure> {
         let token = self.token(&held);
-        let cause = if held.remaining().is_zero() { "expired" } else { "taken" };
+        let cause = if held.remaining().is_zero() { LossCause::Expired } else { LossCause::Taken };
         match held.release(true).await {
             Ok(Released::Released) => {
                 self.last(Event::Released { about: self.about(), token: Some(token) }).await;
-                End::Reported(exit)
+                Ok(exit)
             }
-            Ok(Released::WasLost) => {
-                self.last(Event::Lost { about: self.about(), token, cause }).await;
-                End::Reported(Exit::Lost)
-            }
-            Err(error) => End::Failed(exit, format!("{error}; the lock may stay until its term is over")),
+            Ok(Released::WasLost) => Ok(self.lost(token, cause).await),
+            Err(error) => Err(exit.because(format!("{error}; the lock may stay until its term is over"))),
         }
     }
 }
@@ -298,9 +253,4 @@ impl<'a> Holding<'a> {
 /// By CLOCK_BOOTTIME, which all processes of a machine share.
 fn by_the_clock(moment: Moment) -> u64 {
     moment.as_nanos() / 1_000_000
-}
-
-/// Waits for the request to end the hold. Dropping the sender is such a request, too.
-async fn ended(end: &mut oneshot::Receiver<Exit>) -> Exit {
-    end.await.unwrap_or(Exit::Own(0))
 }

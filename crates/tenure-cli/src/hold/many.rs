@@ -2,8 +2,11 @@
 
 use std::collections::HashMap;
 use std::io::{self, BufRead, Read};
+use std::pin::pin;
+use std::time::Duration;
 
 use clap::Parser;
+use futures_util::FutureExt as _;
 use rustix::process::Signal;
 use serde::Deserialize;
 use serde_json::Value;
@@ -11,14 +14,13 @@ use tenure::{Key, Tenure};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use super::event::{About, Event};
-use super::holding::{End, Holding, Options};
-use super::output::Output;
+use super::event::{Event, emit};
+use super::holding::{Holding, Options};
 use crate::engine_url::EngineArgs;
-use crate::exit::Exit;
+use crate::exit::{Exit, Failure};
 use crate::session::Session;
 use crate::signals::Signals;
-use crate::{json, say, streams};
+use crate::{json, streams};
 
 /// How long a request may be.
 const MAX_REQUEST_BYTES: u64 = 64 * 1024;
@@ -49,39 +51,18 @@ struct Words {
     options: Options,
 }
 
-/// The sender that ends each hold, by the text of its id. `None` if its release was requested already.
-type Holds = HashMap<String, Option<oneshot::Sender<Exit>>>;
-
 /// Serves requests until standard input ends, then releases everything.
-pub(super) async fn many(engine: &EngineArgs) -> Exit {
-    let report = |exit: Exit, why: &str| {
-        let failed = Event::Failed { id: None, code: exit.code(), message: why.to_owned() };
-        match streams::print(&json::line(&failed)) {
-            Ok(()) => exit,
-            Err(error) => streams::failed(&error),
+pub(super) async fn many(engine: &EngineArgs) -> Result<Exit, Failure> {
+    let mut session = match Session::open_for_many(engine).await {
+        Err(Failure { exit, why: Some(message) }) => {
+            streams::print(&json::line(&Event::Failed { id: None, code: exit.code(), message }))?;
+            return Ok(exit);
         }
+        opened => opened?,
     };
-    let mut session = match Session::open_for_many(engine, report).await {
-        Ok(session) => session,
-        Err(exit) => return exit,
-    };
-    let exit = match (requests(), streams::ends(false)) {
-        (Ok(requests), Ok(unread)) => {
-            let tenure = session.tenure.clone();
-            let serving = Many::new(tenure);
-            let ended = async {
-                tokio::select! {
-                    signal = typed(&mut session.signals) => Exit::of_signal(signal.as_raw()),
-                    _ = unread => streams::failed(&io::ErrorKind::BrokenPipe.into()),
-                }
-            };
-            serving.until(ended, requests).await
-        }
-        (Err(error), _) | (_, Err(error)) => {
-            say::because(Exit::Bug, &format!("no thread can be started: {error}"))
-        }
-    };
-    session.close(exit).await
+    let many = Many { tenure: session.tenure.clone(), holds: HashMap::new(), tasks: JoinSet::new() };
+    let outcome = many.serve(&mut session.signals).await;
+    Ok(session.close(outcome).await)
 }
 
 /// Waits for a signal from the keyboard. Other signals are sent to all processes of a service at once, and its locks must last
@@ -99,45 +80,36 @@ async fn typed(signals: &mut Signals) -> Signal {
 
 struct Many {
     tenure: Tenure,
-    output: Output,
-    holds: Holds,
+    /// The sender that ends each hold, by the text of its id. `None` if its release was requested already.
+    holds: HashMap<String, Option<oneshot::Sender<()>>>,
     /// Each task returns the text of its id.
     tasks: JoinSet<String>,
 }
 
 impl Many {
-    fn new(tenure: Tenure) -> Many {
-        Many { tenure, output: Output::default(), holds: HashMap::new(), tasks: JoinSet::new() }
-    }
-
-    async fn until(
-        mut self,
-        ended: impl Future<Output = Exit>,
-        mut requests: mpsc::Receiver<String>,
-    ) -> Exit {
-        let engine = self.tenure.promises().engine;
-        if let Err(error) = self.output.emit(|| Event::Ready { engine }).await {
-            return streams::failed(&error);
-        }
-        let mut ended = std::pin::pin!(ended);
+    async fn serve(mut self, signals: &mut Signals) -> Result<Exit, Failure> {
+        let (mut requests, mut closed) = (requests()?, pin!(streams::ends(false)?));
+        let mut typed = pin!(typed(signals));
+        emit(|| Event::Ready { engine: self.tenure.promises().engine }).await?;
         let exit = loop {
             tokio::select! {
                 // An id that has ended is free for the next request.
                 biased;
-                exit = &mut ended => break exit,
+                signal = &mut typed => break Exit::of_signal(signal.as_raw()),
+                exit = &mut closed => break exit,
                 Some(id) = self.tasks.join_next(), if !self.tasks.is_empty() => {
                     self.holds.remove(&id.unwrap_or_default());
                 }
                 request = requests.recv() => match request {
                     Some(line) => self.carry_out(&line).await,
-                    None => break Exit::Own(0),
+                    None => break Exit::OK,
                 },
             }
         };
         // Dropping the senders ends all holds.
         self.holds.clear();
         while self.tasks.join_next().await.is_some() {}
-        exit
+        Ok(exit)
     }
 
     async fn carry_out(&mut self, line: &str) {
@@ -146,12 +118,14 @@ impl Many {
         }
         let request: Request = match serde_json::from_str(line) {
             Ok(request) => request,
-            Err(error) => return self.refuse(None, &format!("that is no request: {error}")).await,
+            Err(error) => {
+                return refuse(None, format!("that is no request: {error}")).await;
+            }
         };
         let id = request.id.to_string();
         match request.hold {
             _ if !matches!(request.id, Value::String(_) | Value::Number(_)) => {
-                self.refuse(None, "an id is a number or a text").await;
+                refuse(None, "an id is a number or a text").await;
             }
             None if request.release => {
                 // Dropping the sender ends the hold. A hold that has ended already has written its last event.
@@ -159,9 +133,9 @@ impl Many {
             }
             Some(words) if !request.release => match self.checked(&id, words) {
                 Ok(options) => self.begin(request.id, id, options),
-                Err(why) => self.refuse(Some(request.id), &why).await,
+                Err(why) => refuse(Some(request.id), why).await,
             },
-            _ => self.refuse(Some(request.id), "a request has either \"hold\" or \"release\": true").await,
+            _ => refuse(Some(request.id), "a request has either \"hold\" or \"release\": true").await,
         }
     }
 
@@ -175,14 +149,10 @@ impl Many {
         }
         let Words { options } =
             Words::try_parse_from(words).map_err(|error| in_a_line(&error.to_string()))?;
-        options.keys().try_for_each(|key| Key::new(key).map(drop)).map_err(|error| error.to_string())?;
+        for key in options.wanted.keys() {
+            Key::new(key).map_err(|error| error.to_string())?;
+        }
         Ok(options)
-    }
-
-    async fn refuse(&self, id: Option<Value>, why: &str) {
-        let message = why.to_owned();
-        // If the reader is gone, the main loop ends the command.
-        let _ = self.output.emit(|| Event::Failed { id, code: Exit::Usage.code(), message }).await;
     }
 
     fn begin(&mut self, id: Value, text: String, mut options: Options) {
@@ -190,23 +160,25 @@ impl Many {
         options.renewals = true;
         let (end, ends) = oneshot::channel();
         self.holds.insert(text.clone(), Some(end));
-        let (tenure, output) = (self.tenure.clone(), self.output.clone());
+        let tenure = self.tenure.clone();
         self.tasks.spawn(async move {
-            let holding = Holding::new(&tenure, Some(id.clone()), &options, output.clone());
-            let last = match holding.until_the_end(options.patience(), ends).await {
-                End::Reported(_) => return text,
-                End::Before(_) => {
-                    let key = options.keys().next().cloned().unwrap_or_default();
-                    let about =
-                        About { id: Some(id), at: json::now(), key, engine: tenure.promises().engine };
-                    Event::Released { about, token: None }
-                }
-                End::Failed(exit, message) => Event::Failed { id: Some(id), code: exit.code(), message },
-            };
-            let _ = output.emit(|| last).await;
+            let holding = Holding { tenure: &tenure, id: Some(id), options: &options };
+            let patience = options.wanted.patience(Duration::ZERO);
+            if let Err(failure) = holding.until(ends.map(|_| Exit::OK), patience).await {
+                fail(holding.id, failure).await;
+            }
             text
         });
     }
+}
+
+async fn refuse(id: Option<Value>, why: impl Into<String>) {
+    fail(id, Exit::Usage.because(why)).await;
+}
+
+async fn fail(id: Option<Value>, Failure { exit, why }: Failure) {
+    // If the reader is gone, the main loop ends the command.
+    let _ = emit(|| Event::Failed { id, code: exit.code(), message: why.unwrap_or_default() }).await;
 }
 
 /// The error of clap in one line, without its usage hints.
@@ -216,7 +188,7 @@ fn in_a_line(error: &str) -> String {
 }
 
 /// The lines of standard input, until it ends.
-fn requests() -> io::Result<mpsc::Receiver<String>> {
+fn requests() -> Result<mpsc::Receiver<String>, Failure> {
     let (sender, receiver) = mpsc::channel(READ_AHEAD);
     let read = move || {
         let mut input = io::stdin().lock();
@@ -228,7 +200,6 @@ fn requests() -> io::Result<mpsc::Receiver<String>> {
             }
         }
     };
-    // On a thread, because a file or a terminal cannot be read asynchronously.
-    std::thread::Builder::new().name("tenure-requests".to_owned()).spawn(read)?;
+    streams::on_a_thread("tenure-requests", read)?;
     Ok(receiver)
 }

@@ -3,23 +3,18 @@
 mod event;
 mod holding;
 mod many;
-mod output;
 mod program;
 
-use std::future;
-use std::io;
+use std::time::Duration;
 
 use clap::Args;
-use tokio::sync::oneshot;
 
 use crate::engine_url::EngineArgs;
-use crate::exit::Exit;
+use crate::exit::{Exit, Failure};
 use crate::hold::holding::{Holding, Options};
-use crate::hold::output::Output;
 use crate::say;
 use crate::session::Session;
-use crate::signals::Signals;
-use crate::streams::{self, Ended};
+use crate::streams;
 
 /// Examples and codes, as `--help` shows them.
 pub(crate) const HELP: &str = "\
@@ -61,45 +56,30 @@ pub(crate) struct Hold {
 }
 
 /// Runs `tenure hold`.
-pub(crate) async fn hold(args: Hold) -> Exit {
+pub(crate) async fn hold(args: Hold) -> Result<Exit, Failure> {
     if args.many {
         return many::many(&args.engine).await;
     }
-    let mut session = match Session::open(&args.engine, args.options.keys(), args.options.patience()).await {
-        Ok(session) => session,
-        Err(exit) => return exit,
-    };
-    let exit = match streams::ends(true) {
-        Ok(streams) => {
-            let (sender, end) = oneshot::channel();
-            let (tenure, patience) = (session.tenure.clone(), session.patience);
-            let holding = Holding::new(&tenure, None, &args.options, Output::default());
-            let ended = async {
-                let _ = sender.send(ended(&mut session.signals, streams).await);
-                future::pending().await
-            };
-            tokio::select! {
-                end = holding.until_the_end(patience, end) => end.report(),
-                exit = ended => exit,
-            }
-        }
-        Err(error) => say::because(Exit::Bug, &format!("no thread can be started: {error}")),
-    };
-    session.close(exit).await
+    let wanted = &args.options.wanted;
+    let mut session = Session::open(&args.engine, wanted.keys(), wanted.patience(Duration::ZERO)).await?;
+    let outcome = one(&args.options, &mut session).await;
+    Ok(session.close(outcome).await)
 }
 
-/// Waits for a signal or a closed stream, and returns the exit code for it.
-async fn ended(signals: &mut Signals, streams: oneshot::Receiver<Ended>) -> Exit {
-    tokio::select! {
-        signal = signals.next() => Exit::of_signal(signal.as_raw()),
-        ended = streams => match ended {
-            Ok(Ended::Output) => streams::failed(&io::ErrorKind::BrokenPipe.into()),
-            Ok(Ended::Input) if std::fs::read_link("/proc/self/fd/0").is_ok_and(|input| input == *"/dev/null") => {
+/// Holds until a signal comes or a stream is closed.
+async fn one(options: &Options, session: &mut Session) -> Result<Exit, Failure> {
+    let closed = streams::ends(true)?;
+    let end = async {
+        match session.signals.interrupt(closed).await {
+            Ok(Exit::OK)
+                if std::fs::read_link("/proc/self/fd/0").is_ok_and(|input| input == *"/dev/null") =>
+            {
                 let what = "nothing is held: standard input is /dev/null, as behind & in a script; keep a pipe open, or use tenure run";
-                say::because(Exit::Own(0), what)
+                say::because(Exit::OK, what)
             }
-            Ok(Ended::Input) => Exit::Own(0),
-            Err(_) => Exit::Bug,
-        },
-    }
+            Ok(exit) => exit,
+            Err(signal) => Exit::of_signal(signal.as_raw()),
+        }
+    };
+    Holding { tenure: &session.tenure, id: None, options }.until(end, session.patience).await
 }

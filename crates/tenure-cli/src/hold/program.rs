@@ -8,9 +8,8 @@ use rustix::process::{self, Pid, PidfdFlags, Signal};
 use tenure::Moment;
 
 use crate::duration;
-
-/// As for `tenure run`.
-const GRACE: Duration = Duration::from_secs(2);
+use crate::exit::{Exit, Failure};
+use crate::guard::protocol;
 
 /// How a hold ends the program that works under it.
 #[derive(Args)]
@@ -51,22 +50,14 @@ pub(super) struct Program {
 
 impl Program {
     /// Opens the process of `--program`, if given. Fails if it does not run, or if the grace does not fit the term.
-    pub(super) fn named(args: &ProgramArgs, term: Duration) -> Result<Option<Program>, String> {
+    pub(super) fn named(args: &ProgramArgs, term: Duration) -> Result<Option<Program>, Failure> {
         let Some(pid) = args.program else { return Ok(None) };
-        let most = term / 3;
-        let grace = args.grace.unwrap_or(GRACE.min(most));
-        if grace > most {
-            return Err(format!(
-                "--grace {} is longer than a third of the term, which is {}; say a shorter one, or a longer --ttl",
-                duration::brief(grace),
-                duration::brief(term)
-            ));
-        }
+        let grace = protocol::grace(args.grace, term)?;
         // A pidfd, because the pid may be reused later.
         let process = Pid::from_raw(pid)
             .ok_or(rustix::io::Errno::SRCH)
             .and_then(|pid| process::pidfd_open(pid, PidfdFlags::empty()))
-            .map_err(|error| format!("--program {pid}: {error}"))?;
+            .map_err(|error| Exit::Usage.because(format!("--program {pid}: {error}")))?;
         Ok(Some(Program { process, signal: args.on_lost, term, grace, is_asked: false }))
     }
 

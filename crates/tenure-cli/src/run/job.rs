@@ -20,16 +20,13 @@ use super::guarded::Guarded;
 use super::hook::Hook;
 use super::watch::{Outcome, Watch, Why};
 use crate::duration;
-use crate::exit::Exit;
+use crate::exit::{Exit, Failure};
 use crate::guard::program::missing_interpreter;
-use crate::guard::protocol::{OnLost, Terms};
+use crate::guard::protocol::{self, OnLost, Terms};
 use crate::held::Held;
 use crate::names::quoted;
 use crate::say;
 use crate::session::Session;
-
-/// How long a command may take to end after TERM, by default; at most a third of the term.
-const GRACE: Duration = Duration::from_secs(2);
 
 /// The command.
 #[derive(Args)]
@@ -79,30 +76,10 @@ pub(crate) enum End {
     Lost(Option<Signal>),
 }
 
-impl End {
-    /// The exit code, for a caller that also exits after a loss.
-    pub(crate) fn exit(self) -> Exit {
-        match self {
-            End::Exit(exit) => exit,
-            End::Lost(_) => Exit::Lost,
-        }
-    }
-}
-
 impl<'a> Job<'a> {
     /// Fails if the grace does not fit the term.
-    pub(crate) fn new(key: &'a str, args: &'a CommandArgs, term: Duration) -> Result<Job<'a>, String> {
-        let most = term / 3;
-        let grace = match args.grace {
-            None => GRACE.min(most),
-            Some(grace) if grace <= most => grace,
-            Some(grace) => {
-                return Err(format!(
-                    "--grace {grace:?} is longer than a third of the term, which is {term:?}; \
-                     say a shorter one, or a longer --ttl"
-                ));
-            }
-        };
+    pub(crate) fn new(key: &'a str, args: &'a CommandArgs, term: Duration) -> Result<Job<'a>, Failure> {
+        let grace = protocol::grace(args.grace, term)?;
         let (on_lost, max_hold, at_least) = (OnLost::Terminate, None, Duration::ZERO);
         Ok(Job { key, args, term, grace, on_lost, max_hold, at_least, before: None, after: None })
     }
@@ -121,7 +98,8 @@ impl<'a> Job<'a> {
         let (valid_until, term, grace) = (held.valid_until(), self.term, self.grace);
         let at_exit = self.args.release_at_exit;
         let terms = Terms { valid_until, term, grace, on_lost: self.on_lost, at_exit };
-        let outcome = match self.start(session, &held, terms) {
+        let started = self.guarded(&self.args.command, session, &held, terms, io::stdin().as_fd());
+        let outcome = match started {
             Ok(guarded) => {
                 Watch::new(self, &held, terms, granted, guarded).until_gone(&mut session.signals).await
             }
@@ -141,10 +119,7 @@ impl<'a> Job<'a> {
             say::line(&format!("lost {}: {}; the command was not run", quoted(key.as_str()), why(cause)));
             None
         };
-        tokio::select! {
-            signal = session.signals.next_end() => return Err(Some(signal)),
-            kept = held.full_term(self.term) => kept.map_err(lost)?,
-        }
+        session.signals.interrupt(held.full_term(self.term)).await?.map_err(lost)?;
         if self.args.verbose {
             for lease in held.leases() {
                 say::line(&format!("granted {} with token {}", quoted(lease.key().as_str()), lease.token()));
@@ -168,11 +143,6 @@ impl<'a> Job<'a> {
             Some(after) => after.run(self, held, false, session).await,
             None => None,
         }
-    }
-
-    fn start(&self, session: &Session, held: &Held, terms: Terms) -> io::Result<Guarded> {
-        let input = io::stdin();
-        self.guarded(&self.args.command, session, held, terms, input.as_fd())
     }
 
     /// Starts a command under a guard, with the keys and tokens in its environment.

@@ -4,15 +4,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use tenure::Tenure;
+use tenure::{Once, Tenure};
 
 use crate::duration;
 use crate::engine_url::EngineArgs;
-use crate::exit::Exit;
+use crate::exit::{Exit, Failure};
 use crate::guard::protocol::OnLost;
 use crate::held::Held;
 use crate::say;
-use crate::session::{Patience, Session, not_run};
+use crate::session::{Patience, Session};
 use crate::wanted::Wanted;
 
 mod guarded;
@@ -24,10 +24,9 @@ mod terminal;
 pub(crate) mod waiting;
 mod watch;
 
-use job::{CommandArgs, Job};
+use job::{CommandArgs, End, Job};
 use metrics::RunMetrics;
 use once::OnceArgs;
-use waiting::For;
 
 /// For `--help`.
 pub(crate) const EXAMPLES: &str = "\
@@ -106,7 +105,7 @@ pub(crate) async fn run(args: Run) -> Exit {
         say::hush();
     }
     let metrics = RunMetrics::new();
-    let exit = carry_out(&args, &metrics).await;
+    let exit = carry_out(&args, &metrics).await.unwrap_or_else(Failure::report);
     if let Some(path) = &args.metrics_file {
         metrics.write(path, &args.wanted.key, exit);
     }
@@ -116,77 +115,63 @@ pub(crate) async fn run(args: Run) -> Exit {
     }
 }
 
-async fn carry_out(args: &Run, metrics: &RunMetrics) -> Exit {
+async fn carry_out(args: &Run, metrics: &RunMetrics) -> Result<Exit, Failure> {
     let (keys, patience) = (args.wanted.keys(), args.wanted.patience(args.outlast.unwrap_or_default()));
-    let opened = Session::open_for_a_command(&args.engine, keys, args.command.verbose, patience).await;
-    let mut session = match opened {
-        Ok(session) => session,
-        Err(exit) => return exit,
+    let mut session = Session::open_for_a_command(&args.engine, keys, args.command.verbose, patience).await?;
+    let outcome = match under_lock(args, &mut session, metrics).await.map_err(Failure::not_run) {
+        // With `--busy-code 0`, a busy lock is only an aside.
+        Err(Failure { exit: Exit::NotAcquired, why: Some(why) }) if args.busy_code == Some(0) => {
+            say::aside(args.command.verbose, &why);
+            Ok(Exit::NotAcquired)
+        }
+        outcome => outcome,
     };
-    let exit = under_lock(args, &mut session, metrics).await;
     // The exit code is decided, but remaining claims should still be removed from the engine.
-    session.close(exit).await
+    Ok(session.close(outcome).await)
 }
 
-/// Acquires, runs the command, releases.
-async fn under_lock(args: &Run, session: &mut Session, metrics: &RunMetrics) -> Exit {
+/// Acquires, runs the command, releases. Fails only before the command is started.
+async fn under_lock(args: &Run, session: &mut Session, metrics: &RunMetrics) -> Result<Exit, Failure> {
     let term = args.wanted.term(&session.tenure);
     let (key, at_least) = (&args.wanted.key, args.hold_at_least.unwrap_or_default());
-    let mut job = match Job::new(key, &args.command, term) {
-        Ok(job) => job,
-        Err(what) => return not_run(Exit::Usage, &what),
-    };
+    let mut job = Job::new(key, &args.command, term)?;
     (job.on_lost, job.max_hold, job.at_least) = (args.on_lost, args.max_hold, at_least);
     if args.max_hold.is_some_and(|most| most < at_least) {
-        return not_run(Exit::Usage, "--max-hold is shorter than --hold-at-least");
+        return Err(Exit::Usage.because("--max-hold is shorter than --hold-at-least"));
     }
+    let once = args.once.job(&session.tenure, key, term);
     // A program that cannot start must not use up the period's only run.
-    if args.once.job(&session.tenure, key, term).is_some()
+    if once.is_some()
         && let Err(error) = job.look_for_the_program()
     {
-        return job.could_not_start(&error);
+        return Ok(job.could_not_start(&error));
     }
-    let acquired = tokio::select! {
-        // Dropping the other branch leaves the queue.
-        signal = session.signals.next_end() => return Exit::of_signal(signal.as_raw()),
-        acquired = acquire(args, &session.tenure, session.patience, term) => acquired,
-    };
-    match acquired {
-        Ok(held) => {
-            metrics.granted();
-            job.under(held, session).await.exit()
-        }
-        Err(exit) => exit,
-    }
+    // Dropping the acquire leaves the queue.
+    let acquired =
+        session.signals.interrupt(acquire(args, once, &session.tenure, session.patience)).await??;
+    let Some(held) = acquired else { return Ok(Exit::OK) };
+    metrics.granted();
+    Ok(match job.under(held, session).await {
+        End::Exit(exit) => exit,
+        End::Lost(_) => Exit::Lost,
+    })
 }
 
-async fn acquire(args: &Run, tenure: &Tenure, mut patience: Patience, term: Duration) -> Result<Held, Exit> {
+/// Returns `None` if a job that runs once has run already.
+async fn acquire(
+    args: &Run,
+    once: Option<Once>,
+    tenure: &Tenure,
+    mut patience: Patience,
+) -> Result<Option<Held>, Failure> {
     let key = &args.wanted.key;
-    if let Some(what) = args.wanted.held_by_caller(tenure).await {
-        return Err(not_run(Exit::Usage, &what));
-    }
-    if let Some(job) = args.once.job(tenure, key, term) {
+    args.wanted.check_callers(tenure).await?;
+    if let Some(job) = once {
         let beginning = patience.retry(|left| once::begin(&job, args.wanted.wait.map(|_| left)));
-        let begun = waiting::reporting(tenure, For::Key(key), beginning).await;
-        let begun = begun.map_err(|error| args.not_run(Exit::of_error(&error), &error.to_string()))?;
-        return args.once.begun(key, begun, args.command.verbose);
+        let begun = waiting::reporting(tenure, key, None, beginning).await?;
+        return Ok(args.once.begun(key, begun, args.command.verbose));
     }
     let locks = args.wanted.locks(tenure, "run", "");
-    let acquiring = patience.retry(|left| args.wanted.acquire(&locks, left));
-    match waiting::reporting(tenure, For::Locks(&locks), acquiring).await {
-        Ok(Some(leases)) => Ok(Held::Locks(leases)),
-        Ok(None) => Err(args.not_run(Exit::NotAcquired, &args.wanted.busy(&locks, tenure.promises().engine))),
-        Err(error) => Err(args.not_run(Exit::of_error(&error), &error.to_string())),
-    }
-}
-
-impl Run {
-    /// Reports why the command was not run. With `--busy-code 0`, a busy lock is only an aside.
-    fn not_run(&self, exit: Exit, what: &str) -> Exit {
-        if exit != Exit::NotAcquired || self.busy_code != Some(0) {
-            return not_run(exit, what);
-        }
-        say::aside(self.command.verbose, &format!("{what}; the command was not run"));
-        exit
-    }
+    let acquiring = args.wanted.acquire(&locks, tenure.promises().engine, patience);
+    waiting::reporting(tenure, key, Some(&locks), acquiring).await.map(Some)
 }

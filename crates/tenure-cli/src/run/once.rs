@@ -7,7 +7,6 @@ use clap::builder::NonEmptyStringValueParser;
 use tenure::{Begun, Once, Tenure};
 
 use crate::duration;
-use crate::exit::Exit;
 use crate::held::Held;
 use crate::names::quoted;
 use crate::ran::Ran;
@@ -101,20 +100,11 @@ impl OnceArgs {
             Some(Slack::Percent(percent)) => job.slack(period * percent / 100),
         })
     }
-}
 
-pub(super) async fn begin(job: &Once, wait: Option<Duration>) -> tenure::Result<Begun> {
-    match wait {
-        Some(wait) => job.begin_within(wait).await,
-        None => job.begin().await,
-    }
-}
-
-impl OnceArgs {
-    /// Returns the run to make, or exit code 0 if the job has run already.
-    pub(super) fn begun(&self, key: &str, begun: Begun, verbose: bool) -> Result<Held, Exit> {
+    /// Returns the run to make, or `None` if the job has run already.
+    pub(super) fn begun(&self, key: &str, begun: Begun, verbose: bool) -> Option<Held> {
         let last = match begun {
-            Begun::Now(run) => return Ok(Held::Run(run)),
+            Begun::Now(run) => return Some(Held::Run(run)),
             Begun::Already(last) => last,
         };
         let skipped = format!("skipped: the last run of {} {}", quoted(key), Ran::of(&last));
@@ -131,7 +121,14 @@ impl OnceArgs {
             }
             _ => say::aside(verbose, &skipped),
         }
-        Err(Exit::Own(0))
+        None
+    }
+}
+
+pub(super) async fn begin(job: &Once, wait: Option<Duration>) -> tenure::Result<Begun> {
+    match wait {
+        Some(wait) => job.begin_within(wait).await,
+        None => job.begin().await,
     }
 }
 

@@ -1,8 +1,6 @@
 //! The progress messages while another client holds the lock.
 
-use std::future::Future;
 use std::io::{IsTerminal, Write, stderr};
-use std::pin::pin;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tenure::engine::Holder;
@@ -23,52 +21,35 @@ const NEXT: Duration = Duration::from_secs(300);
 const KEY_SHOWN: usize = 40;
 const DAY: u64 = 86_400;
 
-/// What is waited for.
-pub(crate) enum For<'a> {
-    Locks(&'a LockSet),
-    Key(&'a str),
-}
-
-impl For<'_> {
-    /// The key, and how many wait before us, where that is known.
-    fn now(&self) -> Option<(Key, Option<usize>)> {
-        match self {
-            For::Locks(locks) => {
-                let lock = locks.waits_for()?;
-                Some((lock.key().ok()?.clone(), lock.ahead()))
-            }
-            For::Key(key) => Some((Key::new(key).ok()?, None)),
-        }
-    }
-}
-
-/// Drives `acquiring`, and reports the holder: on a terminal in a line that is redrawn, elsewhere now and then.
-pub(crate) async fn reporting<T>(tenure: &Tenure, what: For<'_>, acquiring: impl Future<Output = T>) -> T {
-    if say::is_hushed() {
-        return acquiring.await;
-    }
-    let is_seen = stderr().is_terminal();
-    let mut acquiring = pin!(acquiring);
+/// Drives `acquiring`, and reports the holder: on a terminal in a line that is redrawn, elsewhere now and then. Where there are
+/// `locks`, they know which key is waited for, and how many waiters are ahead.
+pub(crate) async fn reporting<T>(
+    tenure: &Tenure,
+    key: &str,
+    locks: Option<&LockSet>,
+    acquiring: impl Future<Output = T>,
+) -> T {
+    let awaited = || match locks {
+        Some(locks) => locks.waits_for().and_then(|lock| Some((lock.key().ok()?.clone(), lock.ahead()))),
+        None => Some((Key::new(key).ok()?, None)),
+    };
     let began = Moment::now();
-    let mut line = Line { drawn: false };
-    let mut pause = if is_seen { SOON } else { FIRST };
-    loop {
-        tokio::select! {
-            biased;
-            acquired = &mut acquiring => return acquired,
-            () = time::sleep(pause) => {}
+    let reports = async {
+        let (is_seen, mut line) = (stderr().is_terminal(), Line { drawn: false });
+        let mut pause = if is_seen { SOON } else { FIRST };
+        loop {
+            time::sleep(pause).await;
+            pause = if is_seen { REDRAW } else { NEXT };
+            let Some((key, ahead)) = awaited() else { continue };
+            let holders = tenure.engine().look(&key).await.map(|view| view.holders).unwrap_or_default();
+            let text = text(&key, tenure.promises().engine, &holders, ahead, Moment::now().since(began));
+            if is_seen { line.draw(&text) } else { say::line(&text) }
         }
-        pause = if is_seen { REDRAW } else { NEXT };
-        let Some((key, ahead)) = what.now() else { continue };
-        let view = tokio::select! {
-            biased;
-            acquired = &mut acquiring => return acquired,
-            view = tenure.engine().look(&key) => view,
-        };
-        let holders = view.map(|view| view.holders).unwrap_or_default();
-        let waited = Moment::now().since(began);
-        let text = text(&key, tenure.promises().engine, &holders, ahead, waited);
-        if is_seen { line.draw(&text) } else { say::line(&text) }
+    };
+    tokio::select! {
+        biased;
+        acquired = acquiring => acquired,
+        never = reports, if !say::is_hushed() => never,
     }
 }
 

@@ -18,8 +18,7 @@ use tenure_testkit::judge::{Expectations, History, Outcome, Verdict, What, judge
 use tenure_testkit::work::longest_term;
 
 use super::{Result, counted};
-use crate::exit::Exit;
-use crate::say;
+use crate::exit::{Exit, Failure};
 
 const TEMPLATE: &str = include_str!("page.html");
 /// More bars than this make browsers slow.
@@ -49,13 +48,11 @@ pub(crate) struct Judge {
 }
 
 /// Runs `tenure judge`.
-pub(crate) fn judge(args: &Judge) -> Exit {
+pub(crate) fn judge(args: &Judge) -> Result<Exit, Failure> {
     let judged = About::load(&args.file).map_err(Into::into);
     let judged =
         judged.and_then(|(about, history)| show(&about, &history, args.json, args.report.as_deref()));
-    judged.unwrap_or_else(|error| {
-        say::because(Exit::CouldNotRun, &format!("judge: {}: {error}", args.file.display()))
-    })
+    judged.map_err(|error| Exit::CouldNotRun.because(format!("judge: {}: {error}", args.file.display())))
 }
 
 /// What is to be known of a run beside its history: the first line of a file.

@@ -104,10 +104,7 @@ impl Local {
     }
 
     /// `term`: the longest that the run uses.
-    pub(super) async fn start(
-        self,
-        term: std::time::Duration,
-    ) -> Result<Store, Box<dyn std::error::Error + Send + Sync>> {
+    pub(super) async fn start(self, term: std::time::Duration) -> super::Result<Store> {
         if let Some(why) = self.missing() {
             return Err(why.into());
         }

@@ -26,14 +26,14 @@ use self::faults::{Fault, Trouble};
 use self::judge::About;
 use self::local::{Local, Store};
 use self::worker::Job;
-use crate::engine_url::{EngineArgs, UrlArgs};
-use crate::exit::Exit;
+use crate::engine_url::UrlArgs;
+use crate::exit::{Exit, Failure};
 use crate::fence::store::forget_keys;
 use crate::progress::Progress;
 use crate::signals::Signals;
 use crate::{duration, say};
 
-type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
 
 /// The term of all locks, unless the engine's shortest is longer.
 const TERM: Duration = Duration::from_secs(2);
@@ -145,36 +145,19 @@ impl Kind {
 }
 
 /// Runs `tenure torture`.
-pub(crate) async fn torture(args: Torture) -> Exit {
-    match run(&args).await {
-        Ok(exit) => exit,
-        Err(error) => {
-            let exit = error.downcast_ref::<tenure::Error>().map_or(Exit::CouldNotRun, Exit::of_error);
-            say::because(exit, &format!("torture: {error}"))
-        }
-    }
-}
-
-async fn run(args: &Torture) -> Result<Exit> {
+pub(crate) async fn torture(args: Torture) -> Result<Exit, Failure> {
+    let failed = |error| Failure::of("torture", error);
     let mut signals = Signals::catch()?;
     let (url, store) = match args.local {
         Some(local) => {
-            let store = local.start(TERM).await?;
-            (store.url.clone(), Some(store))
+            local.start(TERM).await.map(|store| (store.url.clone(), Some(store))).map_err(failed)?
         }
-        None => match (EngineArgs { engine: args.url.named() }).choose() {
-            Ok(url) => (url.secret().to_owned(), None),
-            Err(what) => return Ok(say::because(Exit::Usage, &what)),
-        },
+        None => (args.url.choose()?.secret().to_owned(), None),
     };
     if args.broken.is_some() || url == "memory:" {
-        return tokio::select! {
-            biased;
-            signal = signals.next() => Ok(Exit::of_signal(signal.as_raw())),
-            exit = simulated::run(args, &url) => exit,
-        };
+        return signals.interrupt(simulated::run(&args, &url)).await?.map_err(failed);
     }
-    run_on(&url, store, args, &mut signals).await
+    run_on(&url, store, &args, &mut signals).await.map_err(failed)
 }
 
 async fn run_on(url: &str, store: Option<Store>, args: &Torture, signals: &mut Signals) -> Result<Exit> {
@@ -202,11 +185,7 @@ async fn run_on(url: &str, store: Option<Store>, args: &Torture, signals: &mut S
         tenure: tenure.clone(),
         own,
     };
-    let ended = tokio::select! {
-        biased;
-        signal = signals.next() => Err(signal),
-        history = run.course(args.span) => Ok(history),
-    };
+    let ended = signals.interrupt(run.course(args.span)).await;
     let Run { crew, trouble, store, own, .. } = run;
     // End the workers first, so that the rows that they write meanwhile are removed too.
     drop(crew);

@@ -19,9 +19,8 @@ use tenure_testkit::register::{Counter, Journal, Register};
 use tenure_testkit::work::{Protected, Worker, longest_term};
 use tokio::task::JoinSet;
 
-use super::Kind;
-use crate::exit::Exit;
-use crate::say;
+use super::{Kind, Result};
+use crate::exit::{Exit, Failure};
 
 /// The variable that says where its proxy listens, if it has one.
 pub(super) const PROXY: &str = "TENURE_TORTURE_PROXY";
@@ -86,14 +85,12 @@ fn is_stopped(folder: &Path) -> bool {
 }
 
 /// Works until the stop file exists, or the process is killed.
-pub(crate) async fn work(args: WorkerArgs) -> Exit {
-    match work_on(&args.folder, args.number).await {
-        Ok(()) => Exit::Own(0),
-        Err(error) => say::because(Exit::CouldNotRun, &format!("worker {}: {error}", args.number)),
-    }
+pub(crate) async fn work(WorkerArgs { folder, number }: WorkerArgs) -> Result<Exit, Failure> {
+    let worked = work_on(&folder, number).await;
+    worked.map(|()| Exit::OK).map_err(|error| Exit::CouldNotRun.because(format!("worker {number}: {error}")))
 }
 
-async fn work_on(folder: &Path, number: u32) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+async fn work_on(folder: &Path, number: u32) -> Result<()> {
     let job = Job::read(folder)?;
     let url = std::env::var("TENURE_URL")?;
     let mut tape = Journal::open(&tape(folder, number))?;

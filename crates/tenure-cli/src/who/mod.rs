@@ -1,17 +1,15 @@
 //! `tenure who`: who holds what.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use clap::Args;
 use futures_util::StreamExt as _;
 use futures_util::stream;
 use tenure::engine::View;
 use tenure::{Key, Tenure};
-use tokio::time;
 
 use crate::engine_url::EngineArgs;
-use crate::exit::Exit;
+use crate::exit::{Exit, Failure};
 use crate::names::quoted;
 use crate::session::{Patience, Session};
 use crate::streams;
@@ -86,57 +84,46 @@ pub(crate) struct Snapshot {
 }
 
 /// Runs `tenure who`.
-pub(crate) async fn who(args: Who) -> Exit {
-    let mut session = match Session::open(&args.engine, args.key.as_deref(), Patience::NONE).await {
-        Ok(session) => session,
-        Err(exit) => return exit,
+pub(crate) async fn who(args: Who) -> Result<Exit, Failure> {
+    let mut session = Session::open(&args.engine, args.key.as_deref(), Patience::NONE).await?;
+    let outcome = match args.watch {
+        true => session.signals.while_read(watch::watch(&args, &session.tenure, &session.engine)).await,
+        false => once(&args, &mut session).await,
     };
-    let exit =
-        if args.watch { watch::watch(&args, &mut session).await } else { once(&args, &mut session).await };
-    session.close(exit).await
+    Ok(session.close(outcome).await)
 }
 
-async fn once(args: &Who, session: &mut Session) -> Exit {
-    let snapshot = tokio::select! {
-        signal = session.signals.next() => return Exit::of_signal(signal.as_raw()),
-        taken = take(args, &session.tenure) => match taken {
-            Ok(snapshot) => snapshot,
-            Err(exit) => return exit,
-        },
-    };
-    let text = if args.json { snapshot.lines(args) } else { snapshot.table(args) };
-    if !text.is_empty()
-        && let Err(error) = streams::print(&text)
-    {
-        return streams::failed(&error);
+async fn once(args: &Who, session: &mut Session) -> Result<Exit, Failure> {
+    let snapshot = session.signals.interrupt(take(args, &session.tenure)).await??;
+    let text = if args.json { json::lines(snapshot.rows.values()) } else { snapshot.table(args) };
+    if !text.is_empty() {
+        streams::print(&text)?;
     }
     if let Some(remark) = snapshot.remark(args, &session.engine) {
         say::line(&remark);
     }
-    Exit::Own(0)
+    Ok(Exit::OK)
 }
 
 /// Looks at the key, or at all that are held.
-async fn take(args: &Who, tenure: &Tenure) -> Result<Snapshot, Exit> {
-    let failed = |error: tenure::Error| say::because(Exit::of_error(&error), &error.to_string());
+async fn take(args: &Who, tenure: &Tenure) -> tenure::Result<Snapshot> {
     let engine = tenure.promises().engine;
     let row = |key: &Key, view: &View| (key.clone(), Row::of(key, engine, view, args.physical));
     if let Some(name) = &args.key {
-        let key = Key::new(name).map_err(failed)?;
-        let view = tenure.look(&key).await.map_err(failed)?;
+        let key = Key::new(name)?;
+        let view = tenure.look(&key).await?;
         let rows = [row(&key, &view)].into();
         return Ok(Snapshot { rows, complete: true, wake: Some(view.wake) });
     }
-    let listing = tenure.held(&args.starts_with, args.limit).await.map_err(failed)?;
+    let listing = tenure.held(&args.starts_with, args.limit).await?;
     let looks = listing.keys.iter().map(|key| async move { (key, tenure.look(key).await) });
     let mut looks = stream::iter(looks).buffered(TOGETHER);
     let mut rows = BTreeMap::new();
     while let Some((key, view)) = looks.next().await {
         let view = match view {
-            Ok(view) => view,
             // The key has become something other than a lock since it was listed.
             Err(error) if error.kind() == tenure::ErrorKind::NotALock => continue,
-            Err(error) => return Err(failed(error)),
+            view => view?,
         };
         // The key may have been released since it was listed.
         if !view.holders.is_empty() {
@@ -147,10 +134,6 @@ async fn take(args: &Who, tenure: &Tenure) -> Result<Snapshot, Exit> {
 }
 
 impl Snapshot {
-    fn lines(&self, _args: &Who) -> String {
-        self.rows.values().map(json::line).collect::<Vec<_>>().join("\n")
-    }
-
     fn table(&self, args: &Who) -> String {
         let is_worthwhile = |row: &&Row| args.physical || !row.holders.is_empty() || row.last_run.is_some();
         let shown: Vec<&Row> = self.rows.values().filter(is_worthwhile).collect();
@@ -174,15 +157,5 @@ impl Snapshot {
             None => format!("nothing is held that starts with {}", quoted(&args.starts_with)),
         };
         Some(format!("{what} on {engine}"))
-    }
-}
-
-/// Waits until looking again may be worthwhile: for a change, but neither too short nor too long.
-async fn worthwhile(wake: Option<tenure::engine::Wake>, least: Duration, most: Duration) {
-    time::sleep(least).await;
-    if let Some(wake) = wake {
-        let _ = time::timeout(most.saturating_sub(least), wake).await;
-    } else {
-        time::sleep(most.saturating_sub(least)).await;
     }
 }

@@ -1,13 +1,15 @@
 //! `tenure who --watch`: shows what is held and every change, until it is interrupted.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::time::Duration;
 
-use super::{Snapshot, Who, take, worthwhile};
-use crate::exit::Exit;
-use crate::session::Session;
-use crate::streams::{self, Ended};
-use crate::{json, say};
+use tenure::Tenure;
+use tenure::engine::Wake;
+use tokio::time;
+
+use super::{Snapshot, Who, take};
+use crate::exit::{Exit, Failure};
+use crate::{json, streams};
 
 /// The shortest interval between two lookups.
 const LEAST: Duration = Duration::from_millis(100);
@@ -17,38 +19,19 @@ const ONE_KEY: Duration = Duration::from_secs(1);
 const LISTING: Duration = Duration::from_secs(2);
 
 /// Runs `tenure who --watch`. A failed lookup ends it, because a frozen display would look like one where nothing changes.
-pub(super) async fn watch(args: &Who, session: &mut Session) -> Exit {
-    let mut ends = match streams::ends(false) {
-        Ok(ends) => ends,
-        Err(error) => return say::because(Exit::Bug, &format!("no thread can be started: {error}")),
-    };
+pub(super) async fn watch(args: &Who, tenure: &Tenure, engine: &str) -> Result<Exit, Failure> {
     let most = if args.key.is_some() { ONE_KEY } else { LISTING };
-    let mut last: Option<Snapshot> = None;
+    let mut last = None;
     loop {
-        let mut round = async || {
-            if let Some(snapshot) = &mut last {
-                worthwhile(snapshot.wake.take(), LEAST, most).await;
-            }
-            let next = take(args, &session.tenure).await?;
-            show(args, &session.engine, last.take(), &next).map_err(|error| streams::failed(&error))?;
-            last = Some(next);
-            Ok(())
-        };
-        let shown: Result<(), Exit> = tokio::select! {
-            signal = session.signals.next() => return Exit::of_signal(signal.as_raw()),
-            ended = &mut ends => return match ended {
-                Ok(Ended::Output | Ended::Input) => streams::failed(&io::ErrorKind::BrokenPipe.into()),
-                Err(_) => Exit::Bug,
-            },
-            shown = round() => shown,
-        };
-        if let Err(exit) = shown {
-            return exit;
-        }
+        let mut next = take(args, tenure).await?;
+        show(args, engine, last, &next)?;
+        time::sleep(LEAST).await;
+        let _ = time::timeout(most - LEAST, next.wake.take().unwrap_or_else(Wake::never)).await;
+        last = Some(next);
     }
 }
 
-fn show(args: &Who, engine: &str, last: Option<Snapshot>, next: &Snapshot) -> io::Result<()> {
+fn show(args: &Who, engine: &str, last: Option<Snapshot>, next: &Snapshot) -> Result<(), Failure> {
     if args.json {
         return changes(last, next);
     }
@@ -72,7 +55,7 @@ fn show(args: &Who, engine: &str, last: Option<Snapshot>, next: &Snapshot) -> io
 }
 
 /// A line for each key that is not as it was.
-fn changes(last: Option<Snapshot>, next: &Snapshot) -> io::Result<()> {
+fn changes(last: Option<Snapshot>, next: &Snapshot) -> Result<(), Failure> {
     let mut before = last.map(|last| last.rows).unwrap_or_default();
     for (key, row) in &next.rows {
         let is_new = before.remove(key).is_none_or(|last| !last.is_like(row));
@@ -87,16 +70,12 @@ fn changes(last: Option<Snapshot>, next: &Snapshot) -> io::Result<()> {
 }
 
 /// In place of what was there: line by line, so that it does not flicker.
-fn redraw(text: &str) -> io::Result<()> {
-    let mut out = io::stdout().lock();
+fn redraw(text: &str) -> Result<(), Failure> {
     // What does not fit is left out: it would move what is above.
-    let size = rustix::termios::tcgetwinsize(&out).ok().filter(|size| size.ws_row > 1 && size.ws_col > 0);
+    let size =
+        rustix::termios::tcgetwinsize(io::stdout()).ok().filter(|size| size.ws_row > 1 && size.ws_col > 0);
     let (rows, columns) = size.map_or((24, 80), |size| (usize::from(size.ws_row), usize::from(size.ws_col)));
-    out.write_all(b"\x1b[H")?;
-    for line in text.lines().take(rows - 1) {
-        let line: String = line.chars().take(columns).collect();
-        write!(out, "{line}\x1b[K\r\n")?;
-    }
-    out.write_all(b"\x1b[J")?;
-    out.flush()
+    let cut = |line: &str| line.chars().take(columns).collect::<String>() + "\x1b[K\r\n";
+    let lines: String = text.lines().take(rows - 1).map(cut).collect();
+    streams::write(&format!("\x1b[H{lines}\x1b[J"))
 }

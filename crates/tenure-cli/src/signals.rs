@@ -2,6 +2,7 @@
 
 use std::io::{self, IsTerminal as _};
 use std::os::unix::process::CommandExt as _;
+use std::path::Path;
 
 use rustix::process::{self, Signal};
 use tokio::signal::unix::{self, SignalKind};
@@ -24,7 +25,7 @@ pub(crate) struct Signals {
 impl Signals {
     pub(crate) fn catch() -> Result<Signals, Failure> {
         let failed = |error| Exit::Bug.because(format!("signals cannot be caught: {error}"));
-        let ignored = ignored_at_start();
+        let ignored = ignored_by(Path::new("/proc/self"));
         let children = unix::signal(SignalKind::child()).map_err(failed)?;
         let mut signals = Signals { caught: Vec::new(), ignored, _children: children };
         let ends = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
@@ -40,7 +41,7 @@ impl Signals {
     fn add(&mut self, signals: &[Signal]) -> io::Result<()> {
         for signal in signals {
             let is_new = self.caught.iter().all(|(caught, _)| caught != signal);
-            if is_new && self.ignored & (1 << (signal.as_raw() - 1)) == 0 {
+            if is_new && self.ignored & bit(*signal) == 0 {
                 self.caught.push((*signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
             }
         }
@@ -96,9 +97,13 @@ impl Signals {
     }
 }
 
-/// The set of ignored signals, one bit each. Empty if the system does not report it.
-fn ignored_at_start() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+pub(crate) fn bit(signal: Signal) -> u64 {
+    1 << (signal.as_raw() - 1)
+}
+
+/// The signals that the process with this folder in /proc ignores, one [`bit`] each. Empty if the system does not report it.
+pub(crate) fn ignored_by(process: &Path) -> u64 {
+    let status = std::fs::read_to_string(process.join("status")).unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
 }

@@ -9,13 +9,16 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::{self, Pid, Signal, WaitId, WaitIdOptions};
 
+use crate::signals;
+
 /// The leader of a group, and whatever it has started.
 pub(crate) struct Family {
-    leader: Option<Pid>,
+    /// The command, unless it has been reaped.
+    pub(crate) leader: Option<Pid>,
     /// Children that were there before.
     strangers: HashSet<Pid>,
     /// Processes that run on without the lock, with all that is below them.
-    free: HashSet<Pid>,
+    pub(crate) free: HashSet<Pid>,
     /// The processes outside of the group that were sent TERM.
     asked: HashSet<Pid>,
 }
@@ -25,20 +28,6 @@ impl Family {
     pub(crate) fn new() -> Family {
         let strangers = children().into_iter().collect();
         Family { leader: None, strangers, free: HashSet::new(), asked: HashSet::new() }
-    }
-
-    pub(crate) fn set_leader(&mut self, leader: Pid) {
-        self.leader = Some(leader);
-    }
-
-    /// The command, unless it has been reaped.
-    pub(crate) fn leader(&self) -> Option<Pid> {
-        self.leader
-    }
-
-    /// Lets a process and its descendants run on without the lock.
-    pub(crate) fn let_go(&mut self, pid: Pid) {
-        self.free.insert(pid);
     }
 
     /// Sends a signal to the group. An empty group is not an error.
@@ -57,7 +46,7 @@ impl Family {
 
     /// Sends TERM, once each, to processes outside of the group: to orphans only, or to `all`.
     pub(crate) fn ask_others(&mut self, all: bool) {
-        let (me, group) = (raw(process::getpid()), self.leader.map(raw));
+        let (me, group) = (process::getpid().as_raw_pid(), self.leader.map(Pid::as_raw_pid));
         for one in self.left() {
             let is_other = Some(one.group) != group && (all || one.parent == me);
             if is_other && self.asked.insert(one.pid) {
@@ -107,7 +96,7 @@ impl Family {
                 continue;
             }
             // A process that the kernel hides (`hidepid`) runs as another user, or has just ended.
-            let hidden = Process { pid, parent: raw(us.pid), group: 0, ..us };
+            let hidden = Process { pid, parent: us.pid.as_raw_pid(), group: 0, ..us };
             let one = Process::in_folder(&folder_of(pid)).unwrap_or(hidden);
             if one.runs && Some(pid) != self.leader {
                 left.push(one);
@@ -159,7 +148,7 @@ pub(crate) fn reaped(pid: Pid) -> bool {
 }
 
 fn folder_of(pid: Pid) -> PathBuf {
-    Path::new("/proc").join(raw(pid).to_string())
+    Path::new("/proc").join(pid.as_raw_pid().to_string())
 }
 
 /// The children of this process.
@@ -177,7 +166,7 @@ fn children_of(pid: Pid) -> Vec<Pid> {
             Err(_) if !thread.path().exists() => {}
             // The kernel has no such lists: check the parent of every process.
             Err(_) => {
-                return processes().filter(|one| one.parent == raw(pid)).map(|one| one.pid).collect();
+                return processes().filter(|one| one.parent == pid.as_raw_pid()).map(|one| one.pid).collect();
             }
         }
     }
@@ -216,20 +205,13 @@ impl Process {
 
 /// Also works for a zombie. Returns false if the status cannot be read.
 pub(crate) fn ignores_hup(pid: Pid) -> bool {
-    let status = fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero())).unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    mask.is_some_and(|mask| mask & (1 << (Signal::HUP.as_raw() - 1)) != 0)
+    signals::ignored_by(&folder_of(pid)) & signals::bit(Signal::HUP) != 0
 }
 
 fn processes() -> impl Iterator<Item = Process> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let are_processes = entries.filter(|entry| entry.file_name().as_encoded_bytes()[0].is_ascii_digit());
     are_processes.filter_map(|entry| Process::in_folder(&entry.path()))
-}
-
-fn raw(pid: Pid) -> i32 {
-    pid.as_raw_nonzero().get()
 }
 
 fn number(text: &str) -> Option<Pid> {

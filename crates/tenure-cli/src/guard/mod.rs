@@ -37,7 +37,7 @@ pub(crate) mod program;
 pub(crate) mod protocol;
 
 use family::{Family, Process};
-use protocol::{OnLost, Order, Report, Terms};
+use protocol::{OnLost, Order, Report, Terms, decode, encode};
 
 /// The first argument of the guard's command line. It is internal, so `--help` does not list it.
 pub(crate) const WORD: &str = "guard--";
@@ -60,7 +60,7 @@ pub(crate) fn arm(channel: &UnixStream, terms: Terms, files: &[BorrowedFd<'_>]) 
     if !control.push(SendAncillaryMessage::ScmRights(files)) {
         return Err(io::ErrorKind::InvalidInput.into());
     }
-    sendmsg(channel, &[IoSlice::new(terms.to_string().as_bytes())], &mut control, SendFlags::NOSIGNAL)?;
+    sendmsg(channel, &[IoSlice::new(&encode(&terms))], &mut control, SendFlags::NOSIGNAL)?;
     Ok(())
 }
 
@@ -77,8 +77,7 @@ fn armed(channel: &UnixStream) -> io::Result<(Terms, Vec<OwnedFd>)> {
             files.extend(sent);
         }
     }
-    let line = String::from_utf8_lossy(&text[..received.bytes]).into_owned();
-    Ok((line.parse().map_err(|()| io::ErrorKind::InvalidData)?, files))
+    Ok((decode(&text[..received.bytes]).ok_or(io::ErrorKind::InvalidData)?, files))
 }
 
 /// The entry point of the guard process.
@@ -101,10 +100,10 @@ fn serve(command: &[OsString]) -> io::Result<()> {
 
     let mut family = Family::new();
     match start(command, input) {
-        Ok(leader) => family.set_leader(leader),
+        Ok(leader) => family.leader = Some(leader),
         Err(error) => {
             let errno = error.raw_os_error().unwrap_or_else(|| rustix::io::Errno::INVAL.raw_os_error());
-            return writeln!(&channel, "{}", Report::Failed(errno));
+            return (&channel).write_all(&encode(&Report::Failed(errno)));
         }
     }
     let mut guard = Guard::new(channel, terms, family)?;
@@ -125,7 +124,7 @@ fn start(line: &[OsString], input: OwnedFd) -> io::Result<Pid> {
         }
         begun => begun?,
     };
-    i32::try_from(child.id()).ok().and_then(Pid::from_raw).ok_or_else(|| io::ErrorKind::Other.into())
+    Ok(Pid::from_child(&child))
 }
 
 /// The stage of ending the command.
@@ -190,13 +189,13 @@ impl Guard {
 
     /// A write error is ignored: the next read of orders detects that `tenure` is gone.
     fn report(&self, report: Report) {
-        let _ = (&self.channel).write_all(format!("{report}\n").as_bytes());
+        let _ = (&self.channel).write_all(&encode(&report));
     }
 
     /// Runs until no process of the command is left.
     fn watch(&mut self) -> io::Result<()> {
-        if let Some(leader) = self.family.leader() {
-            self.report(Report::Started(leader.as_raw_nonzero().get()));
+        if let Some(leader) = self.family.leader {
+            self.report(Report::Started(leader.as_raw_pid()));
         }
         loop {
             self.look_at_the_leader();
@@ -228,7 +227,7 @@ impl Guard {
             let signal = status & 0x7f;
             self.asked |= signal == Signal::HUP.as_raw();
             let by_itself = signal == 0 && !self.asked && self.phase == Phase::Running;
-            let ignored_hup = self.family.leader().is_some_and(family::ignores_hup);
+            let ignored_hup = self.family.leader.is_some_and(family::ignores_hup);
             self.ended = Some(Ended { at: Moment::now(), by_itself, ignored_hup, named: false });
             self.report(Report::Ended(status));
             if self.asked {
@@ -260,7 +259,7 @@ impl Guard {
 
     fn let_go(&mut self, free: &[Process]) {
         if !free.is_empty() {
-            free.iter().for_each(|one| self.family.let_go(one.pid));
+            self.family.free.extend(free.iter().map(|one| one.pid));
             self.report(Report::Free(numbers(free)));
         }
     }
@@ -285,7 +284,7 @@ impl Guard {
             self.report(Report::Late);
             match self.terms.on_lost {
                 // No TERM comes first.
-                OnLost::Kill => self.kill(),
+                OnLost::Kill => self.phase = Phase::Killing,
                 OnLost::Terminate | OnLost::Ignore => self.end(self.terms.grace),
             }
         }
@@ -317,10 +316,6 @@ impl Guard {
         };
     }
 
-    fn kill(&mut self) {
-        self.phase = Phase::Killing;
-    }
-
     /// Sets the timer to the next deadline. Its clock keeps running while the machine is suspended.
     fn set_timer(&self) -> io::Result<()> {
         let soon = |pause| Some(Moment::now() + pause);
@@ -336,10 +331,10 @@ impl Guard {
             Phase::Ending { kill_at } => soon(LOOK_AGAIN).map(|soon| soon.min(kill_at)),
             Phase::Killing => soon(LOOK_AGAIN_SOON),
         };
-        let zero = Timespec { tv_sec: 0, tv_nsec: 0 };
         // Zero would disarm the timer. A time in the past fires at once.
-        let value = next.map_or(zero, |next| timespec(next.as_nanos().max(1)));
-        let times = Itimerspec { it_interval: zero, it_value: value };
+        let nanos = next.map_or(0, |next| next.as_nanos().max(1));
+        let value = Duration::from_nanos(nanos).try_into().map_err(io::Error::other)?;
+        let times = Itimerspec { it_interval: Timespec::default(), it_value: value };
         timerfd_settime(&self.timer, TimerfdTimerFlags::ABSTIME, &times)?;
         Ok(())
     }
@@ -374,7 +369,7 @@ impl Guard {
         }
         while let Some(length) = self.buffer.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = self.buffer.drain(..=length).collect();
-            if let Ok(order) = String::from_utf8_lossy(&line).trim_end().parse() {
+            if let Some(order) = decode(&line) {
                 self.obey(order);
             }
         }
@@ -399,17 +394,11 @@ impl Guard {
                 other => self.family.signal(other),
             },
             Order::End => self.end(self.terms.grace),
-            Order::Kill => self.kill(),
+            Order::Kill => self.phase = Phase::Killing,
         }
     }
 }
 
 fn numbers(processes: &[Process]) -> Vec<i32> {
-    processes.iter().map(|one| one.pid.as_raw_nonzero().get()).collect()
-}
-
-fn timespec(nanos: u64) -> Timespec {
-    const SECOND: u64 = 1_000_000_000;
-    let part = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
-    Timespec { tv_sec: part(nanos / SECOND), tv_nsec: part(nanos % SECOND) }
+    processes.iter().map(|one| one.pid.as_raw_pid()).collect()
 }

@@ -1,10 +1,10 @@
-//! The messages between `tenure` and its guard: one line of text each, over a socket pair.
+//! The messages between `tenure` and its guard: one line of JSON each, over a socket pair. Both ends are the same program.
 
-use std::fmt;
-use std::str::FromStr;
 use std::time::Duration;
 
 use rustix::process::Signal;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use tenure::Moment;
 
 use crate::exit::{Exit, Failure};
@@ -24,9 +24,10 @@ pub(crate) fn grace(asked: Option<Duration>, term: Duration) -> Result<Duration,
 }
 
 /// What the guard must know before it may start the command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Terms {
     /// Until when the lock is proved to be ours.
+    #[serde(with = "moment")]
     pub(crate) valid_until: Moment,
     /// The term of the lock.
     pub(crate) term: Duration,
@@ -39,7 +40,7 @@ pub(crate) struct Terms {
 }
 
 /// What becomes of the command when the lock is lost.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 pub(crate) enum OnLost {
     /// It is asked to end (TERM), and killed when the grace is over.
     Terminate,
@@ -50,12 +51,12 @@ pub(crate) enum OnLost {
 }
 
 /// A message from `tenure` to the guard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Order {
     /// The lock is ours until then.
-    Valid(Moment),
+    Valid(#[serde(with = "moment")] Moment),
     /// Send this signal to the group.
-    Signal(Signal),
+    Signal(#[serde(with = "signal")] Signal),
     /// End everything: TERM now, KILL after the grace.
     End,
     /// End everything at once.
@@ -63,7 +64,7 @@ pub(crate) enum Order {
 }
 
 /// A message from the guard to `tenure`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Report {
     /// The command runs, as the leader of this group.
     Started(i32),
@@ -83,111 +84,40 @@ pub(crate) enum Report {
     Gone,
 }
 
-impl fmt::Display for Terms {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [term, grace] = [self.term, self.grace].map(nanos);
-        let on_lost = match self.on_lost {
-            OnLost::Terminate => 0,
-            OnLost::Kill => 1,
-            OnLost::Ignore => 2,
-        };
-        let at_exit = u8::from(self.at_exit);
-        write!(f, "terms {} {term} {grace} {on_lost} {at_exit}", self.valid_until.as_nanos())
+/// A message as a line, with its end.
+pub(crate) fn encode(message: &impl Serialize) -> Vec<u8> {
+    // Only a map with odd keys could fail.
+    (serde_json::to_string(message).unwrap_or_default() + "\n").into_bytes()
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(line: &[u8]) -> Option<T> {
+    serde_json::from_slice(line).ok()
+}
+
+mod moment {
+    use serde::{Deserialize, Deserializer, Serializer};
+    use tenure::Moment;
+
+    pub(super) fn serialize<S: Serializer>(moment: &Moment, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_u64(moment.as_nanos())
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Moment, D::Error> {
+        u64::deserialize(from).map(Moment::from_nanos)
     }
 }
 
-impl FromStr for Terms {
-    type Err = ();
+mod signal {
+    use rustix::process::Signal;
+    use serde::{Deserialize, Deserializer, Serializer, de};
 
-    fn from_str(line: &str) -> Result<Terms, ()> {
-        let numbers: Vec<u64> = numbers(line.strip_prefix("terms ").ok_or(())?)?;
-        let [valid_until, term, grace, on_lost, at_exit] = numbers[..] else { return Err(()) };
-        Ok(Terms {
-            valid_until: Moment::from_nanos(valid_until),
-            term: Duration::from_nanos(term),
-            grace: Duration::from_nanos(grace),
-            on_lost: match on_lost {
-                0 => OnLost::Terminate,
-                1 => OnLost::Kill,
-                2 => OnLost::Ignore,
-                _ => return Err(()),
-            },
-            at_exit: at_exit == 1,
-        })
+    pub(super) fn serialize<S: Serializer>(signal: &Signal, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_i32(signal.as_raw())
     }
-}
 
-impl fmt::Display for Order {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Order::Valid(until) => write!(f, "valid {}", until.as_nanos()),
-            Order::Signal(signal) => write!(f, "signal {}", signal.as_raw()),
-            Order::End => f.write_str("end"),
-            Order::Kill => f.write_str("kill"),
-        }
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Signal, D::Error> {
+        Signal::from_named_raw(i32::deserialize(from)?).ok_or_else(|| de::Error::custom("no signal"))
     }
-}
-
-impl FromStr for Order {
-    type Err = ();
-
-    fn from_str(line: &str) -> Result<Order, ()> {
-        let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
-        match word {
-            "valid" => rest.parse().map(|nanos| Order::Valid(Moment::from_nanos(nanos))).map_err(|_| ()),
-            "signal" => rest.parse().ok().and_then(Signal::from_named_raw).map(Order::Signal).ok_or(()),
-            "end" => Ok(Order::End),
-            "kill" => Ok(Order::Kill),
-            _ => Err(()),
-        }
-    }
-}
-
-impl fmt::Display for Report {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Report::Started(group) => write!(f, "started {group}"),
-            Report::Failed(errno) => write!(f, "failed {errno}"),
-            Report::Stopped(signal) => write!(f, "stopped {signal}"),
-            Report::Late => f.write_str("late"),
-            Report::Ended(status) => write!(f, "ended {status}"),
-            Report::Left(pids) => write!(f, "left {}", joined(pids)),
-            Report::Free(pids) => write!(f, "free {}", joined(pids)),
-            Report::Gone => f.write_str("gone"),
-        }
-    }
-}
-
-impl FromStr for Report {
-    type Err = ();
-
-    fn from_str(line: &str) -> Result<Report, ()> {
-        let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
-        let number = rest.parse().map_err(|_| ());
-        match word {
-            "started" => number.map(Report::Started),
-            "failed" => number.map(Report::Failed),
-            "stopped" => number.map(Report::Stopped),
-            "late" => Ok(Report::Late),
-            "ended" => number.map(Report::Ended),
-            "left" => numbers(rest).map(Report::Left),
-            "free" => numbers(rest).map(Report::Free),
-            "gone" => Ok(Report::Gone),
-            _ => Err(()),
-        }
-    }
-}
-
-fn joined(pids: &[i32]) -> String {
-    pids.iter().map(i32::to_string).collect::<Vec<_>>().join(" ")
-}
-
-fn numbers<T: FromStr>(text: &str) -> Result<Vec<T>, ()> {
-    text.split(' ').map(|word| word.parse().map_err(|_| ())).collect()
-}
-
-fn nanos(span: Duration) -> u64 {
-    u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
@@ -203,11 +133,11 @@ mod tests {
             on_lost: OnLost::Kill,
             at_exit: true,
         };
-        assert_eq!(terms.to_string().parse(), Ok(terms));
+        assert_eq!(decode(&encode(&terms)), Some(terms));
         for order in
             [Order::Valid(Moment::from_nanos(7)), Order::Signal(Signal::USR1), Order::End, Order::Kill]
         {
-            assert_eq!(order.to_string().parse(), Ok(order));
+            assert_eq!(decode(&encode(&order)), Some(order));
         }
         for report in [
             Report::Started(1),
@@ -219,10 +149,10 @@ mod tests {
             Report::Free(vec![7, 8]),
             Report::Gone,
         ] {
-            assert_eq!(report.to_string().parse(), Ok(report));
+            assert_eq!(decode(&encode(&report)), Some(report));
         }
-        assert_eq!("terms 1 2".parse::<Terms>(), Err(()));
-        assert_eq!("signal 0".parse::<Order>(), Err(()));
-        assert_eq!("".parse::<Report>(), Err(()));
+        assert_eq!(decode::<Terms>(br#"{"valid_until":1,"term":{"secs":2,"nanos":0}}"#), None);
+        assert_eq!(decode::<Order>(br#"{"Signal":0}"#), None);
+        assert_eq!(decode::<Report>(b""), None);
     }
 }

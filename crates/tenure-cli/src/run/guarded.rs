@@ -17,7 +17,7 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
 use crate::guard::family::{Family, reaped};
-use crate::guard::protocol::{Order, Report, Terms};
+use crate::guard::protocol::{Order, Report, Terms, decode, encode};
 use crate::guard::{WORD, arm};
 
 /// The program that runs now, also when its file was replaced meanwhile.
@@ -68,38 +68,32 @@ impl Guarded {
     pub(crate) async fn next(&mut self) -> Option<Report> {
         loop {
             let line = self.reports.next_line().await.ok()??;
-            let report = line.parse().ok();
+            let Some(report) = decode(line.as_bytes()) else { continue };
             match &report {
-                Some(Report::Started(group)) => {
-                    Pid::from_raw(*group).into_iter().for_each(|leader| self.family.set_leader(leader));
-                }
-                Some(Report::Free(pids)) => {
-                    pids.iter().copied().filter_map(Pid::from_raw).for_each(|pid| self.family.let_go(pid));
-                }
+                Report::Started(group) => self.family.leader = Pid::from_raw(*group),
+                Report::Free(pids) => self.family.free.extend(pids.iter().copied().filter_map(Pid::from_raw)),
                 _ => {}
             }
-            if report.is_some() {
-                return report;
-            }
+            return Some(report);
         }
     }
 
     /// The command's group, once it has been started.
     pub(crate) fn group(&self) -> Option<Pid> {
-        self.family.leader()
+        self.family.leader
     }
 
     /// Sends an order. Orders are short and the guard reads them at once. If it does not, it has stalled, which is detected in
     /// time ([`take_over`](Guarded::take_over)).
     pub(crate) fn order(&self, order: Order) {
         // Not by tokio, which refuses to write until its next poll has found the new socket writable.
-        let _ = send(self.orders.as_ref(), format!("{order}\n").as_bytes(), SendFlags::NOSIGNAL);
+        let _ = send(self.orders.as_ref(), &encode(&order), SendFlags::NOSIGNAL);
     }
 
     /// Resumes a stopped guard, which would notice neither the command's exit nor a deadline. Also reaps the processes of an
     /// earlier command that have exited.
     pub(crate) fn keep_going(&mut self) {
-        let Some(guard) = i32::try_from(self.guard.id()).ok().and_then(Pid::from_raw) else { return };
+        let guard = Pid::from_child(&self.guard);
         self.family.reap_others(Some(guard));
         let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG;
         if matches!(process::waitid(WaitId::Pid(guard), options), Ok(Some(_))) {
@@ -121,7 +115,7 @@ impl Guarded {
             self.family.kill();
             self.family.reap_others(None);
             // The leader was reparented to this process, like the others.
-            if self.family.left().is_empty() && self.family.leader().is_none_or(reaped) {
+            if self.family.left().is_empty() && self.family.leader.is_none_or(reaped) {
                 return true;
             }
             if Moment::now() >= give_up {
@@ -142,6 +136,6 @@ mod tests {
         let guarded = Guarded::over(ours, Command::new("true").spawn().unwrap(), Family::new()).unwrap();
         guarded.order(Order::End);
         guarded.finish();
-        assert_eq!(io::read_to_string(its).unwrap(), format!("{}\n", Order::End));
+        assert_eq!(io::read_to_string(its).unwrap().into_bytes(), encode(&Order::End));
     }
 }

@@ -105,6 +105,16 @@ impl EngineArgs {
     }
 }
 
+/// Whether a URL names a server of SQL.
+pub(crate) fn is_database(url: &str) -> bool {
+    ["postgres:", "postgresql:", "mysql:"].iter().any(|scheme| url.starts_with(scheme))
+}
+
+/// The path in a URL of SQLite, without the engine's parameters.
+pub(crate) fn sqlite_path(url: &str) -> &str {
+    url.strip_prefix("sqlite:").unwrap_or(url).split(['?', '#']).next().unwrap_or_default()
+}
+
 /// Parses a URL, unless it uses TLS.
 #[cfg(feature = "lab")]
 pub(crate) fn plain(url: &str) -> Option<Url> {
@@ -142,10 +152,8 @@ impl EngineUrl {
 
     /// The URL for a command that holds or waits for one lock, which needs only one connection to a database.
     pub(crate) fn for_one_lock(&self) -> String {
-        let is_database =
-            ["postgres:", "postgresql:", "mysql:"].iter().any(|scheme| self.url.starts_with(scheme));
         let is_said = Url::read(&self.url).is_ok_and(|url| url.parameter("connections").is_some());
-        match self.url.split('#').next().filter(|_| is_database && !is_said) {
+        match self.url.split('#').next().filter(|_| is_database(&self.url) && !is_said) {
             Some(url) => format!("{url}{}connections=1", if url.contains('?') { '&' } else { '?' }),
             None => self.url.clone(),
         }

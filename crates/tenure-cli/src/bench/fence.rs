@@ -1,6 +1,5 @@
 //! What a fence adds to a transaction: the same one with it and without it, in turns.
 
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -12,6 +11,7 @@ use tokio::task::JoinSet;
 use super::figures::Figures;
 use super::load::{Times, Window};
 use super::{Bench, Result};
+use crate::engine_url::{is_database, sqlite_path};
 use crate::fence::store::{Open, Store};
 
 /// The times without the fence, and with it.
@@ -24,31 +24,23 @@ pub(super) struct Fixture {
     table: String,
     /// What the names of marks begin with.
     names: String,
-    file: Option<PathBuf>,
+    file: Option<String>,
     is_used: AtomicBool,
 }
 
 impl Fixture {
     /// `own`: what names of this measurement begin with.
     pub(super) fn of(url: &str, own: &str) -> Option<Fixture> {
-        let table = format!("{}_rows", own.trim_end_matches(':').replace([':', '-'], "_"));
-        let fixture = |url, file| Fixture {
-            url,
-            table,
+        let name = own.trim_end_matches(':').replace(':', "-");
+        let is_file = url.starts_with("sqlite:") && !sqlite_path(url).is_empty();
+        let file = is_file.then(|| format!("{}.{name}", sqlite_path(url)));
+        (is_file || is_database(url)).then(|| Fixture {
+            url: file.as_ref().map_or(url.to_owned(), |file| format!("sqlite:{file}")),
+            table: format!("{}_rows", name.replace('-', "_")),
             names: format!("{own}fence:"),
             file,
             is_used: AtomicBool::new(false),
-        };
-        let (scheme, rest) = url.split_once(':')?;
-        match scheme {
-            "postgres" | "postgresql" | "mysql" => Some(fixture(url.to_owned(), None)),
-            "sqlite" => {
-                let path = rest.split(['?', '#']).next().filter(|path| !path.is_empty())?;
-                let file = format!("{path}.{}", own.trim_end_matches(':').replace(':', "-"));
-                Some(fixture(format!("sqlite:{file}"), Some(PathBuf::from(file))))
-            }
-            _ => None,
-        }
+        })
     }
 
     /// Creates the table. `tenure init` creates the table of marks, except in the SQLite file of this measurement.
@@ -69,7 +61,7 @@ impl Fixture {
             Open::Sqlite(..) => "blob",
         };
         let table = &self.table;
-        run(&mut open, format!("create table {table} (name {name} primary key, value bigint not null)"))
+        open.execute(format!("create table {table} (name {name} primary key, value bigint not null)"))
             .await?;
         open.close().await;
         Ok(())
@@ -81,9 +73,7 @@ impl Fixture {
         }
         if let Some(file) = &self.file {
             for end in ["", "-journal", "-wal", "-shm"] {
-                let mut name = file.clone().into_os_string();
-                name.push(end);
-                match std::fs::remove_file(&name) {
+                match std::fs::remove_file(format!("{file}{end}")) {
                     Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
                     _ => {}
                 }
@@ -91,21 +81,12 @@ impl Fixture {
             return Ok(());
         }
         let mut open = Store::of(&self.url)?.open().await?;
-        run(&mut open, format!("drop table if exists {}", self.table)).await?;
+        open.execute(format!("drop table if exists {}", self.table)).await?;
         for mark in open.list(&self.names, None, MAX_LISTED).await? {
-            open.reset(&mark.resource).await?;
+            open.reset(&mark.name).await?;
         }
         open.close().await;
         Ok(())
-    }
-}
-
-async fn run(open: &mut Open, sql: String) -> sqlx::Result<()> {
-    let sql = sqlx::raw_sql(AssertSqlSafe(sql));
-    match open {
-        Open::Postgres(connection, ..) => sql.execute(connection).await.map(|_| ()),
-        Open::Mysql(connection, _) => sql.execute(connection).await.map(|_| ()),
-        Open::Sqlite(connection, _) => sql.execute(connection).await.map(|_| ()),
     }
 }
 
@@ -123,10 +104,7 @@ pub(super) async fn measure(bench: &Bench, tasks: usize, span: Duration) -> Resu
     let mut set: JoinSet<Result<Both>> = JoinSet::new();
     for (open, name, lease) in ready {
         let fixture = fixture.clone();
-        set.spawn(async move {
-            let (table, name) = (&fixture.table, name.as_str());
-            in_turns(open, table, name, &lease, window).await
-        });
+        set.spawn(async move { in_turns(open, &fixture.table, &name, &lease, window).await });
     }
     let [mut without, mut with] = [Times::new()?, Times::new()?];
     while let Some(both) = set.join_next().await {

@@ -12,6 +12,7 @@ use super::redis::{Server, Voters};
 use super::sql::{self, Mysql, Postgres};
 use super::zookeeper::Zookeeper;
 use super::{Place, Result};
+use crate::engine_url::is_database;
 use crate::fence::store::forget_keys;
 
 /// How long a database may take to make or remove a table.
@@ -72,7 +73,7 @@ impl Target {
 
     /// Whether it is a database of SQL, which has limits of its own.
     pub(super) fn is_sql(&self) -> bool {
-        ["postgres:", "postgresql:", "mysql:"].iter().any(|scheme| self.url.starts_with(scheme))
+        is_database(&self.url)
     }
 
     /// Removes what is left of this measurement where it can be told from the rest.

@@ -5,13 +5,13 @@ use std::path::Path;
 
 use super::Result;
 use super::finding::Finding;
+use crate::engine_url::sqlite_path;
 
 /// File systems of other machines, by the numbers that Linux gives them: NFS, SMB (three), AFS, Ceph, 9P.
 const ELSEWHERE: [u64; 7] = [0x6969, 0x517b, 0xff53_4d42, 0xfe53_4d42, 0x5346_414f, 0x00c3_6400, 0x0102_1997];
 
 pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
-    let path = url.strip_prefix("sqlite:").unwrap_or(url).split(['?', '#']).next().unwrap_or_default();
-    let path = Path::new(path);
+    let path = Path::new(sqlite_path(url));
     // The type of this number is another one on other systems.
     let kind = u64::try_from(rustix::fs::statfs(path)?.f_type)? & 0xffff_ffff;
     let place = match ELSEWHERE.contains(&kind) {

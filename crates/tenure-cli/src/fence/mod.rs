@@ -2,8 +2,9 @@
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
+use tenure::fence::sql::{MAX_LISTED, Shown};
 
-use self::store::{Kept, Open, Store};
+use self::store::{Open, Store};
 use crate::columns;
 use crate::engine_url::{EngineArgs, EngineUrl};
 use crate::exit::{Exit, Failure};
@@ -152,13 +153,12 @@ async fn show(args: &Show, store: &Store, url: &EngineUrl) -> Result<(), Failure
 }
 
 /// Up to so many marks, page by page, and whether that is all.
-async fn list(open: &mut Open, starts_with: &str, limit: usize) -> tenure::Result<(Vec<Kept>, bool)> {
-    const PAGE: u16 = tenure::fence::sql::MAX_LISTED;
-    let mut marks: Vec<Kept> = Vec::new();
+async fn list(open: &mut Open, starts_with: &str, limit: usize) -> tenure::Result<(Vec<Shown>, bool)> {
+    let mut marks: Vec<Shown> = Vec::new();
     loop {
-        let after = marks.last().map(|mark| mark.resource.clone());
-        let page = open.list(starts_with, after.as_deref(), PAGE).await?;
-        let is_last = page.len() < usize::from(PAGE);
+        let after = marks.last().map(|shown| shown.name.clone());
+        let page = open.list(starts_with, after.as_deref(), MAX_LISTED).await?;
+        let is_last = page.len() < usize::from(MAX_LISTED);
         marks.extend(page);
         if marks.len() > limit {
             marks.truncate(limit);
@@ -170,24 +170,24 @@ async fn list(open: &mut Open, starts_with: &str, limit: usize) -> tenure::Resul
     }
 }
 
-fn line(mark: &Kept) -> Line<'_> {
+fn line(shown: &Shown) -> Line<'_> {
     Line {
-        resource: &mark.resource,
-        engine: &mark.engine,
-        realm: Some(&*mark.realm).filter(|realm| !realm.is_empty()),
-        key: &mark.key,
-        writers: mark.writers.to_string(),
-        readers: mark.readers.to_string(),
+        resource: &shown.name,
+        engine: &shown.engine,
+        realm: Some(&*shown.realm).filter(|realm| !realm.is_empty()),
+        key: &shown.key,
+        writers: shown.mark.writers.to_string(),
+        readers: shown.mark.readers.to_string(),
     }
 }
 
-fn table(marks: &[Kept]) -> String {
+fn table(marks: &[Shown]) -> String {
     let headings = ["RESOURCE", "WRITERS", "READERS", "KEY", "ENGINE", "REALM"];
     let mut rows = vec![headings.map(str::to_owned)];
-    rows.extend(marks.iter().map(|mark| {
+    rows.extend(marks.iter().map(|shown| {
         let token = |token: u64| if token == 0 { "-".to_owned() } else { token.to_string() };
-        let (resource, key, realm) = (word(&mark.resource), word(&mark.key), word(&mark.realm));
-        [resource, token(mark.writers), token(mark.readers), key, mark.engine.clone(), realm]
+        let (resource, key, realm) = (word(&shown.name), word(&shown.key), word(&shown.realm));
+        [resource, token(shown.mark.writers), token(shown.mark.readers), key, shown.engine.clone(), realm]
     }));
     columns::align(&rows).join("\n")
 }
@@ -227,15 +227,15 @@ async fn reset(args: &Reset, store: &Store, url: &EngineUrl, signals: &mut Signa
 }
 
 /// A mark, for people.
-fn about(mark: &Kept) -> String {
-    let realm = match mark.realm.as_str() {
+fn about(shown: &Shown) -> String {
+    let realm = match shown.realm.as_str() {
         "" => String::new(),
         realm => format!(" in the realm {}", quoted(realm)),
     };
-    let (writers, readers) = (mark.writers, mark.readers);
+    let (writers, readers) = (shown.mark.writers, shown.mark.readers);
     format!(
         "writers {writers}, readers {readers}, of the key {} on {}{realm}",
-        quoted(&mark.key),
-        mark.engine
+        quoted(&shown.key),
+        shown.engine
     )
 }

@@ -1,46 +1,27 @@
-//! Where marks are kept: a database of SQL, or a Redis server.
+//! Where marks are kept: a database of SQL.
 
 use std::time::Duration;
 
+use futures_util::TryFutureExt as _;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::sqlite::SqliteConnectOptions;
 use sqlx::{
-    AssertSqlSafe, ConnectOptions, Connection, Executor, MySql, MySqlConnection, PgConnection, Row, Sqlite,
+    AssertSqlSafe, ConnectOptions, Connection, MySql, MySqlConnection, PgConnection, Row, Sqlite,
     SqliteConnection,
 };
 use tenure::engine::mysql::{self, Mysql};
 use tenure::engine::postgres::Postgres;
 use tenure::engine::{Url, tls_refused, tls_settings};
-use tenure::fence::FenceError;
-use tenure::fence::sql::{Dialect, Fence, script};
+use tenure::fence::sql::{Dialect, Fence, Shown, script};
 use tenure::{Error, ErrorKind, Result};
 use tokio_rustls::TlsConnector;
 use url::form_urlencoded;
 
 use super::tunnel;
+use crate::engine_url::sqlite_path;
 
 /// The time limit for connecting, and for each query.
 const PATIENCE: Duration = Duration::from_secs(10);
-
-/// A mark, whatever keeps it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Kept {
-    pub(crate) resource: String,
-    pub(crate) engine: String,
-    /// Empty if it was not named.
-    pub(crate) realm: String,
-    pub(crate) key: String,
-    pub(crate) writers: u64,
-    pub(crate) readers: u64,
-}
-
-impl From<tenure::fence::sql::Shown> for Kept {
-    fn from(shown: tenure::fence::sql::Shown) -> Kept {
-        let (writers, readers) = (shown.mark.writers, shown.mark.readers);
-        let tenure::fence::sql::Shown { name: resource, engine, realm, key, .. } = shown;
-        Kept { resource, engine, realm, key, writers, readers }
-    }
-}
 
 /// A store of marks, parsed from its URL. No connection is made until it is opened.
 pub(crate) enum Store {
@@ -69,17 +50,13 @@ impl Store {
     /// `Invalid`, without what the URL holds.
     pub(crate) fn of(url: &str) -> Result<Store> {
         let scheme = url.split_once(':').map_or("", |(scheme, _)| scheme);
-        if scheme == "sqlite" {
-            // As the engine reads it: a path, and parameters of its own.
-            let path = url["sqlite:".len()..].split(['?', '#']).next().unwrap_or_default();
-            return match path {
-                "" => Err(invalid("the URL names no file").advice("write sqlite:PATH")),
-                path => Ok(Store::Sqlite(Box::new(SqliteConnectOptions::new().filename(path)))),
-            };
-        }
         match scheme {
             "postgres" | "postgresql" => postgres(url),
             "mysql" => mysql(url),
+            "sqlite" => match sqlite_path(url) {
+                "" => Err(invalid("the URL names no file").advice("write sqlite:PATH")),
+                path => Ok(Store::Sqlite(Box::new(SqliteConnectOptions::new().filename(path)))),
+            },
             _ => Err(invalid("that is no database whose marks can be reached")
                 .advice("URLs begin with postgres://, mysql:// or sqlite:")),
         }
@@ -96,7 +73,7 @@ impl Store {
 
     pub(crate) async fn open(&self) -> Result<Open> {
         let opening = async {
-            Ok(match self {
+            Ok::<_, Error>(match self {
                 Store::Postgres { servers, tls, schema } => {
                     let schema = schema.clone().unwrap_or_else(|| "tenure".to_owned());
                     let fence = Fence::postgres().in_schema(&schema)?;
@@ -178,15 +155,13 @@ pub(crate) async fn forget_keys(url: &str, starts_with: &str) -> Result<()> {
     forgotten
 }
 
-/// A macro, because the types differ for each database.
-macro_rules! ask {
-    ($open:expr, $connection:ident, $fence:ident => $asked:expr) => {
+/// Evaluates an expression with the connection and the guard. A macro, because their types differ for each database.
+macro_rules! on_each {
+    ($open:expr, $connection:ident, $fence:pat => $expression:expr) => {
         match $open {
-            Open::Postgres($connection, _, $fence) => {
-                within(async { $asked.await.map_err(into_error) }).await
-            }
-            Open::Mysql($connection, $fence) => within(async { $asked.await.map_err(into_error) }).await,
-            Open::Sqlite($connection, $fence) => within(async { $asked.await.map_err(into_error) }).await,
+            Open::Postgres($connection, _, $fence) => $expression,
+            Open::Mysql($connection, $fence) => $expression,
+            Open::Sqlite($connection, $fence) => $expression,
         }
     };
 }
@@ -194,26 +169,28 @@ macro_rules! ask {
 impl Open {
     /// Creates the table of marks, if it is not there.
     pub(crate) async fn create(&mut self) -> Result<()> {
-        ask!(self, connection, fence => fence.create(connection))
+        on_each!(self, connection, fence => within(fence.create(connection)).await)
+    }
+
+    /// Executes statements without parameters.
+    pub(crate) async fn execute(&mut self, sql: String) -> sqlx::Result<()> {
+        on_each!(self, connection, _ => sqlx::raw_sql(AssertSqlSafe(sql)).execute(connection).await.map(drop))
     }
 
     /// Executes a statement on PostgreSQL only. A pooler may give each transaction to another session, and a query with
     /// parameters takes two steps that need the same one.
-    async fn on_postgres(&mut self, word: &'static str) -> Result<()> {
+    async fn on_postgres(&mut self, word: &str) -> Result<()> {
         match self {
-            Open::Postgres(connection, ..) => {
-                within(async { connection.execute(word).await.map(drop).map_err(unreachable) }).await
-            }
+            Open::Postgres(..) => within(self.execute(word.to_owned()).map_err(unreachable)).await,
             _ => Ok(()),
         }
     }
 
     /// One mark.
-    pub(crate) async fn show(&mut self, resource: &str) -> Result<Option<Kept>> {
+    pub(crate) async fn show(&mut self, resource: &str) -> Result<Option<Shown>> {
         self.on_postgres("begin").await?;
-        let shown = ask!(self, connection, fence => fence.show(connection, resource));
-        self.on_postgres("commit").await?;
-        Ok(shown?.map(Kept::from))
+        let shown = on_each!(self, connection, fence => within(fence.show(connection, resource)).await);
+        self.on_postgres("commit").await.and(shown)
     }
 
     /// Marks in the order of their names, from after one of them; how many at most.
@@ -222,26 +199,24 @@ impl Open {
         starts_with: &str,
         after: Option<&str>,
         most: u16,
-    ) -> Result<Vec<Kept>> {
+    ) -> Result<Vec<Shown>> {
         self.on_postgres("begin").await?;
-        let found = ask!(self, connection, fence => fence.list(connection, starts_with, after, most));
-        self.on_postgres("commit").await?;
-        Ok(found?.into_iter().map(Kept::from).collect())
+        let found = on_each!(self, connection, fence => within(fence.list(connection, starts_with, after, most)).await);
+        self.on_postgres("commit").await.and(found)
     }
 
     /// Deletes a mark, and returns it.
-    pub(crate) async fn reset(&mut self, resource: &str) -> Result<Option<Kept>> {
+    pub(crate) async fn reset(&mut self, resource: &str) -> Result<Option<Shown>> {
         self.on_postgres("begin").await?;
-        let reset = ask!(self, connection, fence => fence.reset(connection, resource));
-        self.on_postgres("commit").await?;
-        Ok(reset?.map(Kept::from))
+        let reset = on_each!(self, connection, fence => within(fence.reset(connection, resource)).await);
+        self.on_postgres("commit").await.and(reset)
     }
 
     /// Removes at most `most` keys that were unused for `idle`, and returns their number.
     pub(crate) async fn prune(&mut self, idle: Duration, most: i32) -> Result<u64> {
         let idle = i64::try_from(idle.as_micros()).unwrap_or(i64::MAX);
         let pruning = async {
-            let removed: std::result::Result<i64, sqlx::Error> = match self {
+            let removed: sqlx::Result<i64> = match self {
                 Open::Postgres(connection, schema, _) => {
                     let schema = schema.replace('"', "\"\"");
                     let prune = format!(
@@ -295,29 +270,21 @@ impl Open {
             }
             Ok(())
         };
-        within(async { forgetting.await.map_err(not_pruned) }).await
+        within(forgetting.map_err(not_pruned)).await
     }
 
     pub(crate) async fn close(self) {
         // A failure to close is harmless.
-        let _ = match self {
-            Open::Postgres(connection, ..) => connection.close().await,
-            Open::Mysql(connection, _) => connection.close().await,
-            Open::Sqlite(connection, _) => connection.close().await,
-        };
+        let _ = on_each!(self, connection, _ => connection.close().await);
     }
 }
 
-async fn within<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+async fn within<T>(work: impl Future<Output = std::result::Result<T, impl Into<Error>>>) -> Result<T> {
     let silent = |_| {
         let what = format!("the database did not answer within {} s", PATIENCE.as_secs());
         Error::new(ErrorKind::Unavailable, what)
     };
-    tokio::time::timeout(PATIENCE, work).await.map_err(silent)?
-}
-
-fn into_error(error: FenceError) -> Error {
-    error.into()
+    tokio::time::timeout(PATIENCE, work).await.map_err(silent)?.map_err(Into::into)
 }
 
 fn unreachable(error: sqlx::Error) -> Error {

@@ -1,9 +1,14 @@
-//! The identity of a holder, which engines report as `pid@host`.
+//! How a holder is shown: its identity, which engines report as `pid@host`, its value and its mode.
 
-use tenure::engine::{Holder, Mode};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::Serialize;
+use tenure::engine::Mode;
+
+use crate::names::shown;
 
 /// Host and process, if the holder recorded them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Host {
     pub(crate) host: Option<String>,
     pub(crate) pid: Option<u32>,
@@ -19,8 +24,30 @@ impl Host {
         }
     }
 
-    pub(crate) fn of_holder(holder: &Holder) -> Host {
-        Host::of(holder.host.as_deref())
+    /// For people.
+    pub(crate) fn shown(&self) -> Option<String> {
+        let host = shown(self.host.as_ref()?);
+        Some(self.pid.map_or(host.clone(), |pid| format!("process {pid} on {host}")))
+    }
+}
+
+/// A holder's value as a field of JSON.
+#[derive(Clone, PartialEq, Serialize)]
+pub(crate) enum Value {
+    #[serde(rename = "value")]
+    Text(String),
+    #[serde(rename = "value_base64")]
+    Base64(String),
+}
+
+impl Value {
+    /// `None` if it is empty.
+    pub(crate) fn of(bytes: &[u8]) -> Option<Value> {
+        match str::from_utf8(bytes) {
+            Ok("") => None,
+            Ok(text) => Some(Value::Text(text.to_owned())),
+            Err(_) => Some(Value::Base64(STANDARD.encode(bytes))),
+        }
     }
 }
 

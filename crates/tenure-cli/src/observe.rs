@@ -2,8 +2,6 @@
 
 use std::pin::pin;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use futures_util::StreamExt as _;
 use serde::Serialize;
@@ -11,7 +9,7 @@ use tenure::{Leader, Tenure};
 
 use crate::engine_url::EngineArgs;
 use crate::exit::{Exit, Failure};
-use crate::host::Host;
+use crate::host::{Host, Value};
 use crate::session::{Patience, Session};
 use crate::{json, streams};
 
@@ -59,12 +57,10 @@ enum More {
     Leader {
         /// `None`: no client of Tenure's.
         owner: Option<String>,
-        host: Option<String>,
-        pid: Option<u32>,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        value: Option<String>,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        value_base64: Option<String>,
+        #[serde(flatten)]
+        host: Host,
+        #[serde(flatten)]
+        value: Option<Value>,
     },
     Unknown {
         error: String,
@@ -85,15 +81,8 @@ impl<'a> Line<'a> {
 
 impl More {
     fn of(leader: &Leader) -> More {
-        let Host { host, pid } = Host::of(leader.host.as_deref());
-        let text = String::from_utf8(leader.value.clone()).ok();
-        More::Leader {
-            owner: leader.owner.map(|owner| owner.to_string()),
-            host,
-            pid,
-            value_base64: text.is_none().then(|| STANDARD.encode(&leader.value)),
-            value: text.filter(|text| !text.is_empty()),
-        }
+        let owner = leader.owner.map(|owner| owner.to_string());
+        More::Leader { owner, host: Host::of(leader.host.as_deref()), value: Value::of(&leader.value) }
     }
 }
 

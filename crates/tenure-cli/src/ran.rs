@@ -7,7 +7,7 @@ use serde::Serialize;
 use tenure::{LastRun, RunState};
 
 use crate::host::Host;
-use crate::names::{quoted, shown};
+use crate::names::quoted;
 use crate::{duration, json};
 
 /// The host, the start and the outcome of a run.
@@ -16,20 +16,20 @@ pub(crate) struct Ran {
     /// `running`, `done` or `failed`.
     pub(crate) state: &'static str,
     pub(crate) started_ago_ms: u64,
-    pub(crate) host: Option<String>,
-    pub(crate) pid: Option<u32>,
+    #[serde(flatten)]
+    pub(crate) host: Host,
     pub(crate) tick: Option<String>,
 }
 
 impl Ran {
     pub(crate) fn of(last: &LastRun) -> Ran {
-        let Host { host, pid } = Host::of(Some(&last.host));
+        let host = Host::of(Some(&last.host));
         let state = match last.state {
             RunState::Running => "running",
             RunState::Done => "done",
             RunState::Failed => "failed",
         };
-        Ran { state, started_ago_ms: json::millis(last.started_ago), host, pid, tick: last.tick.clone() }
+        Ran { state, started_ago_ms: json::millis(last.started_ago), host, tick: last.tick.clone() }
     }
 
     /// Whether it is the same, but for the time that passes.
@@ -42,12 +42,7 @@ impl Ran {
 impl fmt::Display for Ran {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ago = duration::brief(Duration::from_millis(self.started_ago_ms));
-        let host = self.host.as_deref().map_or_else(|| "an unknown client".to_owned(), shown);
-        write!(f, "began {ago} ago, by ")?;
-        match self.pid {
-            Some(pid) => write!(f, "process {pid} on {host}")?,
-            None => f.write_str(&host)?,
-        }
+        write!(f, "began {ago} ago, by {}", self.host.shown().as_deref().unwrap_or("an unknown client"))?;
         if let Some(tick) = &self.tick {
             write!(f, " for the tick {}", quoted(tick))?;
         }

@@ -110,12 +110,8 @@ fn question(key: &str, engine: &str, seen: &View) -> String {
 
 /// A holder, for people.
 fn about(holder: &Holder) -> String {
-    let host = match (Host::of_holder(holder), holder.owner) {
-        (Host { host: Some(host), pid: Some(pid) }, _) => format!("process {pid} on {}", shown(&host)),
-        (Host { host: Some(host), pid: None }, _) => shown(&host),
-        (_, Some(owner)) => format!("owner {owner}"),
-        (_, None) => "no client of Tenure's".to_owned(),
-    };
+    let owner = || holder.owner.map_or("no client of Tenure's".to_owned(), |owner| format!("owner {owner}"));
+    let host = Host::of(holder.host.as_deref()).shown().unwrap_or_else(owner);
     let since = holder.since_unix_ms.and_then(json::stamp).map(|since| format!(", since {since}"));
     let left = holder.remaining.as_secs();
     let mode = host::mode(holder.mode);

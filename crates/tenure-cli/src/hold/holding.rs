@@ -173,7 +173,7 @@ impl Holding<'_> {
         let holder = view.and_then(|view| view.holders.into_iter().next());
         let ahead = lock.ahead();
         let Some(holder) = holder else { return Blocker { ahead, ..Blocker::default() } };
-        let Host { host, pid } = Host::of_holder(&holder);
+        let Host { host, pid } = Host::of(holder.host.as_deref());
         Blocker { host, pid, since: holder.since_unix_ms.and_then(json::stamp), ahead }
     }
 

@@ -1,12 +1,10 @@
 //! A key as it is shown: the same for people and for programs.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use tenure::engine::{Holder, Mode, View};
 use tenure::{Key, LastRun};
 
-use crate::host::{self, Host};
+use crate::host::{self, Host, Value};
 use crate::json;
 use crate::ran::Ran;
 
@@ -27,7 +25,7 @@ pub(super) struct Row {
 }
 
 /// One holder.
-#[derive(Serialize)]
+#[derive(Clone, PartialEq, Serialize)]
 pub(super) struct Hold {
     /// `None`: no client of Tenure's.
     pub(super) owner: Option<String>,
@@ -36,15 +34,13 @@ pub(super) struct Hold {
     pub(super) take: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) of: Option<u32>,
-    pub(super) host: Option<String>,
-    pub(super) pid: Option<u32>,
+    #[serde(flatten)]
+    pub(super) host: Host,
     pub(super) since: Option<String>,
     pub(super) remaining_ms: u64,
     pub(super) raw_token: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) value: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) value_base64: Option<String>,
+    #[serde(flatten)]
+    value: Option<Value>,
 }
 
 impl Row {
@@ -66,12 +62,8 @@ impl Row {
 
     /// Whether it shows the same, but for the time that passes.
     pub(super) fn is_like(&self, other: &Row) -> bool {
-        let same = |(one, other): (&Hold, &Hold)| {
-            (&one.owner, one.mode, one.take, one.of, &one.host, one.pid, &one.since)
-                == (&other.owner, other.mode, other.take, other.of, &other.host, other.pid, &other.since)
-                && (&one.raw_token, &one.value, &one.value_base64)
-                    == (&other.raw_token, &other.value, &other.value_base64)
-        };
+        let same =
+            |(one, other): (&Hold, &Hold)| *one == Hold { remaining_ms: one.remaining_ms, ..other.clone() };
         let ran = match (&self.last_run, &other.last_run) {
             (Some(one), Some(other)) => one.is_like(other),
             (one, other) => one.is_none() && other.is_none(),
@@ -87,21 +79,16 @@ impl Hold {
             Mode::Permits { take, of } => (Some(take), Some(of)),
             _ => (None, None),
         };
-        let text = String::from_utf8(holder.value.clone()).ok();
-        let is_there = !holder.value.is_empty();
-        let Host { host, pid } = Host::of_holder(holder);
         Hold {
             owner: holder.owner.map(|owner| owner.to_string()),
             mode: host::mode(holder.mode),
             take,
             of,
-            host,
-            pid,
+            host: Host::of(holder.host.as_deref()),
             since: holder.since_unix_ms.and_then(json::stamp),
             remaining_ms: json::millis(holder.remaining),
             raw_token: holder.raw.map(|raw| raw.to_string()),
-            value_base64: (is_there && text.is_none()).then(|| STANDARD.encode(&holder.value)),
-            value: text.filter(|_| is_there),
+            value: Value::of(&holder.value),
         }
     }
 }

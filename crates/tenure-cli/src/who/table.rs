@@ -18,18 +18,13 @@ pub(super) fn of(rows: &[&Row]) -> String {
     for row in rows {
         if row.holders.is_empty() {
             lines.push(cells(row, None));
-            below.push(String::new());
         }
-        for hold in &row.holders {
-            lines.push(cells(row, Some(hold)));
-            below.push(String::new());
-        }
+        lines.extend(row.holders.iter().map(|hold| cells(row, Some(hold))));
         let ran = row.last_run.iter().map(|ran| format!("\n  the last run {ran}"));
         let name = |name: &String| if shown(name) == *name { name.clone() } else { quoted(name) };
         let names = row.physical.iter().flatten().map(|kept| format!("\n  kept as {}", name(kept)));
-        if let Some(last) = below.last_mut() {
-            *last = ran.chain(names).collect();
-        }
+        below.resize(lines.len() - 1, String::new());
+        below.push(ran.chain(names).collect());
     }
     let aligned = columns::align(&lines);
     aligned.into_iter().zip(below).map(|(line, names)| line + &names).collect::<Vec<_>>().join("\n")
@@ -41,7 +36,7 @@ fn cells(row: &Row, hold: Option<&Hold>) -> [String; 8] {
         let free = "nobody".to_owned();
         return [word(&row.key), free, none(), none(), none(), none(), none(), row.waiting.to_string()];
     };
-    let host = match (&hold.host, &hold.owner) {
+    let host = match (&hold.host.host, &hold.owner) {
         (Some(host), _) => shown(host),
         (None, Some(_)) => none(),
         (None, None) => "(no client of Tenure's)".to_owned(),
@@ -55,7 +50,7 @@ fn cells(row: &Row, hold: Option<&Hold>) -> [String; 8] {
     [
         word(&row.key),
         host,
-        hold.pid.map_or_else(none, |pid| pid.to_string()),
+        hold.host.pid.map_or_else(none, |pid| pid.to_string()),
         since.unwrap_or_else(none),
         left(Duration::from_millis(hold.remaining_ms)),
         hold.raw_token.clone().unwrap_or_else(none),

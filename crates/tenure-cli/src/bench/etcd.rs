@@ -7,12 +7,11 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use h2::client::{SendRequest, handshake};
 use h2::{RecvStream, SendStream};
 use http::HeaderMap;
-use prost::{Message, Oneof};
+use prost::Message;
 use tokio::net::TcpStream;
 
 use super::Result;
-use super::load::{Contender, Load, Timed, closed_loop, delivery_time};
-use super::sql::connections;
+use super::load::{Load, closed_loop, delivery_time, shared};
 use crate::engine_url::{first_server, plain};
 
 /// The TTL of the leases, in seconds.
@@ -44,16 +43,20 @@ impl Etcd {
 
     /// Pairs of so many tasks: each makes a name if it is not there, and deletes it.
     pub(super) async fn raw(&self, tasks: usize, span: Duration) -> Result<Load> {
-        let mut pool = Vec::new();
-        for _ in 0..connections(tasks) {
-            pool.push(Connection::open(&self.address).await?);
-        }
-        let lease = self.lease(&pool[0]).await?;
-        let task = |task: usize| {
-            let key = format!("{}raw:{task}", self.prefix).into_bytes();
-            Named { connection: pool[task % pool.len()].clone(), key, lease }
-        };
-        closed_loop((0..tasks).map(task), Timed::Pair, span).await
+        let pool = shared(tasks, || Connection::open(&self.address)).await?;
+        let lease = self.lease(&pool[0].1).await?;
+        let keys =
+            pool.into_iter().map(|(task, connection)| (format!("{}raw:{task}", self.prefix), connection));
+        closed_loop(keys, span, |(key, connection), mut turns| async move {
+            while turns.another() {
+                if !make(&connection, key.as_bytes(), lease).await? {
+                    return Err("a name of the raw limits was there already".into());
+                }
+                delete(&connection, key.as_bytes()).await?;
+            }
+            Ok(turns)
+        })
+        .await
     }
 
     /// One key, by the server's own lock service: each client has a connection and a lease.
@@ -62,12 +65,17 @@ impl Etcd {
         for _ in 0..clients {
             let connection = Connection::open(&self.address).await?;
             let lease = self.lease(&connection).await?;
-            served.push(Served {
-                connection,
-                lock: Lock { name: format!("{}service", self.prefix).into_bytes(), lease },
-            });
+            served.push((connection, Lock { name: format!("{}service", self.prefix).into_bytes(), lease }));
         }
-        closed_loop(served, Timed::Wait, span).await
+        closed_loop(served, span, |(connection, lock), mut turns| async move {
+            while turns.another() {
+                let Locked { key } = connection.unary("v3lockpb.Lock/Lock", &lock).await?;
+                turns.granted();
+                connection.unary::<Empty>("v3lockpb.Lock/Unlock", &Key { key }).await?;
+            }
+            Ok(turns)
+        })
+        .await
     }
 
     /// The time from a deletion to its watch event on another connection, after an idle period.
@@ -76,18 +84,18 @@ impl Etcd {
             (Connection::open(&self.address).await?, Connection::open(&self.address).await?);
         let key = format!("{}sight", self.prefix).into_bytes();
         make(&connection, &key, 0).await?;
-        let watch = Watch { create: Some(Create { key: key.clone() }) };
+        let watch = Watch { create: Some(Key { key: key.clone() }) };
         let mut events = other.call("etcdserverpb.Watch/Watch", &watch, false).await?;
         // The first reply confirms the watch.
-        events.next::<Anything>().await?;
-        let receive = async move { events.next::<Anything>().await };
+        events.next::<Empty>().await?;
+        let receive = async move { events.next::<Empty>().await };
         Ok(delivery_time(quiet, receive, delete(&connection, &key)).await?.0)
     }
 
     /// The server's version.
     pub(super) async fn facts(&self) -> Result<String> {
         let connection = Connection::open(&self.address).await?;
-        let status: StatusResponse = connection.unary("etcdserverpb.Maintenance/Status", &Status {}).await?;
+        let status: StatusResponse = connection.unary("etcdserverpb.Maintenance/Status", &Empty {}).await?;
         Ok(format!("etcd {}", status.version))
     }
 
@@ -100,38 +108,8 @@ impl Etcd {
             *last += 1;
         }
         let connection = Connection::open(&self.address).await?;
-        connection.unary::<Anything>("etcdserverpb.KV/DeleteRange", &Delete { key, range_end }).await?;
+        connection.unary::<Empty>("etcdserverpb.KV/DeleteRange", &Delete { key, range_end }).await?;
         Ok(())
-    }
-}
-
-/// A task with a name of its own.
-struct Named {
-    connection: Connection,
-    key: Vec<u8>,
-    lease: i64,
-}
-
-impl Contender for Named {
-    async fn turn(&mut self, _: impl FnMut() + Send) -> Result<()> {
-        if !make(&self.connection, &self.key, self.lease).await? {
-            return Err("a name of the raw limits was there already".into());
-        }
-        delete(&self.connection, &self.key).await
-    }
-}
-
-/// A client of the server's own lock service.
-struct Served {
-    connection: Connection,
-    lock: Lock,
-}
-
-impl Contender for Served {
-    async fn turn(&mut self, mut entered: impl FnMut() + Send) -> Result<()> {
-        let Locked { key } = self.connection.unary("v3lockpb.Lock/Lock", &self.lock).await?;
-        entered();
-        self.connection.unary::<Anything>("v3lockpb.Lock/Unlock", &Unlock { key }).await.map(drop)
     }
 }
 
@@ -140,15 +118,15 @@ async fn make(connection: &Connection, key: &[u8], lease: i64) -> Result<bool> {
     let put = Put { key: key.to_vec(), value: Vec::new(), lease };
     let txn = Txn {
         compare: vec![Compare { target: CREATED, key: key.to_vec(), created: Some(0) }],
-        success: vec![Do { operation: Some(Operation::Put(put)) }],
-        failure: vec![Do { operation: Some(Operation::Range(Range { key: key.to_vec() })) }],
+        success: vec![Operation { range: None, put: Some(put) }],
+        failure: vec![Operation { range: Some(Key { key: key.to_vec() }), put: None }],
     };
     Ok(connection.unary::<TxnResponse>("etcdserverpb.KV/Txn", &txn).await?.succeeded)
 }
 
 async fn delete(connection: &Connection, key: &[u8]) -> Result<()> {
     let delete = Delete { key: key.to_vec(), range_end: Vec::new() };
-    connection.unary::<Anything>("etcdserverpb.KV/DeleteRange", &delete).await.map(drop)
+    connection.unary::<Empty>("etcdserverpb.KV/DeleteRange", &delete).await.map(drop)
 }
 
 /// Declares messages by the names and numbers of their fields.
@@ -163,36 +141,19 @@ macro_rules! messages {
 
 messages! {
     Compare { target: i32 = "2" (int32), key: Vec<u8> = "3" (bytes = "vec"), created: Option<i64> = "5" (int64, optional), }
-    Txn { compare: Vec<Compare> = "1" (message, repeated), success: Vec<Do> = "2" (message, repeated), failure: Vec<Do> = "3" (message, repeated), }
+    Txn { compare: Vec<Compare> = "1" (message, repeated), success: Vec<Operation> = "2" (message, repeated), failure: Vec<Operation> = "3" (message, repeated), }
     TxnResponse { succeeded: bool = "2" (bool), }
-    Range { key: Vec<u8> = "1" (bytes = "vec"), }
+    Operation { range: Option<Key> = "1" (message, optional), put: Option<Put> = "2" (message, optional), }
+    Key { key: Vec<u8> = "1" (bytes = "vec"), }
     Put { key: Vec<u8> = "1" (bytes = "vec"), value: Vec<u8> = "2" (bytes = "vec"), lease: i64 = "3" (int64), }
     Delete { key: Vec<u8> = "1" (bytes = "vec"), range_end: Vec<u8> = "2" (bytes = "vec"), }
     Grant { ttl: i64 = "1" (int64), }
     Granted { id: i64 = "2" (int64), }
     Lock { name: Vec<u8> = "1" (bytes = "vec"), lease: i64 = "2" (int64), }
     Locked { key: Vec<u8> = "2" (bytes = "vec"), }
-    Unlock { key: Vec<u8> = "1" (bytes = "vec"), }
-    Watch { create: Option<Create> = "1" (message, optional), }
-    Create { key: Vec<u8> = "1" (bytes = "vec"), }
-    Status { }
+    Watch { create: Option<Key> = "1" (message, optional), }
     StatusResponse { version: String = "2" (string), }
-    Anything { }
-}
-
-/// One operation of a transaction.
-#[derive(Clone, PartialEq, Message)]
-struct Do {
-    #[prost(oneof = "Operation", tags = "1, 2")]
-    operation: Option<Operation>,
-}
-
-#[derive(Clone, PartialEq, Oneof)]
-enum Operation {
-    #[prost(message, tag = "1")]
-    Range(Range),
-    #[prost(message, tag = "2")]
-    Put(Put),
+    Empty { }
 }
 
 /// Clones share one connection.
@@ -223,7 +184,7 @@ impl Connection {
     async fn unary<A: Message + Default>(&self, method: &str, message: &impl Message) -> Result<A> {
         let mut replies = self.call(method, message, true).await?;
         let reply = replies.next().await?;
-        while replies.next::<Anything>().await?.is_some() {}
+        while replies.next::<Empty>().await?.is_some() {}
         Ok(reply.ok_or("etcd ended a call without an answer")?)
     }
 

@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::Results;
-use super::sql::connections;
+use super::load::connections;
 
 /// Names and values. The names are those of the JSON fields.
 pub(super) type Figures = Vec<(&'static str, f64)>;

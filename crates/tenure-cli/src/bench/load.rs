@@ -14,6 +14,13 @@ use super::machine::process_cpu;
 
 /// Longer times are recorded as this.
 const LONGEST: Duration = Duration::from_secs(600);
+/// The most connections that the raw limits use. More were not faster on any machine it was tried on.
+const MOST_CONNECTIONS: usize = 32;
+
+/// How many connections so many tasks share.
+pub(super) fn connections(tasks: usize) -> usize {
+    tasks.clamp(1, MOST_CONNECTIONS)
+}
 
 /// Times to within one percent.
 pub(super) struct Times(Histogram<u64>);
@@ -72,44 +79,43 @@ impl Window {
     }
 }
 
-/// Which time is recorded.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Timed {
-    /// From the call to the grant, for tasks that contend for one key.
-    Wait,
-    /// From the call to the end of the release, for uncontended tasks.
-    Pair,
-}
-
-/// A client that acquires and releases in a loop.
-pub(super) trait Contender: Send + 'static {
-    /// Acquires, calls `entered` if waiting is timed, and releases.
-    fn turn(&mut self, entered: impl FnMut() + Send) -> impl Future<Output = Result<()>> + Send;
-}
-
-impl Contender for Lock {
-    async fn turn(&mut self, mut entered: impl FnMut() + Send) -> Result<()> {
-        let lease = self.acquire().await?;
-        entered();
-        match lease.release().await? {
-            Released::WasLost => {
-                Err("a lease was lost while it was measured: the machine or the engine is overloaded".into())
-            }
-            _ => Ok(()),
-        }
-    }
-}
-
 /// Counts how often the holder changes.
 struct Changes {
     last: AtomicUsize,
     count: AtomicU64,
 }
 
-/// What one task counted.
-struct Counted {
-    grants: u64,
+/// What one task of a closed loop counts. A turn is timed to its end, or only to its grant if the task reports that.
+pub(super) struct Turns {
+    task: usize,
+    window: Window,
+    changes: Arc<Changes>,
+    /// When the current turn began.
+    asked: Option<Instant>,
+    granted: Option<Instant>,
     times: Times,
+}
+
+impl Turns {
+    /// Ends a turn, and begins the next. Returns false if the window is over.
+    pub(super) fn another(&mut self) -> bool {
+        let now = Instant::now();
+        let until = self.granted.take().unwrap_or(now);
+        if let Some(asked) = self.asked.replace(now)
+            && self.window.contains(until)
+        {
+            self.times.record(until - asked);
+        }
+        !self.window.is_over(now)
+    }
+
+    /// Reports the grant of a key that tasks contend for.
+    pub(super) fn granted(&mut self) {
+        let now = *self.granted.insert(Instant::now());
+        if self.window.contains(now) && self.changes.last.swap(self.task, Ordering::Relaxed) != self.task {
+            self.changes.count.fetch_add(1, Ordering::Relaxed);
+        }
+    }
 }
 
 /// Measures again until something was counted: a busy machine may do nothing for a while.
@@ -178,24 +184,25 @@ impl Load {
     }
 }
 
-/// Each acquires and releases in a task of its own until the window is over.
-pub(super) async fn closed_loop<C: Contender>(
-    contenders: impl IntoIterator<Item = C>,
-    timed: Timed,
+/// Runs `task` for each client. It acquires and releases for as long as there is [`another`](Turns::another) turn.
+pub(super) async fn closed_loop<C, F: Future<Output = Result<Turns>> + Send + 'static>(
+    clients: impl IntoIterator<Item = C>,
     span: Duration,
+    task: impl Fn(C, Turns) -> F,
 ) -> Result<Load> {
     let window = Window::after_warming_up(span);
     let changes = Arc::new(Changes { last: AtomicUsize::new(usize::MAX), count: AtomicU64::new(0) });
     let mut tasks = JoinSet::new();
-    for (who, contender) in contenders.into_iter().enumerate() {
-        tasks.spawn(one_task(who, contender, timed, window, changes.clone()));
+    for (number, client) in clients.into_iter().enumerate() {
+        let (changes, times) = (changes.clone(), Times::new()?);
+        tasks.spawn(task(client, Turns { task: number, window, changes, asked: None, granted: None, times }));
     }
     let cpu = tokio::spawn(window.cpu());
     let (mut times, mut grants) = (Times::new()?, Vec::new());
     while let Some(counted) = tasks.join_next().await {
         let counted = counted??;
         times.add(&counted.times)?;
-        grants.push(counted.grants);
+        grants.push(counted.times.0.len());
     }
     Ok(Load {
         grants: grants.iter().sum(),
@@ -208,35 +215,39 @@ pub(super) async fn closed_loop<C: Contender>(
     })
 }
 
-async fn one_task(
-    who: usize,
-    mut contender: impl Contender,
-    timed: Timed,
-    window: Window,
-    changes: Arc<Changes>,
-) -> Result<Counted> {
-    let mut counted = Counted { grants: 0, times: Times::new()? };
-    let mut asked = Instant::now();
-    while !window.is_over(asked) {
-        let mut granted = asked;
-        let entered = || {
-            if timed == Timed::Wait {
-                granted = Instant::now();
-                if window.contains(granted) && changes.last.swap(who, Ordering::Relaxed) != who {
-                    changes.count.fetch_add(1, Ordering::Relaxed);
-                }
+/// A closed loop of Tenure's locks. If they are `contended`, the wait is timed instead of the pair.
+pub(super) async fn of_locks(
+    locks: impl IntoIterator<Item = Lock>,
+    contended: bool,
+    span: Duration,
+) -> Result<Load> {
+    let task = |lock: Lock, mut turns: Turns| async move {
+        while turns.another() {
+            let lease = lock.acquire().await?;
+            if contended {
+                turns.granted();
             }
-        };
-        contender.turn(entered).await?;
-        let released = Instant::now();
-        let until = if timed == Timed::Wait { granted } else { released };
-        if window.contains(until) {
-            counted.grants += 1;
-            counted.times.record(until - asked);
+            if lease.release().await? == Released::WasLost {
+                return Err(
+                    "a lease was lost while it was measured: the machine or the engine is overloaded".into(),
+                );
+            }
         }
-        asked = released;
+        Ok(turns)
+    };
+    closed_loop(locks, span, task).await
+}
+
+/// Opens the connections that so many tasks share. Returns the number and the connection of each task.
+pub(super) async fn shared<C: Clone, F: Future<Output = Result<C>>>(
+    tasks: usize,
+    open: impl Fn() -> F,
+) -> Result<Vec<(usize, C)>> {
+    let mut pool = Vec::new();
+    for _ in 0..connections(tasks) {
+        pool.push(open().await?);
     }
-    Ok(counted)
+    Ok((0..tasks).zip(pool.into_iter().cycle()).collect())
 }
 
 /// Sends after an idle period. Returns the time until another task has received the message, and what it received.

@@ -7,7 +7,7 @@ use tenure::{Lease, Tenure};
 use tokio::task::JoinSet;
 
 use super::figures::{Figures, Kind, Row};
-use super::load::{Timed, Times, closed_loop, delivery_time};
+use super::load::{Times, delivery_time, of_locks};
 use super::machine::{process_cpu, resident_bytes, thread_cpu};
 use super::redis::Pairs;
 use super::target::{Store, Target};
@@ -159,19 +159,19 @@ impl Step {
             Kind::Pairs => {
                 let tenure = bench.connect().await?;
                 let lock = |n| tenure.mutex(bench.target.key(&format!("pairs:{n}")));
-                closed_loop((0..size).map(lock), Timed::Pair, span).await?.pairs()
+                of_locks((0..size).map(lock), false, span).await?.pairs()
             }
             Kind::OneKey => {
                 let tenure = bench.connect().await?;
                 let lock = |_| tenure.mutex(bench.target.key("one-key"));
-                closed_loop((0..size).map(lock), Timed::Wait, span).await?.turns()
+                of_locks((0..size).map(lock), true, span).await?.turns()
             }
             Kind::Clients => {
                 let mut locks = Vec::new();
                 for _ in 0..size {
                     locks.push(bench.connect().await?.mutex(bench.target.key("clients")));
                 }
-                closed_loop(locks, Timed::Wait, span).await?.turns()
+                of_locks(locks, true, span).await?.turns()
             }
             Kind::Poller | Kind::Service => match store()? {
                 Store::Redis(server) => server.pollers(size, span).await?.turns(),

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use url::Url;
 
-use super::load::{Contender, Load, Timed, closed_loop, delivery_time};
+use super::load::{Load, closed_loop, delivery_time};
 use super::target::Target;
 use super::{Place, Result};
 use crate::engine_url::plain;
@@ -131,7 +131,7 @@ impl Server {
     /// Pairs per second of locks as most programs make them, without a token.
     pub(super) async fn plain(&self, depth: usize, span: Duration) -> Result<f64> {
         let (connection, pairs) = self.usual((0..depth).map(|n| (format!("plain:{n}"), n))).await?;
-        Replay { connections: vec![connection], pairs, ballots: None }.rate(span).await
+        repeat(vec![connection], pairs, false, span).await
     }
 
     /// Clients that wait as most programs do, by retrying each millisecond. Each has its own connection, and runs on the same
@@ -139,10 +139,19 @@ impl Server {
     pub(super) async fn pollers(&self, clients: usize, span: Duration) -> Result<Load> {
         let mut pollers = Vec::new();
         for who in 0..clients {
-            let (connection, pairs) = self.usual([("poller".to_owned(), who)].into_iter()).await?;
-            pollers.push(Poller { connection, pairs });
+            pollers.push(self.usual([("poller".to_owned(), who)].into_iter()).await?);
         }
-        closed_loop(pollers, Timed::Wait, span).await
+        closed_loop(pollers, span, |(mut connection, pairs), mut turns| async move {
+            while turns.another() {
+                while !connection.exchange(&pairs.claims.bytes).await?.starts_with(b"+") {
+                    sleep(EACH).await;
+                }
+                turns.granted();
+                connection.exchange(&pairs.releases.bytes).await?;
+            }
+            Ok(turns)
+        })
+        .await
     }
 
     /// What the engine sends for so many pairs.
@@ -154,7 +163,7 @@ impl Server {
     pub(super) async fn replay(&self, pairs: Pairs, span: Duration) -> Result<f64> {
         let mut connection = self.open().await?;
         connection.ask(&["HELLO", "3"]).await?;
-        Replay { connections: vec![connection], pairs, ballots: None }.rate(span).await
+        repeat(vec![connection], pairs, false, span).await
     }
 
     /// The time from `PUBLISH` to its delivery on another connection, after an idle period.
@@ -189,7 +198,12 @@ struct Connection {
 impl Connection {
     /// Sends one request and reads its reply.
     async fn ask(&mut self, words: &[&str]) -> Result<&[u8]> {
-        self.stream.write_all(&request(words)).await?;
+        self.exchange(&request(words)).await
+    }
+
+    /// The same for a request that is encoded already.
+    async fn exchange(&mut self, request: &[u8]) -> Result<&[u8]> {
+        self.stream.write_all(request).await?;
         self.receive(1).await
     }
 
@@ -271,37 +285,29 @@ pub(super) struct Pairs {
     count: usize,
 }
 
-/// Sends the same pairs again and again, to one server or to several that vote.
-struct Replay {
-    connections: Vec<Connection>,
-    pairs: Pairs,
-    /// The offsets of the ballots in claims and releases, which need new ballots each time.
-    ballots: Option<[Vec<usize>; 2]>,
-}
-
-impl Replay {
-    async fn rate(self, span: Duration) -> Result<f64> {
-        let count = self.pairs.count;
-        Ok(closed_loop([self], Timed::Pair, span).await?.rate(count))
-    }
-}
-
-impl Contender for Replay {
-    async fn turn(&mut self, _: impl FnMut() + Send) -> Result<()> {
-        let Pairs { claims, releases, count } = &mut self.pairs;
-        if let Some([in_claims, in_releases]) = &self.ballots {
-            let now = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_micros())?;
-            write(&mut claims.bytes, in_claims, *count, now);
-            write(&mut releases.bytes, in_releases, *count, now);
+/// Pairs per second of sending the same pairs again and again: to one server, or with new ballots each time to `voters`.
+async fn repeat(connections: Vec<Connection>, pairs: Pairs, voters: bool, span: Duration) -> Result<f64> {
+    let count = pairs.count;
+    let load = closed_loop([(connections, pairs)], span, |(mut connections, pairs), mut turns| async move {
+        let Pairs { mut claims, mut releases, .. } = pairs;
+        let (in_claims, in_releases) = (ballots(&claims.bytes), ballots(&releases.bytes));
+        while turns.another() {
+            if voters {
+                let now = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_micros())?;
+                write(&mut claims.bytes, &in_claims, count, now);
+                write(&mut releases.bytes, &in_releases, count, now);
+            }
+            let votes = send(&mut connections, &claims).await?;
+            if voters && votes < count * connections.len() {
+                return Err(
+                    "a server refused a vote: it was started or emptied lately, or its clock is off".into()
+                );
+            }
+            send(&mut connections, &releases).await?;
         }
-        let votes = send(&mut self.connections, claims).await?;
-        if self.ballots.is_some() && votes < *count * self.connections.len() {
-            return Err(
-                "a server refused a vote: it was started or emptied lately, or its clock is off".into()
-            );
-        }
-        send(&mut self.connections, releases).await.map(drop)
-    }
+        Ok(turns)
+    });
+    Ok(load.await?.rate(count))
 }
 
 /// Writes the batch to each server, then reads all replies. Returns the number of votes granted.
@@ -315,27 +321,6 @@ async fn send(connections: &mut [Connection], batch: &Batch) -> Result<usize> {
         found += received.windows(YES.len()).filter(|some| *some == YES).count();
     }
     Ok(found)
-}
-
-struct Poller {
-    connection: Connection,
-    pairs: Pairs,
-}
-
-impl Contender for Poller {
-    async fn turn(&mut self, mut entered: impl FnMut() + Send) -> Result<()> {
-        let Poller { connection, pairs } = self;
-        loop {
-            connection.stream.write_all(&pairs.claims.bytes).await?;
-            if connection.receive(1).await?.starts_with(b"+") {
-                break;
-            }
-            sleep(EACH).await;
-        }
-        entered();
-        connection.stream.write_all(&pairs.releases.bytes).await?;
-        connection.receive(1).await.map(drop)
-    }
 }
 
 /// Runs `count` pairs through the engine and a proxy, and records the engine's requests.
@@ -429,8 +414,7 @@ impl Voters {
         for server in &self.servers {
             connections.push(server.open().await?);
         }
-        let ballots = Some([ballots(&pairs.claims.bytes), ballots(&pairs.releases.bytes)]);
-        Replay { connections, pairs, ballots }.rate(span).await
+        repeat(connections, pairs, true, span).await
     }
 
     /// Removes every name of this measurement.

@@ -8,24 +8,19 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::poll_fn;
 use sqlx::mysql::MySqlConnectOptions;
-use sqlx::{AssertSqlSafe, ConnectOptions, MySqlConnection, SqlSafeStr, SqlStr};
+use sqlx::{AssertSqlSafe, ConnectOptions, SqlSafeStr};
 use tenure::engine::{mysql, postgres};
 use tokio::sync::{Mutex, oneshot};
 use tokio::task::JoinSet;
-use tokio_postgres::{AsyncMessage, Client, Config, NoTls, Statement};
+use tokio_postgres::{AsyncMessage, Client, Config, NoTls};
 
 use super::Result;
-use super::load::{Contender, Load, Timed, closed_loop};
+use super::load::{Load, closed_loop, shared};
 use super::target::Store;
 use crate::engine_url::plain;
 
-/// The most connections that the raw limits use. More were not faster on any machine it was tried on.
-const MOST_CONNECTIONS: usize = 32;
-
-/// How many connections so many tasks share.
-pub(super) fn connections(tasks: usize) -> usize {
-    tasks.clamp(1, MOST_CONNECTIONS)
-}
+/// The owner in each row.
+const OWNER: &[u8] = &[0; 16];
 
 /// The database of a URL. Only without TLS, whose cost is not that of a lock. `own`: what names of this measurement begin with.
 pub(super) fn of(url: &str, own: &str) -> Option<Store> {
@@ -86,18 +81,27 @@ impl Postgres {
                 "select pg_advisory_unlock($1)".to_owned(),
             ),
         };
-        let mut pool = Vec::new();
-        for _ in 0..connections(tasks) {
+        let prepared = || async {
             let client = self.open().await?;
-            let (claim, release) = (client.prepare(&claim).await?, client.prepare(&release).await?);
-            pool.push(Arc::new((client, claim, release)));
-        }
-        let task = |who: usize| InPostgres {
-            connection: pool[who % pool.len()].clone(),
-            key: format!("raw:{who}"),
-            number: self.by_session.then(|| i64::MAX - who as i64),
+            Ok(Arc::new((client.prepare(&claim).await?, client.prepare(&release).await?, client)))
         };
-        closed_loop((0..tasks).map(task), Timed::Pair, span).await
+        let by_session = self.by_session;
+        closed_loop(shared(tasks, prepared).await?, span, |(task, connection), mut turns| async move {
+            let (claim, release, client) = &*connection;
+            // Advisory locks are named by numbers. No other client uses one near these.
+            let (key, number) = (format!("raw:{task}"), i64::MAX - task as i64);
+            while turns.another() {
+                if by_session {
+                    client.query_one(claim, &[&number]).await?;
+                    client.query_one(release, &[&number]).await?;
+                } else {
+                    client.execute(claim, &[&key, &OWNER, &i64::MAX]).await?;
+                    client.execute(release, &[&key, &OWNER]).await?;
+                }
+            }
+            Ok(turns)
+        })
+        .await
     }
 
     /// The time from `NOTIFY` to its delivery on another connection, after an idle period.
@@ -140,33 +144,6 @@ impl Postgres {
     }
 }
 
-/// A task with a row of its own, or with a lock of its session.
-struct InPostgres {
-    /// With the statements of a pair.
-    connection: Arc<(Client, Statement, Statement)>,
-    key: String,
-    /// Advisory locks are named by numbers. No other client uses one near these.
-    number: Option<i64>,
-}
-
-impl Contender for InPostgres {
-    async fn turn(&mut self, _: impl FnMut() + Send) -> Result<()> {
-        let (client, claim, release) = &*self.connection;
-        match self.number {
-            None => {
-                let owner = [0u8; 16].as_slice();
-                client.execute(claim, &[&self.key, &owner, &i64::MAX]).await?;
-                client.execute(release, &[&self.key, &owner]).await?;
-            }
-            Some(number) => {
-                client.query_one(claim, &[&number]).await?;
-                client.query_one(release, &[&number]).await?;
-            }
-        }
-        Ok(())
-    }
-}
-
 /// MySQL and MariaDB: prepared statements, one at a time on a connection.
 #[derive(Clone)]
 pub(super) struct Mysql {
@@ -194,20 +171,24 @@ impl Mysql {
 
     /// Pairs of tasks that take turns on the connections.
     pub(super) async fn raw(&self, tasks: usize, span: Duration) -> Result<Load> {
-        let mut pool = Vec::new();
-        for _ in 0..connections(tasks) {
-            pool.push(Arc::new(Mutex::new(self.options.connect().await?)));
-        }
+        let pool =
+            shared(tasks, || async { Ok(Arc::new(Mutex::new(self.options.connect().await?))) }).await?;
         let sql = |text: String| AssertSqlSafe(text).into_sql_str();
         let claim = sql(format!("insert into {} (name, owner, until) values (?, ?, ?)", self.table));
         let release = sql(format!("delete from {} where name = ? and owner = ?", self.table));
-        let task = |who: usize| InMysql {
-            connection: pool[who % pool.len()].clone(),
-            key: format!("raw:{who}").into_bytes(),
-            claim: claim.clone(),
-            release: release.clone(),
-        };
-        closed_loop((0..tasks).map(task), Timed::Pair, span).await
+        closed_loop(pool, span, |(task, connection), mut turns| {
+            let (key, claim, release) = (format!("raw:{task}").into_bytes(), claim.clone(), release.clone());
+            async move {
+                while turns.another() {
+                    let insert = sqlx::query(claim.clone()).bind(&key).bind(OWNER).bind(i64::MAX);
+                    insert.execute(&mut *connection.lock().await).await?;
+                    let delete = sqlx::query(release.clone()).bind(&key).bind(OWNER);
+                    delete.execute(&mut *connection.lock().await).await?;
+                }
+                Ok(turns)
+            }
+        })
+        .await
     }
 
     pub(super) async fn facts(&self) -> Result<String> {
@@ -223,28 +204,9 @@ impl Mysql {
     }
 }
 
-/// A task with a row of its own.
-struct InMysql {
-    connection: Arc<Mutex<MySqlConnection>>,
-    key: Vec<u8>,
-    claim: SqlStr,
-    release: SqlStr,
-}
-
-impl Contender for InMysql {
-    async fn turn(&mut self, _: impl FnMut() + Send) -> Result<()> {
-        let owner = [0u8; 16].as_slice();
-        let insert = sqlx::query(self.claim.clone()).bind(&self.key).bind(owner).bind(i64::MAX);
-        insert.execute(&mut *self.connection.lock().await).await?;
-        let delete = sqlx::query(self.release.clone()).bind(&self.key).bind(owner);
-        delete.execute(&mut *self.connection.lock().await).await?;
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::super::load::until_counted;
+    use super::super::load::{connections, until_counted};
     use super::*;
 
     #[test]

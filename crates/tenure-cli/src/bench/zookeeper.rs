@@ -8,8 +8,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 
 use super::Result;
-use super::load::{Contender, Load, Timed, closed_loop};
-use super::sql::connections;
+use super::load::{Load, closed_loop, shared};
 use crate::engine_url::{first_server, plain};
 
 /// How long a session lives on without its client. No measurement is silent for so long.
@@ -41,15 +40,17 @@ impl Zookeeper {
 
     /// Pairs of so many tasks: each makes a node that lives with the session, and deletes it.
     pub(super) async fn raw(&self, tasks: usize, span: Duration) -> Result<Load> {
-        let mut sessions = Vec::new();
-        for _ in 0..connections(tasks) {
-            sessions.push(Session::open(&self.address).await?.0);
-        }
-        let task = |task: usize| InTree {
-            session: sessions[task % sessions.len()].clone(),
-            path: format!("{}raw:{task}", self.prefix),
-        };
-        closed_loop((0..tasks).map(task), Timed::Pair, span).await
+        let sessions = shared(tasks, || async { Ok(Session::open(&self.address).await?.0) }).await?;
+        let nodes =
+            sessions.into_iter().map(|(task, session)| (format!("{}raw:{task}", self.prefix), session));
+        closed_loop(nodes, span, |(path, session), mut turns| async move {
+            while turns.another() {
+                session.create(&path).await?;
+                session.delete(&path).await?;
+            }
+            Ok(turns)
+        })
+        .await
     }
 
     /// The time from a deletion to its watch event on another connection, after an idle period.
@@ -74,19 +75,6 @@ impl Zookeeper {
         let version =
             reply.strip_prefix("Zookeeper version: ").and_then(|rest| rest.split(['-', ',']).next());
         Ok(format!("zookeeper {}", version.unwrap_or("of a version that it does not tell")))
-    }
-}
-
-/// A task with a node of its own.
-struct InTree {
-    session: Session,
-    path: String,
-}
-
-impl Contender for InTree {
-    async fn turn(&mut self, _: impl FnMut() + Send) -> Result<()> {
-        self.session.create(&self.path).await?;
-        self.session.delete(&self.path).await
     }
 }
 
@@ -142,20 +130,15 @@ async fn serve(
     seen: mpsc::UnboundedSender<Instant>,
 ) {
     let (mut reader, mut writer) = stream.split();
-    let (mut received, mut waiting) = (Vec::new(), VecDeque::new());
+    let (mut pending, mut received, mut waiting) = (Vec::new(), Vec::new(), VecDeque::new());
     loop {
         tokio::select! {
-            call = calls.recv() => {
-                let mut out = Vec::new();
-                let is_over = call.is_none();
-                let mut next = call;
-                while let Some((message, done)) = next {
+            count = calls.recv_many(&mut pending, usize::MAX) => {
+                let is_over = count == 0;
+                let mut out = if is_over { request(CLOSE, &[]) } else { Vec::new() };
+                for (message, done) in pending.drain(..) {
                     out.extend(message);
                     waiting.push_back(done);
-                    next = calls.try_recv().ok();
-                }
-                if is_over {
-                    out = request(CLOSE, &[]);
                 }
                 if writer.write_all(&out).await.is_err() || is_over {
                     return;

@@ -121,6 +121,15 @@ pub(crate) fn plain(url: &str) -> Option<Url> {
     Url::read(url).ok().filter(|url| url.is_secure().is_ok_and(|is_secure| !is_secure))
 }
 
+/// What stands before the hosts of a URL, the hosts with commas between them, and what follows.
+#[cfg(feature = "lab")]
+pub(crate) fn around_hosts(url: &str) -> (&str, &str, &str) {
+    let start = url.find("://").map_or(0, |scheme| scheme + "://".len());
+    let end = url[start..].find(['/', '?']).map_or(url.len(), |length| start + length);
+    let start = url[..end].rfind('@').map_or(start, |login| login + 1);
+    (&url[..start], &url[start..end], &url[end..])
+}
+
 /// `host:port`.
 #[cfg(feature = "lab")]
 pub(crate) fn first_server(url: &Url, usual_port: u16) -> Option<String> {

@@ -3,7 +3,7 @@
 use std::io::{IsTerminal, Write};
 use std::time::Instant;
 
-/// Prints nothing unless standard error is a terminal.
+/// A line that is gone when dropped. Prints nothing unless standard error is a terminal.
 pub(crate) struct Progress {
     is_shown: bool,
     began: Instant,
@@ -20,16 +20,15 @@ impl Progress {
         self.write(&format!("\r\x1b[2K{seconds:>3} s  {what} "));
     }
 
-    /// Clears the line.
-    pub(crate) fn end(&self) {
-        self.write("\r\x1b[2K");
-    }
-
     fn write(&self, text: &str) {
         if self.is_shown {
-            let mut terminal = std::io::stderr().lock();
-            let _ = terminal.write_all(text.as_bytes());
-            let _ = terminal.flush();
+            let _ = std::io::stderr().write_all(text.as_bytes());
         }
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        self.write("\r\x1b[2K");
     }
 }

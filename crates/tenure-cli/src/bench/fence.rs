@@ -9,7 +9,7 @@ use tenure::fence::sql::MAX_LISTED;
 use tokio::task::JoinSet;
 
 use super::figures::Figures;
-use super::load::{Times, Window};
+use super::load::{Times, Window, joined};
 use super::{Bench, Result};
 use crate::engine_url::{is_database, sqlite_path};
 use crate::fence::store::{Open, Store};
@@ -107,8 +107,7 @@ pub(super) async fn measure(bench: &Bench, tasks: usize, span: Duration) -> Resu
         set.spawn(async move { in_turns(open, &fixture.table, &name, &lease, window).await });
     }
     let [mut without, mut with] = [Times::new()?, Times::new()?];
-    while let Some(both) = set.join_next().await {
-        let both = both??;
+    for both in joined(set).await? {
         without.add(&both[0])?;
         with.add(&both[1])?;
     }

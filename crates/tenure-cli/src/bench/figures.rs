@@ -80,37 +80,28 @@ impl fmt::Display for Row {
     }
 }
 
-pub(super) fn find(rows: &[Row], kind: Kind, size: usize) -> Option<&Row> {
-    rows.iter().find(|row| row.kind == kind && row.size == size)
+/// A figure of the row of that kind and size. A limit that is measured at one depth stands for all sizes.
+pub(super) fn value(rows: &[Row], kind: Kind, size: usize, figure: &str) -> Option<f64> {
+    let is_for_all = matches!(kind, Kind::Plain | Kind::Replay);
+    rows.iter().find(|row| row.kind == kind && (row.size == size || is_for_all))?.get(figure)
 }
+
+/// The name of each ratio, the figure that is compared, and the kinds of the two rows.
+const RATIOS: [(&str, &str, Kind, Kind); 5] = [
+    ("over_replay", "pairs_per_s", Kind::Pairs, Kind::Replay),
+    ("over_plain", "pairs_per_s", Kind::Pairs, Kind::Plain),
+    ("over_raw", "pairs_per_s", Kind::Pairs, Kind::Raw),
+    ("over_poller", "hand_overs_per_s", Kind::Clients, Kind::Poller),
+    ("over_service", "hand_overs_per_s", Kind::Clients, Kind::Service),
+];
 
 /// Adds the ratios of one run.
 pub(super) fn add_ratios(rows: &mut [Row]) {
-    let raw = |kind, rows: &[Row]| rows.iter().find(|row| row.kind == kind)?.get("pairs_per_s");
-    let (plain, replay) = (raw(Kind::Plain, rows), raw(Kind::Replay, rows));
-    let others = [Kind::Poller, Kind::Raw, Kind::Service];
-    let others: Vec<_> = rows.iter().filter(|row| others.contains(&row.kind)).cloned().collect();
-    for row in rows {
-        let (kind, size) = (row.kind, row.size);
-        let mut add = |name, figure: &str, other: Option<f64>| {
-            if let (Some(ours), Some(other)) = (row.get(figure), other) {
-                row.figures.push((name, ours / other));
-            }
-        };
-        match kind {
-            Kind::Pairs => {
-                add("over_replay", "pairs_per_s", replay);
-                add("over_plain", "pairs_per_s", plain);
-                let raw = find(&others, Kind::Raw, size);
-                add("over_raw", "pairs_per_s", raw.and_then(|row| row.get("pairs_per_s")));
-            }
-            Kind::Clients => {
-                let poller = find(&others, Kind::Poller, size);
-                add("over_poller", "hand_overs_per_s", poller.and_then(|row| row.get("hand_overs_per_s")));
-                let service = find(&others, Kind::Service, size);
-                add("over_service", "hand_overs_per_s", service.and_then(|row| row.get("hand_overs_per_s")));
-            }
-            _ => {}
+    let measured = rows.to_vec();
+    for (name, figure, ours, theirs) in RATIOS {
+        for row in rows.iter_mut().filter(|row| row.kind == ours) {
+            let ratio = row.get(figure).zip(value(&measured, theirs, row.size, figure));
+            row.figures.extend(ratio.map(|(ours, theirs)| (name, ours / theirs)));
         }
     }
 }
@@ -119,8 +110,8 @@ pub(super) fn add_ratios(rows: &mut [Row]) {
 pub(super) fn medians(runs: &[Vec<Row>]) -> Vec<Row> {
     let Some(first) = runs.first() else { return Vec::new() };
     let median = |row: &Row, name: &str| {
-        let rows = runs.iter().filter_map(|run| find(run, row.kind, row.size));
-        let mut values: Vec<f64> = rows.filter_map(|row| row.get(name)).collect();
+        let mut values: Vec<f64> =
+            runs.iter().filter_map(|run| value(run, row.kind, row.size, name)).collect();
         values.sort_by(f64::total_cmp);
         values[values.len() / 2]
     };
@@ -236,11 +227,11 @@ static GOALS: [Goal; 8] = [
 fn goals(results: &Results) -> Vec<(&'static Goal, f64, bool)> {
     let measured = GOALS.iter().filter_map(|goal| {
         let (_, kind, size, figure, at_least, bound) = *goal;
-        let engine = results.engine.as_str();
+        let engine = results.engine;
         if ["postgres", "mysql"].contains(&engine) || kind == Kind::Clients && engine != "redis" {
             return None;
         }
-        let value = find(&results.rows, kind, size)?.get(figure)?;
+        let value = value(&results.rows, kind, size, figure)?;
         Some((goal, value, if at_least { value >= bound } else { value <= bound }))
     });
     measured.collect()

@@ -199,8 +199,7 @@ pub(super) async fn closed_loop<C, F: Future<Output = Result<Turns>> + Send + 's
     }
     let cpu = tokio::spawn(window.cpu());
     let (mut times, mut grants) = (Times::new()?, Vec::new());
-    while let Some(counted) = tasks.join_next().await {
-        let counted = counted??;
+    for counted in joined(tasks).await? {
         times.add(&counted.times)?;
         grants.push(counted.times.0.len());
     }
@@ -250,17 +249,33 @@ pub(super) async fn shared<C: Clone, F: Future<Output = Result<C>>>(
     Ok((0..tasks).zip(pool.into_iter().cycle()).collect())
 }
 
+/// The results of all tasks. The first failure ends the others.
+pub(super) async fn joined<T: 'static>(mut tasks: JoinSet<Result<T>>) -> Result<Vec<T>> {
+    let mut results = Vec::new();
+    while let Some(result) = tasks.join_next().await {
+        results.push(result??);
+    }
+    Ok(results)
+}
+
+/// Starts `work` at once in a task, as in a service: not on the thread that blocks on the runtime. A drop ends the task.
+pub(super) fn in_a_task<T: Send + 'static>(
+    work: impl Future<Output = Result<T>> + Send + 'static,
+) -> impl Future<Output = Result<T>> {
+    let mut task = JoinSet::from_iter([work]);
+    async move { task.join_next().await.ok_or("the task is gone")?? }
+}
+
 /// Sends after an idle period. Returns the time until another task has received the message, and what it received.
 pub(super) async fn delivery_time<T: Send + 'static>(
     quiet: Duration,
     receive: impl Future<Output = Result<T>> + Send + 'static,
     send: impl Future<Output = Result<()>>,
 ) -> Result<(Duration, T)> {
-    let mut listening = JoinSet::new();
-    listening.spawn(async move { receive.await.map(|received| (Instant::now(), received)) });
+    let listening = in_a_task(async move { receive.await.map(|received| (Instant::now(), received)) });
     tokio::time::sleep(quiet).await;
     let sent = Instant::now();
     send.await?;
-    let (at, received) = listening.join_next().await.ok_or("the listener is gone")???;
+    let (at, received) = listening.await?;
     Ok((at.saturating_duration_since(sent), received))
 }

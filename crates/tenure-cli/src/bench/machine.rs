@@ -34,8 +34,7 @@ pub(super) fn thread_cpu() -> Duration {
 }
 
 fn cpu_of(clock: ClockId) -> Duration {
-    let time = clock_gettime(clock);
-    Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
+    clock_gettime(clock).try_into().unwrap_or_default()
 }
 
 /// The resident memory of this process, or zero if the system does not report it.

@@ -130,7 +130,7 @@ impl Place {
 
 /// What was measured, and on what.
 struct Results {
-    engine: String,
+    engine: &'static str,
     place: &'static str,
     runs: u8,
     span: Duration,
@@ -208,12 +208,9 @@ fn print(args: &BenchArgs, results: &Results) -> Result<Exit, String> {
 async fn all_runs(args: &BenchArgs, target: &Target, stop: watch::Receiver<bool>) -> Result<Results> {
     let place = if args.beside { Place::Beside } else { Place::Own };
     // Report a wrong URL before anything else.
-    let promises = {
-        let tenure = target.connect(Place::Own).await?;
-        let promises = tenure.promises().clone();
-        tenure.close().await?;
-        promises
-    };
+    let tenure = target.connect(Place::Own).await?;
+    let engine = tenure.promises().engine;
+    tenure.close().await?;
     let steps = plan::steps(args, target).await?;
     let runs = if args.quick { 1 } else { args.runs };
     let (progress, total) = (Progress::new(), steps.len() * usize::from(runs));
@@ -224,33 +221,19 @@ async fn all_runs(args: &BenchArgs, target: &Target, stop: watch::Receiver<bool>
         for step in &steps {
             done += 1;
             progress.show(&format!("[{done}/{total}] {step}"));
-            let ran = on_a_thread(step.clone(), target.clone(), place, stop.clone()).await;
-            if ran.is_err() {
-                progress.end();
-            }
-            rows.push(ran?);
+            rows.push(on_a_thread(*step, target.clone(), place, stop.clone()).await?);
         }
         add_ratios(&mut rows);
         measured.push(rows);
     }
-    progress.end();
     let mut machine = machine::facts();
     if let Some(store) = &target.store
         && let Some(facts) = store.facts().await?
     {
         machine.push(("server", facts));
     }
-    let notes = notes(target);
-    let (rows, place) = (medians(&measured), place.name());
-    Ok(Results {
-        engine: promises.engine.to_owned(),
-        place,
-        runs,
-        span: plan::span(args),
-        machine,
-        rows,
-        notes,
-    })
+    let (rows, notes) = (medians(&measured), notes(target));
+    Ok(Results { engine, place: place.name(), runs, span: plan::span(args), machine, rows, notes })
 }
 
 fn notes(target: &Target) -> Vec<&'static str> {

@@ -7,9 +7,8 @@ use tenure::{Lease, Tenure};
 use tokio::task::JoinSet;
 
 use super::figures::{Figures, Kind, Row};
-use super::load::{Times, delivery_time, of_locks};
+use super::load::{Times, delivery_time, in_a_task, joined, of_locks};
 use super::machine::{process_cpu, resident_bytes, thread_cpu};
-use super::redis::Pairs;
 use super::target::{Store, Target};
 use super::{Bench, BenchArgs, Part, Result, fence};
 
@@ -28,12 +27,11 @@ pub(super) fn span(args: &BenchArgs) -> Duration {
 }
 
 /// One measurement.
-#[derive(Clone)]
+#[derive(Clone, Copy)]
 pub(super) struct Step {
     kind: Kind,
     size: usize,
     span: Duration,
-    recorded: Option<Pairs>,
 }
 
 /// For the line of progress.
@@ -67,7 +65,7 @@ pub(super) async fn steps(args: &BenchArgs, target: &Target) -> Result<Vec<Step>
     let is_wanted = |part| args.only.is_empty() || args.only.contains(&part);
     let (span, [tasks, contenders, clients]) = (span(args), sizes(args, target));
     let mut steps = Vec::new();
-    let mut add = |kind, size, span| steps.push(Step { kind, size, span, recorded: None });
+    let mut add = |kind, size, span| steps.push(Step { kind, size, span });
     if is_wanted(Part::Pairs) {
         pairs(target, tasks, |kind, size| add(kind, size, span));
     }
@@ -106,13 +104,6 @@ pub(super) async fn steps(args: &BenchArgs, target: &Target) -> Result<Vec<Step>
     if let Some(fixture) = fixture {
         fixture.prepare().await?;
     }
-    for step in steps.iter_mut().filter(|step| step.kind == Kind::Replay) {
-        step.recorded = match &target.store {
-            Some(Store::Redis(server)) => Some(server.record(DEPTH).await?),
-            Some(Store::Voters(servers)) => Some(servers.record(DEPTH).await?),
-            _ => None,
-        };
-    }
     Ok(steps)
 }
 
@@ -140,47 +131,35 @@ impl Step {
     /// Runs the measurement. Its leases are released at the latest when its clients are closed.
     pub(super) async fn measure(&self, bench: &Bench) -> Result<Row> {
         let (size, span) = (self.size, self.span);
-        let store = || bench.target.store.as_ref().ok_or("there is no server to ask");
-        let figures = match self.kind {
-            Kind::Plain => {
-                let server = bench.target.redis().ok_or("there is no server to ask")?;
-                vec![("pairs_per_s", server.plain(size, span).await?)]
-            }
-            Kind::Replay => {
-                let recorded = self.recorded.clone().ok_or("nothing was recorded")?;
-                let pairs = match store()? {
-                    Store::Redis(server) => server.replay(recorded, span).await?,
-                    Store::Voters(servers) => servers.replay(recorded, span).await?,
-                    _ => return Err("nothing was recorded".into()),
-                };
-                vec![("pairs_per_s", pairs)]
-            }
-            Kind::Raw => store()?.raw(size, span).await?.pairs(),
-            Kind::Pairs => {
+        let rate = |pairs: f64| vec![("pairs_per_s", pairs)];
+        let figures = match (self.kind, &bench.target.store) {
+            (Kind::Plain, Some(Store::Redis(server))) => rate(server.plain(size, span).await?),
+            (Kind::Replay, Some(Store::Redis(server))) => rate(server.replay(size, span).await?),
+            (Kind::Replay, Some(Store::Voters(servers))) => rate(servers.replay(size, span).await?),
+            (Kind::Raw, Some(store)) => store.raw(size, span).await?.pairs(),
+            (Kind::Poller, Some(Store::Redis(server))) => server.pollers(size, span).await?.turns(),
+            (Kind::Service, Some(Store::Etcd(server))) => server.service(size, span).await?.turns(),
+            (Kind::Pairs, _) => {
                 let tenure = bench.connect().await?;
                 let lock = |n| tenure.mutex(bench.target.key(&format!("pairs:{n}")));
                 of_locks((0..size).map(lock), false, span).await?.pairs()
             }
-            Kind::OneKey => {
+            (Kind::OneKey, _) => {
                 let tenure = bench.connect().await?;
                 let lock = |_| tenure.mutex(bench.target.key("one-key"));
                 of_locks((0..size).map(lock), true, span).await?.turns()
             }
-            Kind::Clients => {
+            (Kind::Clients, _) => {
                 let mut locks = Vec::new();
                 for _ in 0..size {
                     locks.push(bench.connect().await?.mutex(bench.target.key("clients")));
                 }
                 of_locks(locks, true, span).await?.turns()
             }
-            Kind::Poller | Kind::Service => match store()? {
-                Store::Redis(server) => server.pollers(size, span).await?.turns(),
-                Store::Etcd(server) => server.service(size, span).await?.turns(),
-                _ => return Err("there is no lock service to ask".into()),
-            },
-            Kind::HandOver => hand_over(bench, size).await?,
-            Kind::Fence => fence::measure(bench, size, span).await?,
-            Kind::Held => held(bench, size, span).await?,
+            (Kind::HandOver, _) => hand_over(bench, size).await?,
+            (Kind::Fence, _) => fence::measure(bench, size, span).await?,
+            (Kind::Held, _) => held(bench, size, span).await?,
+            _ => return Err("there is no server to ask".into()),
         };
         Ok(Row { kind: self.kind, size, figures })
     }
@@ -213,13 +192,6 @@ async fn hand_over(bench: &Bench, count: usize) -> Result<Figures> {
     Ok(figures)
 }
 
-/// As in a service: not on the thread that blocks on the runtime.
-async fn in_a_task<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
-    let mut task = JoinSet::new();
-    task.spawn(work);
-    task.join_next().await.ok_or("the task is gone")??
-}
-
 async fn one_hand_over(holder: Tenure, waiter: Tenure, key: String, quiet: Duration) -> Result<Duration> {
     let lease = holder.mutex(&key).acquire().await?;
     let lock = waiter.mutex(&key);
@@ -236,12 +208,16 @@ async fn held(bench: &Bench, count: usize, watched: Duration) -> Result<Figures>
     let (memory, began) = (resident_bytes(), Instant::now());
     let mut tasks = JoinSet::new();
     for task in 0..TASKS {
-        tasks.spawn(acquire(bench.target.clone(), tenure.clone(), (task..count).step_by(TASKS)));
+        let (target, tenure) = (bench.target.clone(), tenure.clone());
+        tasks.spawn(async move {
+            let mut leases = Vec::new();
+            for n in (task..count).step_by(TASKS) {
+                leases.push(tenure.mutex(target.key(&format!("held:{n}"))).ttl(TERM).acquire().await?);
+            }
+            Ok(leases)
+        });
     }
-    let mut leases: Vec<Vec<Lease>> = Vec::new();
-    while let Some(some) = tasks.join_next().await {
-        leases.push(some??);
-    }
+    let leases: Vec<Vec<Lease>> = joined(tasks).await?;
     let acquired_in = began.elapsed();
     let grown = resident_bytes().saturating_sub(memory);
 
@@ -273,18 +249,6 @@ async fn held(bench: &Bench, count: usize, watched: Duration) -> Result<Figures>
     Ok(figures)
 }
 
-async fn acquire(
-    target: Target,
-    tenure: Tenure,
-    numbers: impl Iterator<Item = usize> + Send,
-) -> tenure::Result<Vec<Lease>> {
-    let mut leases = Vec::new();
-    for n in numbers {
-        leases.push(tenure.mutex(target.key(&format!("held:{n}"))).ttl(TERM).acquire().await?);
-    }
-    Ok(leases)
-}
-
 async fn release_all(leases: Vec<Vec<Lease>>) -> Result<()> {
     let mut tasks = JoinSet::new();
     for some in leases {
@@ -292,13 +256,10 @@ async fn release_all(leases: Vec<Vec<Lease>>) -> Result<()> {
             for lease in some {
                 let _ = lease.release().await?;
             }
-            Ok::<(), tenure::Error>(())
+            Ok(())
         });
     }
-    while let Some(done) = tasks.join_next().await {
-        done??;
-    }
-    Ok(())
+    joined(tasks).await.map(drop)
 }
 
 /// All commands that the server ever carried out, those in scripts included.

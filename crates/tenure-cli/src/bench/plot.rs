@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use super::figures::{Kind, Row, shown};
+use super::figures::{Kind, Row, shown, value};
 use crate::torture::judge::escaped;
 
 const WIDTH: f64 = 720.0;
@@ -38,20 +38,15 @@ fn charts(rows: &[Row]) -> Vec<(&'static str, String)> {
         sizes
     };
     let series = |name: &str, kind: Kind, figure: &str, sizes: &[usize]| -> Series {
-        let value = |size: &usize| super::figures::find(rows, kind, *size)?.get(figure);
-        (name.to_owned(), sizes.iter().map(value).collect())
-    };
-    let raw = |name: &str, kind: Kind, sizes: &[usize]| -> Series {
-        let value = rows.iter().find(|row| row.kind == kind).and_then(|row| row.get("pairs_per_s"));
-        (name.to_owned(), vec![value; sizes.len()])
+        (name.to_owned(), sizes.iter().map(|size| value(rows, kind, *size, figure)).collect())
     };
     let mut charts = Vec::new();
     let tasks = sizes(&[Kind::Pairs]);
     if !tasks.is_empty() {
         let lines = [
             series("tenure", Kind::Pairs, "pairs_per_s", &tasks),
-            raw("plain, depth 64", Kind::Plain, &tasks),
-            raw("replay, depth 64", Kind::Replay, &tasks),
+            series("plain, depth 64", Kind::Plain, "pairs_per_s", &tasks),
+            series("replay, depth 64", Kind::Replay, "pairs_per_s", &tasks),
             series("raw", Kind::Raw, "pairs_per_s", &tasks),
         ];
         charts.push(("pairs.svg", chart("Uncontended pairs/s", "tasks", &tasks, &lines, false)));

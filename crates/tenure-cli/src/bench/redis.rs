@@ -11,10 +11,9 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use url::Url;
 
+use super::Result;
 use super::load::{Load, closed_loop, delivery_time};
-use super::target::Target;
-use super::{Place, Result};
-use crate::engine_url::plain;
+use crate::engine_url::{around_hosts, plain};
 
 const COMPARE_AND_DELETE: &str =
     "if redis.call('GET',KEYS[1])==ARGV[1] then return redis.call('DEL',KEYS[1]) else return 0 end";
@@ -51,15 +50,6 @@ impl Server {
         query.extend_pairs(others).append_pair("prefix", &prefix);
         url.set_query(Some(&query.finish()));
         Some(Server { url, address, prefix })
-    }
-
-    /// The same engine, reached through another address.
-    fn via(&self, address: SocketAddr) -> Result<Target> {
-        let mut url = self.url.clone();
-        let refused = "the address of the server cannot be replaced";
-        url.set_ip_host(address.ip()).map_err(|()| refused)?;
-        url.set_port(Some(address.port())).map_err(|()| refused)?;
-        Ok(Target::behind(url.to_string(), ""))
     }
 
     /// A connection that is logged in.
@@ -154,13 +144,9 @@ impl Server {
         .await
     }
 
-    /// What the engine sends for so many pairs.
-    pub(super) async fn record(&self, pairs: usize) -> Result<Pairs> {
-        record(self.address, |address| self.via(address), pairs).await
-    }
-
     /// Pairs per second of what the engine sends.
-    pub(super) async fn replay(&self, pairs: Pairs, span: Duration) -> Result<f64> {
+    pub(super) async fn replay(&self, depth: usize, span: Duration) -> Result<f64> {
+        let pairs = record(self.url.as_str(), self.address, "", depth).await?;
         let mut connection = self.open().await?;
         connection.ask(&["HELLO", "3"]).await?;
         repeat(vec![connection], pairs, false, span).await
@@ -261,7 +247,6 @@ fn bulk_strings(mut bytes: &[u8]) -> Vec<String> {
 }
 
 /// Requests that are sent in one write.
-#[derive(Clone)]
 struct Batch {
     bytes: Vec<u8>,
     requests: usize,
@@ -278,8 +263,7 @@ impl Batch {
 }
 
 /// The requests of so many pairs.
-#[derive(Clone)]
-pub(super) struct Pairs {
+struct Pairs {
     claims: Batch,
     releases: Batch,
     count: usize,
@@ -323,12 +307,9 @@ async fn send(connections: &mut [Connection], batch: &Batch) -> Result<usize> {
     Ok(found)
 }
 
-/// Runs `count` pairs through the engine and a proxy, and records the engine's requests.
-async fn record(
-    server: SocketAddr,
-    via: impl FnOnce(SocketAddr) -> Result<Target>,
-    count: usize,
-) -> Result<Pairs> {
+/// Records what the engine sends for `count` pairs, through a proxy in front of `server`, which is the first of the URL. `keys`:
+/// what the keys begin with.
+async fn record(url: &str, server: SocketAddr, keys: &str, count: usize) -> Result<Pairs> {
     let (proxy, tape) = (Proxy::start(server, Resp)?, Arc::new(Mutex::new(Vec::new())));
     let written = tape.clone();
     proxy.rule(move |message| {
@@ -337,14 +318,15 @@ async fn record(
         }
         Verdict::Pass
     });
-    let target = via(proxy.address())?;
-    let tenure = target.connect(Place::Own).await?;
+    let (before, hosts, after) = around_hosts(url);
+    let others = &hosts[hosts.find(',').unwrap_or(hosts.len())..];
+    let tenure = tenure::connect(format!("{before}{}{others}{after}", proxy.address())).await?;
     // The first pair uploads the script, so that the recorded ones call it by its hash.
-    let _ = tenure.mutex(target.key("warm")).acquire().await?.release().await?;
+    let _ = tenure.mutex(format!("{keys}warm")).acquire().await?.release().await?;
     at_rest(&tape).await;
     let mut leases = Vec::new();
     for n in 0..count {
-        leases.push(tenure.mutex(target.key(&format!("replay:{n}"))).acquire().await?);
+        leases.push(tenure.mutex(format!("{keys}replay:{n}")).acquire().await?);
     }
     let claims = at_rest(&tape).await;
     for lease in leases {
@@ -375,10 +357,8 @@ fn lock(tape: &Mutex<Vec<u8>>) -> MutexGuard<'_, Vec<u8>> {
 /// The Redlock servers of one URL, accessed without Tenure.
 #[derive(Clone)]
 pub(super) struct Voters {
-    /// What stands before and after the hosts: it may hold a password.
-    before: String,
-    after: String,
-    hosts: Vec<String>,
+    /// For connecting only: it may hold a password.
+    url: String,
     servers: Vec<Server>,
     /// What keys of this measurement begin with.
     own: String,
@@ -387,29 +367,15 @@ pub(super) struct Voters {
 impl Voters {
     /// Only without TLS.
     pub(super) fn of(url: &str, own: &str) -> Option<Voters> {
-        let rest = url.strip_prefix("redlock://")?;
-        let (authority, after) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-        let (login, hosts) = authority.split_at(authority.rfind('@').map_or(0, |at| at + 1));
-        let hosts: Vec<String> = hosts.split(',').map(str::to_owned).collect();
-        let server = |host| Server::of(&format!("redis://{login}{host}{after}"), own);
-        Some(Voters {
-            servers: hosts.iter().map(server).collect::<Option<_>>()?,
-            before: format!("redlock://{login}"),
-            after: after.to_owned(),
-            hosts,
-            own: own.to_owned(),
-        })
-    }
-
-    /// Records what the engine sends to each server for so many pairs, through a proxy in front of the first.
-    pub(super) async fn record(&self, pairs: usize) -> Result<Pairs> {
-        let others = self.hosts[1..].join(",");
-        let url = |address| format!("{}{address},{others}{}", self.before, self.after);
-        record(self.servers[0].address, |address| Ok(Target::behind(url(address), &self.own)), pairs).await
+        let (before, hosts, after) = around_hosts(url);
+        let login = before.strip_prefix("redlock://")?;
+        let servers = hosts.split(',').map(|host| Server::of(&format!("redis://{login}{host}{after}"), own));
+        Some(Voters { url: url.to_owned(), servers: servers.collect::<Option<_>>()?, own: own.to_owned() })
     }
 
     /// Pairs per second of what the engine sends, with new ballots.
-    pub(super) async fn replay(&self, pairs: Pairs, span: Duration) -> Result<f64> {
+    pub(super) async fn replay(&self, depth: usize, span: Duration) -> Result<f64> {
+        let pairs = record(&self.url, self.servers[0].address, &self.own, depth).await?;
         let mut connections = Vec::new();
         for server in &self.servers {
             connections.push(server.open().await?);
@@ -478,8 +444,8 @@ mod tests {
     #[test]
     fn hosts_share_what_stands_around_them() {
         let voters = Voters::of("redlock://u:p@127.0.0.1:1,127.0.0.2,127.0.0.3:3?prefix=x:", "own:").unwrap();
-        assert_eq!((voters.hosts.len(), voters.before.as_str()), (3, "redlock://u:p@"));
-        assert_eq!(voters.after, "?prefix=x:");
+        let (before, _, after) = around_hosts(&voters.url);
+        assert_eq!((voters.servers.len(), before, after), (3, "redlock://u:p@", "?prefix=x:"));
         assert!(Voters::of("redis://a", "own:").is_none());
     }
 

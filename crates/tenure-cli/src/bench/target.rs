@@ -19,7 +19,7 @@ use crate::fence::store::forget_keys;
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// An engine and the names of this measurement.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(super) struct Target {
     /// For connecting only: it may hold a password.
     url: String,
@@ -40,7 +40,7 @@ impl Target {
         let store = Store::of(url, &own);
         if let Some(Store::Redis(server)) = &store {
             let url = server.url.to_string();
-            return Target { url, store, is_shared: true, ..Target::default() };
+            return Target { url, keys: String::new(), store, fixture: None, is_shared: true };
         }
         Target {
             store,
@@ -49,11 +49,6 @@ impl Target {
             url: url.to_owned(),
             keys: own,
         }
-    }
-
-    /// An engine behind a proxy, with the same names and without raw limits.
-    pub(super) fn behind(url: String, keys: &str) -> Target {
-        Target { url, keys: keys.to_owned(), is_shared: true, ..Target::default() }
     }
 
     pub(super) async fn connect(&self, place: Place) -> tenure::Result<Tenure> {

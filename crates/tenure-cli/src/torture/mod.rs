@@ -301,9 +301,7 @@ impl Run {
         progress.show("judging");
         let holders = self.left().await?;
         self.crew.note(u32::MAX, What::End { holders, waiters: 0, listeners: 0 });
-        let history = self.crew.history()?;
-        progress.end();
-        Ok(history)
+        Ok(self.crew.history()?)
     }
 
     /// How many keys are still held when every term had its time.

@@ -20,6 +20,7 @@ use tenure_testkit::work::{Protected, Worker, longest_term};
 use tokio::task::JoinSet;
 
 use super::{Kind, Result};
+use crate::engine_url::around_hosts;
 use crate::exit::{Exit, Failure};
 
 /// The variable that says where its proxy listens, if it has one.
@@ -191,11 +192,9 @@ fn is_dialed(url: &str) -> bool {
 }
 
 fn parts(url: &str) -> Option<Parts<'_>> {
-    let (scheme, rest) = url.split_once("://")?;
+    let (scheme, _) = url.split_once("://")?;
     let (_, port) = PORTS.iter().find(|(known, _)| *known == scheme)?;
-    let (authority, after) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-    let hosts = authority.rfind('@').map_or(authority, |at| &authority[at + 1..]);
-    let before = &url[..url.len() - after.len() - hosts.len()];
+    let (before, hosts, after) = around_hosts(url);
     // An unknown host name is left for the engine to report.
     let address = |host: &str| {
         let has_port = host.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());

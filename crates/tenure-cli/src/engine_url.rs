@@ -134,7 +134,12 @@ pub(crate) fn around_hosts(url: &str) -> (&str, &str, &str) {
 #[cfg(feature = "lab")]
 pub(crate) fn first_server(url: &Url, usual_port: u16) -> Option<String> {
     let (host, port) = url.servers(usual_port).ok()?.remove(0);
-    Some(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
+    Some(address(&host, port))
+}
+
+#[cfg(feature = "lab")]
+pub(crate) fn address(host: &str, port: u16) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 /// The folder of the default engine. If it is missing, it is created with access for its owner only.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use super::finding::Finding;
+use super::finding::{Finding, Level};
 
 /// Two readings are at least so far apart.
 pub(super) const APART: Duration = Duration::from_secs(1);
@@ -40,7 +40,7 @@ impl Reading {
             / shortest.as_secs_f64();
         let apart = later.there.abs_diff(later.here).saturating_sub(later.received - later.sent);
         if drift > MOST_DRIFT {
-            return Finding::error(
+            return Level::Error.finding(
                 "clock",
                 format!("within {longest:.1?} the store's clock went {passed:.3} s"),
                 "The clock is stepped, or runs too fast or too slow. Terms end by it: a held lock may be granted again.",
@@ -48,7 +48,7 @@ impl Reading {
             );
         }
         if apart > MOST_APART {
-            return Finding::warning(
+            return Level::Warning.finding(
                 "clock",
                 format!("the store's clock and this machine's are {apart:.0?} apart"),
                 "No lock depends on that, until the store's clock is corrected by a step forward: then locks end early.",
@@ -61,7 +61,6 @@ impl Reading {
 
 #[cfg(test)]
 mod tests {
-    use super::super::finding::Level;
     use super::*;
 
     /// Readings a second apart, each answered within a millisecond.

@@ -6,8 +6,9 @@ use serde_json::{Value, json};
 use tenure::engine::Url;
 
 use super::Result;
-use super::finding::Finding;
+use super::finding::{Finding, Level};
 use super::server::Server;
+use super::settings::Settings;
 
 /// A quota of which this share is used ends soon.
 const NEARLY: f64 = 0.8;
@@ -20,40 +21,37 @@ const SLOW_SYNC: f64 = 0.1;
 const TESTED: [&str; 3] = ["3.4", "3.6", "3.7"];
 
 /// A member, accessed over HTTP.
-struct Member {
-    server: Server,
+struct Member<'a> {
+    server: Server<'a>,
     token: Option<String>,
 }
 
 pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
     let url = Url::read(url)?;
     let mut findings = vec![Finding::tls(&url, "Use TLS (etcds://), or a private network.")];
-    let (mut answered, mut asked) = (Vec::new(), false);
+    let mut answered = Vec::new();
     for server in Server::all_of(&url, 2379)? {
-        let address = server.address();
-        match Member::open(server, &url)
+        match Member::open(server.clone())
             .and_then(|member| Ok((member.ask("maintenance/status", &json!({}))?, member)))
         {
-            Ok((status, member)) => answered.push((status, member)),
-            Err(error) => findings.push(Finding::unreachable(format!("{address}: {error}"))),
+            Ok(answer) => answered.push(answer),
+            Err(error) => findings.push(Finding::unreachable(format!("{server}: {error}"))),
         }
     }
+    if let Some((_, member)) = answered.first() {
+        findings.extend(of_the_cluster(member)?);
+    }
     for (status, member) in &answered {
-        if !asked {
-            // Cluster-wide facts are queried only once.
-            findings.extend(of_the_cluster(member)?);
-            asked = true;
-        }
         let mut found = of_a_member(status);
-        found.extend(of_metrics(&member.get("/metrics").unwrap_or_default(), status));
-        let (several, address) = (answered.len() > 1, member.server.address());
-        findings.extend(found.into_iter().map(|it| if several { it.of(&address) } else { it }));
+        found.extend(of_metrics(&Settings::parse(&member.get("/metrics").unwrap_or_default(), ' '), status));
+        findings.extend(found.into_iter().map(|finding| finding.of(&member.server, answered.len() > 1)));
     }
     Ok(findings)
 }
 
-impl Member {
-    fn open(server: Server, url: &Url) -> Result<Member> {
+impl<'a> Member<'a> {
+    fn open(server: Server<'a>) -> Result<Member<'a>> {
+        let url = server.url;
         let mut member = Member { server, token: None };
         if let Some(password) = &url.password {
             let login = json!({ "name": url.user, "password": password });
@@ -70,7 +68,7 @@ impl Member {
         let reply = self.round_trip(&format!(
             "POST /v3/{what} HTTP/1.0\r\nHost: {}\r\n{token}Content-Type: application/json\r\n\
              Content-Length: {}\r\n\r\n{body}",
-            self.server.address(),
+            self.server,
             body.len()
         ))?;
         let reply: Value = serde_json::from_str(&reply)?;
@@ -81,7 +79,7 @@ impl Member {
     }
 
     fn get(&self, path: &str) -> Result<String> {
-        self.round_trip(&format!("GET {path} HTTP/1.0\r\nHost: {}\r\n\r\n", self.server.address()))
+        self.round_trip(&format!("GET {path} HTTP/1.0\r\nHost: {}\r\n\r\n", self.server))
     }
 
     /// One request per connection: HTTP 1.0 closes it after the reply, and has no chunked encoding.
@@ -95,19 +93,19 @@ impl Member {
     }
 }
 
-fn of_the_cluster(member: &Member) -> Result<Vec<Finding>> {
+fn of_the_cluster(member: &Member<'_>) -> Result<Vec<Finding>> {
     let reply = member.ask("cluster/member/list", &json!({}))?;
     let count = reply["members"].as_array().map_or(0, Vec::len);
     let members = match count {
-        1 => Finding::warning(
+        1 => Level::Warning.finding(
             "members",
             "1",
             "When it fails, no lock can be had, and holders lose theirs.",
             "Use three, on machines of their own.",
         ),
-        even if even % 2 == 0 => Finding::note(
+        even if even % 2 == 0 => Level::Note.finding(
             "members",
-            format!("{even}"),
+            even,
             "An even number outlives no more failures than one member less.",
             "Take one away, or add one.",
         ),
@@ -122,7 +120,7 @@ fn of_the_cluster(member: &Member) -> Result<Vec<Finding>> {
         .collect();
     let alarm = match alarms[..] {
         [] => Finding::ok("alarms", "none"),
-        _ => Finding::error(
+        _ => Level::Error.finding(
             "alarms",
             alarms.join(", "),
             "NOSPACE: no lock is granted any more. CORRUPT: members differ in what they know.",
@@ -133,7 +131,7 @@ fn of_the_cluster(member: &Member) -> Result<Vec<Finding>> {
 }
 
 /// A lease of a second, to see what it becomes.
-fn shortest_lease(member: &Member) -> Result<Finding> {
+fn shortest_lease(member: &Member<'_>) -> Result<Finding> {
     let lease = member.ask("lease/grant", &json!({ "TTL": "1" }))?;
     let seconds = lease["TTL"].as_str().unwrap_or("?").to_owned();
     member.ask("lease/revoke", &json!({ "ID": lease["ID"] }))?;
@@ -143,7 +141,7 @@ fn shortest_lease(member: &Member) -> Result<Finding> {
 fn of_a_member(status: &Value) -> Vec<Finding> {
     let mut found = vec![of_version(status["version"].as_str().unwrap_or("?"))];
     if status["leader"].as_str().is_none_or(|leader| leader == "0") {
-        found.push(Finding::error(
+        found.push(Level::Error.finding(
             "leader",
             "none",
             "Without one nothing is granted or renewed.",
@@ -156,7 +154,7 @@ fn of_a_member(status: &Value) -> Vec<Finding> {
 fn of_version(version: &str) -> Finding {
     let numbers: Vec<u32> = version.split('.').filter_map(|number| number.parse().ok()).collect();
     match numbers[..] {
-        [3, ..4, _] | [3, 4, ..38] | [3, 5, ..23] | [3, 6, ..5] => Finding::warning(
+        [3, ..4, _] | [3, 4, ..38] | [3, 5, ..23] | [3, 6, ..5] => Level::Warning.finding(
             "version",
             version,
             "A leader that stalled may end leases that were renewed: two clients hold a lock until the first is notified.",
@@ -167,40 +165,33 @@ fn of_version(version: &str) -> Finding {
 }
 
 /// Findings from a member's Prometheus metrics. The endpoint may be disabled.
-fn of_metrics(text: &str, status: &Value) -> Vec<Finding> {
-    let value =
-        |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
-    let mut found = Vec::new();
-    let quota = value("etcd_server_quota_backend_bytes ").filter(|quota| *quota > 0.0).unwrap_or(QUOTA);
+fn of_metrics(metrics: &Settings, status: &Value) -> Vec<Finding> {
+    let quota =
+        metrics.get::<f64>("etcd_server_quota_backend_bytes").filter(|quota| *quota > 0.0).unwrap_or(QUOTA);
     let used = status["dbSize"].as_str().and_then(|size| size.parse::<f64>().ok()).unwrap_or(0.0);
-    found.push(match used / quota {
-        NEARLY.. => Finding::warning(
-            "space",
-            format!("{:.0} % of the quota is used", used / quota * 100.0),
-            "When it is full, no lock is granted any more.",
-            "Set --auto-compaction-retention, defragment, or raise --quota-backend-bytes.",
-        ),
-        share => Finding::ok("space", format!("{:.0} % of the quota is used", share * 100.0)),
-    });
-    let syncs = "etcd_disk_wal_fsync_duration_seconds";
-    if let (Some(sum), Some(count)) = (value(&format!("{syncs}_sum ")), value(&format!("{syncs}_count "))) {
+    let space = Level::Warning.finding(
+        "space",
+        format!("{:.0} % of the quota is used", used / quota * 100.0),
+        "When it is full, no lock is granted any more.",
+        "Set --auto-compaction-retention, defragment, or raise --quota-backend-bytes.",
+    );
+    let mut found = vec![space.unless(used / quota < NEARLY)];
+    let syncs = |part| metrics.get::<f64>(&format!("etcd_disk_wal_fsync_duration_seconds_{part}"));
+    if let (Some(sum), Some(count)) = (syncs("sum"), syncs("count")) {
         let mean = Duration::try_from_secs_f64(sum / count.max(1.0)).unwrap_or_default();
-        found.push(match mean.as_secs_f64() {
-            SLOW_SYNC.. => Finding::warning(
-                "disk",
-                format!("a write takes {mean:.1?} on average"),
-                "Members miss heartbeats and elect again and again; meanwhile no lock is granted or renewed.",
-                "Give etcd a disk of its own, an SSD.",
-            ),
-            _ => Finding::ok("disk", format!("a write takes {mean:.1?} on average")),
-        });
+        let disk = Level::Warning.finding(
+            "disk",
+            format!("a write takes {mean:.1?} on average"),
+            "Members miss heartbeats and elect again and again; meanwhile no lock is granted or renewed.",
+            "Give etcd a disk of its own, an SSD.",
+        );
+        found.push(disk.unless(mean.as_secs_f64() < SLOW_SYNC));
     }
     found
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::finding::Level;
     use super::*;
 
     #[test]

@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use super::Result;
-use super::finding::Finding;
+use super::finding::{Finding, Level};
 use crate::engine_url::sqlite_path;
 
 /// File systems of other machines, by the numbers that Linux gives them: NFS, SMB (three), AFS, Ceph, 9P.
@@ -15,7 +15,7 @@ pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
     // The type of this number is another one on other systems.
     let kind = u64::try_from(rustix::fs::statfs(path)?.f_type)? & 0xffff_ffff;
     let place = match ELSEWHERE.contains(&kind) {
-        true => Finding::error(
+        true => Level::Error.finding(
             "place",
             format!("{} is on another machine", path.display()),
             "Network file systems do not keep the locks that SQLite relies on: the file may be destroyed.",
@@ -26,7 +26,7 @@ pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
     let mode = std::fs::metadata(path)?.permissions().mode();
     let access = match mode & 0o002 {
         0 => Finding::ok("access", format!("mode {:o}", mode & 0o777)),
-        _ => Finding::warning(
+        _ => Level::Warning.finding(
             "access",
             "every user may write the file",
             "Any user of this machine can free locks.",

@@ -4,6 +4,8 @@ use clap::ValueEnum;
 use serde::Serialize;
 use tenure::engine::Url;
 
+use super::server::Server;
+
 /// How bad it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
@@ -17,6 +19,18 @@ pub(crate) enum Level {
     Warning,
     /// Locks fail, or will.
     Error,
+}
+
+impl Level {
+    pub(super) fn finding(
+        self,
+        check: &'static str,
+        found: impl ToString,
+        why: &'static str,
+        advice: &'static str,
+    ) -> Finding {
+        Finding { level: self, check, found: found.to_string(), why, advice }
+    }
 }
 
 /// Above this share of a limit it is nearly reached.
@@ -36,51 +50,28 @@ pub(super) struct Finding {
 }
 
 impl Finding {
-    pub(super) fn ok(check: &'static str, found: impl Into<String>) -> Finding {
-        Finding { level: Level::Ok, check, found: found.into(), why: "", advice: "" }
+    pub(super) fn ok(check: &'static str, found: impl ToString) -> Finding {
+        Level::Ok.finding(check, found, "", "")
     }
 
-    pub(super) fn note(
-        check: &'static str,
-        found: impl Into<String>,
-        why: &'static str,
-        advice: &'static str,
-    ) -> Finding {
-        Finding { level: Level::Note, check, found: found.into(), why, advice }
-    }
-
-    pub(super) fn warning(
-        check: &'static str,
-        found: impl Into<String>,
-        why: &'static str,
-        advice: &'static str,
-    ) -> Finding {
-        Finding { level: Level::Warning, check, found: found.into(), why, advice }
-    }
-
-    pub(super) fn error(
-        check: &'static str,
-        found: impl Into<String>,
-        why: &'static str,
-        advice: &'static str,
-    ) -> Finding {
-        Finding { level: Level::Error, check, found: found.into(), why, advice }
+    /// Takes level, reason and advice back if all is well.
+    pub(super) fn unless(self, is_well: bool) -> Finding {
+        if is_well { Finding::ok(self.check, self.found) } else { self }
     }
 
     /// The version of a server, and whether it is one of those that are tested, such as `3.8`.
     pub(super) fn version(version: &str, tested: &[&str]) -> Finding {
         let is_of = |tested: &&str| version.strip_prefix(*tested).is_some_and(|rest| rest.starts_with('.'));
-        if tested.iter().any(is_of) {
-            return Finding::ok("version", version);
-        }
         let advice = "See the tested versions in docs/reference.md.";
-        Finding::note("version", version, "Tenure is not tested with it.", advice)
+        Level::Note
+            .finding("version", version, "Tenure is not tested with it.", advice)
+            .unless(tested.iter().any(is_of))
     }
 
     /// A server that does not answer.
-    pub(super) fn unreachable(what: impl Into<String>) -> Finding {
+    pub(super) fn unreachable(what: impl ToString) -> Finding {
         let advice = "Start it again, or look at the network.";
-        Finding::error("reachable", what, "One failure more may stop all locks.", advice)
+        Level::Error.finding("reachable", what, "One failure more may stop all locks.", advice)
     }
 
     /// An unencrypted connection is acceptable only within this machine.
@@ -92,22 +83,25 @@ impl Finding {
             return Finding::ok("line", "traffic does not leave this machine");
         }
         let why = "An attacker on the network can read passwords, and take or free locks.";
-        Finding::warning("line", "traffic to the servers is not encrypted", why, advice)
+        Level::Warning.finding("line", "traffic to the servers is not encrypted", why, advice)
     }
 
     /// How many connections there are, of how many.
     pub(super) fn connections(count: f64, most: f64, advice: &'static str) -> Finding {
-        let found = format!("{count} of {most}");
-        if count / most < NEARLY {
-            return Finding::ok("connections", found);
-        }
         let why =
             "When they are used up, no client can connect, and holders that must reconnect lose their locks.";
-        Finding::warning("connections", found, why, advice)
+        Level::Warning
+            .finding("connections", format!("{count} of {most}"), why, advice)
+            .unless(count / most < NEARLY)
     }
 
-    /// The same, of one server among several.
-    pub(super) fn of(self, server: &str) -> Finding {
-        Finding { found: format!("{server}: {}", self.found), ..self }
+    /// A replica was named in place of its primary.
+    pub(super) fn replica(advice: &'static str) -> Finding {
+        Level::Error.finding("role", "this server is a replica", "A replica accepts no writes.", advice)
+    }
+
+    /// Names the server, if it is one of several.
+    pub(super) fn of(self, server: &Server<'_>, several: bool) -> Finding {
+        if several { Finding { found: format!("{server}: {}", self.found), ..self } } else { self }
     }
 }

@@ -7,6 +7,7 @@ mod finding;
 mod pace;
 mod redis;
 mod server;
+mod settings;
 mod show;
 mod sql;
 mod zookeeper;
@@ -14,13 +15,13 @@ mod zookeeper;
 use std::time::Duration;
 
 use clap::Args;
+use serde::Serialize;
 use tenure::{Error, Tenure};
 
 use self::finding::{Finding, Level};
-use self::pace::Pace;
 use crate::engine_url::{EngineUrl, UrlArgs};
 use crate::exit::{Exit, Failure};
-use crate::{duration, session, streams};
+use crate::{duration, json, session, streams};
 
 type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
 
@@ -60,18 +61,23 @@ pub(crate) struct Doctor {
     json: bool,
 }
 
+#[derive(Serialize)]
+#[serde(tag = "kind", rename = "doctor")]
 struct Report {
     url: String,
     engine: &'static str,
     findings: Vec<Finding>,
-    pace: Pace,
-    term: Duration,
+    roundtrip_p50_us: u128,
+    roundtrip_p99_us: u128,
+    roundtrip_max_us: u128,
+    term_ms: u64,
+    shortest_safe_term_ms: u64,
 }
 
 /// Runs `tenure doctor`.
 pub(crate) async fn doctor(args: Doctor) -> Result<Exit, Failure> {
     let report = session::once(&args.url, "doctor", async |url| examine(url, args.ttl).await).await?;
-    streams::print(&if args.json { show::json(&report) } else { show::text(&report) })?;
+    streams::print(&if args.json { json::line(&report) } else { show::text(&report) })?;
     Ok(Exit::Own(u8::from(report.findings.iter().any(|finding| finding.level >= args.fail_on))))
 }
 
@@ -81,7 +87,7 @@ async fn examine(url: &EngineUrl, term: Option<Duration>) -> Result<Report, Erro
     if tenure::engine::Url::read(url.secret()).is_ok_and(|url| url.parameter("verify") == Some("no")) {
         let why = "An attacker on the network can pose as the server, read the password, and grant any lock.";
         let advice = "Name the server's certificate, or its authority, by ca=PATH in place of verify=no.";
-        findings.push(Finding::warning("certificate", "the certificate is not checked", why, advice));
+        findings.push(Level::Warning.finding("certificate", "the certificate is not checked", why, advice));
     }
     let term = term.unwrap_or(tenure.default_term());
     let pace = pace::measure(&tenure, &mut findings).await?;
@@ -90,7 +96,16 @@ async fn examine(url: &EngineUrl, term: Option<Duration>) -> Result<Report, Erro
     // What is left ends with its term, and the findings say why.
     let _ = tenure.close().await;
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.level));
-    Ok(Report { url: url.to_string(), engine, findings, pace, term })
+    Ok(Report {
+        url: url.to_string(),
+        engine,
+        findings,
+        roundtrip_p50_us: pace.typical.as_micros(),
+        roundtrip_p99_us: pace.slow.as_micros(),
+        roundtrip_max_us: pace.slowest.as_micros(),
+        term_ms: json::millis(term),
+        shortest_safe_term_ms: json::millis(pace.shortest_term),
+    })
 }
 
 /// Checks the store's settings. A failure to read them is only a finding, because locks may work regardless.
@@ -101,7 +116,7 @@ async fn of_the_store(url: &str, tenure: &Tenure) -> Vec<Finding> {
         "sqlite" => file::examine(url),
         "etcd" | "etcds" => blocking(url, etcd::examine).await,
         "zk" | "zks" => blocking(url, zookeeper::examine).await,
-        "memory" => Ok(vec![Finding::error(
+        "memory" => Ok(vec![Level::Error.finding(
             "store",
             "memory: excludes only the tasks of one client",
             "Each process has a store of its own.",
@@ -110,7 +125,7 @@ async fn of_the_store(url: &str, tenure: &Tenure) -> Vec<Finding> {
         _ => blocking(url, redis::examine).await,
     };
     found.unwrap_or_else(|error| {
-        vec![Finding::note(
+        vec![Level::Note.finding(
             "settings",
             format!("they could not be read: {error}"),
             "Locks work without that right, but the settings that they depend on were not checked.",

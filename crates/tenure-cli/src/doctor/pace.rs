@@ -6,7 +6,7 @@ use hdrhistogram::Histogram;
 use rand::Rng;
 use tenure::{Error, ErrorKind, Tenure};
 
-use super::finding::Finding;
+use super::finding::{Finding, Level};
 
 /// For how long it is measured.
 const SPAN: Duration = Duration::from_secs(2);
@@ -36,9 +36,9 @@ pub(super) async fn measure(tenure: &Tenure, findings: &mut Vec<Finding>) -> Res
             // No other client knows the key, so this hold is left from a lost reply.
             Ok(None) => continue,
             Err(error) if error.kind() == ErrorKind::Denied => {
-                findings.push(Finding::error(
+                findings.push(Level::Error.finding(
                     "rights",
-                    error.to_string(),
+                    error,
                     "This user may connect, and may not use the lock by which the pace is measured.",
                     "Grant what the engine's page lists under Rights, also for keys that begin with tenure-doctor/.",
                 ));
@@ -81,7 +81,7 @@ impl Pace {
             self.typical, self.slow, self.slowest
         );
         Some(if term < self.shortest_term {
-            Finding::error(
+            Level::Error.finding(
                 "term",
                 format!("{found}, and should not be below {:?}", self.shortest_term),
                 "Leases will be lost though nothing is broken.",
@@ -95,7 +95,6 @@ impl Pace {
 
 #[cfg(test)]
 mod tests {
-    use super::super::finding::Level;
     use super::*;
 
     #[test]

@@ -1,6 +1,5 @@
 //! Redis: one server, the primary of sentinels, a cluster, or servers that vote.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use tenure::engine::Url;
@@ -8,8 +7,9 @@ use tenure_testkit::raw::{Raw, Value};
 
 use super::Result;
 use super::clock::Reading;
-use super::finding::{Finding, NEARLY};
-use super::server::{Server, Stream};
+use super::finding::{Finding, Level, NEARLY};
+use super::server::{SOCKET, Server, Stream};
+use super::settings::Settings;
 
 /// The versions that are tested, as `docs/reference.md` has them.
 const TESTED: [(&str, &str); 7] = [
@@ -36,18 +36,18 @@ enum Form {
 type Connection = Raw<Box<dyn Stream>>;
 
 /// A reachable server, with its `INFO` and its settings.
-struct Node {
-    name: String,
+struct Node<'a> {
+    server: Server<'a>,
     connection: Connection,
-    info: BTreeMap<String, String>,
-    /// Settings; empty where they may not be read.
-    config: BTreeMap<String, String>,
+    info: Settings,
+    /// Empty where they may not be read.
+    config: Settings,
 }
 
 pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
     let url = Url::read(url)?;
-    if url.scheme == "redis+unix" {
-        let node = Node::open(&Server::Socket(url.path.clone().into()), &url)?;
+    if url.scheme == SOCKET {
+        let node = Node::open(&Server { host: url.path.clone(), port: 0, url: &url })?;
         return Ok(of_nodes(vec![node], Form::Alone, &url));
     }
     let form = match url.scheme.as_str() {
@@ -67,16 +67,16 @@ pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
     }
     let mut nodes = Vec::new();
     for server in servers {
-        match Node::open(&server, &url) {
+        match Node::open(&server) {
             Ok(node) => nodes.push(node),
-            Err(error) => findings.push(Finding::unreachable(format!("{}: {error}", server.address()))),
+            Err(error) => findings.push(Finding::unreachable(format!("{server}: {error}"))),
         }
     }
     findings.extend(of_nodes(nodes, form, &url));
     Ok(findings)
 }
 
-fn connect(server: &Server, user: Option<&str>, password: Option<&str>) -> Result<Connection> {
+fn connect(server: &Server<'_>, user: Option<&str>, password: Option<&str>) -> Result<Connection> {
     let mut connection = Raw::over(server.connect()?);
     match (user.filter(|user| !user.is_empty()), password) {
         (Some(user), Some(password)) => drop(connection.demand(&["AUTH", user, password])?),
@@ -87,30 +87,23 @@ fn connect(server: &Server, user: Option<&str>, password: Option<&str>) -> Resul
 }
 
 /// Parses a reply of alternating names and values.
-fn pairs(reply: Value) -> BTreeMap<String, String> {
-    reply.texts().chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect()
+fn pairs(reply: Value) -> Settings {
+    Settings(reply.texts().chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect())
 }
 
-impl Node {
-    fn open(server: &Server, url: &Url) -> Result<Node> {
-        let mut connection = connect(server, Some(&url.user), url.password.as_deref())?;
-        let info = connection.demand(&["INFO", "everything"])?.text().unwrap_or_default();
-        let info = info.lines().filter_map(|line| line.split_once(':'));
-        let info = info.map(|(name, value)| (name.to_owned(), value.trim().to_owned())).collect();
+/// Calls `ask` for one server after the other, until one answers. Fails with the last error.
+fn first_answer<'a, T>(servers: Vec<Server<'a>>, ask: impl Fn(&Server<'a>) -> Result<T>) -> Result<T> {
+    let (first, others) = servers.split_first().ok_or("no server is named")?;
+    others.iter().fold(ask(first), |answer, server| answer.or_else(|_| ask(server)))
+}
+
+impl<'a> Node<'a> {
+    fn open(server: &Server<'a>) -> Result<Node<'a>> {
+        let mut connection = connect(server, Some(&server.url.user), server.url.password.as_deref())?;
+        let info =
+            Settings::parse(&connection.demand(&["INFO", "everything"])?.text().unwrap_or_default(), ':');
         let config = pairs(connection.ask(&["CONFIG", "GET", "*"])?);
-        Ok(Node { name: server.address(), connection, info, config })
-    }
-
-    fn says(&self, name: &str) -> &str {
-        self.info.get(name).map_or("", String::as_str)
-    }
-
-    fn number(&self, name: &str) -> f64 {
-        self.says(name).parse().unwrap_or(0.0)
-    }
-
-    fn setting(&self, name: &str) -> &str {
-        self.config.get(name).map_or("", String::as_str)
+        Ok(Node { server: server.clone(), connection, info, config })
     }
 
     fn clock(&mut self) -> Result<Reading> {
@@ -123,38 +116,35 @@ impl Node {
 }
 
 /// Checks each node. If there are several, each finding names its node.
-fn of_nodes(mut nodes: Vec<Node>, form: Form, url: &Url) -> Vec<Finding> {
-    let before: Vec<_> = nodes.iter_mut().map(|server| server.clock().ok()).collect();
+fn of_nodes(mut nodes: Vec<Node<'_>>, form: Form, url: &Url) -> Vec<Finding> {
+    let before: Vec<_> = nodes.iter_mut().map(|node| node.clock().ok()).collect();
     let several = nodes.len() > 1;
     let mut findings = Vec::new();
-    for (server, before) in nodes.iter_mut().zip(before) {
+    for (node, before) in nodes.iter_mut().zip(before) {
         let mut found = vec![
-            of_version(server, form),
-            of_eviction(server),
-            of_persistence(server, form),
+            of_version(node, form),
+            of_eviction(node),
+            of_persistence(node, form),
             Finding::connections(
-                server.number("connected_clients"),
-                server.number("maxclients"),
+                node.info.number("connected_clients"),
+                node.info.number("maxclients"),
                 "Raise maxclients, or find out which client leaves connections open.",
             ),
         ];
-        found.extend(of_writes(server));
-        found.extend(of_replicas(server, form, url));
+        found.extend(of_writes(node));
+        found.extend(of_replicas(node, form, url));
         if let Some(before) = before {
             std::thread::sleep(before.wait());
-            found.extend(server.clock().ok().map(|after| before.judge(&after)));
+            found.extend(node.clock().ok().map(|after| before.judge(&after)));
         }
-        findings.extend(found.into_iter().map(|finding| match several {
-            true => finding.of(&server.name),
-            false => finding,
-        }));
+        findings.extend(found.into_iter().map(|finding| finding.of(&node.server, several)));
     }
     findings
 }
 
 fn of_transport(url: &Url) -> Finding {
     if url.is_secure().unwrap_or(false) && url.password.is_none() && !url.is_local() {
-        return Finding::warning(
+        return Level::Warning.finding(
             "line",
             "no password is needed",
             "Any client that reaches the server can free locks.",
@@ -164,39 +154,40 @@ fn of_transport(url: &Url) -> Finding {
     Finding::tls(url, "Use TLS (rediss://), or a private network.")
 }
 
-fn of_version(server: &Node, form: Form) -> Finding {
+fn of_version(node: &Node<'_>, form: Form) -> Finding {
     // Valkey also names the version of Redis that it is like.
-    let (like, valkey) = (server.says("redis_version"), server.says("valkey_version"));
+    let (like, valkey) = (node.info.text("redis_version"), node.info.text("valkey_version"));
     let found = if valkey.is_empty() { like.to_owned() } else { format!("Valkey {valkey}") };
     let (make, version) = if valkey.is_empty() { ("Redis", like) } else { ("Valkey", valkey) };
     let is_tested =
         |(name, tested): &(&str, &str)| make == *name && version.starts_with(&format!("{tested}."));
     let major = like.split('.').next().and_then(|major| major.parse().ok()).unwrap_or(0);
     match major {
-        ..7 if form == Form::Cluster => Finding::error(
+        ..7 if form == Form::Cluster => Level::Error.finding(
             "version",
             found,
             "Waiters are notified by sharded publish, which came with 7.0.",
             "Use Redis 7.0 or later.",
         ),
-        _ if TESTED.iter().any(is_tested) => Finding::ok("version", found),
-        _ => Finding::note(
-            "version",
-            found,
-            "This version is none of those that are tested.",
-            "Use one of those in the reference, or try it with tenure torture.",
-        ),
+        _ => Level::Note
+            .finding(
+                "version",
+                found,
+                "This version is none of those that are tested.",
+                "Use one of those in the reference, or try it with tenure torture.",
+            )
+            .unless(TESTED.iter().any(is_tested)),
     }
 }
 
-fn of_eviction(server: &Node) -> Finding {
-    let (limit, used) = (server.number("maxmemory"), server.number("used_memory"));
-    let policy = server.says("maxmemory_policy");
+fn of_eviction(node: &Node<'_>) -> Finding {
+    let (limit, used) = (node.info.number("maxmemory"), node.info.number("used_memory"));
+    let policy = node.info.text("maxmemory_policy");
     if limit == 0.0 {
         return Finding::ok("eviction", "memory has no limit, so nothing is evicted");
     }
     if policy != "noeviction" {
-        return Finding::error(
+        return Level::Error.finding(
             "eviction",
             format!("maxmemory-policy is {policy}"),
             "When memory is full the server deletes locks that are held, and gives them to others.",
@@ -204,7 +195,7 @@ fn of_eviction(server: &Node) -> Finding {
         );
     }
     match used / limit {
-        NEARLY.. => Finding::warning(
+        NEARLY.. => Level::Warning.finding(
             "eviction",
             format!("{:.0} % of maxmemory is used", used / limit * 100.0),
             "When it is full, no lock is granted any more.",
@@ -215,21 +206,21 @@ fn of_eviction(server: &Node) -> Finding {
 }
 
 /// What a restart costs.
-fn of_persistence(server: &Node, form: Form) -> Finding {
-    let (is_logged, synced) = (server.says("aof_enabled") == "1", server.setting("appendfsync"));
+fn of_persistence(node: &Node<'_>, form: Form) -> Finding {
+    let (is_logged, synced) = (node.info.text("aof_enabled") == "1", node.config.text("appendfsync"));
     match (is_logged, form) {
         (true, _) if synced == "always" => Finding::ok("persistence", "appendonly, appendfsync always"),
         (_, Form::Voters) => Finding::ok(
             "persistence",
             "a server that lost its last writes is noticed, and takes no part for the longest term (max_ttl)",
         ),
-        (true, _) => Finding::note(
+        (true, _) => Level::Note.finding(
             "persistence",
             format!("appendonly, appendfsync {}", if synced.is_empty() { "unknown" } else { synced }),
             "If the machine fails, the last second of grants may be lost: two may hold then, until the first renews.",
             "Set appendfsync always if that is too much, and let the resource check the token in any case.",
         ),
-        (false, _) => Finding::warning(
+        (false, _) => Level::Warning.finding(
             "persistence",
             "appendonly is off",
             "A restart loses all locks: other clients acquire them while their holders are still at work.",
@@ -238,50 +229,45 @@ fn of_persistence(server: &Node, form: Form) -> Finding {
     }
 }
 
-fn of_writes(server: &Node) -> Vec<Finding> {
-    let failed = |name| !matches!(server.says(name), "ok" | "");
+fn of_writes(node: &Node<'_>) -> Vec<Finding> {
+    let failed = |name| !matches!(node.info.text(name), "ok" | "");
     let mut found = Vec::new();
     if failed("aof_last_write_status")
-        || (failed("rdb_last_bgsave_status") && server.setting("stop-writes-on-bgsave-error") != "no")
+        || (failed("rdb_last_bgsave_status") && node.config.text("stop-writes-on-bgsave-error") != "no")
     {
-        found.push(Finding::error(
+        found.push(Level::Error.finding(
             "writes",
             "the server could not save its data the last time",
             "The server therefore refuses writes: no lock is granted.",
             "Look at its log and its disk.",
         ));
     }
-    if server.says("role") == "slave" {
-        found.push(Finding::error(
-            "role",
-            "this server is a replica",
-            "A replica accepts no writes.",
-            "Name the primary, or its sentinels (redis+sentinel://).",
-        ));
+    if node.info.text("role") == "slave" {
+        found.push(Finding::replica("Name the primary, or its sentinels (redis+sentinel://)."));
     }
     found
 }
 
 /// Replicas may take over without the last grants.
-fn of_replicas(server: &Node, form: Form, url: &Url) -> Option<Finding> {
-    let count = server.number("connected_slaves");
+fn of_replicas(node: &Node<'_>, form: Form, url: &Url) -> Option<Finding> {
+    let count = node.info.number("connected_slaves");
     let needed = url.parameter("min_replicas").is_some_and(|count| count != "0");
-    let refuses = !matches!(server.setting("min-replicas-to-write"), "" | "0");
+    let refuses = !matches!(node.config.text("min-replicas-to-write"), "" | "0");
     match (form, count > 0.0) {
-        (Form::Voters, true) => Some(Finding::warning(
+        (Form::Voters, true) => Some(Level::Warning.finding(
             "replicas",
-            format!("{count}"),
+            count,
             "A replica that takes over would vote again without knowing what was granted.",
             "Let servers that vote have no replicas.",
         )),
         (_, true) if needed => Some(Finding::ok("replicas", format!("{count}; grants wait for them"))),
-        (_, true) => Some(Finding::warning(
+        (_, true) => Some(Level::Warning.finding(
             "replicas",
             format!("{count}, and grants do not wait for them"),
             "A promoted replica may lack the last grants: two clients may then hold one lock.",
             "Say min_replicas=1 in the URL, and let the resource check the token.",
         )),
-        (Form::Sentinel | Form::Cluster, false) => Some(Finding::warning(
+        (Form::Sentinel | Form::Cluster, false) => Some(Level::Warning.finding(
             "replicas",
             if refuses { "none, so it refuses writes" } else { "none" },
             "No replica can take over when this server fails.",
@@ -292,80 +278,55 @@ fn of_replicas(server: &Node, form: Form, url: &Url) -> Option<Finding> {
 }
 
 /// Asks the sentinels for the primary, and looks at how many there are.
-fn primary(url: &Url, findings: &mut Vec<Finding>) -> Result<Server> {
+fn primary<'a>(url: &'a Url, findings: &mut Vec<Finding>) -> Result<Server<'a>> {
     let master = url.parameter("master").ok_or("the URL names no master")?;
-    let mut last = "no sentinel is named".into();
-    for server in Server::all_of(url, 26379)? {
-        let (user, password) = (url.parameter("sentinel_user"), url.parameter("sentinel_password"));
-        let asked = connect(&server, user, password)
-            .and_then(|mut sentinel| Ok(pairs(sentinel.demand(&["SENTINEL", "MASTER", master])?)));
-        let reply = match asked {
-            Ok(reply) => reply,
-            Err(error) => {
-                last = error;
-                continue;
-            }
-        };
-        let number = |name: &str| reply.get(name).and_then(|value| value.parse::<u32>().ok()).unwrap_or(0);
-        let (all, quorum) = (number("num-other-sentinels") + 1, number("quorum"));
-        findings.push(match all {
-            3.. if quorum * 2 > all => Finding::ok("sentinels", format!("{all}, {quorum} decide")),
-            3.. => Finding::warning(
-                "sentinels",
-                format!("{quorum} of {all} decide that the primary is dead"),
-                "A few that are cut off can call for a new one without need.",
-                "Set a quorum of more than half.",
-            ),
-            _ => Finding::warning(
-                "sentinels",
-                format!("{all}"),
-                "When one of them fails, no replica takes over.",
-                "Use three, on machines of their own.",
-            ),
-        });
-        let host = reply.get("ip").map_or("", String::as_str);
-        return Ok(Server::at(host, u16::try_from(number("port"))?, url));
-    }
-    Err(last)
+    let reply = first_answer(Server::all_of(url, 26379)?, |server| {
+        let mut sentinel =
+            connect(server, url.parameter("sentinel_user"), url.parameter("sentinel_password"))?;
+        Ok(pairs(sentinel.demand(&["SENTINEL", "MASTER", master])?))
+    })?;
+    let number = |name: &str| reply.get::<u32>(name).unwrap_or(0);
+    let (all, quorum) = (number("num-other-sentinels") + 1, number("quorum"));
+    findings.push(match all {
+        3.. if quorum * 2 > all => Finding::ok("sentinels", format!("{all}, {quorum} decide")),
+        3.. => Level::Warning.finding(
+            "sentinels",
+            format!("{quorum} of {all} decide that the primary is dead"),
+            "A few that are cut off can call for a new one without need.",
+            "Set a quorum of more than half.",
+        ),
+        _ => Level::Warning.finding(
+            "sentinels",
+            all,
+            "When one of them fails, no replica takes over.",
+            "Use three, on machines of their own.",
+        ),
+    });
+    Ok(Server { host: reply.text("ip").to_owned(), port: u16::try_from(number("port"))?, url })
 }
 
 /// Asks a node of a cluster for all primaries, and looks at its state.
-fn primaries(url: &Url, findings: &mut Vec<Finding>) -> Result<Vec<Server>> {
-    let mut last = "no node is named".into();
-    for (host, port) in &url.servers(6379)? {
-        let mut node = match Node::open(&Server::at(host, *port, url), url) {
-            Ok(node) => node,
-            Err(error) => {
-                last = error;
-                continue;
-            }
-        };
-        let reply = node.connection.demand(&["CLUSTER", "INFO"])?.text().unwrap_or_default();
-        let says = |name: &str| reply.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        findings.push(match (says("cluster_state"), says("cluster_slots_ok")) {
-            (Some("ok"), Some("16384")) => Finding::ok("cluster", "all slots are served"),
-            (state, slots) => Finding::error(
-                "cluster",
-                format!("state {}, {} of 16384 slots are served", state.unwrap_or("?"), slots.unwrap_or("?")),
-                "Locks whose slots are not served cannot be had.",
-                "See redis-cli --cluster check.",
-            ),
-        });
-        let nodes = node.connection.demand(&["CLUSTER", "NODES"])?.text().unwrap_or_default();
-        let found: Vec<(String, u16)> =
-            nodes.lines().filter_map(|line| primary_of_a_line(line, host)).collect();
-        findings.push(match found.len() {
-            3.. => Finding::ok("primaries", format!("{}", found.len())),
-            count => Finding::warning(
-                "primaries",
-                format!("{count}"),
-                "When one fails, the others are no majority that could promote its replica.",
-                "Use three or more.",
-            ),
-        });
-        return Ok(found.iter().map(|(host, port)| Server::at(host, *port, url)).collect());
-    }
-    Err(last)
+fn primaries<'a>(url: &'a Url, findings: &mut Vec<Finding>) -> Result<Vec<Server<'a>>> {
+    let mut node = first_answer(Server::all_of(url, 6379)?, Node::open)?;
+    let reply =
+        Settings::parse(&node.connection.demand(&["CLUSTER", "INFO"])?.text().unwrap_or_default(), ':');
+    let says = |name: &str| reply.0.get(name).map_or("?", String::as_str);
+    findings.push(match (says("cluster_state"), says("cluster_slots_ok")) {
+        ("ok", "16384") => Finding::ok("cluster", "all slots are served"),
+        (state, slots) => Level::Error.finding(
+            "cluster",
+            format!("state {state}, {slots} of 16384 slots are served"),
+            "Locks whose slots are not served cannot be had.",
+            "See redis-cli --cluster check.",
+        ),
+    });
+    let nodes = node.connection.demand(&["CLUSTER", "NODES"])?.text().unwrap_or_default();
+    let found: Vec<_> = nodes.lines().filter_map(|line| primary_of_a_line(line, &node.server.host)).collect();
+    let why = "When one fails, the others are no majority that could promote its replica.";
+    findings.push(
+        Level::Warning.finding("primaries", found.len(), why, "Use three or more.").unless(found.len() >= 3),
+    );
+    Ok(found.into_iter().map(|(host, port)| Server { host, port, url }).collect())
 }
 
 /// The address of a primary with slots in a line of `CLUSTER NODES`. A node may leave out the host by which it was reached.
@@ -386,7 +347,7 @@ fn of_voters(servers: &[(String, u16)]) -> Finding {
     hosts.sort_unstable();
     hosts.dedup();
     if hosts.len() < count {
-        return Finding::warning(
+        return Level::Warning.finding(
             "voters",
             format!("{count} servers on {} machines", hosts.len()),
             "Those on one machine fail together, and their clocks step together.",
@@ -394,9 +355,9 @@ fn of_voters(servers: &[(String, u16)]) -> Finding {
         );
     }
     match count % 2 {
-        0 => Finding::note(
+        0 => Level::Note.finding(
             "voters",
-            format!("{count}"),
+            count,
             "An even number outlives no more failures than one server less.",
             "Take one away, or add one.",
         ),

@@ -1,64 +1,56 @@
 //! The servers of a URL, and blocking connections to them.
 
+use std::fmt;
 use std::io::{Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
 
 use tenure::engine::Url;
 use tenure::engine::tls_settings;
 use tenure_testkit::raw::tls::secure_with;
 
 use super::{PATIENCE, Result};
+use crate::engine_url::address;
+
+/// The scheme whose path is a Unix socket.
+pub(super) const SOCKET: &str = "redis+unix";
 
 /// Plain, or over TLS.
 pub(super) trait Stream: Read + Write {}
 impl<T: Read + Write> Stream for T {}
 
-pub(super) enum Server {
-    Tcp {
-        host: String,
-        port: u16,
-        /// Determines whether and how TLS is used.
-        url: Box<Url>,
-    },
-    Socket(PathBuf),
+#[derive(Clone)]
+pub(super) struct Server<'a> {
+    /// Or the path of a socket.
+    pub(super) host: String,
+    pub(super) port: u16,
+    /// Determines whether and how TLS is used. A server that the URL does not name is reached as those that it names.
+    pub(super) url: &'a Url,
 }
 
-impl Server {
-    pub(super) fn all_of(url: &Url, usual_port: u16) -> Result<Vec<Server>> {
-        Ok(url.servers(usual_port)?.iter().map(|(host, port)| Server::at(host, *port, url)).collect())
-    }
-
-    /// A server that the URL does not name, reached as those that it names.
-    pub(super) fn at(host: &str, port: u16, url: &Url) -> Server {
-        Server::Tcp { host: host.to_owned(), port, url: Box::new(url.clone()) }
-    }
-
-    /// `host:port`, or the path of a socket.
-    pub(super) fn address(&self) -> String {
-        match self {
-            Server::Tcp { host, port, .. } if host.contains(':') => format!("[{host}]:{port}"),
-            Server::Tcp { host, port, .. } => format!("{host}:{port}"),
-            Server::Socket(path) => path.display().to_string(),
-        }
+impl<'a> Server<'a> {
+    pub(super) fn all_of(url: &'a Url, usual_port: u16) -> Result<Vec<Server<'a>>> {
+        Ok(url.servers(usual_port)?.into_iter().map(|(host, port)| Server { host, port, url }).collect())
     }
 
     pub(super) fn connect(&self) -> Result<Box<dyn Stream>> {
-        let (host, port, url) = match self {
-            Server::Tcp { host, port, url } => (host, *port, url),
-            Server::Socket(path) => {
-                let stream = UnixStream::connect(path)?;
-                stream.set_read_timeout(Some(PATIENCE))?;
-                return Ok(Box::new(stream));
-            }
-        };
-        let stream = dial(host, port)?;
+        if self.url.scheme == SOCKET {
+            let stream = UnixStream::connect(&self.host)?;
+            stream.set_read_timeout(Some(PATIENCE))?;
+            return Ok(Box::new(stream));
+        }
+        let stream = dial(&self.host, self.port)?;
         stream.set_read_timeout(Some(PATIENCE))?;
-        match tls_settings(url)? {
-            Some(settings) => Ok(Box::new(secure_with(stream, host, settings)?)),
+        match tls_settings(self.url)? {
+            Some(settings) => Ok(Box::new(secure_with(stream, &self.host, settings)?)),
             None => Ok(Box::new(stream)),
         }
+    }
+}
+
+impl fmt::Display for Server<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&address(&self.host, self.port))
     }
 }
 

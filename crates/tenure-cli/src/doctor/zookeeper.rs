@@ -6,8 +6,9 @@ use tenure::engine::Url;
 use tenure_testkit::raw::zookeeper::{Zk, word_over};
 
 use super::Result;
-use super::finding::Finding;
+use super::finding::{Finding, Level, NEARLY};
 use super::server::{Server, Stream};
+use super::settings::Settings;
 
 /// What the tests run on.
 const TESTED: [&str; 2] = ["3.8", "3.9"];
@@ -15,7 +16,6 @@ const TESTED: [&str; 2] = ["3.8", "3.9"];
 const LONG_REQUEST: usize = 1_000_000;
 /// Of each directory's numbers for entries, 2^31, so many are given out until locks are refused.
 const MOST_ENTRIES: f64 = 2e9;
-const NEARLY: f64 = 0.9;
 /// How many directories are looked at.
 const DIRECTORIES: usize = 1000;
 /// More empty directories than locks that were in use a moment ago would leave.
@@ -27,16 +27,15 @@ pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
     let several = url.servers(2181)?.len() > 1;
     let mut reached = None;
     for server in Server::all_of(&url, 2181)? {
-        let address = server.address();
         let found = match word(&server, "srvr") {
             Ok(reply) => {
                 let found = of_a_server(&server, &reply, several);
-                reached = reached.or(Some(server));
+                reached = reached.or(Some(server.clone()));
                 found
             }
-            Err(error) => vec![Finding::unreachable(error.to_string())],
+            Err(error) => vec![Finding::unreachable(error)],
         };
-        findings.extend(found.into_iter().map(|it| if several { it.of(&address) } else { it }));
+        findings.extend(found.into_iter().map(|finding| finding.of(&server, several)));
     }
     if let Some(server) = reached {
         findings.push(of_long_requests(&server)?);
@@ -47,20 +46,21 @@ pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
     Ok(findings)
 }
 
-fn word(server: &Server, word: &str) -> Result<String> {
+fn word(server: &Server<'_>, word: &str) -> Result<String> {
     Ok(word_over(server.connect()?, word)?)
 }
 
-fn session(server: &Server) -> Result<Zk<Box<dyn Stream>>> {
+fn session(server: &Server<'_>) -> Result<Zk<Box<dyn Stream>>> {
     Ok(Zk::begin(server.connect()?, Duration::from_secs(10))?)
 }
 
-fn of_a_server(server: &Server, reply: &str, several: bool) -> Vec<Finding> {
-    let says = |name: &str| reply.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-    let version = says("Zookeeper version:").and_then(|text| text.split(['-', ',']).next()).unwrap_or("?");
+fn of_a_server(server: &Server<'_>, reply: &str, several: bool) -> Vec<Finding> {
+    let reply = Settings::parse(reply, ':');
+    let version =
+        reply.0.get("Zookeeper version").and_then(|text| text.split(['-', ',']).next()).unwrap_or("?");
     let numbers: Vec<u32> = version.split('.').filter_map(|number| number.parse().ok()).collect();
     let mut found = vec![match numbers[..] {
-        [3, ..5, ..] | [3, 5, ..3] => Finding::warning(
+        [3, ..5, ..] | [3, 5, ..3] => Level::Warning.finding(
             "version",
             version,
             "Containers came with 3.5.3: directories of locks are never removed.",
@@ -68,8 +68,8 @@ fn of_a_server(server: &Server, reply: &str, several: bool) -> Vec<Finding> {
         ),
         _ => Finding::version(version, &TESTED),
     }];
-    if says("Mode:") == Some("standalone") && !several {
-        found.push(Finding::warning(
+    if reply.text("Mode") == "standalone" && !several {
+        found.push(Level::Warning.finding(
             "servers",
             "1, which stands alone",
             "When it fails, no lock can be had, and holders lose theirs.",
@@ -82,10 +82,10 @@ fn of_a_server(server: &Server, reply: &str, several: bool) -> Vec<Finding> {
 
 /// Which terms are possible.
 fn of_sessions(conf: &str) -> Finding {
-    let says = |name: &str| conf.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
-    let (tick, least, most) = (says("tickTime="), says("minSessionTimeout="), says("maxSessionTimeout="));
-    let (Some(tick), Some(least), Some(most)) = (tick, least, most) else {
-        return Finding::note(
+    let conf = Settings::parse(conf, '=');
+    let bounds = ["tickTime", "minSessionTimeout", "maxSessionTimeout"].map(|name| conf.get::<u64>(name));
+    let [Some(tick), Some(least), Some(most)] = bounds else {
+        return Level::Note.finding(
             "sessions",
             "the server does not report their bounds",
             "They bound the terms of locks.",
@@ -94,7 +94,7 @@ fn of_sessions(conf: &str) -> Finding {
     };
     let found = format!("from {:?} to {:?}", Duration::from_millis(least), Duration::from_millis(most));
     match least < tick * 2 {
-        true => Finding::error(
+        true => Level::Error.finding(
             "sessions",
             format!("{found}, with ticks of {tick} ms"),
             "Tenure takes half of the shortest session for a tick: holders believe for too long that they hold.",
@@ -105,12 +105,12 @@ fn of_sessions(conf: &str) -> Finding {
 }
 
 /// Asks for a node that cannot be there, by a long name.
-fn of_long_requests(server: &Server) -> Result<Finding> {
+fn of_long_requests(server: &Server<'_>) -> Result<Finding> {
     let mut zk = session(server)?;
     let name = format!("/{}", "x".repeat(LONG_REQUEST));
     Ok(match zk.node(&name) {
         Ok(_) => Finding::ok("jute.maxbuffer", "1 MB or more"),
-        Err(_) => Finding::warning(
+        Err(_) => Level::Warning.finding(
             "jute.maxbuffer",
             "less than 1 MB",
             "A key with many waiters cannot be listed any more: its locks stall.",
@@ -119,7 +119,7 @@ fn of_long_requests(server: &Server) -> Result<Finding> {
     })
 }
 
-fn of_directories(server: &Server, path: &str) -> Result<Vec<Finding>> {
+fn of_directories(server: &Server<'_>, path: &str) -> Result<Vec<Finding>> {
     let mut zk = session(server)?;
     let (mut most, mut fullest, mut empty, mut seen) = (0.0, String::new(), 0, 0);
     for name in zk.children(path)?.into_iter().take(DIRECTORIES) {
@@ -132,7 +132,7 @@ fn of_directories(server: &Server, path: &str) -> Result<Vec<Finding>> {
         }
     }
     let numbers = match most / MOST_ENTRIES {
-        NEARLY.. => Finding::warning(
+        NEARLY.. => Level::Warning.finding(
             "numbers",
             format!("{fullest:?} has had {most} entries"),
             "After two billion the server's numbers end, and its locks are refused.",
@@ -140,21 +140,17 @@ fn of_directories(server: &Server, path: &str) -> Result<Vec<Finding>> {
         ),
         _ => Finding::ok("numbers", format!("at most {most} of two billion are used")),
     };
-    let removed = match empty {
-        MANY_EMPTY.. => Finding::warning(
-            "containers",
-            format!("{empty} of {seen} directories are empty"),
-            "The servers should remove them a minute after their last use. They fill the memory of all.",
-            "See znode.container.checkIntervalMs, and whether all servers are 3.5.3 or later.",
-        ),
-        _ => Finding::ok("containers", format!("{empty} of {seen} directories are empty")),
-    };
-    Ok(vec![numbers, removed])
+    let removed = Level::Warning.finding(
+        "containers",
+        format!("{empty} of {seen} directories are empty"),
+        "The servers should remove them a minute after their last use. They fill the memory of all.",
+        "See znode.container.checkIntervalMs, and whether all servers are 3.5.3 or later.",
+    );
+    Ok(vec![numbers, removed.unless(empty < MANY_EMPTY)])
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::finding::Level;
     use super::*;
 
     #[test]

@@ -35,7 +35,7 @@ pub(super) struct Member {
 impl Crew {
     pub(super) fn start(url: &str, job: &Job, workers: usize) -> io::Result<Crew> {
         let folder = tempfile::Builder::new().prefix("tenure-torture-").tempdir()?;
-        job.write(folder.path())?;
+        std::fs::write(folder.path().join(worker::JOB), serde_json::to_vec(job)?)?;
         for key in 0..job.keys.len() {
             std::fs::create_dir(worker::protected(folder.path(), key))?;
         }
@@ -51,10 +51,7 @@ impl Crew {
     fn bear(&mut self) -> io::Result<Member> {
         let number = self.born;
         self.born += 1;
-        let (proxy, url) = match worker::by_proxy(&self.url)? {
-            Some((proxy, url)) => (Some(proxy), url),
-            None => (None, self.url.clone()),
-        };
+        let (proxy, url) = worker::by_proxy(&self.url)?;
         let clock = self.clock_of(number);
         std::fs::create_dir(&clock)?;
         set_clock(&clock, 0)?;
@@ -78,13 +75,13 @@ impl Crew {
         self.recorder.record_plain(client, what);
     }
 
-    pub(super) fn stop(&self, member: usize) -> io::Result<()> {
+    pub(super) fn pause(&self, member: usize) -> io::Result<()> {
         let Member { number, process, .. } = &self.members[member];
         self.note(*number, What::StandsStill);
         process.pause()
     }
 
-    pub(super) fn go_on(&self, member: usize) -> io::Result<()> {
+    pub(super) fn resume(&self, member: usize) -> io::Result<()> {
         let Member { number, process, .. } = &self.members[member];
         process.resume()?;
         self.note(*number, What::GoesOn);
@@ -112,9 +109,9 @@ impl Crew {
         set_clock(&self.clock_of(self.members[member].number), ahead)
     }
 
-    /// Requests all workers to exit, and waits. Returns a message if one failed or hung. Those left are killed on drop.
-    pub(super) async fn end(&mut self) -> io::Result<Option<String>> {
-        worker::stop(self.folder.path())?;
+    /// Requests all workers to exit, and waits. Fails if one failed or hung. Those left are killed on drop.
+    pub(super) async fn end(&mut self) -> io::Result<()> {
+        std::fs::write(self.folder.path().join(worker::STOP), "")?;
         let deadline = Instant::now() + GOODBYE;
         for Member { number, process, .. } in &mut self.members {
             let status = loop {
@@ -127,10 +124,10 @@ impl Crew {
             if !status.is_some_and(|status| status.success()) {
                 let log = std::fs::read_to_string(self.folder.path().join("log")).unwrap_or_default();
                 let last = log.lines().last().unwrap_or("it did not end").to_owned();
-                return Ok(Some(format!("worker {number} ended badly: {last}")));
+                return Err(io::Error::other(format!("worker {number} ended badly: {last}")));
             }
         }
-        Ok(None)
+        Ok(())
     }
 
     /// The events of all workers, and the faults.

@@ -69,27 +69,33 @@ struct Broken {
     until: Instant,
 }
 
-pub(super) struct Trouble {
+pub(super) struct Trouble<'a> {
+    servers: &'a [Box<dyn Server>],
     kinds: Vec<Fault>,
     random: StdRng,
-    term: Duration,
+    pub(super) term: Duration,
     now: Vec<Broken>,
     next: Instant,
     /// How often each was made.
     pub(super) made: BTreeMap<Fault, usize>,
 }
 
-impl Trouble {
-    pub(super) fn new(kinds: Vec<Fault>, seed: u64, term: Duration) -> Trouble {
+impl<'a> Trouble<'a> {
+    pub(super) fn new(
+        kinds: Vec<Fault>,
+        seed: u64,
+        term: Duration,
+        servers: &'a [Box<dyn Server>],
+    ) -> Trouble<'a> {
         let random = StdRng::seed_from_u64(seed);
         let made = kinds.iter().map(|kind| (*kind, 0)).collect();
-        Trouble { kinds, random, term, now: Vec::new(), next: Instant::now() + term / 2, made }
+        Trouble { servers, kinds, random, term, now: Vec::new(), next: Instant::now() + term / 2, made }
     }
 
     /// Mends what has lasted long enough, and breaks something else if it is time.
-    pub(super) fn step(&mut self, crew: &mut Crew, servers: &[Box<dyn Server>]) -> io::Result<()> {
+    pub(super) fn step(&mut self, crew: &mut Crew) -> io::Result<()> {
         let now = Instant::now();
-        self.mend(crew, servers, now)?;
+        self.mend(crew, now)?;
         if now < self.next {
             return Ok(());
         }
@@ -100,8 +106,8 @@ impl Trouble {
         if kind == Fault::Wipe && !is_rare {
             return Ok(());
         }
-        let victim = match hits_server && !servers.is_empty() {
-            true => Victim::Server(self.random.random_range(0..servers.len())),
+        let victim = match hits_server && !self.servers.is_empty() {
+            true => Victim::Server(self.random.random_range(0..self.servers.len())),
             false => Victim::Worker(self.worker(kind, crew)),
         };
         // A minority of the servers at a time, and nothing twice.
@@ -112,7 +118,7 @@ impl Trouble {
         if self.now.iter().any(taken) || self.now.len() > crew.members.len() / 3 {
             return Ok(());
         }
-        let lasts = self.begin(kind, victim, crew, servers)?;
+        let lasts = self.begin(kind, victim, crew)?;
         *self.made.entry(kind).or_default() += 1;
         self.now.push(Broken { kind, victim, until: now + lasts });
         Ok(())
@@ -135,13 +141,7 @@ impl Trouble {
     }
 
     /// Injects a fault, and returns its duration.
-    fn begin(
-        &mut self,
-        kind: Fault,
-        victim: Victim,
-        crew: &mut Crew,
-        servers: &[Box<dyn Server>],
-    ) -> io::Result<Duration> {
+    fn begin(&mut self, kind: Fault, victim: Victim, crew: &mut Crew) -> io::Result<Duration> {
         let mut within = |from: f64, to: f64| self.term.mul_f64(self.random.random_range(from..to));
         let lasts = match (kind, victim) {
             (Fault::Pause, Victim::Worker(_)) => within(1.05, 1.6),
@@ -155,15 +155,15 @@ impl Trouble {
             Victim::Server(server) => {
                 note(crew, format!("server {server}: {kind} for {lasts:?}"));
                 match kind {
-                    Fault::Pause => servers[server].stop()?,
-                    _ => servers[server].die(),
+                    Fault::Pause => self.servers[server].stop()?,
+                    _ => self.servers[server].die(),
                 }
             }
             Victim::Worker(worker) => {
                 let number = crew.members[worker].number;
                 note(crew, format!("worker {number}: {kind} for {lasts:?}"));
                 match (kind, &crew.members[worker].proxy) {
-                    (Fault::Pause, _) => crew.stop(worker)?,
+                    (Fault::Pause, _) => crew.pause(worker)?,
                     (Fault::Kill, _) => crew.replace(worker)?,
                     (Fault::Clock, _) => {
                         let ahead = if self.random.random_bool(0.5) { 3600 } else { -3600 };
@@ -183,16 +183,13 @@ impl Trouble {
         Ok(lasts)
     }
 
-    fn mend(&mut self, crew: &Crew, servers: &[Box<dyn Server>], now: Instant) -> io::Result<()> {
-        let (over, still): (Vec<_>, _) =
-            std::mem::take(&mut self.now).into_iter().partition(|broken| broken.until <= now);
-        self.now = still;
-        for Broken { kind, victim, .. } in over {
+    fn mend(&mut self, crew: &Crew, now: Instant) -> io::Result<()> {
+        for Broken { kind, victim, .. } in self.now.extract_if(.., |broken| broken.until <= now) {
             match (kind, victim) {
-                (Fault::Pause, Victim::Worker(worker)) => crew.go_on(worker)?,
-                (Fault::Pause, Victim::Server(server)) => servers[server].go_on()?,
-                (Fault::Kill, Victim::Server(server)) => servers[server].start_again(Data::Kept)?,
-                (Fault::Wipe, Victim::Server(server)) => servers[server].start_again(Data::Dropped)?,
+                (Fault::Pause, Victim::Worker(worker)) => crew.resume(worker)?,
+                (Fault::Pause, Victim::Server(server)) => self.servers[server].go_on()?,
+                (Fault::Kill, Victim::Server(server)) => self.servers[server].start_again(Data::Kept)?,
+                (Fault::Wipe, Victim::Server(server)) => self.servers[server].start_again(Data::Dropped)?,
                 (Fault::Clock, Victim::Worker(worker)) => crew.set_clock(worker, 0)?,
                 (_, Victim::Worker(worker)) => {
                     if let Some(proxy) = &crew.members[worker].proxy {
@@ -210,8 +207,8 @@ impl Trouble {
     }
 
     /// Nothing is broken any more.
-    pub(super) fn end(&mut self, crew: &Crew, servers: &[Box<dyn Server>]) -> io::Result<()> {
+    pub(super) fn end(&mut self, crew: &Crew) -> io::Result<()> {
         let last = self.now.iter().map(|broken| broken.until).max();
-        last.map_or(Ok(()), |last| self.mend(crew, servers, last))
+        last.map_or(Ok(()), |last| self.mend(crew, last))
     }
 }

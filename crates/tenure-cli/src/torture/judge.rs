@@ -342,7 +342,7 @@ fn around(all: &[Lease], violation: Option<Moment>) -> &[Lease] {
 
 /// Times are microseconds from the beginning.
 fn data(history: &History, leases: &[Lease], begun: Moment, violation: Option<Moment>) -> Value {
-    let micros = |at: Moment| u64::try_from(at.since(begun).as_micros()).unwrap_or(u64::MAX);
+    let micros = |at: Moment| micros(at.since(begun));
     let (mut names, mut ends): (Vec<String>, Vec<Vec<Moment>>) = Default::default();
     let bars: Vec<Value> = leases
         .iter()

@@ -81,8 +81,6 @@ servers!(RedisServer, EtcdServer, ZookeeperServer, PostgresServer, MariadbServer
 pub(super) struct Store {
     pub(super) url: String,
     pub(super) servers: Vec<Box<dyn Server>>,
-    /// Whether one of them may lose its data.
-    pub(super) outlives_wipes: bool,
     /// What else has to last as long.
     _rest: Option<Box<dyn Any>>,
 }
@@ -108,9 +106,7 @@ impl Local {
         if let Some(why) = self.missing() {
             return Err(why.into());
         }
-        let store = |url: String, servers| {
-            Ok(Store { url, servers, outlives_wipes: self == Local::Redlock, _rest: None })
-        };
+        let store = |url: String, servers| Ok(Store { url, servers, _rest: None });
         let at_all = |scheme: &str, servers: Vec<Box<dyn Server>>, parameters: &str| {
             let addrs: Vec<String> = servers.iter().map(|server| server.addr().to_string()).collect();
             store(format!("{scheme}://{}{parameters}", addrs.join(",")), servers)

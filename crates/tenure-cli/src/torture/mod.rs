@@ -175,18 +175,11 @@ async fn run_on(url: &str, store: Option<Store>, args: &Torture, signals: &mut S
     let keys = (0..args.keys).map(|key| format!("{own}{key}")).collect();
     let term_ms = u64::try_from(term.as_millis())?;
     let job = Job { keys, kinds: kinds_of_keys, term_ms, fenced: !args.without_fence };
-    let outlives_wipes = store.as_ref().is_some_and(|store| store.outlives_wipes);
-    let (kinds, spared) = what_can_be_broken(&args.faults, url, outlives_wipes);
-    let mut run = Run {
-        crew: Crew::start(url, &job, usize::from(args.workers))?,
-        trouble: Trouble::new(kinds, seed, term),
-        store,
-        term,
-        tenure: tenure.clone(),
-        own,
-    };
-    let ended = signals.interrupt(run.course(args.span)).await;
-    let Run { crew, trouble, store, own, .. } = run;
+    let (kinds, spared) = what_can_be_broken(&args.faults, url, args.local == Some(Local::Redlock));
+    let mut crew = Crew::start(url, &job, usize::from(args.workers))?;
+    let servers = store.as_ref().map_or(&[][..], |store| &store.servers);
+    let mut trouble = Trouble::new(kinds, seed, term, servers);
+    let ended = signals.interrupt(course(&mut crew, &mut trouble, args.span, &tenure, &own)).await;
     // End the workers first, so that the rows that they write meanwhile are removed too.
     drop(crew);
     if store.is_none()
@@ -265,54 +258,44 @@ fn name_of(value: &impl ValueEnum) -> String {
     value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
-struct Run {
-    crew: Crew,
-    trouble: Trouble,
-    store: Option<Store>,
-    term: Duration,
-    tenure: Tenure,
-    /// What all keys begin with.
-    own: String,
+/// Breaks things for a while, lets them heal, and lets all work in peace. `own`: what all keys begin with.
+async fn course(
+    crew: &mut Crew,
+    trouble: &mut Trouble<'_>,
+    span: Duration,
+    tenure: &Tenure,
+    own: &str,
+) -> Result<History> {
+    let (progress, over, mut shown) = (Progress::new(), Instant::now() + span, None);
+    while Instant::now() < over {
+        trouble.step(crew)?;
+        let left = over.saturating_duration_since(Instant::now()).as_secs();
+        if shown.replace(left) != Some(left) {
+            progress.show(&format!("{left} s to go; broken: {}", counted(&trouble.made)));
+        }
+        tokio::time::sleep(STEP).await;
+    }
+    progress.show("nothing is broken any more; all work on for a while");
+    trouble.end(crew)?;
+    // The leases of killed workers expire, and disconnected workers reconnect.
+    tokio::time::sleep(trouble.term * 2 + Duration::from_secs(1)).await;
+    crew.note(u32::MAX, What::Calm);
+    tokio::time::sleep(PEACE.max(span / 10)).await;
+    crew.end().await?;
+    progress.show("judging");
+    let holders = still_held(tenure, own, trouble.term).await?;
+    crew.note(u32::MAX, What::End { holders, waiters: 0, listeners: 0 });
+    Ok(crew.history()?)
 }
 
-impl Run {
-    /// Breaks things for a while, lets them heal, and lets all work in peace.
-    async fn course(&mut self, span: Duration) -> Result<History> {
-        let servers = self.store.as_ref().map_or(&[][..], |store| &store.servers);
-        let (progress, over, mut shown) = (Progress::new(), Instant::now() + span, None);
-        while Instant::now() < over {
-            self.trouble.step(&mut self.crew, servers)?;
-            let left = over.saturating_duration_since(Instant::now()).as_secs();
-            if shown != Some(left) {
-                shown = Some(left);
-                progress.show(&format!("{left} s to go; broken: {}", counted(&self.trouble.made)));
-            }
-            tokio::time::sleep(STEP).await;
+/// How many keys are still held when every term had its time.
+async fn still_held(tenure: &Tenure, own: &str, term: Duration) -> Result<usize> {
+    let deadline = Instant::now() + term * 2;
+    loop {
+        let held = tenure.held(own, 1000).await?.keys.len();
+        if held == 0 || Instant::now() > deadline {
+            return Ok(held);
         }
-        progress.show("nothing is broken any more; all work on for a while");
-        self.trouble.end(&self.crew, servers)?;
-        // The leases of killed workers expire, and disconnected workers reconnect.
-        tokio::time::sleep(self.term * 2 + Duration::from_secs(1)).await;
-        self.crew.note(u32::MAX, What::Calm);
-        tokio::time::sleep(PEACE.max(span / 10)).await;
-        if let Some(what) = self.crew.end().await? {
-            return Err(what.into());
-        }
-        progress.show("judging");
-        let holders = self.left().await?;
-        self.crew.note(u32::MAX, What::End { holders, waiters: 0, listeners: 0 });
-        Ok(self.crew.history()?)
-    }
-
-    /// How many keys are still held when every term had its time.
-    async fn left(&self) -> Result<usize> {
-        let deadline = Instant::now() + self.term * 2;
-        loop {
-            let held = self.tenure.held(&self.own, 1000).await?.keys.len();
-            if held == 0 || Instant::now() > deadline {
-                return Ok(held);
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

@@ -25,6 +25,9 @@ use crate::exit::{Exit, Failure};
 
 /// The variable that says where its proxy listens, if it has one.
 pub(super) const PROXY: &str = "TENURE_TORTURE_PROXY";
+/// The file with the [`Job`], and the one that makes the workers exit.
+pub(super) const JOB: &str = "job";
+pub(super) const STOP: &str = "stop";
 /// The interval and the number of connection attempts: a worker may start while its connections are cut.
 const AGAIN: Duration = Duration::from_millis(100);
 const TRIES: u32 = 600;
@@ -56,16 +59,6 @@ pub(super) struct Job {
     pub(super) fenced: bool,
 }
 
-impl Job {
-    pub(super) fn write(&self, folder: &Path) -> io::Result<()> {
-        std::fs::write(folder.join("job"), serde_json::to_vec(self)?)
-    }
-
-    fn read(folder: &Path) -> io::Result<Job> {
-        Ok(serde_json::from_slice(&std::fs::read(folder.join("job"))?)?)
-    }
-}
-
 /// Where a worker writes what it saw.
 pub(super) fn tape(folder: &Path, number: u32) -> PathBuf {
     folder.join(format!("worker-{number}"))
@@ -76,13 +69,8 @@ pub(super) fn protected(folder: &Path, key: usize) -> PathBuf {
     folder.join(format!("key-{key}"))
 }
 
-/// Creates the stop file, which makes the workers exit.
-pub(super) fn stop(folder: &Path) -> io::Result<()> {
-    std::fs::write(folder.join("stop"), "")
-}
-
 fn is_stopped(folder: &Path) -> bool {
-    folder.join("stop").exists()
+    folder.join(STOP).exists()
 }
 
 /// Works until the stop file exists, or the process is killed.
@@ -92,7 +80,7 @@ pub(crate) async fn work(WorkerArgs { folder, number }: WorkerArgs) -> Result<Ex
 }
 
 async fn work_on(folder: &Path, number: u32) -> Result<()> {
-    let job = Job::read(folder)?;
+    let job: Job = serde_json::from_slice(&std::fs::read(folder.join(JOB))?)?;
     let url = std::env::var("TENURE_URL")?;
     let mut tape = Journal::open(&tape(folder, number))?;
     let recorder = Recorder::of_process(number, move |event| {
@@ -148,27 +136,21 @@ impl Kind {
     }
 }
 
-/// A URL with its hosts apart.
-struct Parts<'a> {
-    before: &'a str,
-    servers: Vec<SocketAddr>,
-    after: &'a str,
-}
-
 /// Whether a proxy can break the connections to this store.
 pub(super) fn can_be_broken(url: &str) -> bool {
-    is_dialed(url) || parts(url).is_some()
+    is_dialed(url) || servers(url).is_some()
 }
 
-/// A new proxy, and the URL with which [`connect`] gets to the same store through it.
-pub(super) fn by_proxy(url: &str) -> io::Result<Option<(Proxy, String)>> {
+/// A new proxy, if the store allows one, and the URL with which [`connect`] gets to the same store through it.
+pub(super) fn by_proxy(url: &str) -> io::Result<(Option<Proxy>, String)> {
     if is_dialed(url) {
-        return Ok(Some((Proxy::to_anywhere(Opaque)?, url.to_owned())));
+        return Ok((Some(Proxy::to_anywhere(Opaque)?), url.to_owned()));
     }
-    let Some(Parts { before, servers, after }) = parts(url) else { return Ok(None) };
+    let Some(servers) = servers(url) else { return Ok((None, url.to_owned())) };
+    let (before, _, after) = around_hosts(url);
     let proxy = Proxy::in_front_of(&servers, Opaque)?;
     let hosts: Vec<String> = proxy.addresses().iter().map(SocketAddr::to_string).collect();
-    Ok(Some((proxy, format!("{before}{}{after}", hosts.join(",")))))
+    Ok((Some(proxy), format!("{before}{}{after}", hosts.join(","))))
 }
 
 /// Connects a worker. `proxy`: where its own one listens.
@@ -191,17 +173,18 @@ fn is_dialed(url: &str) -> bool {
     url.starts_with("redis") && !url.starts_with("redis+unix:") || url.starts_with("redlock")
 }
 
-fn parts(url: &str) -> Option<Parts<'_>> {
+/// The servers of a URL in which a proxy can take their place.
+fn servers(url: &str) -> Option<Vec<SocketAddr>> {
     let (scheme, _) = url.split_once("://")?;
     let (_, port) = PORTS.iter().find(|(known, _)| *known == scheme)?;
-    let (before, hosts, after) = around_hosts(url);
     // An unknown host name is left for the engine to report.
     let address = |host: &str| {
         let has_port = host.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
         let address = if has_port { host.to_owned() } else { format!("{host}:{port}") };
         address.to_socket_addrs().ok()?.find(SocketAddr::is_ipv4).or(address.to_socket_addrs().ok()?.next())
     };
-    Some(Parts { before, servers: hosts.split(',').map(address).collect::<Option<_>>()?, after })
+    let (_, hosts, _) = around_hosts(url);
+    hosts.split(',').map(address).collect()
 }
 
 #[cfg(test)]
@@ -210,9 +193,9 @@ mod tests {
 
     #[test]
     fn hosts_are_found_in_urls() {
-        let parts = parts("etcd://u:p@127.0.0.1,127.0.0.2:7000/2?prefix=a").unwrap();
-        assert_eq!((parts.before, parts.after), ("etcd://u:p@", "/2?prefix=a"));
-        let addresses: Vec<String> = parts.servers.iter().map(SocketAddr::to_string).collect();
+        let url = "etcd://u:p@127.0.0.1,127.0.0.2:7000/2?prefix=a";
+        assert_eq!(around_hosts(url), ("etcd://u:p@", "127.0.0.1,127.0.0.2:7000", "/2?prefix=a"));
+        let addresses: Vec<String> = servers(url).unwrap().iter().map(SocketAddr::to_string).collect();
         assert_eq!(addresses, ["127.0.0.1:2379", "127.0.0.2:7000"]);
         for (url, breaks) in [
             ("rediss+cluster://db.example:7000", true),

@@ -44,6 +44,8 @@ mod session;
 mod signals;
 mod streams;
 #[cfg(feature = "lab")]
+mod times;
+#[cfg(feature = "lab")]
 mod torture;
 mod wanted;
 mod who;

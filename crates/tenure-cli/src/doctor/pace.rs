@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use hdrhistogram::Histogram;
 use rand::Rng;
 use tenure::{Error, ErrorKind, Tenure};
 
 use super::finding::{Finding, Level};
+use crate::times::Times;
 
 /// For how long it is measured.
 const SPAN: Duration = Duration::from_secs(2);
@@ -27,7 +27,7 @@ pub(super) struct Pace {
 /// Takes and releases one lock again and again. What a user of locks may not do is a finding.
 pub(super) async fn measure(tenure: &Tenure, findings: &mut Vec<Finding>) -> Result<Pace, Error> {
     let lock = tenure.mutex(format!("tenure-doctor/{:08x}", rand::rng().random::<u32>()));
-    let mut times = Histogram::<u64>::new(3).unwrap_or_else(|_| unreachable!("three digits can be kept"));
+    let mut times = Times::default();
     let begun = Instant::now();
     while begun.elapsed() < SPAN {
         let asked = Instant::now();
@@ -46,21 +46,15 @@ pub(super) async fn measure(tenure: &Tenure, findings: &mut Vec<Finding>) -> Res
             }
             Err(error) => return Err(error),
         };
-        record(&mut times, asked.elapsed());
+        times.record(asked.elapsed());
         let asked = Instant::now();
         let _ = lease.release().await?;
-        record(&mut times, asked.elapsed());
+        times.record(asked.elapsed());
     }
-    let at = |quantile| Duration::from_micros(times.value_at_quantile(quantile));
-    let (typical, slow, slowest) = (at(0.5), at(0.99), at(1.0));
+    let [typical, slow, slowest] = times.quantiles();
     let needed = (slow * ROUNDTRIPS_IN_A_TERM).max(slowest * PAUSES_IN_A_TERM);
     let shortest_term = rounded_up(needed.max(tenure.promises().shortest_term));
     Ok(Pace { typical, slow, slowest, shortest_term })
-}
-
-fn record(times: &mut Histogram<u64>, time: Duration) {
-    // The histogram resizes itself.
-    let _ = times.record(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
 }
 
 /// To tenths of a second, and above ten seconds to seconds.

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tenure::engine::Mode;
@@ -19,6 +18,7 @@ use tenure_testkit::work::longest_term;
 
 use super::{Result, counted};
 use crate::exit::{Exit, Failure};
+use crate::times::{Times, micros};
 
 const TEMPLATE: &str = include_str!("page.html");
 /// More bars than this make browsers slow.
@@ -101,6 +101,7 @@ impl About {
 }
 
 /// Figures of a history.
+#[derive(Default)]
 struct Seen {
     turns: usize,
     failed: usize,
@@ -109,27 +110,15 @@ struct Seen {
     told_before: Vec<Duration>,
     accepted: usize,
     refused: usize,
-    waits: Histogram<u64>,
-    hand_overs: Histogram<u64>,
+    waits: Times,
+    hand_overs: Times,
     /// The longest wait among the acquires that began after the last fault had ended.
     longest_calm: Duration,
 }
 
 impl Seen {
     fn in_history(history: &History) -> Seen {
-        // Three digits are enough, and grow with what is recorded.
-        let times = || Histogram::new(3).unwrap_or_else(|_| unreachable!("three digits can be kept"));
-        let mut seen = Seen {
-            turns: 0,
-            failed: 0,
-            told: 0,
-            told_before: Vec::new(),
-            accepted: 0,
-            refused: 0,
-            waits: times(),
-            hand_overs: times(),
-            longest_calm: Duration::ZERO,
-        };
+        let mut seen = Seen::default();
         let events = history.events();
         let calm = events.iter().position(|event| event.what == What::Calm).unwrap_or(events.len());
         for event in events {
@@ -147,14 +136,14 @@ impl Seen {
             let asked = events[lease.asked_at].at;
             let waited = lease.acquired.since(asked);
             seen.turns += 1;
-            record(&mut seen.waits, waited);
+            seen.waits.record(waited);
             if lease.asked_at > calm {
                 seen.longest_calm = seen.longest_calm.max(waited);
             }
             // A hand-over: this client was already waiting when the previous holder released.
             let before = given_back.get(&lease.key).copied().flatten();
             if let Some(before) = before.filter(|before| *before > asked && lease.mode == Mode::Exclusive) {
-                record(&mut seen.hand_overs, lease.acquired.since(before));
+                seen.hand_overs.record(lease.acquired.since(before));
             }
             if let Some(told) = lease.told {
                 seen.told += 1;
@@ -196,15 +185,6 @@ impl Seen {
     }
 }
 
-/// The histogram resizes itself. A value beyond its bounds is dropped.
-fn record(times: &mut Histogram<u64>, time: Duration) {
-    let _ = times.record(micros(time));
-}
-
-fn micros(span: Duration) -> u64 {
-    u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
-}
-
 /// Judges a run and prints the result. Also writes the HTML page, if requested.
 pub(super) fn show(about: &About, history: &History, json: bool, page: Option<&Path>) -> Result<Exit> {
     let verdict = verdict_on(history, &about.expectations());
@@ -226,7 +206,7 @@ struct Report<'a> {
 
 impl Report<'_> {
     /// What was measured, and its name.
-    fn times(&self) -> [(&'static str, &Histogram<u64>); 2] {
+    fn times(&self) -> [(&'static str, &Times); 2] {
         [("to wait", &self.seen.waits), ("from a release to the waiter's grant", &self.seen.hand_overs)]
     }
 
@@ -245,8 +225,8 @@ impl Report<'_> {
         }
         let _ = writeln!(text, "\n  {:<46}  p50, p99, longest", "time");
         for (name, times) in self.times() {
-            let at = |quantile| Duration::from_micros(times.value_at_quantile(quantile));
-            let _ = writeln!(text, "  {name:<46}  {:.1?}, {:.1?}, {:.1?}", at(0.5), at(0.99), at(1.0));
+            let [p50, p99, longest] = times.quantiles();
+            let _ = writeln!(text, "  {name:<46}  {p50:.1?}, {p99:.1?}, {longest:.1?}");
         }
         let _ = match &self.verdict {
             Verdict::Sound => writeln!(text, "\nAll that was promised held."),
@@ -258,10 +238,9 @@ impl Report<'_> {
 
     /// One object.
     fn json(&self) -> String {
-        let times = |times: &Histogram<u64>| {
-            json!({
-                "p50_us": times.value_at_quantile(0.5), "p99_us": times.value_at_quantile(0.99), "max_us": times.max(),
-            })
+        let times = |times: &Times| {
+            let [p50, p99, longest] = times.quantiles().map(micros);
+            json!({ "p50_us": p50, "p99_us": p99, "max_us": longest })
         };
         let seen = &self.seen;
         let object = json!({
@@ -398,9 +377,9 @@ fn troubles(history: &History, micros: impl Fn(Moment) -> u64) -> (Vec<Value>, V
 }
 
 /// How often it took how long: a bar up to 1, 2, 5, 10, 20 … microseconds.
-fn distribution(name: &str, times: &Histogram<u64>) -> String {
+fn distribution(name: &str, times: &Times) -> String {
     let mut counts: Vec<(u64, u64)> = Vec::new();
-    for value in times.iter_recorded() {
+    for value in times.0.iter_recorded() {
         let (upper, count) = (round_above(value.value_iterated_to()), value.count_since_last_iteration());
         match counts.last_mut() {
             Some((last, all)) if *last == upper => *all += count,
@@ -408,13 +387,10 @@ fn distribution(name: &str, times: &Histogram<u64>) -> String {
         }
     }
     let most = counts.iter().map(|(_, count)| *count).max().unwrap_or(1);
-    let at = |quantile| Duration::from_micros(times.value_at_quantile(quantile));
+    let [p50, p99, longest] = times.quantiles();
     let mut table = format!(
-        "<p>The time {}: half within {:.1?}, 99 of 100 within {:.1?}, the longest {:.1?}.</p><table>",
-        escaped(name),
-        at(0.5),
-        at(0.99),
-        at(1.0)
+        "<p>The time {}: half within {p50:.1?}, 99 of 100 within {p99:.1?}, the longest {longest:.1?}.</p><table>",
+        escaped(name)
     );
     for (upper, count) in counts {
         let (upper, width) = (Duration::from_micros(upper), count * 100 / most);

@@ -45,31 +45,14 @@ impl UrlArgs {
     }
 }
 
-/// Where a URL came from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Source {
-    Option,
-    Variable,
-    File,
-    /// None was named: a file of the user's own.
-    Default,
-}
-
-impl fmt::Display for Source {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Source::Option => "--engine",
-            Source::Variable => "TENURE_URL",
-            Source::File => "TENURE_URL_FILE",
-            Source::Default => "the state folder",
-        })
-    }
-}
+/// The source of a URL that was passed as an argument.
+pub(crate) const OPTION: &str = "--engine";
 
 /// The engine's URL. It may hold a password, so it is never shown as it is.
 pub(crate) struct EngineUrl {
     url: String,
-    pub(crate) source: Source,
+    /// Where it came from, for messages.
+    pub(crate) source: &'static str,
 }
 
 impl EngineArgs {
@@ -81,13 +64,16 @@ impl EngineArgs {
     /// user's state directory.
     fn first_named(&self) -> Result<EngineUrl, String> {
         if let Some(url) = &self.engine {
-            return checked(url.clone(), Source::Option);
+            return checked(url.clone(), OPTION);
         }
         if let Some(url) = variable("TENURE_URL")? {
-            return checked(url, Source::Variable);
+            return checked(url, "TENURE_URL");
         }
         if let Some(path) = variable("TENURE_URL_FILE")? {
-            return checked(tenure::url_in_file(&path).map_err(|error| error.to_string())?, Source::File);
+            return checked(
+                tenure::url_in_file(&path).map_err(|error| error.to_string())?,
+                "TENURE_URL_FILE",
+            );
         }
         // A secret that is missing would give each machine a lock of its own.
         if let Some(name) = EngineArgs::in_environment() {
@@ -96,7 +82,7 @@ impl EngineArgs {
             ));
         }
         let url = sqlite::url_of(&state_folder()?.join("locks.sqlite"));
-        Ok(EngineUrl { url, source: Source::Default })
+        Ok(EngineUrl { url, source: "the state folder" })
     }
 
     /// The variable that is meant to name an engine, if one is set.
@@ -174,7 +160,7 @@ impl EngineUrl {
     }
 }
 
-fn checked(url: String, source: Source) -> Result<EngineUrl, String> {
+fn checked(url: String, source: &'static str) -> Result<EngineUrl, String> {
     let url = tenure::spelled(url.trim());
     if url.is_empty() {
         return Err(format!("{source} holds no URL"));
@@ -234,7 +220,7 @@ mod tests {
             ("secret", "(a URL without a scheme)"),
         ];
         for (url, shown) in table {
-            let url = EngineUrl { url: url.to_owned(), source: Source::Option };
+            let url = EngineUrl { url: url.to_owned(), source: OPTION };
             assert_eq!(url.to_string(), shown);
         }
     }
@@ -247,13 +233,13 @@ mod tests {
             ("postgresql://h/d?connections=4&ttl=5s", "postgresql://h/d?connections=4&ttl=5s"),
             ("redis://h", "redis://h"),
         ] {
-            assert_eq!(EngineUrl { url: url.to_owned(), source: Source::Option }.for_one_lock(), asked);
+            assert_eq!(EngineUrl { url: url.to_owned(), source: OPTION }.for_one_lock(), asked);
         }
     }
 
     #[test]
     fn white_space_around_a_url_is_no_part_of_it() {
-        assert_eq!(checked(" memory:\n".to_owned(), Source::File).unwrap().secret(), "memory:");
-        assert!(checked(" \n".to_owned(), Source::File).is_err());
+        assert_eq!(checked(" memory:\n".to_owned(), "TENURE_URL_FILE").unwrap().secret(), "memory:");
+        assert!(checked(" \n".to_owned(), "TENURE_URL_FILE").is_err());
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tenure::{ErrorKind, Key, Moment, Tenure};
 use tokio::time;
 
-use crate::engine_url::{EngineArgs, EngineUrl, Source, UrlArgs};
+use crate::engine_url::{EngineArgs, EngineUrl, OPTION, UrlArgs};
 use crate::exit::{Exit, Failure};
 use crate::signals::Signals;
 use crate::{duration, say};
@@ -71,7 +71,7 @@ impl Session {
 
     async fn connect(address: String, url: EngineUrl, mut patience: Patience) -> Result<Session, Failure> {
         // A user who passed no URL needs to know where a wrong one came from.
-        let from = if url.source == Source::Option { String::new() } else { format!("{}: ", url.source) };
+        let from = if url.source == OPTION { String::new() } else { format!("{}: ", url.source) };
         let mut signals = Signals::catch()?;
         let connected = signals.interrupt(patience.retry(|_| tenure::connect(&address))).await?;
         let tenure = connected.map_err(|error| Exit::of_error(&error).because(format!("{from}{error}")))?;

@@ -18,6 +18,17 @@ struct Line<'a, T> {
     what: &'a T,
 }
 
+/// What every event of `hold` and `observe` has.
+#[derive(Serialize)]
+pub(crate) struct About {
+    /// With `hold --many`: the request's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) id: Option<serde_json::Value>,
+    pub(crate) at: String,
+    pub(crate) key: String,
+    pub(crate) engine: &'static str,
+}
+
 /// An object as a line, without its end.
 pub(crate) fn line<T: Serialize>(what: &T) -> String {
     // Only a map with odd keys could fail; ours are structs.

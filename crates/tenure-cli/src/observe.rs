@@ -10,8 +10,9 @@ use tenure::{Leader, Tenure};
 use crate::engine_url::EngineArgs;
 use crate::exit::{Exit, Failure};
 use crate::host::{Host, Value};
+use crate::json::{self, About};
 use crate::session::{Patience, Session};
-use crate::{json, streams};
+use crate::streams;
 
 /// Examples and codes, as `--help` shows them.
 pub(crate) const HELP: &str = "\
@@ -39,22 +40,12 @@ pub(crate) struct Observe {
     key: String,
 }
 
-/// A line.
 #[derive(Serialize)]
-struct Line<'a> {
-    event: &'static str,
-    at: String,
-    key: &'a str,
-    engine: &'static str,
-    #[serde(flatten)]
-    more: More,
-}
-
-/// What an event has beside the common fields.
-#[derive(Serialize)]
-#[serde(untagged)]
-enum More {
+#[serde(tag = "event", rename_all = "snake_case")]
+enum Event {
     Leader {
+        #[serde(flatten)]
+        about: About,
         /// `None`: no client of Tenure's.
         owner: Option<String>,
         #[serde(flatten)]
@@ -62,27 +53,24 @@ enum More {
         #[serde(flatten)]
         value: Option<Value>,
     },
+    Nobody(About),
     Unknown {
+        #[serde(flatten)]
+        about: About,
         error: String,
     },
-    Nobody {},
 }
 
-impl<'a> Line<'a> {
-    fn of(seen: &tenure::Result<Option<Leader>>, at: String, key: &'a str, engine: &'static str) -> Line<'a> {
-        let (event, more) = match seen {
-            Ok(Some(leader)) => ("leader", More::of(leader)),
-            Ok(None) => ("nobody", More::Nobody {}),
-            Err(error) => ("unknown", More::Unknown { error: error.to_string() }),
-        };
-        Line { event, at, key, engine, more }
-    }
-}
-
-impl More {
-    fn of(leader: &Leader) -> More {
-        let owner = leader.owner.map(|owner| owner.to_string());
-        More::Leader { owner, host: Host::of(leader.host.as_deref()), value: Value::of(&leader.value) }
+impl Event {
+    fn of(seen: &tenure::Result<Option<Leader>>, about: About) -> Event {
+        match seen {
+            Ok(Some(Leader { owner, host, value })) => {
+                let owner = owner.map(|owner| owner.to_string());
+                Event::Leader { about, owner, host: Host::of(host.as_deref()), value: Value::of(value) }
+            }
+            Ok(None) => Event::Nobody(about),
+            Err(error) => Event::Unknown { about, error: error.to_string() },
+        }
     }
 }
 
@@ -101,7 +89,8 @@ async fn print_changes(tenure: &Tenure, key: &str) -> Result<Exit, Failure> {
     while let Some(seen) = changes.next().await {
         // A full pipe must not block the handling of signals.
         streams::room().await;
-        streams::print(&json::line(&Line::of(&seen, json::now(), key, engine)))?;
+        let about = About { id: None, at: json::now(), key: key.to_owned(), engine };
+        streams::print(&json::line(&Event::of(&seen, about)))?;
         last = seen;
     }
     last?;
@@ -129,7 +118,8 @@ mod tests {
             (Err(Error::new(ErrorKind::Unavailable, "x")), "unknown", r#","error":"x""#.to_owned()),
         ];
         for (seen, event, rest) in table {
-            let line = json::line(&Line::of(&seen, "2025".to_owned(), "k", "redis"));
+            let about = About { id: None, at: "2025".to_owned(), key: "k".to_owned(), engine: "redis" };
+            let line = json::line(&Event::of(&seen, about));
             let start = format!(r#"{{"v":1,"event":"{event}","at":"2025","key":"k","engine":"redis""#);
             assert_eq!(line, format!("{start}{rest}}}"));
         }

@@ -7,7 +7,8 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 
 use crate::exit::Failure;
-use crate::{json, streams};
+use crate::json::{self, About};
+use crate::streams;
 
 /// Standard output has one writer at a time, among all holds of a process.
 static OUTPUT: Mutex<()> = Mutex::const_new(());
@@ -78,17 +79,6 @@ pub(super) enum Event {
         code: u8,
         message: String,
     },
-}
-
-/// What every event of a hold has.
-#[derive(Clone, Serialize)]
-pub(super) struct About {
-    /// With `--many`: the request's.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) id: Option<Value>,
-    pub(super) at: String,
-    pub(super) key: String,
-    pub(super) engine: &'static str,
 }
 
 /// The holder, since when it holds, and how many waiters are ahead, as far as is known.

@@ -9,12 +9,12 @@ use serde_json::Value;
 use tenure::{LockSet, LossCause, Moment, Released, Tenure};
 use tokio::time;
 
-use super::event::{About, Blocker, Event, emit, offer};
+use super::event::{Blocker, Event, emit, offer};
 use super::program::{Program, ProgramArgs};
 use crate::exit::{Exit, Failure};
 use crate::held::Held;
 use crate::host::Host;
-use crate::json;
+use crate::json::{self, About};
 use crate::session::Patience;
 use crate::wanted::Wanted;
 

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use tenure::Tenure;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Builder;
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
@@ -110,24 +110,6 @@ enum Part {
     Held,
 }
 
-/// Where the requests of a client run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
-    /// `connect`: on a thread of the client's own.
-    Own,
-    /// `connect_beside`: on the runtime of the caller.
-    Beside,
-}
-
-impl Place {
-    fn name(self) -> &'static str {
-        match self {
-            Place::Own => "connect on two workers",
-            Place::Beside => "connect_beside on one thread",
-        }
-    }
-}
-
 /// What was measured, and on what.
 struct Results {
     engine: &'static str,
@@ -142,14 +124,17 @@ struct Results {
 /// The resources of one measurement.
 struct Bench {
     target: Target,
-    place: Place,
+    /// Whether requests run on the runtime of the caller, instead of a thread of the client's own.
+    beside: bool,
     clients: Mutex<Vec<Tenure>>,
 }
 
 impl Bench {
     /// A client that is closed at the end, whichever way that comes.
     async fn connect(&self) -> tenure::Result<Tenure> {
-        let tenure = self.target.connect(self.place).await?;
+        let url = &self.target.url;
+        let tenure =
+            if self.beside { tenure::connect_beside(url).await? } else { tenure::connect(url).await? };
         self.clients.lock().unwrap_or_else(PoisonError::into_inner).push(tenure.clone());
         Ok(tenure)
     }
@@ -206,9 +191,8 @@ fn print(args: &BenchArgs, results: &Results) -> Result<Exit, String> {
 }
 
 async fn all_runs(args: &BenchArgs, target: &Target, stop: watch::Receiver<bool>) -> Result<Results> {
-    let place = if args.beside { Place::Beside } else { Place::Own };
     // Report a wrong URL before anything else.
-    let tenure = target.connect(Place::Own).await?;
+    let tenure = tenure::connect(&target.url).await?;
     let engine = tenure.promises().engine;
     tenure.close().await?;
     let steps = plan::steps(args, target).await?;
@@ -221,7 +205,8 @@ async fn all_runs(args: &BenchArgs, target: &Target, stop: watch::Receiver<bool>
         for step in &steps {
             done += 1;
             progress.show(&format!("[{done}/{total}] {step}"));
-            rows.push(on_a_thread(*step, target.clone(), place, stop.clone()).await?);
+            let bench = Bench { target: target.clone(), beside: args.beside, clients: Mutex::default() };
+            rows.push(on_a_thread(*step, bench, stop.clone()).await?);
         }
         add_ratios(&mut rows);
         measured.push(rows);
@@ -233,7 +218,8 @@ async fn all_runs(args: &BenchArgs, target: &Target, stop: watch::Receiver<bool>
         machine.push(("server", facts));
     }
     let (rows, notes) = (medians(&measured), notes(target));
-    Ok(Results { engine, place: place.name(), runs, span: plan::span(args), machine, rows, notes })
+    let place = if args.beside { "connect_beside on one thread" } else { "connect on two workers" };
+    Ok(Results { engine, place, runs, span: plan::span(args), machine, rows, notes })
 }
 
 fn notes(target: &Target) -> Vec<&'static str> {
@@ -252,17 +238,19 @@ fn notes(target: &Target) -> Vec<&'static str> {
 }
 
 /// Runs a step on a runtime of its own. If this future is dropped, the thread continues until the step has released its leases.
-async fn on_a_thread(step: Step, target: Target, place: Place, stop: watch::Receiver<bool>) -> Result<Row> {
+async fn on_a_thread(step: Step, bench: Bench, stop: watch::Receiver<bool>) -> Result<Row> {
     let (done, outcome) = oneshot::channel();
-    std::thread::Builder::new().name("tenure-bench".to_owned()).spawn(move || {
-        let bench = Bench { target, place, clients: Mutex::default() };
-        let _ = done.send(carry_out(&step, &bench, stop));
-    })?;
+    let thread = std::thread::Builder::new().name("tenure-bench".to_owned());
+    thread.spawn(move || drop(done.send(carry_out(&step, &bench, stop))))?;
     outcome.await.map_err(|_| "the measurement panicked")?
 }
 
 fn carry_out(step: &Step, bench: &Bench, mut stop: watch::Receiver<bool>) -> Result<Row> {
-    let runtime = runtime(step, bench.place)?;
+    // Separate clients are many on one runtime of two workers, also where they work beside the caller.
+    let runtime = match bench.beside && !step.has_many_connections() {
+        true => Builder::new_current_thread().enable_all().build()?,
+        false => Builder::new_multi_thread().worker_threads(2).enable_all().build()?,
+    };
     let row = runtime.block_on(async {
         let row = tokio::select! {
             biased;
@@ -277,12 +265,4 @@ fn carry_out(step: &Step, bench: &Bench, mut stop: watch::Receiver<bool>) -> Res
     });
     runtime.shutdown_timeout(GOODBYE);
     row
-}
-
-/// Separate clients are many on one runtime of two workers, also where they work beside the caller.
-fn runtime(step: &Step, place: Place) -> std::io::Result<Runtime> {
-    match place {
-        Place::Beside if !step.has_many_connections() => Builder::new_current_thread().enable_all().build(),
-        _ => Builder::new_multi_thread().worker_threads(2).enable_all().build(),
-    }
 }

@@ -10,12 +10,11 @@ use futures_util::future::poll_fn;
 use sqlx::mysql::MySqlConnectOptions;
 use sqlx::{AssertSqlSafe, ConnectOptions, SqlSafeStr};
 use tenure::engine::{mysql, postgres};
-use tokio::sync::{Mutex, oneshot};
-use tokio::task::JoinSet;
+use tokio::sync::Mutex;
 use tokio_postgres::{AsyncMessage, Client, Config, NoTls};
 
 use super::Result;
-use super::load::{Load, closed_loop, shared};
+use super::load::{Load, closed_loop, in_a_task, shared};
 use super::target::Store;
 use crate::engine_url::plain;
 
@@ -107,15 +106,13 @@ impl Postgres {
     /// The time from `NOTIFY` to its delivery on another connection, after an idle period.
     pub(super) async fn message(&self, quiet: Duration) -> Result<Duration> {
         let (listener, mut connection) = self.config.connect(NoTls).await?;
-        let (arrived, arrival) = oneshot::channel();
-        let mut listening = JoinSet::new();
-        listening.spawn(async move {
-            let mut arrived = Some(arrived);
-            while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await {
-                if let (AsyncMessage::Notification(_), Some(arrived)) = (message, arrived.take()) {
-                    let _ = arrived.send(Instant::now());
+        let arrival = in_a_task(async move {
+            while let Some(message) = poll_fn(|context| connection.poll_message(context)).await {
+                if let AsyncMessage::Notification(_) = message? {
+                    return Ok(Instant::now());
                 }
             }
+            Err("the listener is gone".into())
         });
         listener.batch_execute(&format!("listen {}", self.table)).await?;
         let sender = self.open().await?;

@@ -3,15 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure::Tenure;
-
+use super::Result;
 use super::etcd::Etcd;
 use super::fence::Fixture;
 use super::load::Load;
 use super::redis::{Server, Voters};
 use super::sql::{self, Mysql, Postgres};
 use super::zookeeper::Zookeeper;
-use super::{Place, Result};
 use crate::engine_url::is_database;
 use crate::fence::store::forget_keys;
 
@@ -22,7 +20,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub(super) struct Target {
     /// For connecting only: it may hold a password.
-    url: String,
+    pub(super) url: String,
     /// What every key begins with.
     keys: String,
     /// The store itself, where the raw limits can be measured.
@@ -48,13 +46,6 @@ impl Target {
             is_shared: !url.starts_with("memory:"),
             url: url.to_owned(),
             keys: own,
-        }
-    }
-
-    pub(super) async fn connect(&self, place: Place) -> tenure::Result<Tenure> {
-        match place {
-            Place::Own => tenure::connect(&self.url).await,
-            Place::Beside => tenure::connect_beside(&self.url).await,
         }
     }
 

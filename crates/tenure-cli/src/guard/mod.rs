@@ -170,8 +170,7 @@ impl Guard {
         let mut mask = SigSet::all();
         mask.remove(signal::Signal::SIGABRT);
         mask.thread_block()?;
-        let mut mask = SigSet::empty();
-        mask.add(signal::Signal::SIGCHLD);
+        let mask = SigSet::from(signal::Signal::SIGCHLD);
         channel.set_nonblocking(true)?;
         Ok(Guard {
             channel,

@@ -180,7 +180,7 @@ impl<'a> Job<'a> {
             }
             Outcome::Ended(status) => self.ended(held, status, granted, session).await,
             // If the lock is still held, the drop releases it in the background, and `Session::close` waits for that.
-            Outcome::Forced(Why::Lost(_) | Why::Late, asked) => return End::Lost(asked),
+            Outcome::Forced(Why::Lost, asked) => return End::Lost(asked),
             Outcome::Forced(Why::MaxHold, _) => {
                 self.release(held, false).await;
                 Exit::Lost

@@ -1,7 +1,6 @@
 //! The terminal, if there is one: the command has it while it runs.
 
 use std::fs::{File, OpenOptions};
-use std::io::IsTerminal;
 use std::os::unix::fs::OpenOptionsExt;
 
 use nix::sys::signal::{SigSet, Signal};
@@ -59,8 +58,7 @@ impl Terminal {
 
     /// A background process that changes the foreground group is stopped, unless it blocks SIGTTOU.
     fn hand(&self, to: Pid) -> bool {
-        let mut mask = SigSet::empty();
-        mask.add(Signal::SIGTTOU);
+        let mask = SigSet::from(Signal::SIGTTOU);
         let blocked = mask.thread_block().is_ok();
         let done = blocked && tcsetpgrp(&self.file, to).is_ok();
         let _ = mask.thread_unblock();
@@ -72,9 +70,4 @@ impl Drop for Terminal {
     fn drop(&mut self) {
         self.take_back(true);
     }
-}
-
-/// Whether standard input is a terminal.
-pub(crate) fn is_input() -> bool {
-    std::io::stdin().is_terminal()
 }

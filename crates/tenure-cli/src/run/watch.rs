@@ -1,17 +1,17 @@
 //! From the start of the command until nothing is left of it.
 
-use std::io;
+use std::io::{self, IsTerminal as _};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal};
+use rustix::process::Signal;
 use tenure::{Key, LossCause, Moment};
 use tokio::time;
 
 use super::guarded::Guarded;
 use super::job::{Job, why};
-use super::terminal::{self, Terminal};
+use super::terminal::Terminal;
 use crate::guard::family::shares_its_group;
 use crate::guard::protocol::{OnLost, Order, Report, Terms};
 use crate::held::Held;
@@ -25,9 +25,8 @@ const OVERDUE: Duration = Duration::from_secs(1);
 /// Why a command was ended, or should have been.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Why {
-    Lost(LossCause),
-    /// Validity was about to end; the lease may have been renewed after all.
-    Late,
+    /// The lock was lost, or its validity was about to end; then the lease may have been renewed after all.
+    Lost,
     MaxHold,
 }
 
@@ -148,13 +147,13 @@ impl<'a> Watch<'a> {
 
     fn on_report(&mut self, report: Report) {
         match report {
-            Report::Started(_) if terminal::is_input() && !shares_its_group() => {
+            Report::Started(_) if io::stdin().is_terminal() && !shares_its_group() => {
                 self.lend_terminal();
             }
             Report::Stopped(signal) => self.stopped(signal),
             Report::Late => {
                 if self.why.is_none() {
-                    self.ended_for(self.job.key, Why::Late, "it was not renewed in time");
+                    self.report_loss(self.job.key, "it was not renewed in time");
                 }
             }
             Report::Ended(status) => {
@@ -183,18 +182,17 @@ impl<'a> Watch<'a> {
             OnLost::Kill => self.guarded.order(Order::Kill),
             OnLost::Ignore => {}
         }
-        self.ended_for(key.as_str(), Why::Lost(cause), why(cause));
+        self.report_loss(key.as_str(), why(cause));
     }
 
-    fn ended_for(&mut self, key: &str, why: Why, reason: &str) {
-        self.why = Some(why);
-        let then = match self.job.on_lost {
-            OnLost::Ignore => "the command runs on without it (--on-lost ignore)",
-            OnLost::Terminate | OnLost::Kill => "the command is ended",
-        };
-        if self.job.on_lost != OnLost::Ignore {
+    fn report_loss(&mut self, key: &str, reason: &str) {
+        self.why = Some(Why::Lost);
+        let then = if self.job.on_lost == OnLost::Ignore {
+            "the command runs on without it (--on-lost ignore)"
+        } else {
             self.overdue = Some(self.latest());
-        }
+            "the command is ended"
+        };
         say::line(&format!("lost {}: {reason}; {then}", quoted(key)));
     }
 
@@ -213,7 +211,7 @@ impl<'a> Watch<'a> {
     }
 
     fn lend_terminal(&mut self) -> bool {
-        let group: Option<Pid> = self.guarded.group();
+        let group = self.guarded.group();
         self.terminal.as_mut().zip(group).is_some_and(|(terminal, group)| terminal.lend(group))
     }
 

@@ -32,7 +32,6 @@ mod json;
 mod manual;
 mod names;
 mod observe;
-#[cfg(feature = "lab")]
 mod progress;
 mod prompt;
 mod prune;

@@ -1,34 +1,49 @@
 //! What is going on, on the last line of a terminal.
 
-use std::io::{IsTerminal, Write};
-use std::time::Instant;
+use std::io::{IsTerminal, Write, stderr};
+use std::time::Duration;
 
-/// A line that is gone when dropped. Prints nothing unless standard error is a terminal.
+use tenure::Moment;
+
+/// A line that is redrawn, and gone when dropped. Prints nothing unless standard error is a terminal.
 pub(crate) struct Progress {
-    is_shown: bool,
-    began: Instant,
+    began: Moment,
+    is_drawn: bool,
 }
 
 impl Progress {
     pub(crate) fn new() -> Progress {
-        Progress { is_shown: std::io::stderr().is_terminal(), began: Instant::now() }
+        Progress { began: Moment::now(), is_drawn: false }
+    }
+
+    pub(crate) fn elapsed(&self) -> Duration {
+        Moment::now().since(self.began)
     }
 
     /// Replaces the previous text.
-    pub(crate) fn show(&self, what: &str) {
-        let seconds = self.began.elapsed().as_secs();
-        self.write(&format!("\r\x1b[2K{seconds:>3} s  {what} "));
+    pub(crate) fn draw(&mut self, text: &str) {
+        if !stderr().is_terminal() {
+            return;
+        }
+        let size = rustix::termios::tcgetwinsize(stderr()).ok();
+        // A line that is full would wrap, and could not be taken back.
+        let width = size.map_or(80, |size| usize::from(size.ws_col).max(20)) - 1;
+        let text: String = text.chars().take(width).collect();
+        let _ = write!(stderr(), "\r\x1b[K{text}");
+        self.is_drawn = true;
     }
 
-    fn write(&self, text: &str) {
-        if self.is_shown {
-            let _ = std::io::stderr().write_all(text.as_bytes());
-        }
+    /// The same, after the seconds that have passed.
+    #[cfg(feature = "lab")]
+    pub(crate) fn show(&mut self, what: &str) {
+        self.draw(&format!("{:>3} s  {what} ", self.elapsed().as_secs()));
     }
 }
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        self.write("\r\x1b[2K");
+        if self.is_drawn {
+            let _ = write!(stderr(), "\r\x1b[K");
+        }
     }
 }

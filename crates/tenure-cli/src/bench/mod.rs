@@ -197,7 +197,7 @@ async fn all_runs(args: &BenchArgs, target: &Target, stop: watch::Receiver<bool>
     tenure.close().await?;
     let steps = plan::steps(args, target).await?;
     let runs = if args.quick { 1 } else { args.runs };
-    let (progress, total) = (Progress::new(), steps.len() * usize::from(runs));
+    let (mut progress, total) = (Progress::new(), steps.len() * usize::from(runs));
     let mut done = 0;
     let mut measured = Vec::new();
     for _ in 0..runs {

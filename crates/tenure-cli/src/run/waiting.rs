@@ -1,13 +1,14 @@
 //! The progress messages while another client holds the lock.
 
-use std::io::{IsTerminal, Write, stderr};
+use std::io::{IsTerminal, stderr};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tenure::engine::Holder;
-use tenure::{Key, LockSet, Moment, Tenure};
+use tenure::{Key, LockSet, Tenure};
 use tokio::time;
 
 use crate::names::{quoted, shown};
+use crate::progress::Progress;
 use crate::{duration, say};
 
 /// A lock that is granted within this time causes no message.
@@ -33,17 +34,17 @@ pub(crate) async fn reporting<T>(
         Some(locks) => locks.waits_for().and_then(|lock| Some((lock.key().ok()?.clone(), lock.ahead()))),
         None => Some((Key::new(key).ok()?, None)),
     };
-    let began = Moment::now();
+    let mut progress = Progress::new();
     let reports = async {
-        let (is_seen, mut line) = (stderr().is_terminal(), Line { drawn: false });
+        let is_seen = stderr().is_terminal();
         let mut pause = if is_seen { SOON } else { FIRST };
         loop {
             time::sleep(pause).await;
             pause = if is_seen { REDRAW } else { NEXT };
             let Some((key, ahead)) = awaited() else { continue };
             let holders = tenure.engine().look(&key).await.map(|view| view.holders).unwrap_or_default();
-            let text = text(&key, tenure.promises().engine, &holders, ahead, Moment::now().since(began));
-            if is_seen { line.draw(&text) } else { say::line(&text) }
+            let text = text(&key, tenure.promises().engine, &holders, ahead, progress.elapsed());
+            if is_seen { progress.draw(&format!("tenure: {text}")) } else { say::line(&text) }
         }
     };
     tokio::select! {
@@ -82,30 +83,6 @@ fn since_when(since: u64) -> String {
         "for {}, since {hour:02}:{minute:02}:{second:02} UTC",
         duration::brief(Duration::from_secs(now.saturating_sub(since)))
     )
-}
-
-/// One line of the terminal, gone when dropped.
-struct Line {
-    drawn: bool,
-}
-
-impl Line {
-    fn draw(&mut self, text: &str) {
-        let size = rustix::termios::tcgetwinsize(stderr()).ok();
-        // A line that is full would wrap, and could not be taken back.
-        let width = size.map_or(80, |size| usize::from(size.ws_col).max(20)) - 1;
-        let text: String = format!("tenure: {text}").chars().take(width).collect();
-        let _ = write!(stderr(), "\r\x1b[K{text}");
-        self.drawn = true;
-    }
-}
-
-impl Drop for Line {
-    fn drop(&mut self) {
-        if self.drawn {
-            let _ = write!(stderr(), "\r\x1b[K");
-        }
-    }
 }
 
 #[cfg(test)]

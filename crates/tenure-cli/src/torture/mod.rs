@@ -266,7 +266,7 @@ async fn course(
     tenure: &Tenure,
     own: &str,
 ) -> Result<History> {
-    let (progress, over, mut shown) = (Progress::new(), Instant::now() + span, None);
+    let (mut progress, over, mut shown) = (Progress::new(), Instant::now() + span, None);
     while Instant::now() < over {
         trouble.step(crew)?;
         let left = over.saturating_duration_since(Instant::now()).as_secs();

@@ -33,6 +33,12 @@ impl Signals {
         Ok(signals)
     }
 
+    /// The same for `bench` and `torture`, which end with 69 for whatever the system refuses them.
+    #[cfg(feature = "lab")]
+    pub(crate) fn catch_for_the_lab() -> Result<Signals, Failure> {
+        Signals::catch().map_err(|failure| Failure { exit: Exit::CouldNotRun, ..failure })
+    }
+
     /// Also catches the signals that do not terminate: window resize, stop and continue.
     pub(crate) fn catch_more(&mut self) -> io::Result<()> {
         self.add(&[Signal::WINCH, Signal::TSTP, Signal::CONT])

@@ -160,7 +160,7 @@ pub(crate) async fn run(args: BenchArgs) -> Result<Exit, Failure> {
     let target = Target::of(url.secret());
     let (stop, stopped) = watch::channel(false);
     let measuring = timeout(args.max_time, all_runs(&args, &target, stopped));
-    let measured = Signals::catch()?.interrupt(measuring).await;
+    let measured = Signals::catch_for_the_lab()?.interrupt(measuring).await;
     let _ = stop.send(true);
     // An interrupted measurement releases its leases, then drops the last receiver.
     let _ = timeout(GOODBYE, stop.closed()).await;

@@ -147,7 +147,7 @@ impl Kind {
 /// Runs `tenure torture`.
 pub(crate) async fn torture(args: Torture) -> Result<Exit, Failure> {
     let failed = |error| Failure::of("torture", error);
-    let mut signals = Signals::catch()?;
+    let mut signals = Signals::catch_for_the_lab()?;
     let (url, store) = match args.local {
         Some(local) => {
             local.start(TERM).await.map(|store| (store.url.clone(), Some(store))).map_err(failed)?

@@ -1,11 +1,14 @@
 //! Which engine is meant, and how its URL is shown to people.
 
 use std::env::{self, VarError};
+use std::ffi::OsString;
 use std::fmt;
+use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
 use clap::Args;
+use percent_encoding::percent_decode_str;
 use tenure::engine::{Url, sqlite};
 
 use crate::exit::{Exit, Failure};
@@ -96,9 +99,10 @@ pub(crate) fn is_database(url: &str) -> bool {
     ["postgres:", "postgresql:", "mysql:"].iter().any(|scheme| url.starts_with(scheme))
 }
 
-/// The path in a URL of SQLite, without the engine's parameters.
-pub(crate) fn sqlite_path(url: &str) -> &str {
-    url.strip_prefix("sqlite:").unwrap_or(url).split(['?', '#']).next().unwrap_or_default()
+/// The path in a URL of SQLite, without the engine's parameters. Its percent-encoding is undone, as by the engine.
+pub(crate) fn sqlite_path(url: &str) -> PathBuf {
+    let path = url.strip_prefix("sqlite:").unwrap_or(url).split(['?', '#']).next().unwrap_or_default();
+    OsString::from_vec(percent_decode_str(path).collect()).into()
 }
 
 /// Parses a URL, unless it uses TLS.

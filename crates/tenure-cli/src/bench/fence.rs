@@ -1,10 +1,12 @@
 //! What a fence adds to a transaction: the same one with it and without it, in turns.
 
+use std::ffi::OsString;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use sqlx::{AssertSqlSafe, Connection as _};
 use tenure::Lease;
+use tenure::engine::sqlite;
 use tenure::fence::sql::MAX_LISTED;
 use tokio::task::JoinSet;
 
@@ -24,7 +26,7 @@ pub(super) struct Fixture {
     table: String,
     /// What the names of marks begin with.
     names: String,
-    file: Option<String>,
+    file: Option<OsString>,
     is_used: AtomicBool,
 }
 
@@ -32,10 +34,11 @@ impl Fixture {
     /// `own`: what names of this measurement begin with.
     pub(super) fn of(url: &str, own: &str) -> Option<Fixture> {
         let name = own.trim_end_matches(':').replace(':', "-");
-        let is_file = url.starts_with("sqlite:") && !sqlite_path(url).is_empty();
-        let file = is_file.then(|| format!("{}.{name}", sqlite_path(url)));
+        let path = sqlite_path(url).into_os_string();
+        let is_file = url.starts_with("sqlite:") && !path.is_empty();
+        let file = is_file.then(|| OsString::from_iter([path, format!(".{name}").into()]));
         (is_file || is_database(url)).then(|| Fixture {
-            url: file.as_ref().map_or(url.to_owned(), |file| format!("sqlite:{file}")),
+            url: file.as_ref().map_or(url.to_owned(), |file| sqlite::url_of(file.as_ref())),
             table: format!("{}_rows", name.replace('-', "_")),
             names: format!("{own}fence:"),
             file,
@@ -73,7 +76,7 @@ impl Fixture {
         }
         if let Some(file) = &self.file {
             for end in ["", "-journal", "-wal", "-shm"] {
-                match std::fs::remove_file(format!("{file}{end}")) {
+                match std::fs::remove_file(OsString::from_iter([file.clone(), end.into()])) {
                     Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
                     _ => {}
                 }

@@ -1,7 +1,6 @@
 //! A file of SQLite: where it is, and who may write it.
 
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
 
 use super::Result;
 use super::finding::{Finding, Level};
@@ -11,7 +10,7 @@ use crate::engine_url::sqlite_path;
 const ELSEWHERE: [u64; 7] = [0x6969, 0x517b, 0xff53_4d42, 0xfe53_4d42, 0x5346_414f, 0x00c3_6400, 0x0102_1997];
 
 pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
-    let path = Path::new(sqlite_path(url));
+    let path = &sqlite_path(url);
     // The type of this number is another one on other systems.
     let kind = u64::try_from(rustix::fs::statfs(path)?.f_type)? & 0xffff_ffff;
     let place = match ELSEWHERE.contains(&kind) {

@@ -54,7 +54,9 @@ impl Store {
             "postgres" | "postgresql" => postgres(url),
             "mysql" => mysql(url),
             "sqlite" => match sqlite_path(url) {
-                "" => Err(invalid("the URL names no file").advice("write sqlite:PATH")),
+                path if path.as_os_str().is_empty() => {
+                    Err(invalid("the URL names no file").advice("write sqlite:PATH"))
+                }
                 path => Ok(Store::Sqlite(Box::new(SqliteConnectOptions::new().filename(path)))),
             },
             _ => Err(invalid("that is no database whose marks can be reached")

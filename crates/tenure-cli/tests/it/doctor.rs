@@ -39,14 +39,16 @@ fn redis_that_forgets_is_found_and_one_that_does_not_is_well() {
 #[test]
 fn a_file_that_everybody_may_write_is_found() {
     let bench = Bench::new();
-    let path = bench.file("locks.sqlite");
-    let url = format!("sqlite:{}", path.display());
-    let (json, code) = examined(&[&url]);
-    assert_levels(&json, &[("place", "ok"), ("access", "ok")]);
-    assert_eq!(code, 0, "{json:#}");
-    let mode = std::os::unix::fs::PermissionsExt::from_mode(0o666);
-    std::fs::set_permissions(&path, mode).unwrap();
-    assert_levels(&examined(&[&url]).0, &[("access", "warning")]);
+    // The URL of the second is percent-encoded.
+    for path in [bench.file("locks.sqlite"), bench.file("our locks, 100%?.sqlite")] {
+        let url = tenure::engine::sqlite::url_of(&path);
+        let (json, code) = examined(&[&url]);
+        assert_levels(&json, &[("place", "ok"), ("access", "ok")]);
+        assert_eq!(code, 0, "{json:#}");
+        let mode = std::os::unix::fs::PermissionsExt::from_mode(0o666);
+        std::fs::set_permissions(&path, mode).unwrap();
+        assert_levels(&examined(&[&url]).0, &[("access", "warning")]);
+    }
 }
 
 #[test]

@@ -180,6 +180,33 @@ fn a_url_with_a_password_can_be_in_a_file() {
 }
 
 #[test]
+fn a_path_is_read_as_the_engine_reads_it() {
+    let folder = TempDir::new().unwrap();
+    let database = folder.path().join("our app, 100%?.sqlite");
+    std::fs::write(&database, "").unwrap();
+    let url = &tenure::engine::sqlite::url_of(&database);
+    well(&["init", url, "--only", "fence"]);
+    assert_ne!(std::fs::metadata(&database).unwrap().len(), 0, "the table is in that file");
+    well(&["fence", "show", url]);
+}
+
+#[cfg(feature = "lab")]
+#[test]
+fn the_bench_keeps_its_marks_beside_the_locks_and_removes_them() {
+    let folder = TempDir::new().unwrap();
+    // Decoded twice, it would be another folder.
+    let place = folder.path().join("our locks %41");
+    std::fs::create_dir(&place).unwrap();
+    let url = &tenure::engine::sqlite::url_of(&place.join("locks.sqlite"));
+    let end = well(&["bench", url, "--quick", "--only", "fence", "--json"]);
+    assert!(end.out.contains("fenced_p50_ms"), "{end:?}");
+    for entry in std::fs::read_dir(&place).unwrap() {
+        let name = entry.unwrap().file_name();
+        assert!(!name.to_string_lossy().contains("tenure-bench"), "{name:?} is left");
+    }
+}
+
+#[test]
 fn engines_without_a_schema_need_nothing() {
     for url in ["memory:", "sqlite:nowhere.sqlite", "redis://127.0.0.1:1"] {
         assert_eq!(well(&["init", url]).out, format!("{url} needs nothing\n"));

@@ -3,28 +3,27 @@
 use std::time::Duration;
 
 use tenure_testkit::patience::promised;
-use tenure_testkit::raw::Value;
 use tenure_testkit::server::Data;
 
-use crate::support::{Bench, end_of, tenure, until_queued};
+use crate::support::{Bench, Launch, shell, tenure, until_queued};
 
 #[test]
 fn the_childs_own_code_and_output_pass_through() {
     let bench = Bench::new();
     for code in [0, 1, 7, 75, 255] {
         let script = format!("echo out; echo err >&2; exit {code}");
-        let end = bench.run(&["jobs/1", "--", "sh", "-c", &script]).end();
+        let end = bench.sh(&["jobs/1"], &script).end();
         assert_eq!(end.code(), code);
         assert_eq!((end.out.as_str(), end.err.as_str()), ("out\n", "err\n"));
     }
-    assert_eq!(bench.redis(&["EXISTS", "jobs/1"]), Value::Int(0), "released at the end");
+    assert!(!bench.is_held("jobs/1"), "released at the end");
 }
 
 #[test]
 fn a_signal_that_ends_the_child_is_told_as_a_shell_tells_it() {
     let bench = Bench::new();
     for (signal, code) in [("TERM", 143), ("KILL", 137), ("SEGV", 139)] {
-        let end = bench.run(&["k", "--", "sh", "-c", &format!("kill -{signal} $$")]).end();
+        let end = bench.sh(&["k"], &format!("kill -{signal} $$")).end();
         assert_eq!(end.code(), code, "{signal}");
     }
 }
@@ -33,7 +32,7 @@ fn a_signal_that_ends_the_child_is_told_as_a_shell_tells_it() {
 fn the_child_knows_key_and_token_and_the_token_grows() {
     let bench = Bench::new();
     let token = || {
-        let end = bench.run(&["a key", "--", "sh", "-c", "echo \"$TENURE_KEY:$TENURE_TOKEN\""]).end();
+        let end = bench.sh(&["a key"], "echo \"$TENURE_KEY:$TENURE_TOKEN\"").end();
         assert_eq!(end.code(), 0);
         end.out.trim().strip_prefix("a key:").unwrap().parse::<u64>().unwrap()
     };
@@ -44,18 +43,18 @@ fn the_child_knows_key_and_token_and_the_token_grows() {
 #[test]
 fn the_key_is_held_while_the_child_runs() {
     let bench = Bench::new();
-    let mut held = bench.run(&["k", "--", "sh", "-c", "until [ -e go ]; do sleep 0.2; done"]);
+    let mut held = bench.sh(&["k"], "until [ -e go ]; do sleep 0.2; done");
     bench.until_held("k", true);
     assert!(held.is_running());
-    std::fs::write(bench.file("go"), "").unwrap();
+    bench.write("go", "");
     assert_eq!(held.end().code(), 0);
-    assert_eq!(bench.redis(&["EXISTS", "k"]), Value::Int(0));
+    assert!(!bench.is_held("k"));
 }
 
 #[test]
 fn the_child_leads_a_process_group_of_its_own() {
     let bench = Bench::new();
-    let end = bench.run(&["k", "--", "sh", "-c", "cut -d' ' -f1,5 /proc/$$/stat"]).end();
+    let end = bench.sh(&["k"], "cut -d' ' -f1,5 /proc/$$/stat").end();
     let (pid, group) = end.out.trim().split_once(' ').unwrap();
     assert_eq!(pid, group);
 }
@@ -63,11 +62,7 @@ fn the_child_leads_a_process_group_of_its_own() {
 #[test]
 fn input_reaches_the_child() {
     let bench = Bench::new();
-    let mut shell = std::process::Command::new("sh");
-    shell.args(["-c", "echo hello | \"$0\" run --engine \"$1\" k -- cat"]);
-    shell.args([env!("CARGO_BIN_EXE_tenure"), &bench.url()]);
-    let output = shell.output().unwrap();
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "hello\n");
+    shell("echo hello | \"$0\" run --engine \"$1\" k -- cat").arg(bench.url()).finish().prints("hello\n");
 }
 
 #[test]
@@ -77,7 +72,7 @@ fn a_command_that_cannot_be_started_is_told_as_shells_tell_it() {
     assert_eq!(end.code(), 127);
     assert!(end.err.contains("no-such-command-anywhere"), "{}", end.err);
 
-    std::fs::write(bench.file("plain"), "not a program").unwrap();
+    bench.write("plain", "not a program");
     let end = bench.run(&["k", "--", "./plain"]).end();
     assert_eq!(end.code(), 126, "{}", end.err);
     assert_eq!(bench.run(&["k", "--", "/"]).end().code(), 126);
@@ -97,13 +92,13 @@ fn a_command_that_cannot_be_started_is_told_as_shells_tell_it() {
         );
         assert!(end.err.contains(said), "{end:?}");
     }
-    assert_eq!(bench.redis(&["EXISTS", "k"]), Value::Int(0), "released again");
+    assert!(!bench.is_held("k"), "released again");
 }
 
 #[test]
 fn an_engine_that_cannot_be_reached_is_69() {
     let free = std::net::SocketAddr::from(([127, 0, 0, 1], tenure_testkit::server::free_port().unwrap()));
-    let end = end_of(tenure(&["run", "--engine", &format!("redis://{free}"), "k", "--", "touch", "never"]));
+    let end = tenure(&["run", "--engine", &format!("redis://{free}"), "k", "--", "touch", "never"]).finish();
     assert_eq!(end.code(), 69, "{}", end.err);
     assert!(end.err.starts_with("tenure: connect"), "{}", end.err);
 }
@@ -113,9 +108,10 @@ fn an_engine_that_cannot_be_reached_is_69() {
 fn an_outage_can_be_outlasted() {
     let bench = Bench::new();
     bench.server.kill();
-    let plain = bench.run_on(&bench.bare_url(), &["--outlast", "1m", "k", "--", "echo", "ran"]);
-    let once = bench
-        .run_on(&bench.bare_url(), &["--outlast", "1m", "--once-per", "1h", "once", "--", "echo", "ran"]);
+    let outlasting = |words: &[&str]| {
+        bench.run_on(&bench.bare_url(), &[&["--outlast", "1m"], words, &["--", "echo", "ran"]].concat())
+    };
+    let (plain, once) = (outlasting(&["k"]), outlasting(&["--once-per", "1h", "once"]));
     plain.until_stderr_has("trying again");
     once.until_stderr_has("trying again");
     bench.server.restart(Data::Kept).unwrap();
@@ -126,7 +122,7 @@ fn an_outage_can_be_outlasted() {
     }
 
     bench.redis(&["SET", "k", "somebody", "PX", "3600000"]);
-    let waits = bench.run_on(&bench.bare_url(), &["--outlast", "1m", "k", "--", "echo", "ran"]);
+    let waits = outlasting(&["k"]);
     until_queued(&bench.url(), "k");
     bench.server.pause().unwrap();
     std::thread::sleep(Duration::from_secs(5));
@@ -161,8 +157,8 @@ fn a_key_that_is_no_lock_is_69_and_stays() {
 
 #[test]
 fn help_and_version_are_no_failure() {
-    let help = end_of(tenure(&["run", "--help"]));
+    let help = tenure(&["run", "--help"]).finish();
     assert_eq!(help.code(), 0);
     assert!(help.out.contains("76   the lock was lost"), "{}", help.out);
-    assert_eq!(end_of(tenure(&["--version"])).code(), 0);
+    assert_eq!(tenure(&["--version"]).finish().code(), 0);
 }

@@ -3,7 +3,7 @@
 use tenure_testkit::patience::HANG;
 use tenure_testkit::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
 
-use crate::support::{Bench, end_of, patient, tenure, until, until_written};
+use crate::support::{Bench, Launch, init, patient, tenure, until};
 
 /// Runs until the file `go` exists.
 const UNTIL_GO: &str = "while [ ! -e go ]; do sleep 0.1; done";
@@ -19,27 +19,23 @@ fn postgres(extra: &[&str]) -> Database {
     let options = PostgresOptions { password: Some("x".to_owned()), extra, ..PostgresOptions::default() };
     let server = PostgresServer::start(options).unwrap();
     let count = "select count(*) from pg_stat_activity where usename = 'app'";
-    ready(Database { url: server.url(), count: Box::new(move || server.value(count).unwrap()) })
+    init(&server.url());
+    Database { url: server.url(), count: Box::new(move || server.value(count).unwrap()) }
 }
 
 fn mariadb(extra: &[&str]) -> Database {
     let extra = extra.iter().map(|setting| (*setting).to_owned()).collect();
     let server = MariadbServer::start(MariadbOptions { extra, ..MariadbOptions::default() }).unwrap();
     let count = "select count(*) from information_schema.processlist where user = 'app'";
-    ready(Database { url: server.url(), count: Box::new(move || server.value(count).unwrap()) })
-}
-
-fn ready(database: Database) -> Database {
-    let end = end_of(tenure(&["init", &patient(&database.url)]));
-    assert_eq!(end.code(), 0, "{end:?}");
-    database
+    init(&server.url());
+    Database { url: server.url(), count: Box::new(move || server.value(count).unwrap()) }
 }
 
 #[test]
 fn a_command_that_holds_or_waits_costs_one_connection() {
     let bench = Bench::new();
     for database in [postgres(&[]), mariadb(&[])] {
-        let run = |command: &str| bench.run_on(&patient(&database.url), &["k", "--", "sh", "-c", command]);
+        let run = |command: &str| bench.sh_on(&patient(&database.url), &["k"], command);
         let holder = run(&format!("touch held; {UNTIL_GO}"));
         until("it holds", || bench.file("held").exists());
         let waiters: Vec<_> = (0..3).map(|_| run("true")).collect();
@@ -47,13 +43,12 @@ fn a_command_that_holds_or_waits_costs_one_connection() {
         // The count stays the same after the queue entries were refreshed for a while.
         std::thread::sleep(std::time::Duration::from_secs(2));
         until("each has one", || (database.count)() == "4");
-        std::fs::write(bench.file("go"), "").unwrap();
+        bench.write("go", "");
         for command in waiters.into_iter().chain([holder]) {
             let end = command.end();
             assert_eq!(end.code(), 0, "{end:?}");
         }
-        std::fs::remove_file(bench.file("go")).unwrap();
-        std::fs::remove_file(bench.file("held")).unwrap();
+        bench.remove(&["go", "held"]);
     }
 }
 
@@ -62,9 +57,8 @@ fn a_command_that_holds_or_waits_costs_one_connection() {
 fn who_finds_no_connection_to_spare_asks_again_as_long_as_it_may_wait() {
     let bench = Bench::new();
     for database in [postgres(&["max_connections=10"]), mariadb(&["max-connections=10"])] {
-        let run = |words: &[&str], command: &str| {
-            bench.run_on(&database.url, &[words, &["k", "--", "sh", "-c", command]].concat())
-        };
+        let run =
+            |words: &[&str], script: &str| bench.sh_on(&database.url, &[words, &["k"]].concat(), script);
         let holder = run(&[], &format!("touch held; {UNTIL_GO}"));
         until("it holds", || bench.file("held").exists());
         let waiters: Vec<_> = (0..12).map(|_| run(&[], "echo x >> ran")).collect();
@@ -72,15 +66,13 @@ fn who_finds_no_connection_to_spare_asks_again_as_long_as_it_may_wait() {
         until("one is refused", || waiters.iter().any(|waiter| waiter.stderr_has(refused)));
         let end = run(&["--no-wait"], "true").end();
         assert!(end.code() == 75 || end.code() == 69 && end.err.contains("max_connections"), "{end:?}");
-        std::fs::write(bench.file("go"), "").unwrap();
+        bench.write("go", "");
         for command in waiters.into_iter().chain([holder]) {
             let end = command.end_within(HANG * 2);
             assert_eq!(end.code(), 0, "{end:?}");
         }
-        assert_eq!(until_written(&bench.file("ran")).lines().count(), 12, "each had its turn");
-        for file in ["go", "held", "ran"] {
-            std::fs::remove_file(bench.file(file)).unwrap();
-        }
+        assert_eq!(bench.until_written("ran").lines().count(), 12, "each had its turn");
+        bench.remove(&["go", "held", "ran"]);
     }
 }
 
@@ -100,11 +92,9 @@ fn rights(page: &str, database: &str) -> Vec<String> {
 #[test]
 fn the_rights_that_a_page_names_are_enough_and_a_missing_one_is_named() {
     let bench = Bench::new();
-    let (postgres, mariadb) = (
-        PostgresServer::start(PostgresOptions { password: Some("x".to_owned()), ..Default::default() })
-            .unwrap(),
-        MariadbServer::start(MariadbOptions::default()).unwrap(),
-    );
+    let postgres =
+        PostgresServer::start(PostgresOptions { password: Some("x".to_owned()), ..Default::default() });
+    let (postgres, mariadb) = (postgres.unwrap(), MariadbServer::start(MariadbOptions::default()).unwrap());
     postgres.spoil();
     mariadb.spoil();
     let ask_postgres = |sql: &str| drop(postgres.sql(sql));
@@ -132,7 +122,7 @@ fn the_rights_that_a_page_names_are_enough_and_a_missing_one_is_named() {
         let rights = rights(page, database);
         assert!(rights.len() > 1, "{rights:?}");
         ask(&rights[0]);
-        let end = end_of(tenure(&["init", &admin]));
+        let end = tenure(&["init", &admin]).finish();
         assert_eq!(end.code(), 0, "{end:?}");
         let end = bench.run_on(&app, &["k", "--", "true"]).end();
         assert!(end.code() == 69 && end.err.contains("denied"), "{end:?}");
@@ -142,7 +132,7 @@ fn the_rights_that_a_page_names_are_enough_and_a_missing_one_is_named() {
         for words in
             [&["init", &app][..], &["run", "--engine", &app, "k", "--", "true"], &["who", "--engine", &app]]
         {
-            let end = end_of(tenure(words));
+            let end = tenure(words).finish();
             assert_eq!(end.code(), 0, "{end:?}");
         }
     }
@@ -153,14 +143,12 @@ fn the_rights_that_a_page_names_are_enough_and_a_missing_one_is_named() {
 fn a_wrong_start_is_told_with_the_way_out() {
     let bench = Bench::new();
     let password = || Some("x".to_owned());
-    let postgres =
-        PostgresServer::start(PostgresOptions { password: password(), ..Default::default() }).unwrap();
-    let secure = PostgresOptions { password: password(), tls: true, ..Default::default() };
-    let secure = PostgresServer::start(secure).unwrap();
-    let mariadb =
-        MariadbServer::start(MariadbOptions { password: password(), ..Default::default() }).unwrap();
-    let safe = MariadbOptions { password: password(), tls: true, ..Default::default() };
-    let safe = MariadbServer::start(safe).unwrap();
+    let [postgres, secure] = [false, true]
+        .map(|tls| PostgresOptions { password: password(), tls, ..Default::default() })
+        .map(|options| PostgresServer::start(options).unwrap());
+    let [mariadb, safe] = [false, true]
+        .map(|tls| MariadbOptions { password: password(), tls, ..Default::default() })
+        .map(|options| MariadbServer::start(options).unwrap());
     let replica = postgres.standby().unwrap();
     let read_only =
         MariadbServer::start(MariadbOptions { extra: vec!["read-only=ON".to_owned()], ..Default::default() });

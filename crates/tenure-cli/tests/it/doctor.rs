@@ -7,12 +7,7 @@ use tenure_testkit::server::{
 };
 
 use crate::examined::{assert_levels, examined, levels};
-use crate::support::{Bench, Running, end_of, tenure};
-
-fn redis(extra: &[&str]) -> RedisServer {
-    let extra = extra.iter().map(|word| (*word).to_owned()).collect();
-    RedisServer::start(RedisOptions { extra, ..RedisOptions::default() }).unwrap()
-}
+use crate::support::{Bench, Launch, redis, tenure};
 
 #[test]
 fn redis_that_forgets_is_found_and_one_that_does_not_is_well() {
@@ -30,7 +25,7 @@ fn redis_that_forgets_is_found_and_one_that_does_not_is_well() {
     assert_levels(&json, &[("eviction", "error"), ("persistence", "warning")]);
     assert_eq!(code, 1);
     assert_eq!(json["findings"][0]["check"], "eviction", "the worst comes first");
-    let end = end_of(tenure(&["doctor", &url]));
+    let end = tenure(&["doctor", &url]).finish();
     assert!(end.out.contains("\nERROR    eviction: maxmemory-policy is allkeys-lru\n"), "{}", end.out);
     assert!(end.out.contains("\n         Set maxmemory-policy noeviction"), "{}", end.out);
     assert!(end.out.ends_with("\n1 error, 1 warning\n"), "{}", end.out);
@@ -53,15 +48,14 @@ fn a_file_that_everybody_may_write_is_found() {
 
 #[test]
 fn what_cannot_be_examined_is_said_and_secrets_are_not() {
-    let options = RedisOptions { password: Some("hush".to_owned()), ..RedisOptions::default() };
-    let bench = Bench::with(options);
+    let bench = Bench::with_password("hush");
     let address = bench.server.address();
     for (url, code) in [
         (format!("redis://:wrongly@{address}"), 69),
         ("redis://127.0.0.1:1".to_owned(), 69),
         ("gopher://x".to_owned(), 64),
     ] {
-        let end = end_of(tenure(&["doctor", &url]));
+        let end = tenure(&["doctor", &url]).finish();
         assert_eq!((end.code(), end.out.as_str()), (code, ""), "{end:?}");
         assert!(!end.err.contains("wrongly") && end.err.starts_with("tenure: "), "{end:?}");
     }
@@ -71,11 +65,10 @@ fn what_cannot_be_examined_is_said_and_secrets_are_not() {
     assert_eq!(levels(&json, "term") == ["error"], code == 1, "{json:#}");
     assert!(!json.to_string().contains("hush"), "{json:#}");
 
-    let running = Running::start(tenure(&["doctor", &format!("redis://:hush@{address}?timeout=60s")]));
+    let running = tenure(&["doctor", &format!("redis://:hush@{address}?timeout=60s")]).launch();
     running.until_it_catches_signals();
     std::thread::sleep(std::time::Duration::from_millis(500));
-    running.signal(Signal::INT);
-    assert_eq!(running.end().code(), 130);
+    assert_eq!(running.end_by(Signal::INT).code(), 130);
 }
 
 /// The certificate parameters of a URL apply to every command, not only to those that lock.
@@ -99,7 +92,7 @@ fn all_commands_read_the_same_certificates() {
         {
             let url = format!("{url}{joint}{proof}&timeout=60s");
             for command in [&["init"][..], &["init", "--only", "fence"], &["prune"], &["fence", "show"]] {
-                let end = end_of(tenure(&[command, &[&url]].concat()));
+                let end = tenure(&[command, &[&url]].concat()).finish();
                 assert_eq!(end.code(), 0, "{command:?}: {end:?}");
             }
             let (json, _) = examined(&[&url]);

@@ -6,8 +6,8 @@ use rustix::process::Signal;
 
 use tenure_testkit::server::{Data, can_run};
 
-use crate::piped::{Piped, Raw};
-use crate::support::{Bench, Running, end_of, runs, tenure, until, until_queued, until_written};
+use crate::piped::Piped;
+use crate::support::{Bench, Launch, Running, runs, tenure, until, until_queued};
 
 /// A job that logs its name and whether the previous leader's job still runs, then runs until it is ended.
 const LEAD: &str = "\
@@ -15,49 +15,43 @@ const LEAD: &str = "\
     echo $$ > last; echo $0 >> leaders; while :; do sleep 0.2; done";
 
 fn elect(bench: &Bench, url: &str, words: &[&str]) -> Running {
-    let mut command = tenure(&["elect", "--engine", url]);
-    command.args(words).current_dir(bench.file("."));
-    Running::start(command)
+    tenure(&["elect", "--engine", url]).args(words).current_dir(bench.file(".")).launch()
 }
 
-fn urls(bench: &Bench) -> [String; 2] {
-    [format!("sqlite:{}", bench.file("locks.sqlite").display()), bench.url()]
+/// A candidate whose command is [`LEAD`].
+fn candidate(bench: &Bench, url: &str, options: &[&str], name: &str) -> Running {
+    elect(bench, url, &[options, &["k", "--", "sh", "-c", LEAD, name]].concat())
 }
 
 fn until_leaders(bench: &Bench, leaders: &str) {
-    until(&format!("{leaders} have led"), || {
-        std::fs::read_to_string(bench.file("leaders")).unwrap_or_default().replace('\n', " ") == leaders
-    });
+    until(&format!("{leaders} have led"), || bench.read("leaders").replace('\n', " ") == leaders);
     assert!(!bench.file("beside").exists(), "{:?}", std::fs::read_to_string(bench.file("beside")));
 }
 
 #[test]
 fn a_killed_leaders_command_is_dead_before_the_next_one_leads() {
     let bench = Bench::new();
-    for url in urls(&bench) {
-        let start = |name| elect(&bench, &url, &["--ttl", "4s", "k", "--", "sh", "-c", LEAD, name]);
+    for url in [bench.sqlite(), bench.url()] {
+        let start = |name| candidate(&bench, &url, &["--ttl", "4s"], name);
         let one = start("one");
         until_leaders(&bench, "one ");
         let two = start("two");
         until_queued(&url, "k");
         until_leaders(&bench, "one ");
-        let pid = until_written(&bench.file("last"));
+        let pid = bench.until_written("last");
         one.signal(Signal::KILL);
         until_leaders(&bench, "one two ");
         assert!(!runs(&pid));
-        two.signal(Signal::TERM);
-        assert_eq!(two.end().code(), 143);
-        for name in ["last", "leaders"] {
-            std::fs::remove_file(bench.file(name)).unwrap();
-        }
+        assert_eq!(two.end_by(Signal::TERM).code(), 143);
+        bench.remove(&["last", "leaders"]);
     }
 }
 
 #[test]
 fn one_that_stood_still_for_longer_than_the_term_is_a_candidate_again() {
     let bench = Bench::new();
-    for url in urls(&bench) {
-        let start = |name| elect(&bench, &url, &["--ttl", "4s", "k", "--", "sh", "-c", LEAD, name]);
+    for url in [bench.sqlite(), bench.url()] {
+        let start = |name| candidate(&bench, &url, &["--ttl", "4s"], name);
         let mut one = start("one");
         until_leaders(&bench, "one ");
         let two = start("two");
@@ -70,16 +64,12 @@ fn one_that_stood_still_for_longer_than_the_term_is_a_candidate_again() {
         std::thread::sleep(Duration::from_millis(200));
         assert!(one.is_running(), "{:?}", one.end());
         until_leaders(&bench, "one two ");
-        two.signal(Signal::TERM);
-        assert_eq!(two.end().code(), 143);
+        assert_eq!(two.end_by(Signal::TERM).code(), 143);
         until_leaders(&bench, "one two one ");
-        one.signal(Signal::INT);
-        let end = one.end();
+        let end = one.end_by(Signal::INT);
         assert_eq!(end.code(), 130, "{end:?}");
         assert_eq!(end.err.matches("lost \"k\"").count(), 1, "{end:?}");
-        for name in ["last", "leaders"] {
-            std::fs::remove_file(bench.file(name)).unwrap();
-        }
+        bench.remove(&["last", "leaders"]);
     }
 }
 
@@ -96,14 +86,12 @@ fn a_command_that_ends_resigns_and_says_how() {
     assert_eq!(end.code(), 127, "{end:?}");
     let script = "trap 'exit 5' TERM; echo > ready; while :; do sleep 0.2; done";
     let run = elect(&bench, &bench.url(), &["k", "--", "sh", "-c", script]);
-    until_written(&bench.file("ready"));
+    bench.until_written("ready");
     let waiting = elect(&bench, &bench.url(), &["k", "--", "touch", "led"]);
     until("another one waits", || bench.traces().len() > 1);
-    waiting.signal(Signal::INT);
-    assert_eq!(waiting.end().code(), 130);
+    assert_eq!(waiting.end_by(Signal::INT).code(), 130);
     until("it has left the queue", || bench.traces() == ["k"]);
-    run.signal(Signal::TERM);
-    assert_eq!(run.end().code(), 5);
+    assert_eq!(run.end_by(Signal::TERM).code(), 5);
     assert!(!bench.file("led").exists());
 }
 
@@ -119,30 +107,25 @@ const HOOKS: [&str; 4] = [
 fn a_line_runs_before_the_command_and_one_after_it_before_another_leads() {
     let bench = Bench::new();
     let work = "echo \"work $TENURE_TOKEN\" >> log; until [ -f stop ]; do sleep 0.2; done; exit 4";
-    for url in urls(&bench) {
+    for url in [bench.sqlite(), bench.url()] {
         let start = || elect(&bench, &url, &[&HOOKS[..], &["k", "--", "sh", "-c", work]].concat());
-        let log = || std::fs::read_to_string(bench.file("log")).unwrap_or_default();
+        let log = || bench.read("log");
         let one = start();
         until("it works", || log().contains("work"));
         let two = start();
         until_queued(&url, "k");
-        one.signal(Signal::TERM);
-        let end = one.end();
+        let end = one.end_by(Signal::TERM);
         assert_eq!((end.code(), end.err.as_str()), (143, ""));
         until("the other one works", || log().matches("work").count() == 2);
-        std::fs::write(bench.file("stop"), "").unwrap();
+        bench.write("stop", "");
         assert_eq!(two.end().code(), 4);
         let log = log();
         let lines: Vec<_> = log.lines().map(|line| line.split_once(' ').unwrap()).collect();
         let words: Vec<_> = lines.iter().map(|(word, _)| *word).collect();
         assert_eq!(words, ["gain", "work", "loss", "gain", "work", "loss"]);
-        assert!(
-            lines[0].1 == lines[2].1 && lines[3].1 == lines[5].1 && lines[0].1 != lines[3].1,
-            "{lines:?}"
-        );
-        for name in ["log", "stop"] {
-            std::fs::remove_file(bench.file(name)).unwrap();
-        }
+        let token = |line: usize| lines[line].1;
+        assert!(token(0) == token(2) && token(3) == token(5) && token(0) != token(3), "{lines:?}");
+        bench.remove(&["log", "stop"]);
     }
 }
 
@@ -150,55 +133,38 @@ fn a_line_runs_before_the_command_and_one_after_it_before_another_leads() {
 #[test]
 fn a_loss_runs_the_line_for_it_and_a_failure_of_one_is_told_and_changes_nothing() {
     let bench = Bench::new();
-    let words = [
-        "--ttl=9s",
-        "--on-gain=exit 3",
-        "--on-loss=echo loss >> log; exit 5",
-        "k",
-        "--",
-        "sh",
-        "-c",
-        LEAD,
-        "one",
-    ];
-    let run = elect(&bench, &bench.url(), &words);
+    let options = ["--ttl=9s", "--on-gain=exit 3", "--on-loss=echo loss >> log; exit 5"];
+    let run = candidate(&bench, &bench.url(), &options, "one");
     until_leaders(&bench, "one ");
     bench.redis(&["DEL", "k"]);
     until_leaders(&bench, "one one ");
-    run.signal(Signal::TERM);
-    let end = run.end();
+    let end = run.end_by(Signal::TERM);
     assert_eq!(end.code(), 143, "{end:?}");
     for told in ["--on-gain ended with 3", "--on-loss ended with 5"] {
         assert_eq!(end.err.matches(told).count(), 2, "{end:?}");
     }
-    assert_eq!(until_written(&bench.file("log")), "loss\nloss");
+    assert_eq!(bench.until_written("log"), "loss\nloss");
 }
 
 #[test]
 fn a_line_that_hangs_ends_with_a_signal_or_in_time() {
     let bench = Bench::new();
     let hangs = "echo $$ > hangs; while :; do sleep 0.2; done";
-    let run = elect(
-        &bench,
-        &bench.url(),
-        &["--on-gain", hangs, "--on-loss", "echo > lost", "k", "--", "touch", "ran"],
-    );
-    let pid = until_written(&bench.file("hangs"));
-    run.signal(Signal::TERM);
-    assert_eq!(run.end().code(), 143);
+    let start = |words: &[&str]| elect(&bench, &bench.url(), words);
+    let run = start(&["--on-gain", hangs, "--on-loss", "echo > lost", "k", "--", "touch", "ran"]);
+    let pid = bench.until_written("hangs");
+    assert_eq!(run.end_by(Signal::TERM).code(), 143);
     assert!(!runs(&pid) && bench.file("lost").exists() && !bench.file("ran").exists());
     assert_eq!(bench.traces(), [""; 0]);
 
-    let end =
-        elect(&bench, &bench.url(), &["--on-loss", &format!("trap '' TERM; {hangs}"), "k", "--", "true"])
-            .end();
+    let end = start(&["--on-loss", &format!("trap '' TERM; {hangs}"), "k", "--", "true"]).end();
     assert!(end.code() == 0 && end.err.contains("--on-loss was not done in time"), "{end:?}");
-    assert!(!runs(&until_written(&bench.file("hangs"))));
+    assert!(!runs(&bench.until_written("hangs")));
 
     // Killing `tenure` also ends the hook that it waits for.
-    std::fs::remove_file(bench.file("hangs")).unwrap();
-    let run = elect(&bench, &bench.url(), &["--on-gain", hangs, "k", "--", "touch", "ran"]);
-    let pid = until_written(&bench.file("hangs"));
+    bench.remove(&["hangs"]);
+    let run = start(&["--on-gain", hangs, "k", "--", "touch", "ran"]);
+    let pid = bench.until_written("hangs");
     run.signal(Signal::KILL);
     until("the line is ended", || !runs(&pid));
 }
@@ -215,7 +181,7 @@ fn an_address_moves_as_the_page_says() {
     let example = page.split("```sh\n").skip(1).find(|block| block.contains("ip address")).unwrap();
     let example = example.split("```").next().unwrap();
     let bench = Bench::new();
-    std::fs::write(bench.file("serve"), "ip -4 -o address show eth0 > seen; echo >> seen").unwrap();
+    bench.write("serve", "ip -4 -o address show eth0 > seen; echo >> seen");
     let bin = std::path::Path::new(env!("CARGO_BIN_EXE_tenure")).parent().unwrap().display();
     let script = format!(
         "set -e; ip link add eth0 type bridge; ip link set eth0 up; chmod +x serve; PATH={bin}:$PATH; {example}\n\
@@ -223,26 +189,25 @@ fn an_address_moves_as_the_page_says() {
     );
     let mut command = std::process::Command::new("unshare");
     command.args(["-rn", "sh", "-c", &script]).current_dir(bench.file("."));
-    command.env("TENURE_URL", format!("sqlite:{}", bench.file("locks.sqlite").display()));
-    let end = end_of(command);
+    command.env("TENURE_URL", bench.sqlite());
+    let end = command.finish();
     assert_eq!((end.code(), end.out.as_str()), (0, ""), "it is gone: {end:?}");
-    assert!(until_written(&bench.file("seen")).contains("192.0.2.10/24"), "{end:?}");
+    assert!(bench.until_written("seen").contains("192.0.2.10/24"), "{end:?}");
 }
 
 /// The outage ends the leadership, but the process stays a candidate.
 #[test]
 fn an_outage_ends_the_command_and_not_the_candidacy() {
     let bench = Bench::new();
-    let run = elect(&bench, &bench.bare_url(), &["--ttl", "4s", "k", "--", "sh", "-c", LEAD, "one"]);
+    let run = candidate(&bench, &bench.bare_url(), &["--ttl", "4s"], "one");
     until_leaders(&bench, "one ");
-    let pid = until_written(&bench.file("last"));
+    let pid = bench.until_written("last");
     bench.server.pause().unwrap();
     until("the command is ended", || !runs(&pid));
     std::thread::sleep(Duration::from_secs(7));
     bench.server.resume().unwrap();
     until_leaders(&bench, "one one ");
-    run.signal(Signal::TERM);
-    let end = run.end();
+    let end = run.end_by(Signal::TERM);
     assert_eq!(end.code(), 143, "{end:?}");
     assert_eq!(end.err.matches("trying again until it answers").count(), 1, "{end:?}");
 }
@@ -253,18 +218,15 @@ fn candidates_and_observers_wait_for_the_store_from_the_start() {
     let bench = Bench::new();
     let url = bench.bare_url();
     bench.server.kill();
-    let run = elect(&bench, &url, &["k", "--", "sh", "-c", LEAD, "one"]);
-    let mut observing = tenure(&["observe", "--engine", &url, "k"]);
-    observing.current_dir(bench.file("."));
-    let observer = Running::start(observing);
+    let run = candidate(&bench, &url, &[], "one");
+    let observer = tenure(&["observe", "--engine", &url, "k"]).current_dir(bench.file(".")).launch();
     for waiting in [&run, &observer] {
         waiting.until_stderr_has("trying again until it answers");
     }
     bench.server.restart(Data::Dropped).unwrap();
     until_leaders(&bench, "one ");
     for waiting in [run, observer] {
-        waiting.signal(Signal::TERM);
-        assert_eq!(waiting.end().code(), 143);
+        assert_eq!(waiting.end_by(Signal::TERM).code(), 143);
     }
     let wrong = url.replace("redis://", "redis://nobody:wrong@");
     assert_eq!(elect(&bench, &wrong, &["k", "--", "true"]).end().code(), 69, "waiting mends no password");
@@ -273,7 +235,7 @@ fn candidates_and_observers_wait_for_the_store_from_the_start() {
 #[test]
 fn an_observer_sees_a_leader_nobody_and_the_next_leader() {
     let bench = Bench::new();
-    for url in urls(&bench) {
+    for url in [bench.sqlite(), bench.url()] {
         let mut observer = Piped::tenure(&["observe", "--engine", &url, "k"]);
         let nobody = observer.event("nobody");
         assert_eq!(nobody["key"], "k");
@@ -283,12 +245,10 @@ fn an_observer_sees_a_leader_nobody_and_the_next_leader() {
             let seen = observer.event("leader");
             assert_eq!((&seen["value"], &seen["pid"].to_string()), (&value.into(), &leader.pid()), "{seen}");
             assert_eq!(seen["owner"].as_str().unwrap().len(), 32);
-            leader.signal(Signal::TERM);
-            assert_eq!(leader.end().code(), 143);
+            assert_eq!(leader.end_by(Signal::TERM).code(), 143);
             observer.event("nobody");
         }
-        observer.signal(Signal::INT);
-        let end = observer.end();
+        let end = observer.end_by(Signal::INT);
         assert_eq!((end.code(), end.out.as_str(), end.err.as_str()), (130, "", ""));
     }
 }
@@ -304,13 +264,13 @@ fn an_observer_tells_of_an_outage_and_ends_when_nobody_reads() {
     bench.server.resume().unwrap();
     observer.event("nobody");
 
-    let mut observer = Raw::tenure(&["observe", "--engine", &bench.url(), "k"]);
+    let mut observer = Piped::tenure(&["observe", "--engine", &bench.url(), "k"]);
     assert!(observer.line().contains("nobody"));
     observer.close_output();
     assert_eq!(observer.code(), Some(141));
 
     // An error that retrying cannot fix ends the observer.
     bench.redis(&["LPUSH", "list", "x"]);
-    let end = end_of(tenure(&["observe", "--engine", &bench.url(), "list"]));
+    let end = tenure(&["observe", "--engine", &bench.url(), "list"]).finish();
     assert_eq!((end.code(), end.out.lines().count()), (69, 1), "{end:?}");
 }

@@ -1,6 +1,6 @@
 //! `tenure fence`, and `tenure init --only fence`: on PostgreSQL, MariaDB and SQLite, with marks that the library set.
 
-use serde_json::{Value, json};
+use serde_json::json;
 use sqlx::Connection as _;
 use tempfile::TempDir;
 use tenure::Key;
@@ -9,7 +9,7 @@ use tenure::fence::sql::{Database, Fence};
 use tenure::fence::{FenceError, Stamp};
 use tenure_testkit::server::{MariadbServer, PostgresServer};
 
-use crate::support::{End, end_of, tenure};
+use crate::support::{End, Launch, tenure};
 
 fn stamp(key: &str, mode: Mode, token: u64) -> Stamp {
     Stamp::new("redis", Key::new(key).unwrap(), mode, token.to_string().parse().unwrap()).unwrap()
@@ -37,38 +37,24 @@ async fn entered(url: &str, name: &str, stamp: Stamp) -> Result<(), FenceError> 
     }
 }
 
-/// Empty databases.
-struct Databases {
-    folder: TempDir,
-    postgres: PostgresServer,
-    mariadb: MariadbServer,
-}
-
-impl Databases {
-    fn new() -> Databases {
-        let folder = TempDir::new().unwrap();
-        std::fs::write(folder.path().join("app.sqlite"), "").unwrap();
-        let postgres = PostgresServer::start(Default::default()).unwrap();
-        Databases { folder, postgres, mariadb: MariadbServer::start(Default::default()).unwrap() }
-    }
-
-    fn urls(&self) -> [String; 3] {
-        let sqlite = format!("sqlite:{}", self.folder.path().join("app.sqlite").display());
-        [sqlite, self.postgres.url(), self.mariadb.url()]
-    }
+/// The URL of an empty database in a file.
+fn sqlite(folder: &TempDir) -> String {
+    let file = folder.path().join("app.sqlite");
+    std::fs::write(&file, "").unwrap();
+    format!("sqlite:{}", file.display())
 }
 
 /// Runs a command that must exit with 0.
+#[track_caller]
 fn well(words: &[&str]) -> End {
-    let end = end_of(tenure(words));
-    assert_eq!(end.code(), 0, "{words:?}: {end:?}");
-    end
+    tenure(words).finish().exits(0)
 }
 
 #[test]
 fn marks_are_seen_and_reset() {
-    let databases = Databases::new();
-    for url in databases.urls() {
+    let (folder, postgres) = (TempDir::new().unwrap(), PostgresServer::start(Default::default()).unwrap());
+    let mariadb = MariadbServer::start(Default::default()).unwrap();
+    for url in [sqlite(&folder), postgres.url(), mariadb.url()] {
         for _ in 0..2 {
             let end = well(&["init", &url, "--only", "fence"]);
             assert!(end.out.ends_with(" is ready for marks\n") && end.err.is_empty(), "{end:?}");
@@ -78,8 +64,7 @@ fn marks_are_seen_and_reset() {
 
         entered(&url, "account/7", stamp("locks/7", Mode::Exclusive, 9_007_199_254_740_993)).unwrap();
         entered(&url, "account/8", stamp("locks/8", Mode::Shared, 2048).in_realm("eu").unwrap()).unwrap();
-        let end = well(&["fence", "show", &url, "account/7", "--json"]);
-        let row: Value = serde_json::from_str(&end.out).unwrap();
+        let row = well(&["fence", "show", &url, "account/7", "--json"]).json();
         let wanted = json!({ "v": 1, "resource": "account/7", "engine": "redis", "realm": null, "key": "locks/7",
             "writers": "9007199254740993", "readers": "0" });
         assert_eq!(row, wanted);
@@ -94,7 +79,7 @@ fn marks_are_seen_and_reset() {
 
         let early = || stamp("locks/7", Mode::Exclusive, 1024);
         assert!(entered(&url, "account/7", early()).unwrap_err().is_stale());
-        let end = end_of(tenure(&["fence", "reset", &url, "account/7"]));
+        let end = tenure(&["fence", "reset", &url, "account/7"]).finish();
         assert_eq!((end.code(), end.out.as_str()), (64, ""), "{end:?}");
         assert!(end.err.contains("--force"), "{end:?}");
         let end = well(&["fence", "reset", &url, "account/7", "--force"]);
@@ -106,9 +91,7 @@ fn marks_are_seen_and_reset() {
         let end = well(&["fence", "reset", &url, "account/7", "--force"]);
         assert!(end.out.is_empty() && end.err.contains("there was nothing to reset"), "{end:?}");
         entered(&url, "account/7", early()).unwrap();
-        assert!(
-            well(&["fence", "show", &url, "account/9"]).err.contains("no holder has entered \"account/9\"")
-        );
+        well(&["fence", "show", &url, "account/9"]).says("no holder has entered \"account/9\"");
     }
 }
 
@@ -131,7 +114,7 @@ fn a_schema_of_ones_own_is_kept_apart() {
     let url = format!("{}?schema=Own", postgres.url());
     well(&["init", &url, "--only", "fence"]);
     assert!(well(&["fence", "show", &url]).out.is_empty());
-    let end = end_of(tenure(&["fence", "show", &postgres.url()]));
+    let end = tenure(&["fence", "show", &postgres.url()]).finish();
     assert_eq!(end.code(), 64, "{end:?}");
     assert!(end.err.contains("there is no table") && end.err.contains("run: tenure init"), "{end:?}");
 }
@@ -157,7 +140,7 @@ fn what_cannot_be_reached_is_told_without_secrets() {
         (&["init", "memory:", "--only", "fence"], 64, "no database"),
         (&["init", "nonsense:secret"], 64, "no engine is known"),
     ] {
-        let end = end_of(tenure(words));
+        let end = tenure(words).finish();
         assert_eq!(end.code(), code, "{words:?}: {end:?}");
         assert!(end.err.contains(reason) && end.out.is_empty(), "{words:?}: {end:?}");
         assert!(!end.err.contains("secret"), "{end:?}");
@@ -168,15 +151,10 @@ fn what_cannot_be_reached_is_told_without_secrets() {
 #[test]
 fn a_url_with_a_password_can_be_in_a_file() {
     let folder = TempDir::new().unwrap();
-    let file = folder.path().join("url");
-    let database = folder.path().join("app.sqlite");
-    std::fs::write(&database, "").unwrap();
-    let url = &format!("sqlite:{}", database.display());
-    std::fs::write(&file, url).unwrap();
-    well(&["init", url, "--only", "fence"]);
-    let mut command = tenure(&["fence", "show", "-"]);
-    command.env("TENURE_URL_FILE", &file);
-    assert_eq!(end_of(command).code(), 0);
+    let (file, url) = (folder.path().join("url"), sqlite(&folder));
+    std::fs::write(&file, &url).unwrap();
+    well(&["init", &url, "--only", "fence"]);
+    tenure(&["fence", "show", "-"]).env("TENURE_URL_FILE", &file).finish().exits(0);
 }
 
 #[test]
@@ -210,7 +188,7 @@ fn the_bench_keeps_its_marks_beside_the_locks_and_removes_them() {
 fn engines_without_a_schema_need_nothing() {
     for url in ["memory:", "sqlite:nowhere.sqlite", "redis://127.0.0.1:1"] {
         assert_eq!(well(&["init", url]).out, format!("{url} needs nothing\n"));
-        let row: Value = serde_json::from_str(&well(&["init", url, "--json"]).out).unwrap();
+        let row = well(&["init", url, "--json"]).json();
         assert_eq!(row, json!({ "v": 1, "url": url, "part": "locks", "needed": false }));
         assert!(well(&["init", url, "--print"]).out.starts_with("-- "));
     }

@@ -3,23 +3,18 @@
 use tenure_testkit::harness::RedisHarness;
 use tenure_testkit::server::{RedisOptions, RedisServer, Sentinel};
 
-use crate::support::{End, answered, end_of, patient, tenure};
+use crate::support::{End, Launch, answered, patient, redis, tenure};
 
 fn run(url: &str, words: &[&str]) -> End {
-    end_of(tenure(&[&["run", "--engine", url][..], words, &["k", "--", "true"]].concat()))
-}
-
-fn server(extra: &[&str]) -> RedisServer {
-    let extra = extra.iter().map(|word| (*word).to_owned()).collect();
-    RedisServer::start(RedisOptions { extra, ..RedisOptions::default() }).unwrap()
+    tenure(&["run", "--engine", url]).args(words).args(["k", "--", "true"]).finish()
 }
 
 #[test]
 fn a_wrong_start_is_told_in_one_sentence() {
     let locked = RedisOptions { password: Some("right".to_owned()), tls: true, ..RedisOptions::default() };
-    let (locked, plain) = (RedisServer::start(locked).unwrap(), server(&[]));
-    let (mute, port) = (server(&["--rename-command", "EVAL", ""]), plain.address().port().to_string());
-    let replica = server(&["--replicaof", "127.0.0.1", &port]);
+    let (locked, plain) = (RedisServer::start(locked).unwrap(), redis(&[]));
+    let (mute, port) = (redis(&["--rename-command", "EVAL", ""]), plain.address().port().to_string());
+    let replica = redis(&["--replicaof", "127.0.0.1", &port]);
     let (sentinel, cluster) = (Sentinel::start(plain.address()).unwrap(), RedisHarness::cluster());
     let node = cluster.server().address();
     let tls = locked.tls_address().unwrap();
@@ -64,7 +59,7 @@ fn servers_that_were_just_started_are_waited_for_or_said_to_be_new() {
     assert_eq!(end.code(), 75, "{end:?}");
     assert!(end.err.contains("waiting: ") && end.err.contains("vote in "), "{end:?}");
     for _ in 0..2 {
-        let end = end_of(tenure(&["init", &url]));
+        let end = tenure(&["init", &url]).finish();
         assert_eq!(end.code(), 0, "{end:?}");
         assert!(end.out.contains("is ready for locks"), "{end:?}");
         assert_eq!(run(&url, &["--no-wait"]).code(), 0);
@@ -99,10 +94,8 @@ fn the_port_of_another_store_is_no_bug_of_ours() {
                 ["redis", "postgres", "mysql", "etcd", "zk"].into_iter().filter(|scheme| *scheme != store)
             {
                 scope.spawn(move || {
-                    let end = run(
-                        &format!("{scheme}://{address}{}", if scheme == "etcd" { "" } else { "/0" }),
-                        &[],
-                    );
+                    let path = if scheme == "etcd" { "" } else { "/0" };
+                    let end = run(&format!("{scheme}://{address}{path}"), &[]);
                     assert!([64, 69].contains(&end.code()), "{scheme} at {store}: {end:?}");
                     assert!(
                         !end.err.contains("taken effect") && !end.err.contains("::"),
@@ -116,8 +109,6 @@ fn the_port_of_another_store_is_no_bug_of_ours() {
 
 #[test]
 fn the_name_of_a_file_that_is_empty_gives_no_lock_of_this_machine() {
-    let mut command = tenure(&["run", "k", "--", "true"]);
-    command.env("TENURE_URL_FILE", "");
-    let end = end_of(command);
+    let end = tenure(&["run", "k", "--", "true"]).env("TENURE_URL_FILE", "").finish();
     assert!(end.code() == 64 && end.err.contains("TENURE_URL_FILE is set and empty"), "{end:?}");
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use rustix::process::Signal;
 use tenure_testkit::patience::{figures_count, promised};
 
-use crate::support::{Bench, End, end_of, guard_of, kill, runs, tenure, until, until_queued, until_written};
+use crate::support::{Bench, End, Launch, guard_of, kill, runs, shell, tenure, until, until_queued};
 
 /// A job that survives TERM but records when it came, with one process in its group and one outside of it. Each process writes
 /// its pid, and the job keeps writing the time.
@@ -25,7 +25,7 @@ struct Job([String; 3]);
 
 impl Job {
     fn started(bench: &Bench) -> Job {
-        Job(["leader", "near", "far"].map(|name| until_written(&bench.file(name))))
+        Job(["leader", "near", "far"].map(|name| bench.until_written(name)))
     }
 
     fn runs(&self) -> bool {
@@ -34,8 +34,8 @@ impl Job {
 }
 
 /// A time that a job wrote.
-fn written(path: &Path) -> Duration {
-    Duration::from_nanos(until_written(path).parse().unwrap())
+fn written(bench: &Bench, name: &str) -> Duration {
+    Duration::from_nanos(bench.until_written(name).parse().unwrap())
 }
 
 fn now() -> Duration {
@@ -45,7 +45,7 @@ fn now() -> Duration {
 #[test]
 fn a_killed_tenure_takes_its_job_along_within_half_a_second() {
     let bench = Bench::new();
-    let run = bench.run(&["k", "--", "sh", "-c", STUBBORN]);
+    let run = bench.sh(&["k"], STUBBORN);
     let job = Job::started(&bench);
     let guard = guard_of(&run);
     let killed = now();
@@ -55,7 +55,7 @@ fn a_killed_tenure_takes_its_job_along_within_half_a_second() {
     assert!(gone - killed < promised(Duration::from_millis(500)), "{:?}", gone - killed);
     // On a busy machine KILL may come before the job has handled TERM.
     if figures_count() {
-        let asked = written(&bench.file("asked"));
+        let asked = written(&bench, "asked");
         assert!(asked - killed < Duration::from_millis(200), "{:?}", asked - killed);
     }
     until("the guard is gone", || !runs(&guard));
@@ -65,10 +65,10 @@ fn a_killed_tenure_takes_its_job_along_within_half_a_second() {
 #[test]
 fn the_next_one_enters_after_the_job_of_a_killed_tenure_is_gone() {
     let bench = Bench::new();
-    let url = format!("sqlite:{}", bench.file("locks.sqlite").display());
-    let run = bench.run_on(&url, &["--ttl", "1h", "k", "--", "sh", "-c", STUBBORN]);
+    let url = bench.sqlite();
+    let run = bench.sh_on(&url, &["--ttl", "1h", "k"], STUBBORN);
     let job = Job::started(&bench);
-    let next = bench.run_on(&url, &["k", "--", "sh", "-c", NEXT]);
+    let next = bench.sh_on(&url, &["k"], NEXT);
     until_queued(&url, "k");
     assert!(!bench.file("entered").exists());
     let killed = now();
@@ -78,39 +78,37 @@ fn the_next_one_enters_after_the_job_of_a_killed_tenure_is_gone() {
     assert!(gone - killed < promised(Duration::from_millis(500)), "{:?}", gone - killed);
     let end = next.end();
     assert_eq!((end.code(), end.out.as_str()), (1, ""), "the job still ran: {end:?}");
-    let entered = written(&bench.file("entered"));
+    let entered = written(&bench, "entered");
     assert!(entered < gone + promised(Duration::from_secs(1)), "{:?} after the end", entered - gone);
-    assert!(entered > written(&bench.file("last")));
+    assert!(entered > written(&bench, "last"));
 }
 
 #[test]
 fn the_next_one_enters_after_the_job_of_a_stopped_tenure_is_gone() {
     let bench = Bench::new();
     let url = bench.url();
-    let run = bench.run_on(&url, &["--ttl", "10s", "k", "--", "sh", "-c", STUBBORN]);
+    let run = bench.sh_on(&url, &["--ttl", "10s", "k"], STUBBORN);
     let job = Job::started(&bench);
-    let next = bench.run_on(&url, &["k", "--", "sh", "-c", NEXT]);
+    let next = bench.sh_on(&url, &["k"], NEXT);
     run.stop_at_rest();
     let stopped = now();
     let end = next.end();
     assert_eq!((end.code(), end.out.as_str()), (1, ""), "the job still ran: {end:?}");
     assert!(!job.runs());
-    let (last, entered) = (written(&bench.file("last")), written(&bench.file("entered")));
+    let (last, entered) = (written(&bench, "last"), written(&bench, "entered"));
     assert!(last < entered, "it wrote {:?} after the next one had entered", last - entered);
     assert!(last - stopped < promised(Duration::from_millis(9_800)), "{:?}", last - stopped);
-    run.signal(Signal::CONT);
-    assert_eq!(run.end().code(), 76);
+    assert_eq!(run.end_by(Signal::CONT).code(), 76);
 }
 
 /// Simulates a suspended machine: no other client can want its local lock meanwhile, so the job continues.
 #[test]
 fn a_local_lock_outlasts_a_stop_that_is_longer_than_its_term() {
     let bench = Bench::new();
-    let url = format!("sqlite:{}", bench.file("locks.sqlite").display());
-    let run = bench
-        .run_on(&url, &["--ttl", "3s", "k", "--", "sh", "-c", "until [ -e go ]; do sleep 0.2; done; exit 3"]);
+    let url = bench.sqlite();
+    let run = bench.sh_on(&url, &["--ttl", "3s", "k"], "until [ -e go ]; do sleep 0.2; done; exit 3");
     until("it was renewed once", || {
-        let seen = end_of(tenure(&["who", "--json", "--engine", &url, "k"])).out;
+        let seen = tenure(&["who", "--json", "--engine", &url, "k"]).finish().out;
         let seen: serde_json::Value = serde_json::from_str(seen.lines().next().unwrap_or("{}")).unwrap();
         seen["holders"][0]["remaining_ms"].as_u64().is_some_and(|left| left > 10_000)
     });
@@ -120,7 +118,7 @@ fn a_local_lock_outlasts_a_stop_that_is_longer_than_its_term() {
     std::thread::sleep(Duration::from_secs(4));
     assert_eq!(bench.run_on(&url, &["--no-wait", "k", "--", "true"]).end().code(), 75);
     run.signal(Signal::CONT);
-    std::fs::write(bench.file("go"), "").unwrap();
+    bench.write("go", "");
     let end = run.end();
     assert_eq!(end.code(), 3, "{}", end.err);
 }
@@ -131,8 +129,8 @@ fn a_killed_tenure_lets_its_job_tidy_up() {
     let script = "trap 'sleep 0.1; echo > tidied; exit' TERM; echo $$ > leader; while :; do sleep 0.2; done";
     until("a job has tidied up", || {
         let bench = Bench::new();
-        let run = bench.run(&["k", "--", "sh", "-c", script]);
-        let leader = until_written(&bench.file("leader"));
+        let run = bench.sh(&["k"], script);
+        let leader = bench.until_written("leader");
         run.signal(Signal::KILL);
         until("the job is gone", || !runs(&leader));
         let tidied = bench.file("tidied").exists();
@@ -144,19 +142,18 @@ fn a_killed_tenure_lets_its_job_tidy_up() {
 #[test]
 fn a_stopped_tenure_keeps_no_job_past_its_validity() {
     let bench = Bench::new();
-    let run = bench.run(&["--ttl", "15s", "--grace", "4s", "k", "--", "sh", "-c", STUBBORN]);
+    let run = bench.sh(&["--ttl", "15s", "--grace", "4s", "k"], STUBBORN);
     let job = Job::started(&bench);
     let stopped = now();
     run.signal(Signal::STOP);
-    let next = bench.run(&["k", "--", "sh", "-c", NEXT]).end();
+    let next = bench.sh(&["k"], NEXT).end();
     assert_eq!((next.code(), next.out.as_str()), (1, ""), "the job still ran: {next:?}");
     assert!(!job.runs());
     // The job received TERM one grace period earlier, and wrote until it was killed.
-    let (asked, last) = (written(&bench.file("asked")), written(&bench.file("last")));
+    let (asked, last) = (written(&bench, "asked"), written(&bench, "last"));
     assert!(last - asked > Duration::from_millis(900), "{:?}", last - asked);
     assert!(last - stopped < promised(Duration::from_millis(14_700)), "{:?}", last - stopped);
-    run.signal(Signal::CONT);
-    let end = run.end();
+    let end = run.end_by(Signal::CONT);
     assert_eq!(end.code(), 76, "{}", end.err);
     assert!(end.err.contains("lost \"k\""), "{}", end.err);
 }
@@ -164,19 +161,18 @@ fn a_stopped_tenure_keeps_no_job_past_its_validity() {
 #[test]
 fn a_stop_that_is_shorter_than_the_term_costs_nothing() {
     let bench = Bench::new();
-    let run = bench.run(&["--ttl", "6s", "k", "--", "sh", "-c", "echo $$ > leader; sleep 2; exit 3"]);
-    until_written(&bench.file("leader"));
+    let run = bench.sh(&["--ttl", "6s", "k"], "echo $$ > leader; sleep 2; exit 3");
+    bench.until_written("leader");
     run.signal(Signal::STOP);
     std::thread::sleep(Duration::from_secs(1));
-    run.signal(Signal::CONT);
-    let end = run.end();
+    let end = run.end_by(Signal::CONT);
     assert_eq!(end.code(), 3, "{}", end.err);
 }
 
 #[test]
 fn a_lost_key_ends_the_whole_family() {
     let bench = Bench::new();
-    let run = bench.run(&["--ttl", "3s", "--grace", "300ms", "k", "--", "sh", "-c", STUBBORN]);
+    let run = bench.sh(&["--ttl", "3s", "--grace", "300ms", "k"], STUBBORN);
     let job = Job::started(&bench);
     let taken = Instant::now();
     bench.redis(&["SET", "k", "somebody else", "PX", "3600000"]);
@@ -209,11 +205,11 @@ fn the_lock_covers_what_a_command_has_started() {
     let bench = Bench::new();
     let job = "(trap '' TERM; echo $BASHPID > near; until [ -e go ]; do sleep 0.2; done) & until [ -s near ]; do sleep 0.2; done; exit 7";
     let run = bench.run(&["--grace", "400ms", "k", "--", "bash", "-c", job]);
-    let near = until_written(&bench.file("near"));
+    let near = bench.until_written("near");
     // Longer than the grace period, to show that the process is not killed.
     std::thread::sleep(Duration::from_secs(1));
-    assert!(runs(&near) && bench.redis(&["EXISTS", "k"]).int() == Some(1));
-    std::fs::write(bench.file("go"), "").unwrap();
+    assert!(runs(&near) && bench.is_held("k"));
+    bench.write("go", "");
     assert_eq!(run.end().code(), 7);
     assert!(!runs(&near));
 }
@@ -222,11 +218,10 @@ fn the_lock_covers_what_a_command_has_started() {
 fn what_stays_is_named_and_ends_with_a_signal() {
     let bench = Bench::new();
     let run = bench.run(&["--ttl", "9s", "k", "--", "bash", "-c", "sleep 600 & echo $! > left"]);
-    let left = until_written(&bench.file("left"));
+    let left = bench.until_written("left");
     run.until_stderr_has(&format!("sleep ({left})"));
-    assert!(runs(&left) && bench.redis(&["EXISTS", "k"]).int() == Some(1));
-    run.signal(Signal::TERM);
-    let end = run.end();
+    assert!(runs(&left) && bench.is_held("k"));
+    let end = run.end_by(Signal::TERM);
     assert!(!runs(&left) && end.err.contains("--release-at-exit"), "{}", end.err);
     assert_eq!(bench.traces(), [""; 0]);
 }
@@ -242,13 +237,13 @@ fn what_detaches_runs_on_without_the_lock() {
         "(sleep 0.2; exec setsid bash -c 'echo $$ > far; exec sleep 600') &",
     ] {
         let end = script(&bench, &[], start);
-        let far = until_written(&bench.file("far"));
+        let far = bench.until_written("far");
         assert!(runs(&far), "{start}");
         assert_eq!(end.code(), 0, "{}", end.err);
         assert!(end.err.contains(&format!("({far})")) && end.err.lines().count() == 1, "{}", end.err);
         assert_eq!(bench.traces(), [""; 0]);
         kill(&far, Signal::KILL);
-        std::fs::remove_file(bench.file("far")).unwrap();
+        bench.remove(&["far"]);
     }
 }
 
@@ -257,10 +252,10 @@ fn a_signal_ends_other_sessions_too_before_the_lock_is_free() {
     let bench = Bench::new();
     let job = "setsid -w bash -c 'trap \"\" HUP; echo $$ > far; exec sleep 600'";
     let run = bench.run(&["--grace", "1s", "k", "--", "bash", "-c", job]);
-    let far = until_written(&bench.file("far"));
+    let far = bench.until_written("far");
     run.signal(Signal::TERM);
     until("the lock is released", || {
-        let held = bench.redis(&["EXISTS", "k"]).int() == Some(1);
+        let held = bench.is_held("k");
         assert!(held || !runs(&far), "released before the job had ended");
         !held
     });
@@ -271,7 +266,7 @@ fn a_signal_ends_other_sessions_too_before_the_lock_is_free() {
 fn a_lock_can_end_with_the_command_itself() {
     let bench = Bench::new();
     let end = script(&bench, &["--release-at-exit"], "sleep 600 & echo $! > left");
-    let left = until_written(&bench.file("left"));
+    let left = bench.until_written("left");
     assert_eq!((end.code(), end.err.as_str()), (0, ""));
     assert!(runs(&left));
     kill(&left, Signal::KILL);
@@ -280,7 +275,7 @@ fn a_lock_can_end_with_the_command_itself() {
 #[test]
 fn a_killed_guard_ends_the_job_and_is_told() {
     let bench = Bench::new();
-    let run = bench.run(&["k", "--", "sh", "-c", STUBBORN]);
+    let run = bench.sh(&["k"], STUBBORN);
     let job = Job::started(&bench);
     kill(&guard_of(&run), Signal::KILL);
     let end = run.end();
@@ -294,7 +289,7 @@ fn a_killed_guard_ends_the_job_and_is_told() {
 #[test]
 fn a_stopped_guard_is_relieved_in_time() {
     let bench = Bench::new();
-    let run = bench.run_on(&bench.bare_url(), &["--ttl", "6s", "k", "--", "sh", "-c", STUBBORN]);
+    let run = bench.sh_on(&bench.bare_url(), &["--ttl", "6s", "k"], STUBBORN);
     let job = Job::started(&bench);
     kill(&guard_of(&run), Signal::STOP);
     bench.server.pause().unwrap();
@@ -311,10 +306,10 @@ fn a_stopped_guard_is_relieved_in_time() {
 fn a_stopped_guard_goes_on() {
     let bench = Bench::new();
     let script = "echo $$ > started; until [ -e go ]; do sleep 0.2; done; exit 5";
-    let run = bench.run(&["--ttl", "6s", "k", "--", "sh", "-c", script]);
-    until_written(&bench.file("started"));
+    let run = bench.sh(&["--ttl", "6s", "k"], script);
+    bench.until_written("started");
     kill(&guard_of(&run), Signal::STOP);
-    std::fs::write(bench.file("go"), "").unwrap();
+    bench.write("go", "");
     assert_eq!(run.end().code(), 5);
     assert_eq!(bench.traces(), [""; 0]);
 }
@@ -324,30 +319,25 @@ fn a_stopped_guard_goes_on() {
 fn what_a_command_leaves_behind_does_not_stay_as_zombies() {
     let bench = Bench::new();
     let script = "for i in 1 2 3 4 5; do (sleep 0.1 & echo $! >> left); done; echo > started; exec sleep 600";
-    let run = bench.run(&["k", "--", "sh", "-c", script]);
-    until_written(&bench.file("started"));
-    let left = until_written(&bench.file("left"));
+    let run = bench.sh(&["k"], script);
+    bench.until_written("started");
+    let left = bench.until_written("left");
     assert_eq!(left.lines().count(), 5);
     until("they are gone", || !left.lines().any(|pid| Path::new("/proc").join(pid).exists()));
-    run.signal(Signal::TERM);
-    assert_eq!(run.end().code(), 143);
+    assert_eq!(run.end_by(Signal::TERM).code(), 143);
 }
 
 /// The command does not inherit the guard's file descriptors.
 #[test]
 fn the_command_inherits_no_open_file() {
     let bench = Bench::new();
-    let list = ["sh", "-c", "ls /proc/$$/fd"];
-    let mut command = std::process::Command::new(list[0]);
-    command.args(&list[1..]);
-    let alone = end_of(command);
-    let end = bench.run(&[&["k", "--"][..], &list].concat()).end();
-    assert_eq!(end.out, alone.out, "{}", end.err);
+    let list = "ls /proc/$$/fd";
+    bench.sh(&["k"], list).end().prints(&shell(list).finish().out);
 }
 
 #[test]
 fn nobody_else_can_be_a_guard() {
-    let end = end_of(tenure(&["guard--", "--", "echo", "ran"]));
+    let end = tenure(&["guard--", "--", "echo", "ran"]).finish();
     assert_eq!((end.code(), end.out.as_str()), (70, ""), "{}", end.err);
 }
 

@@ -5,17 +5,13 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use tenure_testkit::patience::promised;
-use tenure_testkit::raw::Value;
-use tenure_testkit::server::RedisOptions;
 
-use crate::piped::{Piped, Raw, urls};
-use crate::support::{Bench, answered, end_of, tenure, until, until_queued};
+use crate::piped::{Piped, urls};
+use crate::support::{Bench, Launch, answered, shell, tenure, until, until_queued};
 
 /// The holders of a key, according to `tenure who`.
 fn holders(url: &str, key: &str) -> Vec<serde_json::Value> {
-    let end = end_of(tenure(&["who", "--json", "--engine", url, key]));
-    assert_eq!(end.code(), 0, "{end:?}");
-    let row: serde_json::Value = serde_json::from_str(&end.out).unwrap();
+    let row = tenure(&["who", "--json", "--engine", url, key]).finish().exits(0).json();
     row["holders"].as_array().unwrap().clone()
 }
 
@@ -23,8 +19,7 @@ fn holders(url: &str, key: &str) -> Vec<serde_json::Value> {
 fn it_holds_until_its_input_ends() {
     let bench = Bench::new();
     for url in urls(&bench) {
-        let mut hold = Piped::hold(&url, &["--ttl", "20s", "--value", "build 7", "jobs/1"]);
-        let granted = hold.event("granted");
+        let (mut hold, granted) = Piped::holding(&url, &["--ttl", "20s", "--value", "build 7", "jobs/1"]);
         let fields: Vec<&String> = granted.as_object().unwrap().keys().collect();
         let wanted = "at engine event key owner raw_token term_ms token v valid_ms valid_until_boot_ms";
         assert_eq!(fields, wanted.split(' ').collect::<Vec<_>>(), "{granted}");
@@ -60,7 +55,7 @@ fn it_holds_until_its_input_ends() {
 #[test]
 fn input_that_has_ended_already_releases_at_once() {
     let bench = Bench::new();
-    let end = end_of(tenure(&["hold", "--engine", &bench.url(), "k"]));
+    let end = tenure(&["hold", "--engine", &bench.url(), "k"]).finish();
     assert_eq!(end.code(), 0, "{end:?}");
     assert_eq!(bench.traces(), [""; 0]);
 }
@@ -82,8 +77,7 @@ fn a_signal_releases() {
     let bench = Bench::new();
     for url in urls(&bench) {
         for (signal, code) in [(Signal::INT, 130), (Signal::TERM, 143), (Signal::HUP, 129)] {
-            let mut hold = Piped::hold(&url, &["k"]);
-            hold.event("granted");
+            let (mut hold, _) = Piped::holding(&url, &["k"]);
             hold.signal(signal);
             hold.event("released");
             assert_eq!(hold.end().code(), code);
@@ -115,8 +109,7 @@ fn it_tells_who_is_in_the_way() {
         // The third client is notified of the new holder.
         let pid = second.pid();
         while third.event("waiting")["pid"] != pid {}
-        third.signal(Signal::INT);
-        assert_eq!(third.end().code(), 130);
+        assert_eq!(third.end_by(Signal::INT).code(), 130);
         second.close_input();
         second.event("released");
     }
@@ -126,16 +119,14 @@ fn it_tells_who_is_in_the_way() {
 #[test]
 fn a_loss_is_told_and_ends_it_with_76() {
     let bench = Bench::new();
-    let mut hold = Piped::hold(&bench.url(), &["--ttl", "9s", "k"]);
-    let granted = hold.event("granted");
+    let (mut hold, granted) = Piped::holding(&bench.url(), &["--ttl", "9s", "k"]);
     bench.redis(&["SET", "k", "somebody-else", "PX", "3600000"]);
     let lost = hold.event("lost");
     assert_eq!((&lost["cause"], &lost["token"]), (&"taken".into(), &granted["token"]));
     assert_eq!(hold.end().code(), 76);
 
     bench.redis(&["DEL", "k"]);
-    let mut hold = Piped::hold(&bench.bare_url(), &["--ttl", "3s", "k"]);
-    hold.event("granted");
+    let (mut hold, _) = Piped::holding(&bench.bare_url(), &["--ttl", "3s", "k"]);
     bench.server.pause().unwrap();
     assert_eq!(hold.event("lost")["cause"], "expired");
     assert_eq!(hold.end().code(), 76);
@@ -145,8 +136,7 @@ fn a_loss_is_told_and_ends_it_with_76() {
 #[test]
 fn what_is_held_elsewhere_is_75() {
     let bench = Bench::new();
-    let mut first = Piped::hold(&bench.url(), &["k"]);
-    first.event("granted");
+    let (_first, _) = Piped::holding(&bench.url(), &["k"]);
     let alone = bench.traces();
     for words in [&["--no-wait", "k"][..], &["--wait", "300ms", "k"], &["--wait", "0", "k"]] {
         let end = answered(|| Piped::hold(&bench.url(), words).end());
@@ -159,8 +149,7 @@ fn what_is_held_elsewhere_is_75() {
 #[test]
 fn renewals_are_told_where_that_is_wanted() {
     let bench = Bench::new();
-    let mut hold = Piped::hold(&bench.url(), &["--ttl", "3s", "--renewals", "k"]);
-    let granted = hold.event("granted");
+    let (mut hold, granted) = Piped::holding(&bench.url(), &["--ttl", "3s", "--renewals", "k"]);
     for _ in 0..5 {
         let renewed = hold.event("renewed");
         assert_eq!(renewed["token"], granted["token"]);
@@ -172,25 +161,24 @@ fn renewals_are_told_where_that_is_wanted() {
 #[test]
 fn a_reader_that_does_not_read_is_no_trouble() {
     let bench = Bench::new();
-    let mut hold = Raw::tenure(&["hold", "--engine", &bench.url(), "--ttl", "9s", "--renewals", "k"]);
+    let mut hold = Piped::hold(&bench.url(), &["--ttl", "9s", "--renewals", "k"]);
     hold.narrow_output();
-    hold.granted();
+    hold.event("granted");
     hold.fill_output();
     // Longer than the term of the first renewal that finds no room.
     std::thread::sleep(Duration::from_secs(13));
-    assert_eq!(bench.redis(&["EXISTS", "k"]), Value::Int(1));
+    assert!(bench.is_held("k"));
     hold.close_input();
     assert_eq!(hold.code(), Some(0));
-    assert_eq!(bench.redis(&["EXISTS", "k"]), Value::Int(0), "released, not left to expire");
+    assert!(!bench.is_held("k"), "released, not left to expire");
 }
 
 #[test]
 fn output_that_nobody_reads_any_more_releases() {
     let bench = Bench::new();
     let url = bench.url();
-    let mut hold = Raw::tenure(&["hold", "--engine", &url, "--ttl", "1h", "k"]);
-    hold.granted();
-    let mut waiter = Raw::tenure(&["hold", "--engine", &url, "k"]);
+    let (mut hold, _) = Piped::holding(&url, &["--ttl", "1h", "k"]);
+    let mut waiter = Piped::hold(&url, &["k"]);
     assert!(waiter.line().contains("waiting"));
     let alone = 1;
     until("it waits", || bench.traces().len() > alone);
@@ -210,19 +198,16 @@ fn output_that_nobody_reads_any_more_releases() {
 fn it_releases_when_its_user_is_killed() {
     let bench = Bench::new();
     let script = r#""$0" hold --engine "$1" --ttl 1h k < fifo & exec 3> fifo; wait"#;
-    let mut user = std::process::Command::new("sh");
-    user.args(["-c", &format!("mkfifo fifo; {script}"), env!("CARGO_BIN_EXE_tenure"), &bench.url()]);
-    user.current_dir(bench.file(".")).stdout(std::process::Stdio::null());
-    let mut user = user.spawn().unwrap();
+    let user =
+        shell(&format!("mkfifo fifo; {script}")).arg(bench.url()).current_dir(bench.file(".")).launch();
     bench.until_held("k", true);
-    user.kill().unwrap();
-    user.wait().unwrap();
+    user.end_by(Signal::KILL);
     bench.until_held("k", false);
 }
 
 #[test]
 fn wrong_input_and_engines_end_with_their_codes() {
-    let bench = Bench::with(RedisOptions { password: Some("right".to_owned()), ..RedisOptions::default() });
+    let bench = Bench::with_password("right");
     let free = std::net::SocketAddr::from(([127, 0, 0, 1], tenure_testkit::server::free_port().unwrap()));
     let address = bench.server.address();
     let table = [
@@ -234,12 +219,12 @@ fn wrong_input_and_engines_end_with_their_codes() {
     ];
     for words in [&["hold"][..], &["who"], &["release", "--force"]] {
         for (url, key, code, says) in &table {
-            let end = end_of(tenure(&[words, &["--engine", url, key]].concat()));
+            let end = tenure(&[words, &["--engine", url, key]].concat()).finish();
             assert_eq!(end.code(), *code, "{words:?} {url}: {end:?}");
             assert!(end.err.starts_with("tenure: ") && end.err.contains(says), "{words:?} {url}: {end:?}");
             assert!(end.out.is_empty() && !end.err.contains("secret"), "{end:?}");
         }
     }
-    let end = end_of(tenure(&["hold", "--engine", &bench.url(), "--ttl", "0s", "k"]));
+    let end = tenure(&["hold", "--engine", &bench.url(), "--ttl", "0s", "k"]).finish();
     assert_eq!(end.code(), 64);
 }

@@ -1,29 +1,27 @@
 //! The options that apply while the lock is held, and the command's environment.
 
 use std::os::unix::process::ExitStatusExt;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use tenure_testkit::patience::promised;
-use tenure_testkit::raw::Value;
-use tenure_testkit::server::RedisOptions;
 
-use crate::support::{Bench, answered, end_of, tenure, until, until_written};
+use crate::support::{Bench, Launch, answered, shell, tenure, until};
 
 #[test]
 fn the_command_knows_key_token_owner_and_engine_and_no_secret() {
-    let bench = Bench::with(RedisOptions { password: Some("secret".to_owned()), ..RedisOptions::default() });
+    let bench = Bench::with_password("secret");
     let address = bench.server.address();
     let script = "printf '%s\\n' \"$TENURE_KEY\" \"$TENURE_OWNER\" \"$TENURE_ENGINE\" \"$TENURE_TOKEN\" \"$TENURE_URL\"; \
                   echo > started; until [ -e go ]; do sleep 0.2; done";
     let url = format!("redis://:secret@{address}?ttl=20s&timeout=60s");
     let mut command = tenure(&["run", "a key", "--", "sh", "-c", script]);
     command.env("TENURE_URL", &url).current_dir(bench.file("."));
-    let run = crate::support::Running::start(command);
-    until_written(&bench.file("started"));
+    let run = command.launch();
+    bench.until_written("started");
     let value = bench.redis(&["GET", "a key"]).text().unwrap();
-    std::fs::write(bench.file("go"), "").unwrap();
+    bench.write("go", "");
     let end = run.end();
     let seen: Vec<_> = end.out.lines().collect();
     assert_eq!(end.code(), 0, "{}", end.err);
@@ -40,8 +38,7 @@ fn a_hold_has_its_longest_time() {
     let bench = Bench::new();
     let script = "trap '' TERM; echo > started; while :; do sleep 0.2; done";
     let begun = Instant::now();
-    let run = bench.run(&["--max-hold", "500ms", "--grace", "300ms", "k", "--", "sh", "-c", script]);
-    let end = run.end();
+    let end = bench.sh(&["--max-hold", "500ms", "--grace", "300ms", "k"], script).end();
     assert_eq!(end.code(), 76, "{}", end.err);
     assert!(end.err.contains("--max-hold"), "{}", end.err);
     // On a busy machine TERM may come before the shell has set its trap, and the grace is not used.
@@ -50,22 +47,17 @@ fn a_hold_has_its_longest_time() {
     assert!(begun.elapsed() < promised(Duration::from_secs(5)), "{:?}", begun.elapsed());
     assert_eq!(bench.traces(), [""; 0], "released at once");
 
-    let run = bench.run(&["--max-hold", "300ms", "--lost-code", "9", "k", "--", "sleep", "600"]);
-    assert_eq!(run.end().code(), 9);
-    let run = bench.run(&["--max-hold", "1h", "k", "--", "sh", "-c", "exit 4"]);
-    assert_eq!(run.end().code(), 4, "a command that ends before has its own code");
+    bench.run(&["--max-hold", "300ms", "--lost-code", "9", "k", "--", "sleep", "600"]).exits(9);
+    // A command that ends before has its own code.
+    bench.sh(&["--max-hold", "1h", "k"], "exit 4").exits(4);
 }
 
 #[test]
 fn codes_of_ones_own_take_the_place_of_two() {
     let bench = Bench::new();
-    let holder = bench.run(&["--ttl", "9s", "--lost-code", "17", "k", "--", "sleep", "600"]);
-    bench.until_held("k", true);
+    let holder = bench.holder(&["--ttl", "9s", "--lost-code", "17", "k"]);
     assert_eq!(bench.run(&["--no-wait", "--busy-code", "0", "k", "--", "touch", "ran"]).end().code(), 0);
-    assert_eq!(
-        answered(|| bench.run(&["--wait", "10ms", "--busy-code=5", "k", "--", "touch", "ran"]).end()).code(),
-        5
-    );
+    answered(|| bench.run(&["--wait", "10ms", "--busy-code=5", "k", "--", "touch", "ran"]).end()).exits(5);
     assert!(!bench.file("ran").exists());
     bench.redis(&["DEL", "k"]);
     assert_eq!(holder.end().code(), 17);
@@ -97,7 +89,7 @@ fn a_command_does_not_wait_for_the_one_that_has_started_it() {
         let command = if waits == "hold" { "k" } else { "k -- true" };
         let script =
             format!("exec {} {waits} --engine {} {command}", env!("CARGO_BIN_EXE_tenure"), bench.url());
-        let end = bench.run(&["k", "--", "sh", "-c", &script]).end();
+        let end = bench.sh(&["k"], &script).end();
         assert!(end.code() == 64 && end.err.contains("which would wait for ever"), "{waits}: {end:?}");
     }
     for (outer, between) in [
@@ -110,8 +102,8 @@ fn a_command_does_not_wait_for_the_one_that_has_started_it() {
     // A service that was started under a lock may take it later.
     let wait = "for i in $(seq 1200); do [ -e go ] && break; sleep 0.2; done";
     let service = format!("setsid sh -c '{wait}; {inner} k -- touch ran' & echo");
-    assert_eq!(bench.run(&["k", "--", "sh", "-c", &service]).end().code(), 0);
-    std::fs::write(bench.file("go"), "").unwrap();
+    assert_eq!(bench.sh(&["k"], &service).end().code(), 0);
+    bench.write("go", "");
     until("it has run", || bench.file("ran").exists());
 }
 
@@ -119,36 +111,35 @@ fn a_command_does_not_wait_for_the_one_that_has_started_it() {
 fn a_loss_that_is_ignored_is_told_and_the_command_runs_on() {
     let bench = Bench::new();
     let script = "echo > started; sleep 4; until [ -e go ]; do sleep 0.2; done; echo > done; exit 3";
-    let run = bench.run(&["--ttl", "3s", "--on-lost", "ignore", "k", "--", "sh", "-c", script]);
-    until_written(&bench.file("started"));
+    let run = bench.sh(&["--ttl", "3s", "--on-lost", "ignore", "k"], script);
+    bench.until_written("started");
     bench.redis(&["DEL", "k"]);
     run.until_stderr_has("runs on without it");
-    std::fs::write(bench.file("go"), "").unwrap();
+    bench.write("go", "");
     let end = run.end();
     assert_eq!(end.code(), 76, "{}", end.err);
     assert!(end.err.contains("runs on without it"), "{}", end.err);
     assert!(bench.file("done").exists());
-    assert_eq!(bench.redis(&["EXISTS", "k"]), Value::Int(0));
+    assert!(!bench.is_held("k"));
 }
 
 #[test]
 fn a_loss_that_kills_asks_nobody() {
     let bench = Bench::new();
     let script = "trap 'echo > asked' TERM; echo $$ > started; while :; do sleep 0.2; done";
-    let run = bench.run(&["--ttl", "3s", "--on-lost", "kill", "k", "--", "sh", "-c", script]);
-    until_written(&bench.file("started"));
+    let run = bench.sh(&["--ttl", "3s", "--on-lost", "kill", "k"], script);
+    bench.until_written("started");
     bench.redis(&["DEL", "k"]);
     assert_eq!(run.end().code(), 76);
     assert!(!bench.file("asked").exists());
 
-    std::fs::remove_file(bench.file("started")).unwrap();
-    let run = bench.run(&["--ttl", "3s", "--on-lost", "kill", "k", "--", "sh", "-c", script]);
-    let pid = until_written(&bench.file("started"));
+    bench.remove(&["started"]);
+    let run = bench.sh(&["--ttl", "3s", "--on-lost", "kill", "k"], script);
+    let pid = bench.until_written("started");
     run.signal(Signal::STOP);
-    let next = bench.run(&["k", "--", "sh", "-c", &format!("kill -0 {pid} && echo it still runs")]).end();
+    let next = bench.sh(&["k"], &format!("kill -0 {pid} && echo it still runs")).end();
     assert_eq!((next.code(), next.out.as_str()), (1, ""), "killed before the next holder enters: {next:?}");
-    run.signal(Signal::CONT);
-    assert_eq!(run.end().code(), 76);
+    assert_eq!(run.end_by(Signal::CONT).code(), 76);
     assert!(!bench.file("asked").exists());
 }
 
@@ -170,18 +161,15 @@ fn signals_that_end_nothing_are_passed_on_too() {
     let bench = Bench::new();
     let script = "for s in USR1 USR2 WINCH; do trap \"echo $s >> seen\" $s; done; \
                   trap 'exit 6' TERM; echo > started; while :; do sleep 0.2; done";
-    let run = bench.run(&["k", "--", "sh", "-c", script]);
-    until_written(&bench.file("started"));
+    let run = bench.sh(&["k"], script);
+    bench.until_written("started");
     for (signal, lines) in [(Signal::USR1, 1), (Signal::USR2, 2), (Signal::WINCH, 3)] {
         run.signal(signal);
-        until("it is seen", || {
-            std::fs::read_to_string(bench.file("seen")).is_ok_and(|seen| seen.lines().count() == lines)
-        });
+        until("it is seen", || bench.read("seen").lines().count() == lines);
     }
-    run.signal(Signal::TERM);
-    let end = run.end();
+    let end = run.end_by(Signal::TERM);
     assert_eq!(end.code(), 6, "{}", end.err);
-    assert_eq!(until_written(&bench.file("seen")), "USR1\nUSR2\nWINCH");
+    assert_eq!(bench.until_written("seen"), "USR1\nUSR2\nWINCH");
 }
 
 /// With its output pipes closed, `tenure` still runs the command and returns its exit code.
@@ -189,22 +177,15 @@ fn signals_that_end_nothing_are_passed_on_too() {
 fn a_closed_pipe_harms_nothing() {
     let bench = Bench::new();
     let url = bench.url();
-    let mut command = tenure(&["run", "-v", "--engine", &url, "k", "--", "sh", "-c", "exit 5"]);
-    let mut run = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    drop((run.stdout.take(), run.stderr.take()));
-    assert_eq!(run.wait().unwrap().code(), Some(5));
-
-    // The command itself dies of SIGPIPE, as it would without `tenure`.
-    let mut command =
-        tenure(&["run", "-v", "--engine", &url, "k", "--", "sh", "-c", "while :; do echo; done"]);
-    let mut run = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    drop((run.stdout.take(), run.stderr.take()));
-    let status = run.wait().unwrap();
-    assert_eq!((status.code(), status.signal()), (Some(128 + 13), None));
-
-    let closed = format!("exec {} run --engine {url} k -- true <&- >&- 2>&-", env!("CARGO_BIN_EXE_tenure"));
-    let mut command = Command::new("sh");
-    command.args(["-c", &closed]);
-    assert_eq!(end_of(command).code(), 0);
+    // The second command itself dies of SIGPIPE, as it would without `tenure`.
+    for (script, code) in [("exit 5", 5), ("while :; do echo; done", 128 + 13)] {
+        let mut command = tenure(&["run", "-v", "--engine", &url, "k", "--", "sh", "-c", script]);
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut run = command.spawn().unwrap();
+        drop((run.stdout.take(), run.stderr.take()));
+        let status = run.wait().unwrap();
+        assert_eq!((status.code(), status.signal()), (Some(code), None));
+    }
+    shell(&format!("exec $0 run --engine {url} k -- true <&- >&- 2>&-")).finish().exits(0);
     assert_eq!(bench.traces(), [""; 0]);
 }

@@ -3,14 +3,12 @@
 use std::time::Duration;
 
 use tenure_testkit::patience::promised;
-use tenure_testkit::server::RedisOptions;
 
-use crate::support::{Bench, End, end_of, tenure};
+use crate::support::{Bench, End, Launch, tenure};
 
-fn refused(end: &End, says: &str) {
-    assert_eq!(end.code(), 64, "{end:?}");
-    assert!(end.err.contains(says), "{says:?} is not in {:?}", end.err);
-    assert_eq!(end.out, "");
+#[track_caller]
+fn refused(end: End, reason: &str) {
+    end.exits(64).says(reason).prints("");
 }
 
 #[test]
@@ -18,7 +16,7 @@ fn wrong_usage_is_64() {
     for words in
         [&["run"][..], &["run", "k"], &["run", "k", "--"], &["walk"], &["run", "--nonsense", "k", "--", "x"]]
     {
-        assert_eq!(end_of(tenure(words)).code(), 64, "{words:?}");
+        assert_eq!(tenure(words).finish().code(), 64, "{words:?}");
     }
 }
 
@@ -26,7 +24,7 @@ fn wrong_usage_is_64() {
 fn keys_and_durations_are_checked_before_anything_is_sent() {
     let bench = Bench::new();
     let long = "x".repeat(1025);
-    let try_one = |words: &[&str], says: &str| refused(&bench.run(words).end(), says);
+    let try_one = |words: &[&str], says: &str| refused(bench.run(words).end(), says);
     try_one(&["", "--", "true"], "must not be empty");
     try_one(&[&long, "--", "true"], "1024 bytes");
     try_one(&["a\u{1b}[31mb", "--", "true"], "a\\u{1b}[31mb");
@@ -58,14 +56,14 @@ fn the_ttl_of_the_url_counts_unless_the_option_is_there() {
         (format!("{}&ttl=2m&max_ttl=1m", bench.url()), "100ms to 60s"),
         (format!("{}&ttl=soon", bench.url()), "not a duration"),
     ] {
-        refused(&bench.run_on(&url, &["k", "--", "true"]).end(), says);
+        refused(bench.run_on(&url, &["k", "--", "true"]).end(), says);
     }
 }
 
 #[test]
 fn an_engine_that_is_not_understood_is_refused() {
     for url in ["nonsense", "nosuch://secret@host", "redis://h:99999999"] {
-        let end = end_of(tenure(&["run", "--engine", url, "k", "--", "true"]));
+        let end = tenure(&["run", "--engine", url, "k", "--", "true"]).finish();
         assert_eq!(end.code(), 64, "{url}: {}", end.err);
         assert!(!end.err.contains("secret"), "{}", end.err);
     }
@@ -89,7 +87,7 @@ fn a_password_that_is_not_encoded_is_refused_by_each_command_and_never_shown() {
             &["doctor", url],
             &["bench", url, "--quick"],
         ] {
-            let end = end_of(tenure(words));
+            let end = tenure(words).finish();
             assert_eq!((end.code(), end.out.as_str()), (64, ""), "{words:?}: {end:?}");
             assert!(!end.err.contains("s3cret") && !end.err.contains("57"), "{words:?}: {end:?}");
             assert!(end.err.contains("%3F for ?"), "{words:?}: {end:?}");
@@ -105,13 +103,10 @@ fn the_option_counts_before_the_variable_before_the_file() {
         command.args(option.map(|url| format!("--engine={url}")));
         command.envs(variable.map(|url| ("TENURE_URL", url)));
         if let Some(url) = file {
-            std::fs::write(bench.file("url"), format!("{url}\n")).unwrap();
+            bench.write("url", format!("{url}\n"));
             command.env("TENURE_URL_FILE", bench.file("url"));
         }
-        end_of({
-            command.args(["k", "--", "true"]);
-            command
-        })
+        command.args(["k", "--", "true"]).finish()
     };
     let url = bench.url();
     let wrong = Some("nosuch:");
@@ -124,12 +119,11 @@ fn the_option_counts_before_the_variable_before_the_file() {
         assert_eq!(end.code(), 0, "{end:?}");
         assert!(end.err.contains(&format!("engine {} (from {source})", bench.bare_url())), "{}", end.err);
     }
-    let mut command = tenure(&["run", "k", "--", "true"]);
-    command.env("TENURE_URL_FILE", bench.file("none"));
-    refused(&end_of(command), "cannot be read");
-    refused(&named(None, wrong, None), "TENURE_URL: connect: no engine is known for \"nosuch:\"");
-    refused(&named(None, None, Some("")), "url holds no URL");
-    refused(&named(None, Some(""), None), "TENURE_URL is set and empty");
+    let end = tenure(&["run", "k", "--", "true"]).env("TENURE_URL_FILE", bench.file("none")).finish();
+    refused(end, "cannot be read");
+    refused(named(None, wrong, None), "TENURE_URL: connect: no engine is known for \"nosuch:\"");
+    refused(named(None, None, Some("")), "url holds no URL");
+    refused(named(None, Some(""), None), "TENURE_URL is set and empty");
 }
 
 /// The default engine is a file that only the user can read.
@@ -140,29 +134,26 @@ fn the_engine_is_sqlite_in_the_state_folder_unless_said() {
     for (variable, folder) in [("HOME", ".local/state/tenure"), ("XDG_STATE_HOME", "tenure")] {
         let mut command = tenure(&["run", "-v", "k", "--", "sh", "-c", "echo $TENURE_ENGINE"]);
         command.env("HOME", home.path()).env_remove("XDG_STATE_HOME").env(variable, home.path());
-        let end = end_of(command);
         let folder = home.path().join(folder);
         let url = format!("sqlite:{}/locks.sqlite", folder.display());
+        let end = command.finish();
         assert_eq!((end.code(), end.out.trim()), (0, url.as_str()), "{}", end.err);
         assert!(end.err.contains(&format!("engine {url} (from the state folder)")), "{}", end.err);
         assert_eq!(std::fs::metadata(folder).unwrap().permissions().mode() & 0o777, 0o700);
     }
-    let mut command = tenure(&["run", "k", "--", "true"]);
-    command.env("HOME", "").env_remove("XDG_STATE_HOME");
-    refused(&end_of(command), "HOME is not set");
+    let end = tenure(&["run", "k", "--", "true"]).env("HOME", "").env_remove("XDG_STATE_HOME").finish();
+    refused(end, "HOME is not set");
     std::fs::write(home.path().join("file"), "").unwrap();
-    let mut command = tenure(&["run", "k", "--", "true"]);
-    command.env("XDG_STATE_HOME", home.path().join("file"));
-    refused(&end_of(command), "cannot be made");
+    let end = tenure(&["run", "k", "--", "true"]).env("XDG_STATE_HOME", home.path().join("file")).finish();
+    refused(end, "cannot be made");
 }
 
 #[test]
 fn a_wrong_password_is_told_at_once_and_never_shown() {
-    let bench =
-        Bench::with(RedisOptions { password: Some("right-secret".to_owned()), ..RedisOptions::default() });
+    let bench = Bench::with_password("right-secret");
     let with_password = |password: &str| {
         let url = format!("redis://:{password}@{}?timeout=60s", bench.server.address());
-        end_of(tenure(&["run", "-v", "--engine", &url, "k", "--", "echo", "ran"]))
+        tenure(&["run", "-v", "--engine", &url, "k", "--", "echo", "ran"]).finish()
     };
     let end = with_password("right-secret");
     assert_eq!((end.code(), end.out.as_str()), (0, "ran\n"), "{}", end.err);

@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::piped::Piped;
-use crate::support::Bench;
+use crate::support::{Bench, Launch, shell};
 
 /// Starts `tenure hold --many`, and waits until it is ready.
 fn many(bench: &Bench) -> Piped {
@@ -96,14 +96,11 @@ fn a_loss_ends_the_program_that_works_under_the_lock() {
     let bench = Bench::new();
     let mut many = many(&bench);
     for (says, signal) in [("trap '' TERM; echo; exec sleep 60", 9), ("echo; exec sleep 60", 15)] {
-        let mut program = std::process::Command::new("sh");
-        let mut program = program.args(["-c", says]).stdout(std::process::Stdio::piped()).spawn().unwrap();
+        let mut program = shell(says).stdout(std::process::Stdio::piped()).spawn().unwrap();
         std::io::Read::read_exact(program.stdout.as_mut().unwrap(), &mut [0]).unwrap();
         let pid = program.id().to_string();
-        send(
-            &mut many,
-            &json!({"id": signal, "hold": ["--ttl", "9s", "--grace", "1s", "--program", pid, "k"]}),
-        );
+        let words = ["--ttl", "9s", "--grace", "1s", "--program", &pid, "k"];
+        send(&mut many, &json!({"id": signal, "hold": words}));
         event(&mut many, &json!(signal), "granted");
         bench.redis(&["DEL", "k"]);
         assert_eq!(event(&mut many, &json!(signal), "lost")["cause"], "taken");

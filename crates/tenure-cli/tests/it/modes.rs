@@ -8,42 +8,36 @@ use serde_json::json;
 use tenure_testkit::patience::promised;
 
 use crate::piped::{Piped, urls};
-use crate::support::{Bench, Running, answered, end_of, runs, tenure, until, until_queued, until_written};
+use crate::support::{Bench, Launch, Running, answered, runs, tenure, until, until_queued};
 
 /// Creates the file `$0`, and runs until the file `stop` exists.
 const WORK: &str = "echo > $0; until [ -f stop ]; do sleep 0.2; done";
-
-fn sqlite(bench: &Bench) -> String {
-    format!("sqlite:{}", bench.file("locks.sqlite").display())
-}
 
 #[test]
 fn readers_run_side_by_side_and_a_writer_alone() {
     let bench = Bench::new();
     let stores = bench.stores();
-    for url in [sqlite(&bench), bench.apart(&stores.postgres.url()), bench.apart(&stores.mariadb.url())] {
+    for url in [bench.sqlite(), bench.apart(&stores.postgres.url()), bench.apart(&stores.mariadb.url())] {
         // Each reader waits for the other, so they would hang if they ran one after the other.
         let meet = "echo > $0; until [ -f a ] && [ -f b ] && [ -f stop ]; do sleep 0.2; done; echo > $0.done";
         let readers =
             ["a", "b"].map(|name| bench.run_on(&url, &["--shared", "k", "--", "sh", "-c", meet, name]));
         for name in ["a", "b"] {
-            until_written(&bench.file(name));
+            bench.until_written(name);
         }
         let refused = bench.run_on(&url, &["--no-wait", "k", "--", "touch", "ran"]).end();
         assert_eq!(refused.code(), 75, "{url}: {refused:?}");
-        let shown = end_of(tenure(&["who", "--engine", &url, "k"])).out;
+        let shown = tenure(&["who", "--engine", &url, "k"]).finish().out;
         assert_eq!(shown.matches(" shared ").count(), 2, "{shown}");
 
-        let writer = bench.run_on(&url, &["k", "--", "sh", "-c", "[ -f a.done ] && [ -f b.done ]"]);
+        let writer = bench.sh_on(&url, &["k"], "[ -f a.done ] && [ -f b.done ]");
         until_queued(&url, "k");
-        std::fs::write(bench.file("stop"), "").unwrap();
+        bench.write("stop", "");
         for run in readers.into_iter().chain([writer]) {
             let end = run.end();
             assert_eq!((end.code(), end.err.as_str()), (0, ""), "{url}");
         }
-        for name in ["a", "b", "a.done", "b.done", "stop"] {
-            std::fs::remove_file(bench.file(name)).unwrap();
-        }
+        bench.remove(&["a", "b", "a.done", "b.done", "stop"]);
         assert!(!bench.file("ran").exists());
     }
 }
@@ -51,26 +45,26 @@ fn readers_run_side_by_side_and_a_writer_alone() {
 #[test]
 fn of_three_jobs_for_two_permits_one_waits() {
     let bench = Bench::new();
-    let url = sqlite(&bench);
+    let url = bench.sqlite();
     let job = |words: &[&str]| bench.run_on(&url, &[words, &["gpu", "--", "sh", "-c", WORK]].concat());
     let one = job(&["--permits", "1", "--of", "2"]);
-    until_written(&bench.file("sh"));
+    bench.until_written("sh");
     drop(one);
-    std::fs::remove_file(bench.file("sh")).unwrap();
+    bench.remove(&["sh"]);
 
     let start = |name: &str| {
         bench.run_on(&url, &["--permits", "1", "--of", "2", "gpu", "--", "sh", "-c", WORK, name])
     };
     let first_two = ["a", "b"].map(start);
     for name in ["a", "b"] {
-        until_written(&bench.file(name));
+        bench.until_written(name);
     }
     let third = start("c");
     until_queued(&url, "gpu");
     let busy = bench.run_on(&url, &["--no-wait", "--permits=1", "--of=2", "gpu", "--", "true"]).end();
     assert_eq!(busy.code(), 75, "{busy:?}");
     assert!(busy.err.contains("too few permits are free; the command was not run"), "{busy:?}");
-    let shown = end_of(tenure(&["who", "--engine", &url, "gpu"])).out;
+    let shown = tenure(&["who", "--engine", &url, "gpu"]).finish().out;
     assert_eq!(shown.matches(" 1 of 2 ").count(), 2, "{shown}");
     assert!(!bench.file("c").exists(), "three at once");
 
@@ -84,7 +78,7 @@ fn of_three_jobs_for_two_permits_one_waits() {
         assert_eq!(refused.code(), 64, "{refused:?}");
         assert!(refused.err.contains(why), "{refused:?}");
     }
-    std::fs::write(bench.file("stop"), "").unwrap();
+    bench.write("stop", "");
     for run in first_two.into_iter().chain([third]) {
         assert_eq!(run.end().code(), 0);
     }
@@ -104,10 +98,8 @@ fn no_two_workers_have_one_number_whoever_is_killed() {
             let folder = bench.file(&store.to_string());
             std::fs::create_dir(&folder).unwrap();
             let start = move || {
-                let mut command =
-                    tenure(&["run", "--engine", url, "--ttl=4s", "--permits=1", "--of=3", "--slot"]);
-                command.args(["ids", "--", "sh", "-c", WORK]).current_dir(&folder);
-                Running::start(command)
+                let words = ["--ttl=4s", "--permits=1", "--of=3", "--slot", "ids", "--", "sh", "-c", WORK];
+                tenure(&["run", "--engine", url]).args(words).current_dir(&folder).launch()
             };
             let folder = bench.file(&store.to_string());
             scope.spawn(move || {
@@ -140,14 +132,13 @@ fn no_two_workers_have_one_number_whoever_is_killed() {
 #[test]
 fn a_number_is_told_and_needs_permits() {
     let bench = Bench::new();
-    let url = sqlite(&bench);
-    let mut one = Piped::hold(&url, &["--permits=1", "--of=2", "--slot", "ids"]);
-    let granted = one.event("granted");
+    let url = bench.sqlite();
+    let (_one, granted) = Piped::holding(&url, &["--permits=1", "--of=2", "--slot", "ids"]);
     assert_eq!((&granted["slot"], &granted["tokens"]["ids (slot 0)"]), (&json!(0), &granted["token"]));
     let script = "echo $TENURE_SLOT; echo \"$TENURE_TOKENS\" | grep -c \"^$TENURE_TOKEN ids (slot 1)\"";
-    let end = bench.run_on(&url, &["--permits=1", "--of=2", "--slot", "ids", "--", "sh", "-c", script]).end();
+    let end = bench.sh_on(&url, &["--permits=1", "--of=2", "--slot", "ids"], script).end();
     assert_eq!((end.code(), end.out.as_str()), (0, "1\n1\n"), "{end:?}");
-    let shown = end_of(tenure(&["who", "--engine", &url])).out;
+    let shown = tenure(&["who", "--engine", &url]).finish().out;
     assert!(shown.contains("ids (slot 0)") && !shown.contains("slot 1"), "{shown}");
     for words in
         [&["--slot"][..], &["--slot", "--shared"], &["--slot", "--once-per=1d"], &["--of=2", "--once-per=1d"]]
@@ -179,8 +170,8 @@ fn what_an_engine_cannot_do_is_wrong_usage_and_says_so() {
 fn several_keys_in_any_order_never_wait_in_a_circle() {
     let rounds = tenure_testkit::patience::rounds(15);
     let bench = Bench::new();
-    for url in [sqlite(&bench), bench.url()] {
-        std::fs::write(bench.file("n"), "0\n").unwrap();
+    for url in [bench.sqlite(), bench.url()] {
+        bench.write("n", "0\n");
         std::thread::scope(|scope| {
             for keys in [["a", "b", "c"], ["c", "b", "a"], ["b", "c", "a"]] {
                 let (bench, url) = (&bench, &url);
@@ -194,7 +185,7 @@ fn several_keys_in_any_order_never_wait_in_a_circle() {
                 });
             }
         });
-        assert_eq!(until_written(&bench.file("n")), (3 * rounds).to_string(), "{url}");
+        assert_eq!(bench.until_written("n"), (3 * rounds).to_string(), "{url}");
     }
     assert_eq!(bench.traces(), [""; 0]);
 }
@@ -204,14 +195,14 @@ fn the_command_knows_the_token_of_each_key() {
     let bench = Bench::new();
     let script = "echo $TENURE_KEY $TENURE_TOKEN; \
                   echo \"$TENURE_TOKENS\" | while read -r token key; do echo \"[$key] $token\"; done";
-    let end = bench.run(&["--and", "a key", "--and", "k", "k", "--", "sh", "-c", script]).end();
+    let end = bench.sh(&["--and", "a key", "--and", "k", "k"], script).end();
     assert_eq!(end.code(), 0, "{end:?}");
     let lines: Vec<_> = end.out.lines().collect();
     let [first, a, k] = lines[..] else { panic!("{lines:?}") };
     assert!(a.starts_with("[a key] ") && k.starts_with("[k] "), "{lines:?}");
     assert_eq!(first.replace("k ", "[k] "), k);
     // With one key there is one token, also if an enclosing `tenure` had set more.
-    let end = bench.run(&["k", "--", "sh", "-c", "echo \"$TENURE_TOKENS\"; echo \"$TENURE_TOKEN k\""]).end();
+    let end = bench.sh(&["k"], "echo \"$TENURE_TOKENS\"; echo \"$TENURE_TOKEN k\"").end();
     let lines: Vec<_> = end.out.lines().collect();
     assert!(lines.len() == 2 && lines[0] == lines[1], "{lines:?}");
 }
@@ -220,8 +211,7 @@ fn the_command_knows_the_token_of_each_key() {
 #[test]
 fn all_of_them_or_none() {
     let bench = Bench::new();
-    let holder = bench.run(&["b", "--", "sleep", "600"]);
-    bench.until_held("b", true);
+    let holder = bench.holder(&["b"]);
     for (words, why) in
         [(&["--no-wait"][..], "\"b\" on redis: somebody else"), (&["--wait=200ms"], "not granted within")]
     {
@@ -240,8 +230,8 @@ fn all_of_them_or_none() {
 fn losing_one_of_them_ends_the_command() {
     let bench = Bench::new();
     let script = "echo $$ > pid; exec sleep 600";
-    let run = bench.run(&["--ttl", "9s", "--and", "l", "k", "--", "sh", "-c", script]);
-    let pid = until_written(&bench.file("pid"));
+    let run = bench.sh(&["--ttl", "9s", "--and", "l", "k"], script);
+    let pid = bench.until_written("pid");
     bench.redis(&["DEL", "l"]);
     let end = run.end();
     assert_eq!(end.code(), 76, "{end:?}");
@@ -254,37 +244,33 @@ fn losing_one_of_them_ends_the_command() {
 fn a_stopped_tenure_keeps_no_job_past_the_validity_of_any_key() {
     let bench = Bench::new();
     let url = bench.url();
-    let holder = bench.run_on(&url, &["b", "--", "sh", "-c", "echo > held; sleep 1.3"]);
-    until_written(&bench.file("held"));
+    let holder = bench.sh_on(&url, &["b"], "echo > held; sleep 1.3");
+    bench.until_written("held");
     let script = "trap '' TERM; echo $$ > pid; while :; do sleep 0.2; done";
-    let run = bench.run_on(&url, &["--ttl", "10s", "--and", "b", "a", "--", "sh", "-c", script]);
+    let run = bench.sh_on(&url, &["--ttl", "10s", "--and", "b", "a"], script);
     assert_eq!(holder.end().code(), 0);
-    let pid = until_written(&bench.file("pid"));
-    let waiters = ["a", "b"].map(|key| {
-        let script = format!("kill -0 {pid} && echo it still runs");
-        bench.run_on(&url, &[key, "--", "sh", "-c", &script])
-    });
+    let pid = bench.until_written("pid");
+    let look = format!("kill -0 {pid} && echo it still runs");
+    let waiters = ["a", "b"].map(|key| bench.sh(&[key], &look));
     run.stop_at_rest();
     for waiter in waiters {
         let end = waiter.end();
         assert_eq!((end.code(), end.out.as_str()), (1, ""), "{end:?}");
     }
-    run.signal(Signal::CONT);
-    assert_eq!(run.end().code(), 76);
+    assert_eq!(run.end_by(Signal::CONT).code(), 76);
 }
 
 /// The keys acquired before the contended one have used up part of their terms. That must not delay the command.
 #[test]
 fn the_command_starts_as_soon_as_the_last_key_is_there() {
     let bench = Bench::new();
-    let url = sqlite(&bench);
-    let holder = bench.run_on(&url, &["b", "--", "sh", "-c", "echo > held; sleep 7; date +%s%N > free"]);
-    until_written(&bench.file("held"));
+    let url = bench.sqlite();
+    let holder = bench.sh_on(&url, &["b"], "echo > held; sleep 7; date +%s%N > free");
+    bench.until_written("held");
     let begun = Instant::now();
-    let run = bench.run_on(&url, &["--ttl=20s", "--and=b", "a", "--", "sh", "-c", "date +%s%N > started"]);
+    let run = bench.sh_on(&url, &["--ttl=20s", "--and=b", "a"], "date +%s%N > started");
     assert_eq!(run.end().code(), 0, "after {:?}", begun.elapsed());
-    let [free, started] =
-        ["free", "started"].map(|name| until_written(&bench.file(name)).parse::<u64>().unwrap());
+    let [free, started] = ["free", "started"].map(|name| bench.until_written(name).parse::<u64>().unwrap());
     let took = Duration::from_nanos(started - free);
     assert!(took < promised(Duration::from_secs(1)), "{took:?}");
     assert_eq!(holder.end().code(), 0);
@@ -293,9 +279,8 @@ fn the_command_starts_as_soon_as_the_last_key_is_there() {
 #[test]
 fn hold_knows_them_too() {
     let bench = Bench::new();
-    let url = sqlite(&bench);
-    let mut one = Piped::hold(&url, &["--shared", "--and", "l", "k"]);
-    let granted = one.event("granted");
+    let url = bench.sqlite();
+    let (mut one, granted) = Piped::holding(&url, &["--shared", "--and", "l", "k"]);
     assert_eq!(granted["tokens"]["k"], granted["token"]);
     assert_eq!(granted["tokens"].as_object().unwrap().len(), 2, "{granted}");
     let mut another = Piped::hold(&url, &["--shared", "k"]);
@@ -307,7 +292,7 @@ fn hold_knows_them_too() {
     assert_eq!(one.event("released")["token"], granted["token"]);
     writer.until_event("granted");
     until("nothing is left of the first", || {
-        let shown = end_of(tenure(&["who", "--engine", &url, "--json", "k"])).out;
-        serde_json::from_str::<serde_json::Value>(&shown).unwrap()["holders"].as_array().unwrap().len() == 1
+        let shown = tenure(&["who", "--engine", &url, "--json", "k"]).finish().json();
+        shown["holders"].as_array().unwrap().len() == 1
     });
 }

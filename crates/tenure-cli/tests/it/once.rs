@@ -5,38 +5,28 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::support::{Bench, End, answered, end_of, guard_of, kill, runs, tenure, until, until_written};
-
-fn urls(bench: &Bench) -> [String; 2] {
-    [format!("sqlite:{}", bench.file("locks.sqlite").display()), bench.url()]
-}
+use crate::support::{Bench, End, Launch, answered, guard_of, kill, runs, tenure, until};
 
 /// The last run, according to `tenure who`.
 fn last_run(url: &str, key: &str) -> Value {
-    let end = end_of(tenure(&["who", "--json", "--engine", url, key]));
-    let row: Value = serde_json::from_str(&end.out).unwrap();
-    row["last_run"].clone()
+    tenure(&["who", "--json", "--engine", url, key]).finish().json()["last_run"].clone()
 }
 
 fn is_skipped(end: &End, how: &str) {
     assert_eq!((end.code(), end.out.as_str()), (0, ""), "{end:?}");
-    assert!(
-        end.err.contains("tenure: skipped: the last run of \"job\" began ") && end.err.contains(how),
-        "{end:?}"
-    );
+    end.says("tenure: skipped: the last run of \"job\" began ").says(how);
     assert_eq!(end.err.matches("skipped: ").count(), 1, "{end:?}");
 }
 
 #[test]
 fn ten_start_at_once_and_one_runs_though_it_ends_at_once() {
     let bench = Bench::new();
-    for url in urls(&bench) {
+    for url in [bench.sqlite(), bench.url()] {
         let _ = std::fs::remove_file(bench.file("log"));
-        let start =
-            |_| bench.run_on(&url, &["-v", "--once-per", "1h", "job", "--", "sh", "-c", "echo ran >> log"]);
+        let start = |_| bench.sh_on(&url, &["-v", "--once-per", "1h", "job"], "echo ran >> log");
         let all: Vec<_> = (0..10).map(start).collect();
         let ends: Vec<End> = all.into_iter().map(|run| run.end()).collect();
-        assert_eq!(until_written(&bench.file("log")), "ran", "{url}");
+        assert_eq!(bench.until_written("log"), "ran", "{url}");
         let (ran, skipped): (Vec<&End>, Vec<&End>) =
             ends.iter().partition(|end| !end.err.contains("skipped: "));
         assert_eq!((ran.len(), skipped.len()), (1, 9), "{ends:?}");
@@ -50,7 +40,7 @@ fn ten_start_at_once_and_one_runs_though_it_ends_at_once() {
 #[test]
 fn it_runs_again_in_the_next_period() {
     let bench = Bench::new();
-    for url in urls(&bench) {
+    for url in [bench.sqlite(), bench.url()] {
         let run = || bench.run_on(&url, &["--once-per", "2s", "job", "--", "echo", "ran"]).end();
         assert_eq!(run().out, "ran\n", "{url}");
         std::thread::sleep(Duration::from_millis(2_100));
@@ -72,7 +62,7 @@ fn now() -> u64 {
 #[test]
 fn a_job_runs_once_a_day_by_the_days_of_its_zone() {
     let bench = Bench::new();
-    for url in urls(&bench) {
+    for url in [bench.sqlite(), bench.url()] {
         let run =
             |words: &[&str]| bench.run_on(&url, &[words, &["-v", "job", "--", "echo", "ran"]].concat()).end();
         let on = |begins: u64| run(&day(begins).each_ref().map(String::as_str));
@@ -105,14 +95,13 @@ fn a_job_runs_once_a_day_by_the_days_of_its_zone() {
 #[test]
 fn a_run_that_was_killed_has_failed_and_is_run_again_if_that_is_said() {
     let bench = Bench::new();
-    for url in urls(&bench) {
+    for url in [bench.sqlite(), bench.url()] {
         let job = |words: &[&str]| {
-            let all = [&["-v", "--ttl=9s", "--once-per=1h"], words, &["job", "--", "sh", "-c"]].concat();
-            let script = "echo $$ > pid; [ -f quick ] || exec sleep 600";
-            bench.run_on(&url, &[&all[..], &[script]].concat())
+            let all = [&["-v", "--ttl=9s", "--once-per=1h"], words, &["job"]].concat();
+            bench.sh_on(&url, &all, "echo $$ > pid; [ -f quick ] || exec sleep 600")
         };
         let run = job(&[]);
-        let pid = until_written(&bench.file("pid"));
+        let pid = bench.until_written("pid");
         is_skipped(&job(&[]).end(), "and is under way");
         let late = answered(|| job(&["--retry-failed", "--wait=300ms"]).end());
         assert_eq!(late.code(), 75, "{late:?}");
@@ -120,23 +109,20 @@ fn a_run_that_was_killed_has_failed_and_is_run_again_if_that_is_said() {
         let guard = guard_of(&run);
         run.signal(Signal::KILL);
         until("the job is gone", || !runs(&pid) && !runs(&guard));
-        std::fs::write(bench.file("quick"), "").unwrap();
+        bench.write("quick", "");
         let again = job(&["--retry-failed"]).end();
         assert!(again.code() == 0 && !again.err.contains("skipped"), "{url}: {again:?}");
-        assert_ne!(until_written(&bench.file("pid")), pid);
+        assert_ne!(bench.until_written("pid"), pid);
         is_skipped(&job(&["--retry-failed"]).end(), "and went well");
-        std::fs::remove_file(bench.file("quick")).unwrap();
-        std::fs::remove_file(bench.file("pid")).unwrap();
+        bench.remove(&["quick", "pid"]);
     }
 }
 
 #[test]
 fn the_end_of_the_command_is_the_end_of_the_run() {
     let bench = Bench::new();
-    let [url, _] = urls(&bench);
-    let job = |script: &str| {
-        bench.run_on(&url, &["--once-per", "1h", "--retry-failed", "job", "--", "sh", "-c", script]).end()
-    };
+    let url = bench.sqlite();
+    let job = |script: &str| bench.sh_on(&url, &["--once-per", "1h", "--retry-failed", "job"], script).end();
     for (script, code) in [("exit 3", 3), ("kill -9 $$", 137), ("exec /nowhere/at/all", 127)] {
         assert_eq!(job(script).code(), code);
         assert_eq!(last_run(&url, "job")["state"], "failed", "{script}");
@@ -146,7 +132,7 @@ fn the_end_of_the_command_is_the_end_of_the_run() {
     assert_eq!(job("exit 0").code(), 0);
     let last = last_run(&url, "job");
     assert_eq!((&last["state"], last["tick"].is_null()), (&"done".into(), true), "{last}");
-    let table = end_of(tenure(&["who", "--engine", &url, "job"]));
+    let table = tenure(&["who", "--engine", &url, "job"]).finish();
     assert!(
         table.out.contains("\n  the last run began ") && table.out.contains("s ago, by process "),
         "{table:?}"
@@ -157,7 +143,7 @@ fn the_end_of_the_command_is_the_end_of_the_run() {
 #[test]
 fn a_tick_runs_once_and_none_before_it() {
     let bench = Bench::new();
-    let [url, _] = urls(&bench);
+    let url = bench.sqlite();
     let tick = |tick: &str| bench.run_on(&url, &["-v", "--tick", tick, "job", "--", "echo", "ran"]).end();
     assert_eq!(tick("2026-12-17T02:00").out, "ran\n");
     is_skipped(&tick("2026-12-17T02:00"), "for the tick \"2026-12-17T02:00\"");
@@ -173,8 +159,7 @@ fn nothing_is_said_of_what_is_no_failure() {
     for end in [once(), once()] {
         assert_eq!((end.code(), end.err.as_str()), (0, ""), "{end:?}");
     }
-    let holder = bench.run(&["k", "--", "sleep", "600"]);
-    bench.until_held("k", true);
+    let holder = bench.holder(&["k"]);
     let busy = bench.run(&["--no-wait", "--busy-code", "0", "k", "--", "true"]).end();
     assert_eq!((busy.code(), busy.err.as_str()), (0, ""), "{busy:?}");
     let late = answered(|| bench.run(&["--wait", "100ms", "--busy-code", "0", "k", "--", "true"]).end());
@@ -193,8 +178,8 @@ fn quiet_keeps_notices_back() {
     let bench = Bench::new();
     for (how, said) in [("-v", "detached from the command"), ("-q", "")] {
         let end = bench.run(&[how, "k", "--", "setsid", "sh", "-c", "echo $$ > far; exec sleep 600"]).end();
-        kill(&until_written(&bench.file("far")), Signal::KILL);
-        std::fs::remove_file(bench.file("far")).unwrap();
+        kill(&bench.until_written("far"), Signal::KILL);
+        bench.remove(&["far"]);
         assert!(
             end.code() == 0 && end.err.contains(said) && end.err.is_empty() == said.is_empty(),
             "{end:?}"
@@ -218,17 +203,11 @@ fn what_came_of_a_run_is_written_for_prometheus() {
                 text.lines().find(|line| line.starts_with(&format!("tenure_run_{name}{{key=\"job\"}} ")));
             line.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap())
         };
-        (
-            end.code(),
-            figure("exit_code"),
-            figure("last_start_timestamp_seconds"),
-            figure("last_success_timestamp_seconds"),
-        )
+        let [started, succeeded] =
+            ["start", "success"].map(|what| figure(&format!("last_{what}_timestamp_seconds")));
+        (end.code(), figure("exit_code"), started, succeeded)
     };
-    let mut nowhere =
-        tenure(&["run", "--metrics-file", "job.prom", "--engine", "redis://127.0.0.1:1", "job"]);
-    nowhere.args(["--", "true"]).current_dir(bench.file("."));
-    assert_eq!(end_of(nowhere).code(), 69);
+    bench.run_on("redis://127.0.0.1:1", &["--metrics-file", "job.prom", "job", "--", "true"]).exits(69);
     let text = std::fs::read_to_string(bench.file("job.prom")).unwrap();
     assert!(
         text.contains("tenure_run_exit_code{key=\"job\"} 69.000\n") && !text.contains("last_success"),
@@ -238,8 +217,7 @@ fn what_came_of_a_run_is_written_for_prometheus() {
     assert!((code, exit, succeeded) == (3, Some(3.0), None) && started.is_some());
     let (code, _, again, succeeded) = run(&["job", "--", "true"]);
     assert!(code == 0 && again > started && succeeded >= again);
-    let holder = bench.run(&["job", "--", "sleep", "600"]);
-    bench.until_held("job", true);
+    let holder = bench.holder(&["job"]);
     let (code, exit, kept, known) = run(&["--no-wait", "--busy-code", "0", "job", "--", "true"]);
     assert_eq!(
         (code, exit, kept, known),
@@ -253,8 +231,8 @@ fn what_came_of_a_run_is_written_for_prometheus() {
 fn a_lost_lock_is_a_failed_run() {
     let bench = Bench::new();
     let script = "echo > started; exec sleep 600";
-    let run = bench.run(&["--ttl", "3s", "--once-per", "1h", "job", "--", "sh", "-c", script]);
-    until_written(&bench.file("started"));
+    let run = bench.sh(&["--ttl", "3s", "--once-per", "1h", "job"], script);
+    bench.until_written("started");
     bench.redis(&["DEL", "job"]);
     assert_eq!(run.end().code(), 76);
     assert_eq!(last_run(&bench.url(), "job")["state"], "failed");
@@ -264,14 +242,14 @@ fn a_lost_lock_is_a_failed_run() {
 fn a_lock_is_held_for_as_long_as_is_said() {
     let bench = Bench::new();
     let begun = Instant::now();
-    let run = bench.run(&["--hold-at-least", "1500ms", "job", "--", "sh", "-c", "echo > ended; exit 3"]);
-    until_written(&bench.file("ended"));
+    let run = bench.sh(&["--hold-at-least", "1500ms", "job"], "echo > ended; exit 3");
+    bench.until_written("ended");
     let other = bench.run(&["--no-wait", "job", "--", "true"]).end();
     let may_be_over = begun.elapsed() >= Duration::from_millis(1500);
     assert!(other.code() == 75 || other.code() == 0 && may_be_over, "{other:?}");
     assert_eq!(run.end().code(), 3);
     assert!(begun.elapsed() >= Duration::from_millis(1500), "{:?}", begun.elapsed());
-    assert_eq!(bench.redis(&["EXISTS", "job"]).int(), Some(0));
+    assert!(!bench.is_held("job"));
 
     // The outcome is recorded at once. A signal ends the rest of the hold, and a later loss does not change the outcome.
     for (tick, ends) in [("1", "a signal"), ("2", "a loss")] {
@@ -281,7 +259,7 @@ fn a_lock_is_held_for_as_long_as_is_said() {
             let last = last_run(&bench.url(), "job");
             last["tick"] == tick && last["state"] == "done"
         });
-        assert_eq!(bench.redis(&["EXISTS", "job"]).int(), Some(1));
+        assert!(bench.is_held("job"));
         std::thread::sleep(Duration::from_millis(200));
         match ends {
             "a signal" => run.signal(Signal::TERM),
@@ -297,7 +275,7 @@ fn a_lock_is_held_for_as_long_as_is_said() {
 #[test]
 fn what_makes_no_sense_is_refused() {
     let bench = Bench::new();
-    let [url, _] = urls(&bench);
+    let url = bench.sqlite();
     for (words, why) in [
         (&["--once-per=1h", "--slack=1h"][..], "the slack is as long as the period"),
         (&["--once-per=1h", "--slack=100%"], "write 0% to 99%"),
@@ -322,11 +300,7 @@ fn what_cannot_start_is_no_run() {
     assert_eq!(run("nigthly").code(), 127);
     assert_eq!(run(text.to_str().unwrap()).code(), 126);
     assert_eq!(run("true").code(), 0);
-    assert!(who_says(&bench).contains("went well"));
-}
-
-fn who_says(bench: &Bench) -> String {
-    end_of(tenure(&["who", "--engine", &bench.url(), "job"])).out
+    tenure(&["who", "--engine", &bench.url(), "job"]).finish().shows("went well");
 }
 
 #[test]

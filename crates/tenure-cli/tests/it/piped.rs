@@ -1,55 +1,48 @@
 //! Commands whose standard input and output are pipes to the test.
 
 use std::fs::File;
-use std::io::{BufRead, BufReader, Read, Seek, SeekFrom};
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
-use std::sync::mpsc::{Receiver, channel};
+use std::io::{BufRead, BufReader, Read};
+use std::process::{ChildStdin, ChildStdout, Stdio};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::process::Signal;
 use serde_json::Value;
 use tenure_testkit::patience::HANG;
 
-use crate::support::{Bench, End, patient, tenure, until};
+use crate::support::{Bench, End, Launch, Running, patient, tenure};
 
-/// A command with piped input and output. Dropping it ends the command.
+/// A command with piped input and output. Output is read only on demand. Dropping it closes the input, and ends the command.
 pub(crate) struct Piped {
-    child: Child,
     input: Option<ChildStdin>,
-    lines: Receiver<String>,
-    err: File,
+    running: Running,
+    output: Option<BufReader<ChildStdout>>,
 }
 
 impl Piped {
     pub(crate) fn tenure(words: &[&str]) -> Piped {
-        let (child, err) = start(tenure(words));
-        Piped::of(child, err)
-    }
-
-    fn of(mut child: Child, err: File) -> Piped {
-        let (sender, lines) = channel();
-        let output = BufReader::new(child.stdout.take().unwrap());
-        std::thread::spawn(move || {
-            for line in output.lines() {
-                let Ok(line) = line else { return };
-                if sender.send(line).is_err() {
-                    return;
-                }
-            }
-        });
-        Piped { input: child.stdin.take(), child, lines, err }
+        let mut running = Running::start(tenure(words).stdin(Stdio::piped()), Some(Stdio::piped()));
+        let (input, output) = (running.child.stdin.take(), running.child.stdout.take().map(BufReader::new));
+        Piped { input, running, output }
     }
 
     pub(crate) fn hold(url: &str, words: &[&str]) -> Piped {
         Piped::tenure(&[&["hold", "--engine", url], words].concat())
     }
 
+    /// Starts `tenure hold`, and waits for its grant.
+    pub(crate) fn holding(url: &str, words: &[&str]) -> (Piped, Value) {
+        let mut hold = Piped::hold(url, words);
+        let granted = hold.event("granted");
+        (hold, granted)
+    }
+
     pub(crate) fn pid(&self) -> u32 {
-        self.child.id()
+        self.running.child.id()
     }
 
     pub(crate) fn line(&mut self) -> String {
-        self.lines.recv_timeout(HANG).unwrap_or_else(|error| panic!("no line: {error}: {}", self.stderr()))
+        self.line_within(HANG).expect("a line")
     }
 
     /// The next line, which is JSON of this version.
@@ -94,7 +87,15 @@ impl Piped {
 
     /// The next line, if one arrives in time. Most callers expect none.
     pub(crate) fn line_within(&mut self, within: Duration) -> Option<String> {
-        self.lines.recv_timeout(within).ok()
+        let output = self.output.as_mut().unwrap();
+        if output.buffer().is_empty() {
+            let (pipe, limit) =
+                (&mut [PollFd::new(output.get_ref(), PollFlags::IN)], within.try_into().unwrap());
+            if rustix::io::retry_on_intr(|| poll(pipe, Some(&limit))).unwrap() == 0 {
+                return None;
+            }
+        }
+        output.lines().next().map(Result::unwrap)
     }
 
     pub(crate) fn input(&mut self) -> &mut ChildStdin {
@@ -106,77 +107,32 @@ impl Piped {
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
+        self.running.signal(signal);
     }
 
-    /// Standard error so far.
-    pub(crate) fn stderr(&mut self) -> String {
-        let mut text = String::new();
-        self.err.seek(SeekFrom::Start(0)).unwrap();
-        self.err.read_to_string(&mut text).unwrap();
-        text
-    }
-
-    /// Waits for the exit. The result has the output that was not read yet.
-    pub(crate) fn end(mut self) -> End {
-        until("it ends", || self.child.try_wait().unwrap().is_some());
-        let status = self.child.wait().unwrap();
-        let out = self.lines.iter().map(|line| line + "\n").collect();
-        End { status, out, err: self.stderr() }
-    }
-}
-
-impl Drop for Piped {
-    fn drop(&mut self) {
-        self.input = None;
-        end_now(&mut self.child);
-    }
-}
-
-fn end_now(child: &mut Child) {
-    if matches!(child.try_wait(), Ok(None)) {
-        let _ = kill_process(Pid::from_child(child), Signal::TERM);
-        let _ = child.wait();
-    }
-}
-
-fn start(mut command: Command) -> (Child, File) {
-    let err = tempfile::tempfile().unwrap();
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(err.try_clone().unwrap());
-    (command.spawn().unwrap(), err)
-}
-
-/// A command whose output is read by hand, so that it can be closed.
-pub(crate) struct Raw {
-    child: Child,
-    output: Option<BufReader<ChildStdout>>,
-}
-
-impl Raw {
-    pub(crate) fn tenure(words: &[&str]) -> Raw {
-        let (mut child, _) = start(tenure(words));
-        let output = child.stdout.take().map(BufReader::new);
-        Raw { child, output }
-    }
-
-    pub(crate) fn line(&mut self) -> String {
-        let mut line = String::new();
-        self.output.as_mut().unwrap().read_line(&mut line).unwrap();
-        line
-    }
-
-    /// Reads the `granted` event, which on a busy machine may follow `waiting` events.
-    pub(crate) fn granted(&mut self) {
-        let mut line = self.line();
-        while line.contains("waiting") {
-            line = self.line();
+    /// Waits for the exit, while the input stays as it is. The result has the output that was not read yet.
+    pub(crate) fn end(self) -> End {
+        let mut end = self.running.end();
+        if let Some(mut output) = self.output {
+            output.read_to_string(&mut end.out).unwrap();
         }
-        assert!(line.contains("granted"), "{line}");
+        end
+    }
+
+    #[track_caller]
+    pub(crate) fn exits(self, code: i32) -> End {
+        self.end().exits(code)
+    }
+
+    /// Sends a signal, and waits for the end.
+    pub(crate) fn end_by(self, signal: Signal) -> End {
+        self.signal(signal);
+        self.end()
     }
 
     /// Writes into the pipe until it is full, on a thread that ends with its reader.
     pub(crate) fn fill_output(&self) {
-        let mut pipe = File::options().write(true).open(format!("/proc/{}/fd/1", self.child.id())).unwrap();
+        let mut pipe = File::options().write(true).open(format!("/proc/{}/fd/1", self.pid())).unwrap();
         std::thread::spawn(move || std::io::copy(&mut std::io::repeat(b' '), &mut pipe));
     }
 
@@ -185,47 +141,31 @@ impl Raw {
         rustix::pipe::fcntl_setpipe_size(self.output.as_ref().unwrap().get_ref(), 4096).unwrap();
     }
 
-    pub(crate) fn close_input(&mut self) {
-        self.child.stdin = None;
-    }
-
     pub(crate) fn close_output(&mut self) {
         self.output = None;
     }
 
-    pub(crate) fn code(mut self) -> Option<i32> {
-        until("it ends", || self.child.try_wait().unwrap().is_some());
-        self.child.wait().unwrap().code()
-    }
-}
-
-impl Drop for Raw {
-    fn drop(&mut self) {
-        end_now(&mut self.child);
+    /// Waits for the exit without reading the output, which may have no end.
+    pub(crate) fn code(self) -> Option<i32> {
+        self.running.end().status.code()
     }
 }
 
 /// The URLs of all engines of this build that exclude other processes.
 pub(crate) fn urls(bench: &Bench) -> Vec<String> {
-    let engines = crate::support::end_of(tenure(&["engines", "--json"])).out;
-    let (mut urls, stores) = (Vec::new(), bench.stores());
-    for line in engines.lines() {
-        let engine: Value = serde_json::from_str(line).unwrap();
+    let (mut urls, stores, port) = (Vec::new(), bench.stores(), bench.server.address().port());
+    for engine in tenure(&["engines", "--json"]).finish().rows() {
         match engine["name"].as_str().unwrap() {
             "memory" => {}
             "redis" => urls.push(bench.url()),
             "cluster" => urls.push(bench.apart(&stores.cluster.url())),
             "redlock" => urls.push(patient(&bench.redlock().url())),
-            "sqlite" => urls.push(format!("sqlite:{}", bench.file("locks.sqlite").display())),
+            "sqlite" => urls.push(bench.sqlite()),
             "postgres" => urls.push(bench.apart(&stores.postgres.url())),
             "postgres-session" => urls.push(bench.apart(&format!("{}?hold=session", stores.postgres.url()))),
             "mysql" => urls.push(bench.apart(&stores.mariadb.url())),
             "etcd" => urls.push(bench.apart(&format!("etcd://{}", stores.etcd.address()))),
-            "zookeeper" => urls.push(format!(
-                "zk://{}/at-{}?timeout=60s",
-                stores.zookeeper.address(),
-                bench.server.address().port()
-            )),
+            "zookeeper" => urls.push(format!("zk://{}/at-{port}?timeout=60s", stores.zookeeper.address())),
             other => panic!("{other} is not tried by these tests"),
         }
     }

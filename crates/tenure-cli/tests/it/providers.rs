@@ -7,7 +7,7 @@ use tenure_testkit::server::{
     MariadbOptions, MariadbServer, PgBouncer, PostgresOptions, PostgresServer, RedisOptions, RedisServer,
 };
 
-use crate::support::{end_of, tenure};
+use crate::support::{Launch, patient, tenure};
 
 #[derive(Clone, Copy)]
 enum Outcome {
@@ -57,19 +57,14 @@ fn try_all(table: &[(&str, &str, Outcome)], (tls, plain): (u16, u16), database: 
         // In capitals the name resolves to this machine, but counts as a remote host.
         let url =
             url.replace("TLS", &format!("LOCALHOST:{tls}")).replace("PLAIN", &format!("localhost:{plain}"));
-        let url = format!(
-            "{}{}timeout=60s",
-            url.replace("DB", database),
-            if url.contains('?') { '&' } else { '?' }
-        );
+        let url = patient(&url.replace("DB", database));
         let first_commands = |url: &str| {
             let run = |words: &[&str]| {
                 let mut command = tenure(words);
                 if matches!(outcome, Works) {
                     command.env("SSL_CERT_FILE", certificate).env_remove("SSL_CERT_DIR");
                 }
-                command.env("TENURE_URL", url);
-                end_of(command)
+                command.env("TENURE_URL", url).finish()
             };
             let refused = (!database.is_empty()).then(|| run(&["init"])).filter(|end| end.code() != 0);
             refused.unwrap_or_else(|| run(&["run", "k", "--", "true"]))
@@ -101,12 +96,8 @@ fn redis_urls_connect_or_name_the_way_out() {
     let extra = ["--rename-command", "CONFIG", ""].map(str::to_owned).into();
     let options = RedisOptions { password: Some("p/w=".to_owned()), tls: true, extra, ..Default::default() };
     let server = RedisServer::start(options).unwrap();
-    try_all(
-        &REDIS,
-        (server.tls_address().unwrap().port(), server.address().port()),
-        "",
-        &server.certificate(),
-    );
+    let ports = (server.tls_address().unwrap().port(), server.address().port());
+    try_all(&REDIS, ports, "", &server.certificate());
 }
 
 #[test]
@@ -114,12 +105,8 @@ fn postgres_urls_connect_over_tls_or_name_the_way_out() {
     let options = PostgresOptions { password: Some("pw".to_owned()), tls: true, ..Default::default() };
     let server = PostgresServer::start(options).unwrap();
     let pooler = PgBouncer::start(&server, HANG).unwrap();
-    try_all(
-        &POSTGRES,
-        (server.address().port(), pooler.address().port()),
-        server.database(),
-        &server.certificate(),
-    );
+    let ports = (server.address().port(), pooler.address().port());
+    try_all(&POSTGRES, ports, server.database(), &server.certificate());
 }
 
 #[test]

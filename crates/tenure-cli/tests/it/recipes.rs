@@ -7,7 +7,7 @@ use std::process::Command;
 use rustix::process::Signal;
 use tenure_testkit::server::can_run;
 
-use crate::support::{Bench, Running, end_of, until};
+use crate::support::{Bench, Launch, Running, shell, until};
 
 const PAGE: &str = include_str!("../../../../docs/recipes.md");
 /// Where the page has programs. In the test they are in a folder of its own.
@@ -33,12 +33,8 @@ fn blocks(language: &str) -> Vec<String> {
 /// All commands of the page, as a shell takes them.
 fn commands() -> Vec<String> {
     let mut commands = Vec::new();
-    for line in ["crontab", "ini", "yaml", "sh", "dockerfile"]
-        .into_iter()
-        .flat_map(blocks)
-        .collect::<String>()
-        .lines()
-    {
+    let text: String = ["crontab", "ini", "yaml", "sh", "dockerfile"].into_iter().flat_map(blocks).collect();
+    for line in text.lines() {
         let line = line.trim().trim_start_matches("- ");
         let list = line.strip_prefix("command: ").or(line.strip_prefix("CMD "));
         if let Some(list) = list {
@@ -61,12 +57,10 @@ fn programs(bench: &Bench) -> String {
 
 fn on_a_machine(bench: &Bench, command: &str) -> Running {
     let command = command.replace(PROGRAMS, &programs(bench));
-    let mut shell = Command::new("sh");
     // Signals have to reach the command itself.
-    shell.args(["-c", &if command.contains("&&") { command } else { format!("exec {command}") }]);
+    let script = if command.contains("&&") { command } else { format!("exec {command}") };
     let path = format!("{}:{}", programs(bench), std::env::var("PATH").unwrap());
-    shell.current_dir(bench.file("")).env("PATH", path).env("TENURE_URL", bench.url());
-    Running::start(shell)
+    shell(&script).current_dir(bench.file("")).env("PATH", path).env("TENURE_URL", bench.url()).launch()
 }
 
 fn bench() -> Bench {
@@ -79,7 +73,7 @@ fn bench() -> Bench {
 }
 
 fn log(bench: &Bench) -> Vec<String> {
-    std::fs::read_to_string(bench.file("log")).unwrap_or_default().lines().map(str::to_owned).collect()
+    bench.read("log").lines().map(str::to_owned).collect()
 }
 
 #[test]
@@ -118,8 +112,7 @@ fn one_leads(bench: &Bench, mut machines: Vec<Running>) {
         let leads = |machine: &Running| pid.contains(&format!(":{}@", machine.pid()));
         let leader = machines.remove(machines.iter().position(leads).expect("one of them"));
         assert_eq!(log(bench).len(), terms, "two lead");
-        leader.signal(Signal::TERM);
-        leader.end();
+        leader.end_by(Signal::TERM);
     }
 }
 
@@ -127,25 +120,22 @@ fn one_leads(bench: &Bench, mut machines: Vec<Running>) {
 fn units_and_yaml_are_ones() {
     let bench = bench();
     let verify = |program: &str, words: &[&str]| {
-        let mut command = Command::new(program);
-        command.args(words).current_dir(bench.file(""));
-        end_of(command)
+        Command::new(program).args(words).current_dir(bench.file("")).finish()
     };
     for (at, block) in blocks("yaml").iter().enumerate() {
         let name = format!("{at}.yaml");
-        std::fs::write(bench.file(&name), block).unwrap();
+        bench.write(&name, block);
         let end =
             verify("/usr/bin/python3", &["-c", "import sys, yaml; yaml.safe_load(open(sys.argv[1]))", &name]);
         assert!(end.code() == 0, "{block}{end:?}");
     }
-    if !can_run(
-        (!Path::new("/usr/bin/systemd-analyze").exists()).then(|| "systemd-analyze is missing".to_owned()),
-    ) {
+    let is_missing = !Path::new("/usr/bin/systemd-analyze").exists();
+    if !can_run(is_missing.then(|| "systemd-analyze is missing".to_owned())) {
         return;
     }
     for unit in blocks("ini") {
         let name = unit.lines().next().unwrap().rsplit('/').next().unwrap();
-        std::fs::write(bench.file(name), unit.replace(PROGRAMS, &programs(&bench))).unwrap();
+        bench.write(name, unit.replace(PROGRAMS, &programs(&bench)));
     }
     for name in ["nightly.timer", "nightly.service", "deploy.service"] {
         let end = verify("systemd-analyze", &["verify", "--man=no", &format!("./{name}")]);

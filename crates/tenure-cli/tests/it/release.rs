@@ -8,11 +8,11 @@ use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use tenure_testkit::raw::Value;
 
 use crate::piped::{Piped, urls};
-use crate::support::{Bench, end_of, tenure, until};
+use crate::support::{Bench, Launch, tenure, until};
 
 #[test]
 fn without_force_it_explains() {
-    let end = end_of(tenure(&["release", "--engine", "memory:", "k"]));
+    let end = tenure(&["release", "--engine", "memory:", "k"]).finish();
     assert_eq!((end.code(), end.out.as_str()), (64, ""));
     assert!(end.err.contains("only the holder releases a lock") && end.err.contains("--force"), "{end:?}");
 }
@@ -21,7 +21,7 @@ fn without_force_it_explains() {
 fn a_release_that_finds_nothing_says_so() {
     let bench = Bench::new();
     for url in urls(&bench) {
-        let end = end_of(tenure(&["release", "--force", "--engine", &url, "k"]));
+        let end = tenure(&["release", "--force", "--engine", &url, "k"]).finish();
         assert_eq!((end.code(), end.out.as_str()), (1, ""));
         assert!(end.err.starts_with("tenure: no client holds \"k\" on "), "{end:?}");
     }
@@ -31,14 +31,13 @@ fn a_release_that_finds_nothing_says_so() {
 fn a_run_loses_its_lock_and_the_next_token_is_greater() {
     let bench = Bench::new();
     let on = |name: String, url: String| {
-        let started = bench.file(&name);
         let script = "echo $TENURE_TOKEN > $0; sleep 600";
         let run = bench.run_on(&url, &["--ttl", "9s", &name, "--", "sh", "-c", script, &name]);
-        let token: u64 = crate::support::until_written(&started).parse().unwrap();
+        let token: u64 = bench.until_written(&name).parse().unwrap();
         let mut waiter = Piped::hold(&url, &[&name]);
         waiter.event("waiting");
 
-        let end = end_of(tenure(&["release", "--force", "--engine", &url, &name]));
+        let end = tenure(&["release", "--force", "--engine", &url, &name]).finish();
         assert_eq!(end.code(), 0, "{end:?}");
         assert!(end.out.starts_with(&format!("released {name:?}, held by process ")), "{end:?}");
         assert_eq!(end.out.lines().count(), 1);
@@ -63,7 +62,7 @@ fn a_run_loses_its_lock_and_the_next_token_is_greater() {
 fn a_holder_that_is_not_ours_is_left_alone() {
     let bench = Bench::new();
     bench.redis(&["SET", "k", "go-program", "PX", "3600000"]);
-    let end = end_of(tenure(&["release", "--force", "--engine", &bench.url(), "k"]));
+    let end = tenure(&["release", "--force", "--engine", &bench.url(), "k"]).finish();
     assert_eq!((end.code(), end.out.as_str()), (69, ""), "{end:?}");
     assert!(end.err.contains("delete \"k\" in the store by hand"), "{end:?}");
     assert_eq!(bench.redis(&["GET", "k"]).text().as_deref(), Some("go-program"));
@@ -73,8 +72,7 @@ fn a_holder_that_is_not_ours_is_left_alone() {
 #[test]
 fn on_a_terminal_it_asks() {
     let bench = Bench::new();
-    let mut hold = Piped::hold(&bench.url(), &["k"]);
-    hold.event("granted");
+    let (hold, _) = Piped::holding(&bench.url(), &["k"]);
     let pid = hold.pid().to_string();
     for (answer, code) in [("n\n", 130), ("\n", 130), ("\u{4}", 130), ("y\n", 0)] {
         let mut command = tenure(&["release", "--force", "--engine", &bench.url(), "k"]);
@@ -83,7 +81,7 @@ fn on_a_terminal_it_asks() {
         let mut child = command.spawn().unwrap();
         terminal.until_shown("[y/N] ");
         assert!(terminal.shown.contains(&format!("process {pid} on ")), "{}", terminal.shown);
-        assert_eq!(bench.redis(&["EXISTS", "k"]), Value::Int(1), "nothing is done before the answer");
+        assert!(bench.is_held("k"), "nothing is done before the answer");
         terminal.master.write_all(answer.as_bytes()).unwrap();
         until("it ends", || child.try_wait().unwrap().is_some());
         assert_eq!(child.wait().unwrap().code(), Some(code), "{answer:?}");

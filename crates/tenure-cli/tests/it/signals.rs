@@ -4,9 +4,8 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use tenure_testkit::patience::promised;
-use tenure_testkit::raw::Value;
 
-use crate::support::{Bench, Running, until, until_written};
+use crate::support::{Bench, Launch, until};
 
 #[test]
 fn each_signal_is_passed_on_and_the_lock_released_after_the_childs_end() {
@@ -17,11 +16,10 @@ fn each_signal_is_passed_on_and_the_lock_released_after_the_childs_end() {
         (Signal::HUP, "HUP", 129),
         (Signal::QUIT, "QUIT", 131),
     ] {
-        let run = bench.run(&["k", "--", "sh", "-c", "ulimit -c 0; echo > started; exec sleep 600"]);
-        until_written(&bench.file("started"));
-        std::fs::remove_file(bench.file("started")).unwrap();
-        run.signal(signal);
-        let end = run.end();
+        let run = bench.sh(&["k"], "ulimit -c 0; echo > started; exec sleep 600");
+        bench.until_written("started");
+        bench.remove(&["started"]);
+        let end = run.end_by(signal);
         assert_eq!(end.code(), code, "{name}: {}", end.err);
         assert_eq!(bench.traces(), [""; 0], "{name}");
     }
@@ -31,12 +29,12 @@ fn each_signal_is_passed_on_and_the_lock_released_after_the_childs_end() {
 fn the_lock_is_held_until_a_child_that_takes_its_time_has_ended() {
     let bench = Bench::new();
     let script = "trap 'echo > told; sleep 0.5; until [ -e go ]; do sleep 0.2; done; echo > done; exit 5' TERM; echo > started; for i in $(seq 1200); do sleep 0.2; done";
-    let run = bench.run(&["k", "--", "sh", "-c", script]);
-    until_written(&bench.file("started"));
+    let run = bench.sh(&["k"], script);
+    bench.until_written("started");
     run.signal(Signal::TERM);
-    until_written(&bench.file("told"));
-    assert_eq!(bench.redis(&["EXISTS", "k"]), Value::Int(1), "still held");
-    std::fs::write(bench.file("go"), "").unwrap();
+    bench.until_written("told");
+    assert!(bench.is_held("k"), "still held");
+    bench.write("go", "");
     assert_eq!(run.end().code(), 5);
     assert!(bench.file("done").exists());
     assert_eq!(bench.traces(), [""; 0]);
@@ -46,43 +44,38 @@ fn the_lock_is_held_until_a_child_that_takes_its_time_has_ended() {
 fn the_whole_group_gets_the_signal() {
     let bench = Bench::new();
     let script = "sh -c 'trap \"echo > grandchild; exit\" TERM; echo > started; for i in $(seq 1200); do sleep 0.2; done' & wait $!; wait";
-    let run = bench.run(&["--ttl=1h", "--grace=10m", "k", "--", "sh", "-c", script]);
-    until_written(&bench.file("started"));
-    run.signal(Signal::TERM);
-    assert_eq!(run.end().code(), 143);
-    until_written(&bench.file("grandchild"));
+    let run = bench.sh(&["--ttl=1h", "--grace=10m", "k"], script);
+    bench.until_written("started");
+    assert_eq!(run.end_by(Signal::TERM).code(), 143);
+    bench.until_written("grandchild");
 }
 
 /// A background process that reads from the terminal is stopped in the same way.
 #[test]
 fn a_child_that_was_stopped_gets_the_signal_too() {
     let bench = Bench::new();
-    let run = bench.run(&["k", "--", "sh", "-c", "echo $$ > started; kill -STOP $$; sleep 600"]);
-    let pid = until_written(&bench.file("started"));
+    let run = bench.sh(&["k"], "echo $$ > started; kill -STOP $$; sleep 600");
+    let pid = bench.until_written("started");
     let stat = format!("/proc/{pid}/stat");
     until("it is stopped", || std::fs::read_to_string(&stat).is_ok_and(|stat| stat.contains(") T ")));
-    run.signal(Signal::INT);
-    assert_eq!(run.end().code(), 130);
+    assert_eq!(run.end_by(Signal::INT).code(), 130);
     assert_eq!(bench.traces(), [""; 0]);
 }
 
 #[test]
 fn an_interrupt_while_waiting_leaves_the_queue() {
     let bench = Bench::new();
-    let mut holder = bench.run(&["k", "--", "sleep", "600"]);
-    bench.until_held("k", true);
+    let mut holder = bench.holder(&["k"]);
     let alone = bench.traces().len();
     for (signal, code) in [(Signal::INT, 130), (Signal::TERM, 143), (Signal::HUP, 129)] {
         let waiter = bench.run(&["k", "--", "touch", "ran"]);
         until("it waits", || bench.traces().len() > alone);
-        waiter.signal(signal);
-        let end = waiter.end();
+        let end = waiter.end_by(signal);
         assert_eq!(end.code(), code, "{}", end.err);
         assert_eq!(bench.traces().len(), alone, "it left the queue: {:?}", bench.traces());
     }
     assert!(holder.is_running());
-    holder.signal(Signal::TERM);
-    assert_eq!(holder.end().code(), 143);
+    assert_eq!(holder.end_by(Signal::TERM).code(), 143);
     assert_eq!(bench.traces(), [""; 0], "nothing is left");
     assert!(!bench.file("ran").exists());
 }
@@ -96,8 +89,7 @@ fn an_interrupt_while_connecting_ends_it_at_once() {
     waiter.until_it_catches_signals();
     std::thread::sleep(Duration::from_millis(200));
     let interrupted = Instant::now();
-    waiter.signal(Signal::INT);
-    assert_eq!(waiter.end().code(), 130);
+    assert_eq!(waiter.end_by(Signal::INT).code(), 130);
     assert!(interrupted.elapsed() < promised(Duration::from_secs(1)), "{:?}", interrupted.elapsed());
     bench.server.resume().unwrap();
 }
@@ -108,20 +100,15 @@ fn a_signal_that_was_ignored_stays_ignored() {
     let bench = Bench::new();
     // CHLD too: where it is ignored, the end of a child would be thrown away.
     let mut command = std::process::Command::new("env");
-    command.args([
-        "--ignore-signal=HUP,INT,CHLD",
-        env!("CARGO_BIN_EXE_tenure"),
-        "run",
-        "--engine",
-        &bench.url(),
-    ]);
+    command.args(["--ignore-signal=HUP,INT,CHLD", env!("CARGO_BIN_EXE_tenure")]);
+    command.args(["run", "--engine", &bench.url()]);
     let script = "echo > started; until [ -e go ]; do sleep 0.1; done; sleep 0.5; exit 3";
     command.args(["k", "--", "sh", "-c", script]).current_dir(bench.file("."));
-    let run = Running::start(command);
-    until_written(&bench.file("started"));
+    let run = command.launch();
+    bench.until_written("started");
     run.signal(Signal::HUP);
     run.signal(Signal::INT);
-    std::fs::write(bench.file("go"), "").unwrap();
+    bench.write("go", "");
     let end = run.end();
     assert_eq!(end.code(), 3, "{}", end.err);
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use rustix::process::Signal;
 
-use crate::support::{Bench, until, until_written};
+use crate::support::{Bench, until};
 
 /// A terminal on its own tmux server, which is killed on drop.
 struct Terminal<'a> {
@@ -54,9 +54,8 @@ impl Terminal<'_> {
     }
 
     fn code(&self) -> String {
-        let path = self.bench.file("code");
-        let code = until_written(&path);
-        std::fs::remove_file(path).unwrap();
+        let code = self.bench.until_written("code");
+        self.bench.remove(&["code"]);
         code
     }
 }
@@ -74,8 +73,7 @@ fn waits_for(terminal: &Terminal<'_>, text: &str) {
 #[test]
 fn who_waits_sees_who_holds_it_and_ctrl_c_leaves_the_queue() {
     let bench = Bench::new();
-    let holder = bench.run(&["jobs/nightly", "--", "sleep", "600"]);
-    bench.until_held("jobs/nightly", true);
+    let holder = bench.holder(&["jobs/nightly"]);
     let alone = bench.traces().len();
     let terminal = Terminal::open(&bench);
     terminal.run("jobs/nightly -- touch ran");
@@ -99,8 +97,7 @@ fn who_waits_sees_who_holds_it_and_ctrl_c_leaves_the_queue() {
 #[test]
 fn the_line_goes_when_the_lock_comes() {
     let bench = Bench::new();
-    let holder = bench.run(&["k", "--", "sleep", "600"]);
-    bench.until_held("k", true);
+    let holder = bench.holder(&["k"]);
     let terminal = Terminal::open(&bench);
     terminal.run("k -- echo it runs");
     waits_for(&terminal, "tenure: waiting");
@@ -118,14 +115,14 @@ fn a_command_reads_from_the_terminal_and_gets_ctrl_c() {
     terminal.run("k -- sh -c 'echo name?; read name; echo $name > name; echo > asked; exec sleep 600'");
     waits_for(&terminal, "name?");
     terminal.type_line("Ada");
-    assert_eq!(until_written(&bench.file("name")), "Ada");
-    until_written(&bench.file("asked"));
+    assert_eq!(bench.until_written("name"), "Ada");
+    bench.until_written("asked");
     terminal.key("C-c");
     assert_eq!(terminal.code(), "130");
     assert_eq!(bench.traces(), [""; 0], "released");
     // The shell has its terminal again.
     terminal.type_line("echo > again");
-    until_written(&bench.file("again"));
+    bench.until_written("again");
 }
 
 /// In a script the terminal stays with the script until the command asks for it.
@@ -134,17 +131,15 @@ fn a_command_in_a_script_reads_from_the_terminal_too() {
     let bench = Bench::new();
     let terminal = Terminal::open(&bench);
     let line = format!("{} run --engine {} k -- sh -c", env!("CARGO_BIN_EXE_tenure"), bench.url());
-    std::fs::write(
-        bench.file("script"),
-        format!("{line} 'echo name?; read name; echo $name > name'; read other; echo $other > other\n"),
-    )
-    .unwrap();
+    let script =
+        format!("{line} 'echo name?; read name; echo $name > name'; read other; echo $other > other\n");
+    bench.write("script", script);
     terminal.type_line("sh ./script");
     waits_for(&terminal, "name?");
     terminal.type_line("Ada");
-    assert_eq!(until_written(&bench.file("name")), "Ada");
+    assert_eq!(bench.until_written("name"), "Ada");
     terminal.type_line("Grace");
-    assert_eq!(until_written(&bench.file("other")), "Grace");
+    assert_eq!(bench.until_written("other"), "Grace");
 }
 
 #[test]
@@ -152,7 +147,7 @@ fn ctrl_z_does_not_stop_a_command_that_holds_a_lock() {
     let bench = Bench::new();
     let terminal = Terminal::open(&bench);
     terminal.run("k -- sh -c 'mkfifo go; echo $$ > pid; read line < go; exit 3'");
-    let pid = until_written(&bench.file("pid"));
+    let pid = bench.until_written("pid");
     let stat = |pid: &str| std::fs::read_to_string(Path::new("/proc").join(pid).join("stat"));
     until("it has the terminal", || {
         let stat = stat(&pid).unwrap();
@@ -172,13 +167,10 @@ fn ctrl_c_ends_the_script_around_it_and_the_shortest_hold() {
     let bench = Bench::new();
     let terminal = Terminal::open(&bench);
     let run = format!("{} run --engine {} --hold-at-least 1h k", env!("CARGO_BIN_EXE_tenure"), bench.url());
-    std::fs::write(
-        bench.file("deploy"),
-        format!("{run} -- sh -c 'echo > started; exec sleep 600'\ntouch next"),
-    )
-    .unwrap();
+    let script = format!("{run} -- sh -c 'echo > started; exec sleep 600'\ntouch next");
+    bench.write("deploy", script);
     terminal.type_line("PROMPT_COMMAND='echo $? > code'; bash deploy");
-    until_written(&bench.file("started"));
+    bench.until_written("started");
     terminal.key("C-c");
     assert_eq!(terminal.code(), "130");
     assert!(!bench.file("next").exists() && bench.traces().is_empty());

@@ -2,15 +2,15 @@
 
 use std::process::Command;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::support::{Bench, end_of, tenure};
+use crate::support::{Bench, Launch, tenure};
 
 #[test]
 fn engines_are_listed_with_their_promises() {
-    let end = end_of(tenure(&["engines", "--json"]));
+    let end = tenure(&["engines", "--json"]).finish();
     assert_eq!((end.code(), end.err.as_str()), (0, ""));
-    let rows: Vec<Value> = end.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let rows = end.rows();
     let find = |name: &str| rows.iter().find(|row| row["name"] == name).unwrap();
     let memory = json!({ "v": 1, "name": "memory", "urls": ["memory:"],
         "modes": ["exclusive", "shared", "permits"], "converts": true, "fifo": true, "wakes": "push", "notes": true,
@@ -18,7 +18,7 @@ fn engines_are_listed_with_their_promises() {
         "shortest_term_ms": 100, "longest_term_ms": 2_592_000_000_u64, "longest_queue": 4096 });
     assert_eq!(find("memory"), &memory);
     assert!(find("redis")["exclusion"].as_str().unwrap().contains("fail-over"));
-    let table = end_of(tenure(&["engines"])).out;
+    let table = tenure(&["engines"]).finish().out;
     assert!(table.starts_with("NAME "), "{table}");
     let modes = |name: &str| table.lines().find_map(|line| line.strip_prefix(name)).unwrap().trim_start();
     assert!(modes("redis ").starts_with("exclusive, shared, permits "), "{table}");
@@ -32,25 +32,12 @@ fn engines_are_listed_with_their_promises() {
 
 #[test]
 fn every_command_has_examples() {
-    let help = end_of(tenure(&["--help"]));
-    for name in [
-        "run",
-        "elect",
-        "observe",
-        "hold",
-        "who",
-        "release",
-        "init",
-        "prune",
-        "fence",
-        "engines",
-        "completions",
-        "torture",
-        "judge",
-        "doctor",
-    ] {
+    let help = tenure(&["--help"]).finish();
+    let names =
+        "run elect observe hold who release init prune fence engines completions torture judge doctor";
+    for name in names.split(' ') {
         assert!(help.out.contains(&format!("\n  {name} ")), "{}", help.out);
-        let end = end_of(tenure(&[name, "--help"]));
+        let end = tenure(&[name, "--help"]).finish();
         assert_eq!(end.code(), 0);
         assert!(end.out.contains(&format!("Examples:\n  tenure {name}")), "{}", end.out);
     }
@@ -59,29 +46,27 @@ fn every_command_has_examples() {
 #[test]
 fn completions_are_ones_that_bash_takes() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
-        let end = end_of(tenure(&["completions", shell]));
+        let end = tenure(&["completions", shell]).finish();
         assert_eq!(end.code(), 0, "{end:?}");
         for option in ["starts-with", "once-per", "retry-failed", "permits", "and", "observe"] {
             assert!(end.out.contains(option), "{shell} lacks {option}");
         }
     }
     let bench = Bench::new();
-    std::fs::write(bench.file("tenure.bash"), end_of(tenure(&["completions", "bash"])).out).unwrap();
+    bench.write("tenure.bash", tenure(&["completions", "bash"]).finish().out);
     let script = "source tenure.bash; COMP_WORDS=(tenure rel); COMP_CWORD=1; _tenure tenure rel tenure; echo \"$COMPREPLY\"";
-    let mut bash = Command::new("bash");
-    bash.args(["--norc", "-c", script]).current_dir(bench.file("."));
-    let end = end_of(bash);
+    let end = Command::new("bash").args(["--norc", "-c", script]).current_dir(bench.file(".")).finish();
     assert_eq!(end.out, "release\n", "{end:?}");
-    assert_eq!(end_of(tenure(&["completions", "tcl"])).code(), 64);
+    assert_eq!(tenure(&["completions", "tcl"]).finish().code(), 64);
 }
 
 #[test]
 fn manual_pages_are_of_the_same_definitions() {
     let bench = Bench::new();
-    let page = end_of(tenure(&["man"]));
+    let page = tenure(&["man"]).finish();
     assert!(page.out.contains(".TH tenure 1"), "{}", page.out);
     let folder = bench.file(".");
-    assert_eq!(end_of(tenure(&["man", "--dir", folder.to_str().unwrap()])).code(), 0);
+    assert_eq!(tenure(&["man", "--dir", folder.to_str().unwrap()]).finish().code(), 0);
     for (name, option) in [
         ("hold", "renewals"),
         ("hold", "permits"),
@@ -96,7 +81,7 @@ fn manual_pages_are_of_the_same_definitions() {
         let page = std::fs::read_to_string(bench.file(&format!("tenure-{name}.1"))).unwrap();
         assert!(page.contains(option), "{page}");
     }
-    let end = end_of(tenure(&["man", "--dir", "/nowhere"]));
+    let end = tenure(&["man", "--dir", "/nowhere"]).finish();
     assert_eq!(end.code(), 69, "{end:?}");
 }
 
@@ -104,15 +89,13 @@ fn manual_pages_are_of_the_same_definitions() {
 #[test]
 fn the_commands_of_the_runbook_are_ones_of_ours() {
     let bench = Bench::new();
-    let engine = format!("sqlite:{}", bench.file("locks.sqlite").display());
+    let engine = bench.sqlite();
     let page = include_str!("../../../../docs/runbook.md");
     let lines: Vec<_> = page.lines().filter_map(|line| line.trim_start().strip_prefix("tenure ")).collect();
     assert!(lines.len() >= 3, "{lines:?}");
     for line in lines {
         let words: Vec<_> = line.split_whitespace().collect();
-        let mut command = tenure(&words);
-        command.env("TENURE_URL", &engine);
-        let end = end_of(command);
+        let end = tenure(&words).env("TENURE_URL", &engine).finish();
         assert_ne!(end.code(), 64, "{line}: {end:?}");
     }
 }

@@ -3,12 +3,11 @@
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::Command;
 
 use rustix::process::{Signal, geteuid};
 use tempfile::TempDir;
 
-use crate::support::{Running, end_of, tenure, until_queued};
+use crate::support::{Launch, Running, shell, tenure, until_queued};
 
 const PAGE: &str = include_str!("../../../../docs/engines/sqlite.md");
 const ROOT: u32 = 0;
@@ -17,7 +16,7 @@ const OTHER: u32 = 65_534;
 fn run(user: u32, file: &Path, words: &[&str]) -> Running {
     let mut command = tenure(&["run", "--engine", &format!("sqlite:{}", file.display())]);
     command.args(words).current_dir("/").uid(user).gid(user);
-    Running::start(command)
+    command.launch()
 }
 
 fn folder() -> TempDir {
@@ -53,9 +52,7 @@ fn two_users_share_a_lock_as_the_page_says() {
     for line in lines {
         let line =
             line.replace("/var/lib/tenure", place.to_str().unwrap()).replace("jobs", &OTHER.to_string());
-        let mut shell = Command::new("sh");
-        shell.args(["-c", &line]);
-        assert_eq!(end_of(shell).code(), 0, "{line}");
+        shell(&line).finish().exits(0);
     }
     let file = place.join("locks.sqlite");
     for (one, other) in [(ROOT, OTHER), (OTHER, ROOT)] {

@@ -5,15 +5,13 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use tenure_testkit::patience::promised;
 use tenure_testkit::proxy::{Direction, Opaque, Proxy};
-use tenure_testkit::raw::Value;
 
-use crate::support::{Bench, answered, until, until_written};
+use crate::support::{Bench, answered, patient, until};
 
 #[test]
 fn a_held_lock_is_75_without_waiting_and_after_the_wait() {
     let bench = Bench::new();
-    let mut holder = bench.run(&["k", "--", "sleep", "600"]);
-    bench.until_held("k", true);
+    let mut holder = bench.holder(&["k"]);
 
     let begun = Instant::now();
     for words in [&["--no-wait"][..], &["--wait", "0"], &["--wait=0s"]] {
@@ -36,15 +34,13 @@ fn a_held_lock_is_75_without_waiting_and_after_the_wait() {
 #[test]
 fn whoever_waits_for_long_is_told_for_whom() {
     let bench = Bench::new();
-    let holder = bench.run(&["k", "--", "sleep", "600"]);
-    bench.until_held("k", true);
+    let holder = bench.holder(&["k"]);
     let waiting = bench.run(&["k", "--", "true"]);
     waiting.until_stderr_has("s for \"k\" on redis; held by ");
     // The message is due after 30 s, and shows the time that has really passed.
     let mut on_time = 30..promised(Duration::from_secs(31)).as_secs();
     assert!(on_time.any(|seconds| waiting.stderr_has(&format!("waiting {seconds}s for"))));
-    holder.signal(Signal::TERM);
-    assert_eq!(holder.end().code(), 143);
+    assert_eq!(holder.end_by(Signal::TERM).code(), 143);
     let end = waiting.end();
     assert_eq!((end.code(), end.err.lines().count()), (0, 1), "{end:?}");
 }
@@ -52,12 +48,12 @@ fn whoever_waits_for_long_is_told_for_whom() {
 #[test]
 fn a_lock_that_becomes_free_in_time_is_acquired() {
     let bench = Bench::new();
-    let holder = bench.run(&["--ttl", "1h", "k", "--", "sh", "-c", "until [ -e go ]; do sleep 0.2; done"]);
+    let holder = bench.sh(&["--ttl", "1h", "k"], "until [ -e go ]; do sleep 0.2; done");
     bench.until_held("k", true);
     let begun = Instant::now();
     let waiter = bench.run(&["--wait", "1h", "k", "--", "echo", "ran"]);
     until("it waits", || bench.traces().len() > 1);
-    std::fs::write(bench.file("go"), "").unwrap();
+    bench.write("go", "");
     assert_eq!(holder.end().code(), 0);
     let end = waiter.end();
     assert_eq!((end.code(), end.out.as_str()), (0, "ran\n"), "{}", end.err);
@@ -67,8 +63,7 @@ fn a_lock_that_becomes_free_in_time_is_acquired() {
 #[test]
 fn other_keys_do_not_wait() {
     let bench = Bench::new();
-    let _holder = bench.run(&["k", "--", "sleep", "600"]);
-    bench.until_held("k", true);
+    let _holder = bench.holder(&["k"]);
     assert_eq!(bench.run(&["--no-wait", "k/1", "--", "true"]).end().code(), 0);
     assert_eq!(bench.run(&["--no-wait", "K", "--", "true"]).end().code(), 0);
 }
@@ -77,19 +72,26 @@ fn other_keys_do_not_wait() {
 #[test]
 fn five_at_once_run_one_after_another() {
     let bench = Bench::new();
-    std::fs::write(bench.file("n"), "0\n").unwrap();
+    bench.write("n", "0\n");
     let script = "n=$(cat n); sleep 0.05; echo $((n + 1)) > n; echo $TENURE_TOKEN >> tokens";
-    let all: Vec<_> = (0..5).map(|_| bench.run(&["--ttl", "1h", "k", "--", "sh", "-c", script])).collect();
+    let all: Vec<_> = (0..5).map(|_| bench.sh(&["--ttl", "1h", "k"], script)).collect();
     for one in all {
         let end = one.end();
         assert_eq!(end.code(), 0, "{}", end.err);
     }
-    assert_eq!(until_written(&bench.file("n")), "5");
-    let tokens = until_written(&bench.file("tokens"));
+    assert_eq!(bench.until_written("n"), "5");
+    let tokens = bench.until_written("tokens");
     let tokens: Vec<u64> = tokens.lines().map(|token| token.parse().unwrap()).collect();
     assert_eq!(tokens.len(), 5);
     assert!(tokens.is_sorted_by(|a, b| a < b), "tokens grow in the order of the holds: {tokens:?}");
-    assert_eq!(bench.redis(&["EXISTS", "k"]), Value::Int(0));
+    assert!(!bench.is_held("k"));
+}
+
+/// A proxy in front of the server, and the URL through it.
+fn proxy(bench: &Bench) -> (Proxy, String) {
+    let proxy = Proxy::start(bench.server.address(), Opaque).unwrap();
+    let url = format!("redis://{}", proxy.address());
+    (proxy, url)
 }
 
 /// A grant that is handed over has a short term at first. The command starts only after the grant has been renewed to the full
@@ -97,26 +99,22 @@ fn five_at_once_run_one_after_another() {
 #[test]
 fn the_command_starts_when_a_grant_that_was_handed_over_has_its_full_term() {
     let bench = Bench::new();
-    let holder = bench.run(&["k", "--", "sleep", "600"]);
-    bench.until_held("k", true);
-    let proxy = Proxy::start(bench.server.address(), Opaque).unwrap();
-    let url = format!("redis://{}?timeout=60s", proxy.address());
-    let waiter =
-        bench.run_on(&url, &["k", "--", "sh", "-c", "echo > started; until [ -e go ]; do sleep 0.2; done"]);
+    let holder = bench.holder(&["k"]);
+    let (proxy, url) = proxy(&bench);
+    let waiter = bench.sh_on(&patient(&url), &["k"], "echo > started; until [ -e go ]; do sleep 0.2; done");
     until("it waits", || bench.traces().len() > 1);
 
     proxy.hold(Direction::Request, true);
     let left = || bench.redis(&["PTTL", "k"]).int().unwrap();
-    holder.signal(Signal::TERM);
-    assert_eq!(holder.end().code(), 143);
+    assert_eq!(holder.end_by(Signal::TERM).code(), 143);
     assert!((1..=3000).contains(&left()), "handed over with a short term: {}", left());
     std::thread::sleep(Duration::from_millis(300));
     assert!(!bench.file("started").exists(), "it did not wait for the full term");
 
     proxy.hold(Direction::Request, false);
-    until_written(&bench.file("started"));
+    bench.until_written("started");
     assert!(left() > 15_000, "{}", left());
-    std::fs::write(bench.file("go"), "").unwrap();
+    bench.write("go", "");
     assert_eq!(waiter.end().code(), 0);
     assert_eq!(bench.traces(), [""; 0]);
 }
@@ -125,23 +123,20 @@ fn the_command_starts_when_a_grant_that_was_handed_over_has_its_full_term() {
 #[test]
 fn the_command_starts_when_a_short_grant_that_was_handed_over_has_been_prolonged() {
     let bench = Bench::new();
-    let holder = bench.run(&["--ttl", "3s", "k", "--", "sleep", "600"]);
-    bench.until_held("k", true);
-    let proxy = Proxy::start(bench.server.address(), Opaque).unwrap();
-    let url = format!("redis://{}", proxy.address());
-    let waiter = bench.run_on(&url, &["--ttl", "3s", "k", "--", "sh", "-c", "echo > started; sleep 0.3"]);
+    let holder = bench.holder(&["--ttl", "3s", "k"]);
+    let (proxy, url) = proxy(&bench);
+    let waiter = bench.sh_on(&url, &["--ttl", "3s", "k"], "echo > started; sleep 0.3");
     until("it waits", || bench.traces().len() > 1);
 
     // From here on the queue entry is not refreshed, so the grant's validity counts from a while ago.
     proxy.hold(Direction::Request, true);
     std::thread::sleep(Duration::from_millis(700));
-    holder.signal(Signal::TERM);
-    assert_eq!(holder.end().code(), 143);
+    assert_eq!(holder.end_by(Signal::TERM).code(), 143);
     std::thread::sleep(Duration::from_millis(200));
     assert!(!bench.file("started").exists(), "it did not wait for the full term");
 
     proxy.hold(Direction::Request, false);
-    until_written(&bench.file("started"));
+    bench.until_written("started");
     let end = waiter.end();
     assert_eq!(end.code(), 0, "{}", end.err);
     assert_eq!(bench.traces(), [""; 0]);
@@ -152,28 +147,25 @@ fn the_command_starts_when_a_short_grant_that_was_handed_over_has_been_prolonged
 fn a_queue_with_short_terms_is_served_in_full() {
     let bench = Bench::new();
     let script = "echo in >> log; sleep 0.2; echo out >> log";
-    let all: Vec<_> = (0..5).map(|_| bench.run(&["--ttl", "9s", "k", "--", "sh", "-c", script])).collect();
+    let all: Vec<_> = (0..5).map(|_| bench.sh(&["--ttl", "9s", "k"], script)).collect();
     for one in all {
         let end = one.end();
         assert_eq!(end.code(), 0, "{}", end.err);
     }
-    assert_eq!(until_written(&bench.file("log")), ["in\nout"; 5].join("\n"));
+    assert_eq!(bench.until_written("log"), ["in\nout"; 5].join("\n"));
 }
 
 /// The grant cannot be renewed, so the command never starts.
 #[test]
 fn a_grant_that_is_lost_before_its_full_term_starts_no_command() {
     let bench = Bench::new();
-    let holder = bench.run(&["k", "--", "sleep", "600"]);
-    bench.until_held("k", true);
-    let proxy = Proxy::start(bench.server.address(), Opaque).unwrap();
-    let url = format!("redis://{}", proxy.address());
+    let holder = bench.holder(&["k"]);
+    let (proxy, url) = proxy(&bench);
     let waiter = bench.run_on(&url, &["--ttl", "10s", "k", "--", "touch", "started"]);
     until("it waits", || bench.traces().len() > 1);
 
     proxy.hold(Direction::Request, true);
-    holder.signal(Signal::TERM);
-    assert_eq!(holder.end().code(), 143);
+    assert_eq!(holder.end_by(Signal::TERM).code(), 143);
     let end = waiter.end();
     assert_eq!(end.code(), 76, "{}", end.err);
     assert!(end.err.contains("the command was not run"), "{}", end.err);

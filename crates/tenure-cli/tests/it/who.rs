@@ -6,17 +6,12 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tenure_testkit::raw::Value as Reply;
 
-use crate::piped::{Piped, Raw, urls};
-use crate::support::{Bench, End, end_of, tenure, until};
+use crate::piped::{Piped, urls};
+use crate::support::{Bench, End, Launch, shell, tenure, until};
 
+#[track_caller]
 fn who(url: &str, words: &[&str]) -> End {
-    let end = end_of(tenure(&[&["who", "--engine", url], words].concat()));
-    assert_eq!(end.code(), 0, "{end:?}");
-    end
-}
-
-fn rows(end: &End) -> Vec<Value> {
-    end.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    tenure(&["who", "--engine", url]).args(words).finish().exits(0)
 }
 
 #[test]
@@ -24,16 +19,15 @@ fn it_shows_who_holds_and_how_many_wait() {
     let bench = Bench::new();
     for url in urls(&bench) {
         let run = bench.run_on(&url, &["jobs/nightly", "--", "sleep", "600"]);
-        until("the first is held", || rows(&who(&url, &["--json"])).len() == 1);
-        let mut hold = Piped::hold(&url, &["--ttl", "20s", "jobs/a key"]);
-        let granted = hold.event("granted");
+        until("the first is held", || who(&url, &["--json"]).rows().len() == 1);
+        let (hold, granted) = Piped::holding(&url, &["--ttl", "20s", "jobs/a key"]);
         let mut waiter = Piped::hold(&url, &["jobs/a key"]);
         waiter.event("waiting");
         until("it has its place", || {
-            granted["engine"] == "redlock" || rows(&who(&url, &["--json"]))[0]["waiting"] == 1
+            granted["engine"] == "redlock" || who(&url, &["--json"]).rows()[0]["waiting"] == 1
         });
 
-        let [held, nightly] = &rows(&who(&url, &["--json"]))[..] else { panic!("two rows") };
+        let [held, nightly] = &who(&url, &["--json"]).rows()[..] else { panic!("two rows") };
         assert_eq!(nightly["key"], "jobs/nightly");
         let mut held = held.clone();
         let holder = &mut held["holders"][0];
@@ -64,10 +58,10 @@ fn it_shows_who_holds_and_how_many_wait() {
         assert!(lines[1..].iter().all(|line| line[column..].starts_with("exclusive")), "{table:?}");
         assert_eq!(table.err, "");
 
-        assert_eq!(rows(&who(&url, &["--json", "--starts-with", "jobs/n"])).len(), 1);
-        assert_eq!(rows(&who(&url, &["--json", "jobs/nightly"])).len(), 1);
+        assert_eq!(who(&url, &["--json", "--starts-with", "jobs/n"]).rows().len(), 1);
+        assert_eq!(who(&url, &["--json", "jobs/nightly"]).rows().len(), 1);
         let some = who(&url, &["--json", "--limit", "1"]);
-        assert_eq!(rows(&some).len(), 1);
+        assert_eq!(some.rows().len(), 1);
         assert!(some.err.contains("only 1 keys are shown"), "{some:?}");
         drop(run);
     }
@@ -83,7 +77,7 @@ fn nothing_held_is_said_and_no_failure() {
         assert!(who(&url, &["--starts-with", "x\u{7f}"]).err.contains("starts with $'x\\u007f'"));
         let free = who(&url, &["k"]);
         assert!(free.out.is_empty() && free.err.starts_with("tenure: no client holds \"k\" on "), "{free:?}");
-        let free = rows(&who(&url, &["--json", "k"]));
+        let free = who(&url, &["--json", "k"]).rows();
         assert_eq!((&free[0]["holders"], &free[0]["waiting"]), (&json!([]), &json!(0)));
     }
 }
@@ -92,11 +86,10 @@ fn nothing_held_is_said_and_no_failure() {
 fn the_names_in_the_store_are_shown_where_that_is_wanted() {
     let bench = Bench::new();
     let url = format!("{}&prefix=app:", bench.url());
-    let mut hold = Piped::hold(&url, &["k"]);
-    hold.event("granted");
+    let (_hold, _) = Piped::holding(&url, &["k"]);
     let table = who(&url, &["--physical"]);
     assert!(table.out.contains("\n  kept as app:k\n  kept as app:tenure:{app:k}:queue\n"), "{table:?}");
-    let names = &rows(&who(&url, &["--physical", "--json"]))[0]["physical"];
+    let names = &who(&url, &["--physical", "--json"]).rows()[0]["physical"];
     assert_eq!(names[0], "app:k");
     assert_eq!(bench.redis(&["EXISTS", names[0].as_str().unwrap()]), Reply::Int(1));
     let free = who(&url, &["--physical", "free"]);
@@ -109,9 +102,9 @@ fn other_holders_are_shown_and_what_is_no_lock_is_69() {
     bench.redis(&["SET", "k", "go-program", "PX", "3600000"]);
     let table = who(&bench.url(), &["k"]);
     assert!(table.out.contains("(no client of Tenure's)"), "{table:?}");
-    assert_eq!(rows(&who(&bench.url(), &["--json", "k"]))[0]["holders"][0]["owner"], Value::Null);
+    assert_eq!(who(&bench.url(), &["--json", "k"]).rows()[0]["holders"][0]["owner"], Value::Null);
     bench.redis(&["HSET", "h", "a", "b"]);
-    let end = end_of(tenure(&["who", "--engine", &bench.url(), "h"]));
+    let end = tenure(&["who", "--engine", &bench.url(), "h"]).finish();
     assert_eq!(end.code(), 69, "{end:?}");
 }
 
@@ -122,7 +115,7 @@ fn what_a_terminal_would_act_upon_is_made_visible() {
     bench.redis(&["SET", "k\u{202e}", value, "PX", "3600000"]);
     let table = who(&bench.url(), &[]);
     assert!(table.out.contains("$'k\\u202e'") && !table.out.contains(['\u{1b}', '\u{202e}']), "{table:?}");
-    let end = end_of(tenure(&["release", "--force", "--engine", &bench.url(), "k\u{202e}"]));
+    let end = tenure(&["release", "--force", "--engine", &bench.url(), "k\u{202e}"]).finish();
     assert_eq!(end.code(), 0);
     assert!(!(end.out + &end.err).contains(['\u{1b}', '\u{202e}']));
 }
@@ -130,15 +123,12 @@ fn what_a_terminal_would_act_upon_is_made_visible() {
 #[test]
 fn a_pipe_that_is_closed_early_is_no_trouble() {
     let bench = Bench::new();
-    let mut holds: Vec<Piped> = (0..5).map(|n| Piped::hold(&bench.url(), &[&format!("k{n}")])).collect();
-    holds.iter_mut().for_each(|hold| drop(hold.event("granted")));
-    let mut shell = std::process::Command::new("sh");
-    shell.args(["-c", "\"$0\" who --engine \"$1\" | head -1", env!("CARGO_BIN_EXE_tenure"), &bench.url()]);
-    let end = end_of(shell);
+    let _holds: Vec<_> = (0..5).map(|n| Piped::holding(&bench.url(), &[&format!("k{n}")])).collect();
+    let end = shell("\"$0\" who --engine \"$1\" | head -1").arg(bench.url()).finish();
     assert_eq!((end.code(), end.err.as_str()), (0, ""));
     assert!(end.out.starts_with("KEY"), "{end:?}");
     for words in [&["who", "--engine", &bench.url()][..], &["engines"], &["completions", "bash"]] {
-        let mut early = Raw::tenure(words);
+        let mut early = Piped::tenure(words);
         early.close_output();
         assert!(matches!(early.code(), Some(0 | 141)), "{words:?}");
     }
@@ -176,8 +166,7 @@ fn tells_every_change(url: &str) {
         hold.close_input();
         let free = watch.json();
         assert_eq!((&free["key"], &free["holders"]), (&json!("k"), &json!([])), "{url}: {free}");
-        watch.signal(Signal::INT);
-        let end = watch.end();
+        let end = watch.end_by(Signal::INT);
         assert_eq!((end.code(), end.out.as_str(), end.err.as_str()), (130, "", ""), "{url}");
     }
 }
@@ -185,11 +174,10 @@ fn tells_every_change(url: &str) {
 #[test]
 fn a_watch_for_people_prints_tables_and_ends_with_its_reader() {
     let bench = Bench::new();
-    let mut watch = Raw::tenure(&["who", "--watch", "--engine", &bench.url()]);
+    let mut watch = Piped::tenure(&["who", "--watch", "--engine", &bench.url()]);
     assert!(watch.line().starts_with("tenure: nothing is held on redis"));
-    let mut hold = Piped::hold(&bench.url(), &["k"]);
-    hold.event("granted");
-    assert_eq!(watch.line(), "\n");
+    let (_hold, _) = Piped::holding(&bench.url(), &["k"]);
+    assert_eq!(watch.line(), "");
     assert!(watch.line().starts_with("KEY"));
     assert!(watch.line().starts_with("k "));
     watch.close_output();

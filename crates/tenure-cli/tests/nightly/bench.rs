@@ -5,13 +5,12 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::support::{Bench, End, Running, end_of, tenure, until};
+use crate::support::{Bench, End, Launch, tenure, until};
 
 /// The lines of `--json`.
 fn objects(end: &End) -> Vec<Value> {
     assert_eq!(end.code(), 0, "{}", end.err);
-    let objects = end.out.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-    let objects: Vec<Value> = objects.collect();
+    let objects = end.rows();
     assert!(objects.iter().all(|object| object["v"] == 1), "{}", end.out);
     objects
 }
@@ -41,7 +40,7 @@ fn all_keys(bench: &Bench) -> Vec<String> {
 #[test]
 fn golden_json_on_redis_and_nothing_is_left() {
     let bench = Bench::new();
-    let end = end_of(tenure(&["bench", &bench.bare_url(), "--quick", "--json"]));
+    let end = tenure(&["bench", &bench.bare_url(), "--quick", "--json"]).finish();
     let objects = objects(&end);
     let turns = "client_cpu_us fewest_grants grants_per_s hand_overs_per_s kind most_over_fewest v wait_p50_ms wait_p99_ms";
     let table = [
@@ -88,7 +87,7 @@ fn golden_json_on_redis_and_nothing_is_left() {
 
 #[test]
 fn golden_json_on_memory() {
-    let objects = objects(&end_of(tenure(&["bench", "memory:", "--quick", "--json"])));
+    let objects = objects(&tenure(&["bench", "memory:", "--quick", "--json"]).finish());
     let kinds: Vec<_> = objects.iter().map(|object| object["kind"].as_str().unwrap()).collect();
     assert_eq!(kinds, ["machine", "pairs", "pairs", "one_key", "hand_over", "held"]);
     assert_eq!(
@@ -109,7 +108,7 @@ fn a_file_is_measured_and_left_empty() {
     let file = folder.path().join("locks.sqlite");
     let url = format!("sqlite:{}", file.display());
     let is_clean = || {
-        let end = end_of(tenure(&["who", "--engine", &url, "--json"]));
+        let end = tenure(&["who", "--engine", &url, "--json"]).finish();
         assert_eq!((end.code(), end.out.as_str()), (0, ""), "{}", end.err);
         let clients = std::fs::read_dir(folder.path().join("locks.sqlite.clients")).unwrap();
         assert_eq!(clients.count(), 0);
@@ -117,18 +116,17 @@ fn a_file_is_measured_and_left_empty() {
         let files = std::fs::read_dir(folder.path()).unwrap();
         assert!(files.map(|file| file.unwrap().file_name()).all(|name| ours(name.to_str().unwrap())));
     };
-    let objects = objects(&end_of(tenure(&["bench", &url, "--quick", "--json"])));
+    let objects = objects(&tenure(&["bench", &url, "--quick", "--json"]).finish());
     assert!(of_kind(&objects, "clients")["hand_overs_per_s"].as_f64().unwrap() > 0.0);
     assert_eq!(names(of_kind(&objects, "fence")), FENCE);
     is_clean();
 
     let words = ["--only", "held", "--held", "2000", "--held-for", "30s"];
-    let running = Running::start(tenure(&[&["bench", &url], &words[..]].concat()));
+    let running = tenure(&["bench", &url]).args(words).launch();
     until("leases are held", || {
-        end_of(tenure(&["who", "--engine", &url, "--json"])).out.lines().count() > 100
+        tenure(&["who", "--engine", &url, "--json"]).finish().out.lines().count() > 100
     });
-    running.signal(Signal::INT);
-    assert_eq!(running.end().code(), 130);
+    assert_eq!(running.end_by(Signal::INT).code(), 130);
     is_clean();
 }
 
@@ -136,12 +134,12 @@ fn a_file_is_measured_and_left_empty() {
 #[test]
 fn goals_are_told_with_what_was_measured() {
     let line = ["bench", "memory:", "--only", "one-key", "--runs", "1", "--span", "50ms"];
-    let goals = objects(&end_of(tenure(&[&line[..], &["--json"]].concat())));
+    let goals = objects(&tenure(&[&line[..], &["--json"]].concat()).finish());
     let goal = of_kind(&goals, "goal");
     assert_eq!(names(goal), "at_least kind measured met v what");
     assert_eq!(goal["at_least"], 500_000.0);
 
-    let end = end_of(tenure(&line));
+    let end = tenure(&line).finish();
     assert_eq!(end.code(), 0, "{}", end.err);
     assert!(end.out.contains("Goals of the project"), "{}", end.out);
     assert!(end.out.contains(">= 500,000"), "{}", end.out);
@@ -153,7 +151,7 @@ fn a_table_a_page_and_charts() {
     let bench = Bench::new();
     let folder = bench.file("charts");
     let words = ["--quick", "--beside", "--only", "pairs,clients", "--plot", folder.to_str().unwrap()];
-    let end = end_of(tenure(&[&["bench", &bench.bare_url()], &words[..]].concat()));
+    let end = tenure(&["bench", &bench.bare_url()]).args(words).finish();
     assert_eq!(end.code(), 0, "{}", end.err);
     assert!(end.out.starts_with("redis, connect_beside on one thread: 1 run of 100ms each"), "{}", end.out);
     for word in ["pairs/s", "/ replay", "16 tasks", "8 pollers, 1 ms", "most/fewest"] {
@@ -174,7 +172,7 @@ fn a_table_a_page_and_charts() {
         assert!(!text.contains("NaN") && !text.contains("inf"), "{text}");
     }
 
-    let end = end_of(tenure(&["bench", "memory:", "--quick", "--only", "one-key", "--markdown"]));
+    let end = tenure(&["bench", "memory:", "--quick", "--only", "one-key", "--markdown"]).finish();
     assert_eq!(end.code(), 0, "{}", end.err);
     assert!(end.out.contains("\n| 8 tasks | "), "{}", end.out);
     assert!(end.out.contains("\n| --- | ---: |"), "{}", end.out);
@@ -191,7 +189,7 @@ fn an_interrupt_leaves_nothing_behind() {
         ("hand-over", Signal::INT, 130),
     ] {
         let words = ["--only", part, "--span", "30s", "--held", "3000", "--held-for", "30s"];
-        let running = Running::start(tenure(&[&["bench", &bench.bare_url()], &words[..]].concat()));
+        let running = tenure(&["bench", &bench.bare_url()]).args(words).launch();
         // More than the counter and its run id.
         until(part, || all_keys(&bench).len() > 2);
         running.signal(signal);
@@ -207,7 +205,7 @@ fn an_interrupt_leaves_nothing_behind() {
 fn it_ends_when_its_time_is_over() {
     let bench = Bench::new();
     let words = ["--only", "clients", "--span", "30s", "--max-time", "700ms"];
-    let end = end_of(tenure(&[&["bench", &bench.bare_url()], &words[..]].concat()));
+    let end = tenure(&["bench", &bench.bare_url()]).args(words).finish();
     assert_eq!(end.code(), 75, "{}", end.err);
     assert!(end.err.contains("--max-time 700ms"), "{}", end.err);
     assert_eq!(all_keys(&bench), [""; 0]);
@@ -217,7 +215,7 @@ fn it_ends_when_its_time_is_over() {
 fn a_server_that_dies_meanwhile_is_told_of() {
     let bench = Bench::new();
     let words = ["--only", "pairs", "--span", "20s"];
-    let running = Running::start(tenure(&[&["bench", &bench.bare_url()], &words[..]].concat()));
+    let running = tenure(&["bench", &bench.bare_url()]).args(words).launch();
     until("it measures", || all_keys(&bench).len() > 2);
     bench.server.kill();
     let end = running.end();
@@ -236,7 +234,7 @@ fn what_is_no_engine_is_refused_with_a_reason() {
         (&["bench", "memory:", "--only", "nothing"], 64, "possible values"),
         (&["bench", "memory:", "--quick", "--only", "held", "--plot", "/proc/nowhere"], 69, "/proc/nowhere"),
     ] {
-        let end = end_of(tenure(words));
+        let end = tenure(words).finish();
         assert_eq!(end.code(), code, "{words:?}: {}", end.err);
         assert!(end.err.contains(reason), "{words:?}: {}", end.err);
         assert!(!end.err.contains("secret") && end.out.is_empty(), "{words:?}: {}", end.err);
@@ -248,18 +246,10 @@ fn what_is_no_engine_is_refused_with_a_reason() {
 fn a_login_and_a_prefix_are_kept() {
     let bench = Bench::new();
     bench.redis(&["SET", "app:mine", "1"]);
-    bench.redis(&[
-        "ACL",
-        "SETUSER",
-        "bench",
-        "on",
-        ">p@ss",
-        "~app:tenure-bench:*",
-        "&app:tenure-bench:*",
-        "+@all",
-    ]);
+    let rights = ["on", ">p@ss", "~app:tenure-bench:*", "&app:tenure-bench:*", "+@all"];
+    bench.redis(&[&["ACL", "SETUSER", "bench"][..], &rights].concat());
     let url = format!("redis://bench:p%40ss@{}/0?prefix=app:&ttl=20s", bench.server.address());
-    let end = end_of(tenure(&["bench", &url, "--quick", "--json"]));
+    let end = tenure(&["bench", &url, "--quick", "--json"]).finish();
     objects(&end);
     assert!(!end.out.contains("p@ss") && !end.out.contains("p%40ss"));
     assert_eq!(all_keys(&bench), ["app:mine"]);

@@ -10,7 +10,7 @@ use tenure_testkit::server::{
     RedisOptions, ZookeeperOptions, ZookeeperServer, free_port,
 };
 
-use crate::support::{Bench, end_of, tenure};
+use crate::support::{Bench, Launch, tenure};
 
 /// `own` is made by the recipe of PostgreSQL's manual; `client` is signed by it, and `stranger` is self-signed.
 const MAKE: &str = r"set -e
@@ -43,8 +43,7 @@ impl Files {
     fn let_in(&self, url: &str) {
         let run = |command: &str, more: &str| {
             let mut command = tenure(&command.split(' ').collect::<Vec<_>>());
-            command.env("TENURE_URL", format!("{url}timeout=60s&{more}")).current_dir(&self.0);
-            end_of(command)
+            command.env("TENURE_URL", format!("{url}timeout=60s&{more}")).current_dir(&self.0).finish()
         };
         for (command, ca) in
             [("init", "own.crt"), ("run k -- true", "own.der"), ("prune", "own.crt"), ("who", "own.windows")]
@@ -123,7 +122,7 @@ fn zookeeper_wants_a_certificate_and_has_made_its_own() {
 fn a_name_whose_first_address_is_silent_is_reached_by_the_next() {
     let bench = Bench::new();
     let stores = bench.stores();
-    std::fs::write(bench.file("hosts"), "::1 localhost\n127.0.0.1 localhost\n").unwrap();
+    bench.write("hosts", "::1 localhost\n127.0.0.1 localhost\n");
     for (url, address) in [
         (bench.bare_url(), bench.server.address()),
         (stores.postgres.url(), stores.postgres.address()),
@@ -141,7 +140,7 @@ fn a_name_whose_first_address_is_silent_is_reached_by_the_next() {
         let script = "mount --bind hosts /etc/hosts && $0 init && $0 prune && $0 run silent -- true";
         command.args(["-rm", "sh", "-c", script, env!("CARGO_BIN_EXE_tenure")]).current_dir(bench.file(""));
         command.env("TENURE_URL", url.replace("127.0.0.1", "localhost") + "?timeout=6s");
-        let end = end_of(command);
+        let end = command.finish();
         assert_eq!(end.code(), 0, "{url}: {end:?}");
     }
 }

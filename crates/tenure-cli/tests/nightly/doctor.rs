@@ -7,7 +7,7 @@ use tenure_testkit::server::{
 };
 
 use crate::examined::{assert_levels, examined, levels};
-use crate::support::{Bench, end_of, tenure};
+use crate::support::{Bench, Launch, init, tenure};
 
 /// The doctor examines each server of a deployment.
 #[test]
@@ -17,7 +17,7 @@ fn redis_of_several_servers() {
     assert_levels(&json, &[("sentinels", "ok"), ("replicas", "warning"), ("persistence", "note")]);
     assert_eq!(code, 1, "{json:#}");
     let replica = format!("redis://{}", watched.servers()[1].address());
-    let end = end_of(tenure(&["doctor", &replica]));
+    let end = tenure(&["doctor", &replica]).finish();
     assert_eq!(end.code(), 69, "{end:?}");
 
     let bench = Bench::new();
@@ -35,12 +35,12 @@ fn databases_that_forget_or_hang_up_are_found() {
     let extra = settings.map(str::to_owned).to_vec();
     let postgres =
         PostgresServer::start(PostgresOptions { durable: true, extra, ..Default::default() }).unwrap();
-    assert_eq!(end_of(tenure(&["init", &postgres.url()])).code(), 0);
+    init(&postgres.url());
     let (json, _) = examined(&[&postgres.url()]);
     assert_levels(&json, &[("commits", "warning"), ("limits", "warning"), ("pooler", "ok"), ("clock", "ok")]);
 
     let plain = PostgresServer::start(Default::default()).unwrap();
-    assert_eq!(end_of(tenure(&["init", &plain.url()])).code(), 0);
+    init(&plain.url());
     let pooler = PgBouncer::start(&plain, std::time::Duration::from_secs(3600)).unwrap();
     let (json, code) = examined(&[&plain.url_at(pooler.address())]);
     assert_levels(&json, &[("commits", "error"), ("pooler", "note")]);
@@ -48,7 +48,7 @@ fn databases_that_forget_or_hang_up_are_found() {
 
     let extra = vec!["wait-timeout=20".to_owned()];
     let mariadb = MariadbServer::start(MariadbOptions { extra, ..Default::default() }).unwrap();
-    assert_eq!(end_of(tenure(&["init", &mariadb.url()])).code(), 0);
+    init(&mariadb.url());
     let (json, _) = examined(&[&mariadb.url()]);
     assert_levels(
         &json,

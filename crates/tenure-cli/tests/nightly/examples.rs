@@ -8,31 +8,24 @@ use tempfile::TempDir;
 use tenure_testkit::examples::folder;
 use tenure_testkit::server::{Data, PostgresServer};
 
-use crate::support::{Bench, End, Running, end_of, until, until_within};
+use crate::support::{Bench, End, Launch, until, until_within};
 
 /// How long money may be moved about before a test fails instead of hanging.
 const MOVED_WITHIN: Duration = Duration::from_secs(600);
 
 fn run(example: &str, url: &str) -> String {
-    let mut command = Command::new(folder().join(example));
-    command.arg(url).env_remove("TENURE_URL");
-    let end: End = end_of(command);
-    assert_eq!(end.code(), 0, "{example} on {url}: {end:?}");
-    end.out
+    Command::new(folder().join(example)).arg(url).env_remove("TENURE_URL").finish().exits(0).out
 }
 
-/// The engines, and a guard for what must go on running.
-fn engines() -> (Bench, [String; 2]) {
+/// The URLs of memory and of Redis, each with what the example prints there.
+fn on_engines(example: &str) -> [(String, String); 2] {
     let bench = Bench::new();
-    let urls = ["memory:".to_owned(), bench.bare_url()];
-    (bench, urls)
+    ["memory:".to_owned(), bench.bare_url()].map(|url| (url.clone(), run(example, &url)))
 }
 
 #[test]
 fn order_service() {
-    let (_bench, urls) = engines();
-    for url in urls {
-        let out = run("order_service", &url);
+    for (url, out) in on_engines("order_service") {
         let ends: Vec<_> = out.lines().filter(|line| line.starts_with("order ")).collect();
         let expected = [
             "order 42: done",
@@ -46,9 +39,7 @@ fn order_service() {
 
 #[test]
 fn last_unit() {
-    let (_bench, urls) = engines();
-    for url in urls {
-        let out = run("last_unit", &url);
+    for (url, out) in on_engines("last_unit") {
         assert_eq!(out.matches("bought it").count(), 1, "{url}: {out}");
         assert_eq!(out.matches("sold out").count(), 4, "{url}: {out}");
         assert!(out.ends_with("sold 1, left 0\n"), "{url}: {out}");
@@ -57,9 +48,7 @@ fn last_unit() {
 
 #[test]
 fn watchdog() {
-    let (_bench, urls) = engines();
-    for url in urls {
-        let out = run("watchdog", &url);
+    for (url, out) in on_engines("watchdog") {
         for line in
             ["wrote 3 pages in three terms; still held: true", "still held: false", "released: WasLost"]
         {
@@ -71,9 +60,7 @@ fn watchdog() {
 
 #[test]
 fn fenced_write() {
-    let (_bench, urls) = engines();
-    for url in urls {
-        let out = run("fenced_write", &url);
+    for (url, out) in on_engines("fenced_write") {
         let lines: Vec<_> = out.lines().collect();
         let [landed, poorer, refused, right] = lines[..] else { panic!("{url}: {out}") };
         assert_eq!(landed, "without a guard: the late write landed, and 30 are lost", "{url}");
@@ -121,7 +108,7 @@ fn money_is_safe(end: &End) {
 
 #[test]
 fn transfer_in_files() {
-    let transfer = Running::start(Command::new(folder().join("transfer")));
+    let transfer = Command::new(folder().join("transfer")).launch();
     money_is_safe(&transfer.end_within(MOVED_WITHIN));
 }
 
@@ -130,9 +117,8 @@ fn transfer_in_files() {
 fn transfer_over_servers_that_are_killed() {
     let bench = Bench::new();
     let bank = PostgresServer::start(Default::default()).unwrap();
-    let mut command = Command::new(folder().join("transfer"));
-    command.args([&bench.bare_url(), &bank.url(), "2000"]);
-    let transfer = Running::start(command);
+    let transfer =
+        Command::new(folder().join("transfer")).args([&bench.bare_url(), &bank.url(), "2000"]).launch();
     let made = || -> u32 {
         let made = bank.try_sql("select count(*) from audit").ok();
         made.and_then(|rows| rows[0][0].as_ref()?.parse().ok()).unwrap_or(0)

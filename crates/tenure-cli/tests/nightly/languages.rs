@@ -12,7 +12,7 @@ use tempfile::TempDir;
 #[path = "../support/mod.rs"]
 mod support;
 
-use support::{Bench, Running, end_of, tenure, until};
+use support::{Bench, Launch, tenure, until};
 
 /// A language: its name, the program that runs or builds its example, and how the example is made a command.
 struct Language {
@@ -43,13 +43,7 @@ fn main() -> ExitCode {
         let missing = missing(language.program);
         for (name, case) in CASES {
             let reason = missing.clone();
-            let run = move || match reason {
-                Some(reason) => Err(reason.into()),
-                None => {
-                    case(language);
-                    Ok(())
-                }
-            };
+            let run = move || reason.map_or(Ok(()), |reason| Err(reason.into())).map(|()| case(language));
             let trial = Trial::test(format!("{}::{name}", language.name), run);
             trials.push(match &missing {
                 Some(reason) => {
@@ -106,7 +100,7 @@ fn works_and_releases(language: &Language) {
     let bench = Bench::new();
     let mut tokens = Vec::new();
     for _ in 0..2 {
-        let end = end_of(example(language, &bench.bare_url(), "jobs/1", "1"));
+        let end = example(language, &bench.bare_url(), "jobs/1", "1").finish();
         assert_eq!((end.code(), end.err.as_str()), (0, ""), "{end:?}");
         let lines: Vec<&str> = end.out.lines().collect();
         let [granted, "released"] = lines[..] else { panic!("{end:?}") };
@@ -118,9 +112,9 @@ fn works_and_releases(language: &Language) {
 
 fn stops_when_the_lock_is_lost(language: &Language) {
     let bench = Bench::new();
-    let running = Running::start(example(language, &bench.bare_url(), "k", "60"));
+    let running = example(language, &bench.bare_url(), "k", "60").launch();
     bench.until_held("k", true);
-    let end = end_of(tenure(&["release", "--force", "--engine", &bench.bare_url(), "k"]));
+    let end = tenure(&["release", "--force", "--engine", &bench.bare_url(), "k"]).finish();
     assert_eq!(end.code(), 0, "{end:?}");
     let end = running.end();
     assert_eq!(end.code(), 1, "{end:?}");
@@ -129,7 +123,7 @@ fn stops_when_the_lock_is_lost(language: &Language) {
 
 fn releases_when_it_is_killed(language: &Language) {
     let bench = Bench::new();
-    let running = Running::start(example(language, &bench.bare_url(), "k", "60"));
+    let running = example(language, &bench.bare_url(), "k", "60").launch();
     bench.until_held("k", true);
     running.signal(Signal::KILL);
     bench.until_held("k", false);
@@ -137,7 +131,7 @@ fn releases_when_it_is_killed(language: &Language) {
 }
 
 fn fails_without_an_engine(language: &Language) {
-    let end = end_of(example(language, "nosuch:", "k", "60"));
+    let end = example(language, "nosuch:", "k", "60").finish();
     assert_eq!(end.code(), 1, "{end:?}");
     assert!(end.err.contains("not acquired") && end.err.contains("no engine is known"), "{end:?}");
 }

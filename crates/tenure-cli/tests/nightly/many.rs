@@ -3,7 +3,7 @@
 use tenure_testkit::patience::HANG;
 use tenure_testkit::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
 
-use crate::support::{Bench, end_of, tenure, until_written};
+use crate::support::{Bench, init};
 
 #[test]
 fn sixty_commands_on_one_key_of_a_database_each_get_their_turn() {
@@ -11,14 +11,14 @@ fn sixty_commands_on_one_key_of_a_database_each_get_their_turn() {
     let mariadb = MariadbServer::start(MariadbOptions::default()).unwrap();
     let postgres = PostgresServer::start(PostgresOptions::default()).unwrap();
     for url in [mariadb.url(), postgres.url()] {
-        assert_eq!(end_of(tenure(&["init", &url])).code(), 0);
+        init(&url);
         let job = ["k", "--", "sh", "-c", "sleep 0.1; echo x >> ran"];
         let all: Vec<_> = (0..60).map(|_| bench.run_on(&url, &job)).collect();
         for one in all {
             let end = one.end_within(HANG * 5);
             assert_eq!(end.code(), 0, "{end:?}");
         }
-        assert_eq!(until_written(&bench.file("ran")).lines().count(), 60);
-        std::fs::remove_file(bench.file("ran")).unwrap();
+        assert_eq!(bench.until_written("ran").lines().count(), 60);
+        bench.remove(&["ran"]);
     }
 }

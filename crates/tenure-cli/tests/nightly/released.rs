@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::support::Running;
+use crate::support::Launch;
 
 /// The first released version.
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../released/7c6409b");
@@ -16,7 +16,7 @@ fn passes(script: &str, words: &[&str]) {
     let mut command = Command::new("bash");
     command.arg(Path::new(RELEASED).join(script)).args(words);
     command.env("TENURE", tenure).env("SECKILL", seckill);
-    let end = Running::start(command).end_within(Duration::from_secs(600));
+    let end = command.launch().end_within(Duration::from_secs(600));
     assert_eq!(end.code(), 0, "{}{}", end.out, end.err);
 }
 

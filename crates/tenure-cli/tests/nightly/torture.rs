@@ -8,19 +8,15 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tenure_testkit::server::{MariadbServer, PostgresServer};
 
-use crate::support::{Bench, End, Running, end_of, tenure, until};
-
-fn object(end: &End) -> Value {
-    serde_json::from_str(&end.out).unwrap_or_else(|error| panic!("{error}: {end:?}"))
-}
+use crate::support::{Bench, Launch, Running, init, tenure, until};
 
 /// Everything at once, on servers of its own. Programs read these names.
 #[test]
 fn golden_json_of_a_run_that_holds() {
     let words = ["torture", "--local", "redis", "--for", "4s", "--kind", "mixed", "--seed", "1", "--json"];
-    let end = end_of(tenure(&words));
+    let end = tenure(&words).finish();
     assert_eq!(end.code(), 0, "{end:?}");
-    let json = object(&end);
+    let json = end.json();
     let names: Vec<&str> = json.as_object().unwrap().keys().map(String::as_str).collect();
     let expected = "again engine failed faults hand_over kind longest_wait_after_us sound told told_half_before_us told_least_before_us turns v \
         violation wait writes_accepted writes_refused";
@@ -57,24 +53,22 @@ fn holds_on(store: &str, seed: u32) {
     let seed = seed.to_string();
     let words =
         ["torture", "--local", store, "--for", &span, "--workers", "6", "--kind", "mixed", "--seed", &seed];
-    let end = Running::start(tenure(&words)).end_within(Duration::from_secs(3600));
+    let end = tenure(&words).launch().end_within(Duration::from_secs(3600));
     assert_eq!(end.code(), 0, "{}{}", end.out, end.err);
 }
 
 /// The run removes its rows from the user's database, also if it is interrupted.
 #[test]
 fn databases_are_left_without_its_rows() {
-    let (postgres, mariadb) = (
-        PostgresServer::start(Default::default()).unwrap(),
-        MariadbServer::start(Default::default()).unwrap(),
-    );
+    let postgres = PostgresServer::start(Default::default()).unwrap();
+    let mariadb = MariadbServer::start(Default::default()).unwrap();
     let rows_in = |url: &str| match url.starts_with("mysql:") {
         true => mariadb.value("select count(*) from tenure_keys"),
         false => postgres.value("select count(*) from tenure.keys"),
     };
     for (url, span, code) in [(postgres.url(), "1s", 0), (mariadb.url(), "60s", 130)] {
-        assert_eq!(end_of(tenure(&["init", &url])).code(), 0);
-        let run = Running::start(tenure(&["torture", &url, "--for", span, "--workers", "2", "--keys", "2"]));
+        init(&url);
+        let run = tenure(&["torture", &url, "--for", span, "--workers", "2", "--keys", "2"]).launch();
         until("they work", || rows_in(&url).as_deref() == Some("2"));
         if code == 130 {
             run.signal(Signal::INT);
@@ -89,9 +83,9 @@ fn databases_are_left_without_its_rows() {
 fn killed_and_stopped_processes_lose_nothing_on_a_file() {
     let words =
         ["--local", "sqlite", "--for", "6s", "--workers", "6", "--faults", "pause,kill,clock", "--json"];
-    let end = end_of(tenure(&[&["torture", "--seed", "2"], &words[..]].concat()));
+    let end = tenure(&[&["torture", "--seed", "2"], &words[..]].concat()).finish();
     assert_eq!(end.code(), 0, "{end:?}");
-    assert!(object(&end)["writes_accepted"].as_u64().unwrap() > 100, "{}", end.out);
+    assert!(end.json()["writes_accepted"].as_u64().unwrap() > 100, "{}", end.out);
 }
 
 /// No lock can stop a process that resumes after its term: only the resource that it writes to can.
@@ -99,33 +93,17 @@ fn killed_and_stopped_processes_lose_nothing_on_a_file() {
 fn without_a_fence_a_stopped_holder_destroys_what_others_wrote() {
     let bench = Bench::new();
     let file = bench.file("history");
-    let words = [
-        "--for",
-        "5s",
-        "--workers",
-        "4",
-        "--keys",
-        "1",
-        "--faults",
-        "pause",
-        "--without-fence",
-        "--json",
-        "--save",
-    ];
     let run = |seed: u32| {
-        let url = bench.bare_url();
-        let (seed, file) = (seed.to_string(), file.to_str().unwrap());
-        end_of(tenure(&[&["torture", &url], &words[..], &[file, "--seed", &seed]].concat()))
+        let mut torture =
+            tenure(&["torture", &bench.bare_url(), "--for", "5s", "--workers", "4", "--keys", "1"]);
+        torture.args(["--faults", "pause", "--without-fence", "--json", "--save"]).arg(&file);
+        torture.args(["--seed", &seed.to_string()]).finish()
     };
     // A pause is likely to hit the holder, but not certain to.
     let end = (0..5).map(run).find(|end| end.code() != 0).expect("a lost write is found");
-    assert_eq!(
-        (end.code(), &object(&end)["violation"]["invariant"]),
-        (1, &"no_stale_write".into()),
-        "{end:?}"
-    );
+    assert_eq!((end.code(), &end.json()["violation"]["invariant"]), (1, &"no_stale_write".into()), "{end:?}");
     let page = bench.file("page.html");
-    let again = end_of(tenure(&["judge", file.to_str().unwrap(), "--report", page.to_str().unwrap()]));
+    let again = tenure(&["judge", file.to_str().unwrap(), "--report", page.to_str().unwrap()]).finish();
     assert_eq!(again.code(), 1, "{again:?}");
     assert_shown(&page, "Not all that was promised held.", "no_stale_write does not hold");
     assert!(again.out.contains("NOT SOUND: no_stale_write does not hold"), "{}", again.out);
@@ -143,11 +121,7 @@ fn assert_shown(page: &Path, verdict: &str, text: &str) {
     let mut chromium = Command::new("chromium");
     chromium.args(["--headless", "--no-sandbox", "--disable-gpu", "--dump-dom"]);
     chromium.arg(format!("--user-data-dir={}", page.with_extension("profile").display()));
-    let end = Running::start({
-        chromium.arg(format!("file://{}", page.display()));
-        chromium
-    })
-    .end_within(Duration::from_secs(60));
+    let end = chromium.arg(format!("file://{}", page.display())).finish();
     assert_eq!(end.code(), 0, "{}", end.err);
     assert!(
         end.out.contains(&format!("<p class=\"verdict bad\">{verdict}</p>")) && end.out.contains(text),
@@ -187,8 +161,8 @@ const MISTAKES: [(&str, u32); 21] = [
 fn every_mistake_is_found_in_memory() {
     for (name, seed) in MISTAKES {
         let end =
-            end_of(tenure(&["torture", "memory:", "--json", "--broken", name, "--seed", &seed.to_string()]));
-        let json = object(&end);
+            tenure(&["torture", "memory:", "--json", "--broken", name, "--seed", &seed.to_string()]).finish();
+        let json = end.json();
         assert_eq!(
             (end.code(), &json["kind"], &json["broken"]),
             (1, &"torture-simulated".into(), &name.into()),
@@ -196,7 +170,7 @@ fn every_mistake_is_found_in_memory() {
         );
         assert!(json["violation"]["invariant"].is_string(), "{json}");
     }
-    let end = end_of(tenure(&["torture", "memory:", "--for", "2s"]));
+    let end = tenure(&["torture", "memory:", "--for", "2s"]).finish();
     assert!(end.code() == 0 && end.out.contains("All that was promised held"), "{end:?}");
 }
 
@@ -233,7 +207,7 @@ fn mistakes_are_found_on_redis() {
             let (url, seed) = (bench.bare_url(), seed.to_string());
             // Chance comes in: the seed may have to be tried again.
             let words = ["torture", &url, "--json", "--broken", name, "--seed", &seed, "--for", "5m"];
-            Running::start(tenure(&words))
+            tenure(&words).launch()
         };
         let runs: Vec<Running> = together.iter().map(begin).collect();
         for (run, (name, _)) in runs.into_iter().zip(together) {
@@ -259,7 +233,7 @@ fn what_cannot_run_says_why() {
         (&["judge", "/does/not/exist"], 69, "/does/not/exist"),
     ];
     for (words, code, why) in table {
-        let end = end_of(tenure(words));
+        let end = tenure(words).finish();
         assert_eq!(end.code(), code, "{end:?}");
         assert!(end.err.contains(why) && !end.err.contains("secret"), "{}", end.err);
     }
@@ -268,7 +242,7 @@ fn what_cannot_run_says_why() {
 /// Workers and servers end with `tenure torture`.
 #[test]
 fn an_interrupt_leaves_nobody_behind() {
-    let run = Running::start(tenure(&["torture", "--local", "redis", "--for", "60s"]));
+    let run = tenure(&["torture", "--local", "redis", "--for", "60s"]).launch();
     let mine = |parent: &str| {
         let children = std::fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"));
         children.unwrap_or_default().split_whitespace().map(str::to_owned).collect::<Vec<_>>()
@@ -277,7 +251,6 @@ fn an_interrupt_leaves_nobody_behind() {
     // A server, eight workers, and a watchdog for each.
     until("all have begun", || mine(&parent).len() >= 18);
     let children = mine(&parent);
-    run.signal(Signal::INT);
-    assert_eq!(run.end().code(), 130);
+    assert_eq!(run.end_by(Signal::INT).code(), 130);
     until("all are gone", || children.iter().all(|child| !Path::new("/proc").join(child).exists()));
 }

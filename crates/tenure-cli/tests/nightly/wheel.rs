@@ -1,10 +1,8 @@
 //! The package for Python as people get it: built as a wheel, and installed from that file.
 
-use std::process::Command;
-
 use tenure_testkit::patience::HANG;
 
-use crate::support::{Bench, Running};
+use crate::support::{Bench, Launch, shell};
 
 const SCRIPT: &str = r#"set -e
 /usr/bin/python3 -m venv venv
@@ -19,17 +17,11 @@ done"#;
 
 #[test]
 fn it_works_on_redis_and_postgres_below_gunicorn_and_celery() {
-    let (bench, mut shell) = (Bench::new(), Command::new("sh"));
+    let (bench, mut shell) = (Bench::new(), shell(SCRIPT));
     let package = concat!(env!("CARGO_MANIFEST_DIR"), "/../../python");
-    shell.args([
-        "-c",
-        SCRIPT,
-        env!("CARGO_BIN_EXE_tenure"),
-        package,
-        &bench.apart(&bench.stores().postgres.url()),
-    ]);
+    shell.arg(package).arg(bench.apart(&bench.stores().postgres.url()));
     shell.env("REDIS_URL", bench.bare_url()).env("PYTHONDONTWRITEBYTECODE", "1").env_remove("TENURE_COMMAND");
     shell.current_dir(bench.file(""));
-    let end = Running::start(shell).end_within(HANG * 10);
+    let end = shell.launch().end_within(HANG * 10);
     assert!(end.code() == 0 && !end.err.contains("Ran 0 tests"), "{}{}", end.out, end.err);
 }

@@ -2,13 +2,12 @@
 
 use serde_json::Value;
 
-use crate::support::{end_of, tenure};
+use crate::support::{Launch, tenure};
 
 /// Runs the doctor, and returns its report and exit code.
 pub(crate) fn examined(words: &[&str]) -> (Value, i32) {
-    let end = end_of(tenure(&[&["doctor", "--json"], words].concat()));
-    let json = serde_json::from_str(&end.out).unwrap_or_else(|_| panic!("{end:?}"));
-    (json, end.code())
+    let end = tenure(&["doctor", "--json"]).args(words).finish();
+    (end.json(), end.code())
 }
 
 /// The levels of one check, for each server that it was made on.

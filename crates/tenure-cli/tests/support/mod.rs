@@ -2,10 +2,12 @@
 
 #![allow(dead_code)]
 
+mod end;
+
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
@@ -17,6 +19,8 @@ use tenure_testkit::raw::Value;
 use tenure_testkit::server::{
     EtcdServer, MariadbServer, PostgresServer, RedisOptions, RedisServer, ZookeeperServer,
 };
+
+pub(crate) use self::end::End;
 
 /// A server of this test's own, and a folder for what its commands write.
 pub(crate) struct Bench {
@@ -34,14 +38,6 @@ pub(crate) struct Stores {
     pub(crate) cluster: RedisHarness,
 }
 
-/// The exit status and the output of a command.
-#[derive(Debug)]
-pub(crate) struct End {
-    pub(crate) status: ExitStatus,
-    pub(crate) out: String,
-    pub(crate) err: String,
-}
-
 /// Repeats a command with a short `--wait` until the store replies: a wait without any reply counts as an outage.
 pub(crate) fn answered(mut run: impl FnMut() -> End) -> End {
     let begun = Instant::now();
@@ -53,16 +49,13 @@ pub(crate) fn answered(mut run: impl FnMut() -> End) -> End {
     }
 }
 
-impl End {
-    /// The exit code. Panics if a signal ended the command.
-    pub(crate) fn code(&self) -> i32 {
-        self.status.code().unwrap_or_else(|| panic!("ended by a signal: {self:?}"))
-    }
-}
-
 impl Bench {
     pub(crate) fn new() -> Bench {
         Bench::with(RedisOptions::default())
+    }
+
+    pub(crate) fn with_password(password: &str) -> Bench {
+        Bench::with(RedisOptions { password: Some(password.to_owned()), ..RedisOptions::default() })
     }
 
     pub(crate) fn with(options: RedisOptions) -> Bench {
@@ -86,8 +79,7 @@ impl Bench {
             let postgres = PostgresServer::start(Default::default()).unwrap();
             let mariadb = MariadbServer::start(Default::default()).unwrap();
             for url in [postgres.url(), mariadb.url()] {
-                let end = end_of(tenure(&["init", &patient(&url)]));
-                assert_eq!(end.code(), 0, "{end:?}");
+                init(&url);
             }
             let etcd = EtcdServer::start(Default::default()).unwrap();
             let zookeeper = ZookeeperServer::start(Default::default()).unwrap();
@@ -104,17 +96,44 @@ impl Bench {
         format!("redis://{}", self.server.address())
     }
 
+    /// The URL of a file of locks in this test's folder.
+    pub(crate) fn sqlite(&self) -> String {
+        format!("sqlite:{}", self.file("locks.sqlite").display())
+    }
+
     /// A file that the commands of this test write.
     pub(crate) fn file(&self, name: &str) -> PathBuf {
         self.folder.path().join(name)
     }
 
+    pub(crate) fn write(&self, name: &str, text: impl AsRef<[u8]>) {
+        std::fs::write(self.file(name), text).unwrap();
+    }
+
+    /// What a file holds so far.
+    pub(crate) fn read(&self, name: &str) -> String {
+        std::fs::read_to_string(self.file(name)).unwrap_or_default()
+    }
+
+    /// Waits until a file holds whole lines, and reads it.
+    pub(crate) fn until_written(&self, name: &str) -> String {
+        let mut text = String::new();
+        until(&format!("{name} is written"), || {
+            text = self.read(name);
+            text.ends_with('\n')
+        });
+        text.trim_end().to_owned()
+    }
+
+    pub(crate) fn remove(&self, names: &[&str]) {
+        names.iter().for_each(|name| std::fs::remove_file(self.file(name)).unwrap());
+    }
+
     /// Writes an executable from another process. A file that this process writes is inherited by the children that other tests
     /// are spawning, and cannot be executed meanwhile ("Text file busy").
     pub(crate) fn install(&self, name: &str, text: &str) {
-        let source = self.file("source");
-        std::fs::write(&source, text).unwrap();
-        assert!(Command::new("install").arg(source).arg(self.file(name)).status().unwrap().success());
+        self.write("source", text);
+        Command::new("install").arg(self.file("source")).arg(self.file(name)).finish().exits(0);
     }
 
     /// Starts `tenure run` with these arguments, in this test's folder.
@@ -124,9 +143,23 @@ impl Bench {
 
     /// The same on an engine of another address, such as a proxy's.
     pub(crate) fn run_on(&self, url: &str, words: &[&str]) -> Running {
-        let mut command = tenure(&["run", "--engine", url]);
-        command.args(words).current_dir(self.folder.path());
-        Running::start(command)
+        tenure(&["run", "--engine", url]).args(words).current_dir(&self.folder).launch()
+    }
+
+    /// Starts `tenure run` with these options and key, and a script for `sh` as its command.
+    pub(crate) fn sh(&self, words: &[&str], script: &str) -> Running {
+        self.sh_on(&self.url(), words, script)
+    }
+
+    pub(crate) fn sh_on(&self, url: &str, words: &[&str], script: &str) -> Running {
+        self.run_on(url, &[words, &["--", "sh", "-c", script]].concat())
+    }
+
+    /// Starts a command that holds the key, which is the last word, until it is ended. Waits until it does.
+    pub(crate) fn holder(&self, words: &[&str]) -> Running {
+        let holder = self.run(&[words, &["--", "sleep", "600"]].concat());
+        self.until_held(words[words.len() - 1], true);
+        holder
     }
 
     /// Sends a command directly to the Redis server.
@@ -140,9 +173,13 @@ impl Bench {
         keys.into_iter().filter(|key| !key.starts_with("tenure:token")).collect()
     }
 
+    pub(crate) fn is_held(&self, key: &str) -> bool {
+        self.redis(&["EXISTS", key]).int().unwrap() == 1
+    }
+
     /// Waits until a key is there, or gone.
     pub(crate) fn until_held(&self, key: &str, held: bool) {
-        until(&format!("{key} held: {held}"), || self.redis(&["EXISTS", key]) == Value::Int(i64::from(held)));
+        until(&format!("{key} held: {held}"), || self.is_held(key) == held);
     }
 }
 
@@ -161,23 +198,60 @@ pub(crate) fn tenure(words: &[&str]) -> Command {
     command
 }
 
-pub(crate) fn end_of(command: Command) -> End {
-    Running::start(command).end()
+/// A script for `sh`, in which `$0` is the program under test.
+pub(crate) fn shell(script: &str) -> Command {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", script, env!("CARGO_BIN_EXE_tenure")]);
+    shell
+}
+
+/// Makes a database ready for locks.
+pub(crate) fn init(url: &str) {
+    tenure(&["init", &patient(url)]).finish().exits(0);
+}
+
+/// A Redis server with these arguments.
+pub(crate) fn redis(extra: &[&str]) -> RedisServer {
+    let extra = extra.iter().map(|word| (*word).to_owned()).collect();
+    RedisServer::start(RedisOptions { extra, ..RedisOptions::default() }).unwrap()
+}
+
+/// Runs a command without input, and keeps its output.
+pub(crate) trait Launch {
+    fn launch(&mut self) -> Running;
+
+    fn finish(&mut self) -> End {
+        self.launch().end()
+    }
+
+    #[track_caller]
+    fn exits(&mut self, code: i32) -> End {
+        self.finish().exits(code)
+    }
+}
+
+impl Launch for Command {
+    fn launch(&mut self) -> Running {
+        Running::start(self.stdin(Stdio::null()), None)
+    }
 }
 
 /// A running command. Dropping it sends TERM, so that its child ends too.
 pub(crate) struct Running {
-    child: Child,
+    command: String,
+    pub(crate) child: Child,
     // Files and not pipes: what a command leaves behind could keep a pipe open for ever.
     out: File,
     err: File,
 }
 
 impl Running {
-    pub(crate) fn start(mut command: Command) -> Running {
+    /// Standard output goes to a file, unless `stdout` is given.
+    pub(crate) fn start(command: &mut Command, stdout: Option<Stdio>) -> Running {
         let (out, err) = (tempfile::tempfile().unwrap(), tempfile::tempfile().unwrap());
-        command.stdin(Stdio::null()).stdout(out.try_clone().unwrap()).stderr(err.try_clone().unwrap());
-        Running { child: command.spawn().unwrap(), out, err }
+        let stdout = stdout.unwrap_or_else(|| out.try_clone().unwrap().into());
+        let child = command.stdout(stdout).stderr(err.try_clone().unwrap()).spawn().unwrap();
+        Running { command: format!("{command:?}"), child, out, err }
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -224,14 +298,22 @@ impl Running {
         self.end_within(HANG)
     }
 
+    /// Waits for the end, and asserts the exit code.
+    #[track_caller]
+    pub(crate) fn exits(self, code: i32) -> End {
+        self.end().exits(code)
+    }
+
+    /// Sends a signal, and waits for the end.
+    pub(crate) fn end_by(self, signal: Signal) -> End {
+        self.signal(signal);
+        self.end()
+    }
+
     pub(crate) fn end_within(mut self, limit: Duration) -> End {
-        let deadline = Instant::now() + limit;
-        while self.is_running() {
-            assert!(Instant::now() < deadline, "it does not end");
-            std::thread::sleep(pause(deadline - limit));
-        }
-        let status = self.child.wait().unwrap();
-        End { status, out: read(&mut self.out), err: read(&mut self.err) }
+        until_within(limit, "it ends", || !self.is_running());
+        let (command, status) = (self.command.clone(), self.child.wait().unwrap());
+        End { command, status, out: read(&mut self.out), err: read(&mut self.err) }
     }
 }
 
@@ -280,18 +362,8 @@ pub(crate) fn until_within(limit: Duration, what: &str, mut is_so: impl FnMut() 
 /// Waits until exactly one waiter is in the queue of `key`.
 pub(crate) fn until_queued(url: &str, key: &str) {
     until("a waiter is in the queue", || {
-        end_of(tenure(&["who", "--json", "--engine", url, key])).out.contains("\"waiting\":1")
+        tenure(&["who", "--json", "--engine", url, key]).finish().out.contains("\"waiting\":1")
     });
-}
-
-/// Waits until a file is there, and reads it.
-pub(crate) fn until_written(path: &Path) -> String {
-    let mut text = String::new();
-    until(&format!("{} is written", path.display()), || {
-        text = std::fs::read_to_string(path).unwrap_or_default();
-        text.ends_with('\n')
-    });
-    text.trim_end().to_owned()
 }
 
 /// Whether a process runs, zombies not counted.

@@ -12,8 +12,7 @@ fn the_childs_own_code_and_output_pass_through() {
     let bench = Bench::new();
     for code in [0, 1, 7, 75, 255] {
         let script = format!("echo out; echo err >&2; exit {code}");
-        let end = bench.sh(&["jobs/1"], &script).end();
-        assert_eq!(end.code(), code);
+        let end = bench.sh(&["jobs/1"], &script).exits(code);
         assert_eq!((end.out.as_str(), end.err.as_str()), ("out\n", "err\n"));
     }
     assert!(!bench.is_held("jobs/1"), "released at the end");
@@ -23,8 +22,7 @@ fn the_childs_own_code_and_output_pass_through() {
 fn a_signal_that_ends_the_child_is_told_as_a_shell_tells_it() {
     let bench = Bench::new();
     for (signal, code) in [("TERM", 143), ("KILL", 137), ("SEGV", 139)] {
-        let end = bench.sh(&["k"], &format!("kill -{signal} $$")).end();
-        assert_eq!(end.code(), code, "{signal}");
+        bench.sh(&["k"], &format!("kill -{signal} $$")).exits(code);
     }
 }
 
@@ -32,8 +30,7 @@ fn a_signal_that_ends_the_child_is_told_as_a_shell_tells_it() {
 fn the_child_knows_key_and_token_and_the_token_grows() {
     let bench = Bench::new();
     let token = || {
-        let end = bench.sh(&["a key"], "echo \"$TENURE_KEY:$TENURE_TOKEN\"").end();
-        assert_eq!(end.code(), 0);
+        let end = bench.sh(&["a key"], "echo \"$TENURE_KEY:$TENURE_TOKEN\"").exits(0);
         end.out.trim().strip_prefix("a key:").unwrap().parse::<u64>().unwrap()
     };
     let (first, second) = (token(), token());
@@ -47,7 +44,7 @@ fn the_key_is_held_while_the_child_runs() {
     bench.until_held("k", true);
     assert!(held.is_running());
     bench.write("go", "");
-    assert_eq!(held.end().code(), 0);
+    held.exits(0);
     assert!(!bench.is_held("k"));
 }
 
@@ -68,14 +65,12 @@ fn input_reaches_the_child() {
 #[test]
 fn a_command_that_cannot_be_started_is_told_as_shells_tell_it() {
     let bench = Bench::new();
-    let end = bench.run(&["k", "--", "no-such-command-anywhere"]).end();
-    assert_eq!(end.code(), 127);
-    assert!(end.err.contains("no-such-command-anywhere"), "{}", end.err);
+    let end = bench.run(&["k", "--", "no-such-command-anywhere"]).exits(127);
+    end.says("no-such-command-anywhere");
 
     bench.write("plain", "not a program");
-    let end = bench.run(&["k", "--", "./plain"]).end();
-    assert_eq!(end.code(), 126, "{}", end.err);
-    assert_eq!(bench.run(&["k", "--", "/"]).end().code(), 126);
+    bench.run(&["k", "--", "./plain"]).exits(126);
+    bench.run(&["k", "--", "/"]).exits(126);
     // A script without a shebang, a binary file, a missing interpreter, and Windows line endings.
     for (script, code, said) in [
         ("echo \"$1 ran\"", 0, ""),
@@ -84,13 +79,8 @@ fn a_command_that_cannot_be_started_is_told_as_shells_tell_it() {
         ("#!/bin/sh\r\necho\r\n", 127, "its first line ends as on Windows"),
     ] {
         bench.install("job", script);
-        let end = bench.run(&["k", "--", "./job", "it"]).end();
-        assert_eq!(
-            (end.code(), end.out.as_str()),
-            (code, if code == 0 { "it ran\n" } else { "" }),
-            "{end:?}"
-        );
-        assert!(end.err.contains(said), "{end:?}");
+        let end = bench.run(&["k", "--", "./job", "it"]).exits(code);
+        end.prints(if code == 0 { "it ran\n" } else { "" }).says(said);
     }
     assert!(!bench.is_held("k"), "released again");
 }
@@ -98,8 +88,7 @@ fn a_command_that_cannot_be_started_is_told_as_shells_tell_it() {
 #[test]
 fn an_engine_that_cannot_be_reached_is_69() {
     let free = std::net::SocketAddr::from(([127, 0, 0, 1], tenure_testkit::server::free_port().unwrap()));
-    let end = tenure(&["run", "--engine", &format!("redis://{free}"), "k", "--", "touch", "never"]).finish();
-    assert_eq!(end.code(), 69, "{}", end.err);
+    let end = tenure(&["run", "--engine", &format!("redis://{free}"), "k", "--", "touch", "never"]).exits(69);
     assert!(end.err.starts_with("tenure: connect"), "{}", end.err);
 }
 
@@ -116,9 +105,7 @@ fn an_outage_can_be_outlasted() {
     once.until_stderr_has("trying again");
     bench.server.restart(Data::Kept).unwrap();
     for running in [plain, once] {
-        let end = running.end();
-        assert_eq!((end.code(), end.out.as_str()), (0, "ran\n"), "{}", end.err);
-        assert!(end.err.contains("trying again for 1m"), "{}", end.err);
+        running.exits(0).prints("ran\n").says("trying again for 1m");
     }
 
     bench.redis(&["SET", "k", "somebody", "PX", "3600000"]);
@@ -128,8 +115,7 @@ fn an_outage_can_be_outlasted() {
     std::thread::sleep(Duration::from_secs(5));
     bench.server.resume().unwrap();
     bench.redis(&["DEL", "k"]);
-    let end = waits.end();
-    assert_eq!((end.code(), end.out.as_str()), (0, "ran\n"), "{}", end.err);
+    waits.exits(0).prints("ran\n");
 }
 
 #[test]
@@ -137,8 +123,7 @@ fn an_engine_that_does_not_answer_is_69_after_a_while() {
     let bench = Bench::new();
     bench.server.pause().unwrap();
     let begun = std::time::Instant::now();
-    let end = bench.run_on(&bench.bare_url(), &["k", "--", "touch", "never"]).end();
-    assert_eq!(end.code(), 69, "{}", end.err);
+    bench.run_on(&bench.bare_url(), &["k", "--", "touch", "never"]).exits(69);
     assert!(begun.elapsed() < promised(Duration::from_secs(10)), "{:?}", begun.elapsed());
     assert!(!bench.file("never").exists());
     bench.server.resume().unwrap();
@@ -148,17 +133,14 @@ fn an_engine_that_does_not_answer_is_69_after_a_while() {
 fn a_key_that_is_no_lock_is_69_and_stays() {
     let bench = Bench::new();
     bench.redis(&["HSET", "k", "field", "value"]);
-    let end = bench.run(&["k", "--", "true"]).end();
-    assert_eq!(end.code(), 69, "{}", end.err);
+    let end = bench.run(&["k", "--", "true"]).exits(69);
+    end.says("the command was not run");
     assert!(end.err.starts_with("tenure: acquire \"k\" on redis: the key holds a hash"), "{}", end.err);
-    assert!(end.err.contains("the command was not run"), "{}", end.err);
     assert_eq!(bench.redis(&["HGET", "k", "field"]).text().as_deref(), Some("value"));
 }
 
 #[test]
 fn help_and_version_are_no_failure() {
-    let help = tenure(&["run", "--help"]).finish();
-    assert_eq!(help.code(), 0);
-    assert!(help.out.contains("76   the lock was lost"), "{}", help.out);
-    assert_eq!(tenure(&["--version"]).finish().code(), 0);
+    tenure(&["run", "--help"]).exits(0).shows("76   the lock was lost");
+    tenure(&["--version"]).exits(0);
 }

@@ -45,8 +45,7 @@ fn a_command_that_holds_or_waits_costs_one_connection() {
         until("each has one", || (database.count)() == "4");
         bench.write("go", "");
         for command in waiters.into_iter().chain([holder]) {
-            let end = command.end();
-            assert_eq!(end.code(), 0, "{end:?}");
+            command.exits(0);
         }
         bench.remove(&["go", "held"]);
     }
@@ -68,8 +67,7 @@ fn who_finds_no_connection_to_spare_asks_again_as_long_as_it_may_wait() {
         assert!(end.code() == 75 || end.code() == 69 && end.err.contains("max_connections"), "{end:?}");
         bench.write("go", "");
         for command in waiters.into_iter().chain([holder]) {
-            let end = command.end_within(HANG * 2);
-            assert_eq!(end.code(), 0, "{end:?}");
+            command.end_within(HANG * 2).exits(0);
         }
         assert_eq!(bench.until_written("ran").lines().count(), 12, "each had its turn");
         bench.remove(&["go", "held", "ran"]);
@@ -122,18 +120,16 @@ fn the_rights_that_a_page_names_are_enough_and_a_missing_one_is_named() {
         let rights = rights(page, database);
         assert!(rights.len() > 1, "{rights:?}");
         ask(&rights[0]);
-        let end = tenure(&["init", &admin]).finish();
-        assert_eq!(end.code(), 0, "{end:?}");
-        let end = bench.run_on(&app, &["k", "--", "true"]).end();
-        assert!(end.code() == 69 && end.err.contains("denied"), "{end:?}");
+        tenure(&["init", &admin]).exits(0);
+        let end = bench.run_on(&app, &["k", "--", "true"]).exits(69);
+        end.says("denied");
         assert!(end.err.to_lowercase().contains("rights"), "{end:?}");
         rights[1..].iter().for_each(|right| ask(right));
         // A container runs `init` at each start, as the unprivileged user.
         for words in
             [&["init", &app][..], &["run", "--engine", &app, "k", "--", "true"], &["who", "--engine", &app]]
         {
-            let end = tenure(words).finish();
-            assert_eq!(end.code(), 0, "{end:?}");
+            tenure(words).exits(0);
         }
     }
 }
@@ -175,8 +171,8 @@ fn a_wrong_start_is_told_with_the_way_out() {
     ];
     for (url, code, found, advice) in table {
         let end = bench.run_on(&patient(&url), &["--no-wait", "k", "--", "true"]).end();
+        end.says(found).says(advice);
         assert_eq!((end.code(), end.err.lines().count()), (code, 1), "{url}: {end:?}");
-        assert!(end.err.contains(found) && end.err.contains(advice), "{url}: {end:?}");
         for never in ["may have taken effect", "Other(", "Error", "\\'", "\\\""] {
             assert!(!end.err.contains(never), "{url}: {end:?}");
         }

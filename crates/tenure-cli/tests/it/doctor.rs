@@ -26,8 +26,8 @@ fn redis_that_forgets_is_found_and_one_that_does_not_is_well() {
     assert_eq!(code, 1);
     assert_eq!(json["findings"][0]["check"], "eviction", "the worst comes first");
     let end = tenure(&["doctor", &url]).finish();
-    assert!(end.out.contains("\nERROR    eviction: maxmemory-policy is allkeys-lru\n"), "{}", end.out);
-    assert!(end.out.contains("\n         Set maxmemory-policy noeviction"), "{}", end.out);
+    end.shows("\nERROR    eviction: maxmemory-policy is allkeys-lru\n");
+    end.shows("\n         Set maxmemory-policy noeviction");
     assert!(end.out.ends_with("\n1 error, 1 warning\n"), "{}", end.out);
 }
 
@@ -55,8 +55,8 @@ fn what_cannot_be_examined_is_said_and_secrets_are_not() {
         ("redis://127.0.0.1:1".to_owned(), 69),
         ("gopher://x".to_owned(), 64),
     ] {
-        let end = tenure(&["doctor", &url]).finish();
-        assert_eq!((end.code(), end.out.as_str()), (code, ""), "{end:?}");
+        let end = tenure(&["doctor", &url]).exits(code);
+        end.prints("");
         assert!(!end.err.contains("wrongly") && end.err.starts_with("tenure: "), "{end:?}");
     }
     let (json, code) =
@@ -68,7 +68,7 @@ fn what_cannot_be_examined_is_said_and_secrets_are_not() {
     let running = tenure(&["doctor", &format!("redis://:hush@{address}?timeout=60s")]).launch();
     running.until_it_catches_signals();
     std::thread::sleep(std::time::Duration::from_millis(500));
-    assert_eq!(running.end_by(Signal::INT).code(), 130);
+    running.end_by(Signal::INT).exits(130);
 }
 
 /// The certificate parameters of a URL apply to every command, not only to those that lock.
@@ -92,8 +92,7 @@ fn all_commands_read_the_same_certificates() {
         {
             let url = format!("{url}{joint}{proof}&timeout=60s");
             for command in [&["init"][..], &["init", "--only", "fence"], &["prune"], &["fence", "show"]] {
-                let end = tenure(&[command, &[&url]].concat()).finish();
-                assert_eq!(end.code(), 0, "{command:?}: {end:?}");
+                tenure(&[command, &[&url]].concat()).exits(0);
             }
             let (json, _) = examined(&[&url]);
             assert_levels(&json, &[("version", "ok")]);

@@ -42,7 +42,7 @@ fn a_killed_leaders_command_is_dead_before_the_next_one_leads() {
         one.signal(Signal::KILL);
         until_leaders(&bench, "one two ");
         assert!(!runs(&pid));
-        assert_eq!(two.end_by(Signal::TERM).code(), 143);
+        two.end_by(Signal::TERM).exits(143);
         bench.remove(&["last", "leaders"]);
     }
 }
@@ -64,10 +64,9 @@ fn one_that_stood_still_for_longer_than_the_term_is_a_candidate_again() {
         std::thread::sleep(Duration::from_millis(200));
         assert!(one.is_running(), "{:?}", one.end());
         until_leaders(&bench, "one two ");
-        assert_eq!(two.end_by(Signal::TERM).code(), 143);
+        two.end_by(Signal::TERM).exits(143);
         until_leaders(&bench, "one two one ");
-        let end = one.end_by(Signal::INT);
-        assert_eq!(end.code(), 130, "{end:?}");
+        let end = one.end_by(Signal::INT).exits(130);
         assert_eq!(end.err.matches("lost \"k\"").count(), 1, "{end:?}");
         bench.remove(&["last", "leaders"]);
     }
@@ -77,21 +76,20 @@ fn one_that_stood_still_for_longer_than_the_term_is_a_candidate_again() {
 fn a_command_that_ends_resigns_and_says_how() {
     let bench = Bench::new();
     let script = "echo $TENURE_KEY $TENURE_TOKEN; exit 7";
-    let end = elect(&bench, &bench.url(), &["k", "--", "sh", "-c", script]).end();
-    assert_eq!((end.code(), end.err.as_str()), (7, ""));
+    let end = elect(&bench, &bench.url(), &["k", "--", "sh", "-c", script]).exits(7);
+    end.is_silent();
     assert!(end.out.strip_prefix("k ").unwrap().trim().parse::<u64>().unwrap() > 0, "{end:?}");
     assert_eq!(bench.traces(), [""; 0]);
 
-    let end = elect(&bench, &bench.url(), &["k", "--", "/nowhere/at/all"]).end();
-    assert_eq!(end.code(), 127, "{end:?}");
+    elect(&bench, &bench.url(), &["k", "--", "/nowhere/at/all"]).exits(127);
     let script = "trap 'exit 5' TERM; echo > ready; while :; do sleep 0.2; done";
     let run = elect(&bench, &bench.url(), &["k", "--", "sh", "-c", script]);
     bench.until_written("ready");
     let waiting = elect(&bench, &bench.url(), &["k", "--", "touch", "led"]);
     until("another one waits", || bench.traces().len() > 1);
-    assert_eq!(waiting.end_by(Signal::INT).code(), 130);
+    waiting.end_by(Signal::INT).exits(130);
     until("it has left the queue", || bench.traces() == ["k"]);
-    assert_eq!(run.end_by(Signal::TERM).code(), 5);
+    run.end_by(Signal::TERM).exits(5);
     assert!(!bench.file("led").exists());
 }
 
@@ -114,11 +112,10 @@ fn a_line_runs_before_the_command_and_one_after_it_before_another_leads() {
         until("it works", || log().contains("work"));
         let two = start();
         until_queued(&url, "k");
-        let end = one.end_by(Signal::TERM);
-        assert_eq!((end.code(), end.err.as_str()), (143, ""));
+        one.end_by(Signal::TERM).exits(143).is_silent();
         until("the other one works", || log().matches("work").count() == 2);
         bench.write("stop", "");
-        assert_eq!(two.end().code(), 4);
+        two.exits(4);
         let log = log();
         let lines: Vec<_> = log.lines().map(|line| line.split_once(' ').unwrap()).collect();
         let words: Vec<_> = lines.iter().map(|(word, _)| *word).collect();
@@ -138,8 +135,7 @@ fn a_loss_runs_the_line_for_it_and_a_failure_of_one_is_told_and_changes_nothing(
     until_leaders(&bench, "one ");
     bench.redis(&["DEL", "k"]);
     until_leaders(&bench, "one one ");
-    let end = run.end_by(Signal::TERM);
-    assert_eq!(end.code(), 143, "{end:?}");
+    let end = run.end_by(Signal::TERM).exits(143);
     for told in ["--on-gain ended with 3", "--on-loss ended with 5"] {
         assert_eq!(end.err.matches(told).count(), 2, "{end:?}");
     }
@@ -153,12 +149,12 @@ fn a_line_that_hangs_ends_with_a_signal_or_in_time() {
     let start = |words: &[&str]| elect(&bench, &bench.url(), words);
     let run = start(&["--on-gain", hangs, "--on-loss", "echo > lost", "k", "--", "touch", "ran"]);
     let pid = bench.until_written("hangs");
-    assert_eq!(run.end_by(Signal::TERM).code(), 143);
+    run.end_by(Signal::TERM).exits(143);
     assert!(!runs(&pid) && bench.file("lost").exists() && !bench.file("ran").exists());
     assert_eq!(bench.traces(), [""; 0]);
 
-    let end = start(&["--on-loss", &format!("trap '' TERM; {hangs}"), "k", "--", "true"]).end();
-    assert!(end.code() == 0 && end.err.contains("--on-loss was not done in time"), "{end:?}");
+    let end = start(&["--on-loss", &format!("trap '' TERM; {hangs}"), "k", "--", "true"]).exits(0);
+    end.says("--on-loss was not done in time");
     assert!(!runs(&bench.until_written("hangs")));
 
     // Killing `tenure` also ends the hook that it waits for.
@@ -207,8 +203,7 @@ fn an_outage_ends_the_command_and_not_the_candidacy() {
     std::thread::sleep(Duration::from_secs(7));
     bench.server.resume().unwrap();
     until_leaders(&bench, "one one ");
-    let end = run.end_by(Signal::TERM);
-    assert_eq!(end.code(), 143, "{end:?}");
+    let end = run.end_by(Signal::TERM).exits(143);
     assert_eq!(end.err.matches("trying again until it answers").count(), 1, "{end:?}");
 }
 
@@ -226,7 +221,7 @@ fn candidates_and_observers_wait_for_the_store_from_the_start() {
     bench.server.restart(Data::Dropped).unwrap();
     until_leaders(&bench, "one ");
     for waiting in [run, observer] {
-        assert_eq!(waiting.end_by(Signal::TERM).code(), 143);
+        waiting.end_by(Signal::TERM).exits(143);
     }
     let wrong = url.replace("redis://", "redis://nobody:wrong@");
     assert_eq!(elect(&bench, &wrong, &["k", "--", "true"]).end().code(), 69, "waiting mends no password");
@@ -245,11 +240,10 @@ fn an_observer_sees_a_leader_nobody_and_the_next_leader() {
             let seen = observer.event("leader");
             assert_eq!((&seen["value"], &seen["pid"].to_string()), (&value.into(), &leader.pid()), "{seen}");
             assert_eq!(seen["owner"].as_str().unwrap().len(), 32);
-            assert_eq!(leader.end_by(Signal::TERM).code(), 143);
+            leader.end_by(Signal::TERM).exits(143);
             observer.event("nobody");
         }
-        let end = observer.end_by(Signal::INT);
-        assert_eq!((end.code(), end.out.as_str(), end.err.as_str()), (130, "", ""));
+        observer.end_by(Signal::INT).exits(130).prints("").is_silent();
     }
 }
 

@@ -47,7 +47,7 @@ fn sqlite(folder: &TempDir) -> String {
 /// Runs a command that must exit with 0.
 #[track_caller]
 fn well(words: &[&str]) -> End {
-    tenure(words).finish().exits(0)
+    tenure(words).exits(0)
 }
 
 #[test]
@@ -74,22 +74,16 @@ fn marks_are_seen_and_reset() {
         assert_eq!(lines[1], ["account/7", "9007199254740993", "-", "locks/7", "redis"]);
         assert_eq!(lines[2], ["account/8", "-", "2048", "locks/8", "redis", "eu"]);
         let end = well(&["fence", "show", &url, "--limit", "1"]);
+        end.says("only 1 marks are shown");
         assert_eq!(end.out.lines().count(), 2);
-        assert!(end.err.contains("only 1 marks are shown"), "{end:?}");
 
         let early = || stamp("locks/7", Mode::Exclusive, 1024);
         assert!(entered(&url, "account/7", early()).unwrap_err().is_stale());
-        let end = tenure(&["fence", "reset", &url, "account/7"]).finish();
-        assert_eq!((end.code(), end.out.as_str()), (64, ""), "{end:?}");
-        assert!(end.err.contains("--force"), "{end:?}");
+        tenure(&["fence", "reset", &url, "account/7"]).exits(64).prints("").says("--force");
         let end = well(&["fence", "reset", &url, "account/7", "--force"]);
-        assert_eq!(
-            end.out,
-            "reset \"account/7\", which had seen writers 9007199254740993, readers 0, of the key \"locks/7\" on redis\n"
-        );
-        assert!(end.err.contains("until then a stale one is not refused"), "{end:?}");
-        let end = well(&["fence", "reset", &url, "account/7", "--force"]);
-        assert!(end.out.is_empty() && end.err.contains("there was nothing to reset"), "{end:?}");
+        end.prints("reset \"account/7\", which had seen writers 9007199254740993, readers 0, of the key \"locks/7\" on redis\n");
+        end.says("until then a stale one is not refused");
+        well(&["fence", "reset", &url, "account/7", "--force"]).prints("").says("there was nothing to reset");
         entered(&url, "account/7", early()).unwrap();
         well(&["fence", "show", &url, "account/9"]).says("no holder has entered \"account/9\"");
     }
@@ -103,7 +97,7 @@ fn the_printed_sql_is_enough_and_printing_asks_nobody() {
     let script = well(&["init", nowhere, "--only", "fence", "--print"]).out;
     assert!(!script.contains("secret"), "{script}");
     postgres.sql(&script);
-    assert_eq!(well(&["init", &postgres.url(), "--only", "fence"]).code(), 0);
+    well(&["init", &postgres.url(), "--only", "fence"]);
     entered(&postgres.url(), "a", stamp("k", Mode::Exclusive, 1)).unwrap();
     assert_eq!(well(&["fence", "show", &postgres.url(), "--json"]).out.lines().count(), 1);
 }
@@ -114,9 +108,7 @@ fn a_schema_of_ones_own_is_kept_apart() {
     let url = format!("{}?schema=Own", postgres.url());
     well(&["init", &url, "--only", "fence"]);
     assert!(well(&["fence", "show", &url]).out.is_empty());
-    let end = tenure(&["fence", "show", &postgres.url()]).finish();
-    assert_eq!(end.code(), 64, "{end:?}");
-    assert!(end.err.contains("there is no table") && end.err.contains("run: tenure init"), "{end:?}");
+    tenure(&["fence", "show", &postgres.url()]).exits(64).says("there is no table").says("run: tenure init");
 }
 
 #[test]
@@ -140,10 +132,7 @@ fn what_cannot_be_reached_is_told_without_secrets() {
         (&["init", "memory:", "--only", "fence"], 64, "no database"),
         (&["init", "nonsense:secret"], 64, "no engine is known"),
     ] {
-        let end = tenure(words).finish();
-        assert_eq!(end.code(), code, "{words:?}: {end:?}");
-        assert!(end.err.contains(reason) && end.out.is_empty(), "{words:?}: {end:?}");
-        assert!(!end.err.contains("secret"), "{end:?}");
+        tenure(words).exits(code).says(reason).prints("").omits("secret");
     }
     assert!(!folder.path().join("none.sqlite").exists(), "a slip of the pen makes no file");
 }
@@ -154,7 +143,7 @@ fn a_url_with_a_password_can_be_in_a_file() {
     let (file, url) = (folder.path().join("url"), sqlite(&folder));
     std::fs::write(&file, &url).unwrap();
     well(&["init", &url, "--only", "fence"]);
-    tenure(&["fence", "show", "-"]).env("TENURE_URL_FILE", &file).finish().exits(0);
+    tenure(&["fence", "show", "-"]).env("TENURE_URL_FILE", &file).exits(0);
 }
 
 #[test]

@@ -33,9 +33,8 @@ fn a_wrong_start_is_told_in_one_sentence() {
     ] {
         // If only one side speaks TLS, the attempt may end only by its timeout.
         let url = if found.is_empty() { url } else { patient(&url) };
-        let end = run(&url, &["--no-wait"]);
+        let end = run(&url, &["--no-wait"]).exits(code);
         let said = end.err.trim_end();
-        assert_eq!(end.code(), code, "{url}: {end:?}");
         assert!(said.contains(found) && said.contains(advice) && said.lines().count() == 1, "{url}: {said}");
         assert!(!said.contains("may have taken effect") && !said.contains("right@"), "{url}: {said}");
     }
@@ -52,17 +51,11 @@ fn voters() -> (Vec<RedisServer>, String) {
 #[test]
 fn servers_that_were_just_started_are_waited_for_or_said_to_be_new() {
     let (_servers, url) = voters();
-    let end = run(&url, &["--no-wait"]);
-    assert_eq!(end.code(), 69, "{end:?}");
-    assert!(end.err.contains("started or emptied lately") && end.err.contains("tenure init"), "{end:?}");
-    let end = answered(|| run(&url, &["--wait", "300ms"]));
-    assert_eq!(end.code(), 75, "{end:?}");
-    assert!(end.err.contains("waiting: ") && end.err.contains("vote in "), "{end:?}");
+    run(&url, &["--no-wait"]).exits(69).says("started or emptied lately").says("tenure init");
+    answered(|| run(&url, &["--wait", "300ms"])).exits(75).says("waiting: ").says("vote in ");
     for _ in 0..2 {
-        let end = tenure(&["init", &url]).finish();
-        assert_eq!(end.code(), 0, "{end:?}");
-        assert!(end.out.contains("is ready for locks"), "{end:?}");
-        assert_eq!(run(&url, &["--no-wait"]).code(), 0);
+        tenure(&["init", &url]).exits(0).shows("is ready for locks");
+        run(&url, &["--no-wait"]).exits(0);
     }
 }
 
@@ -70,13 +63,12 @@ fn servers_that_were_just_started_are_waited_for_or_said_to_be_new() {
 fn servers_that_have_been_up_for_long_vote_at_once() {
     let (servers, url) = voters();
     servers.iter().for_each(|server| server.step_clock(2 * 3600).unwrap());
-    let end = run(&url, &["--no-wait"]);
-    assert_eq!(end.code(), 0, "{end:?}");
+    run(&url, &["--no-wait"]).exits(0);
     // A new prefix works at once too, unless one of the servers was flushed meanwhile.
-    assert_eq!(run(&format!("{url}&prefix=new:"), &["--no-wait"]).code(), 0);
+    run(&format!("{url}&prefix=new:"), &["--no-wait"]).exits(0);
     servers[0].raw(0).unwrap().demand(&["FLUSHALL"]).unwrap();
     assert_eq!(run(&url, &["--no-wait"]).code(), 0, "the others are a majority");
-    assert_eq!(run(&format!("{url}&prefix=late:"), &["--no-wait"]).code(), 69);
+    run(&format!("{url}&prefix=late:"), &["--no-wait"]).exits(69);
 }
 
 #[test]
@@ -97,10 +89,7 @@ fn the_port_of_another_store_is_no_bug_of_ours() {
                     let path = if scheme == "etcd" { "" } else { "/0" };
                     let end = run(&format!("{scheme}://{address}{path}"), &[]);
                     assert!([64, 69].contains(&end.code()), "{scheme} at {store}: {end:?}");
-                    assert!(
-                        !end.err.contains("taken effect") && !end.err.contains("::"),
-                        "{scheme} at {store}: {end:?}"
-                    );
+                    end.omits("taken effect").omits("::");
                 });
             }
         }
@@ -109,6 +98,6 @@ fn the_port_of_another_store_is_no_bug_of_ours() {
 
 #[test]
 fn the_name_of_a_file_that_is_empty_gives_no_lock_of_this_machine() {
-    let end = tenure(&["run", "k", "--", "true"]).env("TENURE_URL_FILE", "").finish();
-    assert!(end.code() == 64 && end.err.contains("TENURE_URL_FILE is set and empty"), "{end:?}");
+    let end = tenure(&["run", "k", "--", "true"]).env("TENURE_URL_FILE", "").exits(64);
+    end.says("TENURE_URL_FILE is set and empty");
 }

@@ -98,7 +98,7 @@ fn the_next_one_enters_after_the_job_of_a_stopped_tenure_is_gone() {
     let (last, entered) = (written(&bench, "last"), written(&bench, "entered"));
     assert!(last < entered, "it wrote {:?} after the next one had entered", last - entered);
     assert!(last - stopped < promised(Duration::from_millis(9_800)), "{:?}", last - stopped);
-    assert_eq!(run.end_by(Signal::CONT).code(), 76);
+    run.end_by(Signal::CONT).exits(76);
 }
 
 /// Simulates a suspended machine: no other client can want its local lock meanwhile, so the job continues.
@@ -116,11 +116,10 @@ fn a_local_lock_outlasts_a_stop_that_is_longer_than_its_term() {
     std::thread::sleep(Duration::from_secs(1));
     run.signal(Signal::STOP);
     std::thread::sleep(Duration::from_secs(4));
-    assert_eq!(bench.run_on(&url, &["--no-wait", "k", "--", "true"]).end().code(), 75);
+    bench.run_on(&url, &["--no-wait", "k", "--", "true"]).exits(75);
     run.signal(Signal::CONT);
     bench.write("go", "");
-    let end = run.end();
-    assert_eq!(end.code(), 3, "{}", end.err);
+    run.exits(3);
 }
 
 /// TERM comes before KILL. The job has 400 ms, which a busy machine may let pass, so the race is repeated there.
@@ -153,9 +152,7 @@ fn a_stopped_tenure_keeps_no_job_past_its_validity() {
     let (asked, last) = (written(&bench, "asked"), written(&bench, "last"));
     assert!(last - asked > Duration::from_millis(900), "{:?}", last - asked);
     assert!(last - stopped < promised(Duration::from_millis(14_700)), "{:?}", last - stopped);
-    let end = run.end_by(Signal::CONT);
-    assert_eq!(end.code(), 76, "{}", end.err);
-    assert!(end.err.contains("lost \"k\""), "{}", end.err);
+    run.end_by(Signal::CONT).exits(76).says("lost \"k\"");
 }
 
 #[test]
@@ -165,8 +162,7 @@ fn a_stop_that_is_shorter_than_the_term_costs_nothing() {
     bench.until_written("leader");
     run.signal(Signal::STOP);
     std::thread::sleep(Duration::from_secs(1));
-    let end = run.end_by(Signal::CONT);
-    assert_eq!(end.code(), 3, "{}", end.err);
+    run.end_by(Signal::CONT).exits(3);
 }
 
 #[test]
@@ -176,9 +172,8 @@ fn a_lost_key_ends_the_whole_family() {
     let job = Job::started(&bench);
     let taken = Instant::now();
     bench.redis(&["SET", "k", "somebody else", "PX", "3600000"]);
-    let end = run.end();
+    run.exits(76);
     assert!(!job.runs());
-    assert_eq!(end.code(), 76, "{}", end.err);
     assert!(taken.elapsed() < promised(Duration::from_secs(3)), "{:?}", taken.elapsed());
 }
 
@@ -191,11 +186,9 @@ fn script(bench: &Bench, options: &[&str], text: &str) -> End {
 #[test]
 fn what_finishes_after_the_command_is_waited_for() {
     let bench = Bench::new();
-    let end = script(&bench, &[], "seq 300000 | tee >(gzip > x.gz) > /dev/null; exit 3");
-    assert_eq!((end.code(), end.err.as_str()), (3, ""));
+    script(&bench, &[], "seq 300000 | tee >(gzip > x.gz) > /dev/null; exit 3").exits(3).is_silent();
     assert!(Command::new("gzip").arg("-t").arg(bench.file("x.gz")).status().unwrap().success());
-    let end = script(&bench, &[], "exec > >(sleep 0.2; tee log > /dev/null); seq 1000");
-    assert_eq!(end.code(), 0, "{}", end.err);
+    script(&bench, &[], "exec > >(sleep 0.2; tee log > /dev/null); seq 1000").exits(0);
     assert_eq!(std::fs::read_to_string(bench.file("log")).unwrap().lines().count(), 1000);
     assert_eq!(bench.traces(), [""; 0]);
 }
@@ -210,7 +203,7 @@ fn the_lock_covers_what_a_command_has_started() {
     std::thread::sleep(Duration::from_secs(1));
     assert!(runs(&near) && bench.is_held("k"));
     bench.write("go", "");
-    assert_eq!(run.end().code(), 7);
+    run.exits(7);
     assert!(!runs(&near));
 }
 
@@ -236,10 +229,9 @@ fn what_detaches_runs_on_without_the_lock() {
         // This process detaches only after a delay.
         "(sleep 0.2; exec setsid bash -c 'echo $$ > far; exec sleep 600') &",
     ] {
-        let end = script(&bench, &[], start);
+        let end = script(&bench, &[], start).exits(0);
         let far = bench.until_written("far");
         assert!(runs(&far), "{start}");
-        assert_eq!(end.code(), 0, "{}", end.err);
         assert!(end.err.contains(&format!("({far})")) && end.err.lines().count() == 1, "{}", end.err);
         assert_eq!(bench.traces(), [""; 0]);
         kill(&far, Signal::KILL);
@@ -265,9 +257,8 @@ fn a_signal_ends_other_sessions_too_before_the_lock_is_free() {
 #[test]
 fn a_lock_can_end_with_the_command_itself() {
     let bench = Bench::new();
-    let end = script(&bench, &["--release-at-exit"], "sleep 600 & echo $! > left");
+    script(&bench, &["--release-at-exit"], "sleep 600 & echo $! > left").exits(0).is_silent();
     let left = bench.until_written("left");
-    assert_eq!((end.code(), end.err.as_str()), (0, ""));
     assert!(runs(&left));
     kill(&left, Signal::KILL);
 }
@@ -278,10 +269,8 @@ fn a_killed_guard_ends_the_job_and_is_told() {
     let run = bench.sh(&["k"], STUBBORN);
     let job = Job::started(&bench);
     kill(&guard_of(&run), Signal::KILL);
-    let end = run.end();
+    run.exits(70).says("guards the command");
     assert!(!job.runs());
-    assert_eq!(end.code(), 70, "{}", end.err);
-    assert!(end.err.contains("guards the command"), "{}", end.err);
     assert_eq!(bench.traces(), [""; 0]);
 }
 
@@ -297,8 +286,7 @@ fn a_stopped_guard_is_relieved_in_time() {
     until("the job is gone", || !job.runs());
     assert!(paused.elapsed() < promised(Duration::from_secs(6)), "{:?}", paused.elapsed());
     bench.server.resume().unwrap();
-    let end = run.end();
-    assert_eq!(end.code(), 76, "{}", end.err);
+    run.exits(76);
 }
 
 /// `tenure` resumes a stopped guard, so the command's exit is noticed.
@@ -310,7 +298,7 @@ fn a_stopped_guard_goes_on() {
     bench.until_written("started");
     kill(&guard_of(&run), Signal::STOP);
     bench.write("go", "");
-    assert_eq!(run.end().code(), 5);
+    run.exits(5);
     assert_eq!(bench.traces(), [""; 0]);
 }
 
@@ -324,7 +312,7 @@ fn what_a_command_leaves_behind_does_not_stay_as_zombies() {
     let left = bench.until_written("left");
     assert_eq!(left.lines().count(), 5);
     until("they are gone", || !left.lines().any(|pid| Path::new("/proc").join(pid).exists()));
-    assert_eq!(run.end_by(Signal::TERM).code(), 143);
+    run.end_by(Signal::TERM).exits(143);
 }
 
 /// The command does not inherit the guard's file descriptors.
@@ -337,8 +325,7 @@ fn the_command_inherits_no_open_file() {
 
 #[test]
 fn nobody_else_can_be_a_guard() {
-    let end = tenure(&["guard--", "--", "echo", "ran"]).finish();
-    assert_eq!((end.code(), end.out.as_str()), (70, ""), "{}", end.err);
+    tenure(&["guard--", "--", "echo", "ran"]).exits(70).prints("");
 }
 
 /// Nothing piles up: no process, no key, no file.
@@ -353,8 +340,7 @@ fn many_short_runs_leave_nothing_behind() {
             scope.spawn(move || {
                 for round in 0..10 {
                     let words = [&format!("k{worker}"), "--", "true"];
-                    let end = bench.run_on(&urls[round % 2], &words).end();
-                    assert_eq!((end.code(), end.err.as_str()), (0, ""));
+                    bench.run_on(&urls[round % 2], &words).exits(0).is_silent();
                 }
             });
         }

@@ -11,7 +11,7 @@ use crate::support::{Bench, Launch, answered, shell, tenure, until, until_queued
 
 /// The holders of a key, according to `tenure who`.
 fn holders(url: &str, key: &str) -> Vec<serde_json::Value> {
-    let row = tenure(&["who", "--json", "--engine", url, key]).finish().exits(0).json();
+    let row = tenure(&["who", "--json", "--engine", url, key]).exits(0).json();
     row["holders"].as_array().unwrap().clone()
 }
 
@@ -42,8 +42,7 @@ fn it_holds_until_its_input_ends() {
         hold.close_input();
         let released = hold.event("released");
         assert_eq!(released["token"], granted["token"]);
-        let end = hold.end();
-        assert_eq!((end.code(), end.out.as_str(), end.err.as_str()), (0, "", ""));
+        hold.exits(0).prints("").is_silent();
         assert_eq!(crate::hold::holders(&url, "jobs/1"), [] as [serde_json::Value; 0]);
 
         let mut next = Piped::hold(&url, &["jobs/1"]);
@@ -55,8 +54,7 @@ fn it_holds_until_its_input_ends() {
 #[test]
 fn input_that_has_ended_already_releases_at_once() {
     let bench = Bench::new();
-    let end = tenure(&["hold", "--engine", &bench.url(), "k"]).finish();
-    assert_eq!(end.code(), 0, "{end:?}");
+    tenure(&["hold", "--engine", &bench.url(), "k"]).exits(0);
     assert_eq!(bench.traces(), [""; 0]);
 }
 
@@ -80,7 +78,7 @@ fn a_signal_releases() {
             let (mut hold, _) = Piped::holding(&url, &["k"]);
             hold.signal(signal);
             hold.event("released");
-            assert_eq!(hold.end().code(), code);
+            hold.exits(code);
             assert_eq!(holders(&url, "k").len(), 0);
         }
     }
@@ -109,7 +107,7 @@ fn it_tells_who_is_in_the_way() {
         // The third client is notified of the new holder.
         let pid = second.pid();
         while third.event("waiting")["pid"] != pid {}
-        assert_eq!(third.end_by(Signal::INT).code(), 130);
+        third.end_by(Signal::INT).exits(130);
         second.close_input();
         second.event("released");
     }
@@ -123,13 +121,13 @@ fn a_loss_is_told_and_ends_it_with_76() {
     bench.redis(&["SET", "k", "somebody-else", "PX", "3600000"]);
     let lost = hold.event("lost");
     assert_eq!((&lost["cause"], &lost["token"]), (&"taken".into(), &granted["token"]));
-    assert_eq!(hold.end().code(), 76);
+    hold.exits(76);
 
     bench.redis(&["DEL", "k"]);
     let (mut hold, _) = Piped::holding(&bench.bare_url(), &["--ttl", "3s", "k"]);
     bench.server.pause().unwrap();
     assert_eq!(hold.event("lost")["cause"], "expired");
-    assert_eq!(hold.end().code(), 76);
+    hold.exits(76);
     bench.server.resume().unwrap();
 }
 
@@ -139,8 +137,7 @@ fn what_is_held_elsewhere_is_75() {
     let (_first, _) = Piped::holding(&bench.url(), &["k"]);
     let alone = bench.traces();
     for words in [&["--no-wait", "k"][..], &["--wait", "300ms", "k"], &["--wait", "0", "k"]] {
-        let end = answered(|| Piped::hold(&bench.url(), words).end());
-        assert_eq!(end.code(), 75, "{end:?}");
+        let end = answered(|| Piped::hold(&bench.url(), words).end()).exits(75);
         assert!(end.err.contains("\"k\"") && !end.out.contains("granted"), "{end:?}");
         assert_eq!(bench.traces(), alone);
     }
@@ -219,12 +216,10 @@ fn wrong_input_and_engines_end_with_their_codes() {
     ];
     for words in [&["hold"][..], &["who"], &["release", "--force"]] {
         for (url, key, code, says) in &table {
-            let end = tenure(&[words, &["--engine", url, key]].concat()).finish();
-            assert_eq!(end.code(), *code, "{words:?} {url}: {end:?}");
+            let end = tenure(&[words, &["--engine", url, key]].concat()).exits(*code);
+            end.prints("").omits("secret");
             assert!(end.err.starts_with("tenure: ") && end.err.contains(says), "{words:?} {url}: {end:?}");
-            assert!(end.out.is_empty() && !end.err.contains("secret"), "{end:?}");
         }
     }
-    let end = tenure(&["hold", "--engine", &bench.url(), "--ttl", "0s", "k"]).finish();
-    assert_eq!(end.code(), 64);
+    tenure(&["hold", "--engine", &bench.url(), "--ttl", "0s", "k"]).exits(64);
 }

@@ -22,9 +22,8 @@ fn the_command_knows_key_token_owner_and_engine_and_no_secret() {
     bench.until_written("started");
     let value = bench.redis(&["GET", "a key"]).text().unwrap();
     bench.write("go", "");
-    let end = run.end();
+    let end = run.exits(0);
     let seen: Vec<_> = end.out.lines().collect();
-    assert_eq!(end.code(), 0, "{}", end.err);
     assert_eq!(seen[0], "a key");
     assert_eq!(seen[1].len(), 32);
     assert!(value.contains(seen[1]), "{value} does not name the owner {}", seen[1]);
@@ -38,9 +37,7 @@ fn a_hold_has_its_longest_time() {
     let bench = Bench::new();
     let script = "trap '' TERM; echo > started; while :; do sleep 0.2; done";
     let begun = Instant::now();
-    let end = bench.sh(&["--max-hold", "500ms", "--grace", "300ms", "k"], script).end();
-    assert_eq!(end.code(), 76, "{}", end.err);
-    assert!(end.err.contains("--max-hold"), "{}", end.err);
+    bench.sh(&["--max-hold", "500ms", "--grace", "300ms", "k"], script).exits(76).says("--max-hold");
     // On a busy machine TERM may come before the shell has set its trap, and the grace is not used.
     let least = if bench.file("started").exists() { 800 } else { 500 };
     assert!(begun.elapsed() >= Duration::from_millis(least), "{:?}", begun.elapsed());
@@ -56,13 +53,12 @@ fn a_hold_has_its_longest_time() {
 fn codes_of_ones_own_take_the_place_of_two() {
     let bench = Bench::new();
     let holder = bench.holder(&["--ttl", "9s", "--lost-code", "17", "k"]);
-    assert_eq!(bench.run(&["--no-wait", "--busy-code", "0", "k", "--", "touch", "ran"]).end().code(), 0);
+    bench.run(&["--no-wait", "--busy-code", "0", "k", "--", "touch", "ran"]).exits(0);
     answered(|| bench.run(&["--wait", "10ms", "--busy-code=5", "k", "--", "touch", "ran"]).end()).exits(5);
     assert!(!bench.file("ran").exists());
     bench.redis(&["DEL", "k"]);
-    assert_eq!(holder.end().code(), 17);
-    let wrong = bench.run(&["--busy-code", "256", "k", "--", "true"]).end();
-    assert_eq!(wrong.code(), 64, "{}", wrong.err);
+    holder.exits(17);
+    bench.run(&["--busy-code", "256", "k", "--", "true"]).exits(64);
 }
 
 /// A script that locks calls another one that takes the same lock.
@@ -77,9 +73,8 @@ fn a_command_does_not_wait_for_the_one_that_has_started_it() {
     for (outer, inside) in
         [(&[][..], ""), (&["--shared"], ""), (&["--permits=2", "--of=3"], "--permits=2 --of=3")]
     {
-        let end = nested(outer, inside);
-        assert_eq!((end.code(), end.out.as_str()), (64, ""), "{end:?}");
-        assert!(end.err.contains("\"k\" is held by the command that has started this one"), "{end:?}");
+        let end = nested(outer, inside).exits(64);
+        end.prints("").says("\"k\" is held by the command that has started this one");
     }
     for (outer, inside) in [("--shared", "--shared"), ("--permits=1", "--permits=2 --of=3")] {
         let outer = if outer == "--shared" { vec![outer] } else { vec![outer, "--of=3"] };
@@ -89,20 +84,19 @@ fn a_command_does_not_wait_for_the_one_that_has_started_it() {
         let command = if waits == "hold" { "k" } else { "k -- true" };
         let script =
             format!("exec {} {waits} --engine {} {command}", env!("CARGO_BIN_EXE_tenure"), bench.url());
-        let end = bench.sh(&["k"], &script).end();
-        assert!(end.code() == 64 && end.err.contains("which would wait for ever"), "{waits}: {end:?}");
+        bench.sh(&["k"], &script).exits(64).says("which would wait for ever");
     }
     for (outer, between) in [
         (&["a", "--and", "k"][..], inner.clone()),
         (&["k"], format!("{inner} b -- {}", &inner["exec".len()..])),
     ] {
         let end = bench.run(&[outer, &["--", "sh", "-c", &format!("{between} k -- true")]].concat()).end();
-        assert!(end.code() == 64 && end.err.contains("which would wait for ever"), "{outer:?}: {end:?}");
+        end.exits(64).says("which would wait for ever");
     }
     // A service that was started under a lock may take it later.
     let wait = "for i in $(seq 1200); do [ -e go ] && break; sleep 0.2; done";
     let service = format!("setsid sh -c '{wait}; {inner} k -- touch ran' & echo");
-    assert_eq!(bench.sh(&["k"], &service).end().code(), 0);
+    bench.sh(&["k"], &service).exits(0);
     bench.write("go", "");
     until("it has run", || bench.file("ran").exists());
 }
@@ -116,9 +110,7 @@ fn a_loss_that_is_ignored_is_told_and_the_command_runs_on() {
     bench.redis(&["DEL", "k"]);
     run.until_stderr_has("runs on without it");
     bench.write("go", "");
-    let end = run.end();
-    assert_eq!(end.code(), 76, "{}", end.err);
-    assert!(end.err.contains("runs on without it"), "{}", end.err);
+    run.exits(76).says("runs on without it");
     assert!(bench.file("done").exists());
     assert!(!bench.is_held("k"));
 }
@@ -130,7 +122,7 @@ fn a_loss_that_kills_asks_nobody() {
     let run = bench.sh(&["--ttl", "3s", "--on-lost", "kill", "k"], script);
     bench.until_written("started");
     bench.redis(&["DEL", "k"]);
-    assert_eq!(run.end().code(), 76);
+    run.exits(76);
     assert!(!bench.file("asked").exists());
 
     bench.remove(&["started"]);
@@ -139,7 +131,7 @@ fn a_loss_that_kills_asks_nobody() {
     run.signal(Signal::STOP);
     let next = bench.sh(&["k"], &format!("kill -0 {pid} && echo it still runs")).end();
     assert_eq!((next.code(), next.out.as_str()), (1, ""), "killed before the next holder enters: {next:?}");
-    assert_eq!(run.end_by(Signal::CONT).code(), 76);
+    run.end_by(Signal::CONT).exits(76);
     assert!(!bench.file("asked").exists());
 }
 
@@ -147,11 +139,9 @@ fn a_loss_that_kills_asks_nobody() {
 fn a_grace_that_is_longer_than_a_third_of_the_term_is_refused() {
     let bench = Bench::new();
     for words in [&["--ttl", "3s", "--grace", "1001ms"][..], &["--grace", "11s"]] {
-        let end = bench.run(&[words, &["k", "--", "touch", "ran"]].concat()).end();
-        assert_eq!(end.code(), 64, "{}", end.err);
-        assert!(end.err.contains("a third of the term"), "{}", end.err);
+        bench.run(&[words, &["k", "--", "touch", "ran"]].concat()).exits(64).says("a third of the term");
     }
-    assert_eq!(bench.run(&["--ttl", "60s", "--grace", "20s", "k", "--", "true"]).end().code(), 0);
+    bench.run(&["--ttl", "60s", "--grace", "20s", "k", "--", "true"]).exits(0);
     assert!(!bench.file("ran").exists());
     assert_eq!(bench.traces(), [""; 0]);
 }
@@ -167,8 +157,7 @@ fn signals_that_end_nothing_are_passed_on_too() {
         run.signal(signal);
         until("it is seen", || bench.read("seen").lines().count() == lines);
     }
-    let end = run.end_by(Signal::TERM);
-    assert_eq!(end.code(), 6, "{}", end.err);
+    run.end_by(Signal::TERM).exits(6);
     assert_eq!(bench.until_written("seen"), "USR1\nUSR2\nWINCH");
 }
 
@@ -186,6 +175,6 @@ fn a_closed_pipe_harms_nothing() {
         let status = run.wait().unwrap();
         assert_eq!((status.code(), status.signal()), (Some(code), None));
     }
-    shell(&format!("exec $0 run --engine {url} k -- true <&- >&- 2>&-")).finish().exits(0);
+    shell(&format!("exec $0 run --engine {url} k -- true <&- >&- 2>&-")).exits(0);
     assert_eq!(bench.traces(), [""; 0]);
 }

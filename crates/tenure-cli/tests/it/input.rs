@@ -63,9 +63,7 @@ fn the_ttl_of_the_url_counts_unless_the_option_is_there() {
 #[test]
 fn an_engine_that_is_not_understood_is_refused() {
     for url in ["nonsense", "nosuch://secret@host", "redis://h:99999999"] {
-        let end = tenure(&["run", "--engine", url, "k", "--", "true"]).finish();
-        assert_eq!(end.code(), 64, "{url}: {}", end.err);
-        assert!(!end.err.contains("secret"), "{}", end.err);
+        tenure(&["run", "--engine", url, "k", "--", "true"]).exits(64).omits("secret");
     }
 }
 
@@ -87,10 +85,7 @@ fn a_password_that_is_not_encoded_is_refused_by_each_command_and_never_shown() {
             &["doctor", url],
             &["bench", url, "--quick"],
         ] {
-            let end = tenure(words).finish();
-            assert_eq!((end.code(), end.out.as_str()), (64, ""), "{words:?}: {end:?}");
-            assert!(!end.err.contains("s3cret") && !end.err.contains("57"), "{words:?}: {end:?}");
-            assert!(end.err.contains("%3F for ?"), "{words:?}: {end:?}");
+            tenure(words).exits(64).prints("").omits("s3cret").omits("57").says("%3F for ?");
         }
     }
 }
@@ -137,8 +132,8 @@ fn the_engine_is_sqlite_in_the_state_folder_unless_said() {
         let folder = home.path().join(folder);
         let url = format!("sqlite:{}/locks.sqlite", folder.display());
         let end = command.finish();
+        end.says(&format!("engine {url} (from the state folder)"));
         assert_eq!((end.code(), end.out.trim()), (0, url.as_str()), "{}", end.err);
-        assert!(end.err.contains(&format!("engine {url} (from the state folder)")), "{}", end.err);
         assert_eq!(std::fs::metadata(folder).unwrap().permissions().mode() & 0o777, 0o700);
     }
     let end = tenure(&["run", "k", "--", "true"]).env("HOME", "").env_remove("XDG_STATE_HOME").finish();
@@ -155,14 +150,9 @@ fn a_wrong_password_is_told_at_once_and_never_shown() {
         let url = format!("redis://:{password}@{}?timeout=60s", bench.server.address());
         tenure(&["run", "-v", "--engine", &url, "k", "--", "echo", "ran"]).finish()
     };
-    let end = with_password("right-secret");
-    assert_eq!((end.code(), end.out.as_str()), (0, "ran\n"), "{}", end.err);
-    assert!(!end.err.contains("right-secret"), "{}", end.err);
+    with_password("right-secret").exits(0).prints("ran\n").omits("right-secret");
 
     let begun = std::time::Instant::now();
-    let end = with_password("wrong-secret");
-    assert_eq!((end.code(), end.out.as_str()), (69, ""), "{}", end.err);
+    with_password("wrong-secret").exits(69).prints("").omits("wrong-secret").says("connect");
     assert!(begun.elapsed() < promised(Duration::from_secs(5)), "it is not tried again");
-    assert!(!end.err.contains("wrong-secret"), "{}", end.err);
-    assert!(end.err.contains("connect"), "{}", end.err);
 }

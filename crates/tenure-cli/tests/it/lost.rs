@@ -12,9 +12,7 @@ fn a_key_that_is_deleted_ends_the_command_with_76() {
     let run = bench.sh(&["--ttl", "3s", "k"], "echo $$ > pid; exec sleep 600");
     let pid = bench.until_written("pid");
     bench.redis(&["DEL", "k"]);
-    let end = run.end();
-    assert_eq!(end.code(), 76, "{}", end.err);
-    assert!(end.err.contains("lost \"k\""), "{}", end.err);
+    run.exits(76).says("lost \"k\"");
     assert!(!runs(&pid));
     assert!(!bench.is_held("k"), "renewal did not create it again");
 }
@@ -25,7 +23,7 @@ fn a_key_that_somebody_else_took_stays_theirs() {
     let run = bench.sh(&["--ttl", "3s", "k"], "echo $$ > pid; exec sleep 600");
     bench.until_written("pid");
     bench.redis(&["SET", "k", "somebody else", "PX", "3600000"]);
-    assert_eq!(run.end().code(), 76);
+    run.exits(76);
     assert_eq!(bench.redis(&["GET", "k"]).text().as_deref(), Some("somebody else"));
 }
 
@@ -44,8 +42,7 @@ fn a_server_that_stands_still_ends_the_command_before_the_term() {
         assert!(paused.elapsed() < promised(Duration::from_secs(4)), "it outlived the term");
         std::thread::sleep(pause(paused));
     }
-    let end = run.end();
-    assert_eq!(end.code(), 76, "{}", end.err);
+    run.exits(76);
     assert!(
         paused.elapsed() < promised(Duration::from_secs(8)),
         "saying goodbye to a dead server has a limit"
@@ -61,8 +58,7 @@ fn a_short_pause_of_the_server_costs_nothing() {
     bench.server.pause().unwrap();
     std::thread::sleep(Duration::from_millis(1200));
     bench.server.resume().unwrap();
-    let end = run.end();
-    assert_eq!(end.code(), 4, "{}", end.err);
+    run.exits(4);
 }
 
 /// A command that cleans up on TERM has time to do so.
@@ -73,7 +69,7 @@ fn term_comes_first_and_what_the_command_started_may_tidy_up_too() {
     let run = bench.sh(&["--ttl", "12s", "--grace", "4s", "k"], script);
     bench.until_written("pid");
     bench.redis(&["DEL", "k"]);
-    assert_eq!(run.end().code(), 76);
+    run.exits(76);
     assert!(bench.file("tidied").exists());
 }
 
@@ -85,7 +81,5 @@ fn a_loss_that_shows_at_the_release_is_76_too() {
     bench.until_written("pid");
     bench.redis(&["DEL", "k"]);
     bench.write("go", "");
-    let end = run.end();
-    assert_eq!(end.code(), 76, "{}", end.err);
-    assert!(end.err.contains("was lost while the command ran"), "{}", end.err);
+    run.exits(76).says("was lost while the command ran");
 }

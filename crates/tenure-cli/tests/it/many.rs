@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::piped::Piped;
-use crate::support::{Bench, Launch, shell};
+use crate::support::{Bench, shell};
 
 /// Starts `tenure hold --many`, and waits until it is ready.
 fn many(bench: &Bench) -> Piped {
@@ -57,8 +57,7 @@ fn requests_are_answered_by_their_ids_and_the_end_releases_all() {
     assert_eq!(event(&mut many, &first, "failed")["code"], 75);
     many.close_input();
     event(&mut many, &second, "released");
-    let end = many.end();
-    assert_eq!((end.code(), end.err.as_str()), (0, ""));
+    many.exits(0).is_silent();
     assert_eq!(bench.traces(), [""; 0]);
 }
 

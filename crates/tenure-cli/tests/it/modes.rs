@@ -25,8 +25,7 @@ fn readers_run_side_by_side_and_a_writer_alone() {
         for name in ["a", "b"] {
             bench.until_written(name);
         }
-        let refused = bench.run_on(&url, &["--no-wait", "k", "--", "touch", "ran"]).end();
-        assert_eq!(refused.code(), 75, "{url}: {refused:?}");
+        bench.run_on(&url, &["--no-wait", "k", "--", "touch", "ran"]).exits(75);
         let shown = tenure(&["who", "--engine", &url, "k"]).finish().out;
         assert_eq!(shown.matches(" shared ").count(), 2, "{shown}");
 
@@ -34,8 +33,7 @@ fn readers_run_side_by_side_and_a_writer_alone() {
         until_queued(&url, "k");
         bench.write("stop", "");
         for run in readers.into_iter().chain([writer]) {
-            let end = run.end();
-            assert_eq!((end.code(), end.err.as_str()), (0, ""), "{url}");
+            run.exits(0).is_silent();
         }
         bench.remove(&["a", "b", "a.done", "b.done", "stop"]);
         assert!(!bench.file("ran").exists());
@@ -61,9 +59,8 @@ fn of_three_jobs_for_two_permits_one_waits() {
     }
     let third = start("c");
     until_queued(&url, "gpu");
-    let busy = bench.run_on(&url, &["--no-wait", "--permits=1", "--of=2", "gpu", "--", "true"]).end();
-    assert_eq!(busy.code(), 75, "{busy:?}");
-    assert!(busy.err.contains("too few permits are free; the command was not run"), "{busy:?}");
+    let busy = bench.run_on(&url, &["--no-wait", "--permits=1", "--of=2", "gpu", "--", "true"]).exits(75);
+    busy.says("too few permits are free; the command was not run");
     let shown = tenure(&["who", "--engine", &url, "gpu"]).finish().out;
     assert_eq!(shown.matches(" 1 of 2 ").count(), 2, "{shown}");
     assert!(!bench.file("c").exists(), "three at once");
@@ -74,13 +71,11 @@ fn of_three_jobs_for_two_permits_one_waits() {
         (&["--permits=3", "--of=2"], "3 permits of 2 cannot be taken"),
         (&["--shared"], "is used by permits"),
     ] {
-        let refused = bench.run_on(&url, &[words, &["gpu", "--", "true"]].concat()).end();
-        assert_eq!(refused.code(), 64, "{refused:?}");
-        assert!(refused.err.contains(why), "{refused:?}");
+        bench.run_on(&url, &[words, &["gpu", "--", "true"]].concat()).exits(64).says(why);
     }
     bench.write("stop", "");
     for run in first_two.into_iter().chain([third]) {
-        assert_eq!(run.end().code(), 0);
+        run.exits(0);
     }
     assert!(bench.file("c").exists());
 }
@@ -136,19 +131,18 @@ fn a_number_is_told_and_needs_permits() {
     let (_one, granted) = Piped::holding(&url, &["--permits=1", "--of=2", "--slot", "ids"]);
     assert_eq!((&granted["slot"], &granted["tokens"]["ids (slot 0)"]), (&json!(0), &granted["token"]));
     let script = "echo $TENURE_SLOT; echo \"$TENURE_TOKENS\" | grep -c \"^$TENURE_TOKEN ids (slot 1)\"";
-    let end = bench.sh_on(&url, &["--permits=1", "--of=2", "--slot", "ids"], script).end();
-    assert_eq!((end.code(), end.out.as_str()), (0, "1\n1\n"), "{end:?}");
+    let end = bench.sh_on(&url, &["--permits=1", "--of=2", "--slot", "ids"], script).exits(0);
+    end.prints("1\n1\n");
     let shown = tenure(&["who", "--engine", &url]).finish().out;
     assert!(shown.contains("ids (slot 0)") && !shown.contains("slot 1"), "{shown}");
     for words in
         [&["--slot"][..], &["--slot", "--shared"], &["--slot", "--once-per=1d"], &["--of=2", "--once-per=1d"]]
     {
-        let end = bench.run_on(&url, &[words, &["k", "--", "touch", "ran"]].concat()).end();
-        assert_eq!(end.code(), 64, "{words:?}: {end:?}");
+        bench.run_on(&url, &[words, &["k", "--", "touch", "ran"]].concat()).exits(64);
     }
     let session = format!("{}?hold=session&timeout=60s", bench.stores().postgres.url());
     let end = bench.run_on(&session, &["--permits=1", "--of=2", "--slot", "k", "--", "touch", "ran"]).end();
-    assert!(end.code() == 64 && end.err.contains("no permits"), "{end:?}");
+    end.exits(64).says("no permits");
     assert!(!bench.file("ran").exists());
 }
 
@@ -158,9 +152,8 @@ fn what_an_engine_cannot_do_is_wrong_usage_and_says_so() {
     let url = format!("{}?hold=session&timeout=60s", bench.stores().postgres.url());
     for (words, what) in [(&["--shared"][..], "no shared holds"), (&["--permits=1", "--of=2"], "no permits")]
     {
-        let end = bench.run_on(&url, &[words, &["k", "--", "touch", "ran"]].concat()).end();
-        assert_eq!(end.code(), 64, "{end:?}");
-        assert!(end.err.contains(what) && end.err.contains("the command was not run"), "{end:?}");
+        let end = bench.run_on(&url, &[words, &["k", "--", "touch", "ran"]].concat()).exits(64);
+        end.says(what).says("the command was not run");
     }
     assert!(!bench.file("ran").exists());
 }
@@ -179,8 +172,7 @@ fn several_keys_in_any_order_never_wait_in_a_circle() {
                     for _ in 0..rounds {
                         let script = "n=$(cat n); sleep 0.01; echo $((n + 1)) > n";
                         let words = ["--and", keys[1], "--and", keys[2], keys[0], "--", "sh", "-c", script];
-                        let end = bench.run_on(url, &words).end();
-                        assert_eq!((end.code(), end.err.as_str()), (0, ""), "{url}");
+                        bench.run_on(url, &words).exits(0).is_silent();
                     }
                 });
             }
@@ -195,8 +187,7 @@ fn the_command_knows_the_token_of_each_key() {
     let bench = Bench::new();
     let script = "echo $TENURE_KEY $TENURE_TOKEN; \
                   echo \"$TENURE_TOKENS\" | while read -r token key; do echo \"[$key] $token\"; done";
-    let end = bench.sh(&["--and", "a key", "--and", "k", "k"], script).end();
-    assert_eq!(end.code(), 0, "{end:?}");
+    let end = bench.sh(&["--and", "a key", "--and", "k", "k"], script).exits(0);
     let lines: Vec<_> = end.out.lines().collect();
     let [first, a, k] = lines[..] else { panic!("{lines:?}") };
     assert!(a.starts_with("[a key] ") && k.starts_with("[k] "), "{lines:?}");
@@ -233,8 +224,7 @@ fn losing_one_of_them_ends_the_command() {
     let run = bench.sh(&["--ttl", "9s", "--and", "l", "k"], script);
     let pid = bench.until_written("pid");
     bench.redis(&["DEL", "l"]);
-    let end = run.end();
-    assert_eq!(end.code(), 76, "{end:?}");
+    let end = run.exits(76);
     assert!(end.err.contains("lost \"l\"") && !runs(&pid), "{end:?}");
     assert_eq!(bench.traces(), [""; 0], "the other key is released");
 }
@@ -248,16 +238,15 @@ fn a_stopped_tenure_keeps_no_job_past_the_validity_of_any_key() {
     bench.until_written("held");
     let script = "trap '' TERM; echo $$ > pid; while :; do sleep 0.2; done";
     let run = bench.sh_on(&url, &["--ttl", "10s", "--and", "b", "a"], script);
-    assert_eq!(holder.end().code(), 0);
+    holder.exits(0);
     let pid = bench.until_written("pid");
     let look = format!("kill -0 {pid} && echo it still runs");
     let waiters = ["a", "b"].map(|key| bench.sh(&[key], &look));
     run.stop_at_rest();
     for waiter in waiters {
-        let end = waiter.end();
-        assert_eq!((end.code(), end.out.as_str()), (1, ""), "{end:?}");
+        waiter.exits(1).prints("");
     }
-    assert_eq!(run.end_by(Signal::CONT).code(), 76);
+    run.end_by(Signal::CONT).exits(76);
 }
 
 /// The keys acquired before the contended one have used up part of their terms. That must not delay the command.
@@ -273,7 +262,7 @@ fn the_command_starts_as_soon_as_the_last_key_is_there() {
     let [free, started] = ["free", "started"].map(|name| bench.until_written(name).parse::<u64>().unwrap());
     let took = Duration::from_nanos(started - free);
     assert!(took < promised(Duration::from_secs(1)), "{took:?}");
-    assert_eq!(holder.end().code(), 0);
+    holder.exits(0);
 }
 
 #[test]

@@ -86,8 +86,7 @@ fn a_job_runs_once_a_day_by_the_days_of_its_zone() {
             (&["--daily-at=2am"], "\"2am\" is no time of day; write one such as 02:00"),
             (&["--daily-at=02:00", "--tz="], "a value is required for '--tz <ZONE>'"),
         ] {
-            let end = run(words);
-            assert!(end.code() == 64 && end.err.contains(why) && end.out.is_empty(), "{end:?}");
+            run(words).exits(64).says(why).prints("");
         }
     }
 }
@@ -103,15 +102,13 @@ fn a_run_that_was_killed_has_failed_and_is_run_again_if_that_is_said() {
         let run = job(&[]);
         let pid = bench.until_written("pid");
         is_skipped(&job(&[]).end(), "and is under way");
-        let late = answered(|| job(&["--retry-failed", "--wait=300ms"]).end());
-        assert_eq!(late.code(), 75, "{late:?}");
+        answered(|| job(&["--retry-failed", "--wait=300ms"]).end()).exits(75);
 
         let guard = guard_of(&run);
         run.signal(Signal::KILL);
         until("the job is gone", || !runs(&pid) && !runs(&guard));
         bench.write("quick", "");
-        let again = job(&["--retry-failed"]).end();
-        assert!(again.code() == 0 && !again.err.contains("skipped"), "{url}: {again:?}");
+        job(&["--retry-failed"]).exits(0).omits("skipped");
         assert_ne!(bench.until_written("pid"), pid);
         is_skipped(&job(&["--retry-failed"]).end(), "and went well");
         bench.remove(&["quick", "pid"]);
@@ -124,19 +121,16 @@ fn the_end_of_the_command_is_the_end_of_the_run() {
     let url = bench.sqlite();
     let job = |script: &str| bench.sh_on(&url, &["--once-per", "1h", "--retry-failed", "job"], script).end();
     for (script, code) in [("exit 3", 3), ("kill -9 $$", 137), ("exec /nowhere/at/all", 127)] {
-        assert_eq!(job(script).code(), code);
+        job(script).exits(code);
         assert_eq!(last_run(&url, "job")["state"], "failed", "{script}");
     }
     let other = bench.run_on(&url, &["-v", "--once-per", "1h", "--slack", "10m", "job", "--", "true"]).end();
     is_skipped(&other, "and failed");
-    assert_eq!(job("exit 0").code(), 0);
+    job("exit 0").exits(0);
     let last = last_run(&url, "job");
     assert_eq!((&last["state"], last["tick"].is_null()), (&"done".into(), true), "{last}");
     let table = tenure(&["who", "--engine", &url, "job"]).finish();
-    assert!(
-        table.out.contains("\n  the last run began ") && table.out.contains("s ago, by process "),
-        "{table:?}"
-    );
+    table.shows("\n  the last run began ").shows("s ago, by process ");
     assert!(table.out.ends_with(", and went well\n"), "{table:?}");
 }
 
@@ -160,14 +154,12 @@ fn nothing_is_said_of_what_is_no_failure() {
         assert_eq!((end.code(), end.err.as_str()), (0, ""), "{end:?}");
     }
     let holder = bench.holder(&["k"]);
-    let busy = bench.run(&["--no-wait", "--busy-code", "0", "k", "--", "true"]).end();
-    assert_eq!((busy.code(), busy.err.as_str()), (0, ""), "{busy:?}");
+    bench.run(&["--no-wait", "--busy-code", "0", "k", "--", "true"]).exits(0).is_silent();
     let late = answered(|| bench.run(&["--wait", "100ms", "--busy-code", "0", "k", "--", "true"]).end());
-    assert_eq!((late.code(), late.err.as_str()), (0, ""), "{late:?}");
+    late.exits(0).is_silent();
     // The reason why the command did not run is printed even with `--quiet`.
     for words in [&["--no-wait"][..], &["--no-wait", "--quiet"]] {
-        let busy = bench.run(&[words, &["k", "--", "true"]].concat()).end();
-        assert!(busy.code() == 75 && busy.err.contains("was not run"), "{busy:?}");
+        bench.run(&[words, &["k", "--", "true"]].concat()).exits(75).says("was not run");
     }
     drop(holder);
 }
@@ -185,10 +177,9 @@ fn quiet_keeps_notices_back() {
             "{end:?}"
         );
     }
-    let end = bench.run(&["-q", "--max-hold=100ms", "k", "--", "sleep", "600"]).end();
-    assert!(end.code() == 76 && end.err.contains("(--max-hold); the command is ended"), "{end:?}");
-    let end = bench.run(&["-q", "-v", "k", "--", "true"]).end();
-    assert!(end.code() == 64 && end.err.contains("cannot be used with"), "{end:?}");
+    let end = bench.run(&["-q", "--max-hold=100ms", "k", "--", "sleep", "600"]).exits(76);
+    end.says("(--max-hold); the command is ended");
+    bench.run(&["-q", "-v", "k", "--", "true"]).exits(64).says("cannot be used with");
 }
 
 /// These metrics allow an alert when a job has not run for a day.
@@ -234,7 +225,7 @@ fn a_lost_lock_is_a_failed_run() {
     let run = bench.sh(&["--ttl", "3s", "--once-per", "1h", "job"], script);
     bench.until_written("started");
     bench.redis(&["DEL", "job"]);
-    assert_eq!(run.end().code(), 76);
+    run.exits(76);
     assert_eq!(last_run(&bench.url(), "job")["state"], "failed");
 }
 
@@ -247,7 +238,7 @@ fn a_lock_is_held_for_as_long_as_is_said() {
     let other = bench.run(&["--no-wait", "job", "--", "true"]).end();
     let may_be_over = begun.elapsed() >= Duration::from_millis(1500);
     assert!(other.code() == 75 || other.code() == 0 && may_be_over, "{other:?}");
-    assert_eq!(run.end().code(), 3);
+    run.exits(3);
     assert!(begun.elapsed() >= Duration::from_millis(1500), "{:?}", begun.elapsed());
     assert!(!bench.is_held("job"));
 
@@ -265,8 +256,7 @@ fn a_lock_is_held_for_as_long_as_is_said() {
             "a signal" => run.signal(Signal::TERM),
             _ => drop(bench.redis(&["DEL", "job"])),
         }
-        let end = run.end();
-        assert_eq!(end.code(), 0, "{ends}: {end:?}");
+        let end = run.exits(0);
         assert_eq!(end.err.contains("after the command had ended"), ends == "a loss", "{end:?}");
         assert_eq!(last_run(&bench.url(), "job")["state"], "done");
     }
@@ -283,9 +273,7 @@ fn what_makes_no_sense_is_refused() {
         (&["--tick="], "has 1 to 256 bytes"),
         (&["--max-hold=1s", "--hold-at-least=2s"], "--max-hold is shorter"),
     ] {
-        let end = bench.run_on(&url, &[words, &["job", "--", "touch", "ran"]].concat()).end();
-        assert_eq!(end.code(), 64, "{end:?}");
-        assert!(end.err.contains(why), "{end:?}");
+        bench.run_on(&url, &[words, &["job", "--", "touch", "ran"]].concat()).exits(64).says(why);
     }
     assert!(!bench.file("ran").exists());
 }
@@ -297,9 +285,9 @@ fn what_cannot_start_is_no_run() {
     let run = |program: &str| bench.run_on(&bench.url(), &["--once-per=1d", "job", "--", program]).end();
     let text = bench.file("text");
     std::fs::write(&text, "true").unwrap();
-    assert_eq!(run("nigthly").code(), 127);
-    assert_eq!(run(text.to_str().unwrap()).code(), 126);
-    assert_eq!(run("true").code(), 0);
+    run("nigthly").exits(127);
+    run(text.to_str().unwrap()).exits(126);
+    run("true").exits(0);
     tenure(&["who", "--engine", &bench.url(), "job"]).finish().shows("went well");
 }
 
@@ -308,8 +296,7 @@ fn a_tick_that_was_too_high_is_taken_back() {
     let bench = Bench::new();
     let run = |words: &[&str]| bench.run(&[&["--tick"], words, &["k", "--", "echo", "ran"]].concat()).end();
     assert_eq!(run(&["4200"]).out, "ran\n");
-    let skipped = run(&["43"]);
-    assert!(skipped.out.is_empty() && skipped.err.contains("--rewind"), "{skipped:?}");
+    run(&["43"]).prints("").says("--rewind");
     for (words, out) in [(&["43", "--rewind"][..], "ran\n"), (&["43", "--rewind"], ""), (&["44"], "ran\n")] {
         assert_eq!(run(words).out, out, "{words:?}");
     }

@@ -79,13 +79,12 @@ fn try_all(table: &[(&str, &str, Outcome)], (tls, plain): (u16, u16), database: 
         };
         if !advice.is_empty() {
             let end = first_commands(&url);
+            end.omits("w=").omits("pw");
             assert!([64, 69].contains(&end.code()) && end.err.lines().count() == 1, "{provider}: {end:?}");
             assert!(advice.iter().all(|fix| end.err.contains(fix)), "{provider}: {end:?}");
-            assert!(!end.err.contains("w=") && !end.err.contains("pw"), "{provider}: {end:?}");
         }
         for url in working {
-            let end = first_commands(&url);
-            assert_eq!(end.code(), 0, "{provider}, {url}: {end:?}");
+            first_commands(&url).exits(0);
         }
     }
 }

@@ -92,8 +92,7 @@ fn each_command_does_on_three_machines_what_the_page_says() {
             continue;
         }
         for machine in machines {
-            let end = machine.end();
-            assert_eq!((end.code(), end.err.as_str()), (0, ""), "{command}");
+            machine.exits(0).is_silent();
         }
         let ran = match command.rsplit([' ', '/']).next().unwrap() {
             "deploy" => vec!["deploy"; 3],
@@ -127,7 +126,7 @@ fn units_and_yaml_are_ones() {
         bench.write(&name, block);
         let end =
             verify("/usr/bin/python3", &["-c", "import sys, yaml; yaml.safe_load(open(sys.argv[1]))", &name]);
-        assert!(end.code() == 0, "{block}{end:?}");
+        end.exits(0);
     }
     let is_missing = !Path::new("/usr/bin/systemd-analyze").exists();
     if !can_run(is_missing.then(|| "systemd-analyze is missing".to_owned())) {
@@ -138,7 +137,6 @@ fn units_and_yaml_are_ones() {
         bench.write(name, unit.replace(PROGRAMS, &programs(&bench)));
     }
     for name in ["nightly.timer", "nightly.service", "deploy.service"] {
-        let end = verify("systemd-analyze", &["verify", "--man=no", &format!("./{name}")]);
-        assert!(end.code() == 0 && !end.err.contains(name), "{end:?}");
+        verify("systemd-analyze", &["verify", "--man=no", &format!("./{name}")]).exits(0).omits(name);
     }
 }

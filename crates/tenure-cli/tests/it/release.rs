@@ -12,17 +12,16 @@ use crate::support::{Bench, Launch, tenure, until};
 
 #[test]
 fn without_force_it_explains() {
-    let end = tenure(&["release", "--engine", "memory:", "k"]).finish();
-    assert_eq!((end.code(), end.out.as_str()), (64, ""));
-    assert!(end.err.contains("only the holder releases a lock") && end.err.contains("--force"), "{end:?}");
+    let end = tenure(&["release", "--engine", "memory:", "k"]).exits(64);
+    end.prints("").says("only the holder releases a lock").says("--force");
 }
 
 #[test]
 fn a_release_that_finds_nothing_says_so() {
     let bench = Bench::new();
     for url in urls(&bench) {
-        let end = tenure(&["release", "--force", "--engine", &url, "k"]).finish();
-        assert_eq!((end.code(), end.out.as_str()), (1, ""));
+        let end = tenure(&["release", "--force", "--engine", &url, "k"]).exits(1);
+        end.prints("");
         assert!(end.err.starts_with("tenure: no client holds \"k\" on "), "{end:?}");
     }
 }
@@ -37,15 +36,13 @@ fn a_run_loses_its_lock_and_the_next_token_is_greater() {
         let mut waiter = Piped::hold(&url, &[&name]);
         waiter.event("waiting");
 
-        let end = tenure(&["release", "--force", "--engine", &url, &name]).finish();
-        assert_eq!(end.code(), 0, "{end:?}");
+        let end = tenure(&["release", "--force", "--engine", &url, &name]).exits(0);
+        end.says("within a third of its term");
         assert!(end.out.starts_with(&format!("released {name:?}, held by process ")), "{end:?}");
         assert_eq!(end.out.lines().count(), 1);
-        assert!(end.err.contains("within a third of its term"), "{end:?}");
         let next: u64 = waiter.until_event("granted")["token"].as_str().unwrap().parse().unwrap();
         assert!(next > token);
-        let end = run.end();
-        assert_eq!(end.code(), 76, "{end:?}");
+        run.exits(76);
         waiter.close_input();
         waiter.event("released");
     };
@@ -62,9 +59,8 @@ fn a_run_loses_its_lock_and_the_next_token_is_greater() {
 fn a_holder_that_is_not_ours_is_left_alone() {
     let bench = Bench::new();
     bench.redis(&["SET", "k", "go-program", "PX", "3600000"]);
-    let end = tenure(&["release", "--force", "--engine", &bench.url(), "k"]).finish();
-    assert_eq!((end.code(), end.out.as_str()), (69, ""), "{end:?}");
-    assert!(end.err.contains("delete \"k\" in the store by hand"), "{end:?}");
+    let end = tenure(&["release", "--force", "--engine", &bench.url(), "k"]).exits(69);
+    end.prints("").says("delete \"k\" in the store by hand");
     assert_eq!(bench.redis(&["GET", "k"]).text().as_deref(), Some("go-program"));
 }
 

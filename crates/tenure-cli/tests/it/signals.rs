@@ -19,8 +19,7 @@ fn each_signal_is_passed_on_and_the_lock_released_after_the_childs_end() {
         let run = bench.sh(&["k"], "ulimit -c 0; echo > started; exec sleep 600");
         bench.until_written("started");
         bench.remove(&["started"]);
-        let end = run.end_by(signal);
-        assert_eq!(end.code(), code, "{name}: {}", end.err);
+        run.end_by(signal).exits(code);
         assert_eq!(bench.traces(), [""; 0], "{name}");
     }
 }
@@ -35,7 +34,7 @@ fn the_lock_is_held_until_a_child_that_takes_its_time_has_ended() {
     bench.until_written("told");
     assert!(bench.is_held("k"), "still held");
     bench.write("go", "");
-    assert_eq!(run.end().code(), 5);
+    run.exits(5);
     assert!(bench.file("done").exists());
     assert_eq!(bench.traces(), [""; 0]);
 }
@@ -46,7 +45,7 @@ fn the_whole_group_gets_the_signal() {
     let script = "sh -c 'trap \"echo > grandchild; exit\" TERM; echo > started; for i in $(seq 1200); do sleep 0.2; done' & wait $!; wait";
     let run = bench.sh(&["--ttl=1h", "--grace=10m", "k"], script);
     bench.until_written("started");
-    assert_eq!(run.end_by(Signal::TERM).code(), 143);
+    run.end_by(Signal::TERM).exits(143);
     bench.until_written("grandchild");
 }
 
@@ -58,7 +57,7 @@ fn a_child_that_was_stopped_gets_the_signal_too() {
     let pid = bench.until_written("started");
     let stat = format!("/proc/{pid}/stat");
     until("it is stopped", || std::fs::read_to_string(&stat).is_ok_and(|stat| stat.contains(") T ")));
-    assert_eq!(run.end_by(Signal::INT).code(), 130);
+    run.end_by(Signal::INT).exits(130);
     assert_eq!(bench.traces(), [""; 0]);
 }
 
@@ -70,12 +69,11 @@ fn an_interrupt_while_waiting_leaves_the_queue() {
     for (signal, code) in [(Signal::INT, 130), (Signal::TERM, 143), (Signal::HUP, 129)] {
         let waiter = bench.run(&["k", "--", "touch", "ran"]);
         until("it waits", || bench.traces().len() > alone);
-        let end = waiter.end_by(signal);
-        assert_eq!(end.code(), code, "{}", end.err);
+        waiter.end_by(signal).exits(code);
         assert_eq!(bench.traces().len(), alone, "it left the queue: {:?}", bench.traces());
     }
     assert!(holder.is_running());
-    assert_eq!(holder.end_by(Signal::TERM).code(), 143);
+    holder.end_by(Signal::TERM).exits(143);
     assert_eq!(bench.traces(), [""; 0], "nothing is left");
     assert!(!bench.file("ran").exists());
 }
@@ -89,7 +87,7 @@ fn an_interrupt_while_connecting_ends_it_at_once() {
     waiter.until_it_catches_signals();
     std::thread::sleep(Duration::from_millis(200));
     let interrupted = Instant::now();
-    assert_eq!(waiter.end_by(Signal::INT).code(), 130);
+    waiter.end_by(Signal::INT).exits(130);
     assert!(interrupted.elapsed() < promised(Duration::from_secs(1)), "{:?}", interrupted.elapsed());
     bench.server.resume().unwrap();
 }
@@ -109,6 +107,5 @@ fn a_signal_that_was_ignored_stays_ignored() {
     run.signal(Signal::HUP);
     run.signal(Signal::INT);
     bench.write("go", "");
-    let end = run.end();
-    assert_eq!(end.code(), 3, "{}", end.err);
+    run.exits(3);
 }

@@ -8,8 +8,8 @@ use crate::support::{Bench, Launch, tenure};
 
 #[test]
 fn engines_are_listed_with_their_promises() {
-    let end = tenure(&["engines", "--json"]).finish();
-    assert_eq!((end.code(), end.err.as_str()), (0, ""));
+    let end = tenure(&["engines", "--json"]).exits(0);
+    end.is_silent();
     let rows = end.rows();
     let find = |name: &str| rows.iter().find(|row| row["name"] == name).unwrap();
     let memory = json!({ "v": 1, "name": "memory", "urls": ["memory:"],
@@ -36,37 +36,33 @@ fn every_command_has_examples() {
     let names =
         "run elect observe hold who release init prune fence engines completions torture judge doctor";
     for name in names.split(' ') {
-        assert!(help.out.contains(&format!("\n  {name} ")), "{}", help.out);
-        let end = tenure(&[name, "--help"]).finish();
-        assert_eq!(end.code(), 0);
-        assert!(end.out.contains(&format!("Examples:\n  tenure {name}")), "{}", end.out);
+        help.shows(&format!("\n  {name} "));
+        tenure(&[name, "--help"]).exits(0).shows(&format!("Examples:\n  tenure {name}"));
     }
 }
 
 #[test]
 fn completions_are_ones_that_bash_takes() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
-        let end = tenure(&["completions", shell]).finish();
-        assert_eq!(end.code(), 0, "{end:?}");
+        let end = tenure(&["completions", shell]).exits(0);
         for option in ["starts-with", "once-per", "retry-failed", "permits", "and", "observe"] {
-            assert!(end.out.contains(option), "{shell} lacks {option}");
+            end.shows(option);
         }
     }
     let bench = Bench::new();
     bench.write("tenure.bash", tenure(&["completions", "bash"]).finish().out);
     let script = "source tenure.bash; COMP_WORDS=(tenure rel); COMP_CWORD=1; _tenure tenure rel tenure; echo \"$COMPREPLY\"";
     let end = Command::new("bash").args(["--norc", "-c", script]).current_dir(bench.file(".")).finish();
-    assert_eq!(end.out, "release\n", "{end:?}");
-    assert_eq!(tenure(&["completions", "tcl"]).finish().code(), 64);
+    end.prints("release\n");
+    tenure(&["completions", "tcl"]).exits(64);
 }
 
 #[test]
 fn manual_pages_are_of_the_same_definitions() {
     let bench = Bench::new();
-    let page = tenure(&["man"]).finish();
-    assert!(page.out.contains(".TH tenure 1"), "{}", page.out);
+    tenure(&["man"]).finish().shows(".TH tenure 1");
     let folder = bench.file(".");
-    assert_eq!(tenure(&["man", "--dir", folder.to_str().unwrap()]).finish().code(), 0);
+    tenure(&["man", "--dir", folder.to_str().unwrap()]).exits(0);
     for (name, option) in [
         ("hold", "renewals"),
         ("hold", "permits"),
@@ -81,8 +77,7 @@ fn manual_pages_are_of_the_same_definitions() {
         let page = std::fs::read_to_string(bench.file(&format!("tenure-{name}.1"))).unwrap();
         assert!(page.contains(option), "{page}");
     }
-    let end = tenure(&["man", "--dir", "/nowhere"]).finish();
-    assert_eq!(end.code(), 69, "{end:?}");
+    tenure(&["man", "--dir", "/nowhere"]).exits(69);
 }
 
 /// No command of the runbook is a usage error.

@@ -32,7 +32,7 @@ fn another_user_is_told_at_once_all_that_is_missing() {
     }
     let folder = folder();
     let file = folder.path().join("locks");
-    assert_eq!(run(ROOT, &file, &["k", "--", "true"]).end().code(), 0);
+    run(ROOT, &file, &["k", "--", "true"]).exits(0);
     let end = run(OTHER, &file, &["k", "--", "true"]).end();
     let (file, folder) = (file.display(), folder.path().display());
     let all =
@@ -52,18 +52,17 @@ fn two_users_share_a_lock_as_the_page_says() {
     for line in lines {
         let line =
             line.replace("/var/lib/tenure", place.to_str().unwrap()).replace("jobs", &OTHER.to_string());
-        shell(&line).finish().exits(0);
+        shell(&line).exits(0);
     }
     let file = place.join("locks.sqlite");
     for (one, other) in [(ROOT, OTHER), (OTHER, ROOT)] {
         let holder = run(one, &file, &["-v", "--ttl=1h", "k", "--", "sleep", "600"]);
         holder.until_stderr_has("granted");
-        assert_eq!(run(other, &file, &["--no-wait", "k", "--", "true"]).end().code(), 75);
+        run(other, &file, &["--no-wait", "k", "--", "true"]).exits(75);
         let next = run(other, &file, &["--ttl=1h", "k", "--", "true"]);
         until_queued(&format!("sqlite:{}", file.display()), "k");
         // The other user's process detects the holder's death, too.
         holder.signal(Signal::KILL);
-        let next = next.end();
-        assert_eq!((next.code(), next.err.as_str()), (0, ""));
+        next.exits(0).is_silent();
     }
 }

@@ -15,17 +15,14 @@ fn a_held_lock_is_75_without_waiting_and_after_the_wait() {
 
     let begun = Instant::now();
     for words in [&["--no-wait"][..], &["--wait", "0"], &["--wait=0s"]] {
-        let end = bench.run(&[words, &["k", "--", "touch", "ran"]].concat()).end();
-        assert_eq!(end.code(), 75, "{}", end.err);
-        assert!(end.err.contains("\"k\""), "{}", end.err);
+        bench.run(&[words, &["k", "--", "touch", "ran"]].concat()).exits(75).says("\"k\"");
     }
     assert!(begun.elapsed() < promised(Duration::from_secs(5)));
 
     let begun = Instant::now();
-    let end = answered(|| bench.run(&["--wait", "400ms", "k", "--", "touch", "ran"]).end());
-    assert_eq!(end.code(), 75, "{}", end.err);
+    let end = answered(|| bench.run(&["--wait", "400ms", "k", "--", "touch", "ran"]).end()).exits(75);
+    end.says("not granted within 400ms");
     assert!(begun.elapsed() >= Duration::from_millis(400));
-    assert!(end.err.contains("not granted within 400ms"), "{}", end.err);
     assert!(!bench.file("ran").exists());
     assert!(holder.is_running());
 }
@@ -40,7 +37,7 @@ fn whoever_waits_for_long_is_told_for_whom() {
     // The message is due after 30 s, and shows the time that has really passed.
     let mut on_time = 30..promised(Duration::from_secs(31)).as_secs();
     assert!(on_time.any(|seconds| waiting.stderr_has(&format!("waiting {seconds}s for"))));
-    assert_eq!(holder.end_by(Signal::TERM).code(), 143);
+    holder.end_by(Signal::TERM).exits(143);
     let end = waiting.end();
     assert_eq!((end.code(), end.err.lines().count()), (0, 1), "{end:?}");
 }
@@ -54,9 +51,8 @@ fn a_lock_that_becomes_free_in_time_is_acquired() {
     let waiter = bench.run(&["--wait", "1h", "k", "--", "echo", "ran"]);
     until("it waits", || bench.traces().len() > 1);
     bench.write("go", "");
-    assert_eq!(holder.end().code(), 0);
-    let end = waiter.end();
-    assert_eq!((end.code(), end.out.as_str()), (0, "ran\n"), "{}", end.err);
+    holder.exits(0);
+    waiter.exits(0).prints("ran\n");
     assert!(begun.elapsed() < promised(Duration::from_secs(5)), "handed over, not after the term");
 }
 
@@ -64,8 +60,8 @@ fn a_lock_that_becomes_free_in_time_is_acquired() {
 fn other_keys_do_not_wait() {
     let bench = Bench::new();
     let _holder = bench.holder(&["k"]);
-    assert_eq!(bench.run(&["--no-wait", "k/1", "--", "true"]).end().code(), 0);
-    assert_eq!(bench.run(&["--no-wait", "K", "--", "true"]).end().code(), 0);
+    bench.run(&["--no-wait", "k/1", "--", "true"]).exits(0);
+    bench.run(&["--no-wait", "K", "--", "true"]).exits(0);
 }
 
 /// Five commands read a number, wait, and write it back plus one. Only one at a time keeps it right.
@@ -76,8 +72,7 @@ fn five_at_once_run_one_after_another() {
     let script = "n=$(cat n); sleep 0.05; echo $((n + 1)) > n; echo $TENURE_TOKEN >> tokens";
     let all: Vec<_> = (0..5).map(|_| bench.sh(&["--ttl", "1h", "k"], script)).collect();
     for one in all {
-        let end = one.end();
-        assert_eq!(end.code(), 0, "{}", end.err);
+        one.exits(0);
     }
     assert_eq!(bench.until_written("n"), "5");
     let tokens = bench.until_written("tokens");
@@ -106,7 +101,7 @@ fn the_command_starts_when_a_grant_that_was_handed_over_has_its_full_term() {
 
     proxy.hold(Direction::Request, true);
     let left = || bench.redis(&["PTTL", "k"]).int().unwrap();
-    assert_eq!(holder.end_by(Signal::TERM).code(), 143);
+    holder.end_by(Signal::TERM).exits(143);
     assert!((1..=3000).contains(&left()), "handed over with a short term: {}", left());
     std::thread::sleep(Duration::from_millis(300));
     assert!(!bench.file("started").exists(), "it did not wait for the full term");
@@ -115,7 +110,7 @@ fn the_command_starts_when_a_grant_that_was_handed_over_has_its_full_term() {
     bench.until_written("started");
     assert!(left() > 15_000, "{}", left());
     bench.write("go", "");
-    assert_eq!(waiter.end().code(), 0);
+    waiter.exits(0);
     assert_eq!(bench.traces(), [""; 0]);
 }
 
@@ -131,14 +126,13 @@ fn the_command_starts_when_a_short_grant_that_was_handed_over_has_been_prolonged
     // From here on the queue entry is not refreshed, so the grant's validity counts from a while ago.
     proxy.hold(Direction::Request, true);
     std::thread::sleep(Duration::from_millis(700));
-    assert_eq!(holder.end_by(Signal::TERM).code(), 143);
+    holder.end_by(Signal::TERM).exits(143);
     std::thread::sleep(Duration::from_millis(200));
     assert!(!bench.file("started").exists(), "it did not wait for the full term");
 
     proxy.hold(Direction::Request, false);
     bench.until_written("started");
-    let end = waiter.end();
-    assert_eq!(end.code(), 0, "{}", end.err);
+    waiter.exits(0);
     assert_eq!(bench.traces(), [""; 0]);
 }
 
@@ -149,8 +143,7 @@ fn a_queue_with_short_terms_is_served_in_full() {
     let script = "echo in >> log; sleep 0.2; echo out >> log";
     let all: Vec<_> = (0..5).map(|_| bench.sh(&["--ttl", "9s", "k"], script)).collect();
     for one in all {
-        let end = one.end();
-        assert_eq!(end.code(), 0, "{}", end.err);
+        one.exits(0);
     }
     assert_eq!(bench.until_written("log"), ["in\nout"; 5].join("\n"));
 }
@@ -165,10 +158,8 @@ fn a_grant_that_is_lost_before_its_full_term_starts_no_command() {
     until("it waits", || bench.traces().len() > 1);
 
     proxy.hold(Direction::Request, true);
-    assert_eq!(holder.end_by(Signal::TERM).code(), 143);
-    let end = waiter.end();
-    assert_eq!(end.code(), 76, "{}", end.err);
-    assert!(end.err.contains("the command was not run"), "{}", end.err);
+    holder.end_by(Signal::TERM).exits(143);
+    waiter.exits(76).says("the command was not run");
     assert!(!bench.file("started").exists());
 }
 

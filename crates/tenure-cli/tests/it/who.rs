@@ -11,7 +11,7 @@ use crate::support::{Bench, End, Launch, shell, tenure, until};
 
 #[track_caller]
 fn who(url: &str, words: &[&str]) -> End {
-    tenure(&["who", "--engine", url]).args(words).finish().exits(0)
+    tenure(&["who", "--engine", url]).args(words).exits(0)
 }
 
 #[test]
@@ -48,6 +48,7 @@ fn it_shows_who_holds_and_how_many_wait() {
         assert_eq!(held, wanted);
 
         let table = who(&url, &[]);
+        table.is_silent();
         let lines: Vec<&str> = table.out.lines().collect();
         assert_eq!(lines.len(), 3, "{table:?}");
         assert!(lines[0].starts_with("KEY           HOST"), "{table:?}");
@@ -56,13 +57,12 @@ fn it_shows_who_holds_and_how_many_wait() {
         assert!(lines[1].ends_with(&format!(" {waiting}")) && lines[2].ends_with(" 0"), "{table:?}");
         let column = lines[0].find("MODE").unwrap();
         assert!(lines[1..].iter().all(|line| line[column..].starts_with("exclusive")), "{table:?}");
-        assert_eq!(table.err, "");
 
         assert_eq!(who(&url, &["--json", "--starts-with", "jobs/n"]).rows().len(), 1);
         assert_eq!(who(&url, &["--json", "jobs/nightly"]).rows().len(), 1);
         let some = who(&url, &["--json", "--limit", "1"]);
+        some.says("only 1 keys are shown");
         assert_eq!(some.rows().len(), 1);
-        assert!(some.err.contains("only 1 keys are shown"), "{some:?}");
         drop(run);
     }
 }
@@ -72,7 +72,7 @@ fn nothing_held_is_said_and_no_failure() {
     let bench = Bench::new();
     for url in urls(&bench) {
         let end = who(&url, &[]);
-        assert_eq!(end.out, "");
+        end.prints("");
         assert!(end.err.starts_with("tenure: nothing is held on "), "{end:?}");
         assert!(who(&url, &["--starts-with", "x\u{7f}"]).err.contains("starts with $'x\\u007f'"));
         let free = who(&url, &["k"]);
@@ -87,25 +87,21 @@ fn the_names_in_the_store_are_shown_where_that_is_wanted() {
     let bench = Bench::new();
     let url = format!("{}&prefix=app:", bench.url());
     let (_hold, _) = Piped::holding(&url, &["k"]);
-    let table = who(&url, &["--physical"]);
-    assert!(table.out.contains("\n  kept as app:k\n  kept as app:tenure:{app:k}:queue\n"), "{table:?}");
+    who(&url, &["--physical"]).shows("\n  kept as app:k\n  kept as app:tenure:{app:k}:queue\n");
     let names = &who(&url, &["--physical", "--json"]).rows()[0]["physical"];
     assert_eq!(names[0], "app:k");
     assert_eq!(bench.redis(&["EXISTS", names[0].as_str().unwrap()]), Reply::Int(1));
-    let free = who(&url, &["--physical", "free"]);
-    assert!(free.out.contains("kept as app:free") && free.out.contains("nobody"), "{free:?}");
+    who(&url, &["--physical", "free"]).shows("kept as app:free").shows("nobody");
 }
 
 #[test]
 fn other_holders_are_shown_and_what_is_no_lock_is_69() {
     let bench = Bench::new();
     bench.redis(&["SET", "k", "go-program", "PX", "3600000"]);
-    let table = who(&bench.url(), &["k"]);
-    assert!(table.out.contains("(no client of Tenure's)"), "{table:?}");
+    who(&bench.url(), &["k"]).shows("(no client of Tenure's)");
     assert_eq!(who(&bench.url(), &["--json", "k"]).rows()[0]["holders"][0]["owner"], Value::Null);
     bench.redis(&["HSET", "h", "a", "b"]);
-    let end = tenure(&["who", "--engine", &bench.url(), "h"]).finish();
-    assert_eq!(end.code(), 69, "{end:?}");
+    tenure(&["who", "--engine", &bench.url(), "h"]).exits(69);
 }
 
 #[test]
@@ -115,8 +111,7 @@ fn what_a_terminal_would_act_upon_is_made_visible() {
     bench.redis(&["SET", "k\u{202e}", value, "PX", "3600000"]);
     let table = who(&bench.url(), &[]);
     assert!(table.out.contains("$'k\\u202e'") && !table.out.contains(['\u{1b}', '\u{202e}']), "{table:?}");
-    let end = tenure(&["release", "--force", "--engine", &bench.url(), "k\u{202e}"]).finish();
-    assert_eq!(end.code(), 0);
+    let end = tenure(&["release", "--force", "--engine", &bench.url(), "k\u{202e}"]).exits(0);
     assert!(!(end.out + &end.err).contains(['\u{1b}', '\u{202e}']));
 }
 
@@ -124,8 +119,8 @@ fn what_a_terminal_would_act_upon_is_made_visible() {
 fn a_pipe_that_is_closed_early_is_no_trouble() {
     let bench = Bench::new();
     let _holds: Vec<_> = (0..5).map(|n| Piped::holding(&bench.url(), &[&format!("k{n}")])).collect();
-    let end = shell("\"$0\" who --engine \"$1\" | head -1").arg(bench.url()).finish();
-    assert_eq!((end.code(), end.err.as_str()), (0, ""));
+    let end = shell("\"$0\" who --engine \"$1\" | head -1").arg(bench.url()).exits(0);
+    end.is_silent();
     assert!(end.out.starts_with("KEY"), "{end:?}");
     for words in [&["who", "--engine", &bench.url()][..], &["engines"], &["completions", "bash"]] {
         let mut early = Piped::tenure(words);
@@ -166,8 +161,7 @@ fn tells_every_change(url: &str) {
         hold.close_input();
         let free = watch.json();
         assert_eq!((&free["key"], &free["holders"]), (&json!("k"), &json!([])), "{url}: {free}");
-        let end = watch.end_by(Signal::INT);
-        assert_eq!((end.code(), end.out.as_str(), end.err.as_str()), (130, "", ""), "{url}");
+        watch.end_by(Signal::INT).exits(130).prints("").is_silent();
     }
 }
 
@@ -190,8 +184,7 @@ fn a_watch_ends_where_the_engine_does_not_answer() {
     let mut watch = Piped::tenure(&["who", "--watch", "--json", "--engine", &bench.bare_url(), "k"]);
     watch.json();
     bench.server.pause().unwrap();
-    let end = watch.end();
-    assert_eq!(end.code(), 69, "{end:?}");
+    let end = watch.exits(69);
     assert!(end.err.starts_with("tenure: look \"k\" on redis: "), "{end:?}");
     bench.server.resume().unwrap();
 }

@@ -108,8 +108,7 @@ fn a_file_is_measured_and_left_empty() {
     let file = folder.path().join("locks.sqlite");
     let url = format!("sqlite:{}", file.display());
     let is_clean = || {
-        let end = tenure(&["who", "--engine", &url, "--json"]).finish();
-        assert_eq!((end.code(), end.out.as_str()), (0, ""), "{}", end.err);
+        tenure(&["who", "--engine", &url, "--json"]).exits(0).prints("");
         let clients = std::fs::read_dir(folder.path().join("locks.sqlite.clients")).unwrap();
         assert_eq!(clients.count(), 0);
         let ours = |name: &str| !name.starts_with("locks.sqlite.tenure-bench");
@@ -126,7 +125,7 @@ fn a_file_is_measured_and_left_empty() {
     until("leases are held", || {
         tenure(&["who", "--engine", &url, "--json"]).finish().out.lines().count() > 100
     });
-    assert_eq!(running.end_by(Signal::INT).code(), 130);
+    running.end_by(Signal::INT).exits(130);
     is_clean();
 }
 
@@ -139,10 +138,8 @@ fn goals_are_told_with_what_was_measured() {
     assert_eq!(names(goal), "at_least kind measured met v what");
     assert_eq!(goal["at_least"], 500_000.0);
 
-    let end = tenure(&line).finish();
-    assert_eq!(end.code(), 0, "{}", end.err);
-    assert!(end.out.contains("Goals of the project"), "{}", end.out);
-    assert!(end.out.contains(">= 500,000"), "{}", end.out);
+    let end = tenure(&line).exits(0);
+    end.shows("Goals of the project").shows(">= 500,000");
     assert_eq!(end.err, "", "no progress without a terminal");
 }
 
@@ -151,11 +148,10 @@ fn a_table_a_page_and_charts() {
     let bench = Bench::new();
     let folder = bench.file("charts");
     let words = ["--quick", "--beside", "--only", "pairs,clients", "--plot", folder.to_str().unwrap()];
-    let end = tenure(&["bench", &bench.bare_url()]).args(words).finish();
-    assert_eq!(end.code(), 0, "{}", end.err);
+    let end = tenure(&["bench", &bench.bare_url()]).args(words).exits(0);
     assert!(end.out.starts_with("redis, connect_beside on one thread: 1 run of 100ms each"), "{}", end.out);
     for word in ["pairs/s", "/ replay", "16 tasks", "8 pollers, 1 ms", "most/fewest"] {
-        assert!(end.out.contains(word), "{word}: {}", end.out);
+        end.shows(word);
     }
     for (chart, title) in [
         ("pairs.svg", "Uncontended pairs/s"),
@@ -172,10 +168,8 @@ fn a_table_a_page_and_charts() {
         assert!(!text.contains("NaN") && !text.contains("inf"), "{text}");
     }
 
-    let end = tenure(&["bench", "memory:", "--quick", "--only", "one-key", "--markdown"]).finish();
-    assert_eq!(end.code(), 0, "{}", end.err);
-    assert!(end.out.contains("\n| 8 tasks | "), "{}", end.out);
-    assert!(end.out.contains("\n| --- | ---: |"), "{}", end.out);
+    let end = tenure(&["bench", "memory:", "--quick", "--only", "one-key", "--markdown"]).exits(0);
+    end.shows("\n| 8 tasks | ").shows("\n| --- | ---: |");
 }
 
 /// The signal arrives during each kind of measurement: held leases, a queue of waiters, raw requests.
@@ -194,8 +188,7 @@ fn an_interrupt_leaves_nothing_behind() {
         until(part, || all_keys(&bench).len() > 2);
         running.signal(signal);
         let begun = Instant::now();
-        let end = running.end();
-        assert_eq!(end.code(), code, "{part}: {}", end.err);
+        running.exits(code);
         assert_eq!(all_keys(&bench), [""; 0], "{part}");
         assert!(begun.elapsed() < Duration::from_secs(10), "{part}: {:?}", begun.elapsed());
     }
@@ -205,9 +198,7 @@ fn an_interrupt_leaves_nothing_behind() {
 fn it_ends_when_its_time_is_over() {
     let bench = Bench::new();
     let words = ["--only", "clients", "--span", "30s", "--max-time", "700ms"];
-    let end = tenure(&["bench", &bench.bare_url()]).args(words).finish();
-    assert_eq!(end.code(), 75, "{}", end.err);
-    assert!(end.err.contains("--max-time 700ms"), "{}", end.err);
+    tenure(&["bench", &bench.bare_url()]).args(words).exits(75).says("--max-time 700ms");
     assert_eq!(all_keys(&bench), [""; 0]);
 }
 
@@ -218,8 +209,7 @@ fn a_server_that_dies_meanwhile_is_told_of() {
     let running = tenure(&["bench", &bench.bare_url()]).args(words).launch();
     until("it measures", || all_keys(&bench).len() > 2);
     bench.server.kill();
-    let end = running.end();
-    assert_eq!(end.code(), 69, "{}", end.err);
+    let end = running.exits(69);
     assert!(end.err.starts_with("tenure: bench: "), "{}", end.err);
 }
 
@@ -234,10 +224,7 @@ fn what_is_no_engine_is_refused_with_a_reason() {
         (&["bench", "memory:", "--only", "nothing"], 64, "possible values"),
         (&["bench", "memory:", "--quick", "--only", "held", "--plot", "/proc/nowhere"], 69, "/proc/nowhere"),
     ] {
-        let end = tenure(words).finish();
-        assert_eq!(end.code(), code, "{words:?}: {}", end.err);
-        assert!(end.err.contains(reason), "{words:?}: {}", end.err);
-        assert!(!end.err.contains("secret") && end.out.is_empty(), "{words:?}: {}", end.err);
+        tenure(words).exits(code).says(reason).omits("secret").prints("");
     }
 }
 

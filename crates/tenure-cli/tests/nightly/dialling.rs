@@ -48,18 +48,15 @@ impl Files {
         for (command, ca) in
             [("init", "own.crt"), ("run k -- true", "own.der"), ("prune", "own.crt"), ("who", "own.windows")]
         {
-            let end = run(command, &format!("ca={ca}&cert=client.crt&key=client.key"));
-            assert_eq!(end.code(), 0, "{command}: {end:?}");
+            run(command, &format!("ca={ca}&cert=client.crt&key=client.key")).exits(0);
         }
-        let end = run("doctor", "verify=no&cert=client.crt&key=client.key");
-        assert!(end.out.contains("verify=no") && end.out.contains("version"), "{end:?}");
+        run("doctor", "verify=no&cert=client.crt&key=client.key").shows("verify=no").shows("version");
         for (more, way_out) in [
             ("ca=own.crt", "cert=PATH"),
             ("ca=own.crt&cert=stranger.crt&key=stranger.key", "cert=PATH"),
             ("ca=stranger.crt&cert=client.crt&key=client.key", "ca=PATH"),
         ] {
-            let end = run("run k -- true", more);
-            assert!(end.code() == 69 && end.err.contains(way_out), "{more}: {end:?}");
+            run("run k -- true", more).exits(69).says(way_out);
         }
     }
 }
@@ -140,7 +137,6 @@ fn a_name_whose_first_address_is_silent_is_reached_by_the_next() {
         let script = "mount --bind hosts /etc/hosts && $0 init && $0 prune && $0 run silent -- true";
         command.args(["-rm", "sh", "-c", script, env!("CARGO_BIN_EXE_tenure")]).current_dir(bench.file(""));
         command.env("TENURE_URL", url.replace("127.0.0.1", "localhost") + "?timeout=6s");
-        let end = command.finish();
-        assert_eq!(end.code(), 0, "{url}: {end:?}");
+        command.exits(0);
     }
 }

@@ -17,8 +17,7 @@ fn redis_of_several_servers() {
     assert_levels(&json, &[("sentinels", "ok"), ("replicas", "warning"), ("persistence", "note")]);
     assert_eq!(code, 1, "{json:#}");
     let replica = format!("redis://{}", watched.servers()[1].address());
-    let end = tenure(&["doctor", &replica]).finish();
-    assert_eq!(end.code(), 69, "{end:?}");
+    tenure(&["doctor", &replica]).exits(69);
 
     let bench = Bench::new();
     let stores = bench.stores();

@@ -14,7 +14,7 @@ use crate::support::{Bench, End, Launch, until, until_within};
 const MOVED_WITHIN: Duration = Duration::from_secs(600);
 
 fn run(example: &str, url: &str) -> String {
-    Command::new(folder().join(example)).arg(url).env_remove("TENURE_URL").finish().exits(0).out
+    Command::new(folder().join(example)).arg(url).env_remove("TENURE_URL").exits(0).out
 }
 
 /// The URLs of memory and of Redis, each with what the example prints there.

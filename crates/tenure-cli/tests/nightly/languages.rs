@@ -100,8 +100,8 @@ fn works_and_releases(language: &Language) {
     let bench = Bench::new();
     let mut tokens = Vec::new();
     for _ in 0..2 {
-        let end = example(language, &bench.bare_url(), "jobs/1", "1").finish();
-        assert_eq!((end.code(), end.err.as_str()), (0, ""), "{end:?}");
+        let end = example(language, &bench.bare_url(), "jobs/1", "1").exits(0);
+        end.is_silent();
         let lines: Vec<&str> = end.out.lines().collect();
         let [granted, "released"] = lines[..] else { panic!("{end:?}") };
         tokens.push(granted.strip_prefix("granted with token ").unwrap().parse::<u64>().unwrap());
@@ -114,11 +114,8 @@ fn stops_when_the_lock_is_lost(language: &Language) {
     let bench = Bench::new();
     let running = example(language, &bench.bare_url(), "k", "60").launch();
     bench.until_held("k", true);
-    let end = tenure(&["release", "--force", "--engine", &bench.bare_url(), "k"]).finish();
-    assert_eq!(end.code(), 0, "{end:?}");
-    let end = running.end();
-    assert_eq!(end.code(), 1, "{end:?}");
-    assert!(end.err.contains("lost"), "{end:?}");
+    tenure(&["release", "--force", "--engine", &bench.bare_url(), "k"]).exits(0);
+    running.exits(1).says("lost");
 }
 
 fn releases_when_it_is_killed(language: &Language) {
@@ -131,7 +128,5 @@ fn releases_when_it_is_killed(language: &Language) {
 }
 
 fn fails_without_an_engine(language: &Language) {
-    let end = example(language, "nosuch:", "k", "60").finish();
-    assert_eq!(end.code(), 1, "{end:?}");
-    assert!(end.err.contains("not acquired") && end.err.contains("no engine is known"), "{end:?}");
+    example(language, "nosuch:", "k", "60").exits(1).says("not acquired").says("no engine is known");
 }

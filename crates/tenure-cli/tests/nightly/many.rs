@@ -15,8 +15,7 @@ fn sixty_commands_on_one_key_of_a_database_each_get_their_turn() {
         let job = ["k", "--", "sh", "-c", "sleep 0.1; echo x >> ran"];
         let all: Vec<_> = (0..60).map(|_| bench.run_on(&url, &job)).collect();
         for one in all {
-            let end = one.end_within(HANG * 5);
-            assert_eq!(end.code(), 0, "{end:?}");
+            one.end_within(HANG * 5).exits(0);
         }
         assert_eq!(bench.until_written("ran").lines().count(), 60);
         bench.remove(&["ran"]);

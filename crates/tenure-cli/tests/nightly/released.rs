@@ -16,8 +16,7 @@ fn passes(script: &str, words: &[&str]) {
     let mut command = Command::new("bash");
     command.arg(Path::new(RELEASED).join(script)).args(words);
     command.env("TENURE", tenure).env("SECKILL", seckill);
-    let end = command.launch().end_within(Duration::from_secs(600));
-    assert_eq!(end.code(), 0, "{}{}", end.out, end.err);
+    command.launch().end_within(Duration::from_secs(600)).exits(0);
 }
 
 macro_rules! opens {

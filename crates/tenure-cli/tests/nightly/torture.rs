@@ -14,8 +14,7 @@ use crate::support::{Bench, Launch, Running, init, tenure, until};
 #[test]
 fn golden_json_of_a_run_that_holds() {
     let words = ["torture", "--local", "redis", "--for", "4s", "--kind", "mixed", "--seed", "1", "--json"];
-    let end = tenure(&words).finish();
-    assert_eq!(end.code(), 0, "{end:?}");
+    let end = tenure(&words).exits(0);
     let json = end.json();
     let names: Vec<&str> = json.as_object().unwrap().keys().map(String::as_str).collect();
     let expected = "again engine failed faults hand_over kind longest_wait_after_us sound told told_half_before_us told_least_before_us turns v \
@@ -53,8 +52,7 @@ fn holds_on(store: &str, seed: u32) {
     let seed = seed.to_string();
     let words =
         ["torture", "--local", store, "--for", &span, "--workers", "6", "--kind", "mixed", "--seed", &seed];
-    let end = tenure(&words).launch().end_within(Duration::from_secs(3600));
-    assert_eq!(end.code(), 0, "{}{}", end.out, end.err);
+    tenure(&words).launch().end_within(Duration::from_secs(3600)).exits(0);
 }
 
 /// The run removes its rows from the user's database, also if it is interrupted.
@@ -83,8 +81,7 @@ fn databases_are_left_without_its_rows() {
 fn killed_and_stopped_processes_lose_nothing_on_a_file() {
     let words =
         ["--local", "sqlite", "--for", "6s", "--workers", "6", "--faults", "pause,kill,clock", "--json"];
-    let end = tenure(&[&["torture", "--seed", "2"], &words[..]].concat()).finish();
-    assert_eq!(end.code(), 0, "{end:?}");
+    let end = tenure(&[&["torture", "--seed", "2"], &words[..]].concat()).exits(0);
     assert!(end.json()["writes_accepted"].as_u64().unwrap() > 100, "{}", end.out);
 }
 
@@ -103,10 +100,9 @@ fn without_a_fence_a_stopped_holder_destroys_what_others_wrote() {
     let end = (0..5).map(run).find(|end| end.code() != 0).expect("a lost write is found");
     assert_eq!((end.code(), &end.json()["violation"]["invariant"]), (1, &"no_stale_write".into()), "{end:?}");
     let page = bench.file("page.html");
-    let again = tenure(&["judge", file.to_str().unwrap(), "--report", page.to_str().unwrap()]).finish();
-    assert_eq!(again.code(), 1, "{again:?}");
+    let again = tenure(&["judge", file.to_str().unwrap(), "--report", page.to_str().unwrap()]).exits(1);
+    again.shows("NOT SOUND: no_stale_write does not hold");
     assert_shown(&page, "Not all that was promised held.", "no_stale_write does not hold");
-    assert!(again.out.contains("NOT SOUND: no_stale_write does not hold"), "{}", again.out);
     // The counter of tokens stays.
     assert_eq!(bench.traces(), [""; 0]);
 }
@@ -121,13 +117,8 @@ fn assert_shown(page: &Path, verdict: &str, text: &str) {
     let mut chromium = Command::new("chromium");
     chromium.args(["--headless", "--no-sandbox", "--disable-gpu", "--dump-dom"]);
     chromium.arg(format!("--user-data-dir={}", page.with_extension("profile").display()));
-    let end = chromium.arg(format!("file://{}", page.display())).finish();
-    assert_eq!(end.code(), 0, "{}", end.err);
-    assert!(
-        end.out.contains(&format!("<p class=\"verdict bad\">{verdict}</p>")) && end.out.contains(text),
-        "{}",
-        end.out
-    );
+    let end = chromium.arg(format!("file://{}", page.display())).exits(0);
+    end.shows(&format!("<p class=\"verdict bad\">{verdict}</p>")).shows(text);
     let drawn = end.out.split_once("data-drawn=\"").and_then(|(_, rest)| rest.split_once('"'));
     assert!(drawn.is_some_and(|(count, _)| count.parse::<u32>().is_ok_and(|count| count > 10)), "{drawn:?}");
 }
@@ -170,8 +161,7 @@ fn every_mistake_is_found_in_memory() {
         );
         assert!(json["violation"]["invariant"].is_string(), "{json}");
     }
-    let end = tenure(&["torture", "memory:", "--for", "2s"]).finish();
-    assert!(end.code() == 0 && end.out.contains("All that was promised held"), "{end:?}");
+    tenure(&["torture", "memory:", "--for", "2s"]).exits(0).shows("All that was promised held");
 }
 
 /// The same, with seeds that find it where time is real.
@@ -210,9 +200,8 @@ fn mistakes_are_found_on_redis() {
             tenure(&words).launch()
         };
         let runs: Vec<Running> = together.iter().map(begin).collect();
-        for (run, (name, _)) in runs.into_iter().zip(together) {
-            let end = run.end_within(Duration::from_secs(440));
-            assert_eq!(end.code(), 1, "{name}: {end:?}");
+        for run in runs {
+            run.end_within(Duration::from_secs(440)).exits(1);
         }
     }
 }
@@ -233,9 +222,7 @@ fn what_cannot_run_says_why() {
         (&["judge", "/does/not/exist"], 69, "/does/not/exist"),
     ];
     for (words, code, why) in table {
-        let end = tenure(words).finish();
-        assert_eq!(end.code(), code, "{end:?}");
-        assert!(end.err.contains(why) && !end.err.contains("secret"), "{}", end.err);
+        tenure(words).exits(code).says(why).omits("secret");
     }
 }
 
@@ -251,6 +238,6 @@ fn an_interrupt_leaves_nobody_behind() {
     // A server, eight workers, and a watchdog for each.
     until("all have begun", || mine(&parent).len() >= 18);
     let children = mine(&parent);
-    assert_eq!(run.end_by(Signal::INT).code(), 130);
+    run.end_by(Signal::INT).exits(130);
     until("all are gone", || children.iter().all(|child| !Path::new("/proc").join(child).exists()));
 }

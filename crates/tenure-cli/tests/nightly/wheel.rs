@@ -22,6 +22,5 @@ fn it_works_on_redis_and_postgres_below_gunicorn_and_celery() {
     shell.arg(package).arg(bench.apart(&bench.stores().postgres.url()));
     shell.env("REDIS_URL", bench.bare_url()).env("PYTHONDONTWRITEBYTECODE", "1").env_remove("TENURE_COMMAND");
     shell.current_dir(bench.file(""));
-    let end = shell.launch().end_within(HANG * 10);
-    assert!(end.code() == 0 && !end.err.contains("Ran 0 tests"), "{}{}", end.out, end.err);
+    shell.launch().end_within(HANG * 10).exits(0).omits("Ran 0 tests");
 }

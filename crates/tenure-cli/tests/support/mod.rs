@@ -133,7 +133,7 @@ impl Bench {
     /// are spawning, and cannot be executed meanwhile ("Text file busy").
     pub(crate) fn install(&self, name: &str, text: &str) {
         self.write("source", text);
-        Command::new("install").arg(self.file("source")).arg(self.file(name)).finish().exits(0);
+        Command::new("install").arg(self.file("source")).arg(self.file(name)).exits(0);
     }
 
     /// Starts `tenure run` with these arguments, in this test's folder.
@@ -207,7 +207,7 @@ pub(crate) fn shell(script: &str) -> Command {
 
 /// Makes a database ready for locks.
 pub(crate) fn init(url: &str) {
-    tenure(&["init", &patient(url)]).finish().exits(0);
+    tenure(&["init", &patient(url)]).exits(0);
 }
 
 /// A Redis server with these arguments.

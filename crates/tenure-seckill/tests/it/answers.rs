@@ -7,13 +7,12 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
-use tenure_seckill::books::Guard;
 use tenure_seckill::cache::{Cache, RedisCache, Taken};
 use tenure_testkit::patience::HANG;
 use tenure_testkit::server::RedisServer;
 
-use crate::support::served::{Served, free_port, until_ready};
-use crate::support::{Database, name, redis_url, tea, until};
+use crate::support::served::{Served, free_port, until, until_ready};
+use crate::support::{Database, buy, name, redis_url, tea, until};
 
 const LATE: i64 = 9_999_999_999_999;
 
@@ -164,7 +163,7 @@ fn seckill(words: &[&str], database: &str, cache: &str) -> Output {
 async fn s11_an_audit_gives_no_false_alarm_while_somebody_buys() {
     let (database, server) = (Database::sqlite(), RedisServer::start(Default::default()).unwrap());
     let url = redis_url(&server);
-    let books = database.selling(Guard::Decrement, 600_000, &[("tea", 5)]).await;
+    let books = database.selling(&[("tea", 5)]).await;
     let cache = RedisCache::connect(&url).await.unwrap();
     let id = name("s");
     let audit = || {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use tenure_seckill::books::{Books, BooksError, Bought, Guard, Item};
 use tenure_seckill::now_ms;
-use tenure_seckill::sale::State;
+use tenure_seckill::sale::{Sale, State};
 use tenure_testkit::patience::HANG;
 use tokio::time::timeout;
 
@@ -16,7 +16,7 @@ use crate::support::{Database, assert_sound, basket, buy, name, sale, tea, wish}
 async fn f1_f17_f30_many_want_few_units_and_none_is_sold_twice() {
     for database in Database::all() {
         for (guard, id) in [(Guard::Decrement, "by-decrement"), (Guard::Version, "by-version")] {
-            let (books, sale) = (database.books(guard).await, sale(id, 60_000));
+            let (books, sale) = (database.books(guard).await, sale(id));
             books.create(&sale, &basket(&[("tea", 5)]), "test").await.unwrap();
             let wishes: Vec<_> =
                 (0..40).map(|buyer| wish(id, &format!("b{buyer}"), "r", &[("tea", 1)])).collect();
@@ -36,7 +36,7 @@ async fn f1_f17_f30_many_want_few_units_and_none_is_sold_twice() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f4_f5_f10_a_request_has_one_order_and_a_buyer_one_live_one() {
     for database in Database::all() {
-        let (books, sale) = (database.books(Guard::Decrement).await, sale("s", 60_000));
+        let (books, sale) = (database.books(Guard::Decrement).await, sale("s"));
         books.create(&sale, &basket(&[("tea", 9), ("cup", 9)]), "test").await.unwrap();
         assert!(!books.create(&sale, &basket(&[("tea", 99)]), "test").await.unwrap(), "it is there");
         let first = wish("s", "ann", "r1", &[("tea", 2), ("cup", 1)]);
@@ -55,7 +55,7 @@ async fn f4_f5_f10_a_request_has_one_order_and_a_buyer_one_live_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f8_f9_f32_an_order_of_several_items_is_whole_or_not_at_all() {
     for database in Database::all() {
-        let books = database.selling(Guard::Decrement, 60_000, &[("a", 100), ("b", 100), ("c", 1)]).await;
+        let books = database.selling(&[("a", 100), ("b", 100), ("c", 1)]).await;
         let all = |buyer: u32| wish("s", &format!("b{buyer}"), "r", &[("c", 1), ("a", 2), ("b", 1)]);
         let wishes: Vec<_> = (0..12).map(all).collect();
         let bought = join_all(wishes.iter().map(|wish| buy(&books, wish))).await;
@@ -72,7 +72,7 @@ async fn f8_f9_f32_an_order_of_several_items_is_whole_or_not_at_all() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f6_f7_f29_units_come_back_once_and_late_money_takes_them_again_or_is_due_back() {
     for database in Database::all() {
-        let books = database.selling(Guard::Decrement, 600_000, &[("tea", 1)]).await;
+        let books = database.selling(&[("tea", 1)]).await;
         let buy = async |buyer: &str, request: &str| {
             let bought = books.buy(&wish("s", buyer, request, &[("tea", 1)]), None).await;
             match bought {
@@ -88,7 +88,8 @@ async fn f6_f7_f29_units_come_back_once_and_late_money_takes_them_again_or_is_du
         assert_eq!(books.pay(&order.number).await.unwrap().state, State::RefundDue, "it was resold");
         assert!(books.end(&other, State::Cancelled).await.unwrap());
 
-        assert!(books.change(&books.sale(&name("s")).await.unwrap(), &sale("s", 1)).await.unwrap());
+        let hasty = Sale { pay_within_ms: 1, ..sale("s") };
+        assert!(books.change(&books.sale(&name("s")).await.unwrap(), &hasty).await.unwrap());
         let late = buy("ann", "r2").await;
         tokio::time::sleep(Duration::from_millis(50)).await;
         assert_eq!(books.overdue(10).await.unwrap(), std::slice::from_ref(&late.number));
@@ -110,7 +111,7 @@ async fn f6_f7_f29_units_come_back_once_and_late_money_takes_them_again_or_is_du
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f14_who_acts_with_an_older_turn_is_refused() {
     for database in Database::all() {
-        let books = database.selling(Guard::Decrement, 60_000, &[("tea", 5)]).await;
+        let books = database.selling(&[("tea", 5)]).await;
         let bought = books.buy(&wish("s", "ann", "r1", &[("tea", 1)]), Some(8)).await;
         let Ok(Bought::New(order)) = bought else { panic!("{bought:?}") };
         books.end(&order, State::Cancelled).await.unwrap();
@@ -124,7 +125,11 @@ async fn f14_who_acts_with_an_older_turn_is_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f6_f7_payment_cancellation_and_time_out_race_for_an_order() {
     for database in Database::all() {
-        let books = database.selling(Guard::Decrement, 400, &[("tea", 24)]).await;
+        let books = database.books(Guard::Decrement).await;
+        books
+            .create(&Sale { pay_within_ms: 400, ..sale("s") }, &basket(&[("tea", 24)]), "test")
+            .await
+            .unwrap();
         let wishes: Vec<_> = (0..24).map(tea).collect();
         let bought = join_all(wishes.iter().map(|wish| buy(&books, wish))).await;
         let race = async |bought: Result<Bought, BooksError>| {
@@ -153,7 +158,8 @@ async fn f6_f7_payment_cancellation_and_time_out_race_for_an_order() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f16_who_loses_against_others_is_not_told_that_it_is_sold_out() {
     for database in Database::all() {
-        let books = database.selling(Guard::Version, 60_000, &[("tea", 100)]).await;
+        let books = database.books(Guard::Version).await;
+        books.create(&sale("s"), &basket(&[("tea", 100)]), "test").await.unwrap();
         let wishes: Vec<_> = (0..20).map(tea).collect();
         let mut left: Vec<_> = wishes.iter().collect();
         while !left.is_empty() {
@@ -172,7 +178,7 @@ async fn f16_who_loses_against_others_is_not_told_that_it_is_sold_out() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f24_f27_f31_without_its_ledger_nothing_changes() {
     for database in Database::production() {
-        let books = database.selling(Guard::Decrement, 60_000, &[("tea", 5)]).await;
+        let books = database.selling(&[("tea", 5)]).await;
         let bought = books.buy(&tea("ann"), None).await;
         let Ok(Bought::New(order)) = bought else { panic!("{bought:?}") };
         database.run("alter table seckill_ledger rename to elsewhere");
@@ -190,7 +196,7 @@ async fn f24_f27_f31_without_its_ledger_nothing_changes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_given_up_in_the_middle_harms_nobody_else() {
     for database in Database::all() {
-        let books = database.selling(Guard::Decrement, 60_000, &[("tea", 1000), ("cup", 1000)]).await;
+        let books = database.selling(&[("tea", 1000), ("cup", 1000)]).await;
         let wish = |buyer: &str| wish("s", buyer, "r", &[("tea", 2), ("cup", 1)]);
         for round in 0..4 {
             let hasty = async |buyer: usize| {
@@ -226,7 +232,7 @@ async fn what_is_given_up_in_the_middle_harms_nobody_else() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_audit_finds_what_is_wrong() {
     for database in Database::production() {
-        let books = database.selling(Guard::Decrement, 60_000, &[("tea", 5)]).await;
+        let books = database.selling(&[("tea", 5)]).await;
         books.buy(&wish("s", "ann", "r", &[("tea", 2)]), None).await.unwrap();
         assert_sound(&books, "s", 2, 1).await;
         for (harm, mends, found) in [
@@ -284,7 +290,7 @@ async fn a_database_that_answers_is_not_ready_before_it_has_its_tables() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn figures_are_those_of_the_books() {
     for database in Database::all() {
-        let books = database.selling(Guard::Decrement, 600_000, &[("cup", 1), ("tea", 999)]).await;
+        let books = database.selling(&[("cup", 1), ("tea", 999)]).await;
         // Another order is made if the last one has already left the counted period.
         let mut sold = 0;
         let figures = loop {

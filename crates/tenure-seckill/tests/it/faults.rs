@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tenure_seckill::books::{Books, Guard};
 use tenure_seckill::cache::Taken;
-use tenure_seckill::sale::State;
+use tenure_seckill::sale::{Sale, State};
 use tenure_seckill::service::{Layers, Refusal, Service};
 use tenure_seckill::turns::Turns;
 use tenure_seckill::{now_ms, reconcile};
@@ -15,8 +15,8 @@ use tenure_testkit::patience::HANG;
 use tenure_testkit::server::{Data, RedisServer};
 
 use crate::support::{
-    Database, HERE, assert_sound, basket, in_memory, layers, name, on_redis, sale, service, tea, until,
-    until_the_cache_agrees, wish,
+    Database, HERE, HOUR, assert_sound, basket, buy, in_memory, layers, name, on_redis, sale, service, tea,
+    until, until_the_cache_agrees, wish,
 };
 
 const NOW: Duration = Duration::ZERO;
@@ -27,7 +27,7 @@ async fn the_cache_stops_who_comes_too_late_and_learns_what_comes_back() {
     for cache in [in_memory(), on_redis(&server).await] {
         let database = Database::sqlite();
         let service = service(database.books(Guard::Decrement).await, cache, None);
-        service.create(&sale("s", 60_000), &basket(&[("tea", 3)])).await.unwrap();
+        service.create(&sale("s"), &basket(&[("tea", 3)])).await.unwrap();
         let buy = |buyer: usize| service.buy(tea(buyer), HERE);
         let bought = join_all((0..30).map(buy)).await;
         let orders: Vec<_> = bought.iter().flatten().collect();
@@ -63,7 +63,7 @@ async fn what_is_added_is_for_sale_at_once_and_once() {
     for cache in [in_memory(), on_redis(&server).await] {
         let database = Database::sqlite();
         let service = service(database.books(Guard::Decrement).await, cache.clone(), None);
-        let sale = sale("s", 60_000);
+        let sale = sale("s");
         service.create(&sale, &basket(&[("tea", 1)])).await.unwrap();
         let buy = |buyer: &str| service.buy(tea(buyer), HERE);
         assert_eq!(cache.take(&tea("dead")).await.unwrap(), Taken::Held);
@@ -92,7 +92,7 @@ async fn f12_f13_a_cache_that_forgets_or_is_away_sells_nothing_twice() {
 async fn forgets(database: &Database) {
     let server = RedisServer::start(Default::default()).unwrap();
     let service = service(database.books(Guard::Decrement).await, on_redis(&server).await, None);
-    service.create(&sale("s", 60_000), &basket(&[("tea", 6)])).await.unwrap();
+    service.create(&sale("s"), &basket(&[("tea", 6)])).await.unwrap();
     let buy = |buyer: usize| service.buy(tea(buyer), HERE);
     for buyer in 0..2 {
         buy(buyer).await.unwrap();
@@ -126,7 +126,7 @@ async fn forgets(database: &Database) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_database_that_is_away_is_told_as_what_it_is() {
     for database in Database::production() {
-        let books = database.selling(Guard::Decrement, 600_000, &[("tea", 2)]).await;
+        let books = database.selling(&[("tea", 2)]).await;
         let service =
             service(Books::later(&database.hasty_url(), Guard::Decrement, 2).unwrap(), in_memory(), None);
         let buy = |buyer: &str| service.buy(tea(buyer), HERE);
@@ -150,7 +150,7 @@ async fn f22_who_is_turned_away_leaves_the_units_to_others() {
     let database = Database::postgres();
     let books = database.books(Guard::Decrement).await;
     let service = Service::new(Layers { cache: Some(in_memory()), writers: (1, 2), ..layers(books) });
-    service.create(&sale("s", 60_000), &basket(&[("tea", 30)])).await.unwrap();
+    service.create(&sale("s"), &basket(&[("tea", 30)])).await.unwrap();
     let buy = |buyer: usize| service.buy(tea(buyer), HERE);
     let (mut orders, mut turned_away) = (0, 0);
     for round in 0..100 {
@@ -181,9 +181,8 @@ async fn f20_the_database_alone_is_as_exact() {
     for database in Database::all() {
         let books = database.books(Guard::Decrement).await;
         let service = Service::new(Layers { writers: (16, 100), ..layers(books) });
-        let mut early = sale("early", 60_000);
-        early.opens_at = now_ms() + 60_000;
-        for (sale, sold) in [(early, 0), (sale("s", 60_000), 2)] {
+        let early = Sale { opens_at: now_ms() + HOUR, closes_at: now_ms() + 2 * HOUR, ..sale("early") };
+        for (sale, sold) in [(early, 0), (sale("s"), 2)] {
             service.create(&sale, &basket(&[("tea", 2)])).await.unwrap();
             let buy = |buyer: usize| {
                 service.buy(wish(sale.id.as_str(), &format!("b{buyer}"), "r", &[("tea", 1)]), HERE)
@@ -206,7 +205,7 @@ async fn f15_without_turns_nobody_buys_twice_either() {
     let tenure = tenure::connect(format!("redis://{}", lock.address())).await.unwrap();
     let books = database.books(Guard::Decrement).await;
     let service = service(books, in_memory(), Some(Turns::new(tenure.clone())));
-    service.create(&sale("s", 60_000), &basket(&[("tea", 9)])).await.unwrap();
+    service.create(&sale("s"), &basket(&[("tea", 9)])).await.unwrap();
     let buy = |buyer: &str, request: &str| service.buy(wish("s", buyer, request, &[("tea", 1)]), HERE);
     let (one, other) = tokio::join!(buy("ann", "r1"), buy("ann", "r2"));
     assert!(one.is_ok() ^ other.is_ok(), "{one:?} {other:?}");
@@ -221,7 +220,7 @@ async fn f15_without_turns_nobody_buys_twice_either() {
 async fn f26_what_is_not_paid_in_time_is_for_sale_again() {
     let database = Database::sqlite();
     let service = service(database.books(Guard::Decrement).await, in_memory(), None);
-    service.create(&sale("s", 200), &basket(&[("tea", 1)])).await.unwrap();
+    service.create(&Sale { pay_within_ms: 200, ..sale("s") }, &basket(&[("tea", 1)])).await.unwrap();
     service.buy(tea("ann"), HERE).await.unwrap();
     assert_eq!(service.buy(tea("bob"), HERE).await, Err(Refusal::SoldOut));
     tokio::time::sleep(Duration::from_millis(250)).await;
@@ -235,7 +234,7 @@ async fn with_a_long_memory(database: &Database, turns: Option<Turns>) -> Servic
     let layers = layers(database.books(Guard::Decrement).await);
     let sold_out_for = Duration::from_secs(3600);
     let service = Service::new(Layers { cache: Some(in_memory()), sold_out_for, turns, ..layers });
-    service.create(&sale("s", 3_600_000), &basket(&[("tea", 1)])).await.unwrap();
+    service.create(&sale("s"), &basket(&[("tea", 1)])).await.unwrap();
     service
 }
 
@@ -289,7 +288,7 @@ async fn f18_the_unit_of_a_refused_request_is_for_sale_at_once() {
 async fn f28_repairs_in_the_middle_of_a_sale_do_no_harm() {
     let (server, database) = (RedisServer::start(Default::default()).unwrap(), Database::postgres());
     let service = service(database.books(Guard::Decrement).await, on_redis(&server).await, None);
-    service.create(&sale("s", 60_000), &basket(&[("tea", 40)])).await.unwrap();
+    service.create(&sale("s"), &basket(&[("tea", 40)])).await.unwrap();
     let is_over = Arc::new(AtomicBool::new(false));
     let repairing = {
         let (service, is_over) = (service.clone(), is_over.clone());
@@ -331,9 +330,8 @@ async fn f20_nobody_buys_before_a_sale_or_after_it() {
     for cache in [in_memory(), on_redis(&server).await] {
         let database = Database::sqlite();
         let service = service(database.books(Guard::Decrement).await, cache, None);
-        for (id, from, to) in [("early", 60_000, 120_000), ("late", -120_000, -60_000)] {
-            let mut sale = sale(id, 60_000);
-            (sale.opens_at, sale.closes_at) = (now_ms() + from, now_ms() + to);
+        for (id, from, to) in [("early", HOUR, 2 * HOUR), ("late", -120_000, -60_000)] {
+            let sale = Sale { opens_at: now_ms() + from, closes_at: now_ms() + to, ..sale(id) };
             service.create(&sale, &basket(&[("tea", 1)])).await.unwrap();
             let refused = service.buy(wish(id, "ann", "r", &[("tea", 1)]), HERE).await;
             assert_eq!(refused, Err(Refusal::Closed));

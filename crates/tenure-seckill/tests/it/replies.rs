@@ -7,7 +7,7 @@ use tenure_testkit::proxy::{Direction, Message, Proxy, Resp, Verdict};
 use tenure_testkit::server::RedisServer;
 
 use crate::support::{
-    Database, HERE, assert_sound, basket, in_memory, sale, service, tea, until, until_the_cache_agrees,
+    Database, HERE, assert_sound, basket, buy, in_memory, sale, service, tea, until, until_the_cache_agrees,
 };
 
 /// Swallows all replies on the first connection whose request contains `text`.
@@ -30,7 +30,7 @@ async fn f10_an_order_of_which_nobody_heard_is_found_by_the_same_request() {
     for database in Database::production() {
         let (proxy, url) = database.proxy();
         let service = service(Books::open(&url, Guard::Decrement, 4).await.unwrap(), in_memory(), None);
-        service.create(&sale("s", 60_000), &basket(&[("tea", 2)])).await.unwrap();
+        service.create(&sale("s"), &basket(&[("tea", 2)])).await.unwrap();
         proxy.rule(swallow("COMMIT"));
         let buy = |buyer: &str| service.buy(tea(buyer), HERE);
         assert!(matches!(buy("ann").await, Err(Refusal::Busy(_))), "it cannot know");
@@ -49,7 +49,7 @@ async fn f10_units_that_the_cache_took_without_a_word_are_not_lost() {
     let proxy = Proxy::start(server.address(), Resp).unwrap();
     let cache = RedisCache::connect(&format!("redis://{}", proxy.address())).await.unwrap();
     let service = service(database.books(Guard::Decrement).await, std::sync::Arc::new(cache), None);
-    service.create(&sale("s", 60_000), &basket(&[("tea", 3)])).await.unwrap();
+    service.create(&sale("s"), &basket(&[("tea", 3)])).await.unwrap();
     let buy = |buyer: &str| service.buy(tea(buyer), HERE);
     buy("ann").await.unwrap();
     proxy.rule(swallow("EVALSHA"));

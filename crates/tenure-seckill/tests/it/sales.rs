@@ -24,7 +24,7 @@ async fn bought(books: &Books, buyer: &str) -> Order {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn s12_late_money_takes_the_units_of_a_cancelled_order_again() {
     for database in Database::all() {
-        let books = database.selling(Guard::Decrement, 600_000, &[("tea", 1)]).await;
+        let books = database.selling(&[("tea", 1)]).await;
         let order = bought(&books, "ann").await;
         assert!(books.end(&order, State::Cancelled).await.unwrap());
         assert_eq!(books.pay(&order.number).await.unwrap().state, State::Paid, "the unit was free");
@@ -48,7 +48,7 @@ async fn s8_a_sale_is_closed_goes_on_and_gives_stock_back() {
         Database::all().into_iter().zip([in_memory(), on_redis(&server).await, in_memory()])
     {
         let service = service(database.books(Guard::Decrement).await, cache.clone(), None);
-        let (sale, tea_) = (sale("s", 600_000), name("tea"));
+        let (sale, tea_) = (sale("s"), name("tea"));
         cache.forget(&sale.id).await.unwrap();
         service.create(&sale, &basket(&[("tea", 4)])).await.unwrap();
         let buy = |buyer: &str| service.buy(tea(buyer), HERE);
@@ -93,7 +93,7 @@ async fn s15_a_sale_is_removed_only_without_orders() {
     for database in Database::all() {
         let books = database.books(Guard::Decrement).await;
         for round in 0..5 {
-            books.create(&sale("s", 600_000), &basket(&[("tea", 4)]), "test").await.unwrap();
+            books.create(&sale("s"), &basket(&[("tea", 4)]), "test").await.unwrap();
             let wishes: Vec<_> = (0..4).map(tea).collect();
             let id = name("s");
             let (bought, removed) =
@@ -134,7 +134,7 @@ async fn of_several_servers_the_one_that_takes_writes_is_asked() {
         url.replace(&primary.address().to_string(), &format!("{},{}", standby.address(), primary.address()));
     assert_ne!(url, both);
     let books = Books::open(&both, Guard::Decrement, 4).await.unwrap();
-    books.create(&sale("s", 600_000), &basket(&[("tea", 9)]), "test").await.unwrap();
+    books.create(&sale("s"), &basket(&[("tea", 9)]), "test").await.unwrap();
     bought(&books, "ann").await;
     let following = {
         let books = books.clone();

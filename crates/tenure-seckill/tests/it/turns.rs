@@ -7,7 +7,7 @@ use tenure_seckill::turns::Turns;
 use tenure_testkit::harness::RedlockHarness;
 use tenure_testkit::server::{EtcdServer, RedisServer, ZookeeperServer};
 
-use crate::support::{Database, HERE, assert_sound, basket, in_memory, patient, sale, service, wish};
+use crate::support::{Database, HERE, assert_sound, basket, buy, in_memory, patient, sale, service, wish};
 
 /// Each buyer sends two requests at once: all units are sold, and each buyer has one at most.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -30,7 +30,7 @@ async fn f5_f23_with_turns_of_any_engine_all_is_sold_and_nobody_has_two() {
         let tenure = tenure::connect(url).await.unwrap();
         let (service, id) =
             (service(books.clone(), in_memory(), Some(Turns::new(tenure.clone()))), format!("s{number}"));
-        service.create(&sale(&id, 60_000), &basket(&[("tea", 3)])).await.unwrap();
+        service.create(&sale(&id), &basket(&[("tea", 3)])).await.unwrap();
         let buy = |buyer: usize, request: &str| {
             service.buy(wish(&id, &format!("b{buyer}"), request, &[("tea", 1)]), HERE)
         };

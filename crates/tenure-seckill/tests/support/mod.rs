@@ -22,6 +22,9 @@ use tenure_testkit::server::{Data, MariadbServer, PostgresServer, RedisServer};
 
 pub(crate) const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
+/// In milliseconds.
+pub(crate) const HOUR: i64 = 3_600_000;
+
 /// A database that lasts as long as the test.
 pub(crate) enum Database {
     Postgres(PostgresServer),
@@ -115,10 +118,10 @@ impl Database {
         Books::open(&self.url(), guard, 6).await.unwrap()
     }
 
-    /// Its books with a sale named `s`, in which an order can be paid for so many milliseconds.
-    pub(crate) async fn selling(&self, guard: Guard, pay_within_ms: i64, stock: &[(&str, u32)]) -> Books {
-        let books = self.books(guard).await;
-        books.create(&sale("s", pay_within_ms), &basket(stock), "test").await.unwrap();
+    /// Its books with a sale named `s`.
+    pub(crate) async fn selling(&self, stock: &[(&str, u32)]) -> Books {
+        let books = self.books(Guard::Decrement).await;
+        books.create(&sale("s"), &basket(stock), "test").await.unwrap();
         books
     }
 }
@@ -141,9 +144,10 @@ pub(crate) fn name(text: &str) -> Name {
     text.parse().unwrap()
 }
 
-pub(crate) fn sale(id: &str, pay_within_ms: i64) -> Sale {
-    let (opens_at, closes_at) = (now_ms() - 60_000, now_ms() + 3_600_000);
-    Sale { id: name(id), opens_at, closes_at, most_per_order: 10, pay_within_ms }
+/// A sale in which no order expires during a test.
+pub(crate) fn sale(id: &str) -> Sale {
+    let (opens_at, closes_at) = (now_ms() - HOUR, now_ms() + HOUR);
+    Sale { id: name(id), opens_at, closes_at, most_per_order: 10, pay_within_ms: HOUR }
 }
 
 pub(crate) fn basket(lines: &[(&str, u32)]) -> Basket {

@@ -9,10 +9,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tenure_seckill::cache::{Cache, RedisCache, Taken};
 use tenure_testkit::patience::HANG;
-use tenure_testkit::server::RedisServer;
 
 use crate::support::served::{Served, free_port, until, until_ready};
-use crate::support::{Database, buy, name, redis_url, tea, until};
+use crate::support::{Database, buy, name, redis, redis_url, tea, until};
 
 const LATE: i64 = 9_999_999_999_999;
 
@@ -124,7 +123,7 @@ fn s9_s13_the_operator_lists_orders_and_ends_them() {
 /// An incomplete request delays neither the shutdown nor the release of the office.
 #[test]
 fn s1_half_a_request_does_not_keep_it_from_ending() {
-    let (database, lock) = (Database::postgres(), RedisServer::start(Default::default()).unwrap());
+    let (database, lock) = (Database::postgres(), redis());
     let lock = redis_url(&lock);
     let more = ["--patience", "5", "--lock", &lock];
     let mut served = Served::start_at(free_port(), &database.url(), &lock, None, &more);
@@ -161,7 +160,7 @@ fn seckill(words: &[&str], database: &str, cache: &str) -> Output {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn s11_an_audit_gives_no_false_alarm_while_somebody_buys() {
-    let (database, server) = (Database::sqlite(), RedisServer::start(Default::default()).unwrap());
+    let (database, server) = (Database::sqlite(), redis());
     let url = redis_url(&server);
     let books = database.selling(&[("tea", 5)]).await;
     let cache = RedisCache::connect(&url).await.unwrap();

@@ -1,34 +1,35 @@
 //! The database alone: the numbers in the names are those of the faults in the design.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use tenure_seckill::books::{Books, BooksError, Bought, Guard, Item};
 use tenure_seckill::now_ms;
 use tenure_seckill::sale::{Sale, State};
-use tenure_testkit::patience::HANG;
 use tokio::time::timeout;
 
-use crate::support::{Database, assert_sound, basket, buy, name, sale, tea, wish};
+use crate::support::{Database, assert_sound, basket, buy, name, new_order, sale, tea, until, wish};
 
 /// Also for the choice of versions. MariaDB's transactions read what was true when they began (F17); stock is not read in them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f1_f17_f30_many_want_few_units_and_none_is_sold_twice() {
     for database in Database::all() {
         for (guard, id) in [(Guard::Decrement, "by-decrement"), (Guard::Version, "by-version")] {
-            let (books, sale) = (database.books(guard).await, sale(id));
+            let (books, sale) = (database.books_by(guard).await, sale(id));
             books.create(&sale, &basket(&[("tea", 5)]), "test").await.unwrap();
             let wishes: Vec<_> =
                 (0..40).map(|buyer| wish(id, &format!("b{buyer}"), "r", &[("tea", 1)])).collect();
-            let bought = join_all(wishes.iter().map(|wish| buy(&books, wish))).await;
-            let sold = bought.iter().filter(|bought| bought.is_ok()).count();
-            let contended =
-                bought.iter().filter(|bought| matches!(bought, Err(BooksError::Contended))).count();
-            let sold_out =
-                bought.iter().filter(|bought| matches!(bought, Err(BooksError::SoldOut(_)))).count();
-            assert_eq!(sold + contended + sold_out, 40, "{bought:?}");
+            let bought = join_all(wishes.iter().map(|wish| books.buy(wish, None))).await;
+            let (mut sold, mut contended) = (0, 0);
+            for one in &bought {
+                match one {
+                    Ok(_) => sold += 1,
+                    Err(BooksError::Contended) => contended += 1,
+                    Err(error) => assert!(matches!(error, BooksError::SoldOut(_)), "{bought:?}"),
+                }
+            }
             assert!(sold == 5 || (contended > 0 && sold < 5), "{}: {sold}", database.url());
-            assert_sound(&books, id, i64::try_from(sold).unwrap(), i64::try_from(sold).unwrap()).await;
+            assert_sound(&books, id, sold, sold).await;
         }
     }
 }
@@ -36,9 +37,8 @@ async fn f1_f17_f30_many_want_few_units_and_none_is_sold_twice() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f4_f5_f10_a_request_has_one_order_and_a_buyer_one_live_one() {
     for database in Database::all() {
-        let (books, sale) = (database.books(Guard::Decrement).await, sale("s"));
-        books.create(&sale, &basket(&[("tea", 9), ("cup", 9)]), "test").await.unwrap();
-        assert!(!books.create(&sale, &basket(&[("tea", 99)]), "test").await.unwrap(), "it is there");
+        let books = database.selling(&[("tea", 9), ("cup", 9)]).await;
+        assert!(!books.create(&sale("s"), &basket(&[("tea", 99)]), "test").await.unwrap(), "it is there");
         let first = wish("s", "ann", "r1", &[("tea", 2), ("cup", 1)]);
         let (one, other) = tokio::join!(books.buy(&first, None), books.buy(&first, None));
         let number = |bought: Bought| match bought {
@@ -58,7 +58,7 @@ async fn f8_f9_f32_an_order_of_several_items_is_whole_or_not_at_all() {
         let books = database.selling(&[("a", 100), ("b", 100), ("c", 1)]).await;
         let all = |buyer: u32| wish("s", &format!("b{buyer}"), "r", &[("c", 1), ("a", 2), ("b", 1)]);
         let wishes: Vec<_> = (0..12).map(all).collect();
-        let bought = join_all(wishes.iter().map(|wish| buy(&books, wish))).await;
+        let bought = join_all(wishes.iter().map(|wish| books.buy(wish, None))).await;
         assert_eq!(bought.iter().filter(|bought| bought.is_ok()).count(), 1, "{bought:?}");
         let truth = books.truth(&name("s")).await.unwrap();
         assert_eq!(truth.available.into_values().collect::<Vec<_>>(), [98, 99, 0]);
@@ -74,11 +74,7 @@ async fn f6_f7_f29_units_come_back_once_and_late_money_takes_them_again_or_is_du
     for database in Database::all() {
         let books = database.selling(&[("tea", 1)]).await;
         let buy = async |buyer: &str, request: &str| {
-            let bought = books.buy(&wish("s", buyer, request, &[("tea", 1)]), None).await;
-            match bought {
-                Ok(Bought::New(order)) => order,
-                other => panic!("{other:?}"),
-            }
+            new_order(books.buy(&wish("s", buyer, request, &[("tea", 1)]), None).await)
         };
         let order = buy("ann", "r1").await;
         assert!(!books.end(&order, State::Expired).await.unwrap(), "its time is not over");
@@ -112,8 +108,7 @@ async fn f6_f7_f29_units_come_back_once_and_late_money_takes_them_again_or_is_du
 async fn f14_who_acts_with_an_older_turn_is_refused() {
     for database in Database::all() {
         let books = database.selling(&[("tea", 5)]).await;
-        let bought = books.buy(&wish("s", "ann", "r1", &[("tea", 1)]), Some(8)).await;
-        let Ok(Bought::New(order)) = bought else { panic!("{bought:?}") };
+        let order = new_order(books.buy(&wish("s", "ann", "r1", &[("tea", 1)]), Some(8)).await);
         books.end(&order, State::Cancelled).await.unwrap();
         let stale = books.buy(&wish("s", "ann", "r2", &[("tea", 1)]), Some(7)).await;
         assert!(matches!(stale, Err(BooksError::Stale)), "{stale:?}");
@@ -125,15 +120,15 @@ async fn f14_who_acts_with_an_older_turn_is_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f6_f7_payment_cancellation_and_time_out_race_for_an_order() {
     for database in Database::all() {
-        let books = database.books(Guard::Decrement).await;
+        let books = database.books().await;
         books
             .create(&Sale { pay_within_ms: 400, ..sale("s") }, &basket(&[("tea", 24)]), "test")
             .await
             .unwrap();
         let wishes: Vec<_> = (0..24).map(tea).collect();
-        let bought = join_all(wishes.iter().map(|wish| buy(&books, wish))).await;
+        let bought = join_all(wishes.iter().map(|wish| books.buy(wish, None))).await;
         let race = async |bought: Result<Bought, BooksError>| {
-            let Ok(Bought::New(order) | Bought::Before(order)) = bought else { panic!("{bought:?}") };
+            let order = new_order(bought);
             // Some are paid just in time, some just too late.
             let early = u64::try_from(order.pay_until - now_ms()).unwrap_or(0);
             tokio::time::sleep(Duration::from_millis((early + rand::random_range(0..10)).saturating_sub(5)))
@@ -158,12 +153,12 @@ async fn f6_f7_payment_cancellation_and_time_out_race_for_an_order() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f16_who_loses_against_others_is_not_told_that_it_is_sold_out() {
     for database in Database::all() {
-        let books = database.books(Guard::Version).await;
+        let books = database.books_by(Guard::Version).await;
         books.create(&sale("s"), &basket(&[("tea", 100)]), "test").await.unwrap();
         let wishes: Vec<_> = (0..20).map(tea).collect();
         let mut left: Vec<_> = wishes.iter().collect();
         while !left.is_empty() {
-            let bought = join_all(left.iter().map(|wish| buy(&books, wish))).await;
+            let bought = join_all(left.iter().map(|wish| books.buy(wish, None))).await;
             for one in &bought {
                 assert!(matches!(one, Ok(_) | Err(BooksError::Contended)), "{one:?}");
             }
@@ -179,8 +174,7 @@ async fn f16_who_loses_against_others_is_not_told_that_it_is_sold_out() {
 async fn f24_f27_f31_without_its_ledger_nothing_changes() {
     for database in Database::production() {
         let books = database.selling(&[("tea", 5)]).await;
-        let bought = books.buy(&tea("ann"), None).await;
-        let Ok(Bought::New(order)) = bought else { panic!("{bought:?}") };
+        let order = new_order(books.buy(&tea("ann"), None).await);
         database.run("alter table seckill_ledger rename to elsewhere");
         let refused = books.buy(&tea("bob"), None).await;
         assert!(matches!(refused, Err(BooksError::Failed(_))), "{refused:?}");
@@ -208,20 +202,15 @@ async fn what_is_given_up_in_the_middle_harms_nobody_else() {
                 }
             };
             join_all((0..48).map(hasty)).await;
-            let bought = books.buy(&wish(&format!("patient-{round}")), None).await;
-            let Ok(Bought::New(order)) = bought else { panic!("{}: {bought:?}", database.url()) };
+            let order = new_order(books.buy(&wish(&format!("patient-{round}")), None).await);
             // On all connections there are.
             for seen in join_all((0..48).map(|_| books.order(&order.number))).await {
                 assert_eq!(seen.unwrap(), order, "{}, round {round}", database.url());
             }
             if matches!(database, Database::Postgres(_)) {
                 let left = "select count(*) from pg_stat_activity where state like 'idle in transaction%'";
-                let begun = Instant::now();
                 // Cancelled transactions are rolled back in the background.
-                while database.value(left).as_deref() != Some("0") {
-                    assert!(begun.elapsed() < HANG, "round {round}");
-                    tokio::time::sleep(Duration::from_millis(10)).await;
-                }
+                until("no transaction is open", async || database.value(left).as_deref() == Some("0")).await;
             }
         }
         assert_eq!(books.audit(&name("s")).await.unwrap(), [], "{}", database.url());
@@ -295,7 +284,7 @@ async fn figures_are_those_of_the_books() {
         let mut sold = 0;
         let figures = loop {
             sold += 1;
-            let (Bought::New(order) | Bought::Before(order)) = buy(&books, &tea(sold)).await.unwrap();
+            let order = new_order(books.buy(&tea(sold), None).await);
             if sold == 1 {
                 assert!(books.end(&order, State::Cancelled).await.unwrap());
             }

@@ -12,45 +12,37 @@ use tenure_seckill::service::{Layers, Refusal, Service};
 use tenure_seckill::turns::Turns;
 use tenure_seckill::{now_ms, reconcile};
 use tenure_testkit::patience::HANG;
-use tenure_testkit::server::{Data, RedisServer};
+use tenure_testkit::server::Data;
 
 use crate::support::{
-    Database, HERE, HOUR, assert_sound, basket, buy, in_memory, layers, name, on_redis, sale, service, tea,
-    until, until_the_cache_agrees, wish,
+    Database, HERE, HOUR, assert_sound, basket, buy, in_memory, name, on_redis, open, redis, sale, tea,
+    until, until_the_cache_agrees, wish, with_cache,
 };
 
 const NOW: Duration = Duration::ZERO;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cache_stops_who_comes_too_late_and_learns_what_comes_back() {
-    let server = RedisServer::start(Default::default()).unwrap();
+    let server = redis();
     for cache in [in_memory(), on_redis(&server).await] {
         let database = Database::sqlite();
-        let service = service(database.books(Guard::Decrement).await, cache, None);
-        service.create(&sale("s"), &basket(&[("tea", 3)])).await.unwrap();
-        let buy = |buyer: usize| service.buy(tea(buyer), HERE);
-        let bought = join_all((0..30).map(buy)).await;
+        let service = open(with_cache(database.books().await, cache), 3).await;
+        let bought = join_all((0..30).map(|buyer| buy(&service, buyer))).await;
         let orders: Vec<_> = bought.iter().flatten().collect();
         assert_eq!(orders.len(), 3, "{bought:?}");
-        assert_eq!(
-            bought.iter().filter(|bought| **bought == Err(Refusal::SoldOut)).count(),
-            27,
-            "{bought:?}"
-        );
-        let again = service.buy(tea(&orders[0].buyer), HERE).await;
+        let late = bought.iter().filter(|bought| **bought == Err(Refusal::SoldOut));
+        assert_eq!(late.count(), 27, "{bought:?}");
+        let again = buy(&service, &orders[0].buyer).await;
         assert_eq!(again.as_ref(), Ok(orders[0]), "the same request has the same order");
         let more = service.buy(wish("s", orders[0].buyer.as_str(), "r2", &[("tea", 1)]), HERE).await;
         assert!(matches!(more, Err(Refusal::AlreadyBought(_) | Refusal::SoldOut)), "{more:?}");
 
         service.cancel(&orders[1].number, &orders[1].buyer).await.unwrap();
         service.cancel(&orders[1].number, &orders[1].buyer).await.unwrap();
-        let gone = service.buy(tea(&orders[1].buyer), HERE).await.unwrap();
-        assert_eq!(
-            (&gone.number, gone.state),
-            (&orders[1].number, State::Cancelled),
-            "one request, one order"
-        );
-        assert!(buy(77).await.is_ok(), "what came back is for sale at once");
+        let gone = buy(&service, &orders[1].buyer).await.unwrap();
+        let cancelled = (&orders[1].number, State::Cancelled);
+        assert_eq!((&gone.number, gone.state), cancelled, "one request, one order");
+        assert!(buy(&service, 77).await.is_ok(), "what came back is for sale at once");
         assert_sound(service.books(), "s", 3, 3).await;
     }
 }
@@ -59,17 +51,15 @@ async fn the_cache_stops_who_comes_too_late_and_learns_what_comes_back() {
 /// count once, although the cache was filled with them before `add`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_added_is_for_sale_at_once_and_once() {
-    let server = RedisServer::start(Default::default()).unwrap();
+    let server = redis();
     for cache in [in_memory(), on_redis(&server).await] {
         let database = Database::sqlite();
-        let service = service(database.books(Guard::Decrement).await, cache.clone(), None);
-        let sale = sale("s");
-        service.create(&sale, &basket(&[("tea", 1)])).await.unwrap();
-        let buy = |buyer: &str| service.buy(tea(buyer), HERE);
+        let service = open(with_cache(database.books().await, cache.clone()), 1).await;
+        let sale = service.books().sale(&name("s")).await.unwrap();
         assert_eq!(cache.take(&tea("dead")).await.unwrap(), Taken::Held);
-        assert_eq!(buy("ann").await, Err(Refusal::SoldOut));
+        assert_eq!(buy(&service, "ann").await, Err(Refusal::SoldOut));
         assert!(service.restock(&sale.id, &name("tea"), 2, &name("more")).await.unwrap());
-        assert!(buy("ann").await.is_ok(), "it was added");
+        assert!(buy(&service, "ann").await.is_ok(), "it was added");
         assert!(!service.restock(&sale.id, &name("tea"), 2, &name("more")).await.unwrap());
 
         let filled = cache.filled(&sale.id).await.unwrap().unwrap();
@@ -90,25 +80,21 @@ async fn f12_f13_a_cache_that_forgets_or_is_away_sells_nothing_twice() {
 }
 
 async fn forgets(database: &Database) {
-    let server = RedisServer::start(Default::default()).unwrap();
-    let service = service(database.books(Guard::Decrement).await, on_redis(&server).await, None);
-    service.create(&sale("s"), &basket(&[("tea", 6)])).await.unwrap();
-    let buy = |buyer: usize| service.buy(tea(buyer), HERE);
+    let server = redis();
+    let service = open(with_cache(database.books().await, on_redis(&server).await), 6).await;
     for buyer in 0..2 {
-        buy(buyer).await.unwrap();
+        buy(&service, buyer).await.unwrap();
     }
     server.kill();
     server.restart(Data::Dropped).unwrap();
     let patiently = async |buyer: usize| {
-        let begun = std::time::Instant::now();
-        loop {
-            match buy(buyer).await {
-                Err(Refusal::Busy(_)) if begun.elapsed() < HANG => {
-                    tokio::time::sleep(Duration::from_millis(100)).await;
-                }
-                other => return other,
-            }
-        }
+        let mut bought = Err(Refusal::Unknown);
+        until("it is decided", async || {
+            bought = buy(&service, buyer).await;
+            !matches!(bought, Err(Refusal::Busy(_)))
+        })
+        .await;
+        bought
     };
     patiently(2).await.unwrap();
     assert!(patiently(0).await.is_ok(), "its request has an order, whatever the cache knows");
@@ -127,19 +113,18 @@ async fn forgets(database: &Database) {
 async fn a_database_that_is_away_is_told_as_what_it_is() {
     for database in Database::production() {
         let books = database.selling(&[("tea", 2)]).await;
-        let service =
-            service(Books::later(&database.hasty_url(), Guard::Decrement, 2).unwrap(), in_memory(), None);
-        let buy = |buyer: &str| service.buy(tea(buyer), HERE);
-        until("an order", async || buy("ann").await.is_ok()).await;
+        let hasty = Books::later(&database.hasty_url(), Guard::Decrement, 2).unwrap();
+        let service = Service::new(with_cache(hasty, in_memory()));
+        until("an order", async || buy(&service, "ann").await.is_ok()).await;
         database.kill();
         // The first failure shows that the unit is put back; then so many fail that the breaker refuses the last request.
-        let first = buy("bob").await;
-        let more = join_all((0..6).map(|_| buy("bob"))).await;
-        for refused in more.into_iter().chain([first, buy("bob").await]) {
+        let first = buy(&service, "bob").await;
+        let more = join_all((0..6).map(|_| buy(&service, "bob"))).await;
+        for refused in more.into_iter().chain([first, buy(&service, "bob").await]) {
             assert!(matches!(refused, Err(Refusal::Busy(_) | Refusal::Away(_))), "{refused:?}");
         }
         database.restart();
-        until("the same request gets its order", async || buy("bob").await.is_ok()).await;
+        until("the same request gets its order", async || buy(&service, "bob").await.is_ok()).await;
         assert_sound(&books, "s", 2, 2).await;
     }
 }
@@ -148,13 +133,11 @@ async fn a_database_that_is_away_is_told_as_what_it_is() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f22_who_is_turned_away_leaves_the_units_to_others() {
     let database = Database::postgres();
-    let books = database.books(Guard::Decrement).await;
-    let service = Service::new(Layers { cache: Some(in_memory()), writers: (1, 2), ..layers(books) });
-    service.create(&sale("s"), &basket(&[("tea", 30)])).await.unwrap();
-    let buy = |buyer: usize| service.buy(tea(buyer), HERE);
+    let books = database.books().await;
+    let service = open(Layers { cache: Some(in_memory()), writers: (1, 2), ..layers(books) }, 30).await;
     let (mut orders, mut turned_away) = (0, 0);
     for round in 0..100 {
-        for bought in join_all((0..10).map(|buyer| buy(round * 10 + buyer))).await {
+        for bought in join_all((0..10).map(|buyer| buy(&service, round * 10 + buyer))).await {
             match bought {
                 Ok(_) => orders += 1,
                 Err(Refusal::Overloaded(_)) => turned_away += 1,
@@ -179,7 +162,7 @@ async fn f22_who_is_turned_away_leaves_the_units_to_others() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f20_the_database_alone_is_as_exact() {
     for database in Database::all() {
-        let books = database.books(Guard::Decrement).await;
+        let books = database.books().await;
         let service = Service::new(Layers { writers: (16, 100), ..layers(books) });
         let early = Sale { opens_at: now_ms() + HOUR, closes_at: now_ms() + 2 * HOUR, ..sale("early") };
         for (sale, sold) in [(early, 0), (sale("s"), 2)] {
@@ -201,11 +184,10 @@ async fn f20_the_database_alone_is_as_exact() {
 /// The lock's server is killed in the middle: the database needs no turns to be exact.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f15_without_turns_nobody_buys_twice_either() {
-    let (lock, database) = (RedisServer::start(Default::default()).unwrap(), Database::mariadb());
+    let (lock, database) = (redis(), Database::mariadb());
     let tenure = tenure::connect(format!("redis://{}", lock.address())).await.unwrap();
-    let books = database.books(Guard::Decrement).await;
-    let service = service(books, in_memory(), Some(Turns::new(tenure.clone())));
-    service.create(&sale("s"), &basket(&[("tea", 9)])).await.unwrap();
+    let turns = Some(Turns::new(tenure.clone()));
+    let service = open(Layers { turns, ..with_cache(database.books().await, in_memory()) }, 9).await;
     let buy = |buyer: &str, request: &str| service.buy(wish("s", buyer, request, &[("tea", 1)]), HERE);
     let (one, other) = tokio::join!(buy("ann", "r1"), buy("ann", "r2"));
     assert!(one.is_ok() ^ other.is_ok(), "{one:?} {other:?}");
@@ -219,35 +201,32 @@ async fn f15_without_turns_nobody_buys_twice_either() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f26_what_is_not_paid_in_time_is_for_sale_again() {
     let database = Database::sqlite();
-    let service = service(database.books(Guard::Decrement).await, in_memory(), None);
+    let service = Service::new(with_cache(database.books().await, in_memory()));
     service.create(&Sale { pay_within_ms: 200, ..sale("s") }, &basket(&[("tea", 1)])).await.unwrap();
-    service.buy(tea("ann"), HERE).await.unwrap();
-    assert_eq!(service.buy(tea("bob"), HERE).await, Err(Refusal::SoldOut));
+    buy(&service, "ann").await.unwrap();
+    assert_eq!(buy(&service, "bob").await, Err(Refusal::SoldOut));
     tokio::time::sleep(Duration::from_millis(250)).await;
     reconcile::once(&service, NOW, true).await.unwrap();
-    service.buy(tea("bob"), HERE).await.unwrap();
+    buy(&service, "bob").await.unwrap();
     assert_sound(service.books(), "s", 1, 1).await;
 }
 
 /// A node that sells one unit, and remembers for an hour that it is sold out.
 async fn with_a_long_memory(database: &Database, turns: Option<Turns>) -> Service {
-    let layers = layers(database.books(Guard::Decrement).await);
-    let sold_out_for = Duration::from_secs(3600);
-    let service = Service::new(Layers { cache: Some(in_memory()), sold_out_for, turns, ..layers });
-    service.create(&sale("s"), &basket(&[("tea", 1)])).await.unwrap();
-    service
+    let layers = with_cache(database.books().await, in_memory());
+    open(Layers { sold_out_for: Duration::from_secs(3600), turns, ..layers }, 1).await
 }
 
 #[tokio::test]
 async fn f18_a_unit_that_a_repair_finds_is_for_sale_at_once() {
     let database = Database::sqlite();
     let service = with_a_long_memory(&database, None).await;
-    let order = service.buy(tea("ann"), HERE).await.unwrap();
-    assert_eq!(service.buy(tea("bob"), HERE).await, Err(Refusal::SoldOut));
+    let order = buy(&service, "ann").await.unwrap();
+    assert_eq!(buy(&service, "bob").await, Err(Refusal::SoldOut));
     // A cancellation that the cache has missed.
     assert!(service.books().end(&order, State::Cancelled).await.unwrap());
     reconcile::once(&service, HANG, true).await.unwrap();
-    service.buy(tea("bob"), HERE).await.unwrap();
+    buy(&service, "bob").await.unwrap();
 }
 
 #[tokio::test]
@@ -255,9 +234,9 @@ async fn f18_the_unit_of_an_abandoned_request_is_for_sale_at_once() {
     let database = Database::sqlite();
     let service = with_a_long_memory(&database, None).await;
     assert_eq!(service.cache().unwrap().take(&tea("ann")).await.unwrap(), Taken::Held);
-    assert_eq!(service.buy(tea("bob"), HERE).await, Err(Refusal::SoldOut));
+    assert_eq!(buy(&service, "bob").await, Err(Refusal::SoldOut));
     reconcile::once(&service, NOW, true).await.unwrap();
-    service.buy(tea("bob"), HERE).await.unwrap();
+    buy(&service, "bob").await.unwrap();
 }
 
 #[tokio::test]
@@ -271,24 +250,23 @@ async fn f18_the_unit_of_a_refused_request_is_for_sale_at_once() {
     let meanwhile = async {
         let known = async || service.cache().unwrap().known(&name("s")).await.unwrap().unwrap();
         until("ann's request has the unit", async || !known().await.open.is_empty()).await;
-        assert_eq!(service.buy(tea("bob"), HERE).await, Err(Refusal::SoldOut));
+        assert_eq!(buy(&service, "bob").await, Err(Refusal::SoldOut));
         drop(turn);
     };
-    match tokio::join!(service.buy(tea("ann"), HERE), meanwhile).0 {
+    match tokio::join!(buy(&service, "ann"), meanwhile).0 {
         Err(Refusal::AlreadyBought(_)) => {}
         // The machine stalled for longer than a request waits for its turn.
         Err(Refusal::Busy(_)) => reconcile::once(&service, NOW, true).await.unwrap(),
         other => panic!("{other:?}"),
     }
-    service.buy(tea("bob"), HERE).await.unwrap();
+    buy(&service, "bob").await.unwrap();
 }
 
 /// The reconciler runs repeatedly while many buy and cancel: it disturbs no request in flight.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f28_repairs_in_the_middle_of_a_sale_do_no_harm() {
-    let (server, database) = (RedisServer::start(Default::default()).unwrap(), Database::postgres());
-    let service = service(database.books(Guard::Decrement).await, on_redis(&server).await, None);
-    service.create(&sale("s"), &basket(&[("tea", 40)])).await.unwrap();
+    let (server, database) = (redis(), Database::postgres());
+    let service = open(with_cache(database.books().await, on_redis(&server).await), 40).await;
     let is_over = Arc::new(AtomicBool::new(false));
     let repairing = {
         let (service, is_over) = (service.clone(), is_over.clone());
@@ -298,22 +276,22 @@ async fn f28_repairs_in_the_middle_of_a_sale_do_no_harm() {
             }
         })
     };
-    let buy = async |buyer: usize| {
-        let order = service.buy(tea(buyer), HERE).await.ok()?;
-        if buyer.is_multiple_of(3) {
+    let visit = async |buyer: usize| {
+        if let Ok(order) = buy(&service, buyer).await
+            && buyer.is_multiple_of(3)
+        {
             service.cancel(&order.number, &order.buyer).await.unwrap();
         }
-        Some(order)
     };
     for group in 0..10 {
-        join_all((0..20).map(|buyer| buy(group * 20 + buyer))).await;
+        join_all((0..20).map(|buyer| visit(group * 20 + buyer))).await;
     }
     until("the cache agrees", async || service.cache_agrees(&name("s")).await == Ok(Some(true))).await;
     is_over.store(true, Ordering::SeqCst);
     repairing.await.unwrap();
     // Refusals that ask for a retry are retried.
     for buyer in 1000.. {
-        match service.buy(tea(buyer), HERE).await {
+        match buy(&service, buyer).await {
             Err(Refusal::SoldOut) => break,
             Ok(_) | Err(Refusal::Busy(_) | Refusal::Overloaded(_)) => {
                 assert!(buyer < 10_000, "it never ends")
@@ -326,10 +304,10 @@ async fn f28_repairs_in_the_middle_of_a_sale_do_no_harm() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f20_nobody_buys_before_a_sale_or_after_it() {
-    let server = RedisServer::start(Default::default()).unwrap();
+    let server = redis();
     for cache in [in_memory(), on_redis(&server).await] {
         let database = Database::sqlite();
-        let service = service(database.books(Guard::Decrement).await, cache, None);
+        let service = Service::new(with_cache(database.books().await, cache));
         for (id, from, to) in [("early", HOUR, 2 * HOUR), ("late", -120_000, -60_000)] {
             let sale = Sale { opens_at: now_ms() + from, closes_at: now_ms() + to, ..sale(id) };
             service.create(&sale, &basket(&[("tea", 1)])).await.unwrap();

@@ -7,14 +7,13 @@ use std::time::Instant;
 
 use metrics_exporter_prometheus::PrometheusBuilder;
 use serde_json::{Value, json};
-use tenure_seckill::books::Guard;
 use tenure_seckill::http::{App, Secrets, router, signed};
 use tenure_seckill::now_ms;
 use tenure_seckill::service::Service;
 use tenure_testkit::patience::HANG;
 
 use crate::support::served::Served;
-use crate::support::{Database, layers};
+use crate::support::{Database, buy, layers};
 
 const OPERATOR: &str = "authorization: Bearer boss";
 const METHODS: [&str; 5] = ["GET", "POST", "PUT", "PATCH", "DELETE"];
@@ -23,7 +22,7 @@ const METHODS: [&str; 5] = ["GET", "POST", "PUT", "PATCH", "DELETE"];
 async fn each_route_is_described_and_nothing_else() {
     let database = Database::sqlite();
     let served = Served::start(&database.url(), "none", None);
-    let service = Service::new(layers(database.books(Guard::Decrement).await));
+    let service = Service::new(layers(database.books().await));
     let metrics = PrometheusBuilder::new().build_recorder().handle();
     let router = router(App { service, secrets: Secrets { buyers: None, admin: None }, metrics });
     // The router shows its paths only in `Debug`, and the methods of each only in `Allow`.

@@ -9,15 +9,12 @@ use tenure_seckill::service::Refusal;
 use tenure_testkit::server::{PostgresOptions, PostgresServer, RedisOptions, RedisServer};
 
 use crate::support::{
-    Database, HERE, assert_sound, basket, buy, in_memory, name, on_redis, patient, sale, service, tea, until,
-    wish,
+    Database, HERE, assert_sound, basket, buy, in_memory, name, new_order, on_redis, open, patient, redis,
+    sale, tea, until, wish, with_cache,
 };
 
 async fn bought(books: &Books, buyer: &str) -> Order {
-    match buy(books, &tea(buyer)).await {
-        Ok(Bought::New(order) | Bought::Before(order)) => order,
-        other => panic!("{other:?}"),
-    }
+    new_order(books.buy(&tea(buyer), None).await)
 }
 
 /// A late payment for a cancelled order takes its units again, if they are left. The operator can still end a paid order.
@@ -43,22 +40,20 @@ async fn s12_late_money_takes_the_units_of_a_cancelled_order_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn s8_a_sale_is_closed_goes_on_and_gives_stock_back() {
-    let server = RedisServer::start(Default::default()).unwrap();
+    let server = redis();
     for (database, cache) in
         Database::all().into_iter().zip([in_memory(), on_redis(&server).await, in_memory()])
     {
-        let service = service(database.books(Guard::Decrement).await, cache.clone(), None);
-        let (sale, tea_) = (sale("s"), name("tea"));
-        cache.forget(&sale.id).await.unwrap();
-        service.create(&sale, &basket(&[("tea", 4)])).await.unwrap();
-        let buy = |buyer: &str| service.buy(tea(buyer), HERE);
-        buy("ann").await.unwrap();
+        cache.forget(&name("s")).await.unwrap();
+        let service = open(with_cache(database.books().await, cache.clone()), 4).await;
+        let sale = service.books().sale(&name("s")).await.unwrap();
+        buy(&service, "ann").await.unwrap();
         let closed = service.close(&sale.id).await.unwrap();
         assert!(closed.closes_at < sale.closes_at);
-        assert_eq!(buy("bob").await, Err(Refusal::Closed));
+        assert_eq!(buy(&service, "bob").await, Err(Refusal::Closed));
         let later = Terms { closes_at: Some(sale.closes_at), ..Terms::default() };
         assert_eq!(service.change(&sale.id, &later).await.unwrap(), sale);
-        buy("bob").await.unwrap();
+        buy(&service, "bob").await.unwrap();
         let wrong = Terms { closes_at: Some(1_796_119_200), ..Terms::default() };
         assert!(matches!(service.change(&sale.id, &wrong).await, Err(Refusal::Invalid(_))));
 
@@ -67,17 +62,15 @@ async fn s8_a_sale_is_closed_goes_on_and_gives_stock_back() {
         reconcile::once(&service, std::time::Duration::MAX, false).await.unwrap();
         assert_eq!(cache.known(&sale.id).await.unwrap().unwrap().hours, (sale.opens_at, sale.closes_at));
 
-        let back = |quantity: i64, request: &str| {
-            let request = name(request);
-            let (service, sale, tea) = (&service, &sale, &tea_);
-            async move { service.restock(&sale.id, tea, quantity, &request).await }
+        let back = async |quantity: i64, request: &str| {
+            service.restock(&sale.id, &name("tea"), quantity, &name(request)).await
         };
         assert_eq!(back(-3, "r1").await, Err(Refusal::SoldOut), "two are left");
         assert_eq!(back(-1, "r1").await, Ok(true));
         assert_eq!(back(-1, "r1").await, Ok(false), "once");
         assert_eq!(back(-2, "r1").await, Err(Refusal::Reused));
-        buy("eve").await.unwrap();
-        assert_eq!(buy("joe").await, Err(Refusal::SoldOut));
+        buy(&service, "eve").await.unwrap();
+        assert_eq!(buy(&service, "joe").await, Err(Refusal::SoldOut));
         let cup = wish("s", "joe", "r2", &[("cup", 1)]);
         assert_eq!(service.buy(cup.clone(), HERE).await, Err(Refusal::NoItem(name("cup"))));
         service.offer(&sale.id, &name("cup")).await.unwrap();
@@ -91,13 +84,13 @@ async fn s8_a_sale_is_closed_goes_on_and_gives_stock_back() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn s15_a_sale_is_removed_only_without_orders() {
     for database in Database::all() {
-        let books = database.books(Guard::Decrement).await;
+        let books = database.books().await;
         for round in 0..5 {
             books.create(&sale("s"), &basket(&[("tea", 4)]), "test").await.unwrap();
             let wishes: Vec<_> = (0..4).map(tea).collect();
             let id = name("s");
             let (bought, removed) =
-                tokio::join!(join_all(wishes.iter().map(|wish| buy(&books, wish))), books.remove(&id));
+                tokio::join!(join_all(wishes.iter().map(|wish| books.buy(wish, None))), books.remove(&id));
             let orders: Vec<Order> = bought
                 .into_iter()
                 .filter_map(|bought| match bought {
@@ -136,10 +129,8 @@ async fn of_several_servers_the_one_that_takes_writes_is_asked() {
     let books = Books::open(&both, Guard::Decrement, 4).await.unwrap();
     books.create(&sale("s"), &basket(&[("tea", 9)]), "test").await.unwrap();
     bought(&books, "ann").await;
-    let following = {
-        let books = books.clone();
-        tokio::spawn(async move { books.follow().await })
-    };
+    let follower = books.clone();
+    let following = tokio::spawn(async move { follower.follow().await });
     standby.catch_up(&primary).unwrap();
     primary.kill();
     standby.promote().unwrap();
@@ -154,17 +145,13 @@ async fn certificates_are_read_as_for_locks() {
     let server = PostgresServer::start(options).unwrap();
     let ca = format!("{}?sslmode=verify-full&ca={}", server.url(), server.certificate().display());
     for url in [ca, format!("{}?sslmode=verify-full&verify=no", server.url())] {
-        let books = Books::open(&patient(&url), Guard::Decrement, 2)
-            .await
-            .unwrap_or_else(|error| panic!("{url}: {error}"));
-        books.ping().await.unwrap();
+        let books = Books::open(&patient(&url), Guard::Decrement, 2).await;
+        books.unwrap_or_else(|error| panic!("{url}: {error}")).ping().await.unwrap();
     }
     let server = RedisServer::start(RedisOptions { tls: true, ..Default::default() }).unwrap();
     let url = format!("rediss://{}", server.tls_address().unwrap());
     let stranger = RedisCache::connect(&url).await.unwrap();
     assert!(stranger.ping().await.is_err(), "the server's certificate is not trusted");
-    let cache = RedisCache::connect(&format!("{url}?timeout=60s&ca={}", server.certificate().display()))
-        .await
-        .unwrap();
-    cache.ping().await.unwrap();
+    let trusting = format!("{url}?timeout=60s&ca={}", server.certificate().display());
+    RedisCache::connect(&trusting).await.unwrap().ping().await.unwrap();
 }

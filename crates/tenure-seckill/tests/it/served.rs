@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tenure_testkit::patience::HANG;
-use tenure_testkit::server::{PgBouncer, PostgresServer, RedisServer};
+use tenure_testkit::server::{PgBouncer, PostgresServer};
 
 use crate::support::served::{Served, free_port, until_ready};
-use crate::support::{Database, patient, redis_url};
+use crate::support::{Database, patient, redis, redis_url};
 
 /// Wherever a node dies, another takes over: nothing is sold twice or stays unsold, and the same request gets its order.
 #[test]
@@ -22,7 +22,7 @@ fn f2_f3_a_crash_in_the_middle_of_an_order_costs_nothing() {
 }
 
 fn crashes(database: fn() -> Database) {
-    let redis = RedisServer::start(Default::default()).unwrap();
+    let redis = redis();
     for (point, is_sold) in [("after-cache", false), ("before-commit", false), ("after-commit", true)] {
         let database = database();
         redis.raw(0).unwrap().demand(&["FLUSHALL"]).unwrap();
@@ -228,7 +228,7 @@ fn a_load_that_is_interrupted_or_refused_says_so_and_leaves_nothing() {
 /// The first would win an election, and knows nothing of the other's sale.
 #[test]
 fn a_node_with_books_of_its_own_keeps_nobody_from_repairing() {
-    let redis = RedisServer::start(Default::default()).unwrap();
+    let redis = redis();
     let (url, file, database) = (redis_url(&redis), Database::sqlite(), Database::postgres());
     let _stray = Served::start_at(free_port(), &file.url(), &url, None, &["--lock", &url]);
     let served = Served::start_at(free_port(), &database.url(), &url, None, &["--lock", &url]);

@@ -1,18 +1,17 @@
 //! Turns of buyers, by the locks of every engine.
 
 use futures_util::future::join_all;
-use tenure_seckill::books::Guard;
-use tenure_seckill::service::Refusal;
+use tenure_seckill::service::{Layers, Refusal, Service};
 use tenure_seckill::turns::Turns;
 use tenure_testkit::harness::RedlockHarness;
-use tenure_testkit::server::{EtcdServer, RedisServer, ZookeeperServer};
+use tenure_testkit::server::{EtcdServer, ZookeeperServer};
 
-use crate::support::{Database, HERE, assert_sound, basket, buy, in_memory, patient, sale, service, wish};
+use crate::support::{Database, HERE, assert_sound, basket, buy, in_memory, patient, redis, sale, wish};
 
 /// Each buyer sends two requests at once: all units are sold, and each buyer has one at most.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f5_f23_with_turns_of_any_engine_all_is_sold_and_nobody_has_two() {
-    let (redis, redlock) = (RedisServer::start(Default::default()).unwrap(), RedlockHarness::of(3));
+    let (redis, redlock) = (redis(), RedlockHarness::of(3));
     let etcd = EtcdServer::start(Default::default()).unwrap();
     let zookeeper = ZookeeperServer::start(Default::default()).unwrap();
     let (postgres, mariadb) = (Database::postgres(), Database::mariadb());
@@ -24,12 +23,12 @@ async fn f5_f23_with_turns_of_any_engine_all_is_sold_and_nobody_has_two() {
         postgres.hasty_url(),
         mariadb.hasty_url(),
     ];
-    let books = postgres.books(Guard::Decrement).await;
+    let books = postgres.books().await;
     for (number, url) in urls.map(patient).iter().enumerate() {
         tenure::init(url).await.unwrap();
         let tenure = tenure::connect(url).await.unwrap();
-        let (service, id) =
-            (service(books.clone(), in_memory(), Some(Turns::new(tenure.clone()))), format!("s{number}"));
+        let (turns, id) = (Some(Turns::new(tenure.clone())), format!("s{number}"));
+        let service = Service::new(Layers { turns, ..with_cache(books.clone(), in_memory()) });
         service.create(&sale(&id), &basket(&[("tea", 3)])).await.unwrap();
         let buy = |buyer: usize, request: &str| {
             service.buy(wish(&id, &format!("b{buyer}"), request, &[("tea", 1)]), HERE)
@@ -38,12 +37,10 @@ async fn f5_f23_with_turns_of_any_engine_all_is_sold_and_nobody_has_two() {
             join_all((0..10).map(async |buyer| tokio::join!(buy(buyer, "r1"), buy(buyer, "r2")))).await;
         let orders = bought.iter().map(|(one, other)| {
             assert!(one.is_err() || other.is_err(), "{url}: {one:?} {other:?}");
-            for refusal in [one, other].into_iter().filter_map(|one| one.as_ref().err()) {
-                assert!(
-                    matches!(refusal, Refusal::SoldOut | Refusal::AlreadyBought(_)),
-                    "{url}: {refusal:?}"
-                );
-            }
+            let mut refusals = [one, other].into_iter().filter_map(|one| one.as_ref().err());
+            let is_final =
+                |refusal: &Refusal| matches!(refusal, Refusal::SoldOut | Refusal::AlreadyBought(_));
+            assert!(refusals.all(is_final), "{url}: {one:?} {other:?}");
             usize::from(one.is_ok() || other.is_ok())
         });
         assert_eq!(orders.sum::<usize>(), 3, "{url}: {bought:?}");

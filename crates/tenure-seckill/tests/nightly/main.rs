@@ -4,15 +4,15 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use serde_json::Value;
-use tenure_testkit::server::{Data, RedisServer};
+use tenure_testkit::server::Data;
 
 #[path = "../support/mod.rs"]
 mod support;
 
 mod operator;
 
-use support::Database;
 use support::served::{Served, free_port};
+use support::{Database, redis};
 
 /// Two nodes sell to many, in parts. One dies at three points in the middle of orders and starts again each time, the cache loses all it
 /// knows, the lock's server dies and comes back without its data: all units are sold, none twice, and none is kept for ever.
@@ -25,8 +25,7 @@ fn many_buyers_while_everything_is_killed() {
 }
 
 fn sell_while_everything_is_killed(database: &Database, stock: u32, buyers: u32, rate: u32) {
-    let (cache, lock) =
-        (RedisServer::start(Default::default()).unwrap(), RedisServer::start(Default::default()).unwrap());
+    let (cache, lock) = (redis(), redis());
     let (db, counts) = (database.hasty_url(), format!("redis://{}", cache.address()));
     let lock_url = format!("redis://{}", lock.address());
     let turns = ["--lock", &lock_url, "--patience", "5"];

@@ -12,9 +12,9 @@ use std::time::Duration;
 use tenure_seckill::admission::{Admission, Rules};
 use tenure_seckill::books::{Books, BooksError, Bought, Guard};
 use tenure_seckill::cache::{Cache, MemoryCache, RedisCache};
-use tenure_seckill::sale::{Basket, Line, Name, Sale, Wish};
-use tenure_seckill::service::{Layers, Service};
-use tenure_seckill::turns::Turns;
+use tenure_seckill::sale::{Basket, Line, Name, Order, Sale, Wish};
+use tenure_seckill::service::{Layers, Refusal, Service};
+
 use tenure_seckill::{now_ms, reconcile};
 use tenure_testkit::patience::HANG;
 use tenure_testkit::proxy::{Opaque, Proxy};
@@ -45,8 +45,8 @@ macro_rules! server {
 
 impl Database {
     /// One of each kind.
-    pub(crate) fn all() -> Vec<Database> {
-        vec![Database::sqlite(), Database::postgres(), Database::mariadb()]
+    pub(crate) fn all() -> [Database; 3] {
+        [Database::sqlite(), Database::postgres(), Database::mariadb()]
     }
 
     pub(crate) fn sqlite() -> Database {
@@ -62,8 +62,8 @@ impl Database {
     }
 
     /// Those that are for production.
-    pub(crate) fn production() -> Vec<Database> {
-        vec![Database::postgres(), Database::mariadb()]
+    pub(crate) fn production() -> [Database; 2] {
+        [Database::postgres(), Database::mariadb()]
     }
 
     /// The URL with a long time limit, for a database that is not broken on purpose.
@@ -114,16 +114,24 @@ impl Database {
         server!(self, server => server.restart(Data::Kept).unwrap())
     }
 
-    pub(crate) async fn books(&self, guard: Guard) -> Books {
+    pub(crate) async fn books(&self) -> Books {
+        self.books_by(Guard::Decrement).await
+    }
+
+    pub(crate) async fn books_by(&self, guard: Guard) -> Books {
         Books::open(&self.url(), guard, 6).await.unwrap()
     }
 
     /// Its books with a sale named `s`.
     pub(crate) async fn selling(&self, stock: &[(&str, u32)]) -> Books {
-        let books = self.books(Guard::Decrement).await;
+        let books = self.books().await;
         books.create(&sale("s"), &basket(stock), "test").await.unwrap();
         books
     }
+}
+
+pub(crate) fn redis() -> RedisServer {
+    RedisServer::start(Default::default()).unwrap()
 }
 
 /// Where a server is not broken on purpose, a time limit would only judge the machine.
@@ -136,8 +144,16 @@ pub(crate) fn redis_url(server: &RedisServer) -> String {
     patient(format!("redis://{}", server.address()))
 }
 
-pub(crate) async fn buy(books: &Books, wish: &Wish) -> Result<Bought, BooksError> {
-    books.buy(wish, None).await
+/// Buys one unit of tea.
+pub(crate) async fn buy(service: &Service, buyer: impl Display) -> Result<Order, Refusal> {
+    service.buy(tea(buyer), HERE).await
+}
+
+/// The order that a purchase must have made.
+#[track_caller]
+pub(crate) fn new_order(bought: Result<Bought, BooksError>) -> Order {
+    let Ok(Bought::New(order)) = bought else { panic!("{bought:?}") };
+    order
 }
 
 pub(crate) fn name(text: &str) -> Name {
@@ -185,17 +201,19 @@ pub(crate) fn layers(books: Books) -> Layers {
     }
 }
 
-pub(crate) fn service(books: Books, cache: Arc<dyn Cache>, turns: Option<Turns>) -> Service {
-    let sold_out_for = Duration::from_millis(300);
-    Service::new(Layers { cache: Some(cache), sold_out_for, turns, ..layers(books) })
+pub(crate) fn with_cache(books: Books, cache: Arc<dyn Cache>) -> Layers {
+    Layers { cache: Some(cache), sold_out_for: Duration::from_millis(300), ..layers(books) }
 }
 
-pub(crate) async fn until<F: Future<Output = bool>>(what: &str, mut is_so: impl FnMut() -> F) {
-    let begun = std::time::Instant::now();
-    while !is_so().await {
-        assert!(begun.elapsed() < HANG, "in vain: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+/// A service that has opened the sale named `s`, with so many units of tea.
+pub(crate) async fn open(layers: Layers, units: u32) -> Service {
+    let service = Service::new(layers);
+    service.create(&sale("s"), &basket(&[("tea", units)])).await.unwrap();
+    service
+}
+
+pub(crate) async fn until(what: &str, is_so: impl AsyncFnMut() -> bool) {
+    tenure_testkit::patience::until(what, HANG, is_so).await;
 }
 
 /// Reconciles until the cache agrees with the database.

@@ -2,36 +2,31 @@
 
 use std::io::Write;
 use std::net::TcpStream;
-use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Output};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use tenure_seckill::cache::{Cache, RedisCache, Taken};
-use tenure_testkit::patience::HANG;
 
-use crate::support::served::{Served, free_port, until, until_ready};
-use crate::support::{Database, buy, name, redis, redis_url, tea, until};
+use crate::support::served::{
+    LATE, Served, assert_failed, free_port, items, new_sale, report, seckill, serve, wait_until,
+};
+use crate::support::{Database, name, redis, redis_url, tea};
 
-const LATE: i64 = 9_999_999_999_999;
-
-fn new(id: &str, items: &[(&str, u32)], closes_at: i64) -> String {
-    let stock: Vec<Value> =
-        items.iter().map(|(item, quantity)| json!({ "item": item, "quantity": quantity })).collect();
-    json!({ "id": id, "opens_at": 0, "closes_at": closes_at, "most_per_order": 5, "pay_within_ms": 600_000, "stock": stock })
-        .to_string()
+fn new(id: &str, stock: &[(&str, u32)], closes_at: i64) -> String {
+    new_sale(id, (0, closes_at), stock).to_string()
 }
 
 fn served() -> (Database, Served) {
     let database = Database::sqlite();
-    let served = Served::start(&database.url(), "memory", None);
+    let served = Served::start(&database.url(), "memory");
     (database, served)
 }
 
 #[test]
 fn s2_s7_s8_s10_s14_answers_tell_what_is() {
     let (_database, served) = served();
-    let create = |body: String| served.send("POST", "/sales", &[], &body).unwrap();
+    let create = |body: String| served.send("POST", "/sales", &[], &body);
     assert_eq!(create(new("s", &[("tea", 5)], LATE)).0, 201);
     assert_eq!(create(new("s", &[("tea", 5)], LATE)).0, 200, "the same again");
     for other in [new("s", &[("tea", 50)], LATE), new("s", &[("tea", 5)], LATE - 1)] {
@@ -49,11 +44,11 @@ fn s2_s7_s8_s10_s14_answers_tell_what_is() {
     let items: Vec<(&str, u32)> = items.iter().map(|item| (item.as_str(), 1)).collect();
     assert_eq!(create(new("many", &items, LATE)).0, 201);
 
-    let (status, problem) = served.buy_of("s", "taa", "ann").unwrap();
+    let (status, problem) = served.buy_of("s", &[("taa", 1)], "x-buyer: ann").unwrap();
     assert_eq!((status, &problem["code"]), (404, &"unknown".into()), "{problem}");
     assert!(problem["detail"].as_str().unwrap().contains("taa"), "{problem}");
     for path in ["/sales/x", "/sales/x/audit", "/sales/x/stock", "/sales/x/orders"] {
-        assert_eq!(served.send("GET", path, &[], "").unwrap().0, 404, "{path}");
+        assert_eq!(served.get(path).0, 404, "{path}");
     }
 }
 
@@ -62,9 +57,9 @@ fn s5_s16_a_key_stands_for_one_basket() {
     let (_database, served) = served();
     served.open(9);
     let buy = |key: &str, quantity: u32| {
-        let basket = json!([{ "item": "tea", "quantity": quantity }]).to_string();
+        let basket = items(&[("tea", quantity)]).to_string();
         let headers = ["x-buyer: auth0|ann@example.com", &format!("idempotency-key: {key}")];
-        served.send("POST", "/sales/s/orders", &headers, &basket).unwrap()
+        served.send("POST", "/sales/s/orders", &headers, &basket)
     };
     let (status, order) = buy("\"r-1\"", 1);
     assert_eq!((status, &order["buyer"]), (201, &"auth0|ann@example.com".into()), "{order}");
@@ -73,10 +68,10 @@ fn s5_s16_a_key_stands_for_one_basket() {
     assert_eq!((status, &problem["code"]), (422, &"key-reused".into()), "{problem}");
     let more = |quantity: i32| {
         let more = json!({ "item": "tea", "quantity": quantity }).to_string();
-        served.send("POST", "/sales/s/stock", &["idempotency-key: more"], &more).unwrap()
+        served.send("POST", "/sales/s/stock", &["idempotency-key: more"], &more)
     };
     assert_eq!([more(2).0, more(2).0, more(3).0], [200, 200, 422]);
-    assert_eq!(served.send("GET", "/sales/s/stock", &[], "").unwrap().1["tea"], 10);
+    assert_eq!(served.get("/sales/s/stock").1["tea"], 10);
 }
 
 #[test]
@@ -85,11 +80,11 @@ fn s9_s13_the_operator_lists_orders_and_ends_them() {
     served.open(5);
     let order = |buyer: &str| format!("/orders/{}", served.buy(buyer).unwrap().1["number"].as_str().unwrap());
     let paths = ["ann", "bob", "eve"].map(order);
-    let operator = |method: &str, path: &str| served.send(method, path, &[], "").unwrap();
+    let operator = |method: &str, path: &str| served.send(method, path, &[], "");
     for path in &paths[..2] {
         assert_eq!(operator("POST", &format!("{path}/payment")).1["state"], "paid");
     }
-    let (status, problem) = served.send("DELETE", &paths[0], &["x-buyer: ann"], "").unwrap();
+    let (status, problem) = served.send("DELETE", &paths[0], &["x-buyer: ann"], "");
     assert_eq!((status, &problem["code"]), (409, &"settled".into()), "{problem}");
     assert_eq!(operator("GET", &paths[0]).1["state"], "paid");
     assert_eq!(operator("DELETE", &paths[0]).1["state"], "refund-due");
@@ -125,37 +120,29 @@ fn s9_s13_the_operator_lists_orders_and_ends_them() {
 fn s1_half_a_request_does_not_keep_it_from_ending() {
     let (database, lock) = (Database::postgres(), redis());
     let lock = redis_url(&lock);
-    let more = ["--patience", "5", "--lock", &lock];
-    let mut served = Served::start_at(free_port(), &database.url(), &lock, None, &more);
+    let mut served =
+        Served::ready(serve(&database.url(), &lock).args(["--dev", "--patience", "5", "--lock", &lock]));
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let tenure = runtime.block_on(tenure::connect(&lock)).unwrap();
     let holders = || runtime.block_on(tenure.look("seckill/reconciler")).unwrap().holders.len();
-    let begun = Instant::now();
-    while holders() == 0 {
-        assert!(begun.elapsed() < HANG, "the repair never runs");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait_until("the repair runs", || holders() > 0);
     let send = |text: &str| {
         let mut stream = TcpStream::connect(("127.0.0.1", served.port)).unwrap();
         stream.write_all(text.as_bytes()).unwrap();
         stream
     };
-    let halves = [
-        send("POST /sales HTTP/1.1\r\nhost: x\r\n"),
-        send(
-            "POST /sales HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\ncontent-length: 99\r\n\r\n{",
-        ),
-    ];
-    assert_eq!(served.send("GET", "/health", &[], "").unwrap().0, 200);
-    kill_process(Pid::from_child(&served.child), Signal::TERM).unwrap();
+    let head = "POST /sales HTTP/1.1\r\nhost: x\r\n";
+    let halves =
+        [send(head), send(&format!("{head}content-type: application/json\r\ncontent-length: 99\r\n\r\n{{"))];
+    assert_eq!(served.get("/health").0, 200);
+    served.signal(Signal::TERM);
     assert!(served.child.wait().unwrap().success());
     assert_eq!(holders(), 0, "another node can repair at once");
     drop(halves);
 }
 
-fn seckill(words: &[&str], database: &str, cache: &str) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_seckill"));
-    command.args(words).env("SECKILL_DB", database).env("SECKILL_CACHE", cache).output().unwrap()
+fn run(words: &[&str], database: &str, cache: &str) -> Output {
+    seckill(words).env("SECKILL_DB", database).env("SECKILL_CACHE", cache).output().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -166,9 +153,8 @@ async fn s11_an_audit_gives_no_false_alarm_while_somebody_buys() {
     let cache = RedisCache::connect(&url).await.unwrap();
     let id = name("s");
     let audit = || {
-        let end = seckill(&["audit", "s"], &database.url(), &url);
-        let printed: Value = serde_json::from_slice(&end.stdout).unwrap_or_else(|_| panic!("{end:?}"));
-        (end.status.code(), printed)
+        let end = run(&["audit", "s"], &database.url(), &url);
+        (end.status.code(), report(&end))
     };
     assert_eq!(audit().1["cache_agrees"], Value::Null, "it knows nothing yet");
     let (sale, truth) = (books.sale(&id).await.unwrap(), books.truth(&id).await.unwrap());
@@ -176,11 +162,7 @@ async fn s11_an_audit_gives_no_false_alarm_while_somebody_buys() {
     assert_eq!(audit().1["cache_agrees"], true);
     assert_eq!(cache.take(&tea("ann:1")).await.unwrap(), Taken::Held);
     let (code, printed) = audit();
-    assert_eq!(
-        (code, &printed["sound"], &printed["cache_agrees"]),
-        (Some(0), &true.into(), &Value::Null),
-        "{printed}"
-    );
+    assert!(code == Some(0) && printed["sound"] == true && printed["cache_agrees"].is_null(), "{printed}");
     let open = cache.known(&id).await.unwrap().unwrap().open;
     assert_eq!(open[0].buyer.as_str(), "ann:1");
     assert!(cache.undo(&id, &open[0]).await.unwrap());
@@ -195,38 +177,29 @@ async fn s11_an_audit_gives_no_false_alarm_while_somebody_buys() {
 #[test]
 fn s15_s17_load_takes_its_sale_away_and_says_at_once_that_nobody_listens() {
     let nobody = format!("http://127.0.0.1:{}", free_port());
-    let end = seckill(&["load", &nobody], "", "");
-    let printed = String::from_utf8_lossy(&end.stderr);
-    assert!(end.status.code() == Some(69) && printed.contains("no server listens"), "{printed}");
+    assert_failed(&run(&["load", &nobody], "", ""), "no server listens");
 
     let (_database, served) = served();
-    let end = seckill(&["load", &served.url, "--stock", "5", "--buyers", "50", "--rate", "1000"], "", "");
-    let printed: Value = serde_json::from_slice(&end.stdout).unwrap_or_else(|_| panic!("{end:?}"));
+    let end = run(&["load", &served.url, "--stock", "5", "--buyers", "50", "--rate", "1000"], "", "");
+    let printed = report(&end);
     assert!(end.status.success(), "{printed}");
     let path = format!("/sales/{}", printed["sale"].as_str().unwrap());
-    assert_eq!(served.send("GET", &path, &[], "").unwrap().0, 404, "it left nothing behind");
+    assert_eq!(served.get(&path).0, 404, "it left nothing behind");
 }
 
 /// The service starts before its database, and sells as soon as that is up. A command that cannot wait names the address.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s17_the_service_waits_for_its_database() {
+#[test]
+fn s17_the_service_waits_for_its_database() {
     for database in Database::production() {
         database.kill();
-        let end = seckill(&["audit", "s"], &database.url(), "");
-        let printed = String::from_utf8_lossy(&end.stderr);
-        assert!(printed.contains("the database at 127.0.0.1:"), "{printed}");
+        assert_failed(&run(&["audit", "s"], &database.url(), ""), "the database at 127.0.0.1:");
 
-        let port = free_port();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_seckill"));
-        command.args(["serve", "--dev", "--listen", &format!("127.0.0.1:{port}")]).env("RUST_LOG", "off");
-        command.env("SECKILL_DB", database.url()).stdin(Stdio::null());
-        let url = format!("http://127.0.0.1:{port}");
-        let served = Served { child: command.spawn().unwrap(), port, url };
-        let status = |path| served.send("GET", path, &[], "").map(|(status, _)| status);
-        until("it listens", async || status("/health") == Some(200)).await;
+        let served = Served::spawn(serve(&database.url(), "memory").arg("--dev"), free_port());
+        let status = |path| served.answer("GET", path, &[], "").map(|answer| answer.status);
+        wait_until("it listens", || status("/health") == Some(200));
         assert_eq!(status("/ready"), Some(503));
         database.restart();
-        until_ready(&served);
+        served.until_ready();
         served.open(1);
         assert_eq!(served.buy("ann").unwrap().0, 201);
     }
@@ -235,26 +208,18 @@ async fn s17_the_service_waits_for_its_database() {
 /// The very lines of the manual.
 #[test]
 fn s15_signatures_made_as_the_manual_shows_are_accepted() {
-    let (database, port) = (Database::sqlite(), free_port());
-    let mut command = Command::new(env!("CARGO_BIN_EXE_seckill"));
-    command.args(["serve", "--listen", &format!("127.0.0.1:{port}")]).env("RUST_LOG", "off");
+    let database = Database::sqlite();
     // S4: a file with an end of line.
-    command
-        .env("SECKILL_DB", database.url())
-        .env("SECKILL_SECRET", "hush\n")
-        .env("SECKILL_ADMIN_TOKEN", "boss\n");
-    let served = Served::ready(command, port);
-    let operator = "authorization: Bearer boss";
-    assert_eq!(served.send("POST", "/sales", &[operator], &new("s", &[("tea", 5)], LATE)).unwrap().0, 201);
+    let secrets = [("SECKILL_SECRET", "hush\n"), ("SECKILL_ADMIN_TOKEN", "boss\n")];
+    let served = Served::ready(serve(&database.url(), "memory").envs(secrets));
+    served.open(5);
     let manual = include_str!("../../../../docs/flash-sale.md");
     for (fence, program) in [("```sh\nmessage=", "bash"), ("```python\n", "python3")] {
         let begin = manual.find(fence).unwrap() + fence.find('\n').unwrap() + 1;
         let lines = manual[begin..].split("```").next().unwrap();
         let end = Command::new(program).args(["-c", lines]).env("SECKILL_SECRET", "hush").output().unwrap();
         let proof = String::from_utf8(end.stdout).unwrap();
-        let basket = r#"[{"item":"tea","quantity":1}]"#;
-        let headers = [proof.trim(), "idempotency-key: r"];
-        let (status, order) = served.send("POST", "/sales/s/orders", &headers, basket).unwrap();
+        let (status, order) = served.buy_of("s", &[("tea", 1)], proof.trim()).unwrap();
         assert_eq!((status, &order["buyer"]), (201, &"ann@example.com".into()), "{program}: {order}");
     }
 }

@@ -8,7 +8,7 @@ use tenure_seckill::now_ms;
 use tenure_seckill::sale::{Sale, State};
 use tokio::time::timeout;
 
-use crate::support::{Database, assert_sound, basket, buy, name, new_order, sale, tea, until, wish};
+use crate::support::{Database, assert_sound, basket, name, new_order, sale, tea, until, wish};
 
 /// Also for the choice of versions. MariaDB's transactions read what was true when they began (F17); stock is not read in them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -121,10 +121,8 @@ async fn f14_who_acts_with_an_older_turn_is_refused() {
 async fn f6_f7_payment_cancellation_and_time_out_race_for_an_order() {
     for database in Database::all() {
         let books = database.books().await;
-        books
-            .create(&Sale { pay_within_ms: 400, ..sale("s") }, &basket(&[("tea", 24)]), "test")
-            .await
-            .unwrap();
+        let sale = Sale { pay_within_ms: 400, ..sale("s") };
+        books.create(&sale, &basket(&[("tea", 24)]), "test").await.unwrap();
         let wishes: Vec<_> = (0..24).map(tea).collect();
         let bought = join_all(wishes.iter().map(|wish| books.buy(wish, None))).await;
         let race = async |bought: Result<Bought, BooksError>| {

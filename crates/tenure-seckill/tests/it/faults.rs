@@ -15,8 +15,8 @@ use tenure_testkit::patience::HANG;
 use tenure_testkit::server::Data;
 
 use crate::support::{
-    Database, HERE, HOUR, assert_sound, basket, buy, in_memory, name, on_redis, open, redis, sale, tea,
-    until, until_the_cache_agrees, wish, with_cache,
+    Database, HERE, HOUR, assert_sound, basket, buy, in_memory, layers, name, on_redis, open, redis, sale,
+    tea, until, until_the_cache_agrees, wish, with_cache,
 };
 
 const NOW: Duration = Duration::ZERO;

@@ -1,27 +1,24 @@
 //! Compares `src/openapi.json` with the service: names each missing route, and each response that differs.
 
 use std::collections::BTreeSet;
-use std::process::Command;
 use std::sync::Mutex;
 use std::time::Instant;
 
 use metrics_exporter_prometheus::PrometheusBuilder;
 use serde_json::{Value, json};
-use tenure_seckill::http::{App, Secrets, router, signed};
-use tenure_seckill::now_ms;
+use tenure_seckill::http::{App, Secrets, router};
 use tenure_seckill::service::Service;
 use tenure_testkit::patience::HANG;
 
-use crate::support::served::Served;
-use crate::support::{Database, buy, layers};
+use crate::support::served::{Answer, LATE, OPERATOR, Served, by, items, new_sale};
+use crate::support::{Database, layers};
 
-const OPERATOR: &str = "authorization: Bearer boss";
 const METHODS: [&str; 5] = ["GET", "POST", "PUT", "PATCH", "DELETE"];
 
 #[tokio::test]
 async fn each_route_is_described_and_nothing_else() {
     let database = Database::sqlite();
-    let served = Served::start(&database.url(), "none", None);
+    let served = Served::start(&database.url(), "none");
     let service = Service::new(layers(database.books().await));
     let metrics = PrometheusBuilder::new().build_recorder().handle();
     let router = router(App { service, secrets: Secrets { buyers: None, admin: None }, metrics });
@@ -29,7 +26,8 @@ async fn each_route_is_described_and_nothing_else() {
     let debugged = format!("{router:?}");
     let mut routes = BTreeSet::new();
     for path in debugged.split('"').filter(|text| text.starts_with('/')) {
-        let allowed = Answer::of(&served, "PROPFIND", &path.replace(['{', '}'], ""), &[], "").header("allow");
+        let answer = served.answer("PROPFIND", &path.replace(['{', '}'], ""), &[], "").unwrap();
+        let allowed = answer.header("allow");
         let methods =
             METHODS.into_iter().filter(|method| allowed.split(',').any(|allowed| allowed == *method));
         routes.extend(methods.map(|method| format!("{method} {path}")));
@@ -55,23 +53,19 @@ fn answers_are_as_described() {
     let served = Served::guarded(&database.hasty_url(), &few);
     let api = Description::of(&served);
     let send = |method: &str, path: &str, headers: &[&str], body: Value| {
-        api.checked(method, path, &Answer::of(&served, method, path, headers, &text(&body)), &body)
+        let text = if body.is_null() { String::new() } else { body.to_string() };
+        api.checked(method, path, &served.answer(method, path, headers, &text).unwrap(), &body)
     };
     let get = |path: &str| send("GET", path, &[OPERATOR], Value::Null);
     let buy = |buyer: &str, request: &str, sale: &str, item: &str, quantity: u32| {
         let (who, request) = (by(buyer), format!("idempotency-key: {request}"));
-        let basket = json!([{ "item": item, "quantity": quantity }]);
-        send("POST", &format!("/sales/{sale}/orders"), &[&who, &request], basket)
+        send("POST", &format!("/sales/{sale}/orders"), &[&who, &request], items(&[(item, quantity)]))
     };
 
     send("POST", "/sales", &[OPERATOR], new("s", 0));
     send("POST", "/sales", &[OPERATOR], new("later", 9_999_999_999_000));
-    send(
-        "POST",
-        "/sales/s/stock",
-        &[OPERATOR, "idempotency-key: more"],
-        json!({ "item": "tea", "quantity": 1 }),
-    );
+    let more = json!({ "item": "tea", "quantity": 1 });
+    send("POST", "/sales/s/stock", &[OPERATOR, "idempotency-key: more"], more);
     let order =
         |buyer: &str| format!("/orders/{}", buy(buyer, "r", "s", "tea", 1)["number"].as_str().unwrap());
     let (kept, given_up) = (order("ann"), order("bob"));
@@ -91,9 +85,7 @@ fn answers_are_as_described() {
     send("GET", "/orders/none", &[&by("joe")], Value::Null);
     get("/sales/a%20b/stock");
     for (method, path) in [("GET", "/nowhere"), ("PUT", "/sales")] {
-        let answer = Answer::of(&served, method, path, &[], "");
-        let problem =
-            serde_json::from_str(&answer.body).unwrap_or_else(|_| panic!("{method} {path}: {}", answer.body));
+        let (_, problem) = served.send(method, path, &[], "");
         api.check(&json!({ "$ref": "#/components/schemas/Problem" }), &problem, path);
     }
     buy("eve", "r", "s", "tea", 1);
@@ -141,45 +133,7 @@ fn run_the_sale(send: impl Fn(&str, &str, &[&str], Value) -> Value, paid: &str, 
 }
 
 fn new(id: &str, opens_at: i64) -> Value {
-    json!({ "id": id, "opens_at": opens_at, "closes_at": 9_999_999_999_999_i64, "most_per_order": 2,
-        "pay_within_ms": 600_000, "stock": [{ "item": "tea", "quantity": 9999 }, { "item": "last", "quantity": 1 }] })
-}
-
-fn by(buyer: &str) -> String {
-    format!("authorization: {}", signed("hush", buyer, now_ms() / 1000 + 600))
-}
-
-fn text(body: &Value) -> String {
-    if body.is_null() { String::new() } else { body.to_string() }
-}
-
-/// A raw response.
-struct Answer {
-    status: String,
-    head: String,
-    body: String,
-}
-
-impl Answer {
-    fn of(served: &Served, method: &str, path: &str, headers: &[&str], body: &str) -> Answer {
-        let mut curl = Command::new("curl");
-        curl.args(["-s", "-i", "-m", &HANG.as_secs().to_string(), "-X", method]);
-        curl.args(["-H", "content-type: application/json", "-d", body]);
-        for header in headers {
-            curl.args(["-H", header]);
-        }
-        let received = curl.arg(format!("{}{path}", served.url)).output().unwrap().stdout;
-        let received = String::from_utf8(received).unwrap();
-        let (head, body) =
-            received.split_once("\r\n\r\n").unwrap_or_else(|| panic!("{method} {path}: {received}"));
-        let status = head.split(' ').nth(1).unwrap().to_owned();
-        Answer { status, head: head.to_owned(), body: body.to_owned() }
-    }
-
-    fn header(&self, name: &str) -> String {
-        let mut headers = self.head.lines().filter_map(|line| line.split_once(": "));
-        headers.find(|(known, _)| *known == name).map(|(_, value)| value.to_owned()).unwrap_or_default()
-    }
+    new_sale(id, (opens_at, LATE), &[("tea", 9999), ("last", 1)])
 }
 
 /// The service's OpenAPI description, and which parts of it were seen.
@@ -191,8 +145,7 @@ struct Description {
 
 impl Description {
     fn of(served: &Served) -> Description {
-        let api = serde_json::from_str(&Answer::of(served, "GET", "/openapi.json", &[], "").body).unwrap();
-        Description { api, seen: Mutex::default() }
+        Description { api: served.get("/openapi.json").1, seen: Mutex::default() }
     }
 
     fn operations(&self) -> BTreeSet<String> {
@@ -216,9 +169,8 @@ impl Description {
         let (template, described) = paths
             .find(|(template, _)| fits(template))
             .unwrap_or_else(|| panic!("src/openapi.json lacks {path}"));
-        let (operation, status) = (&described[method.to_lowercase()], &answer.status);
-        let kind = answer.header("content-type");
-        let kind = kind.split(';').next().unwrap();
+        let (operation, status) = (&described[method.to_lowercase()], &answer.status.to_string());
+        let kind = answer.header("content-type").split(';').next().unwrap();
         let what = format!("{method} {template}, {status}, {kind}");
         let response = operation["responses"].get(status).unwrap_or(&operation["responses"]["default"]);
         let response = match response["$ref"].as_str() {

@@ -6,7 +6,9 @@ use tenure_seckill::turns::Turns;
 use tenure_testkit::harness::RedlockHarness;
 use tenure_testkit::server::{EtcdServer, ZookeeperServer};
 
-use crate::support::{Database, HERE, assert_sound, basket, buy, in_memory, patient, redis, sale, wish};
+use crate::support::{
+    Database, HERE, assert_sound, basket, in_memory, patient, redis, sale, wish, with_cache,
+};
 
 /// Each buyer sends two requests at once: all units are sold, and each buyer has one at most.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

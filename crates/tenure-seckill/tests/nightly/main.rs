@@ -1,6 +1,6 @@
 //! What `cargo xtask nightly` tries of the flash sale: many buyers while everything around it is killed, and the page in a browser.
 
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -11,7 +11,7 @@ mod support;
 
 mod operator;
 
-use support::served::{Served, free_port};
+use support::served::{Served, free_port, report, seckill, serve};
 use support::{Database, redis};
 
 /// Two nodes sell to many, in parts. One dies at three points in the middle of orders and starts again each time, the cache loses all it
@@ -28,14 +28,18 @@ fn sell_while_everything_is_killed(database: &Database, stock: u32, buyers: u32,
     let (cache, lock) = (redis(), redis());
     let (db, counts) = (database.hasty_url(), format!("redis://{}", cache.address()));
     let lock_url = format!("redis://{}", lock.address());
-    let turns = ["--lock", &lock_url, "--patience", "5"];
-    let node = |port, dies_at| Served::start_at(port, &db, &counts, dies_at, &turns);
+    let node = |port, dies_at: Option<&str>| {
+        let mut node = serve(&db, &counts);
+        node.args(["--dev", "--lock", &lock_url, "--patience", "5"]);
+        let node = Served::spawn(node.envs(dies_at.map(|point| ("SECKILL_DIES_AT", point))), port);
+        node.until_ready();
+        node
+    };
     let stays = node(free_port(), None);
     let mut deaths = ["before-commit:2", "after-commit:2"].into_iter();
     let mut dies = node(free_port(), Some("after-cache:5"));
 
-    let mut load = Command::new(env!("CARGO_BIN_EXE_seckill"));
-    load.args(["load", &stays.url, &dies.url, "--parts", "4", "--give-up", "20", "--keep"]);
+    let mut load = seckill(&["load", &stays.url, &dies.url, "--parts", "4", "--give-up", "20", "--keep"]);
     load.args(["--stock", &stock.to_string(), "--buyers", &buyers.to_string(), "--rate", &rate.to_string()]);
     let mut load = load.stdout(Stdio::piped()).spawn().unwrap();
     // All in the middle of selling.
@@ -63,20 +67,21 @@ fn sell_while_everything_is_killed(database: &Database, stock: u32, buyers: u32,
         troubles += 1;
     }
     let end = load.wait_with_output().unwrap();
-    let printed: Value = serde_json::from_slice(&end.stdout).unwrap_or_else(|_| panic!("{end:?}"));
+    let printed = report(&end);
     assert!(end.status.success(), "{printed}");
     assert_eq!((died, troubles), (3, 3), "everything was killed while it sold: {printed}");
 
     // Units that came back after the last buyer are for sale.
     let sale = database.value("select id from seckill_sales").unwrap();
     for late in 0.. {
-        let (status, answer) = stays.buy_of(&sale, "item-0", &format!("late-{late}")).unwrap();
+        let (status, answer) =
+            stays.buy_of(&sale, &[("item-0", 1)], &format!("x-buyer: late-{late}")).unwrap();
         if status != 201 {
             assert_eq!(answer["code"], "sold-out", "{answer}");
             break;
         }
     }
-    let audit = stays.send("GET", &format!("/sales/{sale}/audit"), &[], "").unwrap().1;
+    let audit = stays.get(&format!("/sales/{sale}/audit")).1;
     assert_eq!((&audit["sound"], &audit["findings"]), (&true.into(), &Value::Array(Vec::new())), "{audit}");
     let counted =
         ["units_given", "units_sold", "orders", "units_left"].map(|name| audit[name].as_u64().unwrap());

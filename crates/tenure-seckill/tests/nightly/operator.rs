@@ -8,22 +8,14 @@ use serde_json::{Value, json};
 use tenure_testkit::patience::HANG;
 
 use crate::support::Database;
-use crate::support::served::Served;
+use crate::support::served::{Served, by};
 
 #[test]
 fn the_page_shows_what_is_sold_to_who_has_the_key() {
     let database = Database::sqlite();
     let served = Served::guarded(&database.url(), &[]);
-    let operator = "authorization: Bearer boss";
-    let new = r#"{"id":"s","opens_at":0,"closes_at":9999999999999,"most_per_order":2,"pay_within_ms":600000,
-        "stock":[{"item":"tea","quantity":3}]}"#;
-    assert_eq!(served.send("POST", "/sales", &[operator], new).unwrap().0, 201);
-    let buy = |buyer: &str| {
-        let until = tenure_seckill::now_ms() / 1000 + 600;
-        let buyer = format!("authorization: {}", tenure_seckill::http::signed("hush", buyer, until));
-        let one = r#"[{"item":"tea","quantity":2}]"#;
-        served.send("POST", "/sales/s/orders", &[&buyer, "idempotency-key: r"], one).unwrap().0
-    };
+    served.open(3);
+    let buy = |buyer: &str| served.buy_of("s", &[("tea", 2)], &by(buyer)).unwrap().0;
 
     let mut browser = Browser::start();
     // A small screen, in the dark.
@@ -43,27 +35,17 @@ fn the_page_shows_what_is_sold_to_who_has_the_key() {
     assert_eq!((buy("ann"), buy("bob")), (201, 409));
     browser.until("an order changes the numbers", &row("tea", "1", "2"));
     browser.until("who was refused is counted", &row("cache", "1", ""));
-    assert_eq!(
-        browser.look("document.documentElement.scrollWidth <= 360"),
-        true,
-        "it is wider than the screen"
-    );
-    assert_eq!(
-        browser.look("getComputedStyle(document.body).color"),
-        "rgb(255, 255, 255)",
-        "it ignores the dark scheme"
-    );
+    let (width, colour) = ("document.documentElement.scrollWidth", "getComputedStyle(document.body).color");
+    assert_eq!(browser.look(&format!("{width} <= 360")), true, "it is wider than the screen");
+    assert_eq!(browser.look(colour), "rgb(255, 255, 255)", "it ignores the dark scheme");
 
     let home = served.url.clone();
     drop(served);
     browser.until("the page reports the outage", "document.body.innerText.includes('does not answer')");
     assert_eq!(browser.look(&row("tea", "1", "2")), true, "what was known stays");
-    assert!(browser.urls.iter().all(|url| url.starts_with(&home)), "{:?}", browser.urls);
-    assert!(
-        browser.urls.iter().all(|url| !url.contains("boss") && !url.contains("wrong")),
-        "{:?}",
-        browser.urls
-    );
+    for url in &browser.urls {
+        assert!(url.starts_with(&home) && !url.contains("boss") && !url.contains("wrong"), "{url}");
+    }
     assert_eq!(browser.complaints, [""; 0], "its own policy hinders it, or its script is wrong");
 }
 
@@ -94,25 +76,11 @@ impl Browser {
     fn start() -> Browser {
         let profile = tempfile::TempDir::new().unwrap();
         // Chromium reads from 3 and writes to 4. No host name resolves, so that it reaches only the service.
+        let script = "exec chromium --headless --no-sandbox --disable-gpu --no-first-run --remote-debugging-pipe \
+                      --disable-background-networking \"$@\" 3<&0 4>&1 </dev/null >&2";
         let mut shell = Command::new("timeout");
-        shell.args([
-            &(3 * HANG.as_secs()).to_string(),
-            "sh",
-            "-c",
-            "exec chromium \"$@\" 3<&0 4>&1 </dev/null >&2",
-            "sh",
-        ]);
-        shell.args([
-            "--headless",
-            "--no-sandbox",
-            "--disable-gpu",
-            "--no-first-run",
-            "--remote-debugging-pipe",
-        ]);
-        shell.args([
-            "--disable-background-networking",
-            "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
-        ]);
+        shell.args([&(3 * HANG.as_secs()).to_string(), "sh", "-c", script, "sh"]);
+        shell.arg("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1");
         shell.arg(format!("--user-data-dir={}", profile.path().display()));
         let mut child =
             shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();

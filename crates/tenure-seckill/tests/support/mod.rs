@@ -14,7 +14,6 @@ use tenure_seckill::books::{Books, BooksError, Bought, Guard};
 use tenure_seckill::cache::{Cache, MemoryCache, RedisCache};
 use tenure_seckill::sale::{Basket, Line, Name, Order, Sale, Wish};
 use tenure_seckill::service::{Layers, Refusal, Service};
-
 use tenure_seckill::{now_ms, reconcile};
 use tenure_testkit::patience::HANG;
 use tenure_testkit::proxy::{Opaque, Proxy};

@@ -2,21 +2,89 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Child, Command, Output, Stdio};
+use std::time::Instant;
 
-use serde_json::Value;
-use tenure_testkit::patience::HANG;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+use tenure_seckill::http::signed;
+use tenure_seckill::now_ms;
+use tenure_testkit::patience::{HANG, pause};
+
+/// The operator's header for a [guarded](Served::guarded) server.
+pub(crate) const OPERATOR: &str = "authorization: Bearer boss";
+/// A closing time that is never reached.
+pub(crate) const LATE: i64 = 9_999_999_999_999;
+
+/// A buyer's header for a guarded server.
+pub(crate) fn by(buyer: &str) -> String {
+    format!("authorization: {}", signed("hush", buyer, now_ms() / 1000 + 3600))
+}
+
+/// A basket, or the stock of a sale.
+pub(crate) fn items(items: &[(&str, u32)]) -> Value {
+    items.iter().map(|(item, quantity)| json!({ "item": item, "quantity": quantity })).collect()
+}
+
+/// The request that opens a sale.
+pub(crate) fn new_sale(id: &str, (opens_at, closes_at): (i64, i64), stock: &[(&str, u32)]) -> Value {
+    json!({ "id": id, "opens_at": opens_at, "closes_at": closes_at, "most_per_order": 2,
+        "pay_within_ms": 3_600_000, "stock": items(stock) })
+}
 
 pub(crate) fn free_port() -> u16 {
     tenure_testkit::server::free_port().unwrap()
 }
 
-pub(crate) fn until_ready(served: &Served) {
+/// Polls until the condition holds.
+pub(crate) fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
     let begun = Instant::now();
-    while served.send("GET", "/ready", &[], "").is_none_or(|(status, _)| status != 200) {
-        assert!(begun.elapsed() < HANG, "it does not get ready");
-        std::thread::sleep(Duration::from_millis(20));
+    while !is_so() {
+        assert!(begun.elapsed() < HANG, "in vain: {what}");
+        std::thread::sleep(pause(begun));
+    }
+}
+
+/// The program under test, without secrets.
+pub(crate) fn seckill(words: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_seckill"));
+    command.args(words).env_remove("SECKILL_SECRET").env_remove("SECKILL_ADMIN_TOKEN").stdin(Stdio::null());
+    command
+}
+
+/// The report that a command has printed.
+pub(crate) fn report(end: &Output) -> Value {
+    serde_json::from_slice(&end.stdout).unwrap_or_else(|_| panic!("{end:?}"))
+}
+
+/// Asserts that a command has failed, and says so.
+#[track_caller]
+pub(crate) fn assert_failed(end: &Output, why: &str) {
+    assert!(end.status.code() == Some(69) && String::from_utf8_lossy(&end.stderr).contains(why), "{end:?}");
+}
+
+/// `seckill serve` on a database and a cache.
+pub(crate) fn serve(database: &str, cache: &str) -> Command {
+    let mut command = seckill(&["serve"]);
+    command.env("SECKILL_DB", database).env("SECKILL_CACHE", cache).env("RUST_LOG", "off");
+    command
+}
+
+/// A raw response.
+pub(crate) struct Answer {
+    pub(crate) status: u16,
+    head: String,
+    pub(crate) body: String,
+}
+
+impl Answer {
+    pub(crate) fn header(&self, name: &str) -> &str {
+        let mut headers = self.head.lines().filter_map(|line| line.split_once(": "));
+        headers.find(|(known, _)| *known == name).map_or("", |(_, value)| value)
+    }
+
+    fn json(self) -> (u16, Value) {
+        (self.status, serde_json::from_str(&self.body).unwrap_or(Value::Null))
     }
 }
 
@@ -28,84 +96,80 @@ pub(crate) struct Served {
 }
 
 impl Served {
-    pub(crate) fn start(database: &str, cache: &str, dies_at: Option<&str>) -> Served {
-        Served::start_at(free_port(), database, cache, dies_at, &["--patience", "60", "--writers", "2"])
+    /// Starts the command, and does not wait for it.
+    pub(crate) fn spawn(command: &mut Command, port: u16) -> Served {
+        let child = command.args(["--listen", &format!("127.0.0.1:{port}")]).spawn().unwrap();
+        Served { child, port, url: format!("http://127.0.0.1:{port}") }
     }
 
-    pub(crate) fn start_at(
-        port: u16,
-        database: &str,
-        cache: &str,
-        dies_at: Option<&str>,
-        more: &[&str],
-    ) -> Served {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_seckill"));
-        command.args(["serve", "--dev", "--listen", &format!("127.0.0.1:{port}")]);
-        command.args(more);
-        command.env("SECKILL_DB", database).env("SECKILL_CACHE", cache).env("RUST_LOG", "off");
-        command.env_remove("SECKILL_SECRET").env_remove("SECKILL_ADMIN_TOKEN").stdin(Stdio::null());
-        if let Some(point) = dies_at {
-            command.env("SECKILL_DIES_AT", point);
-        }
-        Served::ready(command, port)
+    /// Starts the command, and waits until it can sell.
+    pub(crate) fn ready(command: &mut Command) -> Served {
+        let served = Served::spawn(command, free_port());
+        served.until_ready();
+        served
+    }
+
+    /// A patient server that believes everybody.
+    pub(crate) fn start(database: &str, cache: &str) -> Served {
+        Served::ready(serve(database, cache).args(["--dev", "--patience", "60", "--writers", "2"]))
     }
 
     /// A server that authenticates: `hush` signs buyers, `boss` is the operator's token.
     pub(crate) fn guarded(database: &str, more: &[&str]) -> Served {
-        let port = free_port();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_seckill"));
-        command.args(["serve", "--listen", &format!("127.0.0.1:{port}")]).args(more);
-        command.env("SECKILL_DB", database).env("SECKILL_CACHE", "memory").env("RUST_LOG", "off");
-        command.env("SECKILL_SECRET", "hush").env("SECKILL_ADMIN_TOKEN", "boss");
-        Served::ready(command, port)
+        let secrets = [("SECKILL_SECRET", "hush"), ("SECKILL_ADMIN_TOKEN", "boss")];
+        Served::ready(serve(database, "memory").envs(secrets).args(more))
     }
 
-    pub(crate) fn ready(mut command: Command, port: u16) -> Served {
-        let served =
-            Served { child: command.spawn().unwrap(), port, url: format!("http://127.0.0.1:{port}") };
-        until_ready(&served);
-        served
+    pub(crate) fn until_ready(&self) {
+        let is_ready = || self.answer("GET", "/ready", &[], "").is_some_and(|answer| answer.status == 200);
+        wait_until("it is ready", is_ready);
     }
 
-    /// Returns status and body, or `None` without a response.
-    pub(crate) fn send(
-        &self,
-        method: &str,
-        path: &str,
-        headers: &[&str],
-        body: &str,
-    ) -> Option<(u16, Value)> {
+    pub(crate) fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child), signal).unwrap();
+    }
+
+    /// `None` without a response. The length of the body is added, unless a header states one.
+    pub(crate) fn answer(&self, method: &str, path: &str, headers: &[&str], body: &str) -> Option<Answer> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).ok()?;
         stream.set_read_timeout(Some(HANG)).unwrap();
-        let (first, length) =
-            (format!("{method} {path} HTTP/1.0"), format!("content-length: {}", body.len()));
-        let lines = [&[&*first, "content-type: application/json", &length], headers, &["", body]].concat();
-        stream.write_all(lines.join("\r\n").as_bytes()).ok()?;
+        let mut head = format!("{method} {path} HTTP/1.0\r\ncontent-type: application/json");
+        if !headers.iter().any(|header| header.starts_with("content-length")) {
+            head += &format!("\r\ncontent-length: {}", body.len());
+        }
+        stream.write_all([&[&*head], headers, &["", body]].concat().join("\r\n").as_bytes()).ok()?;
         let mut response = String::new();
         // A server that refuses a body unread resets the connection after its response.
         let _ = stream.read_to_string(&mut response);
         let (head, body) = response.split_once("\r\n\r\n")?;
-        let status = head.split(' ').nth(1)?.parse().ok()?;
-        Some((status, serde_json::from_str(body).unwrap_or(Value::Null)))
+        Some(Answer { status: head.split(' ').nth(1)?.parse().ok()?, head: head.into(), body: body.into() })
     }
 
-    pub(crate) fn open(&self, stock: u32) {
-        let new = format!(
-            r#"{{"id":"s","opens_at":0,"closes_at":9999999999999,"most_per_order":2,"pay_within_ms":600000,
-                "stock":[{{"item":"tea","quantity":{stock}}}]}}"#
-        );
-        assert_eq!(self.send("POST", "/sales", &[], &new).unwrap().0, 201);
+    /// Returns status and body.
+    #[track_caller]
+    pub(crate) fn send(&self, method: &str, path: &str, headers: &[&str], body: &str) -> (u16, Value) {
+        self.answer(method, path, headers, body).expect("a response").json()
+    }
+
+    #[track_caller]
+    pub(crate) fn get(&self, path: &str) -> (u16, Value) {
+        self.send("GET", path, &[], "")
+    }
+
+    /// Opens the sale named `s`, with so many units of tea.
+    pub(crate) fn open(&self, units: u32) {
+        let new = new_sale("s", (0, LATE), &[("tea", units)]).to_string();
+        assert_eq!(self.send("POST", "/sales", &[OPERATOR], &new).0, 201);
     }
 
     pub(crate) fn buy(&self, buyer: &str) -> Option<(u16, Value)> {
-        self.buy_of("s", "tea", buyer)
+        self.buy_of("s", &[("tea", 1)], &format!("x-buyer: {buyer}"))
     }
 
-    /// One unit of an item.
-    pub(crate) fn buy_of(&self, sale: &str, item: &str, buyer: &str) -> Option<(u16, Value)> {
-        let (path, buyer) = (format!("/sales/{sale}/orders"), format!("x-buyer: {buyer}"));
-        let one = format!(r#"[{{"item":"{item}","quantity":1}}]"#);
-        self.send("POST", &path, &[&buyer, "idempotency-key: r"], &one)
+    /// `proof` is the header that names the buyer.
+    pub(crate) fn buy_of(&self, sale: &str, basket: &[(&str, u32)], proof: &str) -> Option<(u16, Value)> {
+        let (path, basket) = (format!("/sales/{sale}/orders"), items(basket).to_string());
+        self.answer("POST", &path, &[proof, "idempotency-key: r"], &basket).map(Answer::json)
     }
 }
 

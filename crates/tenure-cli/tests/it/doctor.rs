@@ -7,7 +7,7 @@ use tenure_testkit::server::{
 };
 
 use crate::examined::{assert_levels, examined, levels};
-use crate::support::{Bench, Launch, redis, tenure};
+use crate::support::{Bench, Launch, redis, tenure, until};
 
 #[test]
 fn redis_that_forgets_is_found_and_one_that_does_not_is_well() {
@@ -65,10 +65,13 @@ fn what_cannot_be_examined_is_said_and_secrets_are_not() {
     assert_eq!(levels(&json, "term") == ["error"], code == 1, "{json:#}");
     assert!(!json.to_string().contains("hush"), "{json:#}");
 
-    let running = tenure(&["doctor", &format!("redis://:hush@{address}?timeout=60s")]).launch();
-    running.until_it_catches_signals();
-    std::thread::sleep(std::time::Duration::from_millis(500));
-    running.end_by(Signal::INT).exits(130);
+    // The doctor measures for 2 s: on a busy machine it may be done before the signal comes.
+    until("it is interrupted", || {
+        let running = tenure(&["doctor", &format!("redis://:hush@{address}?timeout=60s")]).launch();
+        running.until_it_catches_signals();
+        std::thread::sleep(std::time::Duration::from_millis(500));
+        running.end_by(Signal::INT).code() == 130
+    });
 }
 
 /// The certificate parameters of a URL apply to every command, not only to those that lock.

@@ -3,9 +3,9 @@
 use serde::Serialize;
 use serde_json::{Value, json};
 use sqlx::Row;
-use tokio::time::timeout;
+use sqlx::any::AnyRow;
 
-use super::{Books, BooksError, LONG, silent};
+use super::{Books, BooksError, LONG, Query, within};
 use crate::sale::Name;
 
 /// A violation of an invariant.
@@ -89,17 +89,13 @@ impl Books {
     pub async fn audit(&self, sale: &Name) -> Result<Vec<Finding>, BooksError> {
         let mut findings = Vec::new();
         for (invariant, meaning, sql) in QUERIES {
-            // One statement each, so that it reads one snapshot.
-            let mut query = query!(self, sql);
-            for _ in sql.matches('?') {
-                query = query.bind(sale.as_str());
-            }
-            let rows = timeout(LONG, self.fetch_all(query)).await.map_err(|_| silent())??;
-            for row in rows {
+            let finding = |row: &AnyRow| {
                 let text = |index: usize| row.try_get::<String, _>(index).unwrap_or_default();
                 let what = format!("{meaning}: {}, {}, {}", text(0), text(1).trim(), text(2).trim());
-                findings.push(Finding { invariant, what });
-            }
+                Ok(Finding { invariant, what })
+            };
+            // One statement each, so that it reads one snapshot.
+            findings.extend(within(LONG, self.fetch(self.about(sale, sql), finding)).await?);
         }
         let Totals { given, left, sold, .. } = self.totals(sale).await?;
         if given != left + sold {
@@ -119,15 +115,16 @@ impl Books {
             (select cast(coalesce(sum(n.quantity), 0) as {int}) from seckill_orders o
              join seckill_lines n on n.number = o.number where o.sale = ? and o.live is not null),
             (select cast(count(*) as {int}) from seckill_orders where sale = ? and live is not null)";
-        let mut query = query!(self, text);
-        for _ in 0..4 {
-            query = query.bind(sale.as_str());
-        }
-        self.in_time(async {
-            let row = self.fetch_one(query).await?;
+        let read = |row: &AnyRow| {
             let (given, left) = (row.try_get(0)?, row.try_get(1)?);
             Ok(Totals { given, left, sold: row.try_get(2)?, orders: row.try_get(3)? })
-        })
-        .await
+        };
+        let mut totals = self.in_time(self.fetch(self.about(sale, text), read)).await?;
+        Ok(totals.pop().ok_or(sqlx::Error::RowNotFound)?)
+    }
+
+    /// A query whose every parameter is the sale.
+    fn about(&self, sale: &Name, text: &str) -> Query<'static> {
+        text.matches('?').fold(query!(self, text), |query, _| query.bind(sale.as_str()))
     }
 }

@@ -73,13 +73,8 @@ impl Endpoints {
         };
         let pooler = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "pgbouncer");
         let pooler = pooler.map(|(_, value)| value == "true");
-        Ok(Endpoints {
-            dialect,
-            servers,
-            pooler,
-            limit,
-            is_pooled: AtomicBool::new(dialect == Dialect::Postgres),
-        })
+        let is_pooled = AtomicBool::new(dialect == Dialect::Postgres);
+        Ok(Endpoints { dialect, servers, pooler, is_pooled, limit })
     }
 
     /// The addresses, for messages.
@@ -139,6 +134,8 @@ fn complete_url(url: &mut Url, user: &str, mode: &str, query: &str) {
 
 #[cfg(test)]
 mod tests {
+    use tenure_testkit::server::{RedisOptions, RedisServer};
+
     use super::*;
 
     #[test]
@@ -159,17 +156,10 @@ mod tests {
             let urls: Vec<&str> =
                 endpoints.servers.iter().map(|server| server.database_url.as_str()).collect();
             assert_eq!(urls, read, "{url}");
-            assert!(
-                !endpoints.name().contains("pw") && !endpoints.name().contains("shop"),
-                "{}",
-                endpoints.name()
-            );
+            let name = endpoints.name();
+            assert!(!name.contains("pw") && !name.contains("shop"), "{name}");
         }
-        let server = tenure_testkit::server::RedisServer::start(tenure_testkit::server::RedisOptions {
-            tls: true,
-            ..Default::default()
-        })
-        .unwrap();
+        let server = RedisServer::start(RedisOptions { tls: true, ..Default::default() }).unwrap();
         let (cert, key) = (server.certificate(), server.folder().join("key.pem"));
         let endpoints =
             Endpoints::of(&format!("mysql://db/shop?cert={}&key={}", cert.display(), key.display())).unwrap();

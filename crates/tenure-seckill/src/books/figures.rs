@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use serde::Serialize;
 use sqlx::Row;
-use tokio::time::timeout;
+use sqlx::any::AnyRow;
 use uuid::Builder;
 
-use super::{Books, BooksError, name, silent};
+use super::{Books, BooksError, name, pair, within};
 use crate::now_ms;
 use crate::sale::{Name, Sale};
 
@@ -42,18 +42,17 @@ pub struct Item {
 impl Books {
     /// The figures of all sales that are not over for longer than a day.
     pub async fn figures(&self) -> Result<Vec<Figures>, BooksError> {
-        timeout(LOOK, async {
+        within(LOOK, async {
             let lately = self.orders_lately().await?;
             let mut figures = Vec::new();
             for sale in self.sales().await? {
-                let orders = lately.get(sale.id.as_str()).copied().unwrap_or(0.0);
+                let orders = lately.get(sale.id.as_str()).copied().unwrap_or(0);
                 let items = self.items(&sale.id).await?;
-                figures.push(Figures { sale, orders_per_second: orders, items });
+                figures.push(Figures { sale, orders_per_second: orders as f64 / LATELY as f64, items });
             }
-            Ok::<_, BooksError>(figures)
+            Ok(figures)
         })
         .await
-        .unwrap_or_else(|_| Err(silent().into()))
     }
 
     async fn items(&self, sale: &Name) -> Result<Vec<Item>, BooksError> {
@@ -62,21 +61,16 @@ impl Books {
                     from seckill_stock s left join seckill_ledger l
                     on l.sale = s.sale and l.item = s.item and l.number is not null
                     where s.sale = ? group by s.item, s.available order by s.item";
-        let query = query!(self, text, sale.as_str());
-        let rows = self.fetch_all(query).await?;
-        let item = |row| Ok(Item { item: name(row, 0)?, left: row.try_get(1)?, sold: row.try_get(2)? });
-        Ok(rows.iter().map(item).collect::<Result<_, sqlx::Error>>()?)
+        let item =
+            |row: &AnyRow| Ok(Item { item: name(row, 0)?, left: row.try_get(1)?, sold: row.try_get(2)? });
+        self.fetch(query!(self, text, sale.as_str()), item).await
     }
 
-    /// Orders a second, by sale. Their numbers begin with the time: no index but theirs is needed.
-    async fn orders_lately(&self) -> Result<HashMap<String, f64>, BooksError> {
+    /// How many orders were made lately, by sale. Their numbers begin with the time: no index but theirs is needed.
+    async fn orders_lately(&self) -> Result<HashMap<String, i64>, BooksError> {
         let since = u64::try_from(now_ms() - LATELY * 1000).unwrap_or(0);
         let first = Builder::from_unix_timestamp_millis(since, &[0; 10]).into_uuid().to_string();
         let text = "select sale, cast(count(*) as {int}) from seckill_orders where number >= ? group by sale";
-        let query = query!(self, text, first);
-        let rows = self.fetch_all(query).await?;
-        let rate =
-            |row: &sqlx::any::AnyRow| Ok((row.try_get(0)?, row.try_get::<i64, _>(1)? as f64 / LATELY as f64));
-        Ok(rows.iter().map(rate).collect::<Result<_, sqlx::Error>>()?)
+        Ok(self.fetch(query!(self, text, first), pair).await?.into_iter().collect())
     }
 }

@@ -5,13 +5,12 @@
 /// A statement in the database's dialect, with its parameters.
 macro_rules! query {
     ($books:expr, $text:expr $(, $value:expr)*) => {
-        sqlx::query(sqlx::AssertSqlSafe($books.dialect.sql($text)))
-            .persistent(!$books.endpoints.is_pooled.load(std::sync::atomic::Ordering::SeqCst))
+        sqlx::query(sqlx::AssertSqlSafe($books.endpoints.dialect.sql($text)))
+            .persistent(!$books.is_pooled())
             $(.bind($value))*
     };
 }
 
-mod alone;
 mod audit;
 mod endpoints;
 mod figures;
@@ -26,7 +25,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rand::Rng;
-use sqlx::any::{AnyConnectOptions, AnyPoolOptions, AnyRow};
+use sqlx::any::{AnyArguments, AnyConnectOptions, AnyPoolOptions, AnyRow};
 use sqlx::{Any, AnyConnection, AnyPool, AssertSqlSafe, Connection, Decode, Row, Type};
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
@@ -37,6 +36,8 @@ pub use self::figures::{Figures, Item};
 use self::schema::Dialect;
 use crate::points::reached;
 use crate::sale::{Basket, Line, Name, Order, State, Wish};
+
+type Query<'q> = sqlx::query::Query<'q, Any, AnyArguments>;
 
 /// How long a connection may be waited for, unless the URL says.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -157,7 +158,6 @@ pub enum Bought {
 pub struct Books {
     pool: AnyPool,
     endpoints: Arc<Endpoints>,
-    dialect: Dialect,
     guard: Guard,
     is_prepared: Arc<AtomicBool>,
 }
@@ -183,13 +183,7 @@ impl Books {
         let pool = pool(connections, endpoints.dialect)
             .acquire_timeout(endpoints.limit.unwrap_or(PATIENCE))
             .connect_lazy_with(endpoints.servers[0].clone());
-        Ok(Books {
-            pool,
-            dialect: endpoints.dialect,
-            endpoints: Arc::new(endpoints),
-            guard,
-            is_prepared: Arc::default(),
-        })
+        Ok(Books { pool, endpoints: Arc::new(endpoints), guard, is_prepared: Arc::default() })
     }
 
     /// Connects, and creates the tables if they are not there.
@@ -233,23 +227,18 @@ impl Books {
     /// # Errors
     /// `Unopened`.
     pub async fn find(&self) -> Result<(), BooksError> {
-        let mut failed = Err(silent());
-        for server in &self.endpoints.servers {
-            let trying = timeout(self.endpoints.limit.unwrap_or(PATIENCE), reach(server, self.dialect));
-            failed = match trying.await.unwrap_or_else(|_| Err(silent())) {
+        let (endpoints, mut error) = (&self.endpoints, silent());
+        for server in &endpoints.servers {
+            match within(endpoints.limit.unwrap_or(PATIENCE), reach(server, endpoints.dialect)).await {
                 Ok(is_elsewhere) => {
-                    self.endpoints.is_pooled.store(self.endpoints.pooler.unwrap_or(is_elsewhere), Ordering::SeqCst);
+                    endpoints.is_pooled.store(endpoints.pooler.unwrap_or(is_elsewhere), Ordering::SeqCst);
                     self.pool.set_connect_options(server.clone());
                     return Ok(());
                 }
-                Err(error) if error.to_string().contains("extra_float_digits") => Err(sqlx::Error::InvalidArgument(
-                    "its pooler refuses the driver; set ignore_startup_parameters = extra_float_digits in pgbouncer.ini".to_owned(),
-                )),
-                Err(sqlx::Error::Protocol(_)) => Err(sqlx::Error::InvalidArgument("another kind of server answers there; check host and port".to_owned())),
-                Err(error) => Err(error),
-            };
+                Err(failed) => error = with_advice(failed),
+            }
         }
-        failed.map_err(|error| BooksError::Unopened { place: self.endpoints.name(), error })
+        Err(BooksError::Unopened { place: endpoints.name(), error })
     }
 
     /// Switches to another server when that becomes the primary. Never returns if the URL names several servers.
@@ -267,21 +256,55 @@ impl Books {
     }
 
     async fn create_tables(&self) -> Result<(), sqlx::Error> {
-        if self.dialect == Dialect::Sqlite {
-            self.run("pragma journal_mode = wal").await?;
+        let dialect = self.endpoints.dialect;
+        let run = async |sql: String| sqlx::raw_sql(AssertSqlSafe(sql)).execute(&self.pool).await.map(drop);
+        if dialect == Dialect::Sqlite {
+            run("pragma journal_mode = wal".to_owned()).await?;
         }
-        for table in self.dialect.tables() {
-            self.run(&table).await?;
+        for table in dialect.tables() {
+            run(table).await?;
         }
-        match self.run(&self.dialect.index()).await {
+        match run(dialect.index()).await {
             // The index exists already: MySQL has no `if not exists` for it.
-            Err(_) if self.dialect == Dialect::Mysql => Ok(()),
+            Err(_) if dialect == Dialect::Mysql => Ok(()),
             indexed => indexed,
         }
     }
 
     async fn in_time<T>(&self, work: impl Future<Output = Result<T, BooksError>>) -> Result<T, BooksError> {
-        timeout(self.endpoints.limit.unwrap_or(ANSWER), work).await.unwrap_or_else(|_| Err(silent().into()))
+        within(self.endpoints.limit.unwrap_or(ANSWER), work).await
+    }
+
+    /// A pooler gives each transaction to another session, and a statement with values takes two steps in one session. So behind
+    /// a pooler a statement that stands alone gets a transaction.
+    fn is_pooled(&self) -> bool {
+        self.endpoints.is_pooled.load(Ordering::SeqCst)
+    }
+
+    /// Runs a query that stands alone, and reads each of its rows.
+    async fn fetch<T>(
+        &self,
+        query: Query<'_>,
+        read: impl Fn(&AnyRow) -> Result<T, sqlx::Error>,
+    ) -> Result<Vec<T>, BooksError> {
+        let rows = if self.is_pooled() {
+            let mut tx = self.pool.begin().await?;
+            let rows = query.fetch_all(&mut *tx).await?;
+            tx.commit().await.map(|()| rows)?
+        } else {
+            query.fetch_all(&self.pool).await?
+        };
+        Ok(rows.iter().map(read).collect::<Result<_, _>>()?)
+    }
+
+    /// Runs a statement that stands alone. Returns how many rows it changed.
+    async fn execute(&self, query: Query<'_>) -> Result<u64, BooksError> {
+        if !self.is_pooled() {
+            return Ok(query.execute(&self.pool).await?.rows_affected());
+        }
+        let mut tx = self.pool.begin().await?;
+        let changed = query.execute(&mut *tx).await?;
+        Ok(tx.commit().await.map(|()| changed.rows_affected())?)
     }
 
     /// Retries `work` a few times after conflicts, with exponential backoff and jitter.
@@ -302,14 +325,10 @@ impl Books {
         Err(BooksError::Contended)
     }
 
-    async fn run(&self, sql: &str) -> Result<(), sqlx::Error> {
-        sqlx::raw_sql(AssertSqlSafe(sql.to_owned())).execute(&self.pool).await.map(drop)
-    }
-
     /// Whether the database is a local file, which one connection writes at a time.
     #[must_use]
     pub fn is_file(&self) -> bool {
-        self.dialect == Dialect::Sqlite
+        self.endpoints.dialect == Dialect::Sqlite
     }
 
     /// Checks that the database replies.
@@ -317,11 +336,7 @@ impl Books {
     /// # Errors
     /// If it does not.
     pub async fn ping(&self) -> Result<(), BooksError> {
-        self.in_time(async {
-            sqlx::raw_sql("select 1").fetch_one(&self.pool).await?;
-            Ok(())
-        })
-        .await
+        self.in_time(async { Ok(sqlx::raw_sql("select 1").fetch_one(&self.pool).await.map(drop)?) }).await
     }
 
     /// Writes down what was repaired outside of the database.
@@ -360,12 +375,8 @@ impl Books {
     where
         T: for<'r> Decode<'r, Any> + Type<Any>,
     {
-        self.in_time(async {
-            let rows = self.fetch_all(query!(self, text, sale.as_str())).await?;
-            let pairs = rows.iter().map(|row| Ok((row.try_get(0)?, row.try_get(1)?)));
-            Ok(pairs.collect::<Result<_, sqlx::Error>>()?)
-        })
-        .await
+        let pairs = self.fetch(query!(self, text, sale.as_str()), pair);
+        Ok(self.in_time(pairs).await?.into_iter().collect())
     }
 
     /// Adds `quantity`, which may be negative, to the stock. Returns false if the item is unknown or too little is left.
@@ -474,10 +485,9 @@ impl Books {
         let mut all = Vec::new();
         for Line { item, quantity } in lines.iter().filter(|_| self.guard == Guard::Version) {
             let text = "select available, version from seckill_stock where sale = ? and item = ?";
-            let seen = match self.fetch_optional(query!(self, text, sale, item.as_str())).await? {
-                Some(row) => Seen { available: row.try_get(0)?, version: row.try_get(1)? },
-                None => Seen::default(),
-            };
+            let read = |row: &AnyRow| Ok(Seen { available: row.try_get(0)?, version: row.try_get(1)? });
+            let seen =
+                self.fetch(query!(self, text, sale, item.as_str()), read).await?.pop().unwrap_or_default();
             if seen.available < i64::from(*quantity) {
                 return Err(BooksError::SoldOut(item.clone()));
             }
@@ -532,8 +542,8 @@ impl Books {
         }
         let text = "select number from seckill_orders where sale = ? and live = ?";
         let other = query!(self, text, wish.sale.as_str(), wish.buyer.as_str());
-        match self.fetch_optional(other).await? {
-            Some(row) => Err(BooksError::AlreadyBought(row.try_get(0)?)),
+        match self.fetch(other, text_of).await?.pop() {
+            Some(number) => Err(BooksError::AlreadyBought(number)),
             // The other order was cancelled a moment ago.
             None => Err(BooksError::Contended),
         }
@@ -549,8 +559,8 @@ impl Books {
         self.in_time(async {
             let text = "select number from seckill_orders where sale = ? and buyer = ? and request = ?";
             let query = query!(self, text, sale.as_str(), buyer.as_str(), request.as_str());
-            match self.fetch_optional(query).await? {
-                Some(row) => self.order(row.try_get(0)?).await.map(Some),
+            match self.fetch(query, text_of).await?.pop() {
+                Some(number) => self.order(&number).await.map(Some),
                 None => Ok(None),
             }
         })
@@ -559,13 +569,9 @@ impl Books {
 
     /// Orders whose time to pay is over, the oldest first.
     pub async fn overdue(&self, most: i64) -> Result<Vec<String>, BooksError> {
-        self.in_time(async {
-            let text = "select number from seckill_orders where state = 'reserved' and pay_until <= {now}
+        let text = "select number from seckill_orders where state = 'reserved' and pay_until <= {now}
                         order by pay_until limit ?";
-            let rows = self.fetch_all(query!(self, text, most)).await?;
-            Ok(rows.iter().map(|row| row.try_get(0)).collect::<Result<_, _>>()?)
-        })
-        .await
+        self.in_time(self.fetch(query!(self, text, most), text_of)).await
     }
 
     /// Ends an order and puts its units back: an unpaid one that was cancelled (`Cancelled`) or is overdue (`Expired`), or a paid
@@ -641,8 +647,7 @@ impl Books {
 
     /// Changes the state of an order alone.
     async fn mark(&self, text: &str, number: &str) -> Result<(), BooksError> {
-        let mark = || async { Ok(self.execute(query!(self, text, number)).await.map(drop)?) };
-        self.insist(TRIES, mark).await
+        self.insist(TRIES, || self.execute(query!(self, text, number))).await.map(drop)
     }
 
     /// Whether there were units left, and the buyer has no other order by now.
@@ -678,16 +683,12 @@ fn pool(connections: u32, dialect: Dialect) -> AnyPoolOptions {
         .before_acquire(|connection, about| {
             Box::pin(async move {
                 if about.idle_for > IDLE {
-                    timeout(PATIENCE, connection.ping()).await.map_err(|_| silent())??;
+                    within(PATIENCE, connection.ping()).await?;
                 }
                 Ok(true)
             })
         })
-        .after_release(move |connection, _| {
-            Box::pin(
-                async move { timeout(PATIENCE, is_clean(connection, dialect)).await.map_err(|_| silent())? },
-            )
-        })
+        .after_release(move |connection, _| Box::pin(within(PATIENCE, is_clean(connection, dialect))))
 }
 
 /// Reaches a server that is no replica. Whether PostgreSQL itself listens on another port than the one that was dialled, as
@@ -714,16 +715,34 @@ async fn is_clean(connection: &mut AnyConnection, dialect: Dialect) -> Result<bo
     let echo = match dialect {
         Dialect::Sqlite => return connection.ping().await.map(|()| true),
         Dialect::Mysql => format!("rollback; select cast({number} as signed)"),
-        Dialect::Postgres => {
-            // Nor is a server of use that has become a replica.
-            format!(
-                "select case when now() = statement_timestamp() and not pg_is_in_recovery()
+        // Nor is a server of use that has become a replica.
+        Dialect::Postgres => format!(
+            "select case when now() = statement_timestamp() and not pg_is_in_recovery()
                  then {number}::bigint else -1 end"
-            )
-        }
+        ),
     };
     let row = sqlx::raw_sql(AssertSqlSafe(echo)).fetch_one(connection).await?;
     Ok(row.try_get::<i64, _>(0)? == number)
+}
+
+/// Names the usual cause of a failure to connect.
+fn with_advice(error: sqlx::Error) -> sqlx::Error {
+    let advice = match error {
+        _ if error.to_string().contains("extra_float_digits") => {
+            "its pooler refuses the driver; set ignore_startup_parameters = extra_float_digits in pgbouncer.ini"
+        }
+        sqlx::Error::Protocol(_) => "another kind of server answers there; check host and port",
+        _ => return error,
+    };
+    sqlx::Error::InvalidArgument(advice.to_owned())
+}
+
+/// Gives `work` up after `limit`. Its outcome is then unknown.
+async fn within<T, E: From<sqlx::Error>>(
+    limit: Duration,
+    work: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    timeout(limit, work).await.map_err(|_| silent())?
 }
 
 fn silent() -> sqlx::Error {
@@ -745,6 +764,15 @@ struct Change<'a> {
     kind: &'a str,
     /// Of the order that it is about.
     number: Option<&'a str>,
+}
+
+/// A row of a text and a value.
+fn pair<T: for<'r> Decode<'r, Any> + Type<Any>>(row: &AnyRow) -> Result<(String, T), sqlx::Error> {
+    Ok((row.try_get(0)?, row.try_get(1)?))
+}
+
+fn text_of(row: &AnyRow) -> Result<String, sqlx::Error> {
+    row.try_get(0)
 }
 
 fn name(row: &AnyRow, column: usize) -> Result<Name, sqlx::Error> {

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 
 use sqlx::Row;
 use sqlx::any::AnyRow;
-use tokio::time::timeout;
 
-use super::{Books, BooksError, Change, LONG, is_passing, is_twice, name, silent};
+use super::{Books, BooksError, Change, LONG, is_passing, is_twice, name, within};
 use crate::sale::{Basket, Name, Sale};
 
 /// Locks the row of a sale until the transaction ends, so that no item is added while the sale is removed.
@@ -16,7 +15,7 @@ impl Books {
     /// Opens a sale with its first stock. Repeating it changes nothing. Returns whether the sale is new.
     pub async fn create(&self, sale: &Sale, stock: &Basket, actor: &str) -> Result<bool, BooksError> {
         // A long list takes its time.
-        let creating = async {
+        within(LONG, async {
             let mut tx = self.pool.begin().await?;
             let (id, most) = (sale.id.as_str(), i64::from(sale.most_per_order));
             let text =
@@ -35,8 +34,8 @@ impl Books {
             }
             tx.commit().await?;
             Ok(true)
-        };
-        timeout(LONG, creating).await.unwrap_or_else(|_| Err(silent().into()))
+        })
+        .await
     }
 
     /// What a sale began with.
@@ -48,23 +47,16 @@ impl Books {
     pub async fn change(&self, seen: &Sale, new: &Sale) -> Result<bool, BooksError> {
         let text = "update seckill_sales set opens_at = ?, closes_at = ?, most_per_order = ?, pay_within = ?
                     where id = ? and opens_at = ? and closes_at = ? and most_per_order = ? and pay_within = ?";
-        self.in_time(async {
-            let (most, before) = (i64::from(new.most_per_order), i64::from(seen.most_per_order));
-            let query = query!(self, text, new.opens_at, new.closes_at, most, new.pay_within_ms);
-            let query = query.bind(seen.id.as_str()).bind(seen.opens_at).bind(seen.closes_at);
-            let changed = self.execute(query.bind(before).bind(seen.pay_within_ms)).await?;
-            Ok(changed == 1)
-        })
-        .await
+        let (most, before) = (i64::from(new.most_per_order), i64::from(seen.most_per_order));
+        let query = query!(self, text, new.opens_at, new.closes_at, most, new.pay_within_ms);
+        let query = query.bind(seen.id.as_str()).bind(seen.opens_at).bind(seen.closes_at);
+        Ok(self.in_time(self.execute(query.bind(before).bind(seen.pay_within_ms))).await? == 1)
     }
 
     /// Ends a sale now, by the database's clock, if it is not over.
     pub async fn close(&self, sale: &Name) -> Result<(), BooksError> {
-        self.in_time(async {
-            let text = "update seckill_sales set closes_at = {now} where id = ? and closes_at > {now}";
-            Ok(self.execute(query!(self, text, sale.as_str())).await.map(drop)?)
-        })
-        .await
+        let text = "update seckill_sales set closes_at = {now} where id = ? and closes_at > {now}";
+        self.in_time(self.execute(query!(self, text, sale.as_str()))).await.map(drop)
     }
 
     /// Removes a sale and all that is known of it, but for one with an order that may be paid, was paid or is to be paid back.
@@ -73,7 +65,7 @@ impl Books {
     /// `Unknown`, `InUse`, `Contended` or `Failed`.
     pub async fn remove(&self, sale: &Name) -> Result<(), BooksError> {
         // It may have many orders.
-        match timeout(LONG, self.try_to_remove(sale)).await.map_err(|_| silent())? {
+        match within(LONG, self.try_to_remove(sale)).await {
             Err(BooksError::Failed(error)) if is_passing(&error) => Err(BooksError::Contended),
             removed => removed,
         }
@@ -86,7 +78,7 @@ impl Books {
         // Stock first: this waits for purchases in progress, and later ones find no stock.
         query!(self, "delete from seckill_stock where sale = ?", id).execute(&mut *tx).await?;
         // Without the name MariaDB before 11.1 reads, and locks, the lines of all sales.
-        let which = if self.dialect == super::Dialect::Mysql { "seckill_lines " } else { "" };
+        let which = if self.endpoints.dialect == super::Dialect::Mysql { "seckill_lines " } else { "" };
         let lines = format!(
             "delete {which}from seckill_lines where number in (select number from seckill_orders where {ENDED})"
         );
@@ -143,8 +135,9 @@ impl Books {
                     tx.rollback().await?;
                     let text = "select delta from seckill_ledger
                                 where sale = ? and item = ? and request = ? and kind = 'RESTOCK'";
-                    let before = self.fetch_one(query!(self, text, key.0, key.1, key.2)).await?;
-                    let is_same = before.try_get::<i64, _>(0)? == delta;
+                    let before =
+                        self.fetch(query!(self, text, key.0, key.1, key.2), |row| row.try_get::<i64, _>(0));
+                    let is_same = before.await?.pop().ok_or(sqlx::Error::RowNotFound)? == delta;
                     return if is_same { Ok(false) } else { Err(BooksError::Reused) };
                 }
                 noted => noted?,
@@ -165,24 +158,17 @@ impl Books {
     /// # Errors
     /// `Unknown` or `Failed`.
     pub async fn sale(&self, id: &Name) -> Result<Sale, BooksError> {
-        self.in_time(async {
-            let text =
-                "select id, opens_at, closes_at, most_per_order, pay_within from seckill_sales where id = ?";
-            let row = self.fetch_optional(query!(self, text, id.as_str())).await?;
-            Ok(sale_of(&row.ok_or(BooksError::Unknown)?)?)
-        })
-        .await
+        let text =
+            "select id, opens_at, closes_at, most_per_order, pay_within from seckill_sales where id = ?";
+        let mut found = self.in_time(self.fetch(query!(self, text, id.as_str()), sale_of)).await?;
+        found.pop().ok_or(BooksError::Unknown)
     }
 
     /// Sales that are not over for longer than a day.
     pub async fn sales(&self) -> Result<Vec<Sale>, BooksError> {
-        self.in_time(async {
-            let text = "select id, opens_at, closes_at, most_per_order, pay_within from seckill_sales
+        let text = "select id, opens_at, closes_at, most_per_order, pay_within from seckill_sales
                         where closes_at + 86400000 > {now} order by id";
-            let rows = self.fetch_all(query!(self, text)).await?;
-            Ok(rows.iter().map(sale_of).collect::<Result<_, _>>()?)
-        })
-        .await
+        self.in_time(self.fetch(query!(self, text), sale_of)).await
     }
 }
 

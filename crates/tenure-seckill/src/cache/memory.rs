@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use super::{Cache, CacheError, Known, Open, Taken};
 use crate::books::Truth;
 use crate::now_ms;
-use crate::sale::{Line, Name, Sale, Wish};
+use crate::sale::{Basket, Line, Name, Sale, Wish};
 
 /// A cache that ends with the process.
 #[derive(Debug, Default)]
@@ -24,14 +24,8 @@ struct Counts {
     filled: i64,
     available: BTreeMap<String, i64>,
     buyers: BTreeMap<String, String>,
-    open: HashMap<String, Held>,
-}
-
-#[derive(Debug)]
-struct Held {
-    buyer: String,
-    lines: Vec<Line>,
-    since: Instant,
+    /// What each request in flight has taken, and when: by buyer and request.
+    open: HashMap<(Name, Name), (Basket, Instant)>,
 }
 
 impl MemoryCache {
@@ -39,11 +33,19 @@ impl MemoryCache {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self, sale: &Name, change: impl FnOnce(&mut Counts)) {
-        if let Some(counts) = self.lock().get_mut(sale) {
-            counts.changes += 1;
-            change(counts);
+    /// Ends a request. Returns whether it was open.
+    fn end(&self, sale: &Name, open: &Open, puts_back: bool) -> bool {
+        let mut all = self.lock();
+        let Some(counts) = all.get_mut(sale) else { return false };
+        counts.changes += 1;
+        let Some((basket, _)) = counts.open.remove(&(open.buyer.clone(), open.request.clone())) else {
+            return false;
+        };
+        if puts_back {
+            counts.add(basket.lines(), 1);
+            counts.buyers.remove(open.buyer.as_str());
         }
+        true
     }
 }
 
@@ -60,13 +62,9 @@ impl Cache for MemoryCache {
     async fn take(&self, wish: &Wish) -> Result<Taken, CacheError> {
         let (mut all, now) = (self.lock(), now_ms());
         let Some(counts) = all.get_mut(&wish.sale) else { return Ok(Taken::Unknown) };
-        let before = counts.buyers.get(wish.buyer.as_str());
-        let is_again = before.is_some_and(|request| request == wish.request.as_str());
-        if !is_again && (now < counts.opens_at || now >= counts.closes_at) {
-            return Ok(Taken::Closed);
-        }
-        match before {
+        match counts.buyers.get(wish.buyer.as_str()) {
             Some(request) if request == wish.request.as_str() => return Ok(Taken::Again),
+            _ if now < counts.opens_at || now >= counts.closes_at => return Ok(Taken::Closed),
             Some(_) => return Ok(Taken::Already),
             None => {}
         }
@@ -76,28 +74,18 @@ impl Cache for MemoryCache {
         }
         counts.changes += 1;
         counts.add(wish.basket.lines(), -1);
-        let (buyer, request) = (wish.buyer.to_string(), wish.request.to_string());
-        counts.buyers.insert(buyer.clone(), request);
-        let held = Held { buyer, lines: wish.basket.lines().to_vec(), since: Instant::now() };
-        counts.open.insert(Open::by(wish).name(), held);
+        counts.buyers.insert(wish.buyer.to_string(), wish.request.to_string());
+        counts.open.insert((wish.buyer.clone(), wish.request.clone()), (wish.basket.clone(), Instant::now()));
         Ok(Taken::Held)
     }
 
     async fn settle(&self, sale: &Name, open: &Open) -> Result<(), CacheError> {
-        self.change(sale, |counts| drop(counts.open.remove(&open.name())));
+        self.end(sale, open, false);
         Ok(())
     }
 
     async fn undo(&self, sale: &Name, open: &Open) -> Result<bool, CacheError> {
-        let mut was_open = false;
-        self.change(sale, |counts| {
-            if let Some(held) = counts.open.remove(&open.name()) {
-                counts.add(&held.lines, 1);
-                counts.buyers.remove(&held.buyer);
-                was_open = true;
-            }
-        });
-        Ok(was_open)
+        Ok(self.end(sale, open, true))
     }
 
     async fn filled(&self, sale: &Name) -> Result<Option<i64>, CacheError> {
@@ -122,19 +110,16 @@ impl Cache for MemoryCache {
     }
 
     async fn known(&self, sale: &Name) -> Result<Option<Known>, CacheError> {
-        let all = self.lock();
-        Ok(all.get(sale).map(|counts| Known {
+        let open = |((buyer, request), (_, since)): (&(Name, Name), &(Basket, Instant))| {
+            let age_ms = i64::try_from(since.elapsed().as_millis()).unwrap_or(i64::MAX);
+            Open { buyer: buyer.clone(), request: request.clone(), age_ms }
+        };
+        Ok(self.lock().get(sale).map(|counts| Known {
             hours: (counts.opens_at, counts.closes_at),
             changes: counts.changes,
             available: counts.available.clone(),
             buyers: counts.buyers.len(),
-            open: counts
-                .open
-                .iter()
-                .filter_map(|(name, held)| {
-                    Open::of(name, i64::try_from(held.since.elapsed().as_millis()).unwrap_or(i64::MAX))
-                })
-                .collect(),
+            open: counts.open.iter().map(open).collect(),
         }))
     }
 

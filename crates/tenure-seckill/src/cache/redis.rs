@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use redis::aio::{ConnectionManager, ConnectionManagerConfig};
-use redis::{Client, ClientTlsConfig, RedisError, Script, ScriptInvocation, TlsCertificates};
+use redis::{
+    Client, ClientTlsConfig, Cmd, FromRedisValue, RedisError, Script, ScriptInvocation, TlsCertificates,
+};
 use url::Url;
 
 use super::{Cache, CacheError, Known, Open, Taken};
@@ -20,17 +22,18 @@ const PATIENCE: Duration = Duration::from_secs(1);
 /// For how long counts stay after a sale.
 const KEPT_MS: i64 = 24 * 3600 * 1000;
 
+static TAKE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("take.lua")));
+static END: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("end.lua")));
+static ADD: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("add.lua")));
+static LOAD: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("load.lua")));
+static KEEP: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("keep.lua")));
+
 /// A cache that many nodes share. Cheap to clone.
 #[derive(Clone)]
 pub struct RedisCache {
     client: Client,
     limit: Duration,
     connected: Arc<Mutex<Connected>>,
-    take: Script,
-    end: Script,
-    add: Script,
-    load: Script,
-    keep: Script,
 }
 
 /// A connection, which connects again by itself where it was closed.
@@ -53,16 +56,8 @@ impl RedisCache {
     pub async fn connect(url: &str) -> Result<RedisCache, CacheError> {
         let (url, limit) = crate::limit::take(url);
         let (client, limit) = (client_of(&url)?, limit.unwrap_or(PATIENCE));
-        let cache = RedisCache {
-            connected: Arc::new(Mutex::new(Connected::new(&client, limit)?)),
-            client,
-            limit,
-            take: Script::new(include_str!("take.lua")),
-            end: Script::new(include_str!("end.lua")),
-            add: Script::new(include_str!("add.lua")),
-            load: Script::new(include_str!("load.lua")),
-            keep: Script::new(include_str!("keep.lua")),
-        };
+        let cache =
+            RedisCache { connected: Arc::new(Mutex::new(Connected::new(&client, limit)?)), client, limit };
         match redis::cmd("PING").query_async::<String>(&mut cache.connection()).await {
             Err(error) if error.is_io_error() => {
                 tracing::warn!(%error, "few can buy at a time until the cache answers");
@@ -94,6 +89,15 @@ impl RedisCache {
         Ok(result?)
     }
 
+    async fn query<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, CacheError> {
+        self.checked(command.query_async(&mut self.connection()).await)
+    }
+
+    /// Runs a script that returns whether it has changed anything.
+    async fn invoke(&self, call: &ScriptInvocation<'_>) -> Result<bool, CacheError> {
+        Ok(self.checked(call.invoke_async::<i64>(&mut self.connection()).await)? == 1)
+    }
+
     /// The script of [`take`](Cache::take) and its keys, for benchmarks that call it directly.
     #[must_use]
     pub fn script(sale: &Name) -> (&'static str, [String; 3]) {
@@ -101,9 +105,7 @@ impl RedisCache {
     }
 
     async fn end(&self, sale: &Name, open: &Open, how: &str) -> Result<bool, CacheError> {
-        let mut call = with_names(&self.end, sale);
-        call.arg(open.name()).arg(how);
-        Ok(self.checked(call.invoke_async::<i64>(&mut self.connection()).await)? == 1)
+        self.invoke(END.key(&names(sale)).arg(open.name()).arg(how)).await
     }
 }
 
@@ -164,18 +166,10 @@ fn names(sale: &Name) -> [String; 3] {
     ["counts", "buyers", "open"].map(|what| format!("seckill:{{{sale}}}:{what}"))
 }
 
-fn with_names<'a>(script: &'a Script, sale: &Name) -> ScriptInvocation<'a> {
-    let mut call = script.prepare_invoke();
-    for name in names(sale) {
-        call.key(name);
-    }
-    call
-}
-
 #[async_trait]
 impl Cache for RedisCache {
     async fn take(&self, wish: &Wish) -> Result<Taken, CacheError> {
-        let mut call = with_names(&self.take, &wish.sale);
+        let mut call = TAKE.key(&names(&wish.sale));
         call.arg(wish.buyer.as_str()).arg(wish.request.as_str());
         for line in wish.basket.lines() {
             call.arg(line.item.as_str()).arg(line.quantity);
@@ -201,8 +195,7 @@ impl Cache for RedisCache {
 
     async fn filled(&self, sale: &Name) -> Result<Option<i64>, CacheError> {
         let [counts, ..] = names(sale);
-        let mut call = redis::cmd("HGET");
-        self.checked(call.arg(counts).arg("#filled").query_async(&mut self.connection()).await)
+        self.query(redis::cmd("HGET").arg(counts).arg("#filled")).await
     }
 
     async fn add(
@@ -212,12 +205,12 @@ impl Cache for RedisCache {
         buyer: Option<&Name>,
         filled: i64,
     ) -> Result<(), CacheError> {
-        let mut call = with_names(&self.add, sale);
+        let mut call = ADD.key(&names(sale));
         call.arg(filled).arg(buyer.map_or("", Name::as_str));
         for (item, units) in units {
             call.arg(item.as_str()).arg(*units);
         }
-        self.checked(call.invoke_async::<i64>(&mut self.connection()).await).map(drop)
+        self.invoke(&call).await.map(drop)
     }
 
     async fn known(&self, sale: &Name) -> Result<Option<Known>, CacheError> {
@@ -245,11 +238,11 @@ impl Cache for RedisCache {
 
     async fn buyers(&self, sale: &Name) -> Result<BTreeMap<String, String>, CacheError> {
         let [_, buyers, _] = names(sale);
-        self.checked(redis::cmd("HGETALL").arg(buyers).query_async(&mut self.connection()).await)
+        self.query(redis::cmd("HGETALL").arg(buyers)).await
     }
 
     async fn load(&self, sale: &Sale, truth: &Truth, changes: Option<i64>) -> Result<bool, CacheError> {
-        let mut call = with_names(&self.load, &sale.id);
+        let mut call = LOAD.key(&names(&sale.id));
         call.arg(changes.map(|changes| changes.to_string()).unwrap_or_default()).arg(kept_for(sale));
         call.arg((truth.available.len() + 2) * 2);
         call.arg("#opens").arg(sale.opens_at).arg("#closes").arg(sale.closes_at);
@@ -259,21 +252,20 @@ impl Cache for RedisCache {
         for (buyer, request) in &truth.buyers {
             call.arg(buyer).arg(request);
         }
-        Ok(self.checked(call.invoke_async::<i64>(&mut self.connection()).await)? == 1)
+        self.invoke(&call).await
     }
 
     async fn keep(&self, sale: &Sale) -> Result<(), CacheError> {
-        let mut call = with_names(&self.keep, &sale.id);
+        let mut call = KEEP.key(&names(&sale.id));
         call.arg(sale.opens_at).arg(sale.closes_at).arg(kept_for(sale));
-        self.checked(call.invoke_async::<i64>(&mut self.connection()).await).map(drop)
+        self.invoke(&call).await.map(drop)
     }
 
     async fn forget(&self, sale: &Name) -> Result<(), CacheError> {
-        let forgotten = redis::cmd("DEL").arg(&names(sale)).query_async::<i64>(&mut self.connection()).await;
-        self.checked(forgotten).map(drop)
+        self.query::<i64>(redis::cmd("DEL").arg(&names(sale))).await.map(drop)
     }
 
     async fn ping(&self) -> Result<(), CacheError> {
-        self.checked(redis::cmd("PING").query_async::<String>(&mut self.connection()).await).map(drop)
+        self.query::<String>(&redis::cmd("PING")).await.map(drop)
     }
 }

@@ -111,15 +111,11 @@ where
     type Rejection = Problem;
 
     async fn from_request(request: Request, state: &S) -> Answer<Body<T>> {
-        match timeout(BODY, Json::<T>::from_request(request, state)).await {
-            Ok(read) => {
-                read.map(|Json(body)| Body(body)).map_err(|error| Problem::invalid(error.body_text()))
-            }
-            Err(_) => {
-                let what = format!("the request did not arrive within {} s", BODY.as_secs());
-                Err(Problem::new(StatusCode::REQUEST_TIMEOUT, "too-slow", what))
-            }
-        }
+        let Ok(read) = timeout(BODY, Json::<T>::from_request(request, state)).await else {
+            let what = format!("the request did not arrive within {} s", BODY.as_secs());
+            return Err(Problem::new(StatusCode::REQUEST_TIMEOUT, "too-slow", what));
+        };
+        read.map(|Json(body)| Body(body)).map_err(|error| Problem::invalid(error.body_text()))
     }
 }
 

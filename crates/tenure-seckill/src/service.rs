@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use metrics::{counter, histogram};
@@ -249,9 +249,9 @@ impl Service {
     /// # Errors
     /// Why there is no order.
     pub async fn buy(&self, wish: Wish, address: IpAddr) -> Result<Order, Refusal> {
-        let inner = self.0.clone();
+        let service = self.clone();
         let buying = self.0.accepted.spawn(async move {
-            let bought = inner.buy(&wish, address).await;
+            let bought = service.through_layers(&wish, address).await;
             let outcome = bought.as_ref().map_or_else(Refusal::code, |_| "accepted");
             counter!("seckill_orders_total", "outcome" => outcome).increment(1);
             bought
@@ -264,9 +264,8 @@ impl Service {
     /// # Errors
     /// `Unknown` if it is another buyer's, `Settled` if it is paid, or `Busy`.
     pub async fn cancel(&self, number: &str, buyer: &Name) -> Result<Order, Refusal> {
-        self.0.end(&self.order(number, buyer).await?, State::Cancelled).await?;
-        let order = self.books().order(number).await?;
-        if order.state.has_units() { Err(Refusal::Settled(order.state)) } else { Ok(order) }
+        self.end(&self.order(number, buyer).await?, State::Cancelled).await?;
+        self.ended(number).await
     }
 
     /// Ends an order for the operator. If it is paid, its money is due back.
@@ -275,8 +274,13 @@ impl Service {
     /// `Unknown`, `Settled` if it is on its way, or `Busy`.
     pub async fn call_off(&self, number: &str) -> Result<Order, Refusal> {
         let order = self.books().order(number).await?;
-        self.0.end(&order, State::Cancelled).await?;
-        self.0.end(&order, State::RefundDue).await?;
+        self.end(&order, State::Cancelled).await?;
+        self.end(&order, State::RefundDue).await?;
+        self.ended(number).await
+    }
+
+    /// An order that should have ended; `Settled` if it still has its units.
+    async fn ended(&self, number: &str) -> Result<Order, Refusal> {
         let order = self.books().order(number).await?;
         if order.state.has_units() { Err(Refusal::Settled(order.state)) } else { Ok(order) }
     }
@@ -292,7 +296,7 @@ impl Service {
 
     /// Ends an order whose time to pay is over, if it is.
     pub async fn expire(&self, number: &str) -> Result<(), Refusal> {
-        self.0.end(&self.books().order(number).await?, State::Expired).await
+        self.end(&self.books().order(number).await?, State::Expired).await
     }
 
     /// Records a payment. The caller must know of it from the bank, and not from the buyer.
@@ -327,9 +331,8 @@ impl Service {
         // What the cache may know is of another sale that was called so.
         if let Some(cache) = self.cache() {
             let _ = cache.forget(&sale.id).await;
+            self.load(cache, sale).await;
         }
-        // If this fails, the first purchase loads the cache.
-        let _ = self.0.load(sale).await;
         Ok(true)
     }
 
@@ -347,7 +350,7 @@ impl Service {
             let pay_within_ms = terms.pay_within_ms.unwrap_or(seen.pay_within_ms.max(1000));
             Sale { opens_at, pay_within_ms, ..new.clone() }.check().map_err(Refusal::Invalid)?;
             if new == seen || self.books().change(&seen, &new).await? {
-                self.0.keep(&new).await;
+                self.keep(&new).await;
                 return Ok(new);
             }
         }
@@ -361,7 +364,7 @@ impl Service {
     pub async fn close(&self, id: &Name) -> Result<Sale, Refusal> {
         self.books().close(id).await?;
         let sale = self.books().sale(id).await?;
-        self.0.keep(&sale).await;
+        self.keep(&sale).await;
         Ok(sale)
     }
 
@@ -371,7 +374,7 @@ impl Service {
     /// `Unknown`, `InUse` if money has to do with it, or `Busy`.
     pub async fn remove(&self, id: &Name) -> Result<(), Refusal> {
         self.books().remove(id).await?;
-        self.0.forget(id);
+        self.offers().remove(id);
         if let Some(cache) = self.cache()
             && let Err(error) = cache.forget(id).await
         {
@@ -384,7 +387,7 @@ impl Service {
     pub async fn offer(&self, sale: &Name, item: &Name) -> Result<(), Refusal> {
         item.plain().map_err(Refusal::Invalid)?;
         self.books().offer(sale, item).await?;
-        self.0.forget(sale);
+        self.offers().remove(sale);
         Ok(())
     }
 
@@ -399,10 +402,10 @@ impl Service {
         quantity: impl Into<i64>,
         request: &Name,
     ) -> Result<bool, Refusal> {
-        let (filled, quantity) = (self.0.filled(sale).await, quantity.into());
+        let (filled, quantity) = (self.filled(sale).await, quantity.into());
         let is_new = self.books().restock(sale, item, quantity, request, "admin").await?;
         if is_new {
-            self.0.add(sale, &[(item.clone(), quantity)], None, filled).await;
+            self.add(sale, &[(item.clone(), quantity)], None, filled).await;
         }
         Ok(is_new)
     }
@@ -435,15 +438,13 @@ impl Service {
         self.0.accepted.close();
         self.0.accepted.wait().await;
     }
-}
 
-impl Inner {
-    async fn buy(&self, wish: &Wish, address: IpAddr) -> Result<Order, Refusal> {
-        self.layers.admission.check(&wish.buyer, address).map_err(|why| stopped("rules", why.into()))?;
-        let mut offer = self.offer(&wish.sale, SALE_FOR).await?;
+    async fn through_layers(&self, wish: &Wish, address: IpAddr) -> Result<Order, Refusal> {
+        self.admission().check(&wish.buyer, address).map_err(|why| stopped("rules", why.into()))?;
+        let mut offer = self.on_offer(&wish.sale, SALE_FOR).await?;
         if offer.missing(wish).is_some() {
             // Another node may have added it a moment ago.
-            offer = self.offer(&wish.sale, LATER).await?;
+            offer = self.on_offer(&wish.sale, LATER).await?;
         }
         if let Some(item) = offer.missing(wish) {
             return Err(stopped("rules", Refusal::NoItem(item)));
@@ -452,14 +453,14 @@ impl Inner {
         if wish.basket.units() > u64::from(sale.most_per_order) {
             return Err(stopped("rules", Refusal::TooMany(sale.most_per_order)));
         }
-        if self.sold_out.refuses(wish) {
+        if self.0.sold_out.refuses(wish) {
             return Err(stopped("flag", Refusal::SoldOut));
         }
-        let Some(cache) = &self.layers.cache else { return self.order_in_time(wish).await };
-        let taken = self.to_cache.pass(self.taken(&**cache, sale, wish), |_| true).await;
+        let Some(cache) = self.cache() else { return self.order_in_time(wish).await };
+        let taken = self.0.to_cache.pass(self.taken(cache, sale, wish), |_| true).await;
         let is_held = match taken {
             Ok(Ok(Taken::Held)) => {
-                self.sold_out.found(wish);
+                self.0.sold_out.found(wish);
                 true
             }
             // Its order may be made already, or was given up half way.
@@ -467,7 +468,7 @@ impl Inner {
             Ok(Ok(Taken::Already)) => return Err(stopped("cache", Refusal::AlreadyBought(None))),
             Ok(Ok(Taken::Closed)) => return Err(stopped("cache", Refusal::Closed)),
             Ok(Ok(Taken::SoldOut)) => {
-                self.sold_out.learn(wish, &**cache).await;
+                self.0.sold_out.learn(wish, cache).await;
                 return Err(stopped("cache", Refusal::SoldOut));
             }
             Ok(Ok(Taken::Unknown)) => return Err(stopped("cache", Refusal::Away(LATER))),
@@ -477,8 +478,8 @@ impl Inner {
         // The cache has counted the order, and the database knows nothing of it.
         reached("after-cache");
         let bought = self.order_in_time(wish).await;
-        if (is_held || bought.is_ok()) && end_in_cache(&**cache, wish, &bought).await {
-            self.sold_out.forget();
+        if (is_held || bought.is_ok()) && end_in_cache(cache, wish, &bought).await {
+            self.0.sold_out.forget();
         }
         bought
     }
@@ -487,7 +488,7 @@ impl Inner {
     async fn taken(&self, cache: &dyn Cache, sale: &Sale, wish: &Wish) -> Result<Taken, CacheError> {
         match cache.take(wish).await? {
             Taken::Unknown => {
-                let _ = self.load(sale).await;
+                self.load(cache, sale).await;
                 cache.take(wish).await
             }
             known => Ok(known),
@@ -497,33 +498,31 @@ impl Inner {
     /// The database decides alone, for few at a time.
     async fn without_cache(&self, wish: &Wish) -> Result<Order, Refusal> {
         counter!("seckill_degraded_total", "without" => "cache").increment(1);
-        match self.without_cache.pass(self.order_in_time(wish), |_| false).await {
-            Ok(bought) => bought,
-            Err(_) => Err(stopped("queue", Refusal::Overloaded(LATER))),
-        }
+        let bought = self.0.without_cache.pass(self.order_in_time(wish), |_| false).await;
+        bought.unwrap_or_else(|_| Err(stopped("queue", Refusal::Overloaded(LATER))))
     }
 
     /// Makes the order, or gives up. Nothing goes on after that, so that its units can be put back.
     async fn order_in_time(&self, wish: &Wish) -> Result<Order, Refusal> {
-        let bought = timeout(self.layers.patience, self.in_turn(wish)).await;
+        let bought = timeout(self.0.layers.patience, self.in_turn(wish)).await;
         bought.unwrap_or_else(|_| Err(stopped("queue", Refusal::Busy(LATER))))
     }
 
     async fn in_turn(&self, wish: &Wish) -> Result<Order, Refusal> {
-        let Some(turns) = &self.layers.turns else { return self.write(wish, None).await };
+        let Some(turns) = &self.0.layers.turns else { return self.write(wish, None).await };
         let turn = match turns.take(wish).await {
             Ok(turn) => turn,
             Err(NoTurn::Busy) => return Err(stopped("turns", Refusal::Busy(LATER))),
             // The database knows each buyer's order: it needs no turns to be exact.
             Err(NoTurn::Away(why)) => {
                 counter!("seckill_degraded_total", "without" => "lock").increment(1);
-                if !self.without_turns.swap(true, Ordering::Relaxed) {
+                if !self.0.without_turns.swap(true, Ordering::Relaxed) {
                     tracing::warn!(%why, "orders are made without turns from now on");
                 }
                 return self.write(wish, None).await;
             }
         };
-        if self.without_turns.swap(false, Ordering::Relaxed) {
+        if self.0.without_turns.swap(false, Ordering::Relaxed) {
             tracing::warn!("buyers take turns again");
         }
         let token = i64::try_from(turn.token().get()).ok();
@@ -535,9 +534,9 @@ impl Inner {
 
     async fn write(&self, wish: &Wish, token: Option<i64>) -> Result<Order, Refusal> {
         let begun = Instant::now();
-        let writing = self.layers.books.buy(wish, token);
+        let writing = self.books().buy(wish, token);
         let is_away = |error: &BooksError| matches!(error, BooksError::Failed(_));
-        match self.writers.pass(writing, is_away).await {
+        match self.0.writers.pass(writing, is_away).await {
             Ok(Ok(Bought::New(order) | Bought::Before(order))) => {
                 histogram!("seckill_order_seconds").record(begun.elapsed());
                 Ok(order)
@@ -551,7 +550,7 @@ impl Inner {
     /// Ends an order, unless it has ended already, and puts its units up for sale.
     async fn end(&self, order: &Order, how: State) -> Result<(), Refusal> {
         let filled = self.filled(&order.sale).await;
-        if self.layers.books.end(order, how).await? {
+        if self.books().end(order, how).await? {
             let units = order.lines.iter().map(|line| (line.item.clone(), i64::from(line.quantity)));
             self.add(&order.sale, &units.collect::<Vec<_>>(), Some(&order.buyer), filled).await;
         }
@@ -560,47 +559,47 @@ impl Inner {
 
     /// When the cache was filled, if it answers.
     async fn filled(&self, sale: &Name) -> Option<i64> {
-        self.layers.cache.as_ref()?.filled(sale).await.ok()?
+        self.cache()?.filled(sale).await.ok()?
     }
 
     /// Lets the cache know of units that the database has put up for sale.
     async fn add(&self, sale: &Name, units: &[(Name, i64)], buyer: Option<&Name>, filled: Option<i64>) {
-        if let (Some(cache), Some(filled)) = (&self.layers.cache, filled)
+        if let (Some(cache), Some(filled)) = (self.cache(), filled)
             && let Err(error) = cache.add(sale, units, buyer, filled).await
         {
             tracing::debug!(%error, "the reconciler will put these units up for sale");
         }
-        self.sold_out.forget();
+        self.0.sold_out.forget();
     }
 
     /// The sale has other terms.
     async fn keep(&self, sale: &Sale) {
-        self.forget(&sale.id);
-        if let Some(cache) = &self.layers.cache
+        self.offers().remove(&sale.id);
+        if let Some(cache) = self.cache()
             && let Err(error) = cache.keep(sale).await
         {
             tracing::debug!(%error, "the reconciler will tell the cache of these hours");
         }
     }
 
-    fn forget(&self, sale: &Name) {
-        self.offers.lock().unwrap_or_else(PoisonError::into_inner).remove(sale);
+    fn offers(&self) -> MutexGuard<'_, HashMap<Name, (Instant, Arc<Offer>)>> {
+        self.0.offers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn load(&self, sale: &Sale) -> Result<bool, Refusal> {
-        let Some(cache) = &self.layers.cache else { return Ok(false) };
-        let truth = self.layers.books.truth(&sale.id).await?;
-        if truth.available.is_empty() {
-            // It was removed a moment ago.
-            return Ok(false);
+    /// Fills a cache that knows nothing of the sale. If this fails, the next purchase tries again.
+    async fn load(&self, cache: &dyn Cache, sale: &Sale) {
+        // The conversion logs a failure. A sale without items was removed a moment ago.
+        if let Ok(truth) = self.books().truth(&sale.id).await.map_err(Refusal::from)
+            && !truth.available.is_empty()
+        {
+            let _ = cache.load(sale, &truth, None).await;
         }
-        cache.load(sale, &truth, None).await.map_err(|_| Refusal::Away(LATER))
     }
 
     /// What is for sale, as it was so long ago at most.
-    async fn offer(&self, id: &Name, at_most: Duration) -> Result<Arc<Offer>, Refusal> {
+    async fn on_offer(&self, id: &Name, at_most: Duration) -> Result<Arc<Offer>, Refusal> {
         let known = {
-            let mut offers = self.offers.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut offers = self.offers();
             let known = offers.get_mut(id);
             if let Some((_, offer)) = known.as_ref().filter(|(since, _)| since.elapsed() < at_most) {
                 return Ok(offer.clone());
@@ -611,16 +610,16 @@ impl Inner {
                 offer.clone()
             })
         };
-        let books = &self.layers.books;
+        let books = self.books();
         match tokio::try_join!(books.sale(id), books.available(id)) {
             Ok((sale, available)) => {
                 let offer = Arc::new(Offer { sale, items: available.into_keys().collect() });
                 let entry = (Instant::now(), offer.clone());
-                self.offers.lock().unwrap_or_else(PoisonError::into_inner).insert(id.clone(), entry);
+                self.offers().insert(id.clone(), entry);
                 Ok(offer)
             }
             Err(BooksError::Unknown) => {
-                self.forget(id);
+                self.offers().remove(id);
                 Err(Refusal::Unknown)
             }
             // What was true five seconds ago is better than nothing.

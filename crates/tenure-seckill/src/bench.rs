@@ -21,7 +21,8 @@ use tenure_seckill::sale::{Basket, Line, Name, Sale, Wish};
 use tenure_seckill::service::{Layers, Service};
 use tokio::task::JoinSet;
 
-use crate::client::{Http, Result, micros, times};
+use crate::Result;
+use crate::client::{Http, micros, times};
 
 /// How long each measurement takes, and how often each is made in turns.
 const SPAN: Duration = Duration::from_secs(2);
@@ -31,6 +32,7 @@ const TASKS: usize = 256;
 /// Scripts in one hand-written pipeline.
 const IN_ONE_GO: usize = 64;
 const CONNECTIONS: usize = 16;
+const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// Measures.
 #[derive(Args)]
@@ -57,28 +59,23 @@ impl Bench {
         }
         let (library, by_hand) = (middle(library), middle(by_hand));
 
-        let books = Books::open(&self.db, Guard::Decrement, 24).await?;
-        let rules = Admission::new(Rules::default());
-        let layers = Layers {
-            admission: rules,
+        let service = Service::new(Layers {
+            admission: Admission::new(Rules::default()),
             cache: Some(cache.clone()),
             sold_out_for: Duration::from_millis(300),
             turns: None,
-            books,
+            books: Books::open(&self.db, Guard::Decrement, 24).await?,
             writers: (CONNECTIONS, 10_000),
             patience: Duration::from_secs(8),
-        };
-        let service = Service::new(layers);
+        });
         let over_http = over_http(&service).await?;
         let orders = orders(&service, &self.db).await?;
-        println!(
-            "{}",
-            json!({
-                "v": 1, "kind": "seckill-bench",
-                "taken_per_second": library, "taken_by_hand_per_second": by_hand, "taken_over_by_hand": library / by_hand,
-                "http": over_http, "orders": orders,
-            })
-        );
+        let report = json!({
+            "v": 1, "kind": "seckill-bench",
+            "taken_per_second": library, "taken_by_hand_per_second": by_hand, "taken_over_by_hand": library / by_hand,
+            "http": over_http, "orders": orders,
+        });
+        println!("{report}");
         Ok(())
     }
 }
@@ -97,10 +94,14 @@ fn sale() -> Sale {
     Sale { id, opens_at: 0, closes_at: now_ms() + 3_600_000, most_per_order: 1, pay_within_ms: 3_600_000 }
 }
 
+fn units(quantity: u32) -> Basket {
+    let line = Line { item: name("unit".to_owned()), quantity };
+    Basket::try_from(vec![line]).unwrap_or_else(|error| unreachable!("{error}"))
+}
+
 fn wish(sale: &Sale, buyer: u64) -> Wish {
-    let one = Line { item: name("unit".to_owned()), quantity: 1 };
-    let basket = Basket::try_from(vec![one]).unwrap_or_else(|error| unreachable!("{error}"));
-    Wish { sale: sale.id.clone(), buyer: name(format!("b{buyer}")), request: name("r".to_owned()), basket }
+    let (buyer, request) = (name(format!("b{buyer}")), name("r".to_owned()));
+    Wish { sale: sale.id.clone(), buyer, request, basket: units(1) }
 }
 
 fn plenty() -> Truth {
@@ -122,7 +123,7 @@ async fn rate<N: Clone + Send + 'static, F: Future<Output = Result<u64>> + Send>
             while begun.elapsed() < SPAN {
                 done += work(needs.clone(), next.fetch_add(1, Ordering::Relaxed)).await?;
             }
-            Ok::<u64, Box<dyn std::error::Error + Send + Sync>>(done)
+            Result::Ok(done)
         });
     }
     let mut done = 0;
@@ -163,9 +164,8 @@ async fn taken_by_hand(url: &str, cache: &Arc<RedisCache>, sale: &Sale) -> Resul
 /// Measures sold-out refusals and an empty handler, with the same client.
 async fn over_http(service: &Service) -> Result<serde_json::Value> {
     let sale = sale();
-    let stock = Basket::try_from(vec![Line { item: name("unit".to_owned()), quantity: 1 }])?;
-    service.create(&sale, &stock).await?;
-    service.buy(wish(&sale, 0), IpAddr::V4(Ipv4Addr::LOCALHOST)).await.map_err(|refusal| refusal.code())?;
+    service.create(&sale, &units(1)).await?;
+    service.buy(wish(&sale, 0), HERE).await.map_err(|refusal| refusal.code())?;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     let url = format!("http://{}", listener.local_addr()?);
     let metrics = PrometheusBuilder::new().build_recorder().handle();
@@ -199,12 +199,10 @@ async fn over_http(service: &Service) -> Result<serde_json::Value> {
 /// Orders at half of what is possible, and commits of a single row at the same pace.
 async fn orders(service: &Service, db: &str) -> Result<serde_json::Value> {
     let sale = sale();
-    let many = Basket::try_from(vec![Line { item: name("unit".to_owned()), quantity: 1_000_000 }])?;
-    service.create(&sale, &many).await?;
-    let here = IpAddr::V4(Ipv4Addr::LOCALHOST);
+    service.create(&sale, &units(1_000_000)).await?;
     let needs = (service.clone(), sale.clone());
     let peak = rate(CONNECTIONS * 2, needs, move |(service, sale), buyer| async move {
-        Ok(u64::from(service.buy(wish(&sale, buyer), here).await.is_ok()))
+        Ok(u64::from(service.buy(wish(&sale, buyer), HERE).await.is_ok()))
     })
     .await?;
     let pool = AnyPool::connect(db).await?;
@@ -212,19 +210,15 @@ async fn orders(service: &Service, db: &str) -> Result<serde_json::Value> {
     let run = async |sql: String| sqlx::raw_sql(sqlx::AssertSqlSafe(sql)).execute(&pool).await.map(drop);
     run(format!("create table {table} (n bigint)")).await?;
     let insert = format!("insert into {table} (n) values (1)");
-    let commits = {
-        let pool = pool.clone();
-        at_pace(peak / 2.0, move |_| {
-            let (pool, insert) = (pool.clone(), insert.clone());
-            async move { sqlx::raw_sql(sqlx::AssertSqlSafe(insert)).execute(&pool).await.is_ok() }
-        })
-        .await
-    };
+    let commits = at_pace(peak / 2.0, |_| {
+        let (pool, insert) = (pool.clone(), insert.clone());
+        async move { sqlx::raw_sql(sqlx::AssertSqlSafe(insert)).execute(&pool).await.is_ok() }
+    })
+    .await;
     run(format!("drop table {table}")).await?;
-    let (buying, of) = (service.clone(), sale.clone());
-    let accepted = at_pace(peak / 2.0, move |buyer| {
-        let (service, wish) = (buying.clone(), wish(&of, buyer + 10_000_000));
-        async move { service.buy(wish, here).await.is_ok() }
+    let accepted = at_pace(peak / 2.0, |buyer| {
+        let (service, wish) = (service.clone(), wish(&sale, buyer + 10_000_000));
+        async move { service.buy(wish, HERE).await.is_ok() }
     })
     .await;
     let (order, commit) = (accepted.value_at_quantile(0.99), commits.value_at_quantile(0.99));

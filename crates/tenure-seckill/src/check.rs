@@ -8,6 +8,8 @@ use tenure_seckill::cache::{self, Cache, RedisCache};
 use tenure_seckill::sale::Name;
 use tokio::time::sleep;
 
+use crate::Result;
+
 /// A cache that is wrong for so long is not about to be repaired.
 const STANDS: Duration = Duration::from_secs(3);
 
@@ -28,7 +30,7 @@ pub(crate) struct Audit {
 
 impl Audit {
     /// Whether all is well.
-    pub(crate) async fn run(self) -> Result<bool, Box<dyn std::error::Error + Send + Sync>> {
+    pub(crate) async fn run(self) -> Result<bool> {
         // An audit creates neither a file nor tables.
         let mode = match self.db.starts_with("sqlite:") && !self.db.contains("mode=") {
             true if self.db.contains('?') => "&mode=rw",
@@ -60,7 +62,7 @@ async fn agrees(
     books: &Books,
     sale: &Name,
     findings: &mut Vec<Finding>,
-) -> Result<Option<bool>, Box<dyn std::error::Error + Send + Sync>> {
+) -> Result<Option<bool>> {
     let (begun, before) = (Instant::now(), cache.known(sale).await?);
     loop {
         if cache::agrees(cache, books, sale).await? == Some(true) {

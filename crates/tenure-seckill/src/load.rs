@@ -20,7 +20,8 @@ use tenure_seckill::now_ms;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, sleep_until, timeout};
 
-use crate::client::{Http, Reply, Result, micros, times};
+use crate::Result;
+use crate::client::{Http, Reply, micros, times};
 use crate::serve::shutdown_signal;
 
 /// Requests in flight at a time. Further ones are not sent, but counted.
@@ -129,18 +130,16 @@ impl Load {
             accepted.add(&second.accepted)?;
         }
         let at = |quantile| accepted.value_at_quantile(quantile);
-        println!(
-            "{}",
-            json!({
-                "v": 1, "sale": shop.sale, "offered_per_second": self.rate,
-                "answered_per_second": seen.outcomes.values().sum::<u64>() as f64 / took.as_secs_f64(),
-                "outcomes": seen.outcomes, "asked_again": seen.again, "given_up": seen.given_up,
-                "stopped_by": stopped,
-                "stopped_before_database": (all > 0).then(|| 1.0 - by_database as f64 / all as f64),
-                "accepted_p50_us": at(0.5), "accepted_p99_us": at(0.99), "accepted_p999_us": at(0.999),
-                "settled_after_ms": u64::try_from(settled_after.as_millis()).unwrap_or(u64::MAX), "audit": audit,
-            })
-        );
+        let report = json!({
+            "v": 1, "sale": shop.sale, "offered_per_second": self.rate,
+            "answered_per_second": seen.outcomes.values().sum::<u64>() as f64 / took.as_secs_f64(),
+            "outcomes": seen.outcomes, "asked_again": seen.again, "given_up": seen.given_up,
+            "stopped_by": stopped,
+            "stopped_before_database": (all > 0).then(|| 1.0 - by_database as f64 / all as f64),
+            "accepted_p50_us": at(0.5), "accepted_p99_us": at(0.99), "accepted_p999_us": at(0.999),
+            "settled_after_ms": u64::try_from(settled_after.as_millis()).unwrap_or(u64::MAX), "audit": audit,
+        });
+        println!("{report}");
         if let Some(file) = &self.plot {
             std::fs::write(file, picture(&seen.seconds))
                 .map_err(|error| format!("{}: {error}", file.display()))?;
@@ -188,10 +187,10 @@ impl Load {
             if shown.elapsed() > Duration::from_secs(1) {
                 shown = Instant::now();
                 let waiting = MOST_OPEN as usize - open.available_permits();
+                let of = |outcome: &str| seen.lock().outcomes.get(outcome).copied().unwrap_or(0);
+                let (all, served, late) = (self.buyers, of("accepted"), of("sold-out"));
                 show_progress(&format!(
-                    "{buyer} of {} buyers have come, {waiting} wait; {}",
-                    self.buyers,
-                    seen.summary()
+                    "{buyer} of {all} buyers have come, {waiting} wait; {served} have an order, {late} came too late"
                 ));
             }
             // A sleep takes at least a millisecond; requests that are due meanwhile are sent together.
@@ -203,13 +202,13 @@ impl Load {
             let (times, gives_up) = (if is_one_of(self.twice) { 2 } else { 1 }, is_one_of(self.give_up));
             for _ in 0..times {
                 let Ok(permit) = open.clone().try_acquire_owned() else {
-                    seen.count("not-sent", None);
+                    seen.count("not-sent", true, None);
                     continue;
                 };
                 let (shop, seen, basket) = (shop.clone(), seen.clone(), basket.clone());
                 tokio::spawn(async move {
                     let (outcome, order) = shop.buy(buyer, &basket, &seen).await;
-                    seen.count(&outcome, order.is_some().then(|| due.elapsed()));
+                    seen.count(&outcome, true, order.is_some().then(|| due.elapsed()));
                     if let Some(number) = order.filter(|_| gives_up)
                         && shop.give_up(buyer, &number).await
                     {
@@ -281,15 +280,13 @@ impl Shop {
             if !node.starts_with("http://") {
                 return Err(format!("{node}: write http://HOST:PORT, behind what speaks TLS").into());
             }
-            match timeout(PATIENCE, self.http.read(&format!("{node}/health"))).await {
+            failed = match timeout(PATIENCE, self.http.read(&format!("{node}/health"))).await {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(_)) => {
-                    failed = format!(
-                        "no server listens at {node} for HTTP: start seckill serve, or name where it is"
-                    )
+                    format!("no server listens at {node} for HTTP: start seckill serve, or name where it is")
                 }
-                Err(_) => failed = format!("{node} does not answer"),
-            }
+                Err(_) => format!("{node} does not answer"),
+            };
         }
         Err(failed.into())
     }
@@ -391,7 +388,7 @@ impl Shop {
             if !COME_AGAIN.contains(&outcome) || begun.elapsed() > PATIENCE {
                 return (outcome.to_owned(), order.map(str::to_owned));
             }
-            seen.came_again(outcome);
+            seen.count(outcome, false, None);
             // Not all at the same moment.
             sleep(wait.unwrap_or(AGAIN).mul_f64(rand::random_range(0.5..1.0))).await;
         }
@@ -474,21 +471,11 @@ fn kind(outcome: &str) -> usize {
 }
 
 impl Seen {
-    /// The end of a request; for an order, how long it took.
-    fn count(&self, outcome: &str, time: Option<Duration>) {
+    /// Counts an answer, after which the buyer retries unless it is final; for an order, also how long it took.
+    fn count(&self, outcome: &str, is_final: bool, time: Option<Duration>) {
         let mut counts = self.lock();
-        *counts.outcomes.entry(outcome.to_owned()).or_default() += 1;
-        self.note(&mut counts, outcome, time);
-    }
-
-    /// Counts a retry.
-    fn came_again(&self, why: &str) {
-        let mut counts = self.lock();
-        *counts.again.entry(why.to_owned()).or_default() += 1;
-        self.note(&mut counts, why, None);
-    }
-
-    fn note(&self, counts: &mut Counts, outcome: &str, time: Option<Duration>) {
+        let reasons = if is_final { &mut counts.outcomes } else { &mut counts.again };
+        *reasons.entry(outcome.to_owned()).or_default() += 1;
         let second = usize::try_from(self.begun.elapsed().as_secs()).unwrap_or(usize::MAX);
         while counts.seconds.len() <= second {
             counts.seconds.push(Second { answers: Default::default(), accepted: times() });
@@ -497,13 +484,6 @@ impl Seen {
         if let Some(time) = time {
             let _ = counts.seconds[second].accepted.record(micros(time));
         }
-    }
-
-    /// For the progress line.
-    fn summary(&self) -> String {
-        let counts = self.lock();
-        let of = |outcome: &str| counts.outcomes.get(outcome).copied().unwrap_or(0);
-        format!("{} have an order, {} came too late", of("accepted"), of("sold-out"))
     }
 
     fn lock(&self) -> MutexGuard<'_, Counts> {

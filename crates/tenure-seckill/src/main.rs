@@ -11,6 +11,8 @@ mod listen;
 mod load;
 mod serve;
 
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
 /// A flash sale that never sells more than there is.
 #[derive(Parser)]
 #[command(name = "seckill", version)]

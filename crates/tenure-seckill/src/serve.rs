@@ -21,9 +21,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::listen;
-
-type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+use crate::{Result, listen};
 
 /// Seconds: a claim of a lock that gets no reply must time out before its request does.
 const LEAST_PATIENCE: u64 = 5;
@@ -109,35 +107,32 @@ impl Serve {
         let cache: Option<Arc<dyn Cache>> = match self.cache.as_str() {
             "none" => None,
             "memory" => Some(Arc::new(MemoryCache::default())),
-            url => Some(Arc::new(
-                RedisCache::connect(url)
-                    .await
-                    .map_err(|error| format!("{error}; check --cache or SECKILL_CACHE"))?,
-            )),
+            url => {
+                let cache = RedisCache::connect(url).await;
+                Some(Arc::new(cache.map_err(|error| format!("{error}; check --cache or SECKILL_CACHE"))?))
+            }
         };
         let locks = Locks::connect(self.lock.as_deref().unwrap_or("memory:")).await;
         let locks = locks.map_err(|error| format!("--lock or SECKILL_LOCK: {error}"))?;
-        let layers = Layers {
+        let patience = Duration::from_secs(self.patience);
+        let service = Service::new(Layers {
             admission: Admission::new(rules),
             cache,
             sold_out_for: Duration::from_millis(self.sold_out_for),
             turns: self.lock.as_ref().map(|_| Turns::new(locks.clone())),
             books,
             writers: (self.writers as usize, self.queue),
-            patience: Duration::from_secs(self.patience),
-        };
-        let service = Service::new(layers);
+            patience,
+        });
         // A node with a cache or a file of its own can repair nothing for others, nor they for it.
         let is_apart = service.books().is_file() || ["memory", "none"].contains(&self.cache.as_str());
         let electing = if is_apart { Locks::connect("memory:").await? } else { locks.clone() };
-        let repairing = {
-            let (service, locks) = (service.clone(), electing);
-            tokio::spawn(async move {
-                if prepared.await.is_ok() {
-                    tokio::join!(reconcile::run(service.clone(), locks), service.books().follow());
-                }
-            })
-        };
+        let node = service.clone();
+        let repairing = tokio::spawn(async move {
+            if prepared.await.is_ok() {
+                tokio::join!(reconcile::run(node.clone(), electing), node.books().follow());
+            }
+        });
 
         let listener = listen::bind(self.listen);
         let listener = listener.map_err(|error| format!("--listen {}: {error}", self.listen))?;
@@ -148,7 +143,6 @@ impl Serve {
         let begun = Instant::now();
         // Another node may repair from now on.
         repairing.abort();
-        let patience = Duration::from_secs(self.patience);
         let finishing = async {
             open.wait().await;
             // A buyer that disconnected may have an order in flight.
@@ -195,19 +189,20 @@ impl Serve {
 fn denied(text: &[u8]) -> std::result::Result<HashSet<Name>, String> {
     let text =
         std::str::from_utf8(text).map_err(|_| " is not in UTF-8: save it as CSV in UTF-8".to_owned())?;
-    let lines = text.trim_start_matches('\u{feff}').lines().enumerate();
-    let lines = lines.map(|(number, line)| (number + 1, line.trim().trim_matches('"').trim()));
-    lines
-        .filter(|(_, name)| !name.is_empty())
-        .map(|(number, name)| {
-            name.parse().map_err(|error| {
-                format!(
-                    ", line {number}: \"{}\" names no buyer: {error}; take a heading away",
-                    name.escape_debug()
-                )
-            })
-        })
-        .collect()
+    let mut names = HashSet::new();
+    for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
+        let name = line.trim().trim_matches('"').trim();
+        let wrong = |error| {
+            format!(
+                ", line {number}: \"{}\" names no buyer: {error}; take a heading away",
+                name.escape_debug()
+            )
+        };
+        if !name.is_empty() {
+            names.insert(name.parse().map_err(wrong)?);
+        }
+    }
+    Ok(names)
 }
 
 /// Prepares the database, now or, if it is down, as soon as it is up. The returned task ends when it is prepared.

@@ -123,34 +123,34 @@ fn assert_shown(page: &Path, verdict: &str, text: &str) {
     assert!(drawn.is_some_and(|(count, _)| count.parse::<u32>().is_ok_and(|count| count > 10)), "{drawn:?}");
 }
 
-/// Each mistake of lock libraries, and a seed that finds it at once where time is not real.
-const MISTAKES: [(&str, u32); 21] = [
-    ("release_without_owner_check", 0),
-    ("validity_after_reply", 33),
-    ("counter_restarts", 0),
-    ("renewal_recreates", 1),
-    ("renewal_always_kept", 4),
-    ("no_undo_after_timeout", 30),
-    ("owner_reused_after_undo", 1),
-    ("claim_resent_after_release", 0),
-    ("waiter_not_woken", 0),
-    ("everyone_woken", 0),
-    ("head_is_skipped", 3),
-    ("no_allowance", 41),
-    ("pushed_grant_without_short_term", 0),
-    ("push_counted_twice", 0),
-    ("token_minted_before_the_grant", 5),
-    ("readers_pass_writer", 16),
-    ("permits_without_weight", 1),
-    ("one_reader_frees_all", 0),
-    ("downgrade_with_gap", 0),
-    ("permits_without_term", 17),
-    ("permit_wakes_everyone", 1),
+/// Each mistake of lock libraries, a seed that finds it at once where time is not real, and one that finds it on Redis.
+const MISTAKES: [(&str, u32, u32); 21] = [
+    ("release_without_owner_check", 0, 0),
+    ("renewal_recreates", 1, 1),
+    ("no_undo_after_timeout", 30, 30),
+    ("token_minted_before_the_grant", 5, 0),
+    ("permits_without_weight", 1, 1),
+    ("everyone_woken", 0, 0),
+    ("validity_after_reply", 33, 4),
+    ("counter_restarts", 0, 0),
+    ("owner_reused_after_undo", 1, 1),
+    ("claim_resent_after_release", 0, 0),
+    ("waiter_not_woken", 0, 0),
+    ("head_is_skipped", 3, 3),
+    ("push_counted_twice", 0, 0),
+    ("readers_pass_writer", 16, 2),
+    ("one_reader_frees_all", 0, 0),
+    ("downgrade_with_gap", 0, 0),
+    ("permits_without_term", 17, 17),
+    ("permit_wakes_everyone", 1, 1),
+    ("no_allowance", 41, 0),
+    ("renewal_always_kept", 4, 4),
+    ("pushed_grant_without_short_term", 0, 0),
 ];
 
 #[test]
 fn every_mistake_is_found_in_memory() {
-    for (name, seed) in MISTAKES {
+    for (name, seed, _) in MISTAKES {
         let end =
             tenure(&["torture", "memory:", "--json", "--broken", name, "--seed", &seed.to_string()]).finish();
         let json = end.json();
@@ -164,36 +164,11 @@ fn every_mistake_is_found_in_memory() {
     tenure(&["torture", "memory:", "--for", "2s"]).exits(0).shows("All that was promised held");
 }
 
-/// The same, with seeds that find it where time is real.
-const MISTAKES_ON_REDIS: [(&str, u32); 21] = [
-    ("release_without_owner_check", 0),
-    ("renewal_recreates", 1),
-    ("no_undo_after_timeout", 30),
-    ("token_minted_before_the_grant", 0),
-    ("permits_without_weight", 1),
-    ("everyone_woken", 0),
-    ("validity_after_reply", 4),
-    ("counter_restarts", 0),
-    ("owner_reused_after_undo", 1),
-    ("claim_resent_after_release", 0),
-    ("waiter_not_woken", 0),
-    ("head_is_skipped", 3),
-    ("push_counted_twice", 0),
-    ("readers_pass_writer", 2),
-    ("one_reader_frees_all", 0),
-    ("downgrade_with_gap", 0),
-    ("permits_without_term", 17),
-    ("permit_wakes_everyone", 1),
-    ("no_allowance", 0),
-    ("renewal_always_kept", 4),
-    ("pushed_grant_without_short_term", 0),
-];
-
 #[test]
 fn mistakes_are_found_on_redis() {
     let bench = Bench::new();
-    for together in MISTAKES_ON_REDIS.chunks(3) {
-        let begin = |(name, seed): &(&str, u32)| {
+    for together in MISTAKES.chunks(3) {
+        let begin = |(name, _, seed): &(&str, u32, u32)| {
             let (url, seed) = (bench.bare_url(), seed.to_string());
             // Chance comes in: the seed may have to be tried again.
             let words = ["torture", &url, "--json", "--broken", name, "--seed", &seed, "--for", "5m"];

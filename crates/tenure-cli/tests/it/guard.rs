@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use rustix::process::Signal;
 use tenure_testkit::patience::{figures_count, promised};
 
-use crate::support::{Bench, End, Launch, guard_of, kill, runs, shell, tenure, until, until_queued};
+use crate::support::{Bench, End, Launch, Running, guard_of, kill, runs, shell, tenure, until, until_queued};
 
 /// A job that survives TERM but records when it came, with one process in its group and one outside of it. Each process writes
 /// its pid, and the job keeps writing the time.
@@ -24,8 +24,10 @@ const NEXT: &str =
 struct Job([String; 3]);
 
 impl Job {
-    fn started(bench: &Bench) -> Job {
-        Job(["leader", "near", "far"].map(|name| bench.until_written(name)))
+    /// Starts [`STUBBORN`] under the key `k`, and waits until all its processes run.
+    fn start(bench: &Bench, url: &str, options: &[&str]) -> (Running, Job) {
+        let run = bench.sh_on(url, &[options, &["k"]].concat(), STUBBORN);
+        (run, Job(["leader", "near", "far"].map(|name| bench.until_written(name))))
     }
 
     fn runs(&self) -> bool {
@@ -45,8 +47,7 @@ fn now() -> Duration {
 #[test]
 fn a_killed_tenure_takes_its_job_along_within_half_a_second() {
     let bench = Bench::new();
-    let run = bench.sh(&["k"], STUBBORN);
-    let job = Job::started(&bench);
+    let (run, job) = Job::start(&bench, &bench.url(), &[]);
     let guard = guard_of(&run);
     let killed = now();
     run.signal(Signal::KILL);
@@ -66,8 +67,7 @@ fn a_killed_tenure_takes_its_job_along_within_half_a_second() {
 fn the_next_one_enters_after_the_job_of_a_killed_tenure_is_gone() {
     let bench = Bench::new();
     let url = bench.sqlite();
-    let run = bench.sh_on(&url, &["--ttl", "1h", "k"], STUBBORN);
-    let job = Job::started(&bench);
+    let (run, job) = Job::start(&bench, &url, &["--ttl", "1h"]);
     let next = bench.sh_on(&url, &["k"], NEXT);
     until_queued(&url, "k");
     assert!(!bench.file("entered").exists());
@@ -87,8 +87,7 @@ fn the_next_one_enters_after_the_job_of_a_killed_tenure_is_gone() {
 fn the_next_one_enters_after_the_job_of_a_stopped_tenure_is_gone() {
     let bench = Bench::new();
     let url = bench.url();
-    let run = bench.sh_on(&url, &["--ttl", "10s", "k"], STUBBORN);
-    let job = Job::started(&bench);
+    let (run, job) = Job::start(&bench, &url, &["--ttl", "10s"]);
     let next = bench.sh_on(&url, &["k"], NEXT);
     run.stop_at_rest();
     let stopped = now();
@@ -141,8 +140,7 @@ fn a_killed_tenure_lets_its_job_tidy_up() {
 #[test]
 fn a_stopped_tenure_keeps_no_job_past_its_validity() {
     let bench = Bench::new();
-    let run = bench.sh(&["--ttl", "15s", "--grace", "4s", "k"], STUBBORN);
-    let job = Job::started(&bench);
+    let (run, job) = Job::start(&bench, &bench.url(), &["--ttl", "15s", "--grace", "4s"]);
     let stopped = now();
     run.signal(Signal::STOP);
     let next = bench.sh(&["k"], NEXT).end();
@@ -168,8 +166,7 @@ fn a_stop_that_is_shorter_than_the_term_costs_nothing() {
 #[test]
 fn a_lost_key_ends_the_whole_family() {
     let bench = Bench::new();
-    let run = bench.sh(&["--ttl", "3s", "--grace", "300ms", "k"], STUBBORN);
-    let job = Job::started(&bench);
+    let (run, job) = Job::start(&bench, &bench.url(), &["--ttl", "3s", "--grace", "300ms"]);
     let taken = Instant::now();
     bench.redis(&["SET", "k", "somebody else", "PX", "3600000"]);
     run.exits(76);
@@ -266,8 +263,7 @@ fn a_lock_can_end_with_the_command_itself() {
 #[test]
 fn a_killed_guard_ends_the_job_and_is_told() {
     let bench = Bench::new();
-    let run = bench.sh(&["k"], STUBBORN);
-    let job = Job::started(&bench);
+    let (run, job) = Job::start(&bench, &bench.url(), &[]);
     kill(&guard_of(&run), Signal::KILL);
     run.exits(70).says("guards the command");
     assert!(!job.runs());
@@ -278,8 +274,7 @@ fn a_killed_guard_ends_the_job_and_is_told() {
 #[test]
 fn a_stopped_guard_is_relieved_in_time() {
     let bench = Bench::new();
-    let run = bench.sh_on(&bench.bare_url(), &["--ttl", "6s", "k"], STUBBORN);
-    let job = Job::started(&bench);
+    let (run, job) = Job::start(&bench, &bench.bare_url(), &["--ttl", "6s"]);
     kill(&guard_of(&run), Signal::STOP);
     bench.server.pause().unwrap();
     let paused = Instant::now();

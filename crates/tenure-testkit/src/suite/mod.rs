@@ -182,11 +182,6 @@ impl Contender {
         all().into_iter().filter(move |case| !skips.contains(&case.group)).filter(is_one)
     }
 
-    /// A need of the case that the contender lacks.
-    fn lack(&self, case: &Case) -> Option<&(Need, &'static str)> {
-        self.lacks.iter().find(|(need, _)| case.needs.contains(need))
-    }
-
     fn when(&self, case: &Case, guise: Guise) -> When {
         let path = case.path();
         let is_quick = self.quick.iter().any(|start| path.starts_with(start));
@@ -204,33 +199,30 @@ pub fn trials(contenders: &[Contender], require_all: bool) -> Vec<(When, Trial)>
     let mut trials = Vec::new();
     for contender in contenders {
         let missing = (contender.missing)();
+        let contender = *contender;
         let mut add = |when, name: String, run: Box<dyn FnOnce() -> Result<(), Failed> + Send>| {
             let trial = match missing.clone() {
-                None => Trial::test(name, run),
-                Some(reason) => Trial::test(name, {
-                    let reason = reason.clone();
-                    move || Err(Failed::from(reason))
-                })
-                .with_kind(format!("cannot run: {reason}"))
-                .with_ignored_flag(!require_all),
+                None => Trial::test(name.clone(), move || on_a_thread(name, run)),
+                Some(reason) => {
+                    let kind = format!("cannot run: {reason}");
+                    Trial::test(name, || Err(reason.into())).with_kind(kind).with_ignored_flag(!require_all)
+                }
             };
             trials.push((when, trial));
         };
-        let contender = *contender;
         for (need, _) in contender.lacks {
             let name = format!("{}::lacks::{need:?}", contender.name);
             let when = if contender.quick.contains(&"") { When::Quick } else { When::Nightly };
             add(when, name, Box::new(move || check_that_it_lacks(contender, *need)));
         }
-        for case in contender.cases().filter(|case| contender.lack(case).is_none()) {
+        let is_met = |case: &&Case| !contender.lacks.iter().any(|(need, _)| case.needs.contains(need));
+        for case in contender.cases().filter(is_met) {
             let guises = if guise::GROUPS.contains(&case.group) { contender.guises } else { &[] };
             for guise in [Guise::Mutex].iter().chain(guises) {
-                let looks =
+                let infix =
                     if *guise == Guise::Mutex { String::new() } else { format!("{}::", guise.name()) };
-                let name = format!("{}::{looks}{}", contender.name, case.path());
-                let test = name.clone();
-                let run = Box::new(move || on_a_thread(test, move || in_time(contender, case, *guise)));
-                add(contender.when(case, *guise), name, run);
+                let name = format!("{}::{infix}{}", contender.name, case.path());
+                add(contender.when(case, *guise), name, Box::new(move || in_time(contender, case, *guise)));
             }
         }
     }
@@ -243,10 +235,10 @@ fn on_a_thread(
     run: impl FnOnce() -> Result<(), Failed> + Send + 'static,
 ) -> Result<(), Failed> {
     let thread = std::thread::Builder::new().name(name).spawn(run)?;
-    thread.join().unwrap_or_else(|panic| Err(said(&*panic).into()))
+    thread.join().unwrap_or_else(|panic| Err(message_of(&*panic).into()))
 }
 
-fn said(panic: &(dyn Any + Send)) -> String {
+fn message_of(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic").to_owned()
 }
@@ -278,7 +270,7 @@ fn in_time(contender: Contender, case: &'static Case, guise: Guise) -> Result<()
                 harness.passed();
                 return Ok(());
             }
-            Ok(Err(panic)) => said(&*panic),
+            Ok(Err(panic)) => message_of(&*panic),
             Err(_) => format!("it did not end within {CASE_LIMIT:?}"),
         };
         Err(Failed::from(format!("{failure}\n{}", evidence(&harness))))
@@ -296,11 +288,9 @@ fn evidence(harness: &dyn Harness) -> String {
 fn check_that_it_lacks(contender: Contender, need: Need) -> Result<(), Failed> {
     let runtime = runtime()?;
     let _entered = runtime.enter();
-    let harness = (contender.start)();
-    if need.met_by(&*harness) {
-        return Err(
-            format!("{} has {need:?} now: take it off the list of what it lacks", contender.name).into()
-        );
+    if need.met_by(&*(contender.start)()) {
+        let name = contender.name;
+        return Err(format!("{name} has {need:?} now: take it off the list of what it lacks").into());
     }
     Ok(())
 }

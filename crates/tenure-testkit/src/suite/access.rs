@@ -86,9 +86,7 @@ async fn the_documented_rights_are_enough(h) needs [Redis] {
     lease.extend(LONG).await.expect("extended");
     two.engine().look(&key).await.expect("a view");
     two.engine().list("suite-", None).await.expect("a page");
-    let _ = lease.release().await.expect("released");
-    let _ = within(HANG, "the lock", waiting).await.expect("no panic").release().await.expect("released");
-    nothing_is_left(h).await;
+    leaves_nothing(h, pass_on(lease, waiting).await).await;
 }
 
 /// No message and no `Debug` shows the password, whatever goes wrong.

@@ -1,7 +1,5 @@
 //! Cancelling: an acquire that is dropped at any instant leaves nothing behind (R3).
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tenure::engine::Released;
@@ -107,7 +105,7 @@ async fn r3_an_acquire_dropped_at_each_poll(h) {
 /// The sweep over a free key: dropped at each instant from 0 to 5 ms, thousands of times.
 async fn r3_cancellation_sweep_free(h) needs [Processors] {
     let tenure = h.tenure().await;
-    assert_it_was_a_sweep(&sweep(locks(h, &tenure, &worker_keys())).await);
+    sweep(locks(h, &tenure, &worker_keys())).await;
     ends_empty(h).await;
     tenure.close().await.expect("closed");
     ends_empty(h).await;
@@ -116,14 +114,12 @@ async fn r3_cancellation_sweep_free(h) needs [Processors] {
 /// The sweep over keys that another client keeps acquiring and releasing, so that drops fall into claims, waits and hand-overs.
 async fn r3_cancellation_sweep_contended(h) needs [Processors] {
     let (tenure, other) = (h.tenure().await, h.tenure().await);
-    let (stop, keys) = (Arc::new(AtomicBool::new(false)), worker_keys());
-    for key in &keys {
-        contending(h.lock(&other, key), stop.clone());
-    }
-    let swept = sweep(locks(h, &tenure, &keys)).await;
-    stop.store(true, Ordering::SeqCst);
-    assert_it_was_a_sweep(&swept);
-    eventually(HANG, "the other client", Vec::<String>::new(), || h.leftovers()).await;
+    let keys = worker_keys();
+    let rivals = Rivals::start(keys.iter().map(|key| h.lock(&other, key)));
+    sweep(locks(h, &tenure, &keys)).await;
+    // The sweep may overload the store, so that a request of a rival fails.
+    rivals.stop().detach_all();
+    nothing_is_left(h).await;
     ends_empty(h).await;
     tenure.close().await.expect("closed");
     other.close().await.expect("closed");
@@ -133,8 +129,7 @@ async fn r3_cancellation_sweep_contended(h) needs [Processors] {
 /// Many waits time out, some just as the lock is released.
 async fn waits_that_time_out_leave_nothing(h) {
     let (tenure, other, key) = (h.tenure().await, h.tenure().await, key("timeouts"));
-    let stop = Arc::new(AtomicBool::new(false));
-    let taker = contending(h.lock(&other, &key), stop.clone());
+    let rivals = Rivals::start([h.lock(&other, &key)]);
     let mut waits = tokio::task::JoinSet::new();
     for number in 0..rounds(400) {
         let lock = h.lock(&tenure, &key).ttl(LONG);
@@ -151,8 +146,7 @@ async fn waits_that_time_out_leave_nothing(h) {
         }
     }
     waits.join_all().await;
-    stop.store(true, Ordering::SeqCst);
-    taker.await.expect("no panic");
+    rivals.stop().join_all().await;
     // Claims of one key are sent one after another (R16), and each of these is undone.
     nothing_is_left(h).await;
     ends_empty(h).await;

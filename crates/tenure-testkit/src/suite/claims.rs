@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use tenure::engine::{Answer, Claim, Engine, Mode, Released, Stake};
+use tenure::engine::{Answer, Claim, Engine, Mode, Released};
 use tenure::{ErrorKind, Token};
 
 use super::tools::*;
@@ -15,8 +15,7 @@ async fn r5_a_term_out_of_bounds_is_refused(h) {
     let promises = engine.promises();
     for term in [promises.shortest_term / 2, promises.longest_term * 2] {
         let error = engine.claim(&claim(&key, term)).await.expect_err("it is out of bounds");
-        assert_eq!((error.kind(), error.may_have_taken_effect()), (tenure::ErrorKind::Invalid, false), "{error}");
-        assert!(error.to_string().contains(key.as_str()), "{error}");
+        assert_refused(&error, ErrorKind::Invalid, key.as_str());
     }
     is_free(h, &key).await;
 }
@@ -238,10 +237,7 @@ async fn permits_are_counted_or_refused(h) {
 /// An engine refuses what it does not promise, names it, and has written nothing.
 async fn refuses(h: &dyn crate::harness::Harness, engine: &dyn Engine, claim: &Claim) {
     let error = engine.claim(claim).await.expect_err("not promised");
-    assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
-    assert!(!error.may_have_taken_effect(), "{error}");
-    assert!(error.to_string().contains(engine.promises().engine), "{error}");
-    let stake = Stake { raw: None, ..claim.stake() };
-    is_free(h, &stake.key).await;
+    assert_refused(&error, ErrorKind::Unsupported, engine.promises().engine);
+    is_free(h, &claim.key).await;
     nothing_is_left(h).await;
 }

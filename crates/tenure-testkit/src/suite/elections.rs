@@ -1,7 +1,6 @@
 //! Elections, through the core: who leads, and who sees it.
 
-use std::sync::{Arc, Mutex, PoisonError};
-
+use futures_util::StreamExt;
 use tenure::{ErrorKind, LossCause, MAX_OFFICE_VALUE_BYTES};
 
 use super::tools::*;
@@ -62,29 +61,28 @@ async fn a_long_value_is_seen_whole(h) {
 /// An observer is notified of each leader, of what it proclaims, and of each vacancy, also after a leader was deposed.
 async fn an_observer_sees_each_change_and_nobody(h) {
     let (one, other, key) = (h.tenure().await, h.tenure().await, key("observe"));
-    let told: Arc<Mutex<Vec<Option<String>>>> = Arc::default();
-    let (stream, seen) = (other.election(&key).observe(), told.clone());
+    let (stream, (sender, seen)) = (other.election(&key).observe(), tokio::sync::watch::channel(None));
     let observing = tokio::spawn(async move {
         let mut stream = std::pin::pin!(stream);
-        while let Some(Ok(leader)) = futures_util::StreamExt::next(&mut stream).await {
-            let value = leader.map(|leader| String::from_utf8(leader.value).expect("text"));
-            seen.lock().unwrap_or_else(PoisonError::into_inner).push(value);
+        while let Some(Ok(leader)) = stream.next().await {
+            sender.send_replace(Some(leader.map(|leader| String::from_utf8(leader.value).expect("text"))));
         }
     });
-    let last = || async { told.lock().unwrap_or_else(PoisonError::into_inner).last().cloned() };
+    let last = || async { seen.borrow().clone() };
+    let sees = |value: Option<&str>| eventually(HANG, "the observer", Some(value.map(str::to_owned)), last);
     let election = one.election(&key).ttl(SHORT);
-    eventually(HANG, "the observer", Some(None), last).await;
+    sees(None).await;
     let office = election.campaign("a").await.expect("elected");
-    eventually(HANG, "the observer", Some(Some("a".to_owned())), last).await;
+    sees(Some("a")).await;
     office.proclaim("b").await.expect("proclaimed");
-    eventually(HANG, "the observer", Some(Some("b".to_owned())), last).await;
+    sees(Some("b")).await;
     let _ = office.resign().await.expect("resigned");
-    eventually(HANG, "the observer", Some(None), last).await;
+    sees(None).await;
     let office = election.campaign("c").await.expect("elected");
-    eventually(HANG, "the observer", Some(Some("c".to_owned())), last).await;
+    sees(Some("c")).await;
     h.evict(&key).await;
     assert_eq!(within(HANG, "the loss", office.lost()).await, LossCause::Taken);
-    eventually(HANG, "the observer", Some(None), last).await;
+    sees(None).await;
     assert!(office.proclaim("d").await.expect_err("it does not lead").is_lost());
     drop(office);
     other.close().await.expect("closed");

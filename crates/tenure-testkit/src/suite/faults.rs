@@ -46,8 +46,7 @@ async fn a_cut_line_is_made_anew(h) needs [Faults] {
         proxy(h).cut();
         if let Err(error) = lease.release().await {
             // Whether the release got through before the cut is unknown; it is carried out in any case.
-            assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-            assert!(error.may_have_taken_effect(), "{error}");
+            assert_unknown(&error);
         }
     }
     nothing_is_left(h).await;
@@ -90,8 +89,7 @@ async fn a_half_open_line_under_a_lease(h) needs [Faults, Figures] {
         lost_in_time(&lease).await;
         drop((short, lease));
         let next = within(HANG, "the lock", tenure.mutex(&key).ttl(LONG).acquire()).await.expect("acquired");
-        let _ = next.release().await.expect("released");
-        return nothing_is_left(h).await;
+        return leaves_nothing(h, next).await;
     }
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_secs(7) {
@@ -107,9 +105,8 @@ async fn a_half_open_line_under_a_lease(h) needs [Faults, Figures] {
 /// A server frozen for less than the term costs no lease, and the waiter keeps waiting.
 async fn frozen_for_less_than_the_term(h) needs [Faults] {
     let (faults, tenure, key) = (h.faults().expect("needed"), h.tenure().await, key("short-freeze"));
-    let lease = tenure.mutex(&key).ttl(SHORT * 2).acquire().await.expect("acquired");
-    let waiting = acquiring(h.tenure().await.mutex(&key).ttl(LONG));
-    queued(&tenure, &key, 1).await;
+    let (held, awaited) = (tenure.mutex(&key).ttl(SHORT * 2), h.tenure().await.mutex(&key).ttl(LONG));
+    let (lease, waiting) = held_and_awaited(&tenure, held, awaited).await;
     for _ in 0..3 {
         faults.pause().await;
         tokio::time::sleep(Duration::from_millis(1200)).await;
@@ -136,8 +133,7 @@ async fn frozen_for_longer_than_the_term(h) needs [Faults, Figures] {
     drop(lease);
     tokio::time::sleep(SHORT / 2).await;
     assert!(next.is_held());
-    let _ = next.release().await.expect("released");
-    nothing_is_left(h).await;
+    leaves_nothing(h, next).await;
 }
 
 /// Acquiring from a frozen server ends with an error that says what is unclear, and nothing stays.
@@ -148,8 +144,7 @@ async fn r3_acquiring_from_a_frozen_server_leaves_nothing(h) needs [Faults, Figu
     faults.pause().await;
     let begun = Instant::now();
     let error = tenure.mutex(&key).ttl(LONG).acquire().await.expect_err("the server is frozen");
-    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    assert!(error.may_have_taken_effect(), "{error}");
+    assert_unknown(&error);
     assert!(begun.elapsed() < promised(Duration::from_secs(6)), "{:?}", begun.elapsed());
     faults.resume().await;
     ends_empty(h).await;
@@ -241,10 +236,7 @@ async fn r3_swallowed_reply_is_undone(h) needs [Faults, Words] {
                     assert_eq!(h.truth(&key).await, [lease.owner().to_string()]);
                     let _ = lease.release().await.expect("released");
                 }
-                Err(error) => {
-                    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-                    assert!(error.may_have_taken_effect(), "{error}");
-                }
+                Err(error) => assert_unknown(&error),
             }
             eventually(HANG, "the claim without a reply", Vec::<String>::new(), || h.leftovers()).await;
             tenure.close().await.expect("closed");
@@ -258,10 +250,8 @@ async fn a_swallowed_reply_to_a_release(h) needs [Faults, Words] {
         let (tenure, key) = (h.tenure().await, key("release"));
         let lease = tenure.mutex(&key).ttl(LONG).acquire().await.expect("acquired");
         spoil_reply(h, &key, 0, verdict);
-        let result = within(HANG, "an answer", lease.release()).await;
-        if let Err(error) = result {
-            assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-            assert!(error.may_have_taken_effect(), "{error}");
+        if let Err(error) = within(HANG, "an answer", lease.release()).await {
+            assert_unknown(&error);
         }
         proxy(h).clear_rule();
         eventually(HANG, "the release", Vec::<String>::new(), || h.leftovers()).await;
@@ -345,23 +335,19 @@ async fn r6_tokens_grow_across_restart_with_data(h) needs [Faults, Figures] {
 /// reported at once. The waiter gets the key in any case.
 async fn a_restart_with_data_keeps_leases_and_places(h) needs [Faults] {
     let (faults, key) = (h.faults().expect("needed"), key("restart"));
-    let term = LONG;
     let (holder, waiter) = (h.tenure().await, h.tenure().await);
-    let lease = holder.mutex(&key).ttl(term).acquire().await.expect("acquired");
     // However long the restart takes: without a policy the waiter fails after 5 s.
-    let patient = Policy::new().outage(Outage::Wait(LONG));
-    let waiting = acquiring(waiter.mutex(&key).ttl(term).policy(patient));
-    queued(&holder, &key, 1).await;
+    let patient = waiter.mutex(&key).ttl(LONG).policy(Policy::new().outage(Outage::Wait(LONG)));
+    let (lease, waiting) = held_and_awaited(&holder, holder.mutex(&key).ttl(LONG), patient).await;
     if holder.promises().ends == Ends::Connection {
         let (told, ()) = tokio::join!(within(HANG, "the loss", lease.lost()), faults.restart(Data::Kept));
         assert_eq!(told, LossCause::Taken);
         let next = within(HANG, "the lock", waiting).await.expect("no panic");
         assert!(next.token() > lease.token());
-        let _ = next.release().await.expect("released");
-        return nothing_is_left(h).await;
+        return leaves_nothing(h, next).await;
     }
     faults.restart(Data::Kept).await;
-    eventually(HANG, "a renewal after it", true, || async { lease.extend(term).await.is_ok() }).await;
+    eventually(HANG, "a renewal after it", true, || async { lease.extend(LONG).await.is_ok() }).await;
     assert!(lease.is_held());
     assert_eq!(h.truth(&key).await, [lease.owner().to_string()]);
     assert!(!waiting.is_finished());
@@ -374,11 +360,9 @@ async fn a_restart_with_data_keeps_leases_and_places(h) needs [Faults] {
 /// connection, the loss is reported at once, and the waiter gets the key.
 async fn killed_connections_cost_nothing(h) needs [Faults, Figures] {
     let (faults, holder, waiter, key) = (h.faults().expect("needed"), h.tenure().await, h.tenure().await, key("kill"));
-    let term = SHORT;
     for round in 0..2 {
-        let lease = holder.mutex(&key).ttl(term).acquire().await.expect("acquired");
-        let waiting = acquiring(waiter.mutex(&key).ttl(term));
-        queued(&holder, &key, 1).await;
+        let (held, awaited) = (holder.mutex(&key).ttl(SHORT), waiter.mutex(&key).ttl(SHORT));
+        let (lease, waiting) = held_and_awaited(&holder, held, awaited).await;
         if holder.promises().ends == Ends::Connection {
             let begun = Instant::now();
             faults.kill_connections().await;
@@ -422,10 +406,6 @@ async fn a_server_that_is_down_is_told_soon(h) needs [Faults, Figures] {
 
 }
 
-pub(super) fn proxy(h: &dyn Harness) -> &crate::proxy::Proxy {
-    h.faults().expect("the case needs faults").line()
-}
-
 /// Spoils the nth reply to a request about this key, from now on counted from 0; others pass.
 pub(super) fn spoil_reply(h: &dyn Harness, key: &tenure::Key, nth: u64, verdict: Verdict) {
     let (name, mut seen) = (key.as_str().to_owned(), 0);
@@ -456,8 +436,7 @@ async fn lost_at_once(h: &dyn Harness, tenure: &Tenure, distance: Duration) {
     }
     for _ in 0..5 {
         let lease = within(HANG, "the lock", lock.acquire()).await.expect("acquired");
-        assert!(Some(lease.token()) > last, "{} after {last:?}", lease.token());
-        last = Some(lease.token());
+        grows(&mut last, &lease);
         let begun = Instant::now();
         proxy(h).cut();
         assert_eq!(within(HANG, "the loss", lease.lost()).await, LossCause::Taken);
@@ -478,8 +457,7 @@ async fn restarted(h: &dyn Harness, name: &str, data: Data) {
     let mut last = None;
     for round in 0..2 {
         let lease = within(HANG, "the lock", lock(&tenure).acquire()).await.expect("acquired");
-        assert!(Some(lease.token()) > last, "{} after {last:?}", lease.token());
-        last = Some(lease.token());
+        grows(&mut last, &lease);
         // Some servers take longer than the term to start, so a separate task waits for the loss.
         let lease = Arc::new(lease);
         let watched = lease.clone();
@@ -496,8 +474,7 @@ async fn restarted(h: &dyn Harness, name: &str, data: Data) {
         // Another client, which has connected before the restart, or after it.
         let next = if round % 2 == 0 { h.tenure().await } else { other.clone() };
         let lease = within(HANG, "the lock", lock(&next).acquire()).await.expect("acquired");
-        assert!(Some(lease.token()) > last, "{} after {last:?}", lease.token());
-        last = Some(lease.token());
+        grows(&mut last, &lease);
         let _ = lease.release().await.expect("released");
     }
     nothing_is_left(h).await;

@@ -18,31 +18,18 @@ cases! { leases:
 async fn r1_validity_ends_before_the_hold(h) {
     let (tenure, key) = (h.tenure().await, key("validity"));
     let lease = h.lock(&tenure, &key).ttl(SHORT).acquire().await.expect("acquired");
-    for round in 0..18 {
-        ends_before_the_hold(h, &lease).await;
-        if round == 12 {
-            lease.extend(SHORT * 2).await.expect("extended");
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    check_around_an_extension(h, &lease, 18, 12).await;
 }
 
 /// Validity counts from before the request: a late reply shortens it, and never moves its end.
 async fn r1_validity_counts_from_before_the_request(h) needs [Faults, Patience] {
-    let (tenure, key) = (h.tenure().await, key("late"));
-    let proxy = h.faults().expect("needed").line();
+    let (tenure, proxy, key) = (h.tenure().await, proxy(h), key("late"));
     for direction in [Direction::Reply, Direction::Request] {
         proxy.delay(direction, Duration::from_millis(150));
         let begun = Instant::now();
         let lease = h.lock(&tenure, &key).ttl(SHORT).acquire().await.expect("acquired");
         assert!(begun.elapsed() >= Duration::from_millis(150), "nothing was delayed");
-        for round in 0..15 {
-            ends_before_the_hold(h, &lease).await;
-            if round == 5 {
-                lease.extend(SHORT * 2).await.expect("extended");
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        check_around_an_extension(h, &lease, 15, 5).await;
         assert!(lease.is_held());
         let _ = lease.release().await.expect("released");
         proxy.heal();
@@ -51,7 +38,7 @@ async fn r1_validity_counts_from_before_the_request(h) needs [Faults, Patience] 
 
 /// After an extension whose reply is lost, the lease promises no more than the store keeps.
 async fn r1_an_extension_whose_answer_is_lost(h) needs [Faults] {
-    let proxy = h.faults().expect("needed").line();
+    let proxy = proxy(h);
     let mut leases = Vec::new();
     // An extension may take several round trips of 100 ms: cut once in each.
     for cut_after in [50, 150, 250] {
@@ -90,13 +77,11 @@ async fn r1_validity_of_a_pushed_grant(h) needs [Faults, Patience] {
     let (holder, key) = (h.tenure().await, key("pushed"));
     let waiter = faults.lone_client().await;
     for late in [0, 100, 250] {
-        let lease = h.lock(&holder, &key).ttl(LONG).acquire().await.expect("acquired");
         // Where waiters poll, three late replies come before the grant: they must not use up the term.
-        let waiting = acquiring(h.lock(&waiter.tenure, &key).ttl(SHORT));
-        queued(&holder, &key, 1).await;
+        let lock = h.lock(&waiter.tenure, &key).ttl(SHORT);
+        let (lease, waiting) = held_and_awaited(&holder, h.lock(&holder, &key).ttl(LONG), lock).await;
         waiter.line.delay(Direction::Reply, Duration::from_millis(late));
-        let _ = lease.release().await.expect("released");
-        let next = within(HANG, "the push", waiting).await.expect("no panic");
+        let next = pass_on(lease, waiting).await;
         for _ in 0..8 {
             ends_before_the_hold(h, &next).await;
             tokio::time::sleep(Duration::from_millis(40)).await;
@@ -172,17 +157,11 @@ async fn r2_a_key_that_was_lost_can_be_had_again(h) {
 
 /// Work under a lease ends with its result, or is dropped when the lease is lost.
 async fn run_ends_with_the_lease(h) {
-    struct Dropped(Arc<AtomicBool>);
-    impl Drop for Dropped {
-        fn drop(&mut self) {
-            self.0.store(true, Ordering::SeqCst);
-        }
-    }
     let (tenure, key) = (h.tenure().await, key("run"));
     let lease = h.lock(&tenure, &key).ttl(SHORT).acquire().await.expect("acquired");
     assert_eq!(lease.run(async { 7 }).await.expect("it ended first"), 7);
-    let dropped = Arc::new(AtomicBool::new(false));
-    let guard = Dropped(dropped.clone());
+    let alive = Arc::new(());
+    let guard = alive.clone();
     let work = lease.run(async move {
         let _guard = guard;
         std::future::pending::<()>().await;
@@ -190,7 +169,7 @@ async fn run_ends_with_the_lease(h) {
     let (result, ()) = tokio::join!(within(HANG, "the end of the work", work), h.evict(&key));
     let error = result.expect_err("the lease was lost");
     assert!(error.is_lost(), "{error}");
-    assert!(dropped.load(Ordering::SeqCst), "the work still runs");
+    assert_eq!(Arc::strong_count(&alive), 1, "the work still runs");
     let error = lease.run(async { 8 }).await.expect_err("it is lost already");
     assert!(error.is_lost(), "{error}");
 }
@@ -293,8 +272,7 @@ async fn closing_gives_everything_back(h) {
     assert_eq!(error.kind(), ErrorKind::Closed, "{error}");
     let error = lock.acquire().await.expect_err("closed");
     assert_eq!(error.kind(), ErrorKind::Closed, "{error}");
-    let _ = foreign.release().await.expect("released");
-    nothing_is_left(h).await;
+    leaves_nothing(h, foreign).await;
 }
 
 /// Two hundred leases stay renewed while others come and go.
@@ -333,8 +311,7 @@ async fn r2_leases_are_renewed_while_others_come_and_go(h) needs [Processors] {
 
 /// A released lease is no longer renewed: a client that holds nothing sends nothing.
 async fn r2_nothing_is_sent_for_what_was_given_back(h) needs [Faults] {
-    let (tenure, base) = (h.tenure().await, key("silence"));
-    let proxy = h.faults().expect("needed").line();
+    let (tenure, proxy, base) = (h.tenure().await, proxy(h), key("silence"));
     let mut lost = Vec::new();
     for number in 0..20 {
         let lease = h.lock(&tenure, format!("{base}/{number}")).ttl(SHORT).acquire().await.expect("acquired");
@@ -393,6 +370,17 @@ async fn r2_releases_race_with_renewals(h) {
     nothing_is_left(h).await;
 }
 
+}
+
+/// Compares validity and hold every 100 ms, and extends the lease after one of these rounds.
+async fn check_around_an_extension(h: &dyn Harness, lease: &Lease, rounds: u32, extended_after: u32) {
+    for round in 0..rounds {
+        ends_before_the_hold(h, lease).await;
+        if round == extended_after {
+            lease.extend(SHORT * 2).await.expect("extended");
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
 }
 
 /// The lease's validity is over before the store's hold is.

@@ -4,11 +4,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use tenure::{ErrorKind, Key, Lease, Tenure, Token};
-use tokio::task::JoinHandle;
+use tenure::ErrorKind;
 
 use super::tools::*;
-use crate::harness::Harness;
 use crate::proxy::{Direction, Verdict};
 
 cases! { locks:
@@ -68,9 +66,7 @@ async fn a_wait_that_is_over_leaves_nothing(h) {
         let error = timed_out(|wait| lock.acquire_within(wait)).await;
         assert!(error.kind() == ErrorKind::TimedOut && error.to_string().contains(key.as_str()), "{error}");
     }
-    eventually(HANG, "the queue", 0, || async {
-        other.engine().look(&key).await.expect("a view").waiters.len()
-    }).await;
+    has_waiters(&other, &key, 0).await;
     let _ = lease.release().await.expect("released");
     is_free(h, &key).await;
     nothing_is_left(h).await;
@@ -124,19 +120,16 @@ async fn r5_bad_terms_are_refused_before_any_request(h) {
         ];
         for result in results {
             let error = result.expect_err("a bad term");
-            assert_eq!(error.kind(), ErrorKind::Invalid, "{bad:?}: {error}");
-            assert!(!error.may_have_taken_effect(), "{bad:?}: {error}");
+            assert_refused(&error, ErrorKind::Invalid, &format!("{shortest:?}"));
             let text = error.to_string();
             // A long term is printed in days.
             let days = format!("{} days", longest.as_secs() / 86_400);
-            let told = text.contains(&format!("{longest:?}")) || text.contains(&days);
-            assert!(told && text.contains(&format!("{shortest:?}")), "{bad:?}: no bounds in {text}");
+            assert!(text.contains(&format!("{longest:?}")) || text.contains(&days), "{bad:?}: no bounds in {text}");
         }
     }
     assert_eq!(sent_at_rest(h).await, before, "something was sent");
     assert!(h.remaining(&key).await.expect("it is still held") > LONG - HANG);
-    let _ = lease.release().await.expect("released");
-    nothing_is_left(h).await;
+    leaves_nothing(h, lease).await;
 }
 
 /// Terms are rounded up to whole milliseconds, never down: it shows only in what is sent.
@@ -171,11 +164,9 @@ async fn r9_bad_keys_are_refused_before_any_request(h) {
     let tenure = h.tenure().await;
     let before = sent_at_rest(h).await;
     for bad in ["", "a\nb", "\0", "a\u{1b}[31m", &"x".repeat(1025), &"ä".repeat(513)] {
-        let lock = h.lock(&tenure, bad);
-        for result in [lock.acquire().await.map(drop), lock.try_acquire().await.map(drop)] {
+        for result in tries(h.lock(&tenure, bad)).await {
             let error = result.expect_err("a bad key");
-            assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
-            assert!(!error.may_have_taken_effect(), "{error}");
+            assert_refused(&error, ErrorKind::Invalid, "");
             assert!(!error.to_string().chars().any(char::is_control), "{error}");
         }
     }
@@ -188,13 +179,10 @@ async fn a_waiter_gets_what_is_given_back(h) {
     let (one, other, key) = (h.tenure().await, h.tenure().await, key("wait"));
     for tenure in [&other, &one] {
         let lease = h.lock(&one, &key).ttl(LONG).acquire().await.expect("acquired");
-        let waiting = waiting(h, tenure, &key, LONG);
+        let waiting = acquiring(h.lock(tenure, &key).ttl(LONG));
         settle().await;
         assert!(!waiting.is_finished());
-        let token = lease.token();
-        let _ = lease.release().await.expect("released");
-        let next = within(HANG, "the lock", waiting).await.expect("no panic");
-        assert!(next.token() > token);
+        let next = pass_on(lease, waiting).await;
         assert!(next.is_held());
         let _ = next.release().await.expect("released");
     }
@@ -207,7 +195,7 @@ async fn a_waiter_gets_what_runs_out(h) {
     let (one, other, key) = (h.tenure().await, h.tenure().await, key("run-out"));
     let begun = Instant::now();
     let lease = acquire_for(h.lock(&one, &key).renewal(false), h.ttl()).await;
-    let waiting = waiting(h, &other, &key, LONG);
+    let waiting = acquiring(h.lock(&other, &key).ttl(LONG));
     let next = within(HANG, "the lock", waiting).await.expect("no panic");
     assert!(!lease.is_held(), "two leases are valid");
     // The holder's client releases it when validity ends, a little before the term is over.
@@ -219,12 +207,9 @@ async fn a_waiter_gets_what_runs_out(h) {
 async fn r7_a_pushed_grant_gets_its_full_term(h) {
     let (one, other, key) = (h.tenure().await, h.tenure().await, key("full"));
     for renewal in [true, false] {
-        let lease = h.lock(&one, &key).ttl(LONG).acquire().await.expect("acquired");
         let lock = h.lock(&other, &key).ttl(LONG).renewal(renewal);
-        let waiting = tokio::spawn(async move { lock.acquire().await.expect("acquired") });
-        queued(&one, &key, 1).await;
-        let _ = lease.release().await.expect("released");
-        let next = within(HANG, "the lock", waiting).await.expect("no panic");
+        let (lease, waiting) = held_and_awaited(&one, h.lock(&one, &key).ttl(LONG), lock).await;
+        let next = pass_on(lease, waiting).await;
         eventually(HANG, "the full term", true, || async {
             h.remaining(&key).await.is_some_and(|left| left > LONG - HANG) && next.remaining() > LONG - HANG - LONG / 20
         })
@@ -251,10 +236,7 @@ async fn r8_first_come_first_served(h) needs [Queue] {
             order.lock().unwrap_or_else(PoisonError::into_inner).push((number, lease.token()));
             let _ = lease.release().await.expect("released");
         });
-        eventually(HANG, "its place", number + 1, || async {
-            holder.engine().look(&key).await.expect("a view").waiters.len()
-        })
-        .await;
+        has_waiters(&holder, &key, number + 1).await;
     }
     let _ = lease.release().await.expect("released");
     tasks.join_all().await;
@@ -269,7 +251,7 @@ async fn r8_first_come_first_served(h) needs [Queue] {
 async fn r8_tasks_of_a_client_take_turns_in_order(h) {
     let (tenure, key) = (h.tenure().await, key("turns"));
     let lease = h.lock(&tenure, &key).ttl(LONG).acquire().await.expect("acquired");
-    let (raw, mut last) = (lease.raw_token(), lease.token());
+    let (raw, mut last) = (lease.raw_token(), Some(lease.token()));
     let mut waiting = Vec::new();
     for _ in 0..rounds(20) {
         let lock = h.lock(&tenure, &key).ttl(LONG);
@@ -281,9 +263,8 @@ async fn r8_tasks_of_a_client_take_turns_in_order(h) {
     let mut shared = 0;
     for task in waiting {
         let lease = within(HANG, "the turn", task).await;
-        assert!(lease.token() > last, "{} after {last}", lease.token());
+        grows(&mut last, &lease);
         shared += u32::from(lease.raw_token() == raw);
-        last = lease.token();
         let _ = lease.release().await.expect("released");
     }
     assert_eq!(shared > 0, h.guise().takes_turns(), "{shared} turns were passed on within the client");
@@ -293,35 +274,21 @@ async fn r8_tasks_of_a_client_take_turns_in_order(h) {
 /// Another client gets its turn although the tasks of the first never stop acquiring.
 async fn r8_turns_are_bounded_when_others_wait(h) needs [Queue] {
     let (busy, other, key) = (h.tenure().await, h.tenure().await, key("bounded"));
-    let stop = Arc::new(AtomicBool::new(false));
-    let mut tasks = tokio::task::JoinSet::new();
-    for _ in 0..4 {
-        let (lock, stop) = (h.lock(&busy, &key).ttl(LONG), stop.clone());
-        tasks.spawn(async move {
-            while !stop.load(Ordering::SeqCst) {
-                let lease = lock.acquire().await.expect("acquired");
-                tokio::time::sleep(Duration::from_millis(1)).await;
-                let _ = lease.release().await.expect("released");
-            }
-        });
-    }
-    let mut last = None::<Token>;
+    let (rivals, mut last) = (Rivals::start([(); 4].map(|()| h.lock(&busy, &key))), None);
     for _ in 0..5 {
-        let lease = within(HANG, "the other client's turn", waiting(h, &other, &key, LONG)).await.expect("no panic");
-        assert!(Some(lease.token()) > last);
-        last = Some(lease.token());
+        let waiting = acquiring(h.lock(&other, &key).ttl(LONG));
+        let lease = within(HANG, "the other client's turn", waiting).await.expect("no panic");
+        grows(&mut last, &lease);
         let _ = lease.release().await.expect("released");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    stop.store(true, Ordering::SeqCst);
-    tasks.join_all().await;
+    rivals.stop().join_all().await;
     nothing_is_left(h).await;
 }
 
 /// Requests that are ready together are sent as a batch.
 async fn r16_requests_travel_together(h) needs [Faults, Patience] {
-    let (tenure, proxy) = (h.tenure().await, h.faults().expect("needed").line());
-    let base = key("flight");
+    let (tenure, proxy, base) = (h.tenure().await, proxy(h), key("flight"));
     // A server that has only just started takes long for its first requests, and would meet all of these at once.
     for _ in 0..16 {
         let lock = h.lock(&tenure, format!("{base}/first")).ttl(LONG);
@@ -342,21 +309,13 @@ async fn r16_requests_travel_together(h) needs [Faults, Patience] {
 /// A thousand keys at once from one client.
 async fn a_thousand_keys_at_once(h) needs [Processors, Figures] {
     let (tenure, base) = (h.tenure().await, key("thousand"));
-    let mut tasks = tokio::task::JoinSet::new();
-    for number in 0..1000 {
-        let lock = h.lock(&tenure, format!("{base}/{number}")).ttl(LONG);
-        tasks.spawn(async move { lock.acquire().await.expect("acquired") });
-    }
-    let leases = tasks.join_all().await;
+    let locks = (0..1000).map(|number| h.lock(&tenure, format!("{base}/{number}")).ttl(LONG));
+    let leases = futures_util::future::try_join_all(locks.map(acquiring)).await.expect("no panic");
     for lease in &leases {
         assert_eq!(h.truth(lease.key()).await, [lease.owner().to_string()]);
     }
     drop(leases);
-    nothing_is_left_after(h, promised(Duration::from_secs(2))).await;
+    eventually(promised(Duration::from_secs(2)), "left behind", Vec::<String>::new(), || h.leftovers()).await;
 }
 
-}
-
-fn waiting(h: &dyn Harness, tenure: &Tenure, key: &Key, term: Duration) -> JoinHandle<Lease> {
-    acquiring(h.lock(tenure, key).ttl(term))
 }

@@ -17,7 +17,7 @@ async fn a_forced_release_passes_the_key_on(h) needs [Queue, Figures] {
     let term = SHORT;
     let lease = holder.mutex(&key).ttl(term).acquire().await.expect("acquired");
     let waiting = acquiring(next.mutex(&key).ttl(LONG));
-    eventually(HANG, "its place", 1, || async { operator.look(&key).await.expect("a view").waiters.len() }).await;
+    has_waiters(&operator, &key, 1).await;
     let seen = operator.look(&key).await.expect("a view");
     let gone = operator.force_release(&key, &seen.holders).await.expect("released");
     let forced = Instant::now();
@@ -31,8 +31,7 @@ async fn a_forced_release_passes_the_key_on(h) needs [Queue, Figures] {
     assert_eq!(lease.release().await.expect("an answer"), Released::WasLost);
     assert_eq!(h.truth(&key).await, [successor.owner().to_string()]);
     assert!(successor.is_held());
-    let _ = successor.release().await.expect("released");
-    nothing_is_left(h).await;
+    leaves_nothing(h, successor).await;
 }
 
 /// Without waiters the key is free at once, and the next token is greater.
@@ -92,11 +91,9 @@ async fn r10_a_forced_release_leaves_others_alone(h) needs [Redis] {
     redis.command(&["SET", &name, "some-go-program", "PX", "3600000"]);
     let seen = operator.look(&key).await.expect("a view");
     let error = operator.force_release(&key, &seen.holders).await.expect_err("not ours");
-    assert_eq!(error.kind(), ErrorKind::NotALock, "{error}");
-    assert!(!error.may_have_taken_effect());
+    assert_refused(&error, ErrorKind::NotALock, "by hand");
     let text = error.to_string();
     assert!(text.starts_with(&format!("force_release \"{key}\" on redis: ")), "{text}");
-    assert!(text.contains("by hand"), "{text}");
     assert_eq!(redis.command(&["GET", &name]), Value::Text("some-go-program".to_owned()));
     redis.command(&["DEL", &name]);
 }
@@ -119,9 +116,7 @@ async fn a_listing_ends_at_its_limit(h) {
     assert!(some.keys.is_sorted() && some.keys.iter().all(|key| wanted.contains(key)), "{some:?}");
     let none = tenure.held(&format!("{base}/x"), 10).await.expect("a listing");
     assert_eq!((none.keys.len(), none.complete), (0, true));
-    for lease in leases {
-        let _ = lease.release().await.expect("released");
-    }
+    release_all(leases).await;
     nothing_is_left(h).await;
 }
 

@@ -39,9 +39,7 @@ async fn permits_are_counted_by_weight(h) needs [Permits] {
     let three = semaphore.permits(3).ttl(LONG).acquire().await.expect("acquired");
     let four = within(HANG, "room beside three", semaphore.permits(4).ttl(LONG).acquire()).await.expect("acquired");
     assert!(semaphore.permits(1).try_acquire().await.expect("an answer").is_none(), "eight of seven are taken");
-    for lease in [three, four] {
-        let _ = lease.release().await.expect("released");
-    }
+    release_all([three, four]).await;
     nothing_is_left(h).await;
 }
 
@@ -73,9 +71,7 @@ async fn r8_who_wants_many_is_not_passed(h) needs [Permits] {
     assert!(!last.is_finished(), "six of five are taken");
     let _ = inside.pop().expect("two").release().await.expect("released");
     inside.push(within(HANG, "the permits", last).await.expect("no panic"));
-    for lease in inside {
-        let _ = lease.release().await.expect("released");
-    }
+    release_all(inside).await;
     nothing_is_left(h).await;
 }
 
@@ -90,8 +86,7 @@ async fn a_dead_takers_permits_come_back(h) needs [Permits] {
     assert!(begun.elapsed() >= SHORT, "they came back after {:?}", begun.elapsed());
     assert!(living.is_held() && next.is_held());
     assert_eq!(h.truth(&key).await.len(), 2);
-    let _ = living.release().await.expect("released");
-    let _ = next.release().await.expect("released");
+    release_all([living, next]).await;
     nothing_is_left(h).await;
 }
 
@@ -146,15 +141,13 @@ async fn one_key_has_one_use(h) needs [Permits] {
         }
     }
     assert_eq!(h.truth(&key).await, [held.owner().to_string()]);
-    let _ = held.release().await.expect("released");
-    nothing_is_left(h).await;
+    leaves_nothing(h, held).await;
     // An unused key may get another use.
     let held = other.mutex(&key).ttl(LONG).acquire().await.expect("acquired");
     let error = one.semaphore(&key, 5).permits(1).acquire().await.expect_err("it is a lock");
     assert!([ErrorKind::Invalid, ErrorKind::NotALock].contains(&error.kind()), "{error}");
     assert_eq!(h.truth(&key).await, [held.owner().to_string()]);
-    let _ = held.release().await.expect("released");
-    nothing_is_left(h).await;
+    leaves_nothing(h, held).await;
 }
 
 }

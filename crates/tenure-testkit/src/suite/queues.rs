@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use tenure::engine::{Answer, Busy, Engine, MOST_RENEWED, Released, Renewed, Stake};
-
+use tenure::engine::{Answer, Busy, Engine, MOST_RENEWED, Released, Renewed, Stake, Woken};
 use tenure::{ErrorKind, Wakes, pushed_term, refresh_interval};
 
 use super::tools::*;
@@ -16,7 +15,7 @@ async fn refresh(waiting: &mut [(Arc<dyn Engine>, Stake, Busy)]) {
     for (engine, stake, _) in waiting {
         asked.push(async move {
             loop {
-                match engine.renew(std::slice::from_ref(stake)).await.remove(0) {
+                match renew(&**engine, stake).await {
                     Renewed::Waiting(_) => break,
                     // Another transaction had locked the row.
                     Renewed::Unknown(_) => tokio::time::sleep(Duration::from_millis(5)).await,
@@ -38,6 +37,12 @@ async fn outlast_a_short_term(engine: &dyn Engine, entries: &[Stake]) {
         assert!(!answers.iter().any(|answer| matches!(answer, Renewed::Lost)), "{answers:?}");
     }
     tokio::time::sleep_until(begun + SHORT + Duration::from_millis(50)).await;
+}
+
+/// Asserts that a waiter is not granted the key for a while.
+async fn stays_out(busy: &mut Busy) {
+    let woken = tokio::time::timeout(Duration::from_millis(100), &mut busy.wake).await;
+    assert!(!matches!(woken, Ok(Woken::Granted(_))), "it entered beside the holder: {woken:?}");
 }
 
 cases! { queues:
@@ -73,8 +78,7 @@ async fn r7_a_pushed_grant_is_prolonged_or_ends(h) needs [Queue] {
     let (waiter, busy) = wait_for(&*engine, &key, LONG).await;
     release(&*engine, &holder).await;
     handed(&*engine, &waiter, busy).await;
-    let answers = engine.renew(std::slice::from_ref(&waiter)).await;
-    assert!(matches!(answers[..], [Renewed::Kept(term)] if term >= LONG - HANG), "{answers:?}");
+    assert!(kept(&*engine, &waiter).await >= LONG - HANG, "it was not extended");
     assert!(h.remaining(&key).await.expect("held") > LONG - HANG);
 
     let (dead, busy) = wait_for(&*engine, &key, SHORT).await;
@@ -182,8 +186,7 @@ async fn r7_a_lost_push_is_found(h) needs [Queue] {
     // Where the store cannot hand over by itself, the notified client takes the key.
     eventually(HANG, "the hand-over", vec![mine.owner.to_string()], || h.truth(&key)).await;
     // The wake is never polled: the engine delivered the notification, and this test lost it.
-    let answers = engine.renew(&[mine.stake()]).await;
-    assert!(matches!(answers[..], [Renewed::Kept(_)]), "{answers:?}");
+    kept(&*engine, &mine.stake()).await;
     let grant = grant_of(engine.claim(&mine).await);
     assert!(!grant.made);
     assert!(grant.raw > holder.raw.expect("granted"));
@@ -250,10 +253,8 @@ async fn r7_a_longer_term_lets_nobody_in(h) needs [Queue] {
     let early = tokio::time::timeout(Duration::from_millis(20), &mut busy.wake).await;
     assert!(early.is_err(), "{early:?}");
     let longer = Stake { term: LONG, ..holder.clone() };
-    let renewed = one.renew(std::slice::from_ref(&longer)).await;
-    assert!(matches!(renewed[..], [Renewed::Kept(_)]), "{renewed:?}");
-    let woken = tokio::time::timeout(Duration::from_millis(100), &mut busy.wake).await;
-    assert!(!matches!(woken, Ok(tenure::engine::Woken::Granted(_))), "it entered beside the holder: {woken:?}");
+    kept(&*one, &longer).await;
+    stays_out(&mut busy).await;
     held_by(h, &holder).await;
     release(&*one, &longer).await;
     release(&*other, &waiter).await;
@@ -270,8 +271,7 @@ async fn r7_moving_up_is_no_grant(h) needs [Queue] {
     tokio::time::sleep(Duration::from_millis(50)).await;
     let refreshed = engine.renew(std::slice::from_ref(&stayer)).await;
     assert!(matches!(refreshed[..], [Renewed::Waiting(_)]), "{refreshed:?}");
-    let woken = tokio::time::timeout(Duration::from_millis(100), &mut busy.wake).await;
-    assert!(!matches!(woken, Ok(tenure::engine::Woken::Granted(_))), "it entered beside the holder: {woken:?}");
+    stays_out(&mut busy).await;
     held_by(h, &holder).await;
     release(&*engine, &holder).await;
     release(&*engine, &stayer).await;
@@ -304,19 +304,14 @@ async fn r7_a_dead_waiter_at_the_head(h) needs [Queue, Figures] {
     let (alive, mut busy) = wait_for(&*engine, &key, term).await;
     let refresh = refresh_interval(term);
     release(&*engine, &holder).await;
-    let begun = std::time::Instant::now();
+    let begun = Instant::now();
     loop {
-        match tokio::time::timeout(refresh, &mut busy.wake).await {
-            Ok(woken) => {
-                assert!(matches!(woken, tenure::engine::Woken::Granted(_)), "{woken:?}");
-                break;
-            }
-            Err(_) => {
-                let renewed = engine.renew(std::slice::from_ref(&alive)).await;
-                if engine.promises().wakes == Wakes::Poll && matches!(renewed[..], [Renewed::Kept(_)]) {
-                    break;
-                }
-            }
+        if let Ok(woken) = tokio::time::timeout(refresh, &mut busy.wake).await {
+            assert!(matches!(woken, Woken::Granted(_)), "{woken:?}");
+            break;
+        }
+        if matches!(renew(&*engine, &alive).await, Renewed::Kept(_)) && engine.promises().wakes == Wakes::Poll {
+            break;
         }
     }
     assert!(begun.elapsed() < promised(refresh * 5 + Duration::from_millis(200)), "it took {:?}", begun.elapsed());
@@ -333,8 +328,7 @@ async fn a_place_that_is_not_refreshed_is_lost(h) needs [Queue] {
     release(&*engine, &holder).await;
     handed(&*engine, &fresh, busy).await;
     held_by(h, &fresh).await;
-    let answers = engine.renew(std::slice::from_ref(&stale)).await;
-    assert!(matches!(answers[..], [Renewed::Lost]), "{answers:?}");
+    is_lost(&*engine, &stale).await;
     release(&*engine, &fresh).await;
     is_free(h, &key).await;
     nothing_is_left(h).await;
@@ -396,7 +390,7 @@ async fn r14_a_queue_has_a_bound(h) needs [Queue, Processors] {
             answers.extend(engine.renew(some).await);
         }
         // Filling the queue may take longer than a term.
-        assert!(matches!(engine.renew(std::slice::from_ref(&holder)).await[..], [Renewed::Kept(_) | Renewed::Unknown(_)]));
+        assert!(matches!(renew(&*engine, &holder).await, Renewed::Kept(_) | Renewed::Unknown(_)));
         let in_time = refreshed.elapsed() < linger;
         if answers.iter().all(|answer| matches!(answer, Renewed::Waiting(_))) {
             refreshed = begun;
@@ -410,8 +404,7 @@ async fn r14_a_queue_has_a_bound(h) needs [Queue, Processors] {
         });
         took = begun.elapsed();
     };
-    assert_eq!(error.kind(), ErrorKind::Full, "{error}");
-    assert!(!error.may_have_taken_effect(), "{error}");
+    assert_refused(&error, ErrorKind::Full, "");
     assert_eq!(engine.release(&one_more.stake()).await.expect("an answer"), Released::WasLost);
     busy_of(engine.claim(&attempt(&key, LONG)).await);
     held_by(h, &holder).await;

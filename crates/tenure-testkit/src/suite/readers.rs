@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use tenure::engine::Mode;
-use tenure::{ErrorKind, Released};
+use tenure::{ErrorKind, Released, Wakes};
 
 use super::tools::*;
 
@@ -39,8 +39,7 @@ async fn readers_share_and_writers_do_not(h) needs [Shared] {
     for tenure in [&one, &other] {
         assert!(tenure.rw_lock(&key).read().ttl(LONG).try_acquire().await.expect("an answer").is_none());
     }
-    let _ = writer.release().await.expect("released");
-    nothing_is_left(h).await;
+    leaves_nothing(h, writer).await;
 }
 
 /// Many tasks of many clients read and write: a writer is always alone, and readers do overlap.
@@ -48,7 +47,7 @@ async fn a_writer_is_alone(h) needs [Shared] {
     let key = key("alone");
     let (readers, writing, met) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
     // Where waiters poll, short reads need not overlap. Elsewhere the rounds go on until two have.
-    met.store(polls(h).await, Ordering::SeqCst);
+    met.store(h.engine().await.promises().wakes == Wakes::Poll, Ordering::SeqCst);
     let mut tasks = tokio::task::JoinSet::new();
     for client in 0..4 {
         let lock = h.tenure().await.rw_lock(&key);
@@ -83,22 +82,17 @@ async fn a_writer_is_alone(h) needs [Shared] {
 /// A reader that comes after a waiting writer waits behind it, also in the client that reads already.
 async fn r8_readers_do_not_pass_a_waiting_writer(h) needs [Shared] {
     let (one, other, key) = (h.tenure().await, h.tenure().await, key("fair"));
-    let reader = one.rw_lock(&key).read().ttl(LONG).acquire().await.expect("acquired");
-    let writing = acquiring(other.rw_lock(&key).write().ttl(LONG));
-    queued(&one, &key, 1).await;
+    let (read, write) = (one.rw_lock(&key).read().ttl(LONG), other.rw_lock(&key).write().ttl(LONG));
+    let (reader, writing) = held_and_awaited(&one, read, write).await;
     for tenure in [&one, &other] {
         let late = tenure.rw_lock(&key).read().ttl(LONG).try_acquire().await.expect("an answer");
         assert!(late.is_none(), "a reader passed a writer that waits");
     }
     let late = acquiring(one.rw_lock(&key).read().ttl(LONG));
     queued(&one, &key, 2).await;
-    let _ = reader.release().await.expect("released");
-    let writer = within(HANG, "the writer's turn", writing).await.expect("no panic");
+    let writer = pass_on(reader, writing).await;
     assert!(!late.is_finished());
-    let _ = writer.release().await.expect("released");
-    let late = within(HANG, "the reader's turn", late).await.expect("no panic");
-    let _ = late.release().await.expect("released");
-    nothing_is_left(h).await;
+    leaves_nothing(h, pass_on(writer, late).await).await;
 }
 
 /// Each reader has a term of its own: a dead reader expires after it, the others stay, and their renewals do not extend the dead
@@ -116,10 +110,7 @@ async fn a_dead_reader_is_gone_after_its_own_term(h) needs [Shared] {
     eventually(HANG, "the dead reader", vec![living.owner().to_string()], || h.truth(&key)).await;
     assert!(begun.elapsed() >= term, "it was gone after {:?}", begun.elapsed());
     assert!(living.is_held() && !writing.is_finished());
-    let _ = living.release().await.expect("released");
-    let writer = within(HANG, "the writer's turn", writing).await.expect("no panic");
-    let _ = writer.release().await.expect("released");
-    nothing_is_left(h).await;
+    leaves_nothing(h, pass_on(living, writing).await).await;
 }
 
 /// When a writer leaves, all readers at the head enter together, and no reader behind the next writer does.
@@ -143,9 +134,7 @@ async fn r7_a_departure_admits_all_readers_at_the_head(h) needs [Shared] {
     }
     settle().await;
     assert!(inside.iter().all(tenure::Lease::is_held) && !next.is_finished() && !last.is_finished());
-    for lease in inside {
-        let _ = lease.release().await.expect("released");
-    }
+    release_all(inside).await;
     let _ = within(HANG, "the writer's turn", next).await.expect("no panic").release().await.expect("released");
     let _ = within(HANG, "the last reader's turn", last).await.expect("no panic").release().await.expect("released");
     nothing_is_left(h).await;
@@ -157,9 +146,8 @@ async fn a_downgrade_has_no_gap(h) needs [Shared, Converts] {
     let (one, other, third, key) = (h.tenure().await, h.tenure().await, h.tenure().await, key("downgrade"));
     let stop = Arc::new(AtomicBool::new(false));
     for round in 0..rounds(10) {
-        let writer = one.rw_lock(&key).write().ttl(LONG).acquire().await.expect("acquired");
-        let reading = acquiring(other.rw_lock(&key).read().ttl(LONG));
-        queued(&one, &key, 1).await;
+        let (write, read) = (one.rw_lock(&key).write().ttl(LONG), other.rw_lock(&key).read().ttl(LONG));
+        let (writer, reading) = held_and_awaited(&one, write, read).await;
         // In the same client every other time: in the local queue of the very hold that is converted.
         let writing = acquiring([&other, &one][round % 2].rw_lock(&key).write().ttl(LONG));
         settle().await;

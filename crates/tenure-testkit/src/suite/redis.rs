@@ -49,8 +49,7 @@ async fn r10_foreign_holder(h) needs [Redis, Figures] {
         let lease = within(HANG, "the lock", waiting).await.expect("no panic");
         let limit = promised(Duration::from_millis(if runs_out { 3400 } else { 450 }));
         assert!(begun.elapsed() < limit, "polled too rarely: {:?}", begun.elapsed());
-        let _ = lease.release().await.expect("released");
-        nothing_is_left(h).await;
+        leaves_nothing(h, lease).await;
     }
 }
 
@@ -102,9 +101,7 @@ async fn r10_what_is_no_lock_is_left_alone(h) needs [Redis] {
             lock.acquire_within(LONG).await.map(drop),
         ] {
             let error = result.expect_err("no lock");
-            assert_eq!(error.kind(), ErrorKind::NotALock, "{thing:?}: {error}");
-            assert!(!error.may_have_taken_effect(), "{thing:?}: {error}");
-            assert!(error.to_string().contains(key.as_str()), "{error}");
+            assert_refused(&error, ErrorKind::NotALock, key.as_str());
         }
         tenure.engine().release(&claim(&key, LONG).stake()).await.ok();
         assert_eq!(redis.command(&["DUMP", &name]), dump, "{thing:?}");
@@ -180,15 +177,13 @@ async fn r6_tokens_grow_across_flushall(h) needs [Redis] {
     let (redis, holder, waiter, key) = (redis(h), h.tenure().await, h.tenure().await, key("flushall"));
     let mut last = None;
     for _ in 0..3 {
-        let lease = holder.mutex(&key).ttl(SHORT).acquire().await.expect("acquired");
-        assert!(Some(lease.token()) > last, "{} after {last:?}", lease.token());
-        let waiting = acquiring(waiter.mutex(&key).ttl(SHORT));
-        queued(&holder, &key, 1).await;
+        let (held, awaited) = (holder.mutex(&key).ttl(SHORT), waiter.mutex(&key).ttl(SHORT));
+        let (lease, waiting) = held_and_awaited(&holder, held, awaited).await;
+        grows(&mut last, &lease);
         redis.command(&["FLUSHALL"]);
         within(HANG, "the loss", lease.lost()).await;
         let next = within(HANG, "the lock", waiting).await.expect("no panic");
-        assert!(next.token() > lease.token(), "{} after {}", next.token(), lease.token());
-        last = Some(next.token());
+        grows(&mut last, &next);
         let _ = next.release().await.expect("released");
         drop(lease);
     }
@@ -200,9 +195,9 @@ async fn r6_tokens_grow_across_flushall(h) needs [Redis] {
 async fn r6_tokens_grow_across_eviction_of_the_counter(h) needs [Redis] {
     let (redis, one, other, key) = (redis(h), h.tenure().await, h.tenure().await, key("evicted"));
     let mut last = None;
-    for round in 0..6 {
+    for _ in 0..6 {
         let lease = one.mutex(&key).ttl(LONG).acquire().await.expect("acquired");
-        assert!(Some(lease.token()) > last, "round {round}: {} after {last:?}", lease.token());
+        grows(&mut last, &lease);
         let counters = redis.counters();
         assert!(!counters.is_empty(), "no counter is known: {:?}", redis.all_keys());
         let waiting = acquiring(other.mutex(&key).ttl(LONG));
@@ -210,19 +205,15 @@ async fn r6_tokens_grow_across_eviction_of_the_counter(h) needs [Redis] {
         for counter in &counters {
             redis.command(&["DEL", counter]);
         }
-        let before = lease.token();
-        let _ = lease.release().await.expect("released");
-        let next = within(HANG, "the lock", waiting).await.expect("no panic");
-        assert!(next.token() > before, "round {round}: {} after {before}", next.token());
-        let before = next.token();
+        let next = pass_on(lease, waiting).await;
+        grows(&mut last, &next);
         let _ = next.release().await.expect("released");
         for counter in redis.counters() {
             redis.command(&["DEL", &counter]);
         }
         let newcomer = h.tenure().await;
         let lease = newcomer.mutex(&key).ttl(LONG).acquire().await.expect("acquired");
-        assert!(lease.token() > before, "round {round}: {} after {before}", lease.token());
-        last = Some(lease.token());
+        grows(&mut last, &lease);
         let _ = lease.release().await.expect("released");
     }
     nothing_is_left(h).await;
@@ -242,8 +233,7 @@ async fn r6_eviction_under_a_holder_is_a_loss(h) needs [Redis] {
     assert!(next.token() > lease.token(), "{} after {}", next.token(), lease.token());
     assert_eq!(lease.release().await.expect("an answer"), Released::WasLost);
     assert!(next.is_held(), "the late release touched it");
-    let _ = next.release().await.expect("released");
-    nothing_is_left(h).await;
+    leaves_nothing(h, next).await;
 }
 
 /// Counters that an operator set back, or far ahead, do no harm.
@@ -253,8 +243,7 @@ async fn r6_tokens_grow_across_a_counter_set_back(h) needs [Redis] {
     let mut last = None;
     for value in ["1", "0", "1000", "-5"] {
         let lease = lock.acquire().await.expect("acquired");
-        assert!(Some(lease.token()) > last, "{} after {last:?}", lease.token());
-        last = Some(lease.token());
+        grows(&mut last, &lease);
         let _ = lease.release().await.expect("released");
         for counter in redis.counters() {
             if redis.command(&["GET", &counter]).text().is_some_and(|text| text.parse::<u64>().is_ok()) {
@@ -281,8 +270,7 @@ async fn everything_has_an_expiry(h) needs [Redis] {
         assert!(left.is_some_and(|left| left > 0), "{name} has no expiry: {left:?}");
     }
     waiting.iter().for_each(tokio::task::JoinHandle::abort);
-    let _ = lease.release().await.expect("released");
-    nothing_is_left(h).await;
+    leaves_nothing(h, lease).await;
 }
 
 /// Waits on many keys leave no subscription behind.
@@ -343,8 +331,7 @@ async fn a_server_without_connections(h) needs [Redis, Figures] {
     let waiting = acquiring(waiter.mutex(&key).ttl(LONG));
     tokio::time::sleep(SHORT * 3 / 2).await;
     assert!(lease.is_held());
-    let _ = lease.release().await.expect("released");
-    let _ = within(HANG, "the lock", waiting).await.expect("no panic").release().await.expect("released");
+    release_all([pass_on(lease, waiting).await]).await;
     operator.demand(&["CONFIG", "SET", "maxclients", "1000"]).expect("set");
     nothing_is_left(h).await;
 }

@@ -6,7 +6,6 @@ use futures_util::future::join_all;
 use tenure::Ends;
 use tenure::engine::{MOST_RENEWED, Released, Renewed, Stake};
 
-use super::faults::proxy;
 use super::tools::*;
 use crate::proxy::Direction;
 
@@ -19,10 +18,9 @@ async fn r2_renewal_prolongs_and_never_shortens(h) {
     let long = Stake { term: LONG, ..stake.clone() };
     // Where a hold ends with its process, the term no longer matters.
     let most = if engine.promises().ends == Ends::Process { engine.promises().longest_term } else { LONG };
-    let answers = engine.renew(&[long]).await;
-    assert!(matches!(answers[..], [Renewed::Kept(term)] if term <= most && term > LONG - HANG), "{answers:?}");
-    let answers = engine.renew(&[stake]).await;
-    assert!(matches!(answers[..], [Renewed::Kept(term)] if term > LONG - HANG), "{answers:?}");
+    let term = kept(&*engine, &long).await;
+    assert!(term <= most && term > LONG - HANG, "{term:?}");
+    assert!(kept(&*engine, &stake).await > LONG - HANG, "it was shortened");
     let remaining = h.remaining(&key).await.expect("it is held");
     assert!(remaining <= most && remaining > LONG - HANG, "{remaining:?}");
 }
@@ -33,8 +31,7 @@ async fn r2_renewal_keeps(h) {
     let stake = take(&*engine, &key, SHORT).await;
     for _ in 0..5 {
         tokio::time::sleep(SHORT / 3).await;
-        let answers = engine.renew(std::slice::from_ref(&stake)).await;
-        assert!(matches!(answers[..], [Renewed::Kept(_)]), "{answers:?}");
+        kept(&*engine, &stake).await;
         held_by(h, &stake).await;
     }
 }
@@ -64,14 +61,12 @@ async fn r2_renewal_never_creates(h) {
     h.evict(&key).await;
     let never = claim(&key, LONG).stake();
     for stake in [evicted, never] {
-        let answers = engine.renew(&[stake]).await;
-        assert!(matches!(answers[..], [Renewed::Lost]), "{answers:?}");
+        is_lost(&*engine, &stake).await;
         is_free(h, &key).await;
     }
     let expired = take(&*engine, &key, h.ttl()).await;
     tokio::time::sleep(h.ttl() + Duration::from_millis(20)).await;
-    let answers = engine.renew(&[expired]).await;
-    assert!(matches!(answers[..], [Renewed::Lost]), "{answers:?}");
+    is_lost(&*engine, &expired).await;
     is_free(h, &key).await;
     nothing_is_left(h).await;
 }
@@ -84,8 +79,7 @@ async fn r4_only_the_owner_renews_and_releases(h) {
     let alike = tenure::Owner::from_id(holder.owner.id() ^ 1);
     for stranger in [claim(&key, LONG).stake(), Stake { owner: alike, ..holder.clone() }] {
         let stranger = Stake { term: LONG, ..stranger };
-        let answers = other.renew(std::slice::from_ref(&stranger)).await;
-        assert!(matches!(answers[..], [Renewed::Lost]), "{answers:?}");
+        is_lost(&*other, &stranger).await;
         assert_eq!(other.release(&stranger).await.expect("an answer"), Released::WasLost);
     }
     held_by(h, &holder).await;
@@ -99,8 +93,7 @@ async fn r4_a_late_release_leaves_the_next_holder_alone(h) {
     tokio::time::sleep(h.ttl() + Duration::from_millis(20)).await;
     let second = take(&*engine, &key, LONG).await;
     assert_eq!(engine.release(&first).await.expect("an answer"), Released::WasLost);
-    let answers = engine.renew(&[first]).await;
-    assert!(matches!(answers[..], [Renewed::Lost]), "{answers:?}");
+    is_lost(&*engine, &first).await;
     held_by(h, &second).await;
 
     h.usurp(&key, LONG).await;

@@ -4,17 +4,23 @@ use std::fmt::Debug;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use rand::Rng;
-use tenure::engine::{Answer, Busy, Claim, Engine, Grant, Mode, Released, Renewed, Stake, Woken};
-use tenure::{ErrorKind, Key, Lock, Moment, Owner, Tenure, Wakes};
+use tenure::engine::{Busy, Claim, Engine, Grant, Mode, Released, Renewed, Stake, Woken};
+use tenure::{Error, ErrorKind, Key, Lease, Lock, Moment, Owner, Tenure, Wakes};
+use tokio::task::{JoinHandle, JoinSet};
 
 use crate::harness::{Harness, IS_ANSWERED, Need};
+use crate::proxy::Proxy;
 
+mod clients;
+
+pub(super) use self::clients::*;
 pub(super) use crate::patience::{HANG, figures_count, pause, promised, rounds};
 
 /// A term that does not end during a case.
@@ -42,22 +48,14 @@ pub(super) fn attempt(key: &Key, term: Duration) -> Claim {
     Claim { join: false, ..claim(key, term) }
 }
 
-/// Panics unless the claim was granted.
+/// Asserts that an error leaves the outcome of its request unknown.
 #[track_caller]
-pub(super) fn grant_of(answer: tenure::Result<Answer>) -> Grant {
-    match answer {
-        Ok(Answer::Granted(grant)) => grant,
-        other => panic!("should have been granted: {other:?}"),
-    }
+pub(super) fn assert_unknown(error: &Error) {
+    assert!(error.kind() == ErrorKind::Unavailable && error.may_have_taken_effect(), "{error}");
 }
 
-/// Must be busy.
-#[track_caller]
-pub(super) fn busy_of(answer: tenure::Result<Answer>) -> Busy {
-    match answer {
-        Ok(Answer::Busy(busy)) => busy,
-        other => panic!("should have been busy: {other:?}"),
-    }
+pub(super) fn proxy(h: &dyn Harness) -> &Proxy {
+    h.faults().expect("the case needs faults").line()
 }
 
 /// A client of a slow server. It has the usual time limits where figures count, and long ones elsewhere.
@@ -66,7 +64,7 @@ pub(super) async fn of_a_slow_server(h: &dyn Harness) -> Tenure {
 }
 
 /// Acquires a free key for a term so short that a stall can outlast it. A grant that came too late is requested again.
-pub(super) async fn acquire_for(lock: Lock, term: Duration) -> tenure::Lease {
+pub(super) async fn acquire_for(lock: Lock, term: Duration) -> Lease {
     let lock = lock.ttl(term);
     loop {
         let begun = Instant::now();
@@ -111,13 +109,49 @@ pub(super) async fn dies_inside(h: &dyn Harness, key: &Key, mode: Mode, term: Du
 
 /// Waits until the key has `many` waiters; where the store has no queue, only for a moment.
 pub(super) async fn queued(tenure: &Tenure, key: &Key, many: usize) {
-    if !tenure.promises().fifo {
-        return settle().await;
+    if tenure.promises().fifo {
+        has_waiters(tenure, key, many).await;
     }
-    let waiting = || async { tenure.look(key).await.expect("a view").waiters.len() };
-    eventually(HANG, "the places", many, waiting).await;
     // The store has written the entry; its reply may still be in flight.
     settle().await;
+}
+
+pub(super) async fn has_waiters(tenure: &Tenure, key: &Key, many: usize) {
+    let waiting = || async { tenure.look(key).await.expect("a view").waiters.len() };
+    eventually(HANG, "the waiters", many, waiting).await;
+}
+
+/// A holder, and a task that is queued behind it.
+pub(super) async fn held_and_awaited(
+    observer: &Tenure,
+    held: Lock,
+    awaited: Lock,
+) -> (Lease, JoinHandle<Lease>) {
+    let lease = held.acquire().await.expect("acquired");
+    let waiting = acquiring(awaited);
+    queued(observer, lease.key(), 1).await;
+    (lease, waiting)
+}
+
+/// Renews one stake.
+pub(super) async fn renew(engine: &dyn Engine, stake: &Stake) -> Renewed {
+    let mut answers = engine.renew(std::slice::from_ref(stake)).await;
+    assert_eq!(answers.len(), 1, "{answers:?}");
+    answers.remove(0)
+}
+
+/// Renews a stake that must hold, and returns for how long it does.
+pub(super) async fn kept(engine: &dyn Engine, stake: &Stake) -> Duration {
+    match renew(engine, stake).await {
+        Renewed::Kept(term) => term,
+        other => panic!("should have been kept: {other:?}"),
+    }
+}
+
+/// Renews a stake that must be gone.
+pub(super) async fn is_lost(engine: &dyn Engine, stake: &Stake) {
+    let answer = renew(engine, stake).await;
+    assert!(matches!(answer, Renewed::Lost), "should have been lost: {answer:?}");
 }
 
 /// Releases a stake that must still exist.
@@ -139,7 +173,7 @@ pub(super) async fn handed(engine: &dyn Engine, stake: &Stake, busy: Busy) -> Gr
 /// Refreshes a queue entry until it has become a hold, then claims again to get its number.
 pub(super) async fn found(engine: &dyn Engine, stake: &Stake) -> Grant {
     loop {
-        match engine.renew(std::slice::from_ref(stake)).await.remove(0) {
+        match renew(engine, stake).await {
             Renewed::Kept(_) => break,
             Renewed::Waiting(_) => tokio::time::sleep(Duration::from_millis(10)).await,
             other => panic!("a place was lost: {other:?}"),
@@ -154,17 +188,9 @@ pub(super) async fn poll_once<F: Future + ?Sized>(mut future: Pin<&mut F>) -> bo
     std::future::poll_fn(|context| Poll::Ready(future.as_mut().poll(context).is_ready())).await
 }
 
-/// Panics if `work` does not finish within `limit`.
-pub(super) async fn within<T>(limit: Duration, what: &str, work: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(limit, work).await {
-        Ok(value) => value,
-        Err(_) => panic!("{what} did not come within {limit:?}"),
-    }
-}
-
 /// Returns the error of a wait for a key that is held. A wait in which the store did not reply is an outage, not a timeout, so
 /// the wait is doubled until the store replies within it.
-pub(super) async fn timed_out<T: Debug, F>(mut acquire_within: impl FnMut(Duration) -> F) -> tenure::Error
+pub(super) async fn timed_out<T: Debug, F>(mut acquire_within: impl FnMut(Duration) -> F) -> Error
 where
     F: Future<Output = tenure::Result<T>>,
 {
@@ -210,22 +236,13 @@ pub(super) async fn is_free(harness: &dyn Harness, key: &Key) {
 
 /// The store is empty, or soon becomes so. An entry that is only left to expire is caught if its term is `LONG`.
 pub(super) async fn nothing_is_left(harness: &dyn Harness) {
-    nothing_is_left_after(harness, HANG).await;
+    eventually(HANG, "left behind", Vec::<String>::new(), || harness.leftovers()).await;
 }
 
-/// As [`nothing_is_left`], where that takes longer.
-pub(super) async fn nothing_is_left_after(harness: &dyn Harness, limit: Duration) {
-    eventually(limit, "left behind", Vec::<String>::new(), || harness.leftovers()).await;
-}
-
-/// A task that acquires and must succeed.
-pub(super) fn acquiring(lock: tenure::Lock) -> tokio::task::JoinHandle<tenure::Lease> {
-    tokio::spawn(async move { lock.acquire().await.expect("acquired") })
-}
-
-/// Whether waiters poll because the store, as deployed, cannot notify them.
-pub(super) async fn polls(h: &dyn Harness) -> bool {
-    h.engine().await.promises().wakes == Wakes::Poll
+/// Releases the last lease of a case, after which the store must be empty.
+pub(super) async fn leaves_nothing(harness: &dyn Harness, lease: Lease) {
+    let _ = lease.release().await.expect("released");
+    nothing_is_left(harness).await;
 }
 
 /// Long enough for a request that was begun to have arrived.
@@ -265,10 +282,7 @@ pub(super) async fn refuses(h: &dyn Harness, need: Need) {
         _ => panic!("{} has no {need:?}: put it on the list of what it lacks", h.name()),
     };
     for result in answers {
-        let error = result.expect_err("not promised");
-        assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
-        assert!(!error.may_have_taken_effect(), "{error}");
-        assert!(error.to_string().contains(tenure.promises().engine), "{error}");
+        assert_refused(&result.expect_err("not promised"), ErrorKind::Unsupported, tenure.promises().engine);
     }
     assert_eq!(sent_at_rest(h).await, before, "something was sent");
     is_free(h, &key).await;
@@ -283,12 +297,7 @@ async fn waits_without_a_queue(h: &dyn Harness, tenure: &Tenure, key: &Key) {
     let waiting = acquiring(other.mutex(key).ttl(LONG));
     settle().await;
     assert_eq!(tenure.look(key).await.expect("a view").waiters, []);
-    let token = lease.token();
-    let _ = lease.release().await.expect("released");
-    let next = within(HANG, "the lock", waiting).await.expect("no panic");
-    assert!(next.token() > token);
-    let _ = next.release().await.expect("released");
-    nothing_is_left(h).await;
+    leaves_nothing(h, pass_on(lease, waiting).await).await;
 }
 
 async fn cannot_become_a_reader(h: &dyn Harness, tenure: &Tenure, key: &Key) {
@@ -307,16 +316,33 @@ pub(super) fn has_numbered_entries(promises: &tenure::Promises) -> bool {
     promises.wakes == tenure::Wakes::Watch
 }
 
-/// A task that acquires and releases the key until `stop` is set.
-pub(super) fn contending(lock: Lock, stop: Arc<AtomicBool>) -> tokio::task::JoinHandle<()> {
-    let lock = lock.ttl(LONG);
-    tokio::spawn(async move {
-        while !stop.load(Ordering::SeqCst) {
-            let lease = lock.acquire().await.expect("acquired");
-            tokio::time::sleep(Duration::from_millis(1)).await;
-            assert_eq!(lease.release().await.expect("an answer"), Released::Released);
+/// Tasks that acquire and release their locks until they are stopped.
+pub(super) struct Rivals {
+    stop: Arc<AtomicBool>,
+    tasks: JoinSet<()>,
+}
+
+impl Rivals {
+    pub(super) fn start(locks: impl IntoIterator<Item = Lock>) -> Rivals {
+        let (stop, mut tasks) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
+        for lock in locks {
+            let (lock, stop) = (lock.ttl(LONG), stop.clone());
+            tasks.spawn(async move {
+                while !stop.load(Ordering::SeqCst) {
+                    let lease = lock.acquire().await.expect("acquired");
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                    assert_eq!(lease.release().await.expect("an answer"), Released::Released);
+                }
+            });
         }
-    })
+        Rivals { stop, tasks }
+    }
+
+    /// The tasks end after their current turn.
+    pub(super) fn stop(self) -> JoinSet<()> {
+        self.stop.store(true, Ordering::SeqCst);
+        self.tasks
+    }
 }
 
 /// The store ends up empty and stays so. A claim in flight may be carried out late, and is undone after that.
@@ -332,10 +358,6 @@ pub(super) async fn ends_empty(h: &dyn Harness) {
         false
     };
     eventually(HANG, "nothing left behind", true, is_empty_for_long).await;
-}
-
-async fn tries(lock: Lock) -> Vec<tenure::Result<()>> {
-    vec![lock.acquire().await.map(drop), lock.try_acquire().await.map(drop)]
 }
 
 /// No holder or waiter is left, now or a little later. Records beside keys are meant to stay.
@@ -360,20 +382,20 @@ const STEP: Duration = Duration::from_micros(10);
 pub(super) const WORKERS: u32 = 6;
 
 /// Starts a request. Dropping its output releases what was acquired.
-pub(super) type Request = Arc<dyn Fn() -> Pin<Box<dyn Future<Output = Box<dyn Send>> + Send>> + Send + Sync>;
+pub(super) type Request = Box<dyn Fn() -> BoxFuture<'static, Box<dyn Send>> + Send + Sync>;
 
 /// Makes a new future for each attempt, and retries while the store is overloaded.
-pub(super) fn request<T, F>(begin: impl Fn() -> F + Send + Sync + 'static) -> Request
+pub(super) fn request<S, T, F>(subject: S, begin: fn(S) -> F) -> Request
 where
+    S: Clone + Send + Sync + 'static,
     T: Send + 'static,
     F: Future<Output = tenure::Result<T>> + Send + 'static,
 {
-    let begin = Arc::new(begin);
-    Arc::new(move || {
-        let begin = begin.clone();
+    Box::new(move || {
+        let subject = subject.clone();
         Box::pin(async move {
             loop {
-                match begin().await {
+                match begin(subject.clone()).await {
                     Ok(granted) => return Box::new(granted) as Box<dyn Send>,
                     Err(error) => assert!(cannot_keep_up(&error), "{error}"),
                 }
@@ -383,75 +405,52 @@ where
 }
 
 /// Whether the store is so busy with earlier dropped requests that it refuses more, or replies late.
-pub(super) fn cannot_keep_up(error: &tenure::Error) -> bool {
+fn cannot_keep_up(error: &Error) -> bool {
     let says = |text: &str| error.to_string().contains(text);
     error.kind() == ErrorKind::Unavailable
         && ["was not free for", "did not answer in time", "could not be written for"].into_iter().any(says)
 }
 
 pub(super) fn request_for(lock: Lock) -> Request {
-    let lock = lock.ttl(LONG);
-    request(move || {
-        let lock = lock.clone();
-        async move { lock.acquire().await }
-    })
+    request(lock.ttl(LONG), |lock| async move { lock.acquire().await })
 }
 
-/// One worker of a sweep, and its counts.
-#[derive(Default)]
-pub(super) struct Worker {
-    cancelled: AtomicU64,
-    granted: AtomicU64,
-}
-
-/// Each worker repeats its request, and drops it a step later each time.
-pub(super) async fn sweep(requests: Vec<Request>) -> Vec<Arc<Worker>> {
-    let mut running = tokio::task::JoinSet::new();
-    let mut workers = Vec::new();
+/// Sweeps each request on a worker of its own, and asserts that this covered both sides of the instant of success, thousands of
+/// times.
+pub(super) async fn sweep(requests: Vec<Request>) {
+    let (mut workers, least) = (JoinSet::new(), 400 * requests.len());
     for (number, request) in (0..).zip(requests) {
-        let worker = Arc::new(Worker::default());
-        workers.push(worker.clone());
-        running.spawn_blocking(move || worker.run(&request, STEP / WORKERS * number));
+        workers.spawn_blocking(move || sweep_from(STEP / WORKERS * number, &request));
     }
-    running.join_all().await;
-    workers
+    let outcomes = workers.join_all().await.concat();
+    assert!(outcomes.len() >= least, "only {} requests", outcomes.len());
+    assert!(outcomes.contains(&false), "none was cancelled");
+    assert!(outcomes.contains(&true), "none was granted");
 }
 
-impl Worker {
-    fn run(&self, request: &Request, mut instant: Duration) {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
-        while instant < SWEPT || (self.granted.load(Ordering::Relaxed) == 0 && instant < HANG) {
-            // Another thread polls it, so that it can be dropped at any instant of its own.
-            let granted = std::thread::scope(|scope| {
-                let (drop_it, dropped) = tokio::sync::oneshot::channel::<()>();
-                let polling = scope.spawn(|| {
-                    runtime.block_on(async {
-                        tokio::select! {
-                            biased;
-                            _ = dropped => None,
-                            held = request() => Some(held),
-                        }
-                    })
-                });
-                std::thread::sleep(instant);
-                drop(drop_it);
-                polling.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+/// Repeats a request, and drops it a step later each time. Returns for each attempt whether it had been granted.
+fn sweep_from(mut instant: Duration, request: &Request) -> Vec<bool> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
+    let mut outcomes = Vec::new();
+    while instant < SWEPT || (!outcomes.contains(&true) && instant < HANG) {
+        // Another thread polls it, so that it can be dropped at any instant of its own.
+        outcomes.push(std::thread::scope(|scope| {
+            let (drop_it, dropped) = tokio::sync::oneshot::channel::<()>();
+            let polling = scope.spawn(|| {
+                runtime.block_on(async {
+                    tokio::select! {
+                        biased;
+                        _ = dropped => None,
+                        held = request() => Some(held),
+                    }
+                })
             });
-            let count = if granted.is_some() { &self.granted } else { &self.cancelled };
-            count.fetch_add(1, Ordering::Relaxed);
-            drop(granted);
-            // A store that is slower than the sweep needs time to carry out the dropped requests first.
-            instant += if instant < SWEPT { STEP } else { instant };
-        }
+            std::thread::sleep(instant);
+            drop(drop_it);
+            polling.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).is_some()
+        }));
+        // A store that is slower than the sweep needs time to carry out the dropped requests first.
+        instant += if instant < SWEPT { STEP } else { instant };
     }
-}
-
-/// Asserts that the sweep covered both sides of the instant of success, thousands of times.
-pub(super) fn assert_it_was_a_sweep(workers: &[Arc<Worker>]) {
-    let sum = |count: fn(&Worker) -> &AtomicU64| -> u64 {
-        workers.iter().map(|worker| count(worker).load(Ordering::Relaxed)).sum()
-    };
-    let (cancelled, granted) = (sum(|worker| &worker.cancelled), sum(|worker| &worker.granted));
-    assert!(cancelled + granted >= 400 * workers.len() as u64, "only {cancelled} + {granted} requests");
-    assert!(cancelled > 0 && granted > 0, "{cancelled} cancelled, {granted} granted");
+    outcomes
 }

@@ -97,8 +97,7 @@ async fn notes_are_kept_or_refused(h) {
     let stake = take(&*engine, &key, LONG).await;
     if !engine.promises().notes {
         let error = engine.note(&stake, &record).await.expect_err("not promised");
-        assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
-        assert!(error.to_string().contains(engine.promises().engine), "{error}");
+        assert_error(&error, ErrorKind::Unsupported, engine.promises().engine);
         release(&*engine, &stake).await;
         return nothing_is_left(h).await;
     }

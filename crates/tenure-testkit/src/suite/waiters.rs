@@ -4,10 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use tenure::engine::Renewed;
 use tenure::{Ends, ErrorKind, Wakes};
 
-use super::faults::{proxy, spoil_reply};
+use super::faults::spoil_reply;
 use super::leases::ends_before_the_hold;
 use super::tools::*;
 use crate::proxy::Verdict;
@@ -18,15 +17,12 @@ cases! { waiters:
 async fn a_half_open_line_under_a_waiter(h) needs [Faults] {
     let (holder, key) = (h.tenure().await, key("half-waiter"));
     let waiter = h.faults().expect("needed").lone_client().await;
-    let lease = h.lock(&holder, &key).ttl(LONG).acquire().await.expect("acquired");
-    let waiting = acquiring(h.lock(&waiter.tenure, &key).ttl(SHORT));
-    queued(&holder, &key, 1).await;
+    let lock = h.lock(&waiter.tenure, &key).ttl(SHORT);
+    let (lease, waiting) = held_and_awaited(&holder, h.lock(&holder, &key).ttl(LONG), lock).await;
     waiter.line.half_open();
-    let _ = lease.release().await.expect("released");
-    let next = within(HANG, "the lock", waiting).await.expect("no panic");
+    let next = pass_on(lease, waiting).await;
     assert_eq!(h.truth(&key).await, [next.owner().to_string()]);
-    let _ = next.release().await.expect("released");
-    nothing_is_left(h).await;
+    leaves_nothing(h, next).await;
 }
 
 /// If the reply to a queued claim never comes, its queue entry is removed.
@@ -39,12 +35,8 @@ async fn r3_swallowed_reply_of_a_waiter_is_undone(h) needs [Faults, Words] {
         let error = h.lock(&waiter, &key).ttl(LONG).acquire_within(wait).await.expect_err("it is held");
         assert!([ErrorKind::TimedOut, ErrorKind::Unavailable].contains(&error.kind()), "{error}");
         proxy(h).clear_rule();
-        eventually(HANG, "the place without a reply", 0, || async {
-            holder.engine().look(&key).await.expect("a view").waiters.len()
-        })
-        .await;
-        let _ = lease.release().await.expect("released");
-        nothing_is_left(h).await;
+        has_waiters(&holder, &key, 0).await;
+        leaves_nothing(h, lease).await;
     }
 }
 
@@ -53,9 +45,8 @@ async fn r7_lost_push_is_found(h) needs [Faults, Words, Figures, Patience] {
     let (holder, waiter, key) = (h.tenure().await, h.tenure().await, key("lost-push"));
     let lost = Arc::new(AtomicU64::new(0));
     for term in [LONG, SHORT] {
-        let lease = h.lock(&holder, &key).ttl(LONG).acquire().await.expect("acquired");
-        let waiting = acquiring(h.lock(&waiter, &key).ttl(term));
-        queued(&holder, &key, 1).await;
+        let (held, awaited) = (h.lock(&holder, &key).ttl(LONG), h.lock(&waiter, &key).ttl(term));
+        let (lease, waiting) = held_and_awaited(&holder, held, awaited).await;
         let count = lost.clone();
         proxy(h).rule(move |message| {
             if message.is_push() {
@@ -64,12 +55,10 @@ async fn r7_lost_push_is_found(h) needs [Faults, Words, Figures, Patience] {
             }
             Verdict::Pass
         });
-        let (begun, token) = (Instant::now(), lease.token());
-        let _ = lease.release().await.expect("released");
-        let next = within(HANG, "the lock", waiting).await.expect("no panic");
+        let begun = Instant::now();
+        let next = pass_on(lease, waiting).await;
         let refresh = tenure::refresh_interval(term);
         assert!(begun.elapsed() < promised(refresh * 2 + Duration::from_millis(500)), "{:?}", begun.elapsed());
-        assert!(next.token() > token);
         ends_before_the_hold(h, &next).await;
         proxy(h).clear_rule();
         let _ = next.release().await.expect("released");
@@ -90,8 +79,7 @@ async fn r7_a_late_push_takes_nothing_back(h) needs [Queue, Faults, Words, Patie
     proxy(h).rule(move |message| if message.is_push() { Verdict::Delay(late) } else { Verdict::Pass });
     release(&*one, &holder).await;
     eventually(HANG, "the hand-over", vec![mine.owner.to_string()], || h.truth(&key)).await;
-    let answers = other.renew(&[mine.stake()]).await;
-    assert!(matches!(answers[..], [Renewed::Kept(_)]), "{answers:?}");
+    kept(&*other, &mine.stake()).await;
     grant_of(other.claim(&mine).await);
     drop(busy);
     tokio::time::sleep(late * 2).await;
@@ -106,9 +94,8 @@ async fn r7_waiter_skipped_while_its_subscriber_reconnects(h) needs [Faults] {
     let (holder, key) = (h.tenure().await, key("skipped"));
     let waiter = h.faults().expect("needed").lone_client().await;
     for away in [0, 100, 1500] {
-        let lease = h.lock(&holder, &key).ttl(LONG).acquire().await.expect("acquired");
-        let waiting = acquiring(h.lock(&waiter.tenure, &key).ttl(LONG));
-        queued(&holder, &key, 1).await;
+        let lock = h.lock(&waiter.tenure, &key).ttl(LONG);
+        let (lease, waiting) = held_and_awaited(&holder, h.lock(&holder, &key).ttl(LONG), lock).await;
         waiter.line.refuse(true);
         waiter.line.cut();
         settle().await;
@@ -139,8 +126,7 @@ async fn r7_dead_waiter_at_the_head(h) needs [Faults, Figures] {
         if half_open { dead.line.half_open() } else { dead.line.cut() }
         settle().await;
         let begun = Instant::now();
-        let _ = lease.release().await.expect("released");
-        let next = within(HANG, "the lock", waiting).await.expect("no panic");
+        let next = pass_on(lease, waiting).await;
         let share = if noticed { Duration::ZERO } else { tenure::refresh_interval(term) * 4 };
         let limit = promised(share + Duration::from_millis(400));
         assert!(begun.elapsed() < limit, "half-open: {half_open}: {:?}", begun.elapsed());

@@ -1,9 +1,12 @@
 //! Random operations in all modes, with holders that die, against a model that can be read at a glance.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -11,7 +14,7 @@ use tenure::engine::{Answer, Busy, Claim, Engine, Grant, Mode, Released, Renewed
 use tenure::{ErrorKind, Key, Owner, Wakes};
 use tokio::time::{Instant, sleep_until};
 
-use super::tools::{found, handed, has_numbered_entries, key, nothing_is_left};
+use super::tools::{found, handed, has_numbered_entries, key, nothing_is_left, renew};
 use crate::judge::fits;
 
 /// How often a game is restarted after a stall, which makes it unknown which parties had expired.
@@ -49,9 +52,12 @@ pub async fn play(clients: &[Arc<dyn Engine>], seed: u64, steps: u32) -> Played 
     for _ in 0..AGAIN {
         let mut game = Play::new(clients, seed);
         let stalled = game.run(steps).await.is_err();
-        game.clear().await;
+        for (client, stake) in game.asked.iter().rev() {
+            // A hold that cannot be released is found by the check after the game.
+            let _ = clients[*client].release(stake).await;
+        }
         if !stalled {
-            return game.played();
+            return game.played;
         }
     }
     panic!("this machine keeps stalling: the game was begun {AGAIN} times")
@@ -70,32 +76,35 @@ impl Drop for NamesTheSeed {
 
 // The model: who is in, who waits, and who may enter.
 
-/// One key, as it should be. `T` is what else is known of a party.
-#[derive(Debug)]
-pub(super) struct KeyState<T> {
-    pub(super) inside: Vec<(Mode, T)>,
-    pub(super) waiting: VecDeque<(Mode, T)>,
+/// One key, as it should be.
+struct Table {
+    key: Key,
+    /// Whether its holders take permits.
+    permits: bool,
+    inside: Vec<Party>,
+    waiting: VecDeque<Party>,
+    /// The largest number so far.
+    last: u64,
+    /// A party that left.
+    gone: Option<Stake>,
 }
 
-impl<T> KeyState<T> {
-    pub(super) fn new() -> KeyState<T> {
-        KeyState { inside: Vec::new(), waiting: VecDeque::new() }
+impl Table {
+    fn parties(&self) -> impl Iterator<Item = &Party> {
+        self.inside.iter().chain(&self.waiting)
     }
 
     /// Whether a new claim enters: it never passes a waiter.
-    pub(super) fn lets_in(&self, mode: Mode) -> bool {
-        let waiting = self.waiting.iter().map(|(mode, _)| *mode);
-        fits(mode, self.inside.iter().map(|(mode, _)| *mode).chain(waiting))
+    fn lets_in(&self, mode: Mode) -> bool {
+        fits(mode, self.parties().map(|party| party.stake.mode))
     }
 
     /// Removes the waiters that can enter now from the queue, in order.
-    pub(super) fn admit(&mut self) -> Vec<(Mode, T)> {
-        let mut admitted: Vec<(Mode, T)> = Vec::new();
-        while let Some((mode, _)) = self.waiting.front() {
-            let inside = self.inside.iter().chain(&admitted).map(|(mode, _)| *mode);
-            if !fits(*mode, inside) {
-                break;
-            }
+    fn admit(&mut self) -> Vec<Party> {
+        let mut admitted: Vec<Party> = Vec::new();
+        while let Some(head) = self.waiting.front()
+            && fits(head.stake.mode, self.inside.iter().chain(&admitted).map(|party| party.stake.mode))
+        {
             admitted.extend(self.waiting.pop_front());
         }
         admitted
@@ -121,7 +130,7 @@ const PATIENCE: Duration = Duration::from_millis(600);
 const TOTAL: u32 = 5;
 
 /// The machine stalled, so it is unknown which parties had expired when.
-pub(super) struct Stalled;
+struct Stalled;
 
 type Sure = Result<(), Stalled>;
 
@@ -141,9 +150,8 @@ pub struct Played {
 }
 
 /// A holder or a waiter.
-#[derive(Debug)]
 struct Party {
-    owner: Owner,
+    stake: Stake,
     client: usize,
     busy: Option<Busy>,
     /// Its number, once known.
@@ -154,17 +162,7 @@ struct Party {
     ends: Option<(Instant, Instant)>,
 }
 
-struct Table {
-    key: Key,
-    /// Whether its holders take permits.
-    permits: bool,
-    state: KeyState<Party>,
-    last: u64,
-    /// A party that left.
-    gone: Option<Stake>,
-}
-
-pub(super) struct Play<'a> {
+struct Play<'a> {
     clients: &'a [Arc<dyn Engine>],
     random: StdRng,
     tables: Vec<Table>,
@@ -176,22 +174,18 @@ pub(super) struct Play<'a> {
 }
 
 impl<'a> Play<'a> {
-    pub(super) fn new(clients: &'a [Arc<dyn Engine>], seed: u64) -> Play<'a> {
-        let promises = clients[0].promises();
+    fn new(clients: &'a [Arc<dyn Engine>], seed: u64) -> Play<'a> {
         let mut tables = Vec::new();
-        for (name, permits) in [("one", false), ("two", promises.permits), ("three", false)] {
-            tables.push(Table { key: key(name), permits, state: KeyState::new(), last: 0, gone: None });
+        for (name, permits) in [("one", false), ("two", clients[0].promises().permits), ("three", false)] {
+            let (inside, waiting) = Default::default();
+            tables.push(Table { key: key(name), permits, inside, waiting, last: 0, gone: None });
         }
         let random = StdRng::seed_from_u64(seed);
         let (refreshed, played) = (Instant::now(), Played::default());
         Play { clients, random, tables, asked: Vec::new(), refreshed, log: Vec::new(), played }
     }
 
-    pub(super) fn played(&self) -> Played {
-        self.played
-    }
-
-    pub(super) async fn run(&mut self, steps: u32) -> Sure {
+    async fn run(&mut self, steps: u32) -> Sure {
         for _ in 0..steps {
             let at = self.random.random_range(0..self.tables.len());
             self.let_die(false).await?;
@@ -212,14 +206,6 @@ impl<'a> Play<'a> {
         Ok(())
     }
 
-    /// Releases every stake, the last first.
-    pub(super) async fn clear(&mut self) {
-        for (client, stake) in self.asked.drain(..).rev() {
-            // A hold that cannot be released is found by the check after the game.
-            let _ = self.clients[client].release(&stake).await;
-        }
-    }
-
     fn mode(&mut self, at: usize) -> Mode {
         let shared = self.clients[0].promises().shared;
         match self.tables[at].permits {
@@ -237,7 +223,7 @@ impl<'a> Play<'a> {
         let table = &mut self.tables[at];
         let term = if dies { SHORT } else { LONG };
         let claim = Claim { key: table.key.clone(), owner, mode, term, value: Vec::new(), join };
-        let (enters, waiting) = (table.state.lets_in(mode), table.state.waiting.len());
+        let (enters, waiting) = (table.lets_in(mode), table.waiting.len());
         // Expired queue entries may still be counted.
         let is_position =
             |ahead: Option<usize>| ahead.is_some() == join && ahead.is_none_or(|ahead| ahead >= waiting);
@@ -245,18 +231,16 @@ impl<'a> Play<'a> {
         let answer = self.clients[client].claim(&claim).await;
         self.log.push(format!("{at}: claim {owner} {mode:?} dies: {dies} join: {join} -> {answer:?}"));
         let ends = dies.then(|| (begun + SHORT, Instant::now() + SHORT));
-        let mut party = Party { owner, client, busy: None, raw: 0, found: false, ends };
+        let party = Party { stake: claim.stake(), client, busy: None, raw: 0, found: false, ends };
         match answer {
             Ok(Answer::Granted(grant)) if enters && grant.made => {
-                party.raw = grant.raw;
-                self.tables[at].state.inside.push((mode, party));
+                table.inside.push(Party { raw: grant.raw, ..party });
                 self.played.entered += 1;
                 self.counts(at, grant, self.tables[at].last)
             }
             Ok(Answer::Busy(busy)) if !enters && is_position(busy.ahead) => {
                 if join {
-                    party.busy = Some(busy);
-                    table.state.waiting.push_back((mode, party));
+                    table.waiting.push_back(Party { busy: Some(busy), ..party });
                 }
                 Ok(())
             }
@@ -268,19 +252,16 @@ impl<'a> Play<'a> {
     async fn release(&mut self, at: usize) -> Sure {
         let inside = self.random.random_bool(0.7);
         let table = &mut self.tables[at];
-        let (many, waiting) = (table.state.inside.len(), table.state.waiting.len());
+        let (many, waiting) = (table.inside.len(), table.waiting.len());
         let left = match (inside, many, waiting) {
-            (true, 1.., _) => Some(table.state.inside.remove(self.random.random_range(0..many))),
-            (_, _, 1..) => table.state.waiting.remove(self.random.random_range(0..waiting)),
+            (true, 1.., _) => Some(table.inside.remove(self.random.random_range(0..many))),
+            (_, _, 1..) => table.waiting.remove(self.random.random_range(0..waiting)),
             _ => None,
         };
-        let ends = left.as_ref().and_then(|(_, party)| party.ends);
-        let (mine, stake, expected) = match left {
-            Some((mode, party)) => (party.client, stake(&table.key, mode, &party), Released::Released),
-            None => match table.gone.clone() {
-                Some(gone) => (0, gone, Released::WasLost),
-                None => return Ok(()),
-            },
+        let (mine, stake, ends, expected) = match (left, table.gone.clone()) {
+            (Some(party), _) => (party.client, party.stake, party.ends, Released::Released),
+            (None, Some(gone)) => (0, gone, None, Released::WasLost),
+            (None, None) => return Ok(()),
         };
         // An operator can do that to a holder.
         let client = if self.random.random_bool(0.8) || !inside || many == 0 { mine } else { 0 };
@@ -298,15 +279,15 @@ impl<'a> Play<'a> {
     async fn convert(&mut self, at: usize) -> Sure {
         let (mode, promises) = (self.mode(at), self.clients[0].promises());
         let table = &mut self.tables[at];
-        if table.permits || table.state.inside.is_empty() {
+        if table.permits || table.inside.is_empty() {
             return Ok(());
         }
-        let holder = self.random.random_range(0..table.state.inside.len());
-        let mode = if promises.converts { mode } else { table.state.inside[holder].0 };
-        let others = table.state.inside.iter().enumerate().filter(|(other, _)| *other != holder);
-        let enters = fits(mode, others.map(|(_, (mode, _))| *mode));
-        let (had, party) = &mut table.state.inside[holder];
-        let (key, owner) = (table.key.clone(), party.owner);
+        let holder = self.random.random_range(0..table.inside.len());
+        let Stake { key, owner, mode: had, .. } = table.inside[holder].stake.clone();
+        let mode = if promises.converts { mode } else { had };
+        let others = table.inside.iter().filter(|other| other.stake.owner != owner);
+        let enters = fits(mode, others.map(|other| other.stake.mode));
+        let party = &mut table.inside[holder];
         let claim = Claim { key, owner, mode, term: LONG, value: b"converted".to_vec(), join: false };
         let Ok(answer) = tokio::time::timeout(PATIENCE, self.clients[party.client].claim(&claim)).await
         else {
@@ -315,7 +296,7 @@ impl<'a> Play<'a> {
         self.log.push(format!("{at}: convert {owner} from {had:?} to {mode:?} -> {answer:?}"));
         match answer {
             Ok(Answer::Granted(grant)) if enters && !grant.made => {
-                *had = mode;
+                party.stake.mode = mode;
                 self.played.converted += 1;
                 if has_numbered_entries(&promises) && grant.raw == party.raw {
                     return Ok(());
@@ -331,7 +312,7 @@ impl<'a> Play<'a> {
     /// Another total, or another use: refused, and nothing changes.
     async fn claim_amiss(&mut self, at: usize) -> Sure {
         let table = &self.tables[at];
-        if table.state.inside.is_empty() && table.state.waiting.is_empty() {
+        if table.inside.is_empty() && table.waiting.is_empty() {
             return Ok(());
         }
         let promises = self.clients[0].promises();
@@ -355,9 +336,9 @@ impl<'a> Play<'a> {
     /// All living parties of a key are renewed, and one that left is not.
     async fn renew(&mut self, at: usize) -> Sure {
         if let Some(gone) = self.tables[at].gone.clone() {
-            let answer = self.clients[0].renew(std::slice::from_ref(&gone)).await;
+            let answer = renew(&*self.clients[0], &gone).await;
             self.log.push(format!("{at}: renew {}, who left -> {answer:?}", gone.owner));
-            if !matches!(answer[..], [Renewed::Lost]) {
+            if !matches!(answer, Renewed::Lost) {
                 return self.lost("it should be lost");
             }
         }
@@ -366,57 +347,37 @@ impl<'a> Play<'a> {
 
     /// Renews the living parties and, if `all`, also the queue entries of the dying ones.
     async fn renew_all(&mut self, at: usize, all: bool) -> Sure {
-        for waits in [false, true] {
-            let table = &self.tables[at];
-            let parties: Vec<_> = if waits {
-                table.state.waiting.iter().collect()
-            } else {
-                table.state.inside.iter().collect()
-            };
-            let asked: Vec<(usize, Stake)> = parties
-                .into_iter()
-                .filter(|(_, party)| party.ends.is_none() || (all && waits))
-                .map(|(mode, party)| (party.client, stake(&table.key, *mode, party)))
-                .collect();
-            for (client, stake) in asked {
-                let begun = Instant::now();
-                let answer = self.clients[client].renew(std::slice::from_ref(&stake)).await.remove(0);
-                match answer {
-                    Renewed::Kept(term) if !waits && term > LONG - GUARD * 4 => {}
-                    // At an expiry it may have been let in by this very request.
-                    Renewed::Kept(_) if waits && all => self.finds(at, stake.owner),
-                    Renewed::Waiting(busy) if waits => self.waits_on(at, &stake, busy, begun),
-                    answer => {
-                        self.log.push(format!("{at}: renew {} -> {answer:?}", stake.owner));
-                        return self.lost("the model says otherwise");
-                    }
+        let Table { inside, waiting, .. } = &mut self.tables[at];
+        let holders = inside.len();
+        for (position, party) in inside.iter_mut().chain(waiting).enumerate() {
+            let (waits, begun) = (position >= holders, Instant::now());
+            if party.ends.is_some() && !(all && waits) {
+                continue;
+            }
+            match renew(&*self.clients[party.client], &party.stake).await {
+                Renewed::Kept(term) if !waits && term > LONG - GUARD * 4 => {}
+                // At an expiry it may have been let in by this very request.
+                Renewed::Kept(_) if waits && all => party.found = true,
+                Renewed::Waiting(busy) if waits => {
+                    party.ends = party.ends.map(|_| (begun + SHORT, Instant::now() + SHORT));
+                    party.busy.get_or_insert(busy);
+                }
+                answer => {
+                    self.log.push(format!("{at}: renew {} -> {answer:?}", party.stake.owner));
+                    return self.lost("the model says otherwise");
                 }
             }
         }
         Ok(())
     }
 
-    fn finds(&mut self, at: usize, owner: Owner) {
-        let mut waiting = self.tables[at].state.waiting.iter_mut();
-        if let Some((_, party)) = waiting.find(|(_, party)| party.owner == owner) {
-            party.found = true;
-        }
-    }
-
-    fn waits_on(&mut self, at: usize, stake: &Stake, busy: Busy, begun: Instant) {
-        let mut waiting = self.tables[at].state.waiting.iter_mut();
-        if let Some((_, party)) = waiting.find(|(_, party)| party.owner == stake.owner) {
-            party.ends = party.ends.map(|_| (begun + SHORT, Instant::now() + SHORT));
-            if party.busy.is_none() {
-                party.busy = Some(busy);
-            }
-        }
-    }
-
     fn ends(&self) -> impl Iterator<Item = (Instant, Instant)> {
-        let parties =
-            self.tables.iter().flat_map(|table| table.state.inside.iter().chain(&table.state.waiting));
-        parties.filter_map(|(_, party)| party.ends)
+        self.tables.iter().flat_map(Table::parties).filter_map(|party| party.ends)
+    }
+
+    /// When all parties have surely expired whose earliest end is due.
+    fn surely_over(&self, is_due: impl Fn(Instant) -> bool) -> Option<Instant> {
+        self.ends().filter(|(earliest, _)| is_due(*earliest)).map(|(_, latest)| latest + AFTER).max()
     }
 
     /// Waits until no party is about to expire; if `now`, until all dying parties have expired. Then the remaining waiters
@@ -424,15 +385,10 @@ impl<'a> Play<'a> {
     async fn let_die(&mut self, now: bool) -> Sure {
         loop {
             let soon = Instant::now() + if now { SHORT * 2 } else { GUARD };
-            let due = self.ends().filter(|(earliest, _)| *earliest < soon);
-            let Some(mut over) = due.map(|(_, latest)| latest + AFTER).max() else { return Ok(()) };
+            let Some(mut over) = self.surely_over(|earliest| earliest < soon) else { return Ok(()) };
             // Also wait for those that may expire meanwhile.
-            while let Some(later) = self
-                .ends()
-                .map(|(earliest, latest)| (earliest, latest + AFTER))
-                .filter(|(earliest, latest)| *earliest <= over && *latest > over)
-                .map(|(_, latest)| latest)
-                .max()
+            while let Some(later) =
+                self.surely_over(|earliest| earliest <= over).filter(|later| *later > over)
             {
                 over = later;
             }
@@ -449,13 +405,12 @@ impl<'a> Play<'a> {
 
     /// Removes the expired parties, and returns the tables that had any.
     fn bury(&mut self, over: Instant) -> Vec<usize> {
-        let lives = |(_, party): &(Mode, Party)| party.ends.is_none_or(|(earliest, _)| earliest > over);
+        let lives = |party: &Party| party.ends.is_none_or(|(earliest, _)| earliest > over);
         let mut tables = Vec::new();
-        for (at, Table { state, .. }) in self.tables.iter_mut().enumerate() {
-            let before = state.inside.len() + state.waiting.len();
-            state.inside.retain(lives);
-            state.waiting.retain(lives);
-            let died = before - state.inside.len() - state.waiting.len();
+        for (at, table) in self.tables.iter_mut().enumerate() {
+            let died = table.parties().filter(|party| !lives(party)).count();
+            table.inside.retain(lives);
+            table.waiting.retain(lives);
             if died > 0 {
                 self.played.died += u32::try_from(died).expect("a few");
                 self.log.push(format!("{at}: {died} ran out"));
@@ -467,34 +422,29 @@ impl<'a> Play<'a> {
 
     /// The waiters that can enter now get the key and are notified; no other waiter is woken.
     async fn hand_over(&mut self, at: usize, begun: Instant) -> Sure {
-        let (admitted, before) = (self.tables[at].state.admit(), self.tables[at].last);
-        for (mode, mut party) in admitted {
-            let table = &self.tables[at];
-            let (client, stake) = (&self.clients[party.client], stake(&table.key, mode, &party));
-            self.log.push(format!("{at}: {} is let in", party.owner));
+        let (admitted, before) = (self.tables[at].admit(), self.tables[at].last);
+        for mut party in admitted {
+            let (client, stake) = (&*self.clients[party.client], &party.stake);
+            self.log.push(format!("{at}: {} is let in", stake.owner));
             let (busy, was_found) = (party.busy.take(), party.found);
-            let told = async {
+            let granted = async {
                 match busy {
-                    Some(busy) if !was_found => handed(&**client, &stake, busy).await,
+                    Some(busy) if !was_found => handed(client, stake, busy).await,
                     // Keep the unread wake: dropping it earlier would release the grant.
-                    _unread => found(&**client, &stake).await,
+                    _unread => found(client, stake).await,
                 }
             };
-            let told = tokio::time::timeout(PATIENCE, told).await;
+            let granted = tokio::time::timeout(PATIENCE, granted).await;
             in_time(party.ends)?;
-            let Ok(grant) = told else {
+            let Ok(grant) = granted else {
                 return self.lost("it could enter, and sleeps");
             };
             party.ends = party.ends.map(|_| (begun + SHORT, Instant::now() + SHORT));
-            if party.ends.is_none() {
-                let answer = client.renew(std::slice::from_ref(&stake)).await;
-                if !matches!(answer[..], [Renewed::Kept(_)]) {
-                    return self.lost("it was let in, and cannot be renewed");
-                }
+            if party.ends.is_none() && !matches!(renew(client, stake).await, Renewed::Kept(_)) {
+                return self.lost("it was let in, and cannot be renewed");
             }
             self.counts(at, grant, before)?;
-            party.raw = grant.raw;
-            self.tables[at].state.inside.push((mode, party));
+            self.tables[at].inside.push(Party { raw: grant.raw, ..party });
             self.played.handed += 1;
         }
         self.nobody_else_is_woken(at).await
@@ -502,23 +452,17 @@ impl<'a> Play<'a> {
 
     async fn nobody_else_is_woken(&mut self, at: usize) -> Sure {
         let polls = self.clients[0].promises().wakes == Wakes::Poll;
-        let mut woken = None;
-        for (_, party) in &mut self.tables[at].state.waiting {
+        for party in &mut self.tables[at].waiting {
             let Some(busy) = &mut party.busy else { continue };
-            let now = std::future::poll_fn(|cx| {
-                std::task::Poll::Ready(std::pin::Pin::new(&mut busy.wake).poll(cx))
-            });
-            if let std::task::Poll::Ready(told) = now.await {
-                party.busy = None;
-                // Where waiters poll, a timer wakes them.
-                if !(polls && told == Woken::Ask) {
-                    woken = Some((party.owner, told));
-                }
+            let Poll::Ready(woken) = poll_fn(|cx| Poll::Ready(busy.wake.poll_unpin(cx))).await else {
+                continue;
+            };
+            party.busy = None;
+            // Where waiters poll, a timer wakes them.
+            if !(polls && woken == Woken::Ask) {
+                self.log.push(format!("{at}: {} was told {woken:?}", party.stake.owner));
+                return self.lost("it was woken, and cannot enter");
             }
-        }
-        if let Some((owner, told)) = woken {
-            self.log.push(format!("{at}: {owner} was told {told:?}"));
-            return self.lost("it was woken, and cannot enter");
         }
         Ok(())
     }
@@ -542,10 +486,10 @@ impl<'a> Play<'a> {
         let mut seen: Vec<_> =
             view.holders.iter().filter_map(|holder| Some((holder.owner?, holder.mode))).collect();
         let mut inside: Vec<_> =
-            table.state.inside.iter().map(|(mode, party)| (party.owner, *mode)).collect();
+            table.inside.iter().map(|party| (party.stake.owner, party.stake.mode)).collect();
         seen.sort_unstable();
         inside.sort_unstable();
-        let waiting: Vec<Owner> = table.state.waiting.iter().map(|(_, party)| party.owner).collect();
+        let waiting: Vec<Owner> = table.waiting.iter().map(|party| party.stake.owner).collect();
         if seen != inside || view.waiters != waiting {
             self.log.push(format!("{at}: {view:#?}\nshould be {inside:?}, then {waiting:?}"));
             return self.lost("the store holds something else than the model");
@@ -565,15 +509,13 @@ impl<'a> Play<'a> {
         Ok(())
     }
 
-    fn still_certain(&self) -> Sure {
-        self.ends().try_for_each(|ends| in_time(Some(ends)))?;
-        if self.refreshed.elapsed() > LONGEST_SILENCE { Err(Stalled) } else { Ok(()) }
-    }
-
     /// Panics, unless a party may have expired meanwhile.
     #[track_caller]
     fn lost(&self, what: &str) -> Sure {
-        self.still_certain()?;
+        self.ends().try_for_each(|ends| in_time(Some(ends)))?;
+        if self.refreshed.elapsed() > LONGEST_SILENCE {
+            return Err(Stalled);
+        }
         let last = &self.log[self.log.len().saturating_sub(25)..];
         panic!("{what}, after {} operations. The last:\n{}", self.played.steps, last.join("\n"));
     }
@@ -585,9 +527,4 @@ fn in_time(ends: Option<(Instant, Instant)>) -> Sure {
         Some((earliest, _)) if earliest <= Instant::now() => Err(Stalled),
         _ => Ok(()),
     }
-}
-
-fn stake(key: &Key, mode: Mode, party: &Party) -> Stake {
-    let term = if party.ends.is_some() { SHORT } else { LONG };
-    Stake { key: key.clone(), owner: party.owner, mode, term, raw: None }
 }

@@ -22,6 +22,7 @@ mod proxy;
 mod redlock_rule;
 mod servers;
 mod sim;
+mod simulator;
 mod sqlite;
 mod versions;
 mod votes;

@@ -1,0 +1,106 @@
+//! What is tested of each simulator: that many seeds are sound, and that each deliberate mistake is caught.
+
+use std::fmt::Debug;
+use std::ops::Range;
+
+use tenure_testkit::judge::{History, Verdict};
+
+/// What a run of either simulator leaves.
+pub(crate) struct Run {
+    pub(crate) history: History,
+    pub(crate) verdict: Verdict,
+    /// Names the seed, and the command that replays it.
+    pub(crate) report: String,
+}
+
+pub(crate) struct Simulator<Mistake> {
+    pub(crate) run: fn(u64, Option<Mistake>) -> Run,
+    /// The mistake that `TENURE_SIM_BROKEN` names.
+    pub(crate) by_name: fn(&str) -> Option<Mistake>,
+    /// How many seeds each test of soundness runs, unless `TENURE_SIM_SEEDS` is set.
+    pub(crate) seeds_each: u64,
+    /// What `TENURE_SIM_SEEDS` is divided by.
+    pub(crate) cost: u64,
+    /// How far to look for a seed that catches a mistake, should the fixed one not do so any more because
+    /// the core makes its requests in another order.
+    pub(crate) search: Range<u64>,
+}
+
+impl Run {
+    fn assert_sound(&self) {
+        assert!(self.verdict.is_sound(), "{}", self.report);
+    }
+}
+
+impl<Mistake: Copy + Debug> Simulator<Mistake> {
+    /// The seeds are run in parts, so that these run beside each other.
+    pub(crate) fn part_is_sound(&self, part: u64) {
+        let each = std::env::var("TENURE_SIM_SEEDS").map_or(self.seeds_each, |number| {
+            number.parse::<u64>().expect("TENURE_SIM_SEEDS is a number").div_ceil(self.cost)
+        });
+        (part * each..(part + 1) * each).for_each(|seed| (self.run)(seed, None).assert_sound());
+    }
+
+    /// The mistake is found, as a violation of one of these invariants, and without the mistake the same seed is sound.
+    pub(crate) fn catches(&self, mistake: Mistake, fixed: u64, invariants: &[&str]) {
+        let is_caught = |seed: &u64| {
+            let Run { verdict, report, .. } = (self.run)(*seed, Some(mistake));
+            let Some(violated) = verdict.violated() else { return false };
+            assert!(invariants.contains(&violated), "caught, but as something else\n{report}");
+            true
+        };
+        let seed = std::iter::once(fixed).chain(self.search.clone()).find(is_caught);
+        let seed = seed.unwrap_or_else(|| panic!("no seed in {:?} catches {mistake:?}", self.search));
+        if seed != fixed {
+            println!("seed {fixed} does not catch {mistake:?} any more, {seed} does: write that here");
+        }
+        // Only in the nightly tests, which set the number of seeds.
+        if std::env::var_os("TENURE_SIM_SEEDS").is_some() {
+            (self.run)(seed, None).assert_sound();
+        }
+    }
+
+    pub(crate) fn repeats_itself(&self, seed: u64) {
+        let (once, again) = ((self.run)(seed, None), (self.run)(seed, None));
+        let (once, again) = (once.history.events(), again.history.events());
+        for (number, (one, other)) in once.iter().zip(again).enumerate() {
+            assert_eq!(one.to_string(), other.to_string(), "seed {seed}, event {number}");
+        }
+        assert_eq!(once.len(), again.len(), "seed {seed}");
+        assert!(once.len() > 100, "seed {seed} did next to nothing: {} events", once.len());
+    }
+
+    /// Makes the run again that a failure named: `TENURE_SIM_SEED`, `TENURE_SIM_BROKEN`. Prints all of it.
+    pub(crate) fn replay(&self) {
+        let Ok(seed) = std::env::var("TENURE_SIM_SEED") else { return (self.run)(0, None).assert_sound() };
+        let name = std::env::var("TENURE_SIM_BROKEN").ok();
+        let mistake = name.map(|name| (self.by_name)(&name).expect("TENURE_SIM_BROKEN names a mistake"));
+        let run = (self.run)(seed.parse().expect("TENURE_SIM_SEED is a number"), mistake);
+        run.history.events().iter().for_each(|event| println!("{event}"));
+        println!("{}", run.report);
+        run.assert_sound();
+    }
+}
+
+/// A test for each part of the seeds; and a module with a test for each mistake: its seed, and the invariants that may catch it.
+macro_rules! simulator_tests {
+    ($($part:ident = $number:literal),*; mod $module:ident: $all:ident {
+        $($name:ident = $mistake:ident, $seed:literal, $invariants:expr;)*
+    }) => {
+        $(#[test] fn $part() { SIMULATOR.part_is_sound($number); })*
+
+        mod $module {
+            use super::{SIMULATOR, $all};
+
+            $(#[test] fn $name() { SIMULATOR.catches($all::$mistake, $seed, &$invariants); })*
+
+            #[test]
+            fn none_is_forgotten() {
+                for mistake in $all::ALL {
+                    assert!([$($all::$mistake),*].contains(&mistake), "{mistake:?} has no test here");
+                }
+            }
+        }
+    };
+}
+pub(crate) use simulator_tests;

@@ -45,8 +45,28 @@ impl Script {
         self
     }
 
-    fn owned(&mut self, client: u32, id: u128, at: u64, what: impl Fn(Owner) -> What) -> &mut Script {
-        self.event(client, at, what(owner(id)))
+    fn claims(&mut self, client: u32, id: u128, mode: Mode, at: u64) -> &mut Script {
+        self.event(client, at, What::ClaimBegins { owner: owner(id), mode })
+    }
+
+    fn queued(&mut self, client: u32, id: u128, sent: u64, at: u64) -> &mut Script {
+        self.event(client, at, What::Queued { owner: owner(id), sent: ms(sent) })
+    }
+
+    fn woken(&mut self, client: u32, id: u128, at: u64) -> &mut Script {
+        self.event(client, at, What::Woken { owner: owner(id) })
+    }
+
+    fn granted(&mut self, client: u32, id: u128, at: u64) -> &mut Script {
+        self.event(client, at, What::Granted { owner: owner(id) })
+    }
+
+    fn leaves(&mut self, client: u32, id: u128, at: u64) -> &mut Script {
+        self.event(client, at, What::GiveBegins { owner: owner(id) })
+    }
+
+    fn left(&mut self, client: u32, id: u128, sent: u64, at: u64) -> &mut Script {
+        self.event(client, at, What::Given { owner: owner(id), sent: ms(sent), answer: Released::Released })
     }
 
     fn attempt(&mut self, client: u32, id: u64, mode: Mode, at: u64) -> &mut Script {
@@ -54,14 +74,8 @@ impl Script {
     }
 
     fn acquired(&mut self, client: u32, id: u64, token: u64, at: u64, until: u64) -> &mut Script {
-        let what = What::Acquired {
-            attempt: id,
-            lease: id,
-            owner: owner(u128::from(id)),
-            token,
-            valid_until: ms(until),
-        };
-        self.event(client, at, what)
+        let (owner, valid_until) = (owner(u128::from(id)), ms(until));
+        self.event(client, at, What::Acquired { attempt: id, lease: id, owner, token, valid_until })
     }
 
     fn stated(&mut self, client: u32, lease: u64, at: u64, until: u64) -> &mut Script {
@@ -73,11 +87,8 @@ impl Script {
     }
 
     fn released(&mut self, client: u32, lease: u64, at: u64) -> &mut Script {
-        self.event(client, at, What::ReleaseBegins { lease }).event(
-            client,
-            at,
-            What::ReleaseEnds { lease, answer: Some(Released::Released) },
-        )
+        self.event(client, at, What::ReleaseBegins { lease });
+        self.event(client, at, What::ReleaseEnds { lease, answer: Some(Released::Released) })
     }
 
     /// A lease that is valid for long and released in time.
@@ -94,40 +105,44 @@ impl Script {
         History::new(self.0.clone())
     }
 
-    fn passes(&self, check: fn(&History, &Expectations) -> Result<(), Violation>) -> bool {
+    fn passes(&self, check: Check) -> bool {
         check(&self.history(), &expectations()).is_ok()
     }
+
+    /// Asserts that the check finds a violation whose text contains `text`.
+    #[track_caller]
+    fn fails(&self, check: Check, text: &str) {
+        let violation = check(&self.history(), &expectations()).unwrap_err();
+        assert!(violation.what.contains(text), "{violation:?}");
+    }
+}
+
+type Check = fn(&History, &Expectations) -> Result<(), Violation>;
+
+/// Client 0 has lease 1 with token 10, valid until 100 ms.
+fn held_until_100() -> Script {
+    let mut script = Script::new();
+    script.attempt(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 0, 100);
+    script
+}
+
+fn take(take: u32) -> Mode {
+    Mode::Permits { take, of: 5 }
 }
 
 // R1: no two leases that exclude each other are inside their stated validity at one moment.
 
 #[test]
 fn one_after_another_is_sound_and_both_at_once_is_not() {
-    let mut good = Script::new();
-    good.lease(0, 1, 10, 0, 50).lease(1, 2, 11, 50, 90);
-    assert!(good.passes(exclusion::check));
-    let mut bad = Script::new();
-    bad.attempt(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 0, 100).lease(1, 2, 11, 99, 120);
-    let violation = exclusion::check(&bad.history(), &expectations()).unwrap_err();
-    assert!(violation.what.contains("client 0 was inside"), "{violation:?}");
+    assert!(Script::new().lease(0, 1, 10, 0, 50).lease(1, 2, 11, 50, 90).passes(exclusion::check));
+    held_until_100().lease(1, 2, 11, 99, 120).fails(exclusion::check, "client 0 was inside");
 }
 
 #[test]
 fn a_told_loss_or_the_end_of_validity_ends_a_lease_and_a_renewal_prolongs_it() {
-    let mut notified = Script::new();
-    notified
-        .attempt(0, 1, Mode::Exclusive, 0)
-        .acquired(0, 1, 10, 0, 100)
-        .notified(0, 1, 40)
-        .lease(1, 2, 11, 41, 50);
-    assert!(notified.passes(exclusion::check));
-    let mut expired = Script::new();
-    expired.attempt(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 0, 100).lease(1, 2, 11, 100, 110);
-    assert!(expired.passes(exclusion::check));
-    let mut renewed = Script::new();
-    renewed.attempt(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 0, 100).stated(0, 1, 60, 160);
-    renewed.lease(1, 2, 11, 110, 120);
-    assert!(!renewed.passes(exclusion::check));
+    assert!(held_until_100().notified(0, 1, 40).lease(1, 2, 11, 41, 50).passes(exclusion::check));
+    assert!(held_until_100().lease(1, 2, 11, 100, 110).passes(exclusion::check));
+    assert!(!held_until_100().stated(0, 1, 60, 160).lease(1, 2, 11, 110, 120).passes(exclusion::check));
 }
 
 #[test]
@@ -138,7 +153,6 @@ fn readers_and_permits_fit_together_up_to_the_total() {
         script.attempt(1, 2, other, 1).acquired(1, 2, 11, 1, 100);
         script.passes(exclusion::check)
     };
-    let take = |take| Mode::Permits { take, of: 5 };
     assert!(pair(Mode::Shared, Mode::Shared) && pair(take(3), take(2)));
     assert!(!pair(Mode::Shared, Mode::Exclusive) && !pair(take(3), take(3)));
     assert!(!pair(take(3), Mode::Permits { take: 1, of: 6 }) && !pair(take(1), Mode::Shared));
@@ -147,8 +161,7 @@ fn readers_and_permits_fit_together_up_to_the_total() {
 #[test]
 fn a_conversion_has_no_gap() {
     let run = |other: Mode| {
-        let mut script = Script::new();
-        script.attempt(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 0, 100);
+        let mut script = held_until_100();
         script.event(0, 20, What::ConversionBegins { attempt: 3, lease: 1, mode: Mode::Shared });
         // In and out again before the converted lease is there.
         script.attempt(1, 2, other, 21).acquired(1, 2, 12, 22, 100).released(1, 2, 30);
@@ -160,26 +173,21 @@ fn a_conversion_has_no_gap() {
 
 // R8: first come, first served, where the engine promises it, as long as queue entries are refreshed.
 
-fn begins(owner: Owner) -> What {
-    What::ClaimBegins { owner, mode: Mode::Exclusive }
-}
-
 #[test]
 fn readers_may_be_told_in_another_order_but_not_left_behind() {
     let run = |modes: [Mode; 2], still_waits: bool| {
         let mut script = Script::new();
         for (id, mode) in [1, 2].into_iter().zip(modes) {
-            script.owned(0, id, 0, |owner| What::ClaimBegins { owner, mode });
-            script.owned(0, id, 1, |owner| What::Queued { owner, sent: Moment::from_nanos(0) });
+            script.claims(0, id, mode, 0);
+            script.queued(0, id, 0, 1);
         }
-        script.owned(1, 2, 10, |owner| What::Granted { owner });
+        script.granted(1, 2, 10);
         if still_waits {
-            script.owned(0, 1, 20, |owner| What::Queued { owner, sent: Moment::from_nanos(15_000_000) });
+            script.queued(0, 1, 15, 20);
         }
-        script.owned(0, 1, 21, |owner| What::Granted { owner });
+        script.granted(0, 1, 21);
         script.passes(fifo::check)
     };
-    let take = |take| Mode::Permits { take, of: 5 };
     assert!(run([Mode::Shared, Mode::Shared], false) && !run([Mode::Shared, Mode::Shared], true));
     assert!(run([take(3), take(2)], false) && !run([take(3), take(2)], true));
     assert!(!run([Mode::Exclusive, Mode::Shared], false) && !run([take(3), take(3)], false));
@@ -187,20 +195,16 @@ fn readers_may_be_told_in_another_order_but_not_left_behind() {
 
 fn two_wait() -> Script {
     let mut script = Script::new();
-    script.owned(0, 1, 0, begins);
-    script.owned(0, 1, 1, |owner| What::Queued { owner, sent: Moment::from_nanos(0) });
-    script.owned(1, 2, 2, begins);
-    script.owned(1, 2, 3, |owner| What::Queued { owner, sent: Moment::from_nanos(2_000_000) });
+    script.claims(0, 1, Mode::Exclusive, 0).queued(0, 1, 0, 1);
+    script.claims(1, 2, Mode::Exclusive, 2).queued(1, 2, 2, 3);
     script
 }
 
 #[test]
 fn the_first_is_served_first() {
-    let mut good = two_wait();
-    good.owned(0, 1, 10, |owner| What::Granted { owner }).owned(1, 2, 20, |owner| What::Granted { owner });
-    assert!(good.passes(fifo::check));
+    assert!(two_wait().granted(0, 1, 10).granted(1, 2, 20).passes(fifo::check));
     let mut bad = two_wait();
-    bad.owned(1, 2, 10, |owner| What::Granted { owner });
+    bad.granted(1, 2, 10);
     assert!(!bad.passes(fifo::check));
     let not_promised = Expectations { fifo: false, ..expectations() };
     assert!(fifo::check(&bad.history(), &not_promised).is_ok());
@@ -209,32 +213,21 @@ fn the_first_is_served_first() {
 #[test]
 fn a_holder_that_asks_for_its_number_again_passes_nobody() {
     let mut script = Script::new();
-    script.owned(1, 2, 0, begins).owned(1, 2, 1, |owner| What::Granted { owner });
-    script.owned(0, 1, 2, begins);
-    script.owned(0, 1, 3, |owner| What::Queued { owner, sent: Moment::from_nanos(2_000_000) });
-    script.owned(1, 2, 4, begins).owned(1, 2, 5, |owner| What::Granted { owner });
+    script.claims(1, 2, Mode::Exclusive, 0).granted(1, 2, 1);
+    script.claims(0, 1, Mode::Exclusive, 2).queued(0, 1, 2, 3);
+    script.claims(1, 2, Mode::Exclusive, 4).granted(1, 2, 5);
     assert!(script.passes(fifo::check));
 }
 
 #[test]
 fn who_left_or_did_not_refresh_may_be_passed() {
-    let mut left = two_wait();
-    left.owned(0, 1, 5, |owner| What::GiveBegins { owner }).owned(1, 2, 10, |owner| What::Granted { owner });
-    assert!(left.passes(fifo::check));
-    let mut late = two_wait();
-    late.owned(1, 2, 300, |owner| What::Granted { owner });
-    assert!(late.passes(fifo::check), "queue entries last 3 H, which is 300 ms here");
-    let mut fresh = two_wait();
-    fresh.owned(0, 1, 200, |owner| What::Queued { owner, sent: Moment::from_nanos(190_000_000) });
-    fresh.owned(1, 2, 300, |owner| What::Granted { owner });
-    assert!(!fresh.passes(fifo::check));
+    assert!(two_wait().leaves(0, 1, 5).granted(1, 2, 10).passes(fifo::check));
+    // Queue entries last 3 H, which is 300 ms here.
+    assert!(two_wait().granted(1, 2, 300).passes(fifo::check));
+    assert!(!two_wait().queued(0, 1, 190, 200).granted(1, 2, 300).passes(fifo::check));
 }
 
 // R2 and R3: after the reply to a release, the store does not show that acquisition as a holder again.
-
-fn given(sent: u64) -> impl Fn(Owner) -> What {
-    move |owner| What::Given { owner, sent: ms(sent), answer: Released::Released }
-}
 
 fn seen(script: &mut Script, at: u64, id: u128) -> bool {
     script.event(9, at, What::Seen { holders: vec![owner(id)] });
@@ -244,16 +237,11 @@ fn seen(script: &mut Script, at: u64, id: u128) -> bool {
 #[test]
 fn a_stay_that_was_given_back_is_not_seen_again() {
     let mut script = Script::new();
-    script.owned(0, 1, 0, |owner| What::ClaimBegins { owner, mode: Mode::Exclusive }).owned(
-        0,
-        1,
-        1,
-        |owner| What::Granted { owner },
-    );
+    script.claims(0, 1, Mode::Exclusive, 0).granted(0, 1, 1);
     assert!(seen(&mut script, 5, 1));
-    script.owned(0, 1, 10, |owner| What::GiveBegins { owner });
+    script.leaves(0, 1, 10);
     assert!(seen(&mut script, 11, 1), "the release is on its way");
-    script.owned(0, 1, 12, given(10));
+    script.left(0, 1, 10, 12);
     assert!(seen(&mut script, 13, 2));
     assert!(!seen(&mut script, 14, 1));
 }
@@ -262,10 +250,10 @@ fn a_stay_that_was_given_back_is_not_seen_again() {
 fn an_unknown_claim_may_come_after_its_undo_but_not_after_its_time_limit() {
     // The time limit of a request is 1 s here.
     let mut script = Script::new();
-    script.owned(0, 1, 0, |owner| What::ClaimBegins { owner, mode: Mode::Exclusive });
-    script.owned(0, 1, 50, |owner| What::ClaimUnknown { owner, sent: ms(0) }).owned(0, 1, 60, given(51));
+    script.claims(0, 1, Mode::Exclusive, 0);
+    script.event(0, 50, What::ClaimUnknown { owner: owner(1), sent: ms(0) }).left(0, 1, 51, 60);
     assert!(seen(&mut script, 900, 1));
-    script.owned(0, 1, 1110, given(1100));
+    script.left(0, 1, 1100, 1110);
     assert!(!seen(&mut script, 1200, 1));
 }
 
@@ -317,35 +305,19 @@ fn a_late_writer_is_refused_and_one_at_the_same_time_may_be_first() {
 
 #[test]
 fn what_the_dead_asked_may_have_been_done() {
-    for seen in [0, 5] {
-        let events = [
-            enters(1),
-            entered(1, 0),
-            writes(1, 5),
-            enters(2),
-            entered(2, seen),
-            enters(3),
-            entered(3, seen),
-        ];
-        assert!(run(&events).is_ok(), "{seen}");
-    }
-    let events = [enters(1), entered(1, 0), writes(1, 5), enters(2), entered(2, 0), enters(3), entered(3, 5)];
-    assert!(run(&events).is_err(), "too late for it");
+    let dead_writer = [enters(1), entered(1, 0), writes(1, 5)];
+    let then_read = |second, third| {
+        run(&[&dead_writer[..], &[enters(2), entered(2, second), enters(3), entered(3, third)]].concat())
+    };
+    assert!(then_read(0, 0).is_ok() && then_read(5, 5).is_ok());
+    assert!(then_read(0, 5).is_err(), "too late for it");
 }
 
 // R2: a holder is notified of a loss before its stated validity ends.
 
-fn held_until_100() -> Script {
-    let mut script = Script::new();
-    script.attempt(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 0, 100);
-    script
-}
-
 #[test]
 fn a_loss_is_told_in_time_or_the_history_is_unsound() {
-    let sound = |script: &mut Script| {
-        loss_told::check(&script.lease(1, 2, 11, 500, 510).history(), &expectations()).is_ok()
-    };
+    let sound = |script: &mut Script| script.lease(1, 2, 11, 500, 510).passes(loss_told::check);
     assert!(sound(held_until_100().notified(0, 1, 99)));
     assert!(sound(held_until_100().released(0, 1, 100)));
     assert!(sound(held_until_100().stated(0, 1, 50, 600)));
@@ -354,32 +326,27 @@ fn a_loss_is_told_in_time_or_the_history_is_unsound() {
     let mut stopped = held_until_100();
     stopped.event(0, 90, What::StandsStill).event(0, 150, What::GoesOn).notified(0, 1, 155);
     assert!(sound(&mut stopped));
-    let mut over = Script::new();
-    over.attempt(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 101, 100).notified(0, 1, 101);
-    assert!(!sound(&mut over));
+    assert!(!sound(
+        Script::new().attempt(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 101, 100).notified(0, 1, 101)
+    ));
 }
 
 // R7: a departure wakes at most those it admits.
 
 #[test]
 fn a_wake_that_finds_the_key_busy_counts_against_departures() {
-    let still_waits = |owner| What::Queued { owner, sent: Moment::from_nanos(0) };
     let mut script = Script::new();
-    script.owned(0, 9, 0, |owner| What::GiveBegins { owner });
-    script.owned(1, 1, 1, |owner| What::Woken { owner }).owned(1, 1, 2, still_waits);
+    script.leaves(0, 9, 0).woken(1, 1, 1).queued(1, 1, 0, 2);
     let allowed = |woken_in_vain| Expectations { woken_in_vain, ..expectations() };
     assert!(no_herd::check(&script.history(), &allowed(0)).is_err());
     assert!(no_herd::check(&script.history(), &allowed(1)).is_ok());
-    script.owned(1, 2, 3, |owner| What::Woken { owner }).owned(1, 2, 4, still_waits);
+    script.woken(1, 2, 3).queued(1, 2, 0, 4);
     assert!(no_herd::check(&script.history(), &allowed(1)).is_err());
 }
 
 #[test]
 fn a_wake_that_is_granted_is_not_in_vain() {
-    let mut script = Script::new();
-    script.owned(1, 1, 1, |owner| What::Woken { owner }).owned(1, 1, 2, |owner| What::Granted { owner });
-    script.owned(1, 1, 3, |owner| What::Queued { owner, sent: Moment::from_nanos(0) });
-    assert!(script.passes(no_herd::check));
+    assert!(Script::new().woken(1, 1, 1).granted(1, 1, 2).queued(1, 1, 0, 3).passes(no_herd::check));
 }
 
 // The other half of fencing (R17): a register that compares tokens accepts no write after that of a later holder.
@@ -408,10 +375,7 @@ fn readers_do_not_bar_each_other_and_a_writer_comes_after_none() {
 
 #[test]
 fn a_valid_holder_must_not_be_refused() {
-    let mut script = Script::new();
-    script.attempt(0, 1, Mode::Exclusive, 0).acquired(0, 1, 10, 0, 100).wrote(0, 1, 10, false, 50);
-    let violation = no_stale_write::check(&script.history(), &expectations()).unwrap_err();
-    assert!(violation.what.contains("which was valid"), "{violation:?}");
+    held_until_100().wrote(0, 1, 10, false, 50).fails(no_stale_write::check, "which was valid");
 }
 
 // R3: when all clients have left and every term has expired, the store holds nothing.
@@ -419,9 +383,7 @@ fn a_valid_holder_must_not_be_refused() {
 #[test]
 fn an_empty_store_is_sound_and_another_is_not() {
     let end = |holders, waiters, listeners| {
-        let mut script = Script::new();
-        script.event(0, 9, What::End { holders, waiters, listeners });
-        script.passes(nothing_left::check)
+        Script::new().event(0, 9, What::End { holders, waiters, listeners }).passes(nothing_left::check)
     };
     assert!(end(0, 0, 0));
     assert!(!end(1, 0, 0) && !end(0, 1, 0) && !end(0, 0, 1));
@@ -434,9 +396,7 @@ fn every_attempt_ends_unless_its_client_died() {
     let mut script = Script::new();
     script.attempt(0, 1, Mode::Exclusive, 0);
     assert!(!script.passes(served::check));
-    let mut died = script.clone();
-    died.event(0, 5, What::Died);
-    assert!(died.passes(served::check));
+    assert!(script.clone().event(0, 5, What::Died).passes(served::check));
     script.event(0, 9, What::AcquireEnds { attempt: 1, outcome: Outcome::Cancelled });
     assert!(script.passes(served::check));
 }
@@ -461,14 +421,10 @@ fn nobody_sleeps_who_fits_beside_the_holders() {
     let run = |held: Mode, wanted: Mode| {
         let mut script = Script::new();
         script.event(9, 0, What::Calm);
-        script.owned(0, 1, 1, |owner| What::ClaimBegins { owner, mode: held });
-        script.owned(0, 1, 1, |owner| What::Granted { owner });
-        script.owned(1, 2, 2, |owner| What::ClaimBegins { owner, mode: wanted });
-        script.owned(1, 2, 2, |owner| What::Queued { owner, sent: ms(1) });
-        script.owned(1, 2, 900, |owner| What::Granted { owner });
+        script.claims(0, 1, held, 1).granted(0, 1, 1);
+        script.claims(1, 2, wanted, 2).queued(1, 2, 1, 2).granted(1, 2, 900);
         script.passes(served::check)
     };
-    let take = |take| Mode::Permits { take, of: 5 };
     assert!(run(Mode::Shared, Mode::Exclusive) && run(take(3), take(3)));
     assert!(!run(Mode::Shared, Mode::Shared) && !run(take(3), take(2)));
 }
@@ -479,15 +435,11 @@ fn a_key_that_is_given_back_goes_on_to_a_living_waiter_and_a_dead_one_costs_3_h(
     let run = |dead: bool, granted_at: u64| {
         let mut script = Script::new();
         script.event(9, 0, What::Calm);
-        script.owned(0, 1, 1, |owner| What::Granted { owner });
-        script.owned(1, 2, 2, |owner| What::Queued { owner, sent: ms(1) });
-        script.owned(2, 3, 3, |owner| What::Queued { owner, sent: ms(1) });
+        script.granted(0, 1, 1).queued(1, 2, 1, 2).queued(2, 3, 1, 3);
         if dead {
             script.event(1, 4, What::Died);
         }
-        script.owned(0, 1, 10, |owner| What::Given { owner, sent: ms(9), answer: Released::Released });
-        script.owned(2, 3, granted_at, |owner| What::Granted { owner });
-        script.passes(served::check)
+        script.left(0, 1, 9, 10).granted(2, 3, granted_at).passes(served::check)
     };
     assert!(run(false, 150) && !run(false, 200));
     assert!(run(true, 450) && !run(true, 500));
@@ -497,14 +449,10 @@ fn a_key_that_is_given_back_goes_on_to_a_living_waiter_and_a_dead_one_costs_3_h(
 
 #[test]
 fn tokens_that_grow_are_sound_and_others_are_not() {
-    let mut good = Script::new();
-    good.lease(0, 1, 10, 0, 50).lease(1, 2, 11, 60, 90);
-    assert!(good.passes(tokens_grow::check));
+    let followed_by = |token| Script::new().lease(0, 1, 10, 0, 50).lease(1, 2, token, 60, 90).clone();
+    assert!(followed_by(11).passes(tokens_grow::check));
     for token in [10, 9] {
-        let mut bad = Script::new();
-        bad.lease(0, 1, 10, 0, 50).lease(1, 2, token, 60, 90);
-        let violation = tokens_grow::check(&bad.history(), &expectations()).unwrap_err();
-        assert!(violation.what.contains("before it had 10"), "{violation:?}");
+        followed_by(token).fails(tokens_grow::check, "before it had 10");
     }
 }
 

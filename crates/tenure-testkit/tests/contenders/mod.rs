@@ -21,12 +21,15 @@ const CORE: &[&str] = &["claims", "queues", "renewals", "faults"];
 /// The same store behind another transport: requests reach it, and notifications come back.
 const ONE: &[&str] = &["queues::r7_hand_over_is_pushed"];
 
+const NOT_REDIS: (Need, &str) = (Need::Redis, "not Redis");
+const ENCRYPTED: (Need, &str) = (Need::Words, "the connection is encrypted");
+
 /// A store that passes all cases, those of the mutex with permits, too.
 const WHOLE: Contender = Contender {
     name: "",
     missing: || None,
     start: || panic!("each row says how it is started"),
-    lacks: &[],
+    lacks: &[NOT_REDIS],
     guises: PERMITS,
     skips: &[],
     quick: ALL,
@@ -43,7 +46,7 @@ pub(crate) const CONTENDERS: &[Contender] = &[
         lacks: &[
             (Need::Faults, "the store is in this process"),
             (Need::Words, "the store is in this process"),
-            (Need::Redis, "not Redis"),
+            NOT_REDIS,
         ],
         guises: &Guise::OTHERS,
         ..WHOLE
@@ -54,7 +57,7 @@ pub(crate) const CONTENDERS: &[Contender] = &[
         lacks: &[
             (Need::Faults, "there is no connection and no server: each client writes the file itself"),
             (Need::Words, "nothing is sent: each client writes the file itself"),
-            (Need::Redis, "not Redis"),
+            NOT_REDIS,
         ],
         ..WHOLE
     },
@@ -62,13 +65,14 @@ pub(crate) const CONTENDERS: &[Contender] = &[
         name: "redis",
         missing: RedisServer::missing,
         start: || Box::new(RedisHarness::plain()),
+        lacks: &[],
         ..WHOLE
     },
     Contender {
         name: "redis-tls",
         missing: RedisServer::missing,
         start: || Box::new(RedisHarness::dressed()),
-        lacks: &[(Need::Words, "the connection is encrypted")],
+        lacks: &[ENCRYPTED],
         ..OTHER_TRANSPORT
     },
     Contender {
@@ -102,28 +106,25 @@ pub(crate) const CONTENDERS: &[Contender] = &[
         name: "postgres",
         missing: PostgresServer::missing,
         start: || Box::new(PostgresHarness::plain()),
-        lacks: &[(Need::Redis, "not Redis")],
         ..WHOLE
     },
     Contender {
         name: "postgres-tls",
         missing: PostgresServer::missing,
         start: || Box::new(PostgresHarness::dressed()),
-        lacks: &[(Need::Words, "the connection is encrypted"), (Need::Redis, "not Redis")],
+        lacks: &[ENCRYPTED, NOT_REDIS],
         ..OTHER_TRANSPORT
     },
     Contender {
         name: "postgres-pooled",
         missing: || PostgresServer::missing().or_else(PgBouncer::missing),
         start: || Box::new(PostgresHarness::pooled()),
-        lacks: &[(Need::Redis, "not Redis")],
         ..OTHER_TRANSPORT
     },
     Contender {
         name: "postgres-session",
         missing: PostgresServer::missing,
         start: || Box::new(PostgresSessionHarness::plain()),
-        lacks: &[(Need::Redis, "not Redis")],
         guises: &[],
         quick: CORE,
         ..WHOLE
@@ -132,45 +133,41 @@ pub(crate) const CONTENDERS: &[Contender] = &[
         name: "mysql",
         missing: MariadbServer::missing,
         start: || Box::new(MysqlHarness::plain()),
-        lacks: &[(Need::Words, "keys are hexadecimal on the wire"), (Need::Redis, "not Redis")],
+        lacks: &[(Need::Words, "keys are hexadecimal on the wire"), NOT_REDIS],
         ..WHOLE
     },
     Contender {
         name: "mysql-tls",
         missing: MariadbServer::missing,
         start: || Box::new(MysqlHarness::dressed()),
-        lacks: &[(Need::Words, "the connection is encrypted"), (Need::Redis, "not Redis")],
+        lacks: &[ENCRYPTED, NOT_REDIS],
         ..OTHER_TRANSPORT
     },
     Contender {
         name: "etcd",
         missing: EtcdServer::missing,
         start: || Box::new(EtcdHarness::plain()),
-        lacks: &[
-            (Need::Words, "concurrent requests are interleaved on the wire"),
-            (Need::Redis, "not Redis"),
-        ],
+        lacks: &[(Need::Words, "concurrent requests are interleaved on the wire"), NOT_REDIS],
         ..WHOLE
     },
     Contender {
         name: "etcd-tls",
         missing: EtcdServer::missing,
         start: || Box::new(EtcdHarness::dressed()),
-        lacks: &[(Need::Words, "the connection is encrypted"), (Need::Redis, "not Redis")],
+        lacks: &[ENCRYPTED, NOT_REDIS],
         ..OTHER_TRANSPORT
     },
     Contender {
         name: "zookeeper",
         missing: ZookeeperServer::missing,
         start: || Box::new(ZookeeperHarness::plain()),
-        lacks: &[(Need::Redis, "not Redis")],
         ..WHOLE
     },
     Contender {
         name: "zookeeper-tls",
         missing: ZookeeperServer::missing,
         start: || Box::new(ZookeeperHarness::dressed()),
-        lacks: &[(Need::Words, "the connection is encrypted"), (Need::Redis, "not Redis")],
+        lacks: &[ENCRYPTED, NOT_REDIS],
         ..OTHER_TRANSPORT
     },
 ];

@@ -6,6 +6,8 @@ use tenure::engine::{Answer, Busy, Claim, Engine, Grant, Mode, Released, Renewed
 use tenure::{Key, Owner};
 use tenure_testkit::harness::{Harness, MemoryHarness, MysqlHarness, PostgresHarness, SqliteHarness};
 
+use crate::support::{busy_of, grant_of};
+
 const TERM: Duration = Duration::from_secs(30);
 
 fn claim(key: &str, owner: u128, mode: Mode) -> Claim {
@@ -18,18 +20,12 @@ fn waits(key: &str, owner: u128, mode: Mode) -> Claim {
 }
 
 async fn granted(engine: &dyn Engine, claim: &Claim) -> Grant {
-    match engine.claim(claim).await {
-        Ok(Answer::Granted(grant)) => grant,
-        other => panic!("{claim:?}: {other:?}"),
-    }
+    grant_of(engine.claim(claim).await)
 }
 
 /// Keep the result: a waiter that cannot be notified is skipped.
 async fn busy(engine: &dyn Engine, claim: &Claim) -> Busy {
-    match engine.claim(claim).await {
-        Ok(Answer::Busy(busy)) => busy,
-        other => panic!("{claim:?}: {other:?}"),
-    }
+    busy_of(engine.claim(claim).await)
 }
 
 async fn held(engine: &dyn Engine, key: &str) -> Vec<(Owner, Mode)> {

@@ -1,20 +1,28 @@
 //! What can go wrong with etcd, and what becomes of it; the page on the engine has the same as a table.
 
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
-use tenure::{ErrorKind, LossCause, Moment, Released, Tenure};
+use serde_json::json;
+use tenure::{ErrorKind, LossCause, Released, Tenure};
 use tenure_testkit::patience::{HANG, promised, until};
 use tenure_testkit::proxy::{Direction, Opaque, Proxy, Verdict};
 use tenure_testkit::server::etcd::{bytes, number, text};
 use tenure_testkit::server::{EtcdOptions, EtcdServer, free_port};
 
-use crate::on_etcd::*;
+use crate::support::etcd::*;
+use crate::support::*;
 
 /// A client that waits for its replies, however long the server takes to sync.
 async fn client(server: &EtcdServer) -> Tenure {
-    tenure::connect(format!("etcd://{}?timeout=60s", server.address())).await.unwrap()
+    connect(format!("etcd://{}?timeout=60s", server.address())).await
+}
+
+/// A server with default options, and two clients of it.
+async fn two_clients() -> Option<(EtcdServer, Tenure, Tenure)> {
+    let server = server(EtcdOptions::default())?;
+    let (one, two) = (client(&server).await, client(&server).await);
+    Some((server, one, two))
 }
 
 /// Waits until a waiter is queued behind the holder of `k`.
@@ -45,8 +53,7 @@ async fn a_login_that_has_run_out_is_renewed() {
     let astray = tenure::connect(url("secret").replace("=app/", "=other/")).await.unwrap();
     assert_eq!(astray.mutex("k").acquire().await.expect_err("outside of its role").kind(), ErrorKind::Denied);
 
-    let tenure = tenure::connect(url("secret")).await.unwrap();
-    let other = tenure::connect(url("secret")).await.unwrap();
+    let (tenure, other) = (connect(url("secret")).await, connect(url("secret")).await);
     let lease = acquire(&tenure, "held", Duration::from_secs(3)).await;
     for _ in 0..2 {
         tokio::time::sleep(Duration::from_millis(2500)).await;
@@ -54,24 +61,13 @@ async fn a_login_that_has_run_out_is_renewed() {
         assert!(lease.is_held());
         // Watches use a stream that was opened with the old login.
         let first = acquire(&tenure, "w", LONG).await;
-        let next = waiting(&other, "w", LONG);
-        until("the waiter is queued", HANG, async || !tenure.look("w").await.unwrap().waiters.is_empty())
-            .await;
+        let next = acquiring(other.mutex("w").ttl(LONG));
+        let is_queued = async || !tenure.look("w").await.unwrap().waiters.is_empty();
+        until("the waiter is queued", HANG, is_queued).await;
         settle().await;
-        let _ = first.release().await.unwrap();
-        let _ = in_time(next).await.unwrap().release().await.unwrap();
+        release_all([pass_on(first, next).await]).await;
     }
     assert_eq!(lease.release().await.unwrap(), Released::Released);
-}
-
-/// Ends the process when it is dropped.
-struct Ended(Child);
-
-impl Drop for Ended {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 /// A gRPC proxy merges the calls of its clients: leases are kept, and each waiter receives its own notification.
@@ -83,7 +79,7 @@ async fn locks_are_kept_and_handed_over_behind_a_proxy() {
     let mut proxy = Command::new("etcd");
     proxy.args(["grpc-proxy", "start", "--endpoints", &server.address().to_string()]);
     proxy.args(["--listen-addr", &format!("127.0.0.1:{port}")]).current_dir(folder.path());
-    let _proxy = Ended(proxy.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+    let _proxy = Killed(proxy.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
     let url = format!("etcd://127.0.0.1:{port}?timeout=60s");
     let patient = tenure::Retry::new(600, Duration::from_millis(100));
     let one = tenure::connect_retrying(&url, &patient).await.unwrap();
@@ -93,10 +89,9 @@ async fn locks_are_kept_and_handed_over_behind_a_proxy() {
     for round in 0..4 {
         let (a, b) = (format!("a/{round}"), format!("b/{round}"));
         let held = (acquire(&one, &a, LONG).await, acquire(&two, &b, LONG).await);
-        let waits = (waiting(&two, &a, LONG), waiting(&one, &b, LONG));
+        let waits = (acquiring(two.mutex(&a).ttl(LONG)), acquiring(one.mutex(&b).ttl(LONG)));
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let _ = held.1.release().await.unwrap();
-        let _ = held.0.release().await.unwrap();
+        release_all([held.1, held.0]).await;
         let _ = in_time(waits.0).await.unwrap().release().await.unwrap();
         let _ = in_time(waits.1).await.unwrap().release().await.unwrap();
     }
@@ -116,8 +111,7 @@ async fn a_lease_that_is_revoked_is_told_to_all_who_had_it() {
     let begun = Instant::now();
     server.ask("/v3/lease/revoke", &json!({"ID": lease[0].to_string()}));
     for lease in &held {
-        assert_eq!(in_time(lease.lost()).await, LossCause::Taken);
-        assert!(Moment::now() < lease.valid_until());
+        assert_eq!(lost_in_time(lease, HANG).await, LossCause::Taken);
     }
     assert!(begun.elapsed() < promised(term / 3 + Duration::from_millis(500)), "{:?}", begun.elapsed());
     assert!(other.is_held());
@@ -128,17 +122,15 @@ async fn a_lease_that_is_revoked_is_told_to_all_who_had_it() {
 /// Compaction drops old revisions: waiters read none of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compaction_costs_no_waiter_its_turn() {
-    let Some(server) = server(EtcdOptions::default()) else { return };
-    let (one, two) = (client(&server).await, client(&server).await);
+    let Some((server, one, two)) = two_clients().await else { return };
     for _ in 0..5 {
         let lease = acquire(&one, "k", LONG).await;
-        let next = waiting(&two, "k", LONG);
+        let next = acquiring(two.mutex("k").ttl(LONG));
         until_queued(&server).await;
         let revision = number(&server.ask("/v3/kv/range", &json!({"key": bytes("k")}))["header"]["revision"]);
         server.ask("/v3/kv/compaction", &json!({"revision": revision.to_string(), "physical": true}));
         let begun = Instant::now();
-        let _ = lease.release().await.unwrap();
-        let _ = in_time(next).await.unwrap().release().await.unwrap();
+        release_all([pass_on(lease, next).await]).await;
         assert!(begun.elapsed() < promised(Duration::from_millis(500)), "{:?}", begun.elapsed());
     }
 }
@@ -151,7 +143,7 @@ async fn a_full_store_keeps_what_is_held() {
     let (one, two) = (client(&server).await, client(&server).await);
     let term = Duration::from_secs(4);
     let held = [acquire(&one, "a", term).await, acquire(&one, "b", term).await];
-    let next = waiting(&two, "a", term);
+    let next = acquiring(two.mutex("a").ttl(term));
     until("the waiter is queued", HANG, async || leases(&server, "a").len() == 2).await;
     let block = bytes(&"x".repeat(100_000));
     let fill =
@@ -160,8 +152,7 @@ async fn a_full_store_keeps_what_is_held() {
     // etcd 3.4 accepts a claim whose lease exists already. A refusal must not harm other holds on that lease.
     let _ = one.mutex("other").ttl(term).try_acquire().await;
     let error = one.mutex("new").ttl(LONG).acquire().await.expect_err("it is full");
-    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    assert!(error.to_string().contains("compact and defragment"), "{error}");
+    assert_error(&error, ErrorKind::Unavailable, "compact and defragment");
     tokio::time::sleep(term + Duration::from_secs(1)).await;
     let [a, b] = held;
     assert!(a.is_held() && b.is_held());
@@ -169,9 +160,7 @@ async fn a_full_store_keeps_what_is_held() {
     let a = in_time(next).await.unwrap();
     tokio::time::sleep(term + Duration::from_secs(1)).await;
     assert!(a.is_held() && b.is_held());
-    for lease in [a, b] {
-        assert_eq!(lease.release().await.unwrap(), Released::Released);
-    }
+    assert_eq!([a.release().await.unwrap(), b.release().await.unwrap()], [Released::Released; 2]);
 }
 
 /// The error for a wrong scheme or login names the right one, and does not say that the request may have taken effect.
@@ -195,12 +184,8 @@ async fn each_wrong_start_says_what_to_do() {
             Ok(tenure) => tenure.look("k").await.expect_err(&url),
             Err(error) => error,
         };
-        let message = error.to_string();
-        assert!(error.kind() == kind && message.contains(advice), "{url}: {message}");
-        assert!(
-            !error.may_have_taken_effect() && message.matches("TLS failed").count() < 2,
-            "{url}: {message}"
-        );
+        assert_refused(&error, kind, advice);
+        assert!(error.to_string().matches("TLS failed").count() < 2, "{url}: {error}");
     }
 }
 
@@ -253,30 +238,26 @@ async fn r3_a_claim_that_arrives_after_its_undo_ends_with_its_term() {
 
 // False grants: what etcd's own locks get wrong.
 
-/// The entries below a key.
-fn entries(server: &EtcdServer, key: &str) -> Value {
-    let range = json!({"key": bytes(&format!("{key}/")), "range_end": bytes(&format!("{key}0"))});
-    server.ask("/v3/kv/range", &range)
+/// Once a waiter is queued behind the holder of `k`, revokes the lease of its entry.
+async fn revoke_the_waiter(server: &EtcdServer, of_holder: &[i64]) {
+    until_queued(server).await;
+    let waits = leases(server, "k").into_iter().find(|lease| !of_holder.contains(lease));
+    server.ask("/v3/lease/revoke", &json!({"ID": waits.expect("the waiter is queued").to_string()}));
 }
 
 /// A waiter whose lease is revoked is queued again within a refresh, and its grant has an entry. (etcd's own lock reports success
 /// without an entry.)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_who_waits_and_loses_its_lease_is_let_in_with_an_entry_only() {
-    let Some(server) = server(EtcdOptions::default()) else { return };
-    let (one, two) = (client(&server).await, client(&server).await);
+    let Some((server, one, two)) = two_clients().await else { return };
     let held = acquire(&one, "k", LONG).await;
     let holds = leases(&server, "k");
-    let next = waiting(&two, "k", LONG);
-    until_queued(&server).await;
-    let waits =
-        *leases(&server, "k").iter().find(|lease| !holds.contains(lease)).expect("the waiter is queued");
-    server.ask("/v3/lease/revoke", &json!({"ID": waits.to_string()}));
+    let next = acquiring(two.mutex("k").ttl(LONG));
+    revoke_the_waiter(&server, &holds).await;
     let soon = promised(Duration::from_millis(1500));
     until("the waiter is queued again", soon, async || leases(&server, "k").len() == 2).await;
     assert!(!next.is_finished() && held.is_held());
-    let _ = held.release().await.unwrap();
-    let next = in_time(next).await.unwrap();
+    let next = pass_on(held, next).await;
     let there = entries(&server, "k");
     assert_eq!(there["count"], "1");
     // The number can be checked in the holder's own transactions.
@@ -287,16 +268,12 @@ async fn one_who_waits_and_loses_its_lease_is_let_in_with_an_entry_only() {
 /// The same for a candidate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nobody_is_elected_without_an_entry() {
-    let Some(server) = server(EtcdOptions::default()) else { return };
-    let (one, two) = (client(&server).await, client(&server).await);
+    let Some((server, one, two)) = two_clients().await else { return };
     let office = one.election("k").ttl(LONG).campaign("one").await.unwrap();
     let leads = leases(&server, "k");
     let election = two.election("k").ttl(LONG);
     let next = tokio::spawn(async move { election.campaign("two").await.unwrap() });
-    until_queued(&server).await;
-    let waits =
-        *leases(&server, "k").iter().find(|lease| !leads.contains(lease)).expect("the waiter is queued");
-    server.ask("/v3/lease/revoke", &json!({"ID": waits.to_string()}));
+    revoke_the_waiter(&server, &leads).await;
     settle().await;
     let _ = office.resign().await.unwrap();
     let next = in_time(next).await.unwrap();
@@ -308,8 +285,7 @@ async fn nobody_is_elected_without_an_entry() {
 /// A try that finds a holder writes nothing, so it blocks no other client, whatever becomes of it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_try_that_fails_writes_nothing() {
-    let Some(server) = server(EtcdOptions::default()) else { return };
-    let (one, two) = (client(&server).await, client(&server).await);
+    let Some((server, one, two)) = two_clients().await else { return };
     let held = acquire(&one, "k", LONG).await;
     // Its lease is there from now on.
     let _ = acquire(&two, "other", LONG).await.release().await.unwrap();
@@ -326,17 +302,15 @@ async fn a_try_that_fails_writes_nothing() {
 /// is taken repeatedly must not leave a new name each time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_busy_lock_has_the_same_name_each_time() {
-    let Some(server) = server(EtcdOptions::default()) else { return };
-    let (one, two) = (client(&server).await, client(&server).await);
+    let Some((server, one, two)) = two_clients().await else { return };
     let name = || entries(&server, "k")["kvs"][0]["key"].as_str().expect("a name").to_owned();
     let mut names = std::collections::BTreeSet::new();
     for round in 0..20 {
-        let mut lock = one.mutex("k").ttl(Duration::from_secs(6));
         // A hold that is not renewed is removed: its name is free after that, and not before.
-        lock = lock.renewal(round != 10);
+        let lock = one.mutex("k").ttl(Duration::from_secs(6)).renewal(round != 10);
         let held = in_time(lock.acquire()).await.unwrap();
         names.insert(name());
-        let next = waiting(&two, "k", LONG);
+        let next = acquiring(two.mutex("k").ttl(LONG));
         settle().await;
         match round {
             10 => drop(in_time(held.lost()).await),

@@ -11,10 +11,6 @@ mod judge;
 mod mariadb;
 mod matrix;
 mod model;
-#[path = "../support/etcd.rs"]
-mod on_etcd;
-#[path = "../support/zookeeper.rs"]
-mod on_zookeeper;
 mod outages;
 mod postgres_schema;
 mod postgres_server;
@@ -24,6 +20,8 @@ mod servers;
 mod sim;
 mod simulator;
 mod sqlite;
+#[path = "../support/mod.rs"]
+mod support;
 mod versions;
 mod votes;
 mod zookeeper;

@@ -2,15 +2,26 @@
 
 use std::time::Duration;
 
-use sqlx::mysql::{MySqlConnectOptions, MySqlConnection};
+use sqlx::mysql::MySqlConnection;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, Row as _};
-use tenure::{ErrorKind, LossCause};
+use tenure::{ErrorKind, LossCause, Tenure};
 use tenure_testkit::patience::HANG;
 use tenure_testkit::server::{Data, MariadbOptions, MariadbServer};
 
+use crate::support::{assert_error, connect, in_time};
+
 async fn client(server: &MariadbServer) -> sqlx::Result<MySqlConnection> {
-    let options: MySqlConnectOptions = server.url().parse()?;
-    MySqlConnection::connect_with(&options).await
+    MySqlConnection::connect(&server.url()).await
+}
+
+async fn with_schema(options: MariadbOptions) -> MariadbServer {
+    let server = MariadbServer::start(options).unwrap();
+    tenure::engine::mysql::init(&server.url()).await.unwrap();
+    server
+}
+
+async fn tenure(server: &MariadbServer) -> Tenure {
+    connect(server.url() + "?timeout=60s").await
 }
 
 #[tokio::test]
@@ -48,9 +59,8 @@ async fn a_server_has_a_clock_of_its_own() {
 /// Connections that were closed while idle fail no request: neither the first nor the next.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_that_ended_meanwhile_are_not_used() {
-    let server = MariadbServer::start(MariadbOptions::default()).unwrap();
-    tenure::engine::mysql::init(&server.url()).await.unwrap();
-    let tenure = tenure::connect(server.url() + "?timeout=60s").await.unwrap();
+    let server = with_schema(MariadbOptions::default()).await;
+    let tenure = tenure(&server).await;
     let (engine, key) = (tenure.engine(), tenure::Key::new("k").unwrap());
     let looks = tokio::join!(engine.look(&key), engine.look(&key), engine.look(&key));
     assert!(looks.0.is_ok() && looks.1.is_ok() && looks.2.is_ok());
@@ -76,13 +86,12 @@ async fn r1_a_demoted_primary_grants_and_renews_nothing() {
         let (_, statements) = script.split_once("delimiter //\n").unwrap();
         let (statements, _) = statements.rsplit_once("\n//\n").unwrap();
         statements.split("\n//\n").for_each(|statement| drop(server.sql(statement)));
-        let tenure = tenure::connect(server.url() + "?timeout=60s").await.unwrap();
+        let tenure = tenure(&server).await;
         let held = tenure.mutex("held").ttl(Duration::from_secs(3)).acquire().await.unwrap();
         server.sql("set global read_only = 1");
         let error = tenure.mutex("other").try_acquire().await.expect_err("it is no primary");
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-        let cause = tokio::time::timeout(HANG, held.lost()).await.expect("the loss is told");
-        assert_eq!(cause, LossCause::Expired, "nothing was renewed");
+        assert_eq!(in_time(held.lost()).await, LossCause::Expired, "nothing was renewed");
         server.sql("set global read_only = 0");
     }
 }
@@ -90,14 +99,12 @@ async fn r1_a_demoted_primary_grants_and_renews_nothing() {
 /// A read-only server, such as a replica, is refused with that reason, also for a client that is already connected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_only_server_is_refused() {
-    let server = MariadbServer::start(MariadbOptions::default()).unwrap();
-    tenure::engine::mysql::init(&server.url()).await.unwrap();
-    let tenure = tenure::connect(server.url() + "?timeout=60s").await.unwrap();
+    let server = with_schema(MariadbOptions::default()).await;
+    let tenure = tenure(&server).await;
     server.spoil();
     server.sql("set global read_only = 1");
     let error = tenure::connect(server.url() + "?timeout=60s").await.expect_err("it takes no writes");
-    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    assert!(error.to_string().contains("the server is read-only"), "{error}");
+    assert_error(&error, ErrorKind::Unavailable, "the server is read-only");
     let error = tenure.mutex("a").try_acquire().await.expect_err("it takes no writes");
     assert!(!error.may_have_taken_effect(), "{error}");
     server.sql("set global read_only = 0");
@@ -109,15 +116,9 @@ async fn a_read_only_server_is_refused() {
 const SECOND: i64 = 1_000_000;
 
 async fn prepared() -> (MariadbServer, MySqlConnection) {
-    let server = MariadbServer::start(MariadbOptions::default()).unwrap();
-    tenure::engine::mysql::init(&server.url()).await.unwrap();
-    let connection = connection(&server).await;
+    let server = with_schema(MariadbOptions::default()).await;
+    let connection = client(&server).await.unwrap();
     (server, connection)
-}
-
-async fn connection(server: &MariadbServer) -> MySqlConnection {
-    let options: MySqlConnectOptions = server.url().parse().unwrap();
-    MySqlConnection::connect_with(&options).await.unwrap()
 }
 
 fn claim(name: &str, owner: u128, mode: (i64, i64, i64), join: bool) -> Vec<u8> {
@@ -146,8 +147,8 @@ async fn send(connection: &mut MySqlConnection, requests: &[Vec<u8>]) -> sqlx::R
     Ok(replies.lines().map(|line| line.split(',').map(str::to_owned).collect()).collect())
 }
 
-fn verdicts(replies: &[Vec<String>]) -> Vec<&str> {
-    replies.iter().map(|line| line[1].as_str()).collect()
+async fn verdicts(connection: &mut MySqlConnection, requests: &[Vec<u8>]) -> Vec<String> {
+    send(connection, requests).await.unwrap().into_iter().map(|mut reply| reply.remove(1)).collect()
 }
 
 const ALONE: (i64, i64, i64) = (1, 0, 0);
@@ -157,7 +158,7 @@ async fn a_flight_grants_queues_and_hands_over() {
     let (server, mut one) = prepared().await;
     let replies = send(&mut one, &[claim("a", 1, ALONE, true), claim("b", 2, ALONE, true)]).await;
     let replies = replies.unwrap_or_else(|error| panic!("{error}: {}", server.log()));
-    assert_eq!(verdicts(&replies), ["1", "1"]);
+    assert_eq!(replies.iter().map(|reply| &reply[1]).collect::<Vec<_>>(), ["1", "1"]);
     let first: i64 = replies[0][2].parse().unwrap();
     let now: i64 = server.value("select floor(unix_timestamp(now(6)) * 1000000)").unwrap().parse().unwrap();
     assert!((now - first).abs() < 60 * SECOND, "the number {first} is not the clock {now}");
@@ -173,16 +174,14 @@ async fn a_flight_grants_queues_and_hands_over() {
     let replies = send(&mut one, &[claim("a", 1, ALONE, true)]).await.unwrap();
     assert_eq!(replies[0][1], "2");
     // A release hands the key to the head of the queue, for a short term.
-    assert_eq!(verdicts(&send(&mut one, &[release("a", 1), release("b", 7)]).await.unwrap()), ["4", "5"]);
-    assert_eq!(
-        server.value("select hex(owner) from tenure_held where name = 'a'").unwrap(),
-        format!("{:032X}", 4)
-    );
+    assert_eq!(verdicts(&mut one, &[release("a", 1), release("b", 7)]).await, ["4", "5"]);
+    let holder = server.value("select hex(owner) from tenure_held where name = 'a'");
+    assert_eq!(holder.unwrap(), format!("{:032X}", 4));
     let left = "select until_us div 1000000 - unix_timestamp() from tenure_held where name = 'a'";
     assert!(server.value(left).unwrap().parse::<i64>().unwrap() <= 3);
-    assert_eq!(verdicts(&send(&mut one, &[release("a", 4)]).await.unwrap()), ["4"]);
-    assert_eq!(verdicts(&send(&mut one, &[release("a", 5)]).await.unwrap()), ["4"]);
-    assert_eq!(verdicts(&send(&mut one, &[release("a", 5)]).await.unwrap()), ["5"]);
+    assert_eq!(verdicts(&mut one, &[release("a", 4)]).await, ["4"]);
+    assert_eq!(verdicts(&mut one, &[release("a", 5)]).await, ["4"]);
+    assert_eq!(verdicts(&mut one, &[release("a", 5)]).await, ["5"]);
     // The name stays, and with it its number.
     let replies = send(&mut one, &[claim("a", 6, ALONE, true)]).await.unwrap();
     assert!(replies[0][2].parse::<i64>().unwrap() > first);
@@ -193,16 +192,16 @@ async fn modes_are_kept_apart() {
     let (_server, mut one) = prepared().await;
     let shared = (2, 0, 0);
     for owner in 1..3 {
-        assert_eq!(verdicts(&send(&mut one, &[claim("s", owner, shared, true)]).await.unwrap()), ["1"]);
+        assert_eq!(verdicts(&mut one, &[claim("s", owner, shared, true)]).await, ["1"]);
     }
-    assert_eq!(verdicts(&send(&mut one, &[claim("s", 3, ALONE, true)]).await.unwrap()), ["3"]);
+    assert_eq!(verdicts(&mut one, &[claim("s", 3, ALONE, true)]).await, ["3"]);
     // Readers behind a writer wait.
-    assert_eq!(verdicts(&send(&mut one, &[claim("s", 4, shared, true)]).await.unwrap()), ["3"]);
+    assert_eq!(verdicts(&mut one, &[claim("s", 4, shared, true)]).await, ["3"]);
     let replies = send(&mut one, &[claim("s", 5, (3, 1, 2), true)]).await.unwrap();
     assert_eq!(replies[0][1], "7");
-    assert_eq!(verdicts(&send(&mut one, &[claim("p", 1, (3, 2, 3), true)]).await.unwrap()), ["1"]);
-    assert_eq!(verdicts(&send(&mut one, &[claim("p", 2, (3, 2, 3), false)]).await.unwrap()), ["3"]);
-    assert_eq!(verdicts(&send(&mut one, &[claim("p", 3, (3, 1, 3), false)]).await.unwrap()), ["1"]);
+    assert_eq!(verdicts(&mut one, &[claim("p", 1, (3, 2, 3), true)]).await, ["1"]);
+    assert_eq!(verdicts(&mut one, &[claim("p", 2, (3, 2, 3), false)]).await, ["3"]);
+    assert_eq!(verdicts(&mut one, &[claim("p", 3, (3, 1, 3), false)]).await, ["1"]);
     let replies = send(&mut one, &[claim("p", 4, (3, 1, 4), false)]).await.unwrap();
     let detail: i64 = replies[0][6].parse().unwrap();
     assert_eq!((replies[0][1].as_str(), detail >> 32, detail & 0xffff_ffff), ("7", 3, 3));
@@ -226,16 +225,11 @@ async fn neither_time_zone_nor_sql_mode_matters() {
             assert!(raw > last, "{raw} after {last} with {zone} {mode}");
             assert!(last == 0 || raw < last + 30 * SECOND, "the clock jumped with {zone} {mode}");
             last = raw;
-            assert_eq!(
-                verdicts(&send(&mut one, &[claim("trailing ", 2, ALONE, false)]).await.unwrap()),
-                ["1"]
-            );
-            assert_eq!(
-                verdicts(&send(&mut one, &[claim("TRAILING ", 3, ALONE, false)]).await.unwrap()),
-                ["1"]
-            );
+            for (name, owner) in [("trailing ", 2), ("TRAILING ", 3)] {
+                assert_eq!(verdicts(&mut one, &[claim(name, owner, ALONE, false)]).await, ["1"]);
+            }
             for (name, owner) in [("trailing  ", 1), ("trailing ", 2), ("TRAILING ", 3)] {
-                assert_eq!(verdicts(&send(&mut one, &[release(name, owner)]).await.unwrap()), ["4"]);
+                assert_eq!(verdicts(&mut one, &[release(name, owner)]).await, ["4"]);
             }
         }
     }
@@ -247,14 +241,13 @@ async fn neither_time_zone_nor_sql_mode_matters() {
 async fn a_flight_waits_for_no_row() {
     let (server, mut one) = prepared().await;
     send(&mut one, &[claim("a", 1, ALONE, true), claim("b", 2, ALONE, true)]).await.unwrap();
-    let mut foreign = connection(&server).await;
+    let mut foreign = client(&server).await.unwrap();
     foreign.execute("start transaction").await.unwrap();
     foreign.execute("select * from tenure_keys where name = 'a' for update").await.unwrap();
-    let replies =
-        send(&mut one, &[release("a", 1), release("b", 2), claim("c", 3, ALONE, true)]).await.unwrap();
-    assert_eq!(verdicts(&replies), ["6", "4", "1"]);
+    let batch = [release("a", 1), release("b", 2), claim("c", 3, ALONE, true)];
+    assert_eq!(verdicts(&mut one, &batch).await, ["6", "4", "1"]);
     foreign.execute("rollback").await.unwrap();
-    assert_eq!(verdicts(&send(&mut one, &[release("a", 1)]).await.unwrap()), ["4"]);
+    assert_eq!(verdicts(&mut one, &[release("a", 1)]).await, ["4"]);
 }
 
 /// Concurrent batches over the same names: never two holders, growing numbers, and no deadlock that is not reported as such.
@@ -262,8 +255,8 @@ async fn a_flight_waits_for_no_row() {
 async fn flights_with_names_in_common_exclude() {
     let (server, _one) = prepared().await;
     let mut clients = tokio::task::JoinSet::new();
-    for client in 0..6u128 {
-        let mut connection = connection(&server).await;
+    for number in 0..6u128 {
+        let mut connection = client(&server).await.unwrap();
         clients.spawn(async move {
             let mut grants = Vec::new();
             for round in 0u128.. {
@@ -272,7 +265,7 @@ async fn flights_with_names_in_common_exclude() {
                     break;
                 }
                 let names: Vec<String> = (0..8).map(|name| format!("n{name}")).collect();
-                let owner = |name: usize| client << 64 | round << 8 | name as u128;
+                let owner = |name: usize| number << 64 | round << 8 | name as u128;
                 let requests: Vec<_> =
                     (0..8).map(|name| claim(&names[name], owner(name), ALONE, false)).collect();
                 let Ok(replies) = send(&mut connection, &requests).await else { continue };
@@ -285,12 +278,8 @@ async fn flights_with_names_in_common_exclude() {
                 }
                 while !held.is_empty() {
                     if let Ok(replies) = send(&mut connection, &held).await {
-                        held = held
-                            .into_iter()
-                            .zip(replies)
-                            .filter(|(_, line)| line[1] == "6")
-                            .map(|(request, _)| request)
-                            .collect();
+                        let mut replies = replies.iter();
+                        held.retain(|_| replies.next().is_some_and(|reply| reply[1] == "6"));
                     }
                 }
             }
@@ -308,10 +297,8 @@ async fn flights_with_names_in_common_exclude() {
 
 #[tokio::test]
 async fn prune_raises_the_floor_first() {
-    let options = MariadbOptions { own_clock: true, ..MariadbOptions::default() };
-    let server = MariadbServer::start(options).unwrap();
-    tenure::engine::mysql::init(&server.url()).await.unwrap();
-    let mut one = connection(&server).await;
+    let server = with_schema(MariadbOptions { own_clock: true, ..MariadbOptions::default() }).await;
+    let mut one = client(&server).await.unwrap();
     server.step_clock(3600).unwrap();
     let replies = send(&mut one, &[claim("a", 1, ALONE, true), claim("held", 2, ALONE, true)]).await.unwrap();
     let raw: i64 = replies[0][2].parse().unwrap();
@@ -329,8 +316,7 @@ async fn what_is_somebody_elses_is_left_alone() {
     let server = MariadbServer::start(MariadbOptions::default()).unwrap();
     server.sql("create table tenure_notes (id int)");
     let error = tenure::init(server.url()).await.unwrap_err();
-    assert_eq!(error.kind(), tenure::ErrorKind::Unsupported, "{error}");
-    assert!(error.to_string().contains("table tenure_notes"), "{error}");
+    assert_error(&error, ErrorKind::Unsupported, "table tenure_notes");
     assert_eq!(server.sql("show tables").len(), 1);
     server.sql("drop table tenure_notes; create table notes (id int)");
     tenure::init(server.url()).await.unwrap();
@@ -344,7 +330,7 @@ async fn init_can_be_repeated_and_run_twice_at_once() {
     let (one, other) = tokio::join!(tenure::engine::mysql::init(&url), tenure::engine::mysql::init(&url));
     one.unwrap();
     other.unwrap();
-    let mut open = connection(&server).await;
+    let mut open = client(&server).await.unwrap();
     send(&mut open, &[claim("a", 1, ALONE, true)]).await.unwrap();
     tenure::engine::mysql::init(&url).await.unwrap();
     assert_eq!(server.value("select count(*) from tenure_held").as_deref(), Some("1"));

@@ -5,35 +5,29 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use tenure::{ErrorKind, Outage, Policy, Tenure};
 use tenure_testkit::harness::{Faults, Harness, RedisHarness, RedlockHarness};
-use tenure_testkit::patience::HANG;
-use tenure_testkit::patience::{promised, until};
+use tenure_testkit::patience::{HANG, promised, until};
 use tenure_testkit::proxy::Direction;
 use tenure_testkit::server::{Data, RedisOptions, RedisServer};
+
+use crate::support::{acquiring, assert_refused, in_time};
 
 const PAUSE: Duration = Duration::from_secs(1);
 const BREAKER: Policy = Policy::new().breaker(3, PAUSE);
 
 /// Each task acquires its own key. Counts the grants, the requests that failed, and the refusals without a request.
 async fn attempts(tenure: &Tenure, policy: Policy, tasks: usize) -> (usize, usize, usize) {
-    let attempts = (0..tasks).map(|task| {
-        let lock = tenure.mutex(format!("k/{task}")).policy(policy);
-        async move {
-            match lock.acquire().await {
-                Ok(lease) => {
-                    let _ = lease.release().await;
-                    (1, 0, 0)
-                }
-                Err(error) => {
-                    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-                    if error.to_string().contains("not asked") { (0, 0, 1) } else { (0, 1, 0) }
-                }
-            }
+    let attempt = async |task| match tenure.mutex(format!("k/{task}")).policy(policy).acquire().await {
+        Ok(lease) => {
+            let _ = lease.release().await;
+            (1, 0, 0)
         }
-    });
-    join_all(attempts)
-        .await
-        .into_iter()
-        .fold((0, 0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1, sum.2 + one.2))
+        Err(error) => {
+            assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+            if error.to_string().contains("not asked") { (0, 0, 1) } else { (0, 1, 0) }
+        }
+    };
+    let outcomes = join_all((0..tasks).map(|task: usize| attempt(task))).await;
+    outcomes.into_iter().fold((0, 0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1, sum.2 + one.2))
 }
 
 async fn nothing_is_left(h: &RedisHarness) {
@@ -77,18 +71,12 @@ async fn a_client_may_begin_before_its_store() {
     assert_eq!(tenure::connect(&url).await.unwrap_err().kind(), ErrorKind::Unavailable);
     let tenure = tenure::connect_lazy(&url).await.unwrap();
     let lock = tenure.mutex("k").ttl(Duration::from_secs(6));
-    let error = lock.acquire().await.unwrap_err();
-    assert_eq!((error.kind(), error.may_have_taken_effect()), (ErrorKind::Unavailable, false), "{error}");
-    assert!(error.to_string().contains("not connected yet"), "{error}");
-    let patient = Policy::new().outage(Outage::Wait(Duration::from_secs(600)));
-    let waiting = tokio::spawn({
-        let lock = lock.clone().policy(patient);
-        async move { lock.acquire().await }
-    });
+    assert_refused(&lock.acquire().await.unwrap_err(), ErrorKind::Unavailable, "not connected yet");
+    let waiting = acquiring(lock.policy(Policy::new().outage(Outage::Wait(Duration::from_secs(600)))));
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert!(!waiting.is_finished());
     server.restart(Data::Kept).unwrap();
-    let lease = waiting.await.unwrap().unwrap();
+    let lease = waiting.await.unwrap();
     // The lease is renewed, and its loss is reported.
     tokio::time::sleep(Duration::from_secs(7)).await;
     assert!(lease.is_held());
@@ -108,9 +96,8 @@ async fn connections_that_are_cut_do_not_open_the_breaker() {
     let tenure = h.tenure().await;
     let policy = Policy::new().breaker(1, Duration::from_secs(3600));
     for _ in 0..5 {
-        let ((got, in_vain, refused), ()) =
-            tokio::join!(attempts(&tenure, policy, 200), h.kill_connections());
-        assert_eq!((got, in_vain, refused), (200, 0, 0));
+        let (outcomes, ()) = tokio::join!(attempts(&tenure, policy, 200), h.kill_connections());
+        assert_eq!(outcomes, (200, 0, 0));
     }
     nothing_is_left(&h).await;
 }
@@ -125,7 +112,7 @@ async fn r13_waiting_ends_with_the_outage_or_at_its_limit() {
     h.line().refuse(true);
     h.line().cut();
     let begun = Instant::now();
-    let patient = tokio::spawn(async move { patient.acquire().await });
+    let patient = acquiring(patient);
     let error = hasty.acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     let took = begun.elapsed();
@@ -133,7 +120,7 @@ async fn r13_waiting_ends_with_the_outage_or_at_its_limit() {
     tokio::time::sleep(Duration::from_secs(3).saturating_sub(begun.elapsed())).await;
     assert!(!patient.is_finished());
     h.line().heal();
-    let lease = tokio::time::timeout(HANG, patient).await.unwrap().unwrap().unwrap();
+    let lease = in_time(patient).await.unwrap();
     assert!(lease.is_held() && lease.token().get() > 0);
     let _ = lease.release().await.unwrap();
     nothing_is_left(&h).await;

@@ -5,11 +5,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rand::seq::IteratorRandom as _;
-use sqlx::postgres::{PgConnectOptions, PgConnection, PgListener, PgRow};
+use sqlx::postgres::{PgConnection, PgListener};
 use sqlx::{AssertSqlSafe, Connection as _, Row as _};
-use tenure_testkit::patience::HANG;
-use tenure_testkit::patience::promised;
+use tenure_testkit::patience::{HANG, promised};
 use tenure_testkit::server::{PostgresOptions, PostgresServer};
+
+use crate::support::{assert_error, connect as client, in_time, take_a_turn};
 
 const GRANTED: i16 = 1;
 const HELD: i16 = 2;
@@ -39,8 +40,13 @@ fn server() -> PostgresServer {
 }
 
 async fn connect(server: &PostgresServer) -> PgConnection {
-    let options: PgConnectOptions = server.url().parse().unwrap();
-    PgConnection::connect_with(&options).await.unwrap()
+    PgConnection::connect(&server.url()).await.unwrap()
+}
+
+/// In this order, so that the connection is dropped before its server.
+async fn prepared() -> (PgConnection, PostgresServer) {
+    let server = server();
+    (connect(&server).await, server)
 }
 
 /// A request in a batch.
@@ -93,39 +99,35 @@ fn bytes(owner: u8) -> Vec<u8> {
 
 /// One call; the replies are in the order of the requests.
 async fn try_send(to: &mut PgConnection, alone: bool, requests: &[Request]) -> sqlx::Result<Vec<Reply>> {
+    fn column<T>(requests: &[Request], field: fn(&Request) -> T) -> Vec<T> {
+        requests.iter().map(field).collect()
+    }
     let text =
         "select * from tenure.fly($1, 'channel', 'host', $2, $3, $4, $5, $6, $7, $8, $9, $10) order by at";
     let rows = sqlx::query(text)
         .bind(alone)
-        .bind(requests.iter().map(|request| request.kind).collect::<Vec<_>>())
-        .bind(requests.iter().map(|request| request.key.clone()).collect::<Vec<_>>())
-        .bind(requests.iter().map(|request| bytes(request.owner)).collect::<Vec<_>>())
-        .bind(requests.iter().map(|request| request.mode).collect::<Vec<_>>())
-        .bind(requests.iter().map(|request| request.take).collect::<Vec<_>>())
-        .bind(requests.iter().map(|request| request.total).collect::<Vec<_>>())
-        .bind(requests.iter().map(|request| request.term).collect::<Vec<_>>())
-        .bind(requests.iter().map(|request| vec![request.owner]).collect::<Vec<_>>())
-        .bind(requests.iter().map(|request| request.joins).collect::<Vec<_>>())
+        .bind(column(requests, |request| request.kind))
+        .bind(column(requests, |request| request.key.clone()))
+        .bind(column(requests, |request| bytes(request.owner)))
+        .bind(column(requests, |request| request.mode))
+        .bind(column(requests, |request| request.take))
+        .bind(column(requests, |request| request.total))
+        .bind(column(requests, |request| request.term))
+        .bind(column(requests, |request| vec![request.owner]))
+        .bind(column(requests, |request| request.joins))
         .fetch_all(to)
         .await?;
     let ats: Vec<i32> = rows.iter().map(|row| row.get("at")).collect();
-    assert_eq!(
-        ats,
-        (1..=i32::try_from(requests.len()).unwrap()).collect::<Vec<_>>(),
-        "one reply for each request"
-    );
-    Ok(rows.iter().map(reply).collect())
-}
-
-fn reply(row: &PgRow) -> Reply {
-    Reply {
+    assert!(ats.iter().copied().eq((1..).take(requests.len())), "one reply for each request: {ats:?}");
+    let replies = rows.iter().map(|row| Reply {
         verdict: row.get("verdict"),
         raw: row.get("raw"),
         left: row.get("left_us"),
         ahead: row.get("ahead"),
         holder: row.get("holder"),
         detail: row.get("detail"),
-    }
+    });
+    Ok(replies.collect())
 }
 
 async fn send(to: &mut PgConnection, requests: &[Request]) -> Vec<Reply> {
@@ -135,6 +137,11 @@ async fn send(to: &mut PgConnection, requests: &[Request]) -> Vec<Reply> {
 /// A batch of one request.
 async fn one(to: &mut PgConnection, request: Request) -> Reply {
     send(to, &[request]).await.remove(0)
+}
+
+/// A request that waits for its row.
+async fn alone(to: &mut PgConnection, request: Request) -> Reply {
+    try_send(to, true, &[request]).await.unwrap().remove(0)
 }
 
 async fn verdicts(to: &mut PgConnection, requests: &[Request]) -> Vec<i16> {
@@ -165,10 +172,8 @@ async fn look(to: &mut PgConnection, key: &str) -> (Vec<u8>, Vec<u8>) {
 }
 
 async fn execute(to: &mut PgConnection, sql: &str) {
-    sqlx::raw_sql(AssertSqlSafe(sql.to_owned()))
-        .execute(to)
-        .await
-        .unwrap_or_else(|error| panic!("{sql}: {error}"));
+    let done = sqlx::raw_sql(AssertSqlSafe(sql.to_owned())).execute(to).await;
+    done.unwrap_or_else(|error| panic!("{sql}: {error}"));
 }
 
 /// A queue entry expires 3 s after its last refresh: gives those that exist an hour.
@@ -176,16 +181,22 @@ fn keep_queue_entries(server: &PostgresServer) {
     server.sql("update tenure.places set deadline = tenure.clock() + 3600000000");
 }
 
-async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(limit, work).await.unwrap_or_else(|_| panic!("it took longer than {limit:?}"))
+#[track_caller]
+fn has_no_rows(server: &PostgresServer, from: &str) {
+    assert_eq!(server.value(&format!("select count(*) from {from}")).as_deref(), Some("0"), "{from}");
+}
+
+fn nothing_is_left(server: &PostgresServer) {
+    for table in ["tenure.holds", "tenure.places", "tenure.keys where crowd or owner is not null"] {
+        has_no_rows(server, table);
+    }
 }
 
 // Holders and waiters of one key.
 
 #[tokio::test]
 async fn asking_twice_is_asking_once() {
-    let server = server();
-    let to = &mut connect(&server).await;
+    let (to, _server) = &mut prepared().await;
     let first = one(to, claim("a", 1)).await;
     assert_eq!((first.verdict, first.left), (GRANTED, Some(LONG)));
     let again = one(to, claim("a", 1)).await;
@@ -202,8 +213,7 @@ async fn asking_twice_is_asking_once() {
 
 #[tokio::test]
 async fn whoever_is_next_is_told() {
-    let server = server();
-    let to = &mut connect(&server).await;
+    let (to, server) = &mut prepared().await;
     let mut listener = PgListener::connect(&server.url()).await.unwrap();
     listener.listen("channel").await.unwrap();
     one(to, claim("a", 1)).await;
@@ -214,12 +224,9 @@ async fn whoever_is_next_is_told() {
     assert_eq!(one(to, claim("a", 4)).await.ahead, None);
     assert_eq!(look(to, "a").await, (vec![1], vec![2, 3]));
     assert_eq!(one(to, release("a", 1)).await.verdict, RELEASED);
-    let notification = within(HANG, listener.recv()).await.unwrap();
+    let notification = in_time(listener.recv()).await.unwrap();
     let fields: Vec<&str> = notification.payload().splitn(5, ':').collect();
-    assert_eq!(
-        (fields[0], fields[1], fields[3], fields[4]),
-        ("g1", "02020202020202020202020202020202", "3000", "a")
-    );
+    assert_eq!([0, 1, 3, 4].map(|at| fields[at]), ["g1", "02020202020202020202020202020202", "3000", "a"]);
     let held = one(to, claim("a", 2)).await;
     assert_eq!(held.verdict, HELD);
     assert!(held.raw.unwrap() > fields[2].parse().unwrap());
@@ -231,19 +238,12 @@ async fn whoever_is_next_is_told() {
     one(to, claim("a", 5)).await;
     one(to, release("a", 5)).await;
     assert!(tokio::time::timeout(Duration::from_millis(200), listener.recv()).await.is_err());
-    for table in ["holds", "places", "keys where crowd or owner is not null"] {
-        assert_eq!(
-            server.value(&format!("select count(*) from tenure.{table}")).as_deref(),
-            Some("0"),
-            "{table}"
-        );
-    }
+    nothing_is_left(server);
 }
 
 #[tokio::test]
 async fn holds_and_places_run_out() {
-    let server = server();
-    let to = &mut connect(&server).await;
+    let (to, server) = &mut prepared().await;
     let short = |request: Request| Request { term: 3_000_000, ..request };
     one(to, short(claim("a", 1))).await;
     assert_eq!(one(to, short(join("a", 2))).await.verdict, BUSY);
@@ -254,7 +254,7 @@ async fn holds_and_places_run_out() {
     assert_eq!(one(to, claim("a", 3)).await.verdict, GRANTED);
     one(to, short(claim("b", 1))).await;
     assert_eq!(one(to, join("b", 2)).await.verdict, BUSY);
-    keep_queue_entries(&server);
+    keep_queue_entries(server);
     tokio::time::sleep(Duration::from_millis(3050)).await;
     // A newcomer does not pass a waiter.
     assert_eq!(one(to, claim("b", 3)).await.verdict, BUSY);
@@ -263,8 +263,7 @@ async fn holds_and_places_run_out() {
 
 #[tokio::test]
 async fn a_refresh_hands_a_free_key_to_the_head() {
-    let server = server();
-    let to = &mut connect(&server).await;
+    let (to, server) = &mut prepared().await;
     one(to, claim("a", 1)).await;
     one(to, join("a", 2)).await;
     one(to, join("a", 3)).await;
@@ -277,8 +276,7 @@ async fn a_refresh_hands_a_free_key_to_the_head() {
 
 #[tokio::test]
 async fn shared_holders_and_permits() {
-    let server = server();
-    let to = &mut connect(&server).await;
+    let (to, _server) = &mut prepared().await;
     assert_eq!(one(to, shared(claim("a", 1))).await.verdict, GRANTED);
     assert_eq!(one(to, shared(claim("a", 2))).await.verdict, GRANTED);
     assert_eq!(one(to, join("a", 3)).await.verdict, BUSY);
@@ -306,18 +304,14 @@ async fn shared_holders_and_permits() {
 
 #[tokio::test]
 async fn a_queue_has_an_end_and_so_have_numbers() {
-    let server = server();
-    let to = &mut connect(&server).await;
+    let (to, server) = &mut prepared().await;
     one(to, claim("a", 1)).await;
     one(to, join("a", 2)).await;
-    keep_queue_entries(&server);
-    let fill = |deadline: &str| {
-        format!(
-            "insert into tenure.places select 'a', n, decode(lpad(to_hex(n), 32, '0'), 'hex'), 1, 0, 0, '', 1000,
-             {deadline}, 'host', '' from generate_series(2, 4096) n"
-        )
-    };
-    server.sql(&fill("tenure.clock() + 60000000"));
+    keep_queue_entries(server);
+    server.sql(
+        "insert into tenure.places select 'a', n, decode(lpad(to_hex(n), 32, '0'), 'hex'), 1, 0, 0, '', 1000,
+         tenure.clock() + 60000000, 'host', '' from generate_series(2, 4096) n",
+    );
     assert_eq!(one(to, join("a", 3)).await.verdict, FULL);
     assert_eq!(one(to, join("a", 2)).await.verdict, BUSY, "a queued waiter stays queued");
     server.sql("update tenure.places set deadline = 1 where seq > 1");
@@ -333,8 +327,7 @@ async fn a_queue_has_an_end_and_so_have_numbers() {
 
 #[tokio::test]
 async fn notes_are_stored_by_holders_only() {
-    let server = server();
-    let to = &mut connect(&server).await;
+    let (to, server) = &mut prepared().await;
     one(to, claim("a", 1)).await;
     let mut note = async |owner: u8| -> bool {
         let note = sqlx::query_scalar("select tenure.note('a', $1, 'done')").bind(vec![owner; 16]);
@@ -354,6 +347,12 @@ async fn notes_are_stored_by_holders_only() {
 fn code(error: &sqlx::Error) -> String {
     let code = error.as_database_error().and_then(|error| error.code().map(|code| code.into_owned()));
     code.unwrap_or_else(|| panic!("{error}"))
+}
+
+/// Sends a batch among others. `None`: two batches created the same name, and this one was refused as a whole.
+async fn send_among_others(to: &mut PgConnection, requests: &[Request]) -> Option<Vec<Reply>> {
+    let is_collision = |error: &sqlx::Error| ["40001", "55P03"].contains(&code(error).as_str());
+    try_send(to, false, requests).await.inspect_err(|error| assert!(is_collision(error), "{error}")).ok()
 }
 
 /// The holder of each key, as the clients see it, and its last number.
@@ -394,46 +393,31 @@ async fn overlapping_flights_neither_deadlock_nor_grant_twice() {
                 let mut keys = names.choose_multiple(&mut rand::rng(), 8);
                 keys.sort_unstable();
                 let requests: Vec<Request> = keys.iter().map(|key| claim(key, owner)).collect();
-                let reply = match try_send(&mut to, false, &requests).await {
-                    Ok(reply) => reply,
-                    Err(error) => {
-                        // Two batches created the same name: this one is refused as a whole.
-                        assert!(["40001", "55P03"].contains(&code(&error).as_str()), "{error}");
-                        continue;
-                    }
-                };
-                let mine: Vec<Request> = {
-                    let mut seen = seen.lock().unwrap();
-                    seen.alone += reply.iter().filter(|reply| reply.verdict == ALONE).count();
-                    let granted = requests.iter().zip(&reply).filter(|(_, reply)| reply.verdict == GRANTED);
-                    granted
-                        .map(|(request, reply)| {
-                            seen.granted(&request.key, owner, reply.raw.unwrap());
-                            release(&request.key, owner)
-                        })
-                        .collect()
-                };
-                tokio::task::yield_now().await;
+                let Some(replies) = send_among_others(&mut to, &requests).await else { continue };
+                let mut mine = Vec::new();
                 {
                     let mut seen = seen.lock().unwrap();
-                    seen.held.retain(|key, _| !mine.iter().any(|request| request.key == *key));
+                    seen.alone += replies.iter().filter(|reply| reply.verdict == ALONE).count();
+                    for (key, reply) in
+                        keys.iter().zip(&replies).filter(|(_, reply)| reply.verdict == GRANTED)
+                    {
+                        seen.granted(key, owner, reply.raw.unwrap());
+                        mine.push(release(key, owner));
+                    }
                 }
-                let mut left = mine;
-                while !left.is_empty() {
-                    let reply = send(&mut to, &left).await;
-                    let mut reply = reply.iter();
-                    left.retain(|_| reply.next().unwrap().verdict == ALONE);
+                tokio::task::yield_now().await;
+                seen.lock().unwrap().held.retain(|key, _| !mine.iter().any(|request| request.key == *key));
+                while !mine.is_empty() {
+                    let mut verdicts = verdicts(&mut to, &mine).await.into_iter();
+                    mine.retain(|_| verdicts.next() == Some(ALONE));
                 }
             }
         });
     }
-    while let Some(ended) = within(HANG, clients.join_next()).await {
+    while let Some(ended) = in_time(clients.join_next()).await {
         ended.unwrap();
     }
-    assert_eq!(
-        server.value("select count(*) from tenure.keys where owner is not null or crowd").as_deref(),
-        Some("0")
-    );
+    has_no_rows(&server, "tenure.keys where owner is not null or crowd");
 }
 
 /// The same with every client queued for every key: each claim is granted in the end, and by one hand-over.
@@ -446,45 +430,28 @@ async fn queues_of_overlapping_flights_are_served() {
         clients.spawn(async move {
             for _ in 0..40 {
                 let mut wanted: Vec<Request> = ["a", "b", "c"].map(|key| join(key, owner)).to_vec();
-                let begun = Instant::now();
+                let deadline = Instant::now() + promised(Duration::from_secs(20));
                 while !wanted.is_empty() {
-                    assert!(
-                        begun.elapsed() < promised(Duration::from_secs(20)),
-                        "{owner} is not served: {wanted:?}"
-                    );
-                    let reply = match try_send(&mut to, false, &wanted).await {
-                        Ok(reply) => reply,
-                        // Two batches created the same name.
-                        Err(error) if ["40001", "55P03"].contains(&code(&error).as_str()) => continue,
-                        Err(error) => panic!("{error}"),
-                    };
-                    let (mut mine, mut rest) = (Vec::new(), Vec::new());
-                    for (request, reply) in wanted.iter().zip(&reply) {
+                    assert!(Instant::now() < deadline, "{owner} is not served: {wanted:?}");
+                    let Some(replies) = send_among_others(&mut to, &wanted).await else { continue };
+                    for (request, reply) in std::mem::take(&mut wanted).into_iter().zip(replies) {
                         match reply.verdict {
-                            GRANTED | HELD => mine.push(release(&request.key, owner)),
-                            BUSY | ALONE => rest.push(request.clone()),
+                            GRANTED | HELD => {
+                                let released = alone(&mut to, release(request.key, owner)).await;
+                                assert_eq!(released.verdict, RELEASED);
+                            }
+                            BUSY | ALONE => wanted.push(request),
                             other => panic!("{other}"),
                         }
-                    }
-                    wanted = rest;
-                    for request in mine {
-                        let reply = try_send(&mut to, true, &[request]).await.unwrap();
-                        assert_eq!(reply[0].verdict, RELEASED);
                     }
                 }
             }
         });
     }
-    while let Some(ended) = within(HANG, clients.join_next()).await {
+    while let Some(ended) = in_time(clients.join_next()).await {
         ended.unwrap();
     }
-    for table in ["holds", "places", "keys where crowd or owner is not null"] {
-        assert_eq!(
-            server.value(&format!("select count(*) from tenure.{table}")).as_deref(),
-            Some("0"),
-            "{table}"
-        );
-    }
+    nothing_is_left(&server);
 }
 
 /// A row that another session has locked delays no request for other keys.
@@ -496,19 +463,16 @@ async fn a_locked_row_holds_up_its_own_key_only() {
     let lock_row = "begin; select * from tenure.keys where key = 'b' for update";
     execute(&mut foreign, lock_row).await;
     let batch = [release("a", 1), release("b", 1), release("c", 1), claim("d", 1)];
-    let answers = within(HANG, verdicts(&mut to, &batch)).await;
+    let answers = in_time(verdicts(&mut to, &batch)).await;
     assert_eq!(answers, [RELEASED, ALONE, RELEASED, GRANTED]);
-    let renewed = within(HANG, renew(&mut to, &[("b", 1, LONG), ("d", 1, LONG)])).await;
+    let renewed = in_time(renew(&mut to, &[("b", 1, LONG), ("d", 1, LONG)])).await;
     assert_eq!(renewed, [(ALONE, None), (1, Some(LONG))].to_vec());
     // A request that is sent alone waits for the row, for a limited time.
     let begun = Instant::now();
     let error = try_send(&mut to, true, &[release("b", 1)]).await.unwrap_err();
     assert_eq!(code(&error), "55P03");
-    assert!(
-        (Duration::from_secs(1)..promised(Duration::from_secs(3))).contains(&begun.elapsed()),
-        "{:?}",
-        begun.elapsed()
-    );
+    let took = begun.elapsed();
+    assert!(took >= Duration::from_secs(1) && took < promised(Duration::from_secs(3)), "{took:?}");
     let reply = loop {
         let waiting = try_send(&mut to, true, &batch[1..2]);
         let freeing = async {
@@ -545,25 +509,21 @@ async fn a_name_that_is_being_made_is_waited_for_briefly() {
 /// All kinds of requests, many of each, in one batch.
 #[tokio::test]
 async fn a_flight_of_everything() {
-    let server = server();
-    let to = &mut connect(&server).await;
+    let (to, _server) = &mut prepared().await;
     let keys: Vec<String> = (0..300).map(|n| format!("{n:03}")).collect();
     let all = |request: fn(String, u8) -> Request, owner: u8| {
         keys.iter().map(|key| request(key.clone(), owner)).collect::<Vec<_>>()
     };
     assert!(verdicts(to, &all(claim, 1)).await.iter().all(|verdict| *verdict == GRANTED));
-    let mixed: Vec<Request> = keys
-        .iter()
-        .enumerate()
-        .map(|(n, key)| match n % 6 {
-            0 => release(key, 1),
-            1 => join(key, 2),
-            2 => shared(claim(key, 2)),
-            3 => claim(key, 1),
-            4 => claim(format!("{key}/new"), 2),
-            _ => shared(claim(format!("{key}/new"), 2)),
-        })
-        .collect();
+    let mix = |(n, key): (usize, &String)| match n % 6 {
+        0 => release(key, 1),
+        1 => join(key, 2),
+        2 => shared(claim(key, 2)),
+        3 => claim(key, 1),
+        4 => claim(format!("{key}/new"), 2),
+        _ => shared(claim(format!("{key}/new"), 2)),
+    };
+    let mixed: Vec<Request> = keys.iter().enumerate().map(mix).collect();
     let wanted = [RELEASED, BUSY, BUSY, HELD, GRANTED, GRANTED];
     for (n, verdict) in verdicts(to, &mixed).await.into_iter().enumerate() {
         assert_eq!(verdict, wanted[n % 6], "{:?}", mixed[n]);
@@ -571,8 +531,7 @@ async fn a_flight_of_everything() {
     for (n, verdict) in verdicts(to, &all(release, 1)).await.into_iter().enumerate() {
         assert_eq!(verdict, if n % 6 == 0 { WAS_LOST } else { RELEASED }, "{n}");
     }
-    let waiting: Vec<&str> = keys.iter().skip(1).step_by(6).map(String::as_str).collect();
-    for key in waiting {
+    for key in keys.iter().skip(1).step_by(6) {
         assert_eq!(look(to, key).await, (vec![2], vec![]));
     }
 }
@@ -590,16 +549,13 @@ async fn a_prune_restarts_no_number() {
         for request in [claim("a", 1), shared(claim("a", 1)), claim("a", 1)] {
             let reply = one(to, request).await;
             assert_eq!(reply.verdict, GRANTED);
-            assert!(
-                reply.raw.unwrap() > last,
-                "{} after {last}, the clock stepped by {step}",
-                reply.raw.unwrap()
-            );
-            last = reply.raw.unwrap();
+            let raw = reply.raw.unwrap();
+            assert!(raw > last, "{raw} after {last}, the clock stepped by {step}");
+            last = raw;
             one(to, release("a", 1)).await;
             if step >= 0 {
                 assert_eq!(server.value("select tenure.prune('0', 100)").as_deref(), Some("1"));
-                assert_eq!(server.value("select count(*) from tenure.keys").as_deref(), Some("0"));
+                has_no_rows(&server, "tenure.keys");
             }
         }
     }
@@ -608,8 +564,7 @@ async fn a_prune_restarts_no_number() {
 /// A prune removes no name that is held, waited for or recently used, and no more than its limit.
 #[tokio::test]
 async fn a_prune_takes_dead_names_only() {
-    let server = server();
-    let to = &mut connect(&server).await;
+    let (to, server) = &mut prepared().await;
     let dead: Vec<Request> = (0..10).map(|n| claim(format!("dead/{n}"), 1)).collect();
     send(to, &dead).await;
     let gone: Vec<Request> = dead.iter().map(|request| release(&request.key, 1)).collect();
@@ -618,7 +573,7 @@ async fn a_prune_takes_dead_names_only() {
     one(to, shared(claim("shared", 1))).await;
     one(to, Request { term: 100_000, ..claim("queue", 1) }).await;
     one(to, join("queue", 2)).await;
-    keep_queue_entries(&server);
+    keep_queue_entries(server);
     one(to, Request { term: 50_000, ..shared(claim("dead/shared", 1)) }).await;
     tokio::time::sleep(Duration::from_millis(150)).await;
     let prune =
@@ -628,10 +583,7 @@ async fn a_prune_takes_dead_names_only() {
     assert_eq!(prune("0", 100), "7");
     let left = server.sql("select key from tenure.keys order by key");
     assert_eq!(left, ["held", "queue", "shared"].map(|key| vec![Some(key.to_owned())]));
-    assert_eq!(
-        server.value("select count(*) from tenure.holds where key like 'dead%'").as_deref(),
-        Some("0")
-    );
+    has_no_rows(server, "tenure.holds where key like 'dead%'");
 }
 
 /// Prunes among claims: no number restarts, and nothing that is held is taken.
@@ -648,12 +600,11 @@ async fn prunes_among_claims() {
             let key = format!("{owner}");
             for round in (0..).take_while(|round| *round < 200 || *pruned.lock().unwrap() <= 20) {
                 let request = if round % 3 == 0 { shared(claim(&key, owner)) } else { claim(&key, owner) };
-                let reply = try_send(&mut to, true, &[request]).await.unwrap().remove(0);
+                let reply = alone(&mut to, request).await;
                 assert_eq!(reply.verdict, GRANTED, "round {round}");
                 assert!(reply.raw.unwrap() > last, "round {round}: {} after {last}", reply.raw.unwrap());
                 last = reply.raw.unwrap();
-                let reply = try_send(&mut to, true, &[release(&key, owner)]).await.unwrap().remove(0);
-                assert_eq!(reply.verdict, RELEASED, "round {round}");
+                assert_eq!(alone(&mut to, release(&key, owner)).await.verdict, RELEASED, "round {round}");
             }
         });
     }
@@ -698,27 +649,18 @@ async fn no_time_zone_changes_a_term() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn it_is_made_once_however_often_and_by_however_many() {
     let server = PostgresServer::start(PostgresOptions::default()).unwrap();
-    let inits: Vec<_> = (0..4)
-        .map(|_| {
-            let options = server.superuser();
-            tokio::spawn(async move {
-                let mut to = PgConnection::connect_with(&options).await.unwrap();
-                execute(&mut to, &script()).await;
-            })
-        })
-        .collect();
-    for init in inits {
-        init.await.unwrap();
-    }
+    let init = async || {
+        let mut to = PgConnection::connect_with(&server.superuser()).await.unwrap();
+        execute(&mut to, &script()).await;
+    };
+    tokio::join!(init(), init(), init(), init());
     let to = &mut connect(&server).await;
     one(to, claim("a", 1)).await;
     one(to, join("a", 2)).await;
     server.sql(&script());
     assert_eq!(look(to, "a").await, (vec![1], vec![2]), "to make it again changes nothing");
-    assert_eq!(
-        server.value("select count(*) || ' ' || max(version) from tenure.meta").as_deref(),
-        Some("1 1")
-    );
+    let versions = server.value("select count(*) || ' ' || max(version) from tenure.meta");
+    assert_eq!(versions.as_deref(), Some("1 1"));
 }
 
 /// An application's schema: what it has is not replaced, and not taken for ours.
@@ -731,8 +673,7 @@ async fn what_is_somebody_elses_is_left_alone() {
         server.sql(theirs);
         let url = format!("{}?schema=public&timeout=60s", server.url());
         let error = tenure::init(&url).await.unwrap_err();
-        assert_eq!(error.kind(), tenure::ErrorKind::Unsupported, "{error}");
-        assert!(error.to_string().contains("nothing was created"), "{error}");
+        assert_error(&error, tenure::ErrorKind::Unsupported, "nothing was created");
         let made =
             "select count(*) from pg_class where relnamespace = 'public'::regnamespace and relkind = 'r'";
         assert_eq!(server.value(made).as_deref(), Some(if theirs.contains("table") { "1" } else { "0" }));
@@ -744,8 +685,7 @@ async fn what_is_somebody_elses_is_left_alone() {
             .sql("drop function if exists clock(); drop table if exists notes; create table orders (id int)");
         tenure::init(&url).await.unwrap();
         tenure::init(&url).await.unwrap();
-        let _ =
-            tenure::connect(&url).await.unwrap().mutex("k").acquire().await.unwrap().release().await.unwrap();
+        take_a_turn(client(&url).await.mutex("k")).await;
     }
 }
 
@@ -753,8 +693,7 @@ async fn what_is_somebody_elses_is_left_alone() {
 #[tokio::test]
 async fn a_user_who_may_create_nothing_can_say_init_where_all_is_there() {
     let options = PostgresOptions { password: Some("secret".to_owned()), ..PostgresOptions::default() };
-    let server = PostgresServer::start(options).unwrap();
-    server.sql(&script());
+    let server = server_with(options);
     server.sql(
         "alter schema tenure owner to postgres; grant usage on schema tenure to app;
          grant select, insert, update, delete on all tables in schema tenure to app;
@@ -772,9 +711,7 @@ async fn another_version_is_left_alone() {
     server.sql("update tenure.meta set version = 7; drop function tenure.look");
     let error = server.try_sql(&script()).unwrap_err().to_string();
     assert!(error.contains("version 7"), "{error}");
-    let looks =
-        "select count(*) from pg_proc where proname = 'look' and pronamespace = 'tenure'::regnamespace";
-    assert_eq!(server.value(looks).as_deref(), Some("0"), "it changed something all the same");
+    has_no_rows(&server, "pg_proc where proname = 'look' and pronamespace = 'tenure'::regnamespace");
 }
 
 #[tokio::test]
@@ -789,16 +726,12 @@ async fn other_isolation_levels_are_refused() {
 }
 
 /// A database of another encoding could not keep every key.
-#[test]
-fn another_encoding_is_refused() {
+#[tokio::test]
+async fn another_encoding_is_refused() {
     let server = PostgresServer::start(PostgresOptions::default()).unwrap();
     server.spoil();
     server.sql("create database latin encoding 'LATIN1' template template0");
-    let options = server.superuser().database("latin");
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let error = runtime.block_on(async {
-        let mut to = PgConnection::connect_with(&options).await.unwrap();
-        sqlx::raw_sql(sqlx::AssertSqlSafe(script())).execute(&mut to).await.unwrap_err().to_string()
-    });
+    let mut to = PgConnection::connect_with(&server.superuser().database("latin")).await.unwrap();
+    let error = sqlx::raw_sql(AssertSqlSafe(script())).execute(&mut to).await.unwrap_err().to_string();
     assert!(error.contains("UTF-8"), "{error}");
 }

@@ -8,6 +8,8 @@ use sqlx::postgres::{PgConnectOptions, PgConnection, PgSslMode};
 use tenure_testkit::patience::promised;
 use tenure_testkit::server::{Data, PgBouncer, PostgresOptions, PostgresServer};
 
+use crate::support::{connect, take_a_turn, wait_for};
+
 fn server() -> PostgresServer {
     PostgresServer::start(PostgresOptions::default()).unwrap()
 }
@@ -170,25 +172,21 @@ fn nothing_outlives_a_run_that_is_killed() {
         let words = processes.filter_map(|process| std::fs::read(process.path().join("cmdline")).ok());
         words.filter(|words| String::from_utf8_lossy(words).contains(folder)).count()
     };
-    let begun = Instant::now();
-    while folders.iter().any(|folder| std::path::Path::new(folder).exists() || users(folder) > 0) {
-        assert!(begun.elapsed() < promised(Duration::from_secs(10)), "{folders:?} are still there");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    let is_gone = |folder: &String| !std::path::Path::new(folder).exists() && users(folder) == 0;
+    let limit = promised(Duration::from_secs(10));
+    wait_for(&format!("{folders:?} are gone"), limit, || folders.iter().all(is_gone).then_some(()));
 }
 
 /// Of several hosts the writable one is found, behind one that accepts connections but never replies, and behind a replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_several_hosts_the_one_that_serves_is_found() {
-    let server = PostgresServer::start(PostgresOptions::default()).unwrap();
+    let (server, silent) = (server(), server());
     tenure::engine::postgres::init(&server.url()).await.unwrap();
-    let (silent, replica) =
-        (PostgresServer::start(PostgresOptions::default()).unwrap(), server.standby().unwrap());
+    let replica = server.standby().unwrap();
     silent.pause().unwrap();
     for (other, limit) in [(silent.address(), ""), (replica.address(), "?timeout=60s")] {
         let url = server.url().replacen("@", &format!("@{other},"), 1) + limit;
-        let tenure = tenure::connect(url).await.unwrap();
-        let _ = tenure.mutex("k").acquire().await.unwrap().release().await.unwrap();
+        take_a_turn(connect(url).await.mutex("k")).await;
     }
 }
 
@@ -200,9 +198,7 @@ async fn sessions_hold_where_the_server_tells_nothing_of_its_log() {
     server.sql("revoke execute on function pg_current_wal_lsn() from public");
     let url = format!("{}?hold=session&timeout=60s", server.url());
     tenure::engine::postgres::init(&url).await.unwrap();
-    let tenure = tenure::connect(url).await.unwrap();
-    let first = tenure.mutex("k").acquire().await.unwrap();
-    let token = first.token();
-    let _ = first.release().await.unwrap();
+    let tenure = connect(url).await;
+    let token = take_a_turn(tenure.mutex("k")).await;
     assert!(tenure.mutex("k").acquire().await.unwrap().token() > token);
 }

@@ -4,10 +4,13 @@ use std::io;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use tenure_testkit::patience::{HANG, pause};
+use tenure_testkit::patience::HANG;
 use tenure_testkit::proxy::{Direction, Pg, Protocol as _, Proxy, Resp, Verdict};
 use tenure_testkit::raw::{Raw, Value};
 use tenure_testkit::server::{RedisOptions, RedisServer};
+
+use crate::servers::text;
+use crate::support::{command, wait_for};
 
 const LIMIT: Duration = Duration::from_millis(300);
 
@@ -39,20 +42,12 @@ impl Setup {
 
     /// Waits for the effect of a request whose reply was not received.
     fn becomes(&self, key: &str, value: &str) {
-        let begun = Instant::now();
-        while self.truth(key) != text(value) {
-            assert!(begun.elapsed() < HANG, "{key} does not become {value}");
-            std::thread::sleep(pause(begun));
-        }
+        wait_for(&format!("{key} becomes {value}"), HANG, || (self.truth(key) == text(value)).then_some(()));
     }
 
     fn truth(&self, key: &str) -> Value {
-        self.server.raw(0).unwrap().demand(&["GET", key]).unwrap()
+        command(&self.server, &["GET", key])
     }
-}
-
-fn text(text: &str) -> Value {
-    Value::Text(text.to_owned())
 }
 
 fn timed_out(result: &io::Result<Value>) -> bool {
@@ -128,11 +123,10 @@ fn a_dropped_push_is_lost_alone() {
     let setup = Setup::new();
     let mut client = setup.client();
     client.demand(&["SUBSCRIBE", "c"]).unwrap();
-    setup.proxy.rule(
-        |message| {
-            if message.is_push() && message.holds("one") { Verdict::Drop } else { Verdict::Pass }
-        },
-    );
+    setup.proxy.rule(|message| {
+        let is_lost = message.is_push() && message.holds("one");
+        if is_lost { Verdict::Drop } else { Verdict::Pass }
+    });
     let mut other = setup.server.raw(0).unwrap();
     for word in ["one", "two"] {
         assert_eq!(other.demand(&["PUBLISH", "c", word]).unwrap(), Value::Int(1));

@@ -50,16 +50,7 @@ impl Step {
         let some = (!self.again).then(|| at(self.ballot));
         match self.what {
             0..5 => {
-                let (key, ballot) = (self.key.clone(), at(self.ballot));
-                let bid = Bid {
-                    key,
-                    owner: self.owner,
-                    ballot,
-                    term: TERM,
-                    value: Vec::new(),
-                    since_unix_ms: 0,
-                    again: self.again,
-                };
+                let bid = Bid { again: self.again, ..bid(self.key.clone(), self.owner, at(self.ballot)) };
                 match voter.bid(&[bid]).await.unwrap().says.remove(0) {
                     Says::Held { .. } => "held".to_owned(),
                     // What the voter has forgotten depends on the time.
@@ -84,18 +75,12 @@ impl Step {
     }
 }
 
+fn bid(key: Key, owner: Owner, ballot: u64) -> Bid {
+    Bid { key, owner, ballot, term: TERM, value: Vec::new(), since_unix_ms: 0, again: false }
+}
+
 async fn clock(voter: &Arc<dyn Voter>) -> u64 {
-    let key = Key::new("clock").unwrap();
-    let bid = Bid {
-        key,
-        owner: Owner::from_id(9),
-        ballot: 1,
-        term: TERM,
-        value: Vec::new(),
-        since_unix_ms: 0,
-        again: false,
-    };
-    voter.bid(&[bid]).await.unwrap().clock
+    voter.bid(&[bid(Key::new("clock").unwrap(), Owner::from_id(9), 1)]).await.unwrap().clock
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

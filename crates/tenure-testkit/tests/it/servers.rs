@@ -6,7 +6,9 @@ use tenure_testkit::patience::{HANG, promised};
 use tenure_testkit::raw::{Raw, Value};
 use tenure_testkit::server::{Data, RedisOptions, RedisServer};
 
-fn text(text: &str) -> Value {
+use crate::support::command;
+
+pub(crate) fn text(text: &str) -> Value {
     Value::Text(text.to_owned())
 }
 
@@ -27,11 +29,11 @@ fn a_server_answers_and_dies_with_its_handle() {
 #[test]
 fn restart_keeps_or_drops_the_data() {
     let server = RedisServer::start(RedisOptions::default()).unwrap();
-    server.raw(0).unwrap().demand(&["SET", "a", "1"]).unwrap();
+    command(&server, &["SET", "a", "1"]);
     server.restart(Data::Kept).unwrap();
-    assert_eq!(server.raw(0).unwrap().demand(&["GET", "a"]).unwrap(), text("1"));
+    assert_eq!(command(&server, &["GET", "a"]), text("1"));
     server.restart(Data::Dropped).unwrap();
-    assert_eq!(server.raw(0).unwrap().demand(&["GET", "a"]).unwrap(), Value::Nil);
+    assert_eq!(command(&server, &["GET", "a"]), Value::Nil);
 }
 
 #[test]
@@ -42,40 +44,31 @@ fn a_paused_server_is_silent_until_it_is_resumed() {
     let mut raw = Raw::connect(server.address(), None, 0, limit).unwrap();
     assert!(raw.ask(&["PING"]).is_err());
     server.resume().unwrap();
-    assert_eq!(server.raw(0).unwrap().demand(&["PING"]).unwrap(), text("PONG"));
+    assert_eq!(command(&server, &["PING"]), text("PONG"));
 }
 
 #[test]
 fn passwords_and_users_are_set_up() {
+    let is_refused = |reply, why| matches!(reply, Value::Refused(reason) if reason.contains(why));
     let options = RedisOptions { password: Some("sesame".to_owned()), ..RedisOptions::default() };
     let server = RedisServer::start(options).unwrap();
     let mut stranger = Raw::connect(server.address(), None, 0, HANG).unwrap();
-    assert!(
-        matches!(stranger.ask(&["GET", "a"]).unwrap(), Value::Refused(reason) if reason.contains("NOAUTH"))
-    );
-    assert_eq!(server.raw(0).unwrap().demand(&["GET", "a"]).unwrap(), Value::Nil);
+    assert!(is_refused(stranger.ask(&["GET", "a"]).unwrap(), "NOAUTH"));
+    assert_eq!(command(&server, &["GET", "a"]), Value::Nil);
 
     let options =
         RedisOptions { users: vec!["user app on >secret ~* +get".to_owned()], ..RedisOptions::default() };
     let server = RedisServer::start(options).unwrap();
     let mut raw = server.raw(0).unwrap();
     raw.demand(&["AUTH", "app", "secret"]).unwrap();
-    assert!(
-        matches!(raw.ask(&["SET", "a", "1"]).unwrap(), Value::Refused(reason) if reason.contains("NOPERM"))
-    );
+    assert!(is_refused(raw.ask(&["SET", "a", "1"]).unwrap(), "NOPERM"));
 }
 
 #[test]
 fn a_failed_start_shows_the_log() {
-    let options = RedisOptions {
-        extra: vec!["--no-such-option".to_owned(), "1".to_owned()],
-        ..RedisOptions::default()
-    };
-    let begun = Instant::now();
-    let message = RedisServer::start(options).unwrap_err().to_string();
-    assert!(message.contains("no-such-option"), "{message}");
-    assert!(
-        begun.elapsed() < promised(Duration::from_secs(5)),
-        "it did not notice that the process had ended"
-    );
+    let extra = vec!["--no-such-option".to_owned(), "1".to_owned()];
+    let deadline = Instant::now() + promised(Duration::from_secs(5));
+    let error = RedisServer::start(RedisOptions { extra, ..RedisOptions::default() }).unwrap_err();
+    assert!(error.to_string().contains("no-such-option"), "{error}");
+    assert!(Instant::now() < deadline, "it did not notice that the process had ended");
 }

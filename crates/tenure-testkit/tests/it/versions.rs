@@ -44,12 +44,9 @@ macro_rules! additions {
             });
         }
         tasks.join_all().await;
-        let (balance, version): (i64, i64) =
-            sqlx::query_as("select balance, version from accounts where id = 7")
-                .fetch_one(&pool)
-                .await
-                .unwrap();
-        assert_eq!((balance, version), (60, 60));
+        let read = sqlx::query_as("select balance, version from accounts where id = 7");
+        let account: (i64, i64) = read.fetch_one(&pool).await.unwrap();
+        assert_eq!(account, (60, 60));
 
         // The same value again is a write, too; an old version and a row that is gone are conflicts.
         let write =

@@ -1,40 +1,57 @@
 //! What is particular to ZooKeeper: logins, bounds of its own.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tenure::engine::{Answer, Claim, Engine, Mode, Renewed, zookeeper};
-use tenure::{Background, ErrorKind, Key};
+use tenure::{Background, ErrorKind, Key, Tenure};
 use tenure_testkit::patience::{HANG, promised, until};
 use tenure_testkit::proxy::{Direction, Jute, Proxy, Verdict};
-use tenure_testkit::raw::zookeeper::Lives;
+use tenure_testkit::raw::zookeeper::{Lives, Zk};
 use tenure_testkit::server::{ZookeeperOptions, ZookeeperServer};
 
-use crate::on_zookeeper::*;
+use crate::support::*;
+
+fn server() -> ZookeeperServer {
+    ZookeeperServer::start(ZookeeperOptions::default()).unwrap()
+}
+
+/// A client with its locks below a path, which waits for its replies.
+async fn client(server: &ZookeeperServer, path: &str) -> Tenure {
+    connect(format!("zk://{}{path}?timeout=60s", server.address())).await
+}
+
+/// Creates another program's entry in the queue of a key. The server may remove the empty directory just before that.
+async fn beside(tenure: &Tenure, key: &str, entry: &str, raw: &mut Zk, lives: Lives) -> String {
+    for _ in 0..20 {
+        take_a_turn(tenure.mutex(key)).await;
+        if let Ok(path) = raw.create(&format!("/locks/{key}/{entry}"), b"", lives) {
+            return path;
+        }
+    }
+    panic!("{key}: its directory is removed again and again");
+}
+
+/// The transactions that made the entries of a key, in the order of its queue.
+fn transactions(raw: &mut Zk, key: &str) -> Vec<u64> {
+    let mut names = raw.children(&format!("/locks/{key}")).unwrap();
+    names.sort_by_key(|name| name[name.len() - 10..].to_owned());
+    let nodes = names.iter().map(|name| raw.node(&format!("/locks/{key}/{name}")).unwrap().unwrap());
+    nodes.map(|node| node.made_by.unsigned_abs()).collect()
+}
 
 /// The token is the transaction that made the entry, counted from the time at which the server was first used.
 #[tokio::test(flavor = "multi_thread")]
 async fn r6_the_token_is_that_of_the_place() {
     let server = server();
-    let (one, other) =
-        (connect(&server, "", "/locks?timeout=60s").await, connect(&server, "", "/locks?timeout=60s").await);
+    let (one, other) = (client(&server, "/locks").await, client(&server, "/locks").await);
     let lease = one.mutex("a").acquire().await.unwrap();
-    let waiting = {
-        let lock = other.mutex("a");
-        tokio::spawn(async move { lock.acquire().await.unwrap() })
-    };
+    let waiting = acquiring(other.mutex("a"));
     let mut raw = server.raw().unwrap();
     until("it waits", HANG, async || raw.children("/locks/a").unwrap().len() >= 2).await;
-    let mut entries = raw.children("/locks/a").unwrap();
-    entries.sort_by_key(|name| name[name.len() - 10..].to_owned());
-    let made: Vec<u64> = entries
-        .iter()
-        .map(|name| raw.node(&format!("/locks/a/{name}")).unwrap().unwrap().made_by.unsigned_abs())
-        .collect();
+    let made = transactions(&mut raw, "a");
     let first_used = lease.raw_token() - made[0];
-    let _ = lease.release().await.unwrap();
-    let next = waiting.await.unwrap();
+    let next = pass_on(lease, waiting).await;
     assert_eq!(next.raw_token() - made[1], first_used);
     let years_since_1970 = first_used / 1_000_000 / 86_400 / 365;
     assert!((50..200).contains(&years_since_1970), "{first_used}");
@@ -48,14 +65,13 @@ async fn r6_the_token_is_that_of_the_place() {
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_can_be_for_one_user() {
     let server = server();
-    let one = connect(&server, "one:p%40w@", "/app/locks?acl=creator&timeout=60s").await;
-    let again = connect(&server, "one:p%40w@", "/app/locks?acl=creator&timeout=60s").await;
+    let url = |login, acl| format!("zk://{login}{}/app/locks?{acl}timeout=60s", server.address());
+    let mine = url("one:p%40w@", "acl=creator&");
+    let (one, again) = (connect(&mine).await, connect(&mine).await);
     let lease = one.mutex("a").acquire().await.unwrap();
     assert!(again.mutex("a").try_acquire().await.unwrap().is_none());
     for login in ["one:wrong-S3cret@", "two:wrong-S3cret@", ""] {
-        let refused = tenure::connect(format!("zk://{login}{}/app/locks?timeout=60s", server.address()))
-            .await
-            .unwrap_err();
+        let refused = tenure::connect(url(login, "")).await.unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::Denied, "{refused}");
         assert!(!format!("{refused} {refused:?}").contains("S3cret"));
     }
@@ -67,11 +83,10 @@ async fn nodes_can_be_for_one_user() {
 async fn r5_the_usual_term_fits_the_server() {
     let tick = Duration::from_millis(500);
     let server = ZookeeperServer::start(ZookeeperOptions { tick, tls: false, extra: Vec::new() }).unwrap();
-    let tenure = connect(&server, "", "/locks?timeout=60s").await;
+    let tenure = client(&server, "/locks").await;
     assert_eq!(tenure.default_term(), tick * 18);
-    let _ = tenure.mutex("a").acquire().await.unwrap().release().await.unwrap();
-    let usual = tenure::DEFAULT_TERM;
-    let named = tenure.mutex("a").ttl(usual).acquire().await.unwrap_err();
+    take_a_turn(tenure.mutex("a")).await;
+    let named = tenure.mutex("a").ttl(tenure::DEFAULT_TERM).acquire().await.unwrap_err();
     let in_url =
         tenure::connect(format!("zk://{}/locks?ttl=30s&timeout=60s", server.address())).await.unwrap_err();
     for error in [named, in_url] {
@@ -87,26 +102,19 @@ async fn each_wrong_start_says_what_to_do() {
     let extra = ["enforce.auth.enabled=true", "enforce.auth.schemes=digest", provider];
     let extra = extra.map(str::to_owned).to_vec();
     let users = ZookeeperServer::start(ZookeeperOptions { extra, ..Default::default() }).unwrap();
-    connect(&users, "one:secret@", "/closed?acl=creator&timeout=60s").await;
+    let closed = format!("{}/closed?timeout=60s", users.address());
+    connect(format!("zk://one:secret@{closed}&acl=creator")).await;
     let (plain_port, tls_port) = (secure.address(), secure.tls_address().unwrap());
     for (url, kind, advice) in [
         (format!("zk://{tls_port}?timeout=60s"), ErrorKind::Denied, "put an s behind the scheme"),
         (format!("zks://{plain_port}"), ErrorKind::Unavailable, "write zk://"),
         (format!("zks://{tls_port}?timeout=60s"), ErrorKind::Denied, "ca=PATH"),
         (format!("zk://{}?timeout=60s", users.address()), ErrorKind::Denied, "write user:password@"),
-        (
-            format!("zk://two:secret@{}/closed?timeout=60s", users.address()),
-            ErrorKind::Denied,
-            "the rights cdrwa",
-        ),
+        (format!("zk://two:secret@{closed}"), ErrorKind::Denied, "the rights cdrwa"),
     ] {
         let error = tenure::connect(&url).await.expect_err(&url);
-        let message = error.to_string();
-        assert!(error.kind() == kind && message.contains(advice), "{url}: {message}");
-        assert!(
-            !error.may_have_taken_effect() && message.matches("TLS failed").count() < 2,
-            "{url}: {message}"
-        );
+        assert_refused(&error, kind, advice);
+        assert!(error.to_string().matches("TLS failed").count() < 2, "{url}: {error}");
     }
 }
 
@@ -114,7 +122,7 @@ async fn each_wrong_start_says_what_to_do() {
 #[tokio::test(flavor = "multi_thread")]
 async fn r10_what_would_not_see_us_is_refused() {
     let server = server();
-    let tenure = connect(&server, "", "/locks?timeout=60s").await;
+    let tenure = client(&server, "/locks").await;
     let mut raw = server.raw().unwrap();
     for (entry, kind) in [
         ("x-__WRIT__0000000001", ErrorKind::NotALock),
@@ -122,21 +130,17 @@ async fn r10_what_would_not_see_us_is_refused() {
         ("lock-2000000001", ErrorKind::Full),
     ] {
         let path = beside(&tenure, "a", entry, &mut raw, Lives::WithSession).await;
-        for result in
-            [tenure.mutex("a").try_acquire().await.map(drop), tenure.mutex("a").acquire().await.map(drop)]
-        {
-            let error = result.unwrap_err();
-            assert_eq!(error.kind(), kind, "{entry}: {error}");
-            assert!(!error.may_have_taken_effect(), "{entry}: {error}");
+        for result in tries(tenure.mutex("a")).await {
+            assert_refused(&result.expect_err(entry), kind, "");
         }
         assert_eq!(raw.children("/locks/a").unwrap(), [entry], "something of ours was left");
         assert!(raw.delete(&path).unwrap());
     }
-    let latch = connect(&server, "", "/locks?layout=latch&timeout=60s").await;
+    let latch = connect(format!("zk://{}/locks?layout=latch&timeout=60s", server.address())).await;
     let path = beside(&latch, "a", "x-latch-", &mut raw, Lives::WithSessionNumbered).await;
     assert!(latch.mutex("a").try_acquire().await.unwrap().is_none());
     assert!(raw.delete(&path).unwrap());
-    let _ = latch.mutex("a").acquire().await.unwrap().release().await.unwrap();
+    take_a_turn(latch.mutex("a")).await;
 }
 
 // The entries in the queue of a key: numbers, names of other programs, sessions that end.
@@ -147,21 +151,17 @@ async fn r10_what_would_not_see_us_is_refused() {
 async fn r6_no_two_entries_share_a_number() {
     let server = server();
     let background = Background::threads().unwrap();
-    let engine: Arc<dyn Engine> =
-        zookeeper::open(&format!("zk://{}/locks?timeout=60s", server.address()), &background).await.unwrap();
-    for (round, modes) in [
-        [Mode::Shared, Mode::Shared],
-        [Mode::Shared, Mode::Exclusive],
-        [Mode::Exclusive, Mode::Exclusive],
-        [Mode::Permits { take: 1, of: 1000 }, Mode::Permits { take: 2, of: 1000 }],
-    ]
-    .into_iter()
-    .enumerate()
-    {
-        let key = Key::new(format!("a{round}")).unwrap();
+    let url = format!("zk://{}/locks?timeout=60s", server.address());
+    let engine = zookeeper::open(&url, &background).await.unwrap();
+    for (key, modes) in [
+        ("a0", [Mode::Shared, Mode::Shared]),
+        ("a1", [Mode::Shared, Mode::Exclusive]),
+        ("a2", [Mode::Exclusive, Mode::Exclusive]),
+        ("a3", [Mode::Permits { take: 1, of: 1000 }, Mode::Permits { take: 2, of: 1000 }]),
+    ] {
         let claims: Vec<Claim> = (0..100)
             .map(|number| Claim {
-                key: key.clone(),
+                key: Key::new(key).unwrap(),
                 owner: background.owner(),
                 mode: modes[number % 2],
                 term: Duration::from_secs(if number % 10 == 0 { 20 } else { 10 }),
@@ -176,12 +176,7 @@ async fn r6_no_two_entries_share_a_number() {
         });
         let granted: Vec<u64> = granted.collect();
         assert_eq!(granted.iter().collect::<BTreeSet<_>>().len(), granted.len(), "{granted:?}");
-        let mut raw = server.raw().unwrap();
-        let mut names = raw.children(&format!("/locks/a{round}")).unwrap();
-        names.sort_by_key(|name| name[name.len() - 10..].to_owned());
-        let made =
-            names.iter().map(|name| raw.node(&format!("/locks/a{round}/{name}")).unwrap().unwrap().made_by);
-        let made: Vec<i64> = made.collect();
+        let made = transactions(&mut server.raw().unwrap(), key);
         assert_eq!(made.len(), claims.len());
         assert!(made.is_sorted_by(|one, next| one < next), "{made:?}");
         for claim in &claims {
@@ -204,16 +199,13 @@ async fn r10_entries_of_other_programs_are_waited_for() {
         ("lock", "plain", "lock-"),
         ("latch", "latch", "_c_01234567-89ab-cdef-0011-223344556677-latch-"),
     ] {
-        let tenure = connect(&server, "", &format!("/locks?layout={layout}&timeout=60s")).await;
+        let tenure = connect(format!("zk://{}/locks?layout={layout}&timeout=60s", server.address())).await;
         let theirs = beside(&tenure, key, entry, &mut raw, Lives::WithSessionNumbered).await;
         assert!(tenure.mutex(key).try_acquire().await.unwrap().is_none(), "{entry}");
         let reader = tenure.rw_lock(key).read().try_acquire().await.unwrap();
         assert_eq!(reader.is_some(), entry.ends_with("__rlock__"), "{entry}");
-        if let Some(reader) = reader {
-            let _ = reader.release().await.unwrap();
-        }
-        let lock = tenure.mutex(key);
-        let waiting = tokio::spawn(async move { lock.acquire().await.unwrap() });
+        release_all(reader).await;
+        let waiting = acquiring(tenure.mutex(key));
         let directory = format!("/locks/{key}");
         until("the waiter is queued", HANG, async || raw.children(&directory).unwrap().len() >= 2).await;
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -240,7 +232,7 @@ async fn r3_an_entry_of_a_session_that_has_ended_is_not_taken_for_ours() {
     let tenure = tenure::connect(format!("zk://{}/locks", proxy.address())).await.unwrap();
     let term = Duration::from_secs(3);
     let lock = tenure.mutex("a").ttl(term);
-    let _ = lock.acquire().await.unwrap().release().await.unwrap();
+    take_a_turn(lock.clone()).await;
     proxy.rule(|message| if message.answers("-x-lock-") { Verdict::Mute } else { Verdict::Pass });
     let acquiring = tokio::spawn(async move {
         loop {
@@ -338,17 +330,13 @@ async fn r3_a_lost_answer_to_an_extension_costs_no_lease() {
 #[tokio::test(flavor = "multi_thread")]
 async fn r6_tokens_outlive_the_directory() {
     let server = server();
-    let (one, other) = (
-        connect(&server, "", "/one/locks?timeout=60s").await,
-        connect(&server, "", "/other?timeout=60s").await,
-    );
+    let (one, other) = (client(&server, "/one/locks").await, client(&server, "/other").await);
     let mut raw = server.raw().unwrap();
     let mut last = None;
     for _ in 0..2 {
         let lease = one.mutex("a/b").acquire().await.unwrap();
-        assert!(Some(lease.token()) > last);
-        last = Some(lease.token());
-        let _ = other.mutex("a/b").acquire().await.unwrap().release().await.unwrap();
+        grows(&mut last, &lease);
+        take_a_turn(other.mutex("a/b")).await;
         let entries = raw.children("/one/locks/a/b").unwrap();
         assert!(entries.len() == 1 && entries[0].ends_with("-0000000000"), "{entries:?}");
         let _ = lease.release().await.unwrap();

@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
-use tenure::{Lease, LossCause, Moment};
+use tenure::{Lease, LossCause};
 use tenure_testkit::server::{RedisOptions, RedisServer, can_run};
 
+use crate::support::{command, connect, grows, lost_in_time, take_a_turn, within};
+
+const SOON: Duration = Duration::from_secs(5);
 const TERM: Duration = Duration::from_secs(3);
 
 /// A server with a clock of its own. None where it cannot be had, unless everything is required.
@@ -14,17 +17,11 @@ fn server() -> Option<RedisServer> {
 }
 
 fn seconds(server: &RedisServer) -> i64 {
-    let time = server.raw(0).unwrap().demand(&["TIME"]).unwrap().texts();
-    time[0].parse().unwrap()
-}
-
-async fn in_time<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(5), work).await.expect("in time")
+    command(server, &["TIME"]).texts()[0].parse().unwrap()
 }
 
 async fn assert_lost(lease: &Lease) {
-    assert_eq!(in_time(lease.lost()).await, LossCause::Taken);
-    assert!(Moment::now() < lease.valid_until(), "told after validity ended");
+    assert_eq!(lost_in_time(lease, SOON).await, LossCause::Taken);
     assert!(!lease.is_held());
 }
 
@@ -42,7 +39,7 @@ async fn r1_r6_a_clock_that_steps_forward_under_a_holder() {
     server.step_clock(3600).unwrap();
     assert!((3599..3700).contains(&(seconds(&server) - before)), "the clock did not step");
     // Another client finds it free, though the first one's lease is valid still.
-    let second = in_time(two.mutex("clock").ttl(TERM).acquire()).await.unwrap();
+    let second = within(SOON, "the lock", two.mutex("clock").ttl(TERM).acquire()).await.unwrap();
     assert!(second.token() > first.token(), "{} after {}", second.token(), first.token());
     assert_lost(&first).await;
     assert_lost(&alone).await;
@@ -50,17 +47,15 @@ async fn r1_r6_a_clock_that_steps_forward_under_a_holder() {
     tokio::time::sleep(TERM + Duration::from_millis(500)).await;
     assert!(second.is_held());
     assert!(one.mutex("clock").ttl(TERM).try_acquire().await.unwrap().is_none());
-    let last = second.token();
+    let mut last = Some(second.token());
     let _ = second.release().await.unwrap();
 
     // And back again: the counter is there, so numbers grow, also for a client that connects now.
     server.step_clock(-3600).unwrap();
     let three = tenure::connect(&url).await.unwrap();
-    let mut last = last;
     for tenure in [&one, &three, &two] {
-        let lease = in_time(tenure.mutex("clock").ttl(TERM).acquire()).await.unwrap();
-        assert!(lease.token() > last, "{} after {last}", lease.token());
-        last = lease.token();
+        let lease = within(SOON, "the lock", tenure.mutex("clock").ttl(TERM).acquire()).await.unwrap();
+        grows(&mut last, &lease);
         let _ = lease.release().await.unwrap();
     }
 }
@@ -74,19 +69,13 @@ async fn r7_a_clock_that_steps_forward_under_those_who_wait() {
     let lease = holder.mutex("clock").ttl(TERM).acquire().await.unwrap();
     let mut waiting = Vec::new();
     for _ in 0..4 {
-        let tenure = tenure::connect(&url).await.unwrap();
-        waiting.push(tokio::spawn(async move {
-            let lease = tenure.mutex("clock").ttl(TERM).acquire().await.unwrap();
-            let token = lease.token();
-            let _ = lease.release().await.unwrap();
-            token
-        }));
+        waiting.push(tokio::spawn(take_a_turn(connect(&url).await.mutex("clock").ttl(TERM))));
     }
     tokio::time::sleep(Duration::from_millis(100)).await;
     server.step_clock(3600).unwrap();
     let mut tokens = vec![lease.token()];
     for task in waiting {
-        tokens.push(in_time(task).await.unwrap());
+        tokens.push(within(SOON, "the lock", task).await.unwrap());
     }
     assert_lost(&lease).await;
     let first = tokens[0];

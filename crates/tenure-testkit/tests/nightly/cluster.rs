@@ -4,37 +4,44 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tenure::engine::redis::cluster::Cluster;
-use tenure::{Background, ErrorKind, Lease, Moment, Released, Retry, Tenure};
+use tenure::{Background, ErrorKind, Lease, Released, Retry, Tenure};
 use tenure_testkit::harness::{Harness as _, RedisHarness};
 use tenure_testkit::patience::until;
 use tenure_testkit::proxy::{Opaque, Proxy, through};
 use tenure_testkit::raw::Value;
 use tenure_testkit::server::{Member, NODE_TIMEOUT, RedisCluster, RedisOptions, RedisServer};
 
-const LONG: Duration = Duration::from_secs(30);
+use crate::support::*;
+
 /// A primary that dies is replaced within this time, also on a busy machine.
 const FAIL_OVER: Duration = Duration::from_secs(10);
+/// Less than a term, so that a key that comes in time has not merely expired.
+pub(crate) const SOON: Duration = Duration::from_secs(20);
+
+pub(crate) async fn in_time<T>(work: impl Future<Output = T>) -> T {
+    within(SOON, "the answer", work).await
+}
+
+pub(crate) async fn acquire(tenure: &Tenure, key: &str, term: Duration) -> Lease {
+    in_time(tenure.mutex(key).ttl(term).acquire()).await.unwrap_or_else(|error| panic!("{key}: {error}"))
+}
 
 pub(crate) fn cluster() -> RedisCluster {
     RedisCluster::start(3).unwrap_or_else(|error| panic!("{error}"))
 }
 
-async fn connect(cluster: &RedisCluster) -> Tenure {
-    tenure::connect(cluster.url()).await.unwrap_or_else(|error| panic!("{error}"))
+async fn two_clients(cluster: &RedisCluster) -> (Tenure, Tenure) {
+    (connect(cluster.url()).await, connect(cluster.url()).await)
 }
 
-async fn in_time<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(20), work).await.expect("in time")
-}
-
-async fn acquire(tenure: &Tenure, key: &str, term: Duration) -> Lease {
-    in_time(tenure.mutex(key).ttl(term).acquire()).await.unwrap_or_else(|error| panic!("{key}: {error}"))
+/// Sends a command to the primary of a key.
+fn at_primary(cluster: &RedisCluster, key: &str, words: &[&str]) -> Value {
+    command(&cluster.nodes()[cluster.pair(key).0], words)
 }
 
 /// A task that waits for a key, once it is seen in the queue with so many before it.
 async fn waiting(tenure: &Tenure, key: &str, before: usize) -> tokio::task::JoinHandle<Lease> {
-    let (clone, name) = (tenure.clone(), key.to_owned());
-    let task = tokio::spawn(async move { acquire(&clone, &name, LONG).await });
+    let task = acquiring(tenure.mutex(key).ttl(LONG));
     let waits = async || tenure.look(key).await.unwrap().waiters.len() > before;
     until(&format!("{key}: it waits"), Duration::from_secs(5), waits).await;
     task
@@ -44,7 +51,7 @@ async fn waiting(tenure: &Tenure, key: &str, before: usize) -> tokio::task::Join
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn over_tls() {
     let cluster = RedisCluster::secured(3).unwrap_or_else(|error| panic!("{error}"));
-    let (one, other) = (connect(&cluster).await, connect(&cluster).await);
+    let (one, other) = two_clients(&cluster).await;
     for key in ["a", "b", "c"] {
         let lease = acquire(&one, key, LONG).await;
         let next = waiting(&other, key, 0).await;
@@ -84,14 +91,13 @@ async fn by_the_callers_dialer() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_of_every_kind_are_held_at_their_nodes() {
     let cluster = cluster();
-    let (one, other) = (connect(&cluster).await, connect(&cluster).await);
+    let (one, other) = two_clients(&cluster).await;
     let keys = ["a", "b", "c", "{x}", "a{b}c", "a}b{c", "{}", "}{", "{a", "ä€/😀", "orders/{42}/{43}"];
     let mut held = Vec::new();
     for key in keys {
         let lease = acquire(&one, key, LONG).await;
         let next = waiting(&other, key, 0).await;
-        let mut raw = cluster.nodes()[cluster.pair(key).0].raw(0).unwrap();
-        assert_eq!(raw.demand(&["SET", key, "mine", "NX", "PX", "9000"]).unwrap(), Value::Nil, "{key}");
+        assert_eq!(at_primary(&cluster, key, &["SET", key, "mine", "NX", "PX", "9000"]), Value::Nil, "{key}");
         let token = lease.token();
         assert_eq!(in_time(lease.release()).await.unwrap(), Released::Released, "{key}");
         let next = in_time(next).await.unwrap();
@@ -113,16 +119,11 @@ async fn keys_of_every_kind_are_held_at_their_nodes() {
         let _ = in_time(permits.release()).await.unwrap();
         let reader = in_time(one.rw_lock(key).read().acquire()).await.unwrap();
         let writer = waiting(&other, key, 0).await;
-        let token = reader.token();
-        let _ = in_time(reader.release()).await.unwrap();
-        let writer = in_time(writer).await.unwrap();
-        assert!(writer.token() > token);
-        let _ = in_time(writer.release()).await.unwrap();
+        release_all([pass_on(reader, in_time(writer)).await]).await;
     }
     // A program that locks by SET NX, at each node.
     for key in ["a", "b", "c"] {
-        let mut raw = cluster.nodes()[cluster.pair(key).0].raw(0).unwrap();
-        raw.demand(&["SET", key, "mine", "NX", "PX", "300"]).unwrap();
+        at_primary(&cluster, key, &["SET", key, "mine", "NX", "PX", "300"]);
         assert!(one.mutex(key).try_acquire().await.unwrap().is_none());
         let _ = acquire(&one, key, LONG).await.release().await.unwrap();
     }
@@ -131,15 +132,13 @@ async fn keys_of_every_kind_are_held_at_their_nodes() {
     for key in ["a", "b", "c"] {
         let lease = acquire(&one, key, LONG).await;
         let next = waiting(&sure, key, 0).await;
-        let _ = in_time(lease.release()).await.unwrap();
-        let _ = in_time(next).await.unwrap().release().await.unwrap();
+        release_all([pass_on(lease, in_time(next)).await]).await;
     }
     let (primary, replica) = cluster.pair("a");
     cluster.nodes()[replica].pause().unwrap();
     let error = sure.mutex("a").try_acquire().await.expect_err("no replica has it");
     assert!(error.to_string().contains("undone") && !error.may_have_taken_effect(), "{error}");
-    let mut raw = cluster.nodes()[primary].raw(0).unwrap();
-    assert_eq!(raw.demand(&["GET", "a"]).unwrap(), Value::Nil);
+    assert_eq!(command(&cluster.nodes()[primary], &["GET", "a"]), Value::Nil);
     cluster.nodes()[replica].resume().unwrap();
     let _ = acquire(&sure, "a", LONG).await.release().await.unwrap();
     // The URL of a single server is refused at a node of a cluster.
@@ -179,9 +178,7 @@ async fn the_rights_on_the_page_are_enough() {
     for missing in ["+spublish", "+ssubscribe", "+hincrby", "&tenure:*"] {
         let (_server, url) = start(&rights.replace(missing, ""));
         let error = tenure::connect(&url).await.expect_err(missing);
-        assert_eq!(error.kind(), ErrorKind::Denied, "{missing}: {error}");
-        let named = missing.trim_start_matches(['+', '&']);
-        assert!(error.to_string().contains(named), "{missing}: {error}");
+        assert_error(&error, ErrorKind::Denied, missing.trim_start_matches(['+', '&']));
         assert!(!error.to_string().contains("secret"), "{error}");
     }
 }
@@ -201,15 +198,14 @@ async fn what_another_node_says_is_no_grant() {
     assert!(receivers.filter_map(|receivers| receivers.int()).sum::<i64>() > 0);
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert!(!next.is_finished(), "it was believed");
-    let _ = in_time(lease.release()).await.unwrap();
-    let _ = in_time(next).await.unwrap().release().await.unwrap();
+    release_all([pass_on(lease, in_time(next)).await]).await;
 }
 
 /// A slot moves under a holder and waiters, and stays half-way for a while before.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slot_moves_under_a_holder_and_those_who_wait() {
     let cluster = cluster();
-    let (holder, first, second) = (connect(&cluster).await, connect(&cluster).await, connect(&cluster).await);
+    let ((holder, first), second) = (two_clients(&cluster).await, connect(cluster.url()).await);
     let term = Duration::from_secs(6);
     let lease = acquire(&holder, "{k}", term).await;
     let first = waiting(&first, "{k}", 0).await;
@@ -218,8 +214,7 @@ async fn a_slot_moves_under_a_holder_and_those_who_wait() {
     let to = (from + 1) % 3;
     let errors = || -> u64 {
         let count_at = |node: usize| {
-            let info =
-                cluster.nodes()[node].raw(0).unwrap().demand(&["INFO", "stats"]).unwrap().text().unwrap();
+            let info = command(&cluster.nodes()[node], &["INFO", "stats"]).text().unwrap();
             let count = info.lines().find_map(|line| line.strip_prefix("total_error_replies:")).unwrap();
             count.trim().parse::<u64>().unwrap()
         };
@@ -229,25 +224,20 @@ async fn a_slot_moves_under_a_holder_and_those_who_wait() {
     cluster.open_slot(&slot, from, to).unwrap();
     let (before, begun) = (errors(), Instant::now());
     let error = in_time(holder.mutex("{k}/new").ttl(LONG).acquire()).await.expect_err("the slot is half-way");
-    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    assert!(error.to_string().contains("half-way") && !error.may_have_taken_effect(), "{error}");
-    assert!(
-        (Duration::from_secs(1)..Duration::from_secs(3)).contains(&begun.elapsed()),
-        "{:?}",
-        begun.elapsed()
-    );
+    assert_refused(&error, ErrorKind::Unavailable, "half-way");
+    let took = begun.elapsed();
+    assert!(took >= Duration::from_secs(1) && took < Duration::from_secs(3), "{took:?}");
     let refused = errors() - before;
     assert!(refused < 100, "{refused} requests were refused in {:?}", begun.elapsed());
 
     cluster.move_slot(&slot, from, to).unwrap();
     tokio::time::sleep(term).await;
     assert!(lease.is_held() && !first.is_finished() && !second.is_finished());
-    let mut last = lease.token();
+    let mut last = Some(lease.token());
     assert_eq!(in_time(lease.release()).await.unwrap(), Released::Released);
     for next in [first, second] {
         let next = in_time(next).await.unwrap();
-        assert!(next.token() > last);
-        last = next.token();
+        grows(&mut last, &next);
         assert_eq!(in_time(next.release()).await.unwrap(), Released::Released);
     }
     let _ = acquire(&holder, "{k}/new", LONG).await.release().await.unwrap();
@@ -258,23 +248,18 @@ async fn a_slot_moves_under_a_holder_and_those_who_wait() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_takes_the_place_of_a_primary_that_died() {
     let cluster = cluster();
-    let (holder, other) = (connect(&cluster).await, connect(&cluster).await);
+    let (holder, other) = two_clients(&cluster).await;
     let short = Duration::from_secs(1);
     let mut elsewhere = Vec::new();
     let (primary, replica) = cluster.pair("k");
-    for number in 0.. {
-        let key = format!("elsewhere/{number}");
-        if cluster.pair(&key).0 != primary {
-            elsewhere.push(acquire(&holder, &key, short).await);
-        }
-        if elsewhere.len() == 20 {
-            break;
-        }
+    let keys = (0..).map(|number: u32| format!("elsewhere/{number}"));
+    for key in keys.filter(|key| cluster.pair(key).0 != primary).take(20) {
+        elsewhere.push(acquire(&holder, &key, short).await);
     }
     let _ = acquire(&holder, "k", LONG).await.release().await.unwrap();
     cluster.nodes()[replica].pause().unwrap();
     // Otherwise the replica would receive the buffered writes when it resumes.
-    cluster.nodes()[primary].raw(0).unwrap().demand(&["CLIENT", "KILL", "TYPE", "replica"]).unwrap();
+    command(&cluster.nodes()[primary], &["CLIENT", "KILL", "TYPE", "replica"]);
     for _ in 0..3 {
         let _ = acquire(&holder, "k", LONG).await.release().await.unwrap();
     }
@@ -286,13 +271,11 @@ async fn a_replica_takes_the_place_of_a_primary_that_died() {
     let next = in_time(other.mutex("k").ttl(LONG).acquire_retrying(&patient)).await.unwrap();
     assert!(begun.elapsed() < FAIL_OVER, "{:?}", begun.elapsed());
     assert!(next.token() > lease.token(), "{} after {}", next.token(), lease.token());
-    in_time(lease.lost()).await;
-    assert!(Moment::now() <= lease.valid_until(), "told after its validity");
+    lost_in_time(&lease, SOON).await;
     assert_eq!(in_time(next.release()).await.unwrap(), Released::Released);
 
     // Another primary, whose replica has all that it granted.
-    let key = elsewhere[0].key().to_string();
-    let key = format!("{{{key}}}/held");
+    let key = format!("{{{}}}/held", elsewhere[0].key());
     let (primary, _) = cluster.pair(&key);
     let lease = acquire(&holder, &key, short * 8).await;
     let next = waiting(&other, &key, 0).await;

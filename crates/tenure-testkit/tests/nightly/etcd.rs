@@ -1,48 +1,44 @@
 //! Three members, of which one fails: the leader, the one that a client talks to, or all but one.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::json;
-use tenure::{ErrorKind, Moment, Released, Retry};
+use tenure::{ErrorKind, Released, Retry, Tenure};
+use tenure_testkit::patience::HANG;
 use tenure_testkit::server::{Data, EtcdOptions, EtcdServer, can_run};
 
-use crate::on_etcd::*;
+use crate::support::etcd::{acquire, settle};
+use crate::support::*;
 
 const TERM: Duration = Duration::from_secs(6);
 
 pub(crate) fn cluster() -> Option<Vec<EtcdServer>> {
-    can_run(EtcdServer::missing()).then(|| {
-        EtcdServer::start_cluster(3, &EtcdOptions::default()).unwrap_or_else(|error| panic!("{error}"))
-    })
+    can_run(EtcdServer::missing()).then(|| EtcdServer::start_cluster(3, &EtcdOptions::default()).unwrap())
+}
+
+async fn client(members: &[EtcdServer]) -> Tenure {
+    connect(format!("etcd://{}", hosts(members))).await
 }
 
 /// Which member leads.
 pub(crate) fn leader(members: &[EtcdServer]) -> usize {
-    let begun = Instant::now();
-    loop {
-        let leads = |member: &EtcdServer| {
-            let status = member.try_ask("/v3/maintenance/status", &json!({}));
-            status.is_ok_and(|status| status["leader"] == status["header"]["member_id"])
-        };
-        if let Some(leader) = members.iter().position(leads) {
-            return leader;
-        }
-        assert!(begun.elapsed() < Duration::from_secs(20), "there is no leader");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    let leads = |member: &EtcdServer| {
+        let status = member.try_ask("/v3/maintenance/status", &json!({}));
+        status.is_ok_and(|status| status["leader"] == status["header"]["member_id"])
+    };
+    wait_for("a leader", Duration::from_secs(20), || members.iter().position(leads))
 }
 
 /// The leader is killed repeatedly: leases and queue entries are kept, and the waiter gets its turn.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_killed_costs_nobody_a_lease() {
     let Some(members) = cluster() else { return };
-    let (holder, waiter) = (connect("", &members).await, connect("", &members).await);
+    let (holder, waiter) = (client(&members).await, client(&members).await);
     let mut last = None;
     for _ in 0..2 {
         let lease = acquire(&holder, "k", TERM).await;
-        assert!(Some(lease.token()) > last);
-        last = Some(lease.token());
-        let next = waiting(&waiter, "k", TERM);
+        grows(&mut last, &lease);
+        let next = acquiring(waiter.mutex("k").ttl(TERM));
         settle().await;
         let leads = leader(&members);
         members[leads].kill();
@@ -50,8 +46,7 @@ async fn a_leader_that_is_killed_costs_nobody_a_lease() {
         assert!(lease.is_held() && !next.is_finished());
         assert_eq!(in_time(lease.release()).await.unwrap(), Released::Released);
         let next = in_time(next).await.unwrap();
-        assert!(Some(next.token()) > last);
-        last = Some(next.token());
+        grows(&mut last, &next);
         let _ = in_time(next.release()).await.unwrap();
         members[leads].restart(Data::Kept).unwrap();
     }
@@ -61,7 +56,7 @@ async fn a_leader_that_is_killed_costs_nobody_a_lease() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolling_restart_costs_nobody_a_lease() {
     let Some(members) = cluster() else { return };
-    let tenure = connect("", &members).await;
+    let tenure = client(&members).await;
     let lease = acquire(&tenure, "k", TERM).await;
     for member in &members {
         member.stop();
@@ -80,7 +75,7 @@ async fn a_rolling_restart_costs_nobody_a_lease() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_stands_still_is_left() {
     let Some(members) = cluster() else { return };
-    let tenure = connect("", &members).await;
+    let tenure = client(&members).await;
     let lease = acquire(&tenure, "k", TERM).await;
     // The client uses the first member in its URL.
     members[0].pause().unwrap();
@@ -95,12 +90,11 @@ async fn a_member_that_stands_still_is_left() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_majority_the_loss_is_told_in_time() {
     let Some(members) = cluster() else { return };
-    let tenure = connect("", &members[..1]).await;
+    let tenure = client(&members[..1]).await;
     let lease = acquire(&tenure, "k", Duration::from_secs(3)).await;
     members[1].pause().unwrap();
     members[2].pause().unwrap();
-    in_time(lease.lost()).await;
-    assert!(Moment::now() <= lease.valid_until(), "told after its validity");
+    lost_in_time(&lease, HANG).await;
     let error = in_time(tenure.mutex("other").acquire()).await.expect_err("there is no majority");
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     members[1].resume().unwrap();

@@ -2,13 +2,14 @@
 //! update. And every guard follows the same rule.
 
 use std::io::{BufRead, BufReader, Write};
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::process::{ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use redis::aio::MultiplexedConnection;
 use rustix::process::{Pid, Signal, kill_process};
 use sqlx::Connection as _;
 use tenure::Key;
@@ -17,13 +18,16 @@ use tenure::fence::http::FenceLayer;
 use tenure::fence::sql::Fence;
 use tenure::fence::{FenceError, Guard, Mark, MemoryGuard, Stamp};
 use tenure_testkit::examples;
+use tenure_testkit::raw::Value;
 use tenure_testkit::server::{
     MariadbOptions, MariadbServer, PostgresOptions, PostgresServer, RedisOptions, RedisServer,
 };
 
+use crate::support::{Killed, command};
+
 /// Another process that holds the lock and writes on command.
 struct Writer {
-    child: Child,
+    child: Killed,
     input: ChildStdin,
     output: BufReader<ChildStdout>,
 }
@@ -35,7 +39,7 @@ impl Writer {
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("the example is built");
         let (input, output) = (child.stdin.take().unwrap(), BufReader::new(child.stdout.take().unwrap()));
-        let mut writer = Writer { child, input, output };
+        let mut writer = Writer { child: Killed(child), input, output };
         assert_eq!(writer.receive(), "holding");
         writer
     }
@@ -52,14 +56,7 @@ impl Writer {
     }
 
     fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
-    }
-}
-
-impl Drop for Writer {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        kill_process(Pid::from_child(&self.child.0), signal).unwrap();
     }
 }
 
@@ -77,10 +74,32 @@ fn overtaken(kind: &str, url: &str, how: &str) -> String {
 }
 
 fn check(kind: &str, url: &str, value: impl Fn() -> i64) {
-    assert_eq!(overtaken(kind, url, "bare"), "written");
+    check_at(kind, [url, url], value);
+}
+
+/// `urls`: of the resource without a guard, and with one.
+fn check_at(kind: &str, urls: [&str; 2], value: impl Fn() -> i64) {
+    assert_eq!(overtaken(kind, urls[0], "bare"), "written");
     assert_eq!(value(), 1, "{kind}: without a guard the late write counts");
-    assert_eq!(overtaken(kind, url, "guarded"), "stale");
+    assert_eq!(overtaken(kind, urls[1], "guarded"), "stale");
     assert_eq!(value(), 2, "{kind}: the late write was refused");
+}
+
+/// A database for marks, in a folder.
+async fn marks_in(folder: &tempfile::TempDir) -> sqlx::SqlitePool {
+    let options = sqlx::sqlite::SqliteConnectOptions::new().filename(folder.path().join("marks"));
+    let pool = sqlx::SqlitePool::connect_with(options.create_if_missing(true)).await.unwrap();
+    Fence::sqlite().create(&mut *pool.acquire().await.unwrap()).await.unwrap();
+    pool
+}
+
+async fn connect(server: &RedisServer) -> MultiplexedConnection {
+    let client = redis::Client::open(format!("redis://{}", server.address())).unwrap();
+    client.get_multiplexed_async_connection().await.unwrap()
+}
+
+fn stamp(token: u64) -> Stamp {
+    Stamp::new("redis", Key::new("k").unwrap(), Mode::Exclusive, token.to_string().parse().unwrap()).unwrap()
 }
 
 const TABLE: &str = "create table registers (value bigint)";
@@ -102,28 +121,22 @@ fn a_late_write_is_refused_in_sqlite() {
     check("sqlite", &url, || ask("select value from registers").unwrap());
 }
 
-#[test]
-fn a_late_write_is_refused_in_postgres() {
+#[tokio::test]
+async fn a_late_write_is_refused_in_postgres() {
     let server = PostgresServer::start(PostgresOptions::default()).unwrap();
     server.sql(TABLE);
     server.sql("insert into registers values (0)");
-    tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let mut connection = sqlx::PgConnection::connect(&server.url()).await.unwrap();
-        Fence::postgres().create(&mut connection).await.unwrap();
-    });
+    Fence::postgres().create(&mut sqlx::PgConnection::connect(&server.url()).await.unwrap()).await.unwrap();
     let value = || server.value("select value from registers").unwrap().parse().unwrap();
     check("postgres", &server.url(), value);
 }
 
-#[test]
-fn a_late_write_is_refused_in_mariadb() {
+#[tokio::test]
+async fn a_late_write_is_refused_in_mariadb() {
     let server = MariadbServer::start(MariadbOptions::default()).unwrap();
     server.sql(TABLE);
     server.sql("insert into registers values (0)");
-    tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let mut connection = sqlx::MySqlConnection::connect(&server.url()).await.unwrap();
-        Fence::mysql().create(&mut connection).await.unwrap();
-    });
+    Fence::mysql().create(&mut sqlx::MySqlConnection::connect(&server.url()).await.unwrap()).await.unwrap();
     let value = || server.value("select value from registers").unwrap().parse().unwrap();
     check("mysql", &server.url(), value);
 }
@@ -131,15 +144,13 @@ fn a_late_write_is_refused_in_mariadb() {
 #[test]
 fn a_late_write_is_refused_in_redis() {
     let server = RedisServer::start(RedisOptions::default()).unwrap();
-    let value =
-        || server.raw(0).unwrap().demand(&["GET", "register"]).unwrap().text().unwrap().parse().unwrap();
+    let value = || command(&server, &["GET", "register"]).text().unwrap().parse().unwrap();
     check("redis", &format!("redis://{}", server.address()), value);
 }
 
 /// Behind HTTP with a mark in SQLite; the bare run has no layer before the service.
-#[test]
-fn a_late_write_is_refused_behind_http() {
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_write_is_refused_behind_http() {
     let folder = tempfile::tempdir().unwrap();
     let value = Arc::new(AtomicI64::new(0));
     let store = value.clone();
@@ -149,29 +160,19 @@ fn a_late_write_is_refused_behind_http() {
             store.store(new, Ordering::SeqCst);
         }),
     );
-    let (bare, guarded) = runtime.block_on(async {
-        let options = sqlx::sqlite::SqliteConnectOptions::new();
-        let options = options.filename(folder.path().join("marks")).create_if_missing(true);
-        let pool = sqlx::SqlitePool::connect_with(options).await.unwrap();
-        Fence::sqlite().create(&mut *pool.acquire().await.unwrap()).await.unwrap();
-        let resource = |_: &http::Method, uri: &http::Uri| uri.path().split('/').nth(1).map(str::to_owned);
-        let layer = FenceLayer::new(Fence::sqlite().over(pool), resource);
-        let mut addresses = Vec::new();
-        for app in [app.clone(), app.layer(layer)] {
-            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-            addresses.push(listener.local_addr().unwrap().to_string());
-            tokio::spawn(async move { axum::serve(listener, app).await });
-        }
-        (addresses.remove(0), addresses.remove(0))
-    });
-    assert_eq!(overtaken("http", &bare, "bare"), "written");
-    assert_eq!(value.load(Ordering::SeqCst), 1, "without a guard the late write counts");
-    assert_eq!(overtaken("http", &guarded, "guarded"), "stale");
-    assert_eq!(value.load(Ordering::SeqCst), 2, "the late write was refused");
+    let resource = |_: &http::Method, uri: &http::Uri| uri.path().split('/').nth(1).map(str::to_owned);
+    let layer = FenceLayer::new(Fence::sqlite().over(marks_in(&folder).await), resource);
+    let mut addresses = Vec::new();
+    for app in [app.clone(), app.layer(layer)] {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        addresses.push(listener.local_addr().unwrap().to_string());
+        tokio::spawn(async move { axum::serve(listener, app).await });
+    }
+    check_at("http", [&addresses[0], &addresses[1]], || value.load(Ordering::SeqCst));
 }
 
 /// A guard over Redis, entered without writing.
-struct OverRedis(redis::aio::MultiplexedConnection);
+struct OverRedis(MultiplexedConnection);
 
 #[async_trait::async_trait]
 impl Guard for OverRedis {
@@ -184,24 +185,19 @@ impl Guard for OverRedis {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_guard_follows_the_rule() {
     let folder = tempfile::tempdir().unwrap();
-    let options = sqlx::sqlite::SqliteConnectOptions::new();
-    let lite = options.filename(folder.path().join("marks")).create_if_missing(true);
-    let lite = sqlx::SqlitePool::connect_with(lite).await.unwrap();
     let postgres = PostgresServer::start(PostgresOptions::default()).unwrap();
     let pg = sqlx::PgPool::connect(&postgres.url()).await.unwrap();
     let mariadb = MariadbServer::start(MariadbOptions::default()).unwrap();
     let my = sqlx::MySqlPool::connect(&mariadb.url()).await.unwrap();
     let redis = RedisServer::start(RedisOptions::default()).unwrap();
-    let client = redis::Client::open(format!("redis://{}", redis.address())).unwrap();
-    Fence::sqlite().create(&mut *lite.acquire().await.unwrap()).await.unwrap();
     Fence::postgres().create(&mut *pg.acquire().await.unwrap()).await.unwrap();
     Fence::mysql().create(&mut *my.acquire().await.unwrap()).await.unwrap();
     let guards: Vec<(&str, Box<dyn Guard>)> = vec![
         ("memory", Box::new(MemoryGuard::default())),
-        ("sqlite", Box::new(Fence::sqlite().over(lite))),
+        ("sqlite", Box::new(Fence::sqlite().over(marks_in(&folder).await))),
         ("postgres", Box::new(Fence::postgres().over(pg))),
         ("mysql", Box::new(Fence::mysql().over(my))),
-        ("redis", Box::new(OverRedis(client.get_multiplexed_async_connection().await.unwrap()))),
+        ("redis", Box::new(OverRedis(connect(&redis).await))),
     ];
     for (kind, guard) in &guards {
         for seed in 0..12 {
@@ -259,14 +255,8 @@ async fn many_enter_redis_at_once() {
         let (fence, client) = (fence.clone(), client.clone());
         all.spawn(async move {
             let mut connection = client.get_multiplexed_async_connection().await.unwrap();
-            let stamp = Stamp::new(
-                "redis",
-                Key::new("k").unwrap(),
-                Mode::Exclusive,
-                number.to_string().parse().unwrap(),
-            );
             tokio::time::sleep(Duration::from_micros(number * 37 % 500)).await;
-            let _ = fence.set(&mut connection, "value", number, stamp.unwrap()).await;
+            let _ = fence.set(&mut connection, "value", number, stamp(number)).await;
         });
     }
     all.join_all().await;
@@ -283,35 +273,24 @@ async fn many_enter_redis_at_once() {
 #[tokio::test]
 async fn what_is_written_to_redis_behind_a_mark() {
     let server = RedisServer::start(RedisOptions::default()).unwrap();
-    let client = redis::Client::open(format!("redis://{}", server.address())).unwrap();
-    let mut connection = client.get_multiplexed_async_connection().await.unwrap();
+    let mut connection = connect(&server).await;
     let fence = tenure::fence::redis::Fence::new();
-    let stamp = |number: u64| {
-        let token = number.to_string().parse().unwrap();
-        Stamp::new("redis", Key::new("k").unwrap(), Mode::Exclusive, token).unwrap()
-    };
     assert!(fence.hset(&mut connection, "{a}:h", "field", 1, stamp(5)).await.unwrap());
     let sum = "redis.call('INCRBY', KEYS[2], ARGV[2]) return {#KEYS, #ARGV, ARGV[1]}";
     let script = fence.script(sum).key("{a}:x").key("{a}:y").arg("one").arg(7);
     let answer: (i64, i64, String) = script.run(&mut connection, stamp(6)).await.unwrap();
     assert_eq!(answer, (2, 2, "one".to_owned()));
     fence.set_expiring(&mut connection, "short", 1, Duration::from_secs(60), stamp(7)).await.unwrap();
-    let left: i64 = redis::cmd("PTTL").arg("short").query_async(&mut connection).await.unwrap();
+    let left = command(&server, &["PTTL", "short"]).int().unwrap();
     assert!(left > 50_000, "{left}");
-    let kept: i64 =
-        redis::cmd("PTTL").arg("tenure:fence:{short}").query_async(&mut connection).await.unwrap();
-    assert_eq!(kept, -1, "a mark has no expiry");
+    assert_eq!(command(&server, &["PTTL", "tenure:fence:{short}"]), Value::Int(-1), "a mark has no expiry");
     assert!(fence.del(&mut connection, "short", stamp(8)).await.unwrap());
-    assert!(
-        fence.set(&mut connection, "short", 1, stamp(7)).await.unwrap_err().is_stale(),
-        "the mark outlives the data"
-    );
+    let late = fence.set(&mut connection, "short", 1, stamp(7)).await.unwrap_err();
+    assert!(late.is_stale(), "the mark outlives the data");
     let apart = fence.script("").key("a").key("b").run::<()>(&mut connection, stamp(9)).await.unwrap_err();
     assert!(apart.to_string().contains("not in one slot"), "{apart}");
-    let () =
-        redis::cmd("SET").arg("tenure:fence:{taken}").arg("x").query_async(&mut connection).await.unwrap();
+    command(&server, &["SET", "tenure:fence:{taken}", "x"]);
     let foreign = fence.set(&mut connection, "taken", 1, stamp(9)).await.unwrap_err();
     assert!(foreign.to_string().contains("stands no mark"), "{foreign}");
-    let there: Option<String> = redis::cmd("GET").arg("taken").query_async(&mut connection).await.unwrap();
-    assert_eq!(there, None);
+    assert_eq!(command(&server, &["GET", "taken"]), Value::Nil);
 }

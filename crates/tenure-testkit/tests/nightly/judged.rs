@@ -20,6 +20,8 @@ use tenure_testkit::server::{
 use tenure_testkit::work::{Protected, Worker, longest_term};
 use tokio::task::JoinSet;
 
+use crate::support::command;
+
 /// Clients at work.
 struct AtWork {
     recorder: Recorder,
@@ -228,7 +230,7 @@ async fn what_clients_see_of_a_zookeeper_ensemble_that_breaks_is_sound() {
     let ensemble = Ensemble {
         servers: ZookeeperServer::ensemble(&ZookeeperOptions::default(), 3).unwrap(),
         term: Duration::from_secs(3),
-        leader: crate::on_zookeeper::leader,
+        leader: crate::zookeeper::leader,
         start: |server| server.restart(Data::Kept).unwrap(),
         stop: ZookeeperServer::kill,
         left,
@@ -255,16 +257,15 @@ async fn what_clients_see_of_cluster_slots_that_move_is_sound() {
         let slot = cluster.slot(key);
         // There, and back to where it was.
         let to = cluster.pair(if key == "a" { "b" } else { "a" }).0;
-        cluster.open_slot(&slot, from, to).unwrap();
-        cluster.move_slot(&slot, from, to).unwrap();
-        pause(300).await;
-        cluster.open_slot(&slot, to, from).unwrap();
-        cluster.move_slot(&slot, to, from).unwrap();
-        pause(300).await;
-        cluster.promote(replica).unwrap();
-        pause(300).await;
-        cluster.promote(from).unwrap();
-        pause(300).await;
+        for (from, to) in [(from, to), (to, from)] {
+            cluster.open_slot(&slot, from, to).unwrap();
+            cluster.move_slot(&slot, from, to).unwrap();
+            pause(300).await;
+        }
+        for node in [replica, from] {
+            cluster.promote(node).unwrap();
+            pause(300).await;
+        }
     }
     let (primary, replica) = cluster.pair(KEYS[0]);
     cluster.nodes()[primary].kill();
@@ -274,11 +275,9 @@ async fn what_clients_see_of_cluster_slots_that_move_is_sound() {
     at_work.end(Duration::from_secs(2), Duration::from_secs(2)).await;
     // A slot that moves and a reconnect make all waiters claim again.
     let expectations = Expectations { fifo: false, woken_in_vain: 100, ..at_work.expectations() };
-    let left = KEYS.iter().filter(|key| {
-        let mut raw = cluster.nodes()[cluster.pair(key).0].raw(0).unwrap();
-        raw.demand(&["EXISTS", key]).unwrap().int() != Some(0)
-    });
-    at_work.is_sound(left.count(), &expectations, 100);
+    let is_held =
+        |key: &&str| command(&cluster.nodes()[cluster.pair(key).0], &["EXISTS", key]).int() != Some(0);
+    at_work.is_sound(KEYS.into_iter().filter(is_held).count(), &expectations, 100);
 }
 
 async fn break_voters(servers: &[RedisServer], proxy: &Proxy) {
@@ -345,9 +344,8 @@ async fn no_grant_that_replicas_have_is_lost_with_sentinels() {
     watched.servers()[0].restart(Data::Dropped).unwrap();
     at_work.end(Duration::from_secs(5), Duration::from_secs(1)).await;
     tokio::time::sleep(TERM).await;
-    let mut raw = watched.servers()[successor].raw(0).unwrap();
-    let held = ["a", "b"].map(|key| raw.demand(&["EXISTS", key]).unwrap().int().unwrap_or(0));
+    let is_held = |key: &&str| command(&watched.servers()[successor], &["EXISTS", key]).int() == Some(1);
     // After a reconnect all waiters claim again.
     let expectations = Expectations { fifo: false, woken_in_vain: 2, ..at_work.expectations() };
-    at_work.is_sound(held.iter().sum::<i64>().try_into().unwrap(), &expectations, 100);
+    at_work.is_sound(["a", "b"].into_iter().filter(is_held).count(), &expectations, 100);
 }

@@ -7,16 +7,14 @@ mod etcd;
 mod guards;
 mod judged;
 mod many;
-#[path = "../support/etcd.rs"]
-mod on_etcd;
-#[path = "../support/zookeeper.rs"]
-mod on_zookeeper;
 mod outside;
 mod postgres_faults;
 mod redlock;
 mod sentinel;
 mod sim;
 mod sqlite;
+#[path = "../support/mod.rs"]
+mod support;
 mod torn;
 mod wrong_clock;
 mod zookeeper;

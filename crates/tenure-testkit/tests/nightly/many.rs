@@ -2,8 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use tenure::{Lease, LossCause, Moment};
+use futures_util::{StreamExt, stream};
+use tenure::LossCause;
 use tenure_testkit::server::{RedisOptions, RedisServer};
+
+use crate::support::{acquiring, lost_in_time};
 
 const LEASES: usize = 10_000;
 const TASKS: usize = 50;
@@ -14,27 +17,13 @@ const TERM: Duration = Duration::from_secs(6);
 async fn r2_ten_thousand_leases_are_kept_while_one_is_lost() {
     let server = RedisServer::start(RedisOptions { append_only: false, ..RedisOptions::default() }).unwrap();
     let tenure = tenure::connect(format!("redis://{}", server.address())).await.unwrap();
-    let mut tasks = Vec::new();
-    for task in 0..TASKS {
-        let tenure = tenure.clone();
-        tasks.push(tokio::spawn(async move {
-            let mut leases = Vec::new();
-            for number in (task..LEASES).step_by(TASKS) {
-                leases.push(tenure.mutex(format!("many/{number}")).ttl(TERM).acquire().await.unwrap());
-            }
-            leases
-        }));
-    }
-    let mut leases: Vec<Lease> = Vec::new();
-    for task in tasks {
-        leases.extend(task.await.unwrap());
-    }
+    let locks = (0..LEASES).map(|number| tenure.mutex(format!("many/{number}")).ttl(TERM));
+    let tasks = stream::iter(locks).map(acquiring).buffer_unordered(TASKS);
+    let mut leases: Vec<_> = tasks.map(Result::unwrap).collect().await;
     let lost = leases.swap_remove(LEASES / 2);
     let mut raw = server.raw(0).unwrap();
     assert_eq!(raw.demand(&["DEL", lost.key().as_str()]).unwrap().int(), Some(1));
-    let cause = tokio::time::timeout(TERM, lost.lost()).await.expect("told within a term");
-    assert_eq!(cause, LossCause::Taken);
-    assert!(Moment::now() < lost.valid_until(), "told after validity ended");
+    assert_eq!(lost_in_time(&lost, TERM).await, LossCause::Taken);
     // All others are held for two more terms, and each hold is at the server.
     let until = Instant::now() + TERM * 2;
     while Instant::now() < until {

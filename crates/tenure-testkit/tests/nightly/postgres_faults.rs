@@ -2,13 +2,14 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use tempfile::TempDir;
-use tenure::{Error, ErrorKind, Lease, LossCause, Moment, Released, Tenure, Token};
+use tenure::{ErrorKind, Lease, LossCause, Released, Tenure};
 use tenure_testkit::patience::{HANG, until};
 use tenure_testkit::server::{PgBouncer, PostgresOptions, PostgresServer, Process, can_run};
 
+use crate::support::*;
 use crate::wrong_clock::{add_until, worker};
 
 /// Tests of outcomes that both kinds of holds have.
@@ -38,7 +39,8 @@ with_each_hold! {
     a_stale_copy_is_promoted
 }
 
-const LONG: Duration = Duration::from_secs(30);
+/// Less than a term, so that a key that comes in time has not merely expired.
+const SOON: Duration = Duration::from_secs(10);
 
 /// What holds rest on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +58,7 @@ impl Hold {
     }
 
     async fn connect(self, server: &PostgresServer) -> Tenure {
-        tenure::connect(self.url(server)).await.unwrap_or_else(|error| panic!("{self:?}: {error}"))
+        connect(self.url(server)).await
     }
 }
 
@@ -71,15 +73,13 @@ fn server(options: PostgresOptions) -> Option<PostgresServer> {
     Some(server)
 }
 
-async fn in_time<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(10), work).await.expect("in time")
+/// A server with default options, for a test that needs something more, which may be missing.
+fn server_with(missing: Option<String>) -> Option<PostgresServer> {
+    can_run(missing).then(|| server(PostgresOptions::default())).flatten()
 }
 
-/// The loss is reported within this time, and before validity ends.
-async fn lost_within(limit: Duration, begun: Instant, lease: &Lease) {
-    assert_eq!(in_time(lease.lost()).await, LossCause::Taken);
-    assert!(begun.elapsed() < limit, "told after {:?}", begun.elapsed());
-    assert!(Moment::now() < lease.valid_until() && !lease.is_held());
+async fn in_time<T>(work: impl Future<Output = T>) -> T {
+    within(SOON, "the answer", work).await
 }
 
 async fn settle() {
@@ -94,20 +94,22 @@ fn backend_of(server: &PostgresServer, key: &str) -> i64 {
     server.value(&sql).expect("it is held").parse().unwrap()
 }
 
+async fn sixteen(tenure: &Tenure, term: Duration) -> Vec<Lease> {
+    let mut leases = Vec::new();
+    for number in 0..16 {
+        leases.push(tenure.mutex(format!("many/{number}")).ttl(term).acquire().await.unwrap());
+    }
+    leases
+}
+
 /// Ending a backend notifies at once the holders that use it, and no others; the waiter has the key soon, with a larger token.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn session_a_backend_is_ended_under_a_holder() {
     let Some(server) = server(PostgresOptions::default()) else { return };
     let (tenure, other) = (Hold::Session.connect(&server).await, Hold::Session.connect(&server).await);
-    let mut leases = Vec::new();
-    for number in 0..16 {
-        leases.push(tenure.mutex(format!("many/{number}")).ttl(LONG).acquire().await.unwrap());
-    }
+    let leases = sixteen(&tenure, LONG).await;
     let victim = backend_of(&server, "many/0");
-    let waiting = {
-        let lock = other.mutex("many/0").ttl(LONG);
-        tokio::spawn(async move { lock.acquire().await.unwrap() })
-    };
+    let waiting = acquiring(other.mutex("many/0").ttl(LONG));
     settle().await;
     let lost: Vec<bool> =
         leases.iter().map(|lease| backend_of(&server, lease.key().as_str()) == victim).collect();
@@ -115,7 +117,9 @@ async fn session_a_backend_is_ended_under_a_holder() {
     let begun = Instant::now();
     server.sql(&format!("select pg_terminate_backend({victim})"));
     for (lease, _) in leases.iter().zip(&lost).filter(|(_, lost)| **lost) {
-        lost_within(Duration::from_millis(250), begun, lease).await;
+        assert_eq!(lost_in_time(lease, SOON).await, LossCause::Taken);
+        assert!(begun.elapsed() < Duration::from_millis(250), "told after {:?}", begun.elapsed());
+        assert!(!lease.is_held());
     }
     let next = in_time(waiting).await.unwrap();
     assert!(begun.elapsed() < Duration::from_millis(500), "free after {:?}", begun.elapsed());
@@ -124,13 +128,10 @@ async fn session_a_backend_is_ended_under_a_holder() {
     for (lease, lost) in leases.iter().zip(lost) {
         assert_eq!(lease.is_held(), !lost, "{}", lease.key());
     }
-    for lease in leases {
-        let _ = lease.release().await.unwrap();
-    }
+    release_all(leases).await;
     // The client continues on a new session.
     for number in 1..16 {
-        let lock = tenure.mutex(format!("many/{number}")).ttl(LONG);
-        let _ = in_time(lock.acquire()).await.unwrap().release().await.unwrap();
+        in_time(take_a_turn(tenure.mutex(format!("many/{number}")).ttl(LONG))).await;
     }
 }
 
@@ -139,12 +140,7 @@ async fn session_a_backend_is_ended_under_a_holder() {
 async fn rows_backends_are_ended_under_a_holder() {
     let Some(server) = server(PostgresOptions::default()) else { return };
     let tenure = Hold::Rows.connect(&server).await;
-    let mut leases = Vec::new();
-    for number in 0..16 {
-        leases.push(
-            tenure.mutex(format!("many/{number}")).ttl(Duration::from_secs(3)).acquire().await.unwrap(),
-        );
-    }
+    let leases = sixteen(&tenure, Duration::from_secs(3)).await;
     for _ in 0..8 {
         server
             .sql("select pg_terminate_backend(pid) from pg_stat_activity where application_name = 'tenure'");
@@ -167,8 +163,7 @@ async fn backends_are_ended_under_a_waiter(hold: Hold) {
     let lease = holder.mutex("waited").ttl(LONG).acquire().await.unwrap();
     let before = pids();
     let waiter = hold.connect(&server).await;
-    let lock = waiter.mutex("waited").ttl(LONG);
-    let waiting = tokio::spawn(async move { lock.acquire().await.unwrap() });
+    let waiting = acquiring(waiter.mutex("waited").ttl(LONG));
     settle().await;
     for _ in 0..3 {
         for pid in pids().into_iter().filter(|pid| !before.contains(pid)) {
@@ -177,8 +172,7 @@ async fn backends_are_ended_under_a_waiter(hold: Hold) {
         tokio::time::sleep(Duration::from_millis(400)).await;
         assert!(lease.is_held() && !waiting.is_finished());
     }
-    let _ = lease.release().await.unwrap();
-    let _ = in_time(waiting).await.unwrap().release().await.unwrap();
+    release_all([pass_on(lease, in_time(waiting)).await]).await;
 }
 
 /// A default isolation of the database or of the user changes nothing.
@@ -194,8 +188,7 @@ async fn another_default_isolation(hold: Hold) {
                 let mut last = None;
                 for _ in 0..25 {
                     let lease = in_time(tenure.mutex("isolated").ttl(LONG).acquire()).await.unwrap();
-                    assert!(Some(lease.token()) > last);
-                    last = Some(lease.token());
+                    grows(&mut last, &lease);
                     let _ = lease.release().await.unwrap();
                 }
             });
@@ -213,8 +206,7 @@ async fn a_waiter_holds_up_no_index(hold: Hold) {
     let Some(server) = server(PostgresOptions::default()) else { return };
     let (one, other) = (hold.connect(&server).await, hold.connect(&server).await);
     let lease = one.mutex("index").ttl(LONG).acquire().await.unwrap();
-    let lock = other.mutex("index").ttl(LONG);
-    let waiting = tokio::spawn(async move { lock.acquire().await.unwrap() });
+    let waiting = acquiring(other.mutex("index").ttl(LONG));
     settle().await;
     server.sql("create table public.things (n integer); insert into public.things values (1)");
     let begun = Instant::now();
@@ -223,8 +215,7 @@ async fn a_waiter_holds_up_no_index(hold: Hold) {
     let idle = "select count(*) from pg_stat_activity where application_name = 'tenure' and backend_xmin is not null";
     assert_eq!(server.value(idle).as_deref(), Some("0"));
     assert!(lease.is_held() && !waiting.is_finished());
-    let _ = lease.release().await.unwrap();
-    let _lease = in_time(waiting).await.unwrap();
+    let _lease = pass_on(lease, in_time(waiting)).await;
 }
 
 /// A paused client holds for some seconds more than its longest term: then the server ends its session. When it resumes, it
@@ -265,13 +256,9 @@ fn folder() -> TempDir {
     tempfile::Builder::new().prefix("tenure-clock-").tempdir().unwrap()
 }
 
-fn clocks() -> bool {
-    can_run(PostgresServer::clock_missing())
-}
-
 /// Clients whose clocks are an hour off, either way, exclude each other as others do.
 async fn clients_an_hour_off_exclude_each_other(hold: Hold) {
-    let Some(server) = clocks().then(|| server(PostgresOptions::default())).flatten() else { return };
+    let Some(server) = server_with(PostgresServer::clock_missing()) else { return };
     let (folder, url) = (folder(), hold.url(&server));
     let workers = [0, 3600, -3600, 3600, -3600].map(|ahead| worker("counter", &url, folder.path(), ahead));
     let begun = Instant::now();
@@ -283,7 +270,7 @@ async fn clients_an_hour_off_exclude_each_other(hold: Hold) {
 
 /// A holder whose clock is an hour off learns of its loss while its lease is valid.
 async fn a_client_an_hour_off_learns_of_its_loss(hold: Hold) {
-    let Some(server) = clocks().then(|| server(PostgresOptions::default())).flatten() else { return };
+    let Some(server) = server_with(PostgresServer::clock_missing()) else { return };
     let take_away = match hold {
         Hold::Rows => "update tenure.keys set owner = null, until = 0 where key = 'clock/worker'",
         Hold::Session => {
@@ -312,8 +299,7 @@ async fn the_server_s_zone_changes_its_offset(hold: Hold) {
     server.sql(&format!("alter database {} set timezone = 'Europe/Berlin'", server.database()));
     for change in CHANGES {
         // The offset is counted from the machine's clock.
-        let real = Command::new("date").arg("+%s").output().unwrap();
-        let real: i64 = String::from_utf8(real.stdout).unwrap().trim().parse().unwrap();
+        let real = i64::try_from(UNIX_EPOCH.elapsed().unwrap().as_secs()).unwrap();
         server.step_clock(change + 28 - real).unwrap();
         let offset = || {
             let clocks = "(now() at time zone 'Europe/Berlin') - (now() at time zone 'UTC')";
@@ -334,9 +320,7 @@ async fn the_server_s_zone_changes_its_offset(hold: Hold) {
         let token = lease.token();
         let _ = lease.release().await.unwrap();
         settle().await;
-        let next = in_time(other.mutex("zone").ttl(TERM).acquire()).await.unwrap();
-        assert!(next.token() > token);
-        let _ = next.release().await.unwrap();
+        assert!(in_time(take_a_turn(other.mutex("zone").ttl(TERM))).await > token);
     }
 }
 
@@ -381,26 +365,23 @@ fn put_on_a_small_disk(server: &PostgresServer, table: &str) -> Option<SmallDisk
     Some(disk)
 }
 
-/// Takes one key after another until the disk is full: what was taken, and how that was refused.
-async fn fill(tenure: &Tenure) -> (Vec<Lease>, Error) {
+/// Takes one key after another until the disk is full, which the error must say. Returns what was taken, and the refused key.
+async fn fill(tenure: &Tenure) -> (Vec<Lease>, String) {
     let (mut leases, begun) = (Vec::new(), Instant::now());
+    // It cannot be packed.
+    let value: Vec<u8> =
+        (0..1900u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 13).to_le_bytes()[0]).collect();
     loop {
         let name = format!("full/{}", leases.len());
-        // It cannot be packed.
-        let value: Vec<u8> =
-            (0..1900u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 13).to_le_bytes()[0]).collect();
-        match tenure.mutex(name).ttl(LONG).value(value).try_acquire().await {
+        match tenure.mutex(&name).ttl(LONG).value(&value).try_acquire().await {
             Ok(lease) => leases.push(lease.expect("it is free")),
-            Err(error) => break (leases, error),
+            Err(error) => {
+                assert_refused(&error, ErrorKind::Unavailable, "disk is full");
+                return (leases, name);
+            }
         }
         assert!(begun.elapsed() < Duration::from_secs(20), "the disk does not fill");
     }
-}
-
-fn is_refused_as_full(error: &Error) {
-    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    assert!(error.to_string().contains("disk is full"), "{error}");
-    assert!(!error.may_have_taken_effect(), "{error}");
 }
 
 /// The error names the disk, nothing is held that is not written down, what is held stays held, and all works again
@@ -411,22 +392,16 @@ async fn session_the_disk_is_full() {
     let Some(disk) = put_on_a_small_disk(&server, "tenure.session_holds") else { return };
     let tenure = Hold::Session.connect(&server).await;
     let held = tenure.mutex("held").ttl(Duration::from_secs(3)).acquire().await.unwrap();
-    let (leases, error) = fill(&tenure).await;
-    is_refused_as_full(&error);
-    let refused = format!("full/{}", leases.len());
+    let (leases, refused) = fill(&tenure).await;
     let locks = "select count(*) from pg_locks where locktype = 'advisory' and objsubid = 1";
     let wanted = (leases.len() + 1).to_string();
     assert_eq!(server.value(locks), Some(wanted), "a lock was left that no client holds");
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert!(held.is_held(), "the answer of its session proves a hold, written down or not");
-    for lease in leases {
-        let _ = lease.release().await.unwrap();
-    }
+    release_all(leases).await;
     assert!(run("mount", &["-o", "remount,size=64m"], disk.0.path()));
-    let lease = in_time(tenure.mutex(refused).ttl(LONG).acquire()).await.unwrap();
-    let _ = lease.release().await.unwrap();
-    drop(held);
-    drop(tenure);
+    in_time(take_a_turn(tenure.mutex(refused).ttl(LONG))).await;
+    drop((held, tenure));
     server.kill();
 }
 
@@ -436,13 +411,11 @@ async fn rows_the_disk_is_full() {
     let Some(server) = server(PostgresOptions::default()) else { return };
     let Some(disk) = put_on_a_small_disk(&server, "tenure.keys") else { return };
     let tenure = Hold::Rows.connect(&server).await;
-    let (leases, error) = fill(&tenure).await;
-    is_refused_as_full(&error);
-    let refused = format!("full/{}", leases.len());
+    let (leases, refused) = fill(&tenure).await;
     let rows = "select count(*) from tenure.keys where owner is not null";
     assert_eq!(server.value(rows), Some(leases.len().to_string()), "another owner holds a key");
     assert!(run("mount", &["-o", "remount,size=64m"], disk.0.path()));
-    let _ = in_time(tenure.mutex(refused).ttl(LONG).acquire()).await.unwrap().release().await.unwrap();
+    in_time(take_a_turn(tenure.mutex(refused).ttl(LONG))).await;
     for lease in leases {
         assert!(lease.is_held(), "{}", lease.key());
         let _ = lease.release().await.unwrap();
@@ -453,15 +426,10 @@ async fn rows_the_disk_is_full() {
 
 // Poolers in transaction mode, which give a session to one client after another.
 
-/// A server behind poolers. None where there are none to be had, unless everything is required.
-fn server_for_poolers() -> Option<PostgresServer> {
-    can_run(PgBouncer::missing()).then(|| server(PostgresOptions::default())).flatten()
-}
-
 /// A pooler in transaction mode is refused by name: whose lock would it be?
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn session_behind_a_pooler_is_refused() {
-    let Some(server) = server_for_poolers() else { return };
+    let Some(server) = server_with(PgBouncer::missing()) else { return };
     for lifetime in [Duration::from_secs(3600), Duration::from_secs(1)] {
         let pooler = PgBouncer::start(&server, lifetime).unwrap();
         // Idle at first, then with other clients' connections in the pool.
@@ -479,7 +447,7 @@ async fn session_behind_a_pooler_is_refused() {
 /// A pool that ends its connections by age costs nothing that is held by rows, and no request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rows_connections_are_ended_by_age() {
-    let Some(server) = server_for_poolers() else { return };
+    let Some(server) = server_with(PgBouncer::missing()) else { return };
     let pooler = PgBouncer::start(&server, Duration::from_secs(1)).unwrap();
     let tenure = tenure::connect(server.url_at(pooler.address())).await.unwrap();
     let held = tenure.mutex("held").ttl(Duration::from_secs(2)).acquire().await.unwrap();
@@ -501,41 +469,29 @@ async fn a_replica_is_refused(hold: Hold) {
     let standby = server.standby().unwrap();
     standby.catch_up(&server).unwrap();
     let error = tenure::connect(hold.url(&standby)).await.expect_err("a replica");
-    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    assert!(error.to_string().contains("read-only replica"), "{error}");
+    assert_error(&error, ErrorKind::Unavailable, "read-only replica");
     server.spoil();
 }
 
 /// A copy that lags behind is promoted: its numbers are above all that the lost server gave out.
 async fn a_stale_copy_is_promoted(hold: Hold) {
     let Some(server) = server(PostgresOptions::default()) else { return };
-    let next = |from: &'static str, server: &PostgresServer| {
-        let url = hold.url(server);
-        async move {
-            let tenure = tenure::connect(url).await.unwrap();
-            let lease = in_time(tenure.mutex("promoted").ttl(LONG).acquire()).await.unwrap();
-            let token = lease.token();
+    let mut last = None;
+    let mut tokens_grow = async |turns: usize, server: &PostgresServer| {
+        for _ in 0..turns {
+            let lease =
+                in_time(hold.connect(server).await.mutex("promoted").ttl(LONG).acquire()).await.unwrap();
+            grows(&mut last, &lease);
             let _ = lease.release().await.unwrap();
-            println!("{from}: {token}");
-            token
         }
     };
-    let first = next("primary", &server).await;
+    tokens_grow(1, &server).await;
     let standby = server.standby().unwrap();
     standby.catch_up(&server).unwrap();
     standby.detach().unwrap();
     // What the copy never sees, given out by a server that raised its numbers last to ten seconds more.
-    let mut last: Token = first;
-    for _ in 0..5 {
-        let token = next("primary", &server).await;
-        assert!(token > last);
-        last = token;
-    }
+    tokens_grow(5, &server).await;
     server.kill();
     standby.promote().unwrap();
-    for _ in 0..3 {
-        let token = next("promoted", &standby).await;
-        assert!(token > last, "{token} after {last}");
-        last = token;
-    }
+    tokens_grow(3, &standby).await;
 }

@@ -2,35 +2,21 @@
 
 use std::time::{Duration, Instant};
 
-use tenure::{ErrorKind, Lease, Moment, Released, Retry, Tenure};
+use tenure::{ErrorKind, Moment, Released, Retry, Tenure};
 use tenure_testkit::harness::{Harness as _, RedlockHarness};
 use tenure_testkit::patience::until;
+use tenure_testkit::raw::Value;
 use tenure_testkit::server::{Data, RedisOptions, RedisServer};
 
+use crate::cluster::{SOON, acquire, in_time};
+use crate::support::*;
 use crate::wrong_clock::{add_until, worker};
 
 const TERM: Duration = Duration::from_secs(2);
 
-fn five() -> RedlockHarness {
-    RedlockHarness::of(5)
-}
-
-async fn connect(servers: &[RedisServer]) -> Tenure {
-    tenure::connect(url(servers)).await.unwrap_or_else(|error| panic!("{error}"))
-}
-
 /// The longest term is three seconds, which is how long a restarted server is silent.
 fn url(servers: &[RedisServer]) -> String {
-    let hosts: Vec<String> = servers.iter().map(|server| server.address().to_string()).collect();
-    format!("redlock://{}?max_ttl=3s", hosts.join(","))
-}
-
-async fn in_time<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(20), work).await.expect("in time")
-}
-
-async fn acquire(tenure: &Tenure, key: &str) -> Lease {
-    in_time(tenure.mutex(key).ttl(TERM).acquire()).await.unwrap_or_else(|error| panic!("{error}"))
+    format!("redlock://{}?max_ttl=3s", hosts(servers))
 }
 
 /// The slowest of so many turns.
@@ -38,7 +24,7 @@ async fn slowest_turn(tenure: &Tenure, turns: usize) -> Duration {
     let mut slowest = Duration::ZERO;
     for _ in 0..turns {
         let begun = Instant::now();
-        let lease = acquire(tenure, "turn").await;
+        let lease = acquire(tenure, "turn", TERM).await;
         slowest = slowest.max(begun.elapsed());
         assert_eq!(in_time(lease.release()).await.unwrap(), Released::Released);
     }
@@ -48,10 +34,10 @@ async fn slowest_turn(tenure: &Tenure, turns: usize) -> Duration {
 /// One and two servers are dead or paused: holds are kept, and no request waits for those servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_of_five_may_fail() {
-    let servers = five();
+    let servers = RedlockHarness::of(5);
     let servers = servers.servers();
-    let tenure = connect(servers).await;
-    let lease = acquire(&tenure, "held").await;
+    let tenure = connect(url(servers)).await;
+    let lease = acquire(&tenure, "held", TERM).await;
     servers[0].pause().unwrap();
     let frozen = slowest_turn(&tenure, 50).await;
     servers[4].kill();
@@ -59,10 +45,10 @@ async fn two_of_five_may_fail() {
     tokio::time::sleep(TERM).await;
     assert!(lease.is_held());
     // A client that comes now finds a majority, too.
-    let late = connect(servers).await;
+    let late = connect(url(servers)).await;
     assert!(late.mutex("held").ttl(TERM).try_acquire().await.unwrap().is_none());
     assert_eq!(in_time(lease.release()).await.unwrap(), Released::Released);
-    let _ = acquire(&late, "held").await.release().await.unwrap();
+    let _ = acquire(&late, "held", TERM).await.release().await.unwrap();
     servers[0].resume().unwrap();
     servers[1].pause().unwrap();
     // The resumed server takes part again. Of the requests buffered on its connection it may carry out a bid and never see the
@@ -78,16 +64,15 @@ async fn two_of_five_may_fail() {
 /// when they resume.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_majority_leaves_nothing() {
-    let harness = five();
+    let harness = RedlockHarness::of(5);
     let servers = harness.servers();
-    let tenure = connect(servers).await;
-    let lease = acquire(&tenure, "held").await;
+    let tenure = connect(url(servers)).await;
+    let lease = acquire(&tenure, "held", TERM).await;
     servers[..3].iter().for_each(|server| server.pause().unwrap());
     let long = tenure.mutex("asked").ttl(Duration::from_secs(3));
     let error = in_time(long.acquire()).await.expect_err("there is no majority");
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    in_time(lease.lost()).await;
-    assert!(Moment::now() <= lease.valid_until(), "told after its validity");
+    lost_in_time(&lease, SOON).await;
     servers[..3].iter().for_each(|server| server.resume().unwrap());
     let next = tenure.mutex("held").ttl(TERM);
     let next = in_time(next.acquire_retrying(&Retry::new(50, Duration::from_millis(100)))).await.unwrap();
@@ -102,11 +87,11 @@ async fn a_frozen_majority_leaves_nothing() {
 /// client. It is silent until the holder's term is over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_forgot_lets_no_second_holder_in() {
-    let harness = five();
+    let harness = RedlockHarness::of(5);
     let servers = harness.servers();
-    let (holder, other) = (connect(servers).await, connect(servers).await);
+    let (holder, other) = (connect(url(servers)).await, connect(url(servers)).await);
     servers[3..].iter().for_each(|server| server.pause().unwrap());
-    let lease = acquire(&holder, "k").await;
+    let lease = acquire(&holder, "k", TERM).await;
     servers[2].restart(Data::Dropped).unwrap();
     // Drops the requests that these servers received while they were paused.
     for server in &servers[3..] {
@@ -115,10 +100,7 @@ async fn a_server_that_forgot_lets_no_second_holder_in() {
         harness.is_new(server);
     }
     // Three of five know nothing of the holder now.
-    let free = servers[2..].iter().all(|server| {
-        server.raw(0).unwrap().demand(&["GET", "k"]).unwrap() == tenure_testkit::raw::Value::Nil
-    });
-    assert!(free);
+    assert!(servers[2..].iter().all(|server| command(server, &["GET", "k"]) == Value::Nil));
     let next = other.mutex("k").ttl(TERM);
     let patient = Retry::new(400, Duration::from_millis(20));
     let next = tokio::spawn(async move { (next.acquire_retrying(&patient).await, Moment::now()) });
@@ -136,12 +118,11 @@ async fn a_server_that_forgot_lets_no_second_holder_in() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_that_becomes_something_else_takes_no_other_along() {
     let harness = RedlockHarness::of(3);
-    let tenure = connect(harness.servers()).await;
-    let (spoilt, kept) = (acquire(&tenure, "spoilt").await, acquire(&tenure, "kept").await);
+    let tenure = connect(url(harness.servers())).await;
+    let (spoilt, kept) = (acquire(&tenure, "spoilt", TERM).await, acquire(&tenure, "kept", TERM).await);
     for server in harness.servers() {
-        let mut raw = server.raw(0).unwrap();
-        raw.demand(&["DEL", "spoilt"]).unwrap();
-        raw.demand(&["HSET", "spoilt", "field", "value"]).unwrap();
+        command(server, &["DEL", "spoilt"]);
+        command(server, &["HSET", "spoilt", "field", "value"]);
     }
     in_time(spoilt.lost()).await;
     tokio::time::sleep(TERM).await;
@@ -156,8 +137,7 @@ async fn a_server_that_is_named_twice_is_refused() {
     let port = one.address().port();
     let url = format!("redlock://127.0.0.1:{port},{},localhost:{port}", other.address());
     let error = tenure::connect(url).await.expect_err("it would vote twice");
-    assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
-    assert!(error.to_string().contains("one server"), "{error}");
+    assert_error(&error, ErrorKind::Invalid, "one server");
 }
 
 /// A user with the rights that the page names can do all there is.
@@ -167,9 +147,8 @@ async fn the_rights_on_the_page_are_enough() {
     let rights = page.lines().find_map(|line| line.trim().strip_prefix("+hello")).expect("a line of rights");
     let user = format!("user app on >secret ~orders/* ~tenure:* +hello{rights}");
     let harness = RedlockHarness::with(3, &RedisOptions { users: vec![user], ..RedisOptions::default() });
-    let url = url(harness.servers()).replace("redlock://", "redlock://app:secret@");
-    let tenure = tenure::connect(url).await.unwrap_or_else(|error| panic!("{error}"));
-    let lease = acquire(&tenure, "orders/1").await;
+    let tenure = connect(url(harness.servers()).replace("redlock://", "redlock://app:secret@")).await;
+    let lease = acquire(&tenure, "orders/1", TERM).await;
     tokio::time::sleep(TERM).await;
     assert!(lease.is_held() && tenure.look("orders/1").await.unwrap().holders.len() == 1);
     assert_eq!(tenure.held("orders/", 10).await.unwrap().keys, [lease.key().clone()]);
@@ -183,7 +162,7 @@ async fn the_rights_on_the_page_are_enough() {
 /// Clients whose clocks are an hour off, either way, exclude each other, and each gets its turn.
 #[test]
 fn clients_an_hour_off_exclude_each_other() {
-    let harness = five();
+    let harness = RedlockHarness::of(5);
     let (folder, url) = (tempfile::tempdir().unwrap(), url(harness.servers()));
     let workers = [0, 3600, -3600].map(|ahead| worker("counter", &url, folder.path(), ahead));
     let each_five = |done: &[usize]| done.len() == 3 && done.iter().all(|done| *done >= 5);
@@ -195,14 +174,12 @@ fn clients_an_hour_off_exclude_each_other() {
 async fn one_server_an_hour_ahead_does_not_count() {
     let harness = RedlockHarness::with(3, &RedisOptions { own_clock: true, ..RedisOptions::default() });
     let servers = harness.servers();
-    let tenure = connect(servers).await;
-    let before = acquire(&tenure, "k").await;
-    let first = before.raw_token();
-    let _ = before.release().await.unwrap();
+    let tenure = connect(url(servers)).await;
+    let first = take_a_turn(tenure.mutex("k").ttl(TERM)).await.raw();
     servers[0].step_clock(3600).unwrap();
     let mut last = first;
     for _ in 0..20 {
-        let lease = acquire(&tenure, "k").await;
+        let lease = acquire(&tenure, "k", TERM).await;
         assert!(lease.raw_token() > last);
         last = lease.raw_token();
         let _ = lease.release().await.unwrap();

@@ -2,26 +2,27 @@
 
 use std::time::{Duration, Instant};
 
-use tenure::{ErrorKind, Lease, Moment, Released, Retry, Tenure};
+use tenure::{ErrorKind, Lease, Released, Retry, Tenure};
 use tenure_testkit::patience::until;
 use tenure_testkit::raw::Value;
 use tenure_testkit::server::{RedisOptions, RedisServer, Sentinel, WatchedRedis};
+
+use crate::support::*;
 
 /// Two thirds of it outlast a failover on a busy machine.
 const TERM: Duration = Duration::from_secs(20);
 /// A primary is silent for a second before it is replaced, which takes another two; on a busy machine more.
 const SOON: Duration = Duration::from_secs(30);
 
-fn watched() -> WatchedRedis {
-    WatchedRedis::start().unwrap_or_else(|error| panic!("{error}"))
-}
-
-async fn connect(url: &str) -> Tenure {
-    tenure::connect(url).await.unwrap_or_else(|error| panic!("{error}"))
+/// A primary with its replicas and sentinels, and two clients.
+async fn watched() -> (WatchedRedis, Tenure, Tenure) {
+    let watched = WatchedRedis::start().unwrap();
+    let (one, other) = (connect(watched.url()).await, connect(watched.url()).await);
+    (watched, one, other)
 }
 
 async fn soon<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(SOON, work).await.expect("in time")
+    within(SOON, "the answer", work).await
 }
 
 /// Acquires, also while no primary is there.
@@ -31,23 +32,15 @@ async fn acquire(tenure: &Tenure, key: &str) -> Lease {
     soon(lock.acquire_retrying(&patient)).await.unwrap_or_else(|error| panic!("{error}"))
 }
 
-fn command(server: &RedisServer, words: &[&str]) -> Value {
-    server.raw(0).and_then(|mut raw| raw.demand(words)).unwrap_or_else(|error| panic!("{error}"))
-}
-
 /// The replicas miss the last writes of the primary. Replicated holds are kept; the others are lost, and their holders notified.
 /// Tokens grow, though the counter of a new primary is ahead of its clock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stale_replica_is_promoted() {
-    let watched = watched();
+    let (watched, holder, other) = watched().await;
     let servers = watched.servers();
-    let (holder, other) = (connect(&watched.url()).await, connect(&watched.url()).await);
     let kept = acquire(&holder, "kept").await;
     let first = kept.token();
-    let waiting = {
-        let (kept, other) = (other.mutex("kept").ttl(TERM), other.clone());
-        tokio::spawn(async move { (kept.acquire().await, other) })
-    };
+    let waiting = acquiring(other.mutex("kept").ttl(TERM));
     until("it waits", SOON, async || !other.look("kept").await.unwrap().waiters.is_empty()).await;
     // `WAIT` covers the last write of its own connection, and all writes before it.
     let mut raw = servers[0].raw(0).unwrap();
@@ -62,8 +55,7 @@ async fn a_stale_replica_is_promoted() {
 
     let next = acquire(&other, "late").await;
     assert!(next.token() > late.token(), "{} after {}", next.token(), late.token());
-    soon(late.lost()).await;
-    assert!(Moment::now() <= late.valid_until(), "told after its validity");
+    lost_in_time(&late, SOON).await;
     let valid_until = kept.valid_until();
     while kept.valid_until() == valid_until {
         assert!(kept.is_held(), "it is renewed at the new primary");
@@ -71,7 +63,7 @@ async fn a_stale_replica_is_promoted() {
     }
     let begun = Instant::now();
     assert_eq!(soon(kept.release()).await.unwrap(), Released::Released);
-    let entered = soon(waiting).await.unwrap().0.unwrap();
+    let entered = soon(waiting).await.unwrap();
     assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
     assert!(entered.token() > first && next.is_held());
 }
@@ -79,9 +71,8 @@ async fn a_stale_replica_is_promoted() {
 /// The new primary fails soon, too. Each time the replicas miss the last grant, and tokens grow all the same.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_primary_after_another_fails() {
-    let watched = watched();
+    let (watched, holder, other) = watched().await;
     let servers = watched.servers();
-    let (holder, other) = (connect(&watched.url()).await, connect(&watched.url()).await);
     let (mut primary, mut replicas) = (0, vec![1, 2]);
     let mut last = acquire(&other, "k").await;
     while !replicas.is_empty() {
@@ -107,9 +98,9 @@ async fn one_primary_after_another_fails() {
 /// A paused primary still acts as one when it resumes, and the client has sent it nothing meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_primary_that_was_replaced_is_left_though_it_answers() {
-    let watched = watched();
+    let watched = WatchedRedis::start().unwrap();
     let servers = watched.servers();
-    let tenure = connect(&watched.url()).await;
+    let tenure = connect(watched.url()).await;
     let _ = acquire(&tenure, "before").await.release().await.unwrap();
     servers[0].pause().unwrap();
     let successor = watched.successor_of(0).unwrap();
@@ -117,11 +108,8 @@ async fn a_primary_that_was_replaced_is_left_though_it_answers() {
     tokio::time::sleep(Duration::from_millis(1200)).await;
     servers[0].resume().unwrap();
     let lease = tenure.mutex("after").ttl(TERM).acquire().await.unwrap();
-    assert_ne!(
-        command(&servers[successor], &["GET", "after"]),
-        Value::Nil,
-        "it was asked of the old primary"
-    );
+    let held = command(&servers[successor], &["GET", "after"]);
+    assert_ne!(held, Value::Nil, "it was asked of the old primary");
 
     // The same newer configuration counts against a sentinel that knows nothing of it, and a dead one.
     let elsewhere = RedisServer::start(RedisOptions::default()).unwrap();
@@ -134,11 +122,9 @@ async fn a_primary_that_was_replaced_is_left_though_it_answers() {
     assert_eq!(lease.release().await.unwrap(), Released::Released);
 
     let error = tenure::connect(url.replace("=main", "=mian")).await.expect_err("there is none");
-    assert_eq!(error.kind(), ErrorKind::Unavailable, "the dead one may know it: {error}");
-    assert!(
-        error.to_string().contains("\"main\"") && error.to_string().contains(&dead.to_string()),
-        "{error}"
-    );
+    // The dead one may know it.
+    assert_error(&error, ErrorKind::Unavailable, "\"main\"");
+    assert!(error.to_string().contains(&dead.to_string()), "{error}");
     let url = format!("redis+sentinel://{}?master=mian", watched.sentinels()[1].address());
     let error = tenure::connect(url).await.expect_err("there is none");
     assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
@@ -156,8 +142,7 @@ async fn each_has_its_own_password() {
     let (address, ca) = (sentinel.tls_address(), server.certificate());
     let url = format!("rediss+sentinel://:s3cret@{address}?master=main&ca={}", ca.display());
     let error = tenure::connect(&url).await.expect_err("the sentinel wants a password");
-    assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
-    assert!(error.to_string().contains("sentinel_password"), "{error}");
+    assert_error(&error, ErrorKind::Denied, "sentinel_password");
     let error = tenure::connect(format!("{url}&sentinel_password=l0ud")).await.expect_err("it is another");
     assert!(error.kind() == ErrorKind::Denied && !format!("{error:?}").contains("l0ud"), "{error:?}");
     let tenure = connect(&format!("{url}&sentinel_password=wh1sper")).await;
@@ -188,10 +173,8 @@ async fn without_a_replica_nothing_is_granted_handed_over_or_renewed() {
     let [primary, replica] = primary_and_replica();
     let url = format!("redis://{}?min_replicas=1&ack_timeout=800ms&ttl=4s", primary.address());
     let (tenure, other) = (connect(&url).await, connect(&url).await);
-    let (held, [one, two]) = (
-        tenure.mutex("held").acquire().await.unwrap(),
-        [tenure.mutex("one").acquire().await.unwrap(), tenure.mutex("two").acquire().await.unwrap()],
-    );
+    let acquire = async |key| tenure.mutex(key).acquire().await.unwrap();
+    let (held, one, two) = (acquire("held").await, acquire("one").await, acquire("two").await);
     let wait = |key| {
         let lock = other.mutex(key);
         tokio::spawn(async move { lock.acquire().await })
@@ -203,9 +186,8 @@ async fn without_a_replica_nothing_is_granted_handed_over_or_renewed() {
 
     replica.pause().unwrap();
     let error = other.mutex("free").try_acquire().await.expect_err("no replica has it");
-    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    let says = |part| error.to_string().contains(part);
-    assert!(says("undone") && says("0 of the 1 replicas") && !error.may_have_taken_effect(), "{error}");
+    assert_refused(&error, ErrorKind::Unavailable, "undone");
+    assert!(error.to_string().contains("0 of the 1 replicas"), "{error}");
     assert_eq!(command(&primary, &["GET", "free"]), Value::Nil);
     // The waiter that this key is handed to keeps waiting until the replica is back.
     let _ = one.release().await.unwrap();
@@ -217,8 +199,7 @@ async fn without_a_replica_nothing_is_granted_handed_over_or_renewed() {
 
     replica.pause().unwrap();
     let _ = two.release().await.unwrap();
-    soon(held.lost()).await;
-    assert!(Moment::now() <= held.valid_until(), "told after its validity");
+    lost_in_time(&held, SOON).await;
     let error = soon(second).await.unwrap().expect_err("no replica has it");
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     drop((one, held));

@@ -1,10 +1,10 @@
 //! Many clients of one file.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use tenure_testkit::harness::{Harness as _, SqliteHarness};
 
-const LONG: Duration = Duration::from_secs(30);
+use crate::support::{LONG, take_a_turn};
 
 /// A thousand short lives leave nothing but the database.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -13,8 +13,7 @@ async fn a_thousand_clients_leave_no_file() {
     let begun = Instant::now();
     for number in 0..1000 {
         let tenure = file.tenure().await;
-        let lease = tenure.mutex(format!("short/{}", number % 7)).ttl(LONG).acquire().await.unwrap();
-        let _ = lease.release().await.unwrap();
+        take_a_turn(tenure.mutex(format!("short/{}", number % 7)).ttl(LONG)).await;
         tenure.close().await.unwrap();
     }
     println!("a thousand clients in {:?}", begun.elapsed());

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use rand::Rng;
 use tenure::Token;
 use tenure_testkit::proxy::{Direction, Proxy, Resp};
-use tenure_testkit::raw::Raw;
 use tenure_testkit::server::{RedisOptions, RedisServer};
+
+use crate::support::command;
 
 const CLIENTS: usize = 6;
 /// Tasks of a client, where they take turns.
@@ -71,7 +72,6 @@ async fn work(tenure: tenure::Tenure, protected: Arc<Mutex<Protected>>, until: I
 
 /// Spoils something every few milliseconds.
 async fn spoil(server: &RedisServer, proxies: &[Proxy], until: Instant, flush: bool) {
-    let raw = || -> Raw { server.raw(0).unwrap() };
     while Instant::now() < until {
         tokio::time::sleep(Duration::from_millis(rand::rng().random_range(5..80))).await;
         let proxy = &proxies[rand::rng().random_range(0..proxies.len())];
@@ -79,8 +79,8 @@ async fn spoil(server: &RedisServer, proxies: &[Proxy], until: Instant, flush: b
             0..=4 => proxy.cut(),
             5 => proxy.delay(Direction::Reply, Duration::from_millis(rand::rng().random_range(1..60))),
             6 => proxy.heal(),
-            7 => drop(raw().demand(&["SCRIPT", "FLUSH"]).unwrap()),
-            8 if flush => drop(raw().demand(&["FLUSHALL"]).unwrap()),
+            7 => drop(command(server, &["SCRIPT", "FLUSH"])),
+            8 if flush => drop(command(server, &["FLUSHALL"])),
             8 => proxy.half_open(),
             _ => {
                 server.pause().unwrap();

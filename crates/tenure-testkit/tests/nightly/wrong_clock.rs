@@ -2,10 +2,12 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tenure_testkit::register::Counter;
 use tenure_testkit::server::{Process, clock_library};
+
+use crate::support::wait_for;
 
 /// A worker whose clock is so many seconds ahead.
 pub(crate) fn worker(task: &str, url: &str, folder: &Path, ahead: i64) -> Process {
@@ -27,19 +29,10 @@ pub(crate) fn additions(folder: &Path) -> Vec<usize> {
 
 /// Lets workers add until that is enough, and ends them: none of their additions may be lost.
 pub(crate) fn add_until(enough: impl Fn(&[usize]) -> bool, mut workers: Vec<Process>, folder: &Path) {
-    let begun = Instant::now();
-    while !enough(&additions(folder)) {
-        assert!(begun.elapsed() < Duration::from_secs(30), "only {:?} additions", additions(folder));
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    wait_for("enough additions", Duration::from_secs(30), || enough(&additions(folder)).then_some(()));
     std::fs::write(folder.join("stop"), "").unwrap();
-    let begun = Instant::now();
-    for worker in &mut workers {
-        while worker.ended().unwrap().is_none() {
-            assert!(begun.elapsed() < Duration::from_secs(20), "a worker does not end");
-            std::thread::sleep(Duration::from_millis(10));
-        }
-    }
+    let have_ended = || workers.iter_mut().all(|worker| worker.ended().unwrap().is_some()).then_some(());
+    wait_for("the end of the workers", Duration::from_secs(20), have_ended);
     let done: usize = additions(folder).iter().sum();
     assert_eq!(Counter::within(folder).read().unwrap(), done as u64, "additions were lost");
 }

@@ -2,24 +2,31 @@
 
 use std::time::{Duration, Instant};
 
-use tenure::{ErrorKind, Moment};
-use tenure_testkit::patience::until;
+use tenure::{ErrorKind, Tenure};
+use tenure_testkit::patience::{HANG, until};
 use tenure_testkit::server::{Data, ZookeeperOptions, ZookeeperServer};
 
-use crate::on_zookeeper::*;
+use crate::support::*;
+
+async fn client(servers: &[ZookeeperServer]) -> Tenure {
+    connect(format!("zk://{}/locks", hosts(servers))).await
+}
+
+/// Which server leads.
+pub(crate) fn leader(servers: &[ZookeeperServer]) -> usize {
+    wait_for("a leader", HANG, || servers.iter().position(ZookeeperServer::is_leader))
+}
 
 /// The death of the leader costs neither a lease nor a position in the queue.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_dies_costs_nothing() {
     let servers = ZookeeperServer::ensemble(&ZookeeperOptions::default(), 3).unwrap();
-    let (holder, waiter) =
-        (tenure::connect(url(&servers)).await.unwrap(), tenure::connect(url(&servers)).await.unwrap());
-    let mut last = None;
+    let (holder, waiter) = (client(&servers).await, client(&servers).await);
+    let (term, mut last) = (Duration::from_secs(10), None);
     for _ in 0..2 {
-        let lease = holder.mutex("a").ttl(Duration::from_secs(10)).acquire().await.unwrap();
-        assert!(Some(lease.token()) > last);
-        let lock = waiter.mutex("a").ttl(Duration::from_secs(10));
-        let waiting = tokio::spawn(async move { lock.acquire().await.unwrap() });
+        let lease = holder.mutex("a").ttl(term).acquire().await.unwrap();
+        grows(&mut last, &lease);
+        let waiting = acquiring(waiter.mutex("a").ttl(term));
         let waits = async || !holder.engine().look(lease.key()).await.unwrap().waiters.is_empty();
         until("it waits", Duration::from_secs(10), waits).await;
         let leader = &servers[leader(&servers)];
@@ -27,16 +34,10 @@ async fn a_leader_that_dies_costs_nothing() {
         tokio::time::sleep(Duration::from_secs(3)).await;
         assert!(lease.is_held() && !waiting.is_finished());
         leader.restart(Data::Kept).unwrap();
-        let _ = lease.release().await.unwrap();
-        let next = tokio::time::timeout(Duration::from_secs(10), waiting).await.expect("in time").unwrap();
-        assert!(next.token() > lease_token(&last));
-        last = Some(next.token());
+        let next = pass_on(lease, within(term, "the lock", waiting)).await;
+        grows(&mut last, &next);
         let _ = next.release().await.unwrap();
     }
-}
-
-fn lease_token(last: &Option<tenure::Token>) -> tenure::Token {
-    last.unwrap_or_else(|| "0".parse().unwrap())
 }
 
 /// A server without its quorum still replies to reads and pings for a while. Those prove nothing, and the loss of the lease is
@@ -45,15 +46,14 @@ fn lease_token(last: &Option<tenure::Token>) -> tenure::Token {
 async fn r1_only_a_quorum_renews() {
     let servers = ZookeeperServer::ensemble(&ZookeeperOptions::default(), 3).unwrap();
     let leader = &servers[leader(&servers)];
-    let tenure = connect(leader, "", "/locks").await;
+    let tenure = client(std::slice::from_ref(leader)).await;
     let lease = tenure.mutex("a").ttl(Duration::from_secs(2)).acquire().await.unwrap();
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(lease.is_held(), "it is renewed");
     let others = || servers.iter().filter(|server| server.address() != leader.address());
     others().for_each(|server| server.pause().unwrap());
     let begun = Instant::now();
-    lease.lost().await;
-    assert!(Moment::now() <= lease.valid_until(), "told too late");
+    lost_in_time(&lease, HANG).await;
     assert!(begun.elapsed() < Duration::from_secs(2), "renewed without a quorum: {:?}", begun.elapsed());
     assert!(leader.is_leader(), "it has noticed already, and this test proves nothing");
     others().for_each(|server| server.resume().unwrap());
@@ -70,15 +70,14 @@ async fn sessions_of_one_server_are_shared_when_a_lock_lives_with_them() {
         if !shares {
             // Only the leader names the cause; a follower passes on that the leader knows no such session.
             for server in &servers {
-                let tenure = tenure::connect(url(std::slice::from_ref(server))).await.unwrap();
+                let tenure = client(std::slice::from_ref(server)).await;
                 let error = tenure.mutex("a").ttl(Duration::from_secs(60)).acquire().await.unwrap_err();
                 let kind = if server.is_leader() { ErrorKind::Unsupported } else { ErrorKind::Unavailable };
-                assert_eq!(error.kind(), kind, "{error}");
-                assert!(error.to_string().contains("localSessionsUpgradingEnabled=true"), "{error}");
+                assert_error(&error, kind, "localSessionsUpgradingEnabled=true");
             }
             continue;
         }
-        let (tenure, term) = (tenure::connect(url(&servers)).await.unwrap(), Duration::from_secs(6));
+        let (tenure, term) = (client(&servers).await, Duration::from_secs(6));
         let lease = tenure.mutex("a").ttl(term).acquire().await.unwrap();
         tokio::time::sleep(term * 2).await;
         assert!(lease.is_held());
@@ -91,7 +90,7 @@ async fn sessions_of_one_server_are_shared_when_a_lock_lives_with_them() {
 async fn r5_terms_are_the_servers() {
     let tick = Duration::from_secs(2);
     let server = ZookeeperServer::start(ZookeeperOptions { tick, tls: false, extra: Vec::new() }).unwrap();
-    let tenure = connect(&server, "", "").await;
+    let tenure = connect(format!("zk://{}", server.address())).await;
     assert_eq!((tenure.promises().shortest_term, tenure.promises().longest_term), (tick * 2, tick * 18));
     let error = tenure.mutex("a").ttl(Duration::from_secs(3)).acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
@@ -104,14 +103,10 @@ async fn r5_terms_are_the_servers() {
 /// What would make the server unable to read its own log is spread over several sessions.
 #[tokio::test(flavor = "multi_thread")]
 async fn r14_a_session_carries_half_a_megabyte() {
-    let server = server();
-    let tenure = connect(&server, "", "").await;
-    let mut tasks = tokio::task::JoinSet::new();
-    for number in 0..1200 {
-        let lock = tenure.mutex(format!("{number}/{}", "x".repeat(1000)));
-        tasks.spawn(async move { lock.acquire().await.unwrap() });
-    }
-    let leases = tasks.join_all().await;
+    let server = ZookeeperServer::start(ZookeeperOptions::default()).unwrap();
+    let tenure = connect(format!("zk://{}", server.address())).await;
+    let locks = (0..1200).map(|number| tenure.mutex(format!("{number}/{}", "x".repeat(1000))));
+    let leases = futures_util::future::try_join_all(locks.map(acquiring)).await.unwrap();
     let dump = server.word("dump").unwrap();
     let carried: Vec<usize> = dump
         .split("\n0x")

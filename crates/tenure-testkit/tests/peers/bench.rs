@@ -2,17 +2,17 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Child, ChildStdin, Stdio};
+use std::process::{ChildStdin, Stdio};
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use tempfile::TempDir;
 use tenure::Tenure;
-use tenure_testkit::server::etcd::bytes;
 use tenure_testkit::server::{EtcdOptions, EtcdServer, ZookeeperOptions, ZookeeperServer};
 
 use crate::programs::{Peer, Store};
+use crate::support::{Killed, connect, etcd, wait_for};
 
 /// How long what a program has outlives it.
 pub(crate) const SECONDS: u64 = 2;
@@ -65,7 +65,7 @@ impl Bench {
     }
 
     pub(crate) async fn tenure(&self, parameters: &str) -> Tenure {
-        tenure::connect(self.url(parameters)).await.unwrap_or_else(|error| panic!("{error}"))
+        connect(self.url(parameters)).await
     }
 
     /// What the others call a key of Tenure.
@@ -78,19 +78,12 @@ impl Bench {
 
     /// Waits until so many hold a key or wait for it.
     pub(crate) fn until_entries(&self, key: &str, count: usize) {
-        let begun = Instant::now();
-        while self.entries(key) != count {
-            assert!(begun.elapsed() < SOON, "{key} does not come to {count} entries");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        wait_for(&format!("{count} entries of {key}"), SOON, || (self.entries(key) == count).then_some(()));
     }
 
     fn entries(&self, key: &str) -> usize {
         match &self.server {
-            Server::Etcd(server) => {
-                let range = json!({"key": bytes(&format!("{key}/")), "range_end": bytes(&format!("{key}0"))});
-                server.ask("/v3/kv/range", &range)["kvs"].as_array().map_or(0, Vec::len)
-            }
+            Server::Etcd(server) => etcd::leases(server, key).len(),
             Server::Zookeeper(server) => {
                 let mut raw = server.raw().expect("it answers");
                 raw.children(&self.theirs(key)).map_or(0, |names| names.len())
@@ -106,19 +99,15 @@ impl Bench {
         let (input, output) = (child.stdin.take().expect("piped"), child.stdout.take().expect("piped"));
         let (sender, answers) = channel();
         std::thread::spawn(move || {
-            for line in BufReader::new(output).lines().map_while(Result::ok) {
-                if sender.send(line).is_err() {
-                    return;
-                }
-            }
+            BufReader::new(output).lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
         });
-        Running { child, input, answers }
+        Running { _child: Killed(child), input, answers }
     }
 }
 
 /// A running program. It is killed when this is dropped.
 pub(crate) struct Running {
-    child: Child,
+    _child: Killed,
     input: ChildStdin,
     answers: Receiver<String>,
 }
@@ -138,11 +127,5 @@ impl Running {
     /// Whether it has not answered yet.
     pub(crate) fn is_silent(&self) -> bool {
         matches!(self.answers.try_recv(), Err(TryRecvError::Empty))
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = (self.child.kill(), self.child.wait());
     }
 }

@@ -3,6 +3,8 @@
 
 mod bench;
 mod programs;
+#[path = "../support/mod.rs"]
+mod support;
 
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
@@ -13,6 +15,7 @@ use tenure_testkit::register::Counter;
 
 use self::bench::{Bench, SECONDS, SOON};
 use self::programs::PEERS;
+use self::support::{acquiring, take_a_turn};
 
 type Case = (&'static str, fn(&Bench));
 
@@ -29,20 +32,16 @@ fn main() -> ExitCode {
     for peer in &PEERS {
         let missing = peer.store.missing().or_else(peer.missing);
         for (name, case) in CASES.into_iter().chain(peer.elects.map(|_| OF_ELECTIONS)) {
-            let reason = missing.clone();
-            let run = move || match reason {
-                Some(reason) => Err(reason.into()),
-                None => {
+            let name = format!("{}::{name}", peer.name);
+            trials.push(match missing.clone() {
+                Some(reason) => {
+                    let kind = format!("cannot run: {reason}");
+                    Trial::test(name, || Err(reason.into())).with_kind(kind).with_ignored_flag(!require_all)
+                }
+                None => Trial::test(name, move || {
                     case(&Bench::new(peer));
                     Ok(())
-                }
-            };
-            let trial = Trial::test(format!("{}::{name}", peer.name), run);
-            trials.push(match &missing {
-                Some(reason) => {
-                    trial.with_kind(format!("cannot run: {reason}")).with_ignored_flag(!require_all)
-                }
-                None => trial,
+                }),
             });
         }
     }
@@ -92,8 +91,7 @@ fn wait_in_one_line(bench: &Bench) {
         let first = one.mutex("in/line").acquire().await.expect("acquired");
         program.ask(&json!({"do": "lock", "key": bench.theirs("in/line")}));
         bench.until_entries("in/line", 2);
-        let lock = two.mutex("in/line");
-        let last = tokio::spawn(async move { lock.acquire().await.expect("acquired") });
+        let last = acquiring(two.mutex("in/line"));
         bench.until_entries("in/line", 3);
         // Longer than a session: a waiter that is renewed keeps its position.
         tokio::time::sleep(Duration::from_secs(SECONDS) * 3 / 2).await;
@@ -124,8 +122,7 @@ fn a_dead_holder_is_followed(bench: &Bench) {
     let begun = Instant::now();
     bench.run(async {
         let tenure = bench.tenure("").await;
-        let lease = tokio::time::timeout(SOON, tenure.mutex("killed").acquire()).await;
-        let _ = lease.expect("in time").expect("acquired").release().await.expect("released");
+        tokio::time::timeout(SOON, take_a_turn(tenure.mutex("killed"))).await.expect("in time");
     });
     assert!(begun.elapsed() < Duration::from_secs(SECONDS * 2), "after {:?}", begun.elapsed());
 

@@ -75,15 +75,11 @@ pub(crate) const PEERS: [Peer; 4] = [
 ];
 
 const CURATOR: &str = "/usr/share/java/curator-recipes.jar";
+const GO_PEERS: [&str; 2] = ["./etcd", "./zookeeper"];
 
 static GO: LazyLock<PathBuf> = LazyLock::new(|| {
     let folder = built("go");
-    run(Command::new("go")
-        .current_dir(source("go"))
-        .arg("build")
-        .arg("-o")
-        .arg(&folder)
-        .args(["./etcd", "./zookeeper"]));
+    run(Command::new("go").current_dir(source("go")).args(["build", "-o"]).arg(&folder).args(GO_PEERS));
     folder
 });
 

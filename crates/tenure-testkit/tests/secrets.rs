@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tenure::ErrorKind;
+use tenure_testkit::patience::{HANG, until};
 use tenure_testkit::proxy::{Opaque, Proxy};
 use tenure_testkit::server::{Data, RedisOptions, RedisServer};
 
@@ -44,18 +45,18 @@ async fn r12_no_password_is_traced() {
     let _ = lock.acquire().await.unwrap().release().await.unwrap();
     server.raw(0).unwrap().demand(&["CONFIG", "SET", "requirepass", WRONG]).unwrap();
     proxy.cut();
-    let mut refused = false;
-    for _ in 0..5 {
-        refused |= lock.acquire().await.is_err_and(|error| error.kind() == ErrorKind::Denied);
-    }
-    assert!(refused, "it still gets in");
+    let is_denied = async || lock.acquire().await.is_err_and(|error| error.kind() == ErrorKind::Denied);
+    until("it is refused", HANG, is_denied).await;
 
     // The server is gone, and back.
     server.kill();
     assert!(lock.acquire().await.is_err());
     server.restart(Data::Dropped).unwrap();
-    tokio::time::sleep(Duration::from_millis(1200)).await;
-    let _ = lock.acquire().await.unwrap().release().await.unwrap();
+    let takes_a_turn = async || match lock.acquire().await {
+        Ok(lease) => lease.release().await.is_ok(),
+        Err(_) => false,
+    };
+    until("it works again", HANG, takes_a_turn).await;
     tenure.close().await.unwrap();
 
     let text = String::from_utf8_lossy(&std::fs::read(&captured).unwrap()).into_owned();

@@ -8,7 +8,7 @@ use tenure_testkit::harness::{Harness, MemoryHarness, MysqlHarness, PostgresHarn
 
 use crate::support::{busy_of, grant_of};
 
-const TERM: Duration = Duration::from_secs(30);
+const TERM: Duration = Duration::from_secs(3600);
 
 fn claim(key: &str, owner: u128, mode: Mode) -> Claim {
     let key = Key::new(key).unwrap();

@@ -132,7 +132,7 @@ fn release(name: &str, owner: u128) -> Vec<u8> {
 /// One request, as the procedure documents it. The value has bytes that are not valid text.
 fn request(kind: u8, name: &str, owner: u128, mode: (i64, i64, i64), join: bool) -> Vec<u8> {
     let ((mode, take, total), join) = (mode, u8::from(join));
-    let mut text = format!("{kind}{mode}{join}{take:010}{total:010}{:019}", 10 * SECOND).into_bytes();
+    let mut text = format!("{kind}{mode}{join}{take:010}{total:010}{:019}", 3600 * SECOND).into_bytes();
     text.extend(owner.to_be_bytes());
     text.extend(format!("{:04}{:08}{name}", name.len(), 2).bytes());
     text.extend([0x00, 0xff]);

@@ -22,8 +22,8 @@ const OTHER_MODE: i16 = 7;
 const FULL: i16 = 8;
 const USED_UP: i16 = 9;
 
-/// Thirty seconds.
-const LONG: i64 = 30_000_000;
+/// An hour: it does not end during a test.
+const LONG: i64 = 3_600_000_000;
 
 fn script() -> String {
     tenure::engine::postgres::script("postgres://localhost/any").unwrap()
@@ -638,8 +638,8 @@ async fn no_time_zone_changes_a_term() {
         tokio::time::sleep(Duration::from_millis(1500)).await;
         let busy = one(&mut other, claim(key, 2)).await;
         let left = busy.left.unwrap();
-        let least = 29_900_000 - i64::try_from(begun.elapsed().as_micros()).unwrap();
-        assert!(busy.verdict == BUSY && (least..28_600_000).contains(&left), "{key}: {busy:?}");
+        let least = LONG - 100_000 - i64::try_from(begun.elapsed().as_micros()).unwrap();
+        assert!(busy.verdict == BUSY && (least..LONG - 1_400_000).contains(&left), "{key}: {busy:?}");
         assert_eq!(renew(&mut other, &[(key, 1, LONG)]).await, [(1, Some(LONG))]);
     }
 }

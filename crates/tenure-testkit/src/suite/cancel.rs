@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tenure::engine::Released;
-use tenure::{ErrorKind, Key, Tenure};
+use tenure::{Error, ErrorKind, Key, Tenure};
 
 use super::tools::*;
 use crate::harness::Harness;
@@ -115,11 +115,14 @@ async fn r3_cancellation_sweep_free(h) needs [Processors] {
 async fn r3_cancellation_sweep_contended(h) needs [Processors] {
     let (tenure, other) = (h.tenure().await, h.tenure().await);
     let keys = worker_keys();
-    let rivals = Rivals::start(keys.iter().map(|key| h.lock(&other, key)));
+    // The sweep may overload the store, so that a request of a rival meets its time limit.
+    let is_outage = |error: &Error| error.kind() == ErrorKind::Unavailable;
+    let rivals = Rivals::tolerating(is_outage, keys.iter().map(|key| h.lock(&other, key)));
     sweep(locks(h, &tenure, &keys)).await;
-    // The sweep may overload the store, so that a request of a rival fails.
-    rivals.stop().detach_all();
+    let rivals = rivals.stop();
+    // This comes first: it names a leftover, behind which a rival would only wait.
     nothing_is_left(h).await;
+    rivals.join_all().await;
     ends_empty(h).await;
     tenure.close().await.expect("closed");
     other.close().await.expect("closed");

@@ -323,15 +323,28 @@ pub(super) struct Rivals {
 }
 
 impl Rivals {
+    /// Each of their requests must succeed.
     pub(super) fn start(locks: impl IntoIterator<Item = Lock>) -> Rivals {
+        Rivals::tolerating(|_| false, locks)
+    }
+
+    /// They go on after an error that is tolerated. Any other error, or a lost lease, is a panic.
+    pub(super) fn tolerating(
+        is_tolerated: fn(&Error) -> bool,
+        locks: impl IntoIterator<Item = Lock>,
+    ) -> Rivals {
         let (stop, mut tasks) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
         for lock in locks {
             let (lock, stop) = (lock.ttl(LONG), stop.clone());
             tasks.spawn(async move {
                 while !stop.load(Ordering::SeqCst) {
-                    let lease = lock.acquire().await.expect("acquired");
+                    let acquired = lock.acquire().await;
+                    // Also after an error, which may come without a wait.
                     tokio::time::sleep(Duration::from_millis(1)).await;
-                    assert_eq!(lease.release().await.expect("an answer"), Released::Released);
+                    match async { acquired?.release().await }.await {
+                        Ok(released) => assert_eq!(released, Released::Released),
+                        Err(error) => assert!(is_tolerated(&error), "{error}"),
+                    }
                 }
             });
         }

@@ -41,7 +41,8 @@ fn at_primary(cluster: &RedisCluster, key: &str, words: &[&str]) -> Value {
 
 /// A task that waits for a key, once it is seen in the queue with so many before it.
 async fn waiting(tenure: &Tenure, key: &str, before: usize) -> tokio::task::JoinHandle<Lease> {
-    let task = acquiring(tenure.mutex(key).ttl(LONG));
+    let (clone, name) = (tenure.clone(), key.to_owned());
+    let task = tokio::spawn(async move { acquire(&clone, &name, LONG).await });
     let waits = async || tenure.look(key).await.unwrap().waiters.len() > before;
     until(&format!("{key}: it waits"), Duration::from_secs(5), waits).await;
     task
@@ -119,7 +120,8 @@ async fn keys_of_every_kind_are_held_at_their_nodes() {
         let _ = in_time(permits.release()).await.unwrap();
         let reader = in_time(one.rw_lock(key).read().acquire()).await.unwrap();
         let writer = waiting(&other, key, 0).await;
-        release_all([pass_on(reader, in_time(writer)).await]).await;
+        let writer = in_time(pass_on(reader, writer)).await;
+        let _ = in_time(writer.release()).await.unwrap();
     }
     // A program that locks by SET NX, at each node.
     for key in ["a", "b", "c"] {
@@ -132,7 +134,7 @@ async fn keys_of_every_kind_are_held_at_their_nodes() {
     for key in ["a", "b", "c"] {
         let lease = acquire(&one, key, LONG).await;
         let next = waiting(&sure, key, 0).await;
-        release_all([pass_on(lease, in_time(next)).await]).await;
+        release_all([in_time(pass_on(lease, next)).await]).await;
     }
     let (primary, replica) = cluster.pair("a");
     cluster.nodes()[replica].pause().unwrap();
@@ -198,7 +200,7 @@ async fn what_another_node_says_is_no_grant() {
     assert!(receivers.filter_map(|receivers| receivers.int()).sum::<i64>() > 0);
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert!(!next.is_finished(), "it was believed");
-    release_all([pass_on(lease, in_time(next)).await]).await;
+    release_all([in_time(pass_on(lease, next)).await]).await;
 }
 
 /// A slot moves under a holder and waiters, and stays half-way for a while before.

@@ -175,7 +175,7 @@ async fn one_server_an_hour_ahead_does_not_count() {
     let harness = RedlockHarness::with(3, &RedisOptions { own_clock: true, ..RedisOptions::default() });
     let servers = harness.servers();
     let tenure = connect(url(servers)).await;
-    let first = take_a_turn(tenure.mutex("k").ttl(TERM)).await.raw();
+    let first = in_time(take_a_turn(tenure.mutex("k").ttl(TERM))).await.raw();
     servers[0].step_clock(3600).unwrap();
     let mut last = first;
     for _ in 0..20 {

@@ -47,9 +47,9 @@ pub(crate) fn wait_for<T>(what: &str, limit: Duration, mut poll: impl FnMut() ->
 
 /// Acquires and releases a lock, and returns the token that it had.
 pub(crate) async fn take_a_turn(lock: Lock) -> Token {
-    let lease = lock.acquire().await.expect("acquired");
+    let lease = in_time(lock.acquire()).await.expect("acquired");
     let token = lease.token();
-    let _ = lease.release().await.expect("released");
+    release_all([lease]).await;
     token
 }
 

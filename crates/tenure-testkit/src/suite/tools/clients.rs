@@ -72,6 +72,6 @@ pub(crate) async fn pass_on(lease: Lease, waiting: impl Future<Output = Result<L
 
 pub(crate) async fn release_all(leases: impl IntoIterator<Item = Lease>) {
     for lease in leases {
-        let _ = lease.release().await.expect("released");
+        let _ = within(HANG, "the release", lease.release()).await.expect("released");
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tenure::engine::{Answer, Claim, Engine, Mode, Renewed, zookeeper};
+use tenure::engine::{Answer, Claim, Mode, Renewed, zookeeper};
 use tenure::{Background, ErrorKind, Key, Tenure};
 use tenure_testkit::patience::{HANG, promised, until};
 use tenure_testkit::proxy::{Direction, Jute, Proxy, Verdict};
@@ -265,7 +265,7 @@ async fn r3_an_entry_of_a_session_that_has_ended_is_not_taken_for_ours() {
 async fn r4_a_repeated_claim_whose_entry_is_gone_is_a_new_one() {
     let server = server();
     let background = Background::threads().unwrap();
-    let engine: Arc<dyn Engine> =
+    let engine =
         zookeeper::open(&format!("zk://{}/locks?timeout=60s", server.address()), &background).await.unwrap();
     for (key, value, is_taken) in [("a", "", false), ("b", "new", false), ("c", "", true), ("d", "new", true)]
     {

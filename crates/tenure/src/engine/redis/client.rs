@@ -97,6 +97,8 @@ pub(super) struct Connection {
     sockets: Arc<Sockets>,
     options: Arc<Options>,
     runtime: Handle,
+    /// How long [`connect`](Connection::connect) retries while the server is loading its data.
+    loading_limit: Duration,
     pub(super) subscriber: Option<Subscriber>,
 }
 
@@ -125,6 +127,7 @@ impl Connection {
         Connection {
             shared: Arc::new(shared),
             sockets: sockets.clone(),
+            loading_limit: options.limit,
             options: Arc::new(options),
             runtime: runtime.clone(),
             subscriber: None,
@@ -134,20 +137,22 @@ impl Connection {
     /// A connection with half the time limit, that abandons its socket at the first timeout. A renewal can be repeated at any
     /// time, so a silent socket is abandoned early, before leases are lost, but not before a slow server has replied.
     pub(super) fn for_renewals(options: &Options, sockets: &Arc<Sockets>, runtime: &Handle) -> Connection {
-        let connection =
+        let mut connection =
             Connection::new(Options { limit: options.limit / 2, ..options.clone() }, sockets, runtime);
         connection.lock().grace = Duration::ZERO;
+        // No lease is at stake before the first socket.
+        connection.loading_limit = options.limit;
         connection
     }
 
     /// Opens the first socket, with retries while the server is loading its data, and starts the task even if that fails.
     /// Returns the server's run id.
     pub(super) async fn connect(&self) -> Result<String> {
-        let options = self.options.clone();
+        let (options, loading_limit) = (self.options.clone(), self.loading_limit);
         let channel = self.subscriber.as_ref().and_then(|subscriber| subscriber.channel.clone());
         // A socket belongs to the runtime that opens it.
         let connecting = self.runtime.spawn(async move {
-            let over = Instant::now() + options.limit;
+            let over = Instant::now() + loading_limit;
             loop {
                 match establish(&options, channel.as_deref(), options.connect_limit).await {
                     Err(error) if error.to_string().contains("LOADING") && Instant::now() < over => {

@@ -12,11 +12,11 @@ use rand::{Rng, SeedableRng};
 use redis::aio::MultiplexedConnection;
 use rustix::process::{Pid, Signal, kill_process};
 use sqlx::Connection as _;
-use tenure::Key;
 use tenure::engine::Mode;
 use tenure::fence::http::FenceLayer;
 use tenure::fence::sql::Fence;
 use tenure::fence::{FenceError, Guard, Mark, MemoryGuard, Stamp};
+use tenure::{ErrorKind, Key};
 use tenure_testkit::examples;
 use tenure_testkit::raw::Value;
 use tenure_testkit::server::{
@@ -269,7 +269,7 @@ async fn many_enter_redis_at_once() {
     assert_eq!(fence.show(&mut connection, "value").await.unwrap(), None);
 }
 
-/// A script of the user's own, fields, deletion, slots, and a foreign thing in the place of the mark.
+/// A script of the user's own, fields, deletion, slots, a foreign thing in the place of the mark, and what errors say.
 #[tokio::test]
 async fn what_is_written_to_redis_behind_a_mark() {
     let server = RedisServer::start(RedisOptions::default()).unwrap();
@@ -293,4 +293,25 @@ async fn what_is_written_to_redis_behind_a_mark() {
     let foreign = fence.set(&mut connection, "taken", 1, stamp(9)).await.unwrap_err();
     assert!(foreign.to_string().contains("stands no mark"), "{foreign}");
     assert_eq!(command(&server, &["GET", "taken"]), Value::Nil);
+
+    let about = |error: &FenceError| match error {
+        FenceError::Store(error) => (error.context().operation, error.kind(), error.may_have_taken_effect()),
+        other => panic!("{other:?}"),
+    };
+    let script = fence.script("redis.call('INCR', KEYS[1]) return 'no number'").key("count");
+    let unread = script.run::<i64>(&mut connection, stamp(9)).await.unwrap_err();
+    assert_eq!(about(&unread), (Some("enter"), ErrorKind::Internal, true));
+    assert!(unread.to_string().contains("the script ran"), "{unread}");
+    let count: i64 = redis::cmd("GET").arg("count").query_async(&mut connection).await.unwrap();
+    assert_eq!(count, 1);
+
+    let error = fence.show(&mut connection, "a}b").await.unwrap_err();
+    assert_eq!(about(&error), (Some("show"), ErrorKind::Invalid, false));
+    let error = fence.show(&mut connection, "taken").await.unwrap_err();
+    assert_eq!(about(&error), (Some("show"), ErrorKind::Internal, false));
+    let error = fence.reset(&mut connection, "a}b").await.unwrap_err();
+    assert_eq!(about(&error), (Some("reset"), ErrorKind::Invalid, false));
+    redis::cmd("ACL").arg(&["SETUSER", "default", "-del"]).exec_async(&mut connection).await.unwrap();
+    let error = fence.reset(&mut connection, "count").await.unwrap_err();
+    assert_eq!(about(&error), (Some("reset"), ErrorKind::Internal, true));
 }

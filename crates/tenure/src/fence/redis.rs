@@ -254,7 +254,8 @@ impl FencedScript<'_> {
     /// Runs the script.
     ///
     /// # Errors
-    /// As [`Fence::set`]; `Store` of kind `Invalid` without a key, or with keys of different slots.
+    /// As [`Fence::set`]; `Store` of kind `Invalid` without a key, or with keys of different slots. `Store` of kind
+    /// `Internal` if the answer does not convert to `T`: then the script has run, and what it wrote stays.
     ///
     /// # Cancel safety
     /// If the future is dropped, the script may or may not have run.
@@ -294,8 +295,8 @@ impl FencedScript<'_> {
             call.arg(argument);
         }
         // Even a refusal may follow a write: the script may have stopped half-way, or the connection may have repeated it.
-        let unknown = |error| failed("enter", error).maybe();
-        let mut answer: Vec<Value> = call.invoke_async(connection).await.map_err(unknown)?;
+        let mut answer: Vec<Value> =
+            call.invoke_async(connection).await.map_err(|error| failed("enter", error).maybe())?;
         let status =
             answer.first().and_then(|word| String::from_redis_value_ref(word).ok()).unwrap_or_default();
         let words: Vec<String> =
@@ -303,7 +304,7 @@ impl FencedScript<'_> {
         match (status.as_str(), &words[..]) {
             ("ok", _) => {
                 let value = if answer.len() > 1 { answer.swap_remove(1) } else { Value::Nil };
-                Ok(T::from_redis_value(value).map_err(|error| unknown(error.into()))?)
+                Ok(T::from_redis_value(value).map_err(|error| unreadable(error.into()))?)
             }
             ("stale", [writers, readers]) => {
                 let number = |text: &String| text.parse().unwrap_or(u64::MAX);
@@ -355,6 +356,15 @@ fn failed(operation: &'static str, error: RedisError) -> Error {
     let is_refusal = error.code().is_some();
     let kind = if is_refusal { ErrorKind::Internal } else { ErrorKind::Unavailable };
     Error::new(kind, format!("Redis did not do it: {error}")).operation(operation).source_error(error)
+}
+
+/// The script ran, so this is no outage: a retry would write twice.
+fn unreadable(error: RedisError) -> Error {
+    Error::new(ErrorKind::Internal, format!("the script ran, but its answer is of another type: {error}"))
+        .maybe()
+        .advice("what it wrote stays, so do not repeat it; ask for the type that it returns")
+        .operation("enter")
+        .source_error(error)
 }
 
 #[cfg(test)]

@@ -3,8 +3,11 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt as _;
 use sqlx::Connection as _;
 use sqlx::postgres::{PgConnectOptions, PgConnection, PgSslMode};
+use tenure::engine::{Answer, Claim, Mode, Renewed};
+use tenure::{Key, Owner, Tenure};
 use tenure_testkit::patience::promised;
 use tenure_testkit::server::{Data, PgBouncer, PostgresOptions, PostgresServer};
 
@@ -201,4 +204,30 @@ async fn sessions_hold_where_the_server_tells_nothing_of_its_log() {
     let tenure = connect(url).await;
     let token = take_a_turn(tenure.mutex("k")).await;
     assert!(tenure.mutex("k").acquire().await.unwrap().token() > token);
+}
+
+/// A client with session locks. Its workers run on this runtime: on one thread, only while the test waits.
+async fn sessions_beside(server: &PostgresServer) -> Tenure {
+    let url = format!("{}?hold=session&timeout=60s&application_name=beside", server.url());
+    tenure::engine::postgres::init(&server.url()).await.unwrap();
+    tenure::connect_beside(url).await.unwrap()
+}
+
+fn attempt(owner: u128) -> Claim {
+    let (key, owner, term) = (Key::new("k").unwrap(), Owner::from_id(owner), Duration::from_secs(600));
+    Claim { key, owner, mode: Mode::Exclusive, term, value: Vec::new(), join: false }
+}
+
+#[tokio::test]
+async fn a_dropped_claim_does_not_undo_the_next_one_of_its_owner() {
+    let server = server();
+    let tenure = sessions_beside(&server).await;
+    let (engine, first, second) = (tenure.engine(), attempt(1), attempt(2));
+    assert!(matches!(engine.claim(&first).await.unwrap(), Answer::Granted(_)));
+    // The worker gets these three together: the claim that is dropped finds the key busy, and its repetition finds it free.
+    assert!(engine.claim(&second).now_or_never().is_none());
+    assert!(engine.release(&first.stake()).now_or_never().is_none());
+    assert!(matches!(engine.claim(&second).await.unwrap(), Answer::Granted(_)));
+    let renewed = engine.renew(&[second.stake()]).await;
+    assert!(matches!(renewed[..], [Renewed::Kept(_)]), "{renewed:?}");
 }

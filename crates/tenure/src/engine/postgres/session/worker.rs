@@ -476,7 +476,7 @@ impl Worker {
                 entry.held = Some(Held { owner, key: pending.claim.key.clone(), until: now + grant.term });
                 let wake = entry.waiting.remove(&owner).and_then(|waiter| waiter.wake);
                 if !grant.made && wake.is_some_and(|wake| wake.send(Woken::Granted(grant)).is_err()) {
-                    pending.then.push_back(Request::Release(None));
+                    pending.undo();
                 }
                 Ok(Answer::Granted(grant))
             }
@@ -556,14 +556,14 @@ impl Worker {
     /// queue entry is released.
     fn finish_claim(&mut self, lock: i64, owner: Owner, answer: Result<Answer>) {
         let Some(entry) = self.locks.get_mut(&lock) else { return };
-        let Some(PendingClaim { reply, mut then, .. }) = entry.claims.remove(&owner) else { return };
+        let Some(mut pending) = entry.claims.remove(&owner) else { return };
         if entry.taker == Some(owner) && entry.held.is_none() {
             entry.taker = None;
         }
-        if reply.is_some_and(|done| done.send(answer).is_err()) {
-            then.push_back(Request::Release(None));
+        if pending.reply.take().is_some_and(|done| done.send(answer).is_err()) {
+            pending.undo();
         }
-        for request in then {
+        for request in pending.then {
             self.execute(Command::For(lock, owner, request));
         }
         self.plan(lock);
@@ -822,6 +822,14 @@ impl PendingClaim {
     /// A grant that no caller waits for is a hand-over, and has its short term (R7).
     fn term(&self) -> Duration {
         if self.reply.is_some() { self.claim.term } else { pushed_term(self.claim.term) }
+    }
+
+    /// Releases what the claim got, before any later request: behind a repeated claim, the release would end the hold that that
+    /// one's caller is told of.
+    fn undo(&mut self) {
+        if !self.is_unwanted() {
+            self.then.push_front(Request::Release(None));
+        }
     }
 
     /// Whether a release arrived while the claim was in flight.

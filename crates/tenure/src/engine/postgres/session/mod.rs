@@ -171,7 +171,7 @@ pub(super) async fn open(options: super::Options, background: &Background) -> Re
     for connection in connections {
         let (worker, commands) = mpsc::unbounded_channel();
         workers.push(worker);
-        requests.spawn(Worker::new(shared.clone(), commands, connection).run());
+        requests.spawn(Worker::new(shared.clone(), commands, Some(connection)).run());
     }
     requests.spawn(control::run(shared.clone(), to_end, workers.clone(), control));
     Ok(Arc::new(Sessions { shared, workers, promises }))

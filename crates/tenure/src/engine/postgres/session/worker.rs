@@ -108,7 +108,7 @@ impl Worker {
     pub(super) fn new(
         shared: Arc<Shared>,
         commands: mpsc::UnboundedReceiver<Command>,
-        connection: SessionConnection,
+        connection: Option<SessionConnection>,
     ) -> Worker {
         Worker {
             last_sent: shared.background.now(),
@@ -116,7 +116,7 @@ impl Worker {
             commands,
             locks: HashMap::new(),
             timers: BTreeSet::new(),
-            connection: Some(connection),
+            connection,
             in_flight: FuturesUnordered::new(),
             sent: VecDeque::new(),
             idle_timeout: SHORTEST_IDLE_TIMEOUT,
@@ -489,6 +489,8 @@ impl Worker {
                 let wake = Wake::new(std::future::ready(Woken::Ask));
                 Ok(Answer::Busy(Busy { ahead: None, wake, ask_within: RECHECK.start, holder: None }))
             }
+            // Nothing can be sent any more, so no later reply would end the claim.
+            ClaimReply::Low if self.connection.is_none() => Err(session_gone()),
             ClaimReply::Low if pending.raises < RAISES => {
                 pending.raises += 1;
                 return self.send(Session::raise, move |worker, reply| {
@@ -855,4 +857,46 @@ fn session_gone() -> Error {
 fn numbers_went_back() -> Error {
     Error::new(ErrorKind::Internal, "the numbers of this database went back under an open connection")
         .advice("was a backup restored? see the page on postgres about tokens")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Names;
+    use super::*;
+    use crate::background::Background;
+    use crate::engine::Mode;
+    use crate::engine::postgres::Options;
+
+    /// The answer to a claim whose reply is handled when the session has broken.
+    fn answer_without_a_session(reply: ClaimReply) -> Result<Answer> {
+        let shared = Shared {
+            options: Options::from_config(tokio_postgres::Config::new()),
+            names: Names::new("tenure", ""),
+            channel: String::new(),
+            host: String::new(),
+            background: Background::on_this_runtime(1),
+            life: 0.into(),
+            doubt: std::sync::OnceLock::new(),
+            client: tokio::sync::watch::Sender::new(None),
+            suspicion: tokio::sync::Notify::new(),
+            given_up: mpsc::unbounded_channel().0,
+        };
+        let mut worker = Worker::new(Arc::new(shared), mpsc::unbounded_channel().1, None);
+        let (key, owner, term) = (Key::new("k").unwrap(), Owner::from_id(7), Duration::from_secs(30));
+        let claim = Claim { key, owner, mode: Mode::Exclusive, term, value: Vec::new(), join: true };
+        let (done, mut answer) = oneshot::channel();
+        worker
+            .locks
+            .entry(1)
+            .or_default()
+            .claims
+            .insert(owner, PendingClaim::new(claim, How::Join, Some(done)));
+        worker.on_claim_reply(1, owner, reply);
+        answer.try_recv().expect("the claim has ended")
+    }
+
+    #[tokio::test]
+    async fn a_low_number_ends_its_claim_when_the_session_has_broken() {
+        assert_eq!(answer_without_a_session(ClaimReply::Low).unwrap_err().kind(), ErrorKind::Unavailable);
+    }
 }

@@ -562,6 +562,8 @@ impl Worker {
         if entry.taker == Some(owner) && entry.held.is_none() {
             entry.taker = None;
         }
+        // A claim that is retried from the queue has left an entry there, whatever failed afterwards (R3).
+        let answer = if pending.how == How::Again { answer.map_err(Error::maybe) } else { answer };
         if pending.reply.take().is_some_and(|done| done.send(answer).is_err()) {
             pending.undo();
         }
@@ -898,5 +900,11 @@ mod tests {
     #[tokio::test]
     async fn a_low_number_ends_its_claim_when_the_session_has_broken() {
         assert_eq!(answer_without_a_session(ClaimReply::Low).unwrap_err().kind(), ErrorKind::Unavailable);
+    }
+
+    #[tokio::test]
+    async fn a_claim_that_fails_after_it_has_joined_may_have_taken_effect() {
+        let queued = ClaimReply::Busy(Blocker { ahead: None, ends_in: None, holder: None });
+        assert!(answer_without_a_session(queued).unwrap_err().may_have_taken_effect());
     }
 }

@@ -8,7 +8,7 @@ use sqlx::Connection as _;
 use sqlx::postgres::{PgConnectOptions, PgConnection, PgSslMode};
 use tenure::engine::{Answer, Claim, Mode, Renewed};
 use tenure::{Key, Owner, Tenure};
-use tenure_testkit::patience::promised;
+use tenure_testkit::patience::{HANG, promised, until};
 use tenure_testkit::server::{Data, PgBouncer, PostgresOptions, PostgresServer};
 
 use crate::support::{connect, take_a_turn, wait_for};
@@ -230,4 +230,33 @@ async fn a_dropped_claim_does_not_undo_the_next_one_of_its_owner() {
     assert!(matches!(engine.claim(&second).await.unwrap(), Answer::Granted(_)));
     let renewed = engine.renew(&[second.stake()]).await;
     assert!(matches!(renewed[..], [Renewed::Kept(_)]), "{renewed:?}");
+}
+
+fn sessions_left(server: &PostgresServer) -> usize {
+    server.sql("select 1 from pg_stat_activity where application_name = 'beside'").len()
+}
+
+#[tokio::test]
+async fn a_dropped_client_releases_and_closes_its_sessions() {
+    let server = server();
+    let tenure = sessions_beside(&server).await;
+    let lease = tenure.mutex("k").ttl(Duration::from_secs(600)).acquire().await.unwrap();
+    assert_eq!(sessions_left(&server), 5);
+    // The session would stay for the term of a hold that was not released.
+    drop((lease, tenure));
+    until("all sessions are closed", HANG, async || sessions_left(&server) == 0).await;
+}
+
+#[tokio::test]
+async fn a_hold_keeps_its_session_when_the_engine_is_dropped() {
+    let server = server();
+    let (tenure, held) = (sessions_beside(&server).await, attempt(1));
+    assert!(matches!(tenure.engine().claim(&held).await.unwrap(), Answer::Granted(_)));
+    drop(tenure);
+    until("the hold's and the control session are left", HANG, async || sessions_left(&server) == 2).await;
+    let operator = sessions_beside(&server).await;
+    assert!(matches!(operator.engine().claim(&attempt(2)).await.unwrap(), Answer::Busy(_)));
+    let _ = operator.engine().release(&held.stake()).await.unwrap();
+    drop(operator);
+    until("all sessions are closed", HANG, async || sessions_left(&server) == 0).await;
 }

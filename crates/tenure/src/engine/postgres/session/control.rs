@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::sync::mpsc;
 use tokio_postgres::Client;
 use tokio_postgres::types::Type;
@@ -63,11 +64,25 @@ async fn process(connection: &mut Connection) -> Result<Backend> {
     Ok(driven(&mut connection.messages, backend_of(&connection.client, "0::bigint")).await?.0)
 }
 
-/// Listens, over one session after another.
+/// Keeps a control session until all workers have ended.
 pub(super) async fn run(
     shared: Arc<Shared>,
-    mut given_up: mpsc::UnboundedReceiver<Backend>,
+    given_up: mpsc::UnboundedReceiver<Backend>,
     workers: Vec<mpsc::UnboundedSender<Command>>,
+    control: Control,
+) {
+    tokio::select! {
+        biased;
+        () = listen(shared, given_up, &workers, control) => {}
+        _ = join_all(workers.iter().map(mpsc::UnboundedSender::closed)) => {}
+    }
+}
+
+/// Listens, over one session after another.
+async fn listen(
+    shared: Arc<Shared>,
+    mut given_up: mpsc::UnboundedReceiver<Backend>,
+    workers: &[mpsc::UnboundedSender<Command>],
     mut control: Control,
 ) {
     // Outlives a control session that fails while it terminates this one.
@@ -76,7 +91,7 @@ pub(super) async fn run(
         let Connection { client, mut messages } = control.connection;
         tokio::select! {
             biased;
-            _ = drive(&mut messages, |payload| forward(payload, &workers)) => {}
+            _ = drive(&mut messages, |payload| forward(payload, workers)) => {}
             () = serve(&shared, &client, &mut given_up, &mut ending) => {}
         }
         drop(messages);
@@ -84,7 +99,7 @@ pub(super) async fn run(
         shared.end(control.backend);
         control = reopen(&shared).await;
         // Queue entries still name the liveness lock of the old session.
-        for worker in &workers {
+        for worker in workers {
             let _ = worker.send(Command::Rewake);
         }
     }

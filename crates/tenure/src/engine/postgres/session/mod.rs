@@ -138,13 +138,24 @@ impl Shared {
 /// A client of a database, holding by sessions.
 pub(in crate::engine::postgres) struct Sessions {
     shared: Arc<Shared>,
-    workers: Vec<mpsc::UnboundedSender<Command>>,
+    workers: Arc<Workers>,
     promises: Promises,
+}
+
+/// Keeps the sessions open. Once it is dropped each worker ends when it holds nothing, and the control session after the last.
+struct Workers(Vec<mpsc::UnboundedSender<Command>>);
+
+impl Drop for Workers {
+    fn drop(&mut self) {
+        for worker in &self.0 {
+            let _ = worker.send(Command::Close);
+        }
+    }
 }
 
 impl fmt::Debug for Sessions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Sessions({} connections, {})", self.workers.len(), self.shared.channel)
+        write!(f, "Sessions({} connections, {})", self.workers.0.len(), self.shared.channel)
     }
 }
 
@@ -174,7 +185,7 @@ pub(super) async fn open(options: super::Options, background: &Background) -> Re
         requests.spawn(Worker::new(shared.clone(), commands, Some(connection)).run());
     }
     requests.spawn(control::run(shared.clone(), to_end, workers.clone(), control));
-    Ok(Arc::new(Sessions { shared, workers, promises }))
+    Ok(Arc::new(Sessions { shared, workers: Arc::new(Workers(workers)), promises }))
 }
 
 async fn open_all(shared: Arc<Shared>) -> Result<(Vec<SessionConnection>, Control)> {
@@ -204,14 +215,15 @@ impl Sessions {
     /// Sends a request to the worker of a key, and returns where its reply arrives.
     fn send<T>(&self, key: &Key, owner: Owner, request: impl FnOnce(Sender<T>) -> Request) -> Receiver<T> {
         let (done, reply) = oneshot::channel();
-        // A worker ends only with the background; the caller then sees its reply channel close.
-        dispatch(&self.workers, self.shared.names.lock(key), owner, request(done));
+        // While the engine lives, a worker ends only with the background; the caller then sees its reply channel close.
+        dispatch(&self.workers.0, self.shared.names.lock(key), owner, request(done));
         reply
     }
 }
 
 /// Releases for an owner of another client: deletes a queue entry at once, or asks the client to release its hold.
-async fn revoke(shared: Arc<Shared>, stake: Stake) -> Result<Released> {
+/// `_open` keeps the control session, also if the engine is dropped meanwhile.
+async fn revoke(shared: Arc<Shared>, _open: Arc<Workers>, stake: Stake) -> Result<Released> {
     let (lock, owner) = (shared.names.lock(&stake.key), owner_bytes(stake.owner));
     let background = &shared.background;
     let until = background.now() + shared.options.limit * 3 / 4;
@@ -286,8 +298,8 @@ impl driver::Driver for Sessions {
             return Ok(released);
         }
         // Spawned, so that cancelling the caller does not cancel it.
-        let revoking = self.shared.background.requests().spawn(revoke(self.shared.clone(), stake.clone()));
-        revoking.await.map_err(unanswered)?
+        let revoking = revoke(self.shared.clone(), self.workers.clone(), stake.clone());
+        self.shared.background.requests().spawn(revoking).await.map_err(unanswered)?
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {

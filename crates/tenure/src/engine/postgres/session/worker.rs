@@ -41,6 +41,8 @@ pub(super) enum Command {
     For(i64, Owner, Request),
     /// The control session was replaced: all queue entries must be refreshed to name the new one.
     Rewake,
+    /// The engine was dropped. The channel does not show that: the control session sends on it, too.
+    Close,
 }
 
 /// What is done for an owner.
@@ -91,6 +93,8 @@ pub(super) struct Worker {
     refreshes: Vec<Renewal>,
     /// Commands that arrived while there was no session.
     later: VecDeque<Command>,
+    /// Whether the engine was dropped.
+    closes: bool,
 }
 
 /// A worker that is dropped, because its runtime ends, closes its session.
@@ -124,6 +128,7 @@ impl Worker {
             renewals: Vec::new(),
             refreshes: Vec::new(),
             later: VecDeque::new(),
+            closes: false,
         }
     }
 
@@ -137,6 +142,7 @@ impl Worker {
                 }
             }
             let command = match self.later.pop_front() {
+                None if self.closes => None,
                 None => self.commands.recv().await,
                 earlier => earlier,
             };
@@ -168,6 +174,10 @@ impl Worker {
         let mut sleep = pin!(background.sleep_until(sleeps_until));
         loop {
             self.flush_renewals();
+            // A grant is valid for its term, also without the engine; and a request runs to its end (R3).
+            if self.closes && self.in_flight.is_empty() && !self.has_taken() {
+                return Ok(());
+            }
             // A timer that is early enough is left alone: most requests do not change it.
             let due = self.next_check();
             if due < sleeps_until {
@@ -227,9 +237,14 @@ impl Worker {
         Ok(())
     }
 
+    /// Whether the session holds a lock, or soon may.
+    fn has_taken(&self) -> bool {
+        self.locks.values().any(|entry| entry.taker.is_some())
+    }
+
     /// Sends a heartbeat; or, if nothing is held, switches the idle timeout off.
     fn heartbeat(&mut self) {
-        if self.locks.values().any(|entry| entry.taker.is_some()) {
+        if self.has_taken() {
             return self.send_renewal(Vec::new(), false);
         }
         self.asleep = true;
@@ -315,6 +330,7 @@ impl Worker {
         match command {
             command if self.connection.is_none() => self.later.push_back(command),
             Command::Rewake => self.wake_all(),
+            Command::Close => self.closes = true,
             Command::For(lock, owner, request) => self.handle(lock, owner, request),
         }
     }
@@ -342,6 +358,7 @@ impl Worker {
     /// Completes a command that needs no session, because nothing is held without one. Returns any other.
     fn without_a_session(&mut self, command: Command) -> Option<Command> {
         let Command::For(lock, owner, request) = command else {
+            self.closes |= matches!(command, Command::Close);
             self.wake_all();
             return None;
         };

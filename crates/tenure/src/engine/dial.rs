@@ -19,18 +19,20 @@ const SILENT: Duration = Duration::from_secs(60);
 /// # Errors
 /// The error of the last attempt.
 pub async fn dial(host: &str, port: u16) -> io::Result<TcpStream> {
-    any_address(host, port, HEAD_START, |address| connect(address, SILENT, SILENT / 4)).await
+    any_address(host, port, HEAD_START, |_| {}, |address| connect(address, SILENT, SILENT / 4)).await
 }
 
-/// Races attempts at the addresses of a name.
+/// Races attempts at the addresses of a name. `arrange` may change their order.
 pub(in crate::engine) async fn any_address<T, E: From<io::Error>, A: Future<Output = Result<T, E>>>(
     host: &str,
     port: u16,
     head_start: Duration,
+    arrange: impl FnOnce(&mut [SocketAddr]),
     attempt: impl FnMut(SocketAddr) -> A,
 ) -> Result<T, E> {
-    let attempts = tokio::net::lookup_host((host, port)).await?.map(attempt).collect();
-    race(attempts, head_start).await
+    let mut addresses: Vec<_> = tokio::net::lookup_host((host, port)).await?.collect();
+    arrange(&mut addresses);
+    race(addresses.into_iter().map(attempt).collect(), head_start).await
 }
 
 /// Connects to one address. Keepalive probes begin when the stream has been idle for `idle`.

@@ -191,7 +191,7 @@ impl Options {
             }
         };
         // Whole logins, and a long head start: the server blocks a host that hangs up too often.
-        any_address(name, login.get_port(), self.limit / 3, attempt).await?
+        any_address(name, login.get_port(), self.limit / 3, |_| {}, attempt).await?
     }
 
     /// The server's address, for messages.

@@ -9,9 +9,13 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::stream::{BoxStream, StreamExt as _, poll_fn};
+use rand::SeedableRng as _;
+use rand::rngs::SmallRng;
+use rand::seq::SliceRandom as _;
+use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
-use tokio_postgres::config::{Host, TargetSessionAttrs};
+use tokio_postgres::config::{Host, LoadBalanceHosts, TargetSessionAttrs};
 use tokio_postgres::error::{DbError, SqlState};
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::types::{FromSql, Type};
@@ -67,18 +71,22 @@ impl Connection {
 
 /// Connects to the first host that accepts writes, within the time limit. The session has no state yet.
 pub(super) async fn dial(options: &Options) -> Result<Connection> {
-    let (config, servers) = (options.config(), options.servers());
+    let config = options.config();
+    let mut servers: Vec<_> = options.servers().into_iter().enumerate().collect();
+    balance(&config, &mut servers);
     // A login at a distant server takes most of a second.
     let limit = if servers.len() > 1 { options.limit / 2 } else { options.limit };
     let mut trouble = unavailable("the URL names no host");
-    for (at, (host, port)) in servers.iter().enumerate() {
+    for (at, (host, port)) in &servers {
         let made = tokio::time::timeout(limit, async {
-            let made = reach(options, &config, host, config.get_hostaddrs().get(at), *port).await;
+            let made = reach(options, &config, host, config.get_hostaddrs().get(*at), *port).await;
             // Nothing was sent yet, so nothing can have taken effect.
             let failed =
                 |error: io::Error| error.downcast().unwrap_or_else(|io| connection_failed(&io)).surely();
             let mut connection = made.map_err(failed)?;
-            driven(&mut connection.messages, check(&connection.client, options.hold)).await?;
+            if !seeks_primary(&config) {
+                driven(&mut connection.messages, check(&connection.client, options.hold)).await?;
+            }
             Ok(connection)
         });
         match made.await {
@@ -90,6 +98,18 @@ pub(super) async fn dial(options: &Options) -> Result<Connection> {
         }
     }
     Err(trouble.prefixed(&format!("{}: ", options.address())))
+}
+
+/// Shuffles hosts or addresses, if the caller's own settings ask for that.
+fn balance<T>(config: &Config, choices: &mut [T]) {
+    if config.get_load_balance_hosts() == LoadBalanceHosts::Random {
+        choices.shuffle(&mut SmallRng::from_os_rng());
+    }
+}
+
+/// Whether the primary is sought among the addresses of each name, too: then every login is checked.
+fn seeks_primary(config: &Config) -> bool {
+    config.get_hosts().len() > 1 || config.get_target_session_attrs() != TargetSessionAttrs::Any
 }
 
 /// Logs in at any address of a host, or at its `hostaddr`. Whole logins are tried: one address may refuse what the next accepts.
@@ -110,14 +130,19 @@ async fn reach(
     };
     // An address that is silent leaves time for the next one.
     let share = options.limit / 3;
+    let limit = config.get_connect_timeout().copied().unwrap_or(share);
     let attempt = |address| async move {
-        let stream = tokio::time::timeout(share, connect(address, KEEPALIVE, KEEPALIVE / 3)).await;
+        let stream = tokio::time::timeout(limit, connect(address, KEEPALIVE, KEEPALIVE / 3)).await;
         let stream = stream.map_err(|_| io::Error::other("connection timed out"))??;
+        if let Some(retries) = config.get_keepalives_retries() {
+            sockopt::set_tcp_keepcnt(&stream, retries)?;
+        }
         #[cfg(target_os = "linux")]
-        rustix::net::sockopt::set_tcp_user_timeout(&stream, super::options::UNCONFIRMED_MS)?;
+        sockopt::set_tcp_user_timeout(&stream, super::options::UNCONFIRMED_MS)?;
         log_in(options, config, stream, name).await.map_err(io::Error::other)
     };
-    any_address(&hostaddr.map_or_else(|| name.to_owned(), IpAddr::to_string), port, share, attempt).await
+    let target = hostaddr.map_or_else(|| name.to_owned(), IpAddr::to_string);
+    any_address(&target, port, share, |addresses| balance(config, addresses), attempt).await
 }
 
 /// `name`: what the server's certificate must be for.
@@ -137,8 +162,7 @@ where
             (client, poll_fn(move |cx| connection.poll_message(cx)).boxed())
         }
     };
-    // The caller's own settings may ask for the primary among the addresses of one name.
-    if config.get_target_session_attrs() != TargetSessionAttrs::Any {
+    if seeks_primary(config) {
         driven(&mut messages, check(&client, options.hold)).await?;
     }
     Ok(Connection { client: Arc::new(client), messages })

@@ -177,7 +177,8 @@ impl Options {
             }
             config.password(login.password);
         }
-        if config.get_hosts().iter().any(|host| matches!(host, Host::Tcp(_))) {
+        let has_tcp = config.get_hosts().iter().any(|host| matches!(host, Host::Tcp(_)));
+        if has_tcp && config.get_connect_timeout().is_none() {
             // An address that is silent leaves time for the next one.
             config.connect_timeout(self.limit / 3);
         }
@@ -185,7 +186,7 @@ impl Options {
         config
     }
 
-    /// The hosts with their ports, in the order in which they are tried.
+    /// The hosts with their ports, in the order in which they were named.
     pub(super) fn servers(&self) -> Vec<(Host, u16)> {
         let hosts = match self.config.get_hosts() {
             [] => self.config.get_hostaddrs().iter().map(|address| Host::Tcp(address.to_string())).collect(),
@@ -314,6 +315,12 @@ mod tests {
             let mode = if tls { SslMode::Require } else { SslMode::Disable };
             assert_eq!(options.config().get_ssl_mode(), mode, "{url}");
         }
+    }
+
+    #[test]
+    fn the_callers_time_to_connect_is_kept() {
+        let options = Options::from_config("host=localhost connect_timeout=7".parse().unwrap());
+        assert_eq!(options.config().get_connect_timeout(), Some(&Duration::from_secs(7)));
     }
 
     #[test]

@@ -175,6 +175,9 @@ impl Served {
 
 impl Drop for Served {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("the service at {} ended with: {:?}", self.url, self.child.try_wait());
+        }
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

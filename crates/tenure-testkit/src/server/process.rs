@@ -433,18 +433,27 @@ fn is_in(process: Pid, states: &str) -> bool {
 
 /// The watchdog's script. It waits for the end of its input, which comes when the process that holds the other end
 /// exits, even by SIGKILL. Then it terminates a process and its children, gently first, and deletes a folder.
+///
+/// A process is known by its id and its start time: once it has ended, the id may at once be that of another test's process.
 const WATCH: &str = r#"
 trap '' HUP INT QUIT TERM
+name() { name=; read -r stat </proc/"$1"/stat && set -- "$1" ${stat##*) } && name=$1:${21}; }
+lives() { name "${1%:*}" && [ "$name" = "$1" ]; }
+children() { lives "$server" && for id in $(cat /proc/"$1"/task/*/children); do name "$id" && family="$name $family"; done; }
+send() { signal=$1; shift; for one; do lives "$one" && kill "$signal" "${one%:*}"; done; }
+server=
+[ -n "$1" ] && name "$1" && server=$name
 read -r _
-if [ -n "$1" ]; then
-    family="$(cat /proc/"$1"/task/*/children 2>/dev/null) $1"
-    kill -CONT $family
-    kill -TERM "$1"
+if [ -n "$server" ]; then
+    family=$server
+    children "$1"
+    send -CONT $family
+    send -TERM "$server"
     tries=0
-    while [ $tries -lt 20 ] && kill -0 "$1"; do sleep 0.1; tries=$((tries + 1)); done
-    family="$(cat /proc/"$1"/task/*/children 2>/dev/null) $family"
-    kill -KILL $family
-fi 2>/dev/null
+    while [ $tries -lt 20 ] && lives "$server"; do sleep 0.1; tries=$((tries + 1)); done
+    children "$1"
+    send -KILL $family
+fi
 if [ -n "$2" ]; then
     rm -rf -- "$2"
 fi

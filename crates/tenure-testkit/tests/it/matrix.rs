@@ -45,7 +45,8 @@ fn every_quick_case_runs_each_time_on_an_engine_that_can() {
 #[test]
 fn every_engine_of_the_library_is_a_contender() {
     let mut engines = names_in("../tenure/src/engine");
-    for shared in "admission batch credentials dial driver hand_over mailboxes ordered registry sql tls url".split(' ')
+    for shared in
+        "admission batch credentials dial driver hand_over mailboxes ordered registry sql tls url".split(' ')
     {
         assert!(engines.remove(shared), "{shared} is not there");
     }

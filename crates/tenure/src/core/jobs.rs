@@ -1,6 +1,9 @@
 //! Jobs: requests that run to their end, also when no caller polls them any more (R3).
 
+use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
+
+use futures_util::FutureExt as _;
 
 use super::Core;
 use crate::background::Background;
@@ -25,8 +28,9 @@ struct Unstarted {
 
 impl Unstarted {
     async fn run(mut self) {
-        if let Some(job) = self.job.take() {
-            job.await;
+        let Some(job) = self.job.take() else { return };
+        if AssertUnwindSafe(job).catch_unwind().await.is_err() {
+            tracing::error!("a job of the client panicked; please report this");
         }
     }
 }

@@ -353,9 +353,11 @@ fn invalid(what: impl Into<String>) -> Error {
 }
 
 fn failed(operation: &'static str, error: RedisError) -> Error {
-    let is_refusal = error.code().is_some();
-    let kind = if is_refusal { ErrorKind::Internal } else { ErrorKind::Unavailable };
-    Error::new(kind, format!("Redis did not do it: {error}")).operation(operation).source_error(error)
+    let (kind, what) = match error.code() {
+        Some(_) => (ErrorKind::Internal, "Redis answered with an error"),
+        None => (ErrorKind::Unavailable, "the request to Redis failed"),
+    };
+    Error::new(kind, format!("{what}: {error}")).operation(operation).source_error(error)
 }
 
 /// The script ran, so this is no outage: a retry would write twice.

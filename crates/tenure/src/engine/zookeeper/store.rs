@@ -581,7 +581,9 @@ impl Store {
         let directory = self.options().names.directory(&node.key);
         loop {
             let queue = self.queue(&session, &directory).await?;
-            let Some(at) = find(&queue, node.owner) else { return Ok(Standing::Gone) };
+            // If the node was forgotten meanwhile, an entry of its owner is a later one, with another number.
+            let at = find(&queue, node.owner).filter(|_| self.nodes.has(node));
+            let Some(at) = at else { return Ok(Standing::Gone) };
             queue.check(node.mode, Some(at))?;
             if queue.position(Some(at)) == Position::In {
                 let entered = node.change(|state| !std::mem::replace(&mut state.holds, true));

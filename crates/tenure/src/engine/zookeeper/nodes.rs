@@ -211,11 +211,14 @@ impl Nodes {
     }
 
     /// Schedules another attempt to delete an expired entry.
-    pub(super) fn end_again(&self, owner: Owner, at: Moment) {
+    pub(super) fn end_again(&self, node: &Node, at: Moment) {
         let mut all = self.lock();
-        if let Some(listed) = all.by_owner.get_mut(&owner) {
+        // A later entry of its owner has not expired.
+        if all.has(node)
+            && let Some(listed) = all.by_owner.get_mut(&node.owner)
+        {
             listed.end = Some(at);
-            all.by_end.insert((at, owner));
+            all.by_end.insert((at, node.owner));
         }
     }
 

@@ -485,7 +485,7 @@ impl Store {
         }
         if let Err(error) = self.delete(node).await {
             tracing::debug!(key = %node.key, %error, "an expired hold could not be deleted");
-            self.nodes.end_again(node.owner, self.now() + AGAIN);
+            self.nodes.end_again(node, self.now() + AGAIN);
         }
     }
 }

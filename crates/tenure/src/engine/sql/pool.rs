@@ -192,7 +192,8 @@ impl<D: Driver> Pool<D> {
     /// The request that has the connection may wait for a row, or for a dead server. That costs the next one no more than `wait`,
     /// unless the server has no connection to spare: then the next one keeps its position in the queue.
     async fn in_turn(&self, wait: Duration) -> (Option<SemaphorePermit<'_>>, Result<D::Connection>) {
-        let mut queued = pin!(self.turns.acquire());
+        // Boxed, so that the second timeout drops it: left in the queue, it would take a turn that nobody uses.
+        let mut queued = Box::pin(self.turns.acquire());
         let turn = tokio::time::timeout(wait, &mut queued).await.ok().and_then(|turn| turn.ok());
         let made = self.in_time(self.connection()).await;
         if turn.is_some() || !made.as_ref().is_err_and(Error::is_crowded) {

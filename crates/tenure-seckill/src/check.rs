@@ -32,12 +32,7 @@ impl Audit {
     /// Whether all is well.
     pub(crate) async fn run(self) -> Result<bool> {
         // An audit creates neither a file nor tables.
-        let mode = match self.db.starts_with("sqlite:") && !self.db.contains("mode=") {
-            true if self.db.contains('?') => "&mode=rw",
-            true => "?mode=rw",
-            false => "",
-        };
-        let books = Books::later(&format!("{}{mode}", self.db), Guard::Decrement, 2)?;
+        let books = Books::later(&only_existing(&self.db), Guard::Decrement, 2)?;
         books.find().await?;
         let missing = |error| {
             format!("no sale {} was found: {error}; check its name, and --db or SECKILL_DB", self.sale)
@@ -53,6 +48,18 @@ impl Audit {
         println!("{}", totals.report(&findings, cache_agrees));
         Ok(findings.is_empty())
     }
+}
+
+/// The URL of the same database, by which SQLite creates no file.
+fn only_existing(db: &str) -> String {
+    let url = tenure::spelled(db);
+    if !url.starts_with("sqlite:") {
+        return db.to_owned();
+    }
+    let (base, query) = url.split_once('?').unwrap_or((url.as_str(), ""));
+    // For sqlx `mode=rw` overrides no other mode: `ro` still counts, and so would `rwc`.
+    let kept = query.split('&').filter(|pair| !pair.is_empty() && *pair != "mode=rwc");
+    format!("{base}?{}", kept.chain(["mode=rw"]).collect::<Vec<_>>().join("&"))
 }
 
 /// Whether the cache agrees with the database; `None` if it does not know the sale, or purchases prevent a comparison. Only a

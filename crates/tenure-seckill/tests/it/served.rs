@@ -198,6 +198,17 @@ fn a_node_with_books_of_its_own_keeps_nobody_from_repairing() {
 }
 
 #[test]
+fn an_audit_creates_no_file_however_its_url_is_written() {
+    let folder = tempfile::TempDir::new().unwrap();
+    let file = folder.path().join("mode=test.sqlite");
+    let url = format!("sqlite:{}", file.display());
+    for url in [format!("{url}?mode=rwc"), format!("{url}?cache=private"), format!("'{url}'"), url] {
+        assert_failed(&seckill(&["audit", "s", "--db", &url]).output().unwrap(), "the database at");
+        assert!(!file.exists(), "{url}");
+    }
+}
+
+#[test]
 fn slips_of_the_pen_are_refused_and_an_audit_creates_nothing() {
     let database = Database::sqlite();
     let end = seckill(&["audit", "s", "--db", &database.url()]).output().unwrap();

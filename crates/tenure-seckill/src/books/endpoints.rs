@@ -47,8 +47,10 @@ impl Endpoints {
         tenure::check_login(text).map_err(wrong)?;
         let (ref text, limit) = crate::limit::take(text);
         let (base, query) = text.split_once('?').unwrap_or((text, ""));
+        let has_mode = form_urlencoded::parse(query.as_bytes()).any(|(name, _)| name == "mode");
         let servers = match dialect {
             Dialect::Sqlite if query.is_empty() => vec![format!("{base}?mode=rwc").parse()?],
+            Dialect::Sqlite if !has_mode => vec![format!("{text}&mode=rwc").parse()?],
             Dialect::Postgres if is_ours(base, query) => {
                 let servers = Postgres::options(text).map_err(wrong)?.for_sqlx();
                 servers.into_iter().map(|server| postgres(server, query)).collect::<Result<_, _>>()?
@@ -142,6 +144,8 @@ mod tests {
     fn urls_mean_what_they_meant_and_certificates_are_read_as_for_locks() {
         for (url, read) in [
             ("sqlite:seckill.sqlite", &["sqlite:seckill.sqlite?mode=rwc"][..]),
+            ("sqlite:mode=a?cache=private", &["sqlite:mode=a?cache=private&mode=rwc"]),
+            ("sqlite:a?cache=private&mode=ro", &["sqlite:a?cache=private&mode=ro"]),
             ("postgres://shop:pw@db/shop?sslmode=require", &["postgres://shop:pw@db/shop?sslmode=require"]),
             (
                 "postgres://sh%40op:p%2Fw@db,10.0.0.2:5433/shop?verify=no",

@@ -53,6 +53,14 @@ const LOOK_AGAIN_LATE: Duration = Duration::from_millis(250);
 /// How long after the command's exit the remaining processes are reported.
 const NAMED_AFTER: Duration = Duration::from_secs(10);
 
+/// Starts the program that runs now again, also when its file was replaced meanwhile. The new process is called `exe` until it
+/// names itself.
+pub(crate) fn myself() -> Command {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0(std::env::args_os().next().unwrap_or_else(|| "tenure".into()));
+    command
+}
+
 /// Sends the terms, and the open files that only the guard may have: the command's standard input first.
 pub(crate) fn arm(channel: &UnixStream, terms: Terms, files: &[BorrowedFd<'_>]) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];

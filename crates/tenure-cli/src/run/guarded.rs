@@ -1,12 +1,11 @@
 //! The command under its guard, as `tenure` sees it.
 
-use std::env;
 use std::ffi::OsString;
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream as Socket;
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use rustix::net::{SendFlags, send};
@@ -18,10 +17,8 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
 use crate::guard::family::{Family, reaped};
 use crate::guard::protocol::{Order, Report, Terms, decode, encode};
-use crate::guard::{WORD, arm};
+use crate::guard::{WORD, arm, myself};
 
-/// The program that runs now, also when its file was replaced meanwhile.
-const MYSELF: &str = "/proc/self/exe";
 /// How long a killed process may take to be gone before we say so and leave.
 const KILLED: Duration = Duration::from_secs(1);
 
@@ -47,8 +44,7 @@ impl Guarded {
         process::set_child_subreaper(Some(process::getpid()))?;
         let family = Family::new();
         let (ours, its) = Socket::pair()?;
-        let mut command = Command::new(MYSELF);
-        command.arg0(env::args_os().next().unwrap_or_else(|| "tenure".into()));
+        let mut command = myself();
         command.arg(WORD).arg("--").args(line).envs(variables.iter().cloned());
         // In a group of its own, so that what is typed does not end it; in this session, because a group
         // whose parent is in another one cannot wait for the terminal: it is refused.
@@ -133,7 +129,8 @@ mod tests {
     #[tokio::test]
     async fn an_order_given_at_once_is_not_lost() {
         let (ours, its) = Socket::pair().unwrap();
-        let guarded = Guarded::over(ours, Command::new("true").spawn().unwrap(), Family::new()).unwrap();
+        let guarded =
+            Guarded::over(ours, std::process::Command::new("true").spawn().unwrap(), Family::new()).unwrap();
         guarded.order(Order::End);
         guarded.finish();
         assert_eq!(io::read_to_string(its).unwrap().into_bytes(), encode(&Order::End));

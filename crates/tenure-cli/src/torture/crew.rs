@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::io::{self, Read, Seek};
 use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
@@ -14,6 +13,7 @@ use tenure_testkit::proxy::Proxy;
 use tenure_testkit::server::{Process, set_clock, use_clock};
 
 use super::worker::{self, Job};
+use crate::guard::myself;
 
 /// How long workers may take to exit after the stop request.
 const GOODBYE: Duration = Duration::from_secs(20);
@@ -55,7 +55,7 @@ impl Crew {
         let clock = self.clock_of(number);
         std::fs::create_dir(&clock)?;
         set_clock(&clock, 0)?;
-        let mut command = Command::new(std::env::current_exe()?);
+        let mut command = myself();
         command.arg("torture-worker").arg(self.folder.path()).arg(number.to_string());
         // Not as an argument: it may hold a password.
         command.env("TENURE_URL", url);

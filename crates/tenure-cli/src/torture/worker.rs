@@ -75,6 +75,7 @@ fn is_stopped(folder: &Path) -> bool {
 
 /// Works until the stop file exists, or the process is killed.
 pub(crate) async fn work(WorkerArgs { folder, number }: WorkerArgs) -> Result<Exit, Failure> {
+    let _ = rustix::thread::set_name(c"tenure-worker");
     let worked = work_on(&folder, number).await;
     worked.map(|()| Exit::OK).map_err(|error| Exit::CouldNotRun.because(format!("worker {number}: {error}")))
 }

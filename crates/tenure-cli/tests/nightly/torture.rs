@@ -201,6 +201,18 @@ fn what_cannot_run_says_why() {
     }
 }
 
+/// A long run outlasts an upgrade of the program.
+#[test]
+fn workers_are_started_after_the_programs_file_is_gone() {
+    let folder = tempfile::TempDir::new().unwrap();
+    let program = folder.path().join("tenure");
+    Command::new("install").arg(env!("CARGO_BIN_EXE_tenure")).arg(&program).exits(0);
+    let words = ["torture", "--local", "sqlite", "--for", "6s", "--workers", "6", "--faults", "kill"];
+    let run = Command::new(&program).args(words).env_remove("TENURE_URL").launch();
+    std::fs::remove_file(&program).unwrap();
+    run.exits(0);
+}
+
 /// Workers and servers end with `tenure torture`.
 #[test]
 fn an_interrupt_leaves_nobody_behind() {

@@ -162,7 +162,11 @@ impl Connection {
                 }
             }
         });
-        let first = connecting.await.unwrap_or_else(|_| Err(closed().engine(ENGINE)));
+        let Ok(first) = connecting.await else {
+            // The runtime has ended or lacks a driver, so it cannot run the task either.
+            self.lock().closed = true;
+            return Err(closed().engine(ENGINE));
+        };
         let run_id = first.as_ref().map(|first| first.server.run_id.clone()).map_err(Error::clone);
         self.start(first.ok());
         run_id

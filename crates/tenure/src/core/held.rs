@@ -59,6 +59,8 @@ pub(crate) struct Hold {
     /// The store has no entry for this hold, so it excludes no other holder.
     pub(crate) degraded: bool,
     pub(crate) settings: Arc<Settings>,
+    /// When the request that proves the grant was sent.
+    pub(crate) since: Moment,
     background: Background,
     valid_until: AtomicU64,
     loss: OnceLock<LossCause>,
@@ -80,6 +82,7 @@ impl Hold {
             raw,
             degraded: false,
             settings,
+            since,
             background,
             valid_until: AtomicU64::new(validity(since, granted).as_nanos()),
             loss: OnceLock::new(),
@@ -102,7 +105,7 @@ impl Hold {
     pub(crate) fn converted(&self, mode: Mode, raw: u64) -> Hold {
         let (settings, background) = (self.settings.clone(), self.background.clone());
         let stake = Stake { mode, ..self.stake() };
-        let hold = Hold::new(stake, raw, settings, background, Moment::default(), Duration::ZERO);
+        let hold = Hold::new(stake, raw, settings, background, self.background.now(), Duration::ZERO);
         Hold { valid_until: AtomicU64::new(self.valid_until().as_nanos()), ..hold }
     }
 

@@ -44,6 +44,8 @@ struct Schedule {
     by_owner: HashMap<Owner, Ticket>,
     by_time: BTreeSet<(Moment, Ticket)>,
     sleeps_until: Option<Moment>,
+    /// The latest doubt about an owner that was not in the schedule. It may have overtaken that owner's grant.
+    stray_doubt: Option<Moment>,
     closed: bool,
 }
 
@@ -135,8 +137,11 @@ impl Renewer {
         self.add(Duty::QueueEntry { queued, answered: now }, Some(now + ask_within.min(interval)))
     }
 
-    fn add(&self, duty: Duty, send_at: Option<Moment>) -> Ticket {
+    fn add(&self, duty: Duty, mut send_at: Option<Moment>) -> Ticket {
         let mut schedule = self.lock();
+        if let Duty::Hold { hold, .. } = &duty {
+            send_at = schedule.stray_doubt.filter(|at| *at >= hold.since).or(send_at);
+        }
         schedule.last += 1;
         let ticket = Ticket(schedule.last);
         schedule.by_owner.insert(duty.owner(), ticket);
@@ -170,7 +175,10 @@ impl Renewer {
     fn doubt(&self, owner: Owner) {
         let now = self.background.now();
         let mut schedule = self.lock();
-        let Some(&ticket) = schedule.by_owner.get(&owner) else { return };
+        let Some(&ticket) = schedule.by_owner.get(&owner) else {
+            schedule.stray_doubt = schedule.stray_doubt.max(Some(now));
+            return;
+        };
         if let Some(entry) = schedule.entries.get_mut(&ticket) {
             entry.send_at = Some(now);
             entry.doubted = Some(now);

@@ -218,3 +218,19 @@ async fn beside_the_caller_dropping_the_last_handle_does_not_block_what_it_waits
         tokio::time::sleep(ms(1)).await;
     }
 }
+
+/// A session ends while its grant is on the way to the caller: the doubt comes before the hold is known.
+#[tokio::test(start_paused = true)]
+async fn a_doubt_that_overtakes_its_grant_is_not_forgotten() {
+    for renewal in [true, false] {
+        let (operator, memory) = client();
+        let (tenure, connection) = Lossy::client(&memory, 7);
+        connection.answer_next_after(100);
+        let acquiring = waiting_for(tenure.mutex("k").ttl(ms(3_600_000)).renewal(renewal)).await;
+        let holders = operator.look("k").await.unwrap().holders;
+        operator.force_release("k", &holders).await.unwrap();
+        connection.doubt(holders[0].owner.unwrap());
+        let lease = acquiring.await.unwrap().unwrap();
+        assert_eq!(tokio::time::timeout(ms(10), lease.lost()).await, Ok(LossCause::Taken), "{renewal}");
+    }
+}

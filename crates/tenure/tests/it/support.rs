@@ -1,14 +1,14 @@
 //! Clients of one memory store on the paused clock of the test's runtime.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use metrics_util::debugging::{DebuggingRecorder, Snapshotter};
 use tenure::engine::memory::Memory;
 use tenure::engine::{Answer, Claim, Cursor, Doubt, Engine, Page, Record, Released, Renewed, Stake, View};
-use tenure::{Background, Error, ErrorKind, Key, Lease, Lock, Promises, Result, Tenure};
+use tenure::{Background, Error, ErrorKind, Key, Lease, Lock, Owner, Promises, Result, Tenure};
 use tokio::task::JoinHandle;
 
 pub(crate) fn ms(millis: u64) -> Duration {
@@ -100,6 +100,7 @@ pub(crate) struct Lossy {
     late: AtomicU64,
     dead: AtomicBool,
     claims: AtomicU32,
+    doubt: OnceLock<Doubt>,
 }
 
 /// The time limit of a request.
@@ -115,6 +116,7 @@ impl Lossy {
             late: AtomicU64::new(0),
             dead: AtomicBool::new(false),
             claims: AtomicU32::new(0),
+            doubt: OnceLock::new(),
         });
         (Tenure::with_background(connection.clone(), background), connection)
     }
@@ -129,6 +131,11 @@ impl Lossy {
 
     pub(crate) fn set_dead(&self, dead: bool) {
         self.dead.store(dead, Ordering::SeqCst);
+    }
+
+    /// Reports that a stake may be gone, as an engine does whose session has ended.
+    pub(crate) fn doubt(&self, owner: Owner) {
+        self.doubt.get().unwrap().tell(owner);
     }
 
     /// How many claims were sent since the last call.
@@ -192,6 +199,6 @@ impl Engine for Lossy {
     }
 
     fn on_doubt(&self, doubt: Doubt) {
-        self.store.on_doubt(doubt);
+        self.doubt.set(doubt).unwrap();
     }
 }

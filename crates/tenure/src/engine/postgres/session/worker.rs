@@ -488,6 +488,8 @@ impl Worker {
         let Some(entry) = self.locks.get_mut(&lock) else { return };
         let Some(pending) = entry.claims.get_mut(&owner) else { return };
         let answer = match reply {
+            // The lock has ended with its session.
+            ClaimReply::Granted { .. } if self.connection.is_none() => Err(session_gone()),
             ClaimReply::Granted { raw } => {
                 let grant = Grant { raw, term: pending.term(), made: pending.reply.is_some() };
                 entry.held = Some(Held { owner, key: pending.claim.key.clone(), until: now + grant.term });

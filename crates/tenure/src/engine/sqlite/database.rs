@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OpenFlags, TransactionBehavior};
 use rustix::fs::{Access, AtFlags, CWD, FileType, Mode, accessat, mknodat};
 use rustix::io::Errno;
@@ -123,6 +124,8 @@ impl Database {
         let path = self.path.display();
         self.connection.busy_timeout(OPENING)?;
         self.connection.set_prepared_statement_cache_capacity(STATEMENTS);
+        // Otherwise SQLite plans by the values that are bound, and so compiles a cached statement again at each use.
+        self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
         if self.connection.is_readonly("main")? {
             let error = Error::new(ErrorKind::Denied, format!("{path} cannot be written"));
             return Err(error.advice("give the user write access, or name another file").into());

@@ -22,7 +22,12 @@ const BANNED: [&str; 8] = [
 ];
 
 /// Files that may use some of them, and why.
-const WHERE_ALLOWED: [(&str, &[&str], &str); 3] = [
+const WHERE_ALLOWED: [(&str, &[&str], &str); 4] = [
+    (
+        "crates/tenure/src/engine/postgres/connection.rs",
+        &["from_os_rng"],
+        "the order of hosts under `load_balance_hosts`; no simulation dials",
+    ),
     (
         "crates/tenure/src/background.rs",
         &["Instant::now", "from_os_rng"],

@@ -349,12 +349,13 @@ impl<'a> Transaction<'a> {
 
     pub(super) fn release(&mut self, stake: &Stake) -> Step<Released> {
         let (key, owner) = (&stake.key, stake.owner);
-        let mut gave = self.remove_hold(key, owner)?;
-        if gave.is_none() {
-            gave = self.remove_waiter(key, owner)?;
-        }
+        // No `RETURNING` in the usual case: it costs a temporary table.
+        let sql = "DELETE FROM holds WHERE key = ?1 AND owner = ?2 AND until > ?3";
+        let released = self.run(sql, (key.as_str(), owner_bytes(owner), self.now))? > 0
+            || !self.remove_hold(key, owner)?
+                && self.remove_waiter(key, owner)?.is_some_and(|until| until > self.now);
         self.pass_on(key)?;
-        Ok(if gave.is_some_and(|until| until > self.now) { Released::Released } else { Released::WasLost })
+        Ok(if released { Released::Released } else { Released::WasLost })
     }
 
     /// Releases a grant whose notification had no receiver, unless it has become another grant since.
@@ -489,10 +490,10 @@ impl<'a> Transaction<'a> {
         Ok(until.map(|until| span(until - self.now)))
     }
 
-    /// Removes a hold. Returns its expiry.
-    fn remove_hold(&self, key: &Key, owner: Owner) -> Sql<Option<i64>> {
-        let sql = "DELETE FROM holds WHERE key = ?1 AND owner = ?2 RETURNING until";
-        self.integer(sql, (key.as_str(), owner_bytes(owner)))
+    /// Removes a hold, expired or not. Returns whether there was one.
+    fn remove_hold(&self, key: &Key, owner: Owner) -> Sql<bool> {
+        let sql = "DELETE FROM holds WHERE key = ?1 AND owner = ?2";
+        Ok(self.run(sql, (key.as_str(), owner_bytes(owner)))? > 0)
     }
 
     /// The next waiter, with the term and the value that it has claimed.

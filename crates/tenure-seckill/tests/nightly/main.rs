@@ -31,13 +31,14 @@ fn sell_while_everything_is_killed(database: &Database, stock: u32, buyers: u32,
     let node = |port, dies_at: Option<&str>| {
         let mut node = serve(&db, &counts);
         node.args(["--dev", "--lock", &lock_url, "--patience", "5"]);
-        let node = Served::spawn(node.envs(dies_at.map(|point| ("SECKILL_DIES_AT", point))), port);
-        node.until_ready();
-        node
+        Served::spawn(node.envs(dies_at.map(|point| ("SECKILL_DIES_AT", point))), port)
     };
     let stays = node(free_port(), None);
     let mut deaths = ["before-commit:2", "after-commit:2"].into_iter();
     let mut dies = node(free_port(), Some("after-cache:5"));
+    stays.until_ready();
+    // Only now: under load the node may die again before a poll sees it ready.
+    dies.until_ready();
 
     let mut load = seckill(&["load", &stays.url, &dies.url, "--parts", "4", "--give-up", "20", "--keep"]);
     load.args(["--stock", &stock.to_string(), "--buyers", &buyers.to_string(), "--rate", &rate.to_string()]);

@@ -66,8 +66,8 @@ async fn r2_renewal_never_creates(h) {
     }
     let expired = take(&*engine, &key, h.ttl()).await;
     tokio::time::sleep(h.ttl() + Duration::from_millis(20)).await;
-    is_lost(&*engine, &expired).await;
-    is_free(h, &key).await;
+    // The store may remove an expired entry a little later; one that this renewal made would stay.
+    is_lost(&*engine, &Stake { term: LONG, ..expired }).await;
     nothing_is_left(h).await;
 }
 

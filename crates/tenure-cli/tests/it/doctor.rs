@@ -70,7 +70,10 @@ fn what_cannot_be_examined_is_said_and_secrets_are_not() {
         let running = tenure(&["doctor", &format!("redis://:hush@{address}?timeout=60s")]).launch();
         running.until_it_catches_signals();
         std::thread::sleep(std::time::Duration::from_millis(500));
-        running.end_by(Signal::INT).code() == 130
+        let end = running.end_by(Signal::INT);
+        let was_done = end.code() <= 1 && end.out.contains("version");
+        assert!(was_done || end.code() == 130, "{end:?}");
+        !was_done
     });
 }
 

@@ -66,8 +66,11 @@ async fn r2_renewal_never_creates(h) {
     }
     let expired = take(&*engine, &key, h.ttl()).await;
     tokio::time::sleep(h.ttl() + Duration::from_millis(20)).await;
-    // The store may remove an expired entry a little later; one that this renewal made would stay.
     is_lost(&*engine, &Stake { term: LONG, ..expired }).await;
+    // On etcd an expired entry is deleted in the background; one that this renewal made would stay.
+    if h.promises().engine != "etcd" {
+        is_free(h, &key).await;
+    }
     nothing_is_left(h).await;
 }
 

@@ -187,17 +187,20 @@ impl Nodes {
     }
 
     /// Makes the entry last at least until `until`.
-    pub(super) fn extend(&self, owner: Owner, until: Moment) {
-        self.set_end(owner, |end| end.map_or(until, |end| end.max(until)));
+    pub(super) fn extend(&self, node: &Node, until: Moment) {
+        self.set_end(node, |end| end.map_or(until, |end| end.max(until)));
     }
 
     /// Makes the entry expire by `until`, unless it is extended before.
-    pub(super) fn shorten(&self, owner: Owner, until: Moment) {
-        self.set_end(owner, |end| end.map_or(until, |end| end.min(until)));
+    pub(super) fn shorten(&self, node: &Node, until: Moment) {
+        self.set_end(node, |end| end.map_or(until, |end| end.min(until)));
     }
 
-    fn set_end(&self, owner: Owner, end_of: impl FnOnce(Option<Moment>) -> Moment) {
-        let mut all = self.lock();
+    fn set_end(&self, node: &Node, end_of: impl FnOnce(Option<Moment>) -> Moment) {
+        let (mut all, owner) = (self.lock(), node.owner);
+        if !all.has(node) {
+            return;
+        }
         let Some(listed) = all.by_owner.get_mut(&owner).filter(|listed| !listed.is_ending) else { return };
         let (before, now) = (listed.end, end_of(listed.end));
         listed.end = Some(now);

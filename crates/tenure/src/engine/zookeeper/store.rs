@@ -279,7 +279,7 @@ impl Store {
             Ok(Answer::Busy(busy)) if busy.ahead.is_none() => self.nodes.forget(&node),
             Err(error) if !error.may_have_taken_effect() => self.nodes.forget(&node),
             // The caller must release the entry. If it does not, the entry still expires.
-            Err(_) => self.nodes.extend(claim.owner, self.now() + claim.term),
+            Err(_) => self.nodes.extend(&node, self.now() + claim.term),
             Ok(_) => {}
         }
         answer
@@ -314,7 +314,7 @@ impl Store {
                 self.delete(node).await.map_err(Error::maybe)?;
                 return Ok(busy_outside(claim));
             }
-            self.nodes.extend(claim.owner, self.now() + pushed_term(claim.term));
+            self.nodes.extend(node, self.now() + pushed_term(claim.term));
             match self.watch(&session, &directory, node, (&queue, at)).await.map_err(Error::maybe)? {
                 Some(changed) => return Ok(Answer::Busy(self.busy(node, changed, true))),
                 // A blocker left in between.
@@ -374,7 +374,7 @@ impl Store {
         });
         // The node's session lasts for this term, and no move has begun yet.
         node.promise(session, sent, term, |_| true);
-        self.nodes.extend(node.owner, self.now() + term);
+        self.nodes.extend(node, self.now() + term);
         Grant { raw, term, made: true }
     }
 
@@ -588,7 +588,7 @@ impl Store {
             if queue.position(Some(at)) == Position::In {
                 let entered = node.change(|state| !std::mem::replace(&mut state.holds, true));
                 if entered {
-                    self.nodes.extend(node.owner, self.now() + pushed_term(state.term));
+                    self.nodes.extend(node, self.now() + pushed_term(state.term));
                 }
                 return Ok(Standing::Holds);
             }
@@ -640,9 +640,9 @@ struct Waiter {
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        if self.closes && !self.node.change(|state| state.holds) && self.store.nodes.has(&self.node) {
+        if self.closes && !self.node.change(|state| state.holds) {
             // If the entry were admitted now, no task would notice.
-            self.store.nodes.shorten(self.node.owner, self.store.now() + UNWANTED);
+            self.store.nodes.shorten(&self.node, self.store.now() + UNWANTED);
         }
     }
 }
@@ -685,7 +685,7 @@ impl Store {
             let state = node.state();
             if !state.holds {
                 // A queue entry is extended before the reply: it must not be given up just because no server replies.
-                self.nodes.extend(stake.owner, sent + pushed_term(stake.term));
+                self.nodes.extend(&node, sent + pushed_term(stake.term));
             }
             let Some(session) = state.session.clone() else {
                 answers[at] = Renewed::Unknown(unclear());
@@ -808,7 +808,7 @@ impl Store {
                 until
             }
         };
-        self.nodes.extend(stake.owner, self.now() + stake.term);
+        self.nodes.extend(node, self.now() + stake.term);
         // A longer term that was granted earlier still applies.
         Ok(Renewed::Kept(promised.since(sent)))
     }

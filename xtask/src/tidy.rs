@@ -22,7 +22,7 @@ const BANNED: [&str; 8] = [
 ];
 
 /// Files that may use some of them, and why.
-const WHERE_ALLOWED: [(&str, &[&str], &str); 4] = [
+const WHERE_ALLOWED: [(&str, &[&str], &str); 3] = [
     (
         "crates/tenure/src/engine/postgres/connection.rs",
         &["from_os_rng"],
@@ -37,11 +37,6 @@ const WHERE_ALLOWED: [(&str, &[&str], &str); 4] = [
         "crates/tenure/src/engine/redis/client.rs",
         &["Instant::now"],
         "time limits of requests, by the clock of the runtime that also sets the timers",
-    ),
-    (
-        "crates/tenure/src/engine/redis/lock.rs",
-        &["SystemTime::now", "UNIX_EPOCH"],
-        "the value says to people when its holder entered; nothing is decided by it",
     ),
 ];
 

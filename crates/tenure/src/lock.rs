@@ -8,9 +8,9 @@ use tracing::Instrument as _;
 
 use crate::client::Tenure;
 use crate::core::held::Settings;
-use crate::core::local_queue::{LocalQueue, closed};
+use crate::core::local_queue::LocalQueue;
 use crate::engine::{MAX_OFFICE_VALUE_BYTES, Mode, Released, driver};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result, closed};
 use crate::key::Key;
 use crate::lease::Lease;
 use crate::observe::{ClassMeters, DEFAULT_CLASS};

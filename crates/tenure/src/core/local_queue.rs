@@ -23,7 +23,7 @@ use super::queue_entry::{Blocker, QueueEntry};
 use super::releases::Release;
 use super::renewer::{self, Ticket};
 use crate::engine::{Answer, Claim, Mode, REQUEST_LIMIT, Released, Stake};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result, closed};
 use crate::key::{Key, Token};
 use crate::policy::Gate;
 use crate::time::Moment;
@@ -729,10 +729,6 @@ impl Drop for LocalQueue {
             core.forget_queue(&self.id);
         }
     }
-}
-
-pub(crate) fn closed() -> Error {
-    Error::new(ErrorKind::Closed, "the client was closed")
 }
 
 /// One task's use of a hold. Ends when dropped.

@@ -42,6 +42,7 @@ pub(in crate::engine) async fn connect(
     interval: Duration,
 ) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(address).await?;
+    // Without it small requests wait for one another.
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(&stream, true)?;
     sockopt::set_tcp_keepidle(&stream, idle)?;

@@ -205,8 +205,6 @@ impl Connection {
     async fn reach(&self, member: &Member) -> Result<Channel, String> {
         let socket = dial(&member.host, member.port).await;
         let socket = socket.map_err(|error| error.to_string())?;
-        // Without it small requests wait for one another.
-        socket.set_nodelay(true).map_err(|error| error.to_string())?;
         let now = self.background.now();
         let Some(config) = &self.options.tls else {
             let begun = Channel::begin(socket, format!("http://{member}"), now).await;

@@ -29,7 +29,7 @@ use super::lock::Script;
 use super::options::Options;
 use super::resp::{Elsewhere, Encoder, Incoming, Value, command, is_demoted, is_no_script};
 use crate::engine::mailboxes::Mailboxes;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result, closed};
 use crate::observe::{Counter, Histogram};
 
 /// Requests that one connection keeps at most, written or not (R14).
@@ -450,10 +450,6 @@ fn notify(completions: impl IntoIterator<Item = Completion>) {
 pub(super) fn soon() -> Error {
     let what = "the connection to a node was lost, or another one has taken its place";
     Error::new(ErrorKind::Unavailable, what).source_error(Elsewhere::Soon)
-}
-
-pub(super) fn closed() -> Error {
-    Error::new(ErrorKind::Closed, "the client was closed")
 }
 
 /// The queued and in-flight requests of a connection.

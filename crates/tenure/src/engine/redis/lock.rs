@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::sync::OnceLock;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -12,7 +12,7 @@ use super::resp::{Encoder, Value, decimal, refusal, unexpected};
 use crate::engine::{Claim, Cursor, Grant, Holder, Mode, Record, Stake, View, Wake};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner, Token};
-use crate::time::{millis, pushed_term, refresh_interval};
+use crate::time::{millis, pushed_term, refresh_interval, since_1970};
 
 /// A name in parts; joined they are the name.
 pub(super) type Parts<'a> = [&'a [u8]; 6];
@@ -268,8 +268,7 @@ pub(super) fn identity() -> String {
 
 /// Milliseconds since 1970, for display only.
 pub(super) fn unix_ms() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(0)
+    u64::try_from(since_1970().as_millis()).unwrap_or(0)
 }
 
 /// The value of a hold (R10): `t1:<32 hex>:<pid>@<host>:<unix ms>[:<base64 value>]`.

@@ -10,12 +10,12 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
 use super::Redis;
-use super::client::{Connection, MOST_OUTSTANDING, Request, Shared, Sockets, closed, soon};
+use super::client::{Connection, MOST_OUTSTANDING, Request, Shared, Sockets, soon};
 use super::lock;
 use super::options::Options;
 use super::resp::{Elsewhere, Encoder, Value, refusal, unexpected};
 use crate::engine::{Claim, Engine};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result, closed};
 use crate::key::Key;
 use crate::time::millis;
 

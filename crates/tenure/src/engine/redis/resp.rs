@@ -483,7 +483,7 @@ pub(super) fn run_id_in(info: &str) -> String {
 
 /// The replication id in an `INFO replication` reply; it changes with each start and each promotion.
 pub(super) fn repl_id_in(info: &str) -> Result<u64> {
-    let id = info.lines().find_map(|line| line.strip_prefix("master_replid:")?.get(..16));
+    let id = field(info, "master_replid").and_then(|id| id.get(..16));
     let Some(id) = id.and_then(|id| u64::from_str_radix(id, 16).ok()) else {
         let what = "INFO does not tell the id of the server's replication, on which tokens rest";
         return Err(Error::new(ErrorKind::Unsupported, what));

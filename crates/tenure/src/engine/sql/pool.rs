@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use super::codec::{no_answer, no_connection};
 use crate::background::Background;
 use crate::engine::Stake;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result, closed};
 use crate::time::Moment;
 
 /// A connect that takes longer has probably met a dead route, and another one may start beside it.
@@ -282,10 +282,6 @@ pub(in crate::engine) async fn on<T: Send + 'static>(
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
     runtime.spawn(work).await.unwrap_or_else(|_| Err(closed()))
-}
-
-fn closed() -> Error {
-    Error::new(ErrorKind::Closed, "the client was closed")
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ use self::worker::Worker;
 use super::{Answer, Busy, Claim, Cursor, Engine, Page, Record, Released, Renewed, Stake, View, Wake};
 use crate::background::Background;
 use crate::engine::driver;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result, closed};
 use crate::key::Key;
 use crate::promises::{Ends, Promises, Wakes as WakeKind};
 use crate::time::since_1970;
@@ -154,7 +154,7 @@ impl Sqlite {
             biased;
             answer = answer => answer.unwrap_or_else(|_| match taken.load(Ordering::Acquire) {
                 true => Err(Error::new(ErrorKind::Internal, "the thread at the database failed").maybe()),
-                false => Err(worker::closed()),
+                false => Err(closed()),
             }),
             () = patience(runtime, limit) => {
                 let what = format!("{} could not be written for {limit:?}", self.path.display());
@@ -229,7 +229,7 @@ impl driver::Driver for Sqlite {
         let (request, owner, wakes) = (claim.clone(), claim.owner, self.wakes.clone());
         let work = move |transaction: &mut Transaction<'_>| {
             // Checked within the transaction, so another client's cleanup runs before or after it.
-            if wakes.queue.is_leaving() { Err(worker::closed().into()) } else { transaction.claim(&request) }
+            if wakes.queue.is_leaving() { Err(closed().into()) } else { transaction.claim(&request) }
         };
         match self.submit(false, work).await? {
             (Answer::Busy(busy), before) => {

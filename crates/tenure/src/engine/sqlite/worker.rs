@@ -15,7 +15,7 @@ use super::clients::{Folder, Me, Turn, Wakes, notify};
 use super::database::{Boot, Database, Step, StoreClock, Trouble, explain_io, is_busy};
 use super::transaction::{Effects, Swept, Transaction};
 use crate::background::Background;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result, closed};
 
 /// Expired rows are swept once in this many transactions.
 const SWEEP_EVERY: u64 = 16;
@@ -291,8 +291,4 @@ impl Queue {
         self.lock().closed = true;
         self.arrived.notify_one();
     }
-}
-
-pub(super) fn closed() -> Error {
-    Error::new(ErrorKind::Closed, "the client was closed")
 }

@@ -96,7 +96,6 @@ impl Site {
 
     async fn greet(&self, host: &str, port: u16, params: &Params) -> Result<Dialled> {
         let stream = dial(host, port).await.map_err(broken)?;
-        stream.set_nodelay(true).map_err(broken)?;
         let Some(config) = &self.options.tls else {
             let (reader, writer) = stream.into_split();
             return match self

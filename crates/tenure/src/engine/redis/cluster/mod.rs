@@ -19,7 +19,7 @@ use super::resp::Elsewhere;
 use crate::background::Background;
 use crate::engine::driver;
 use crate::engine::{Answer, Claim, Credentials, Cursor, Page, Record, Released, Renewed, Stake, View};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result, closed};
 use crate::key::Key;
 use crate::promises::Promises;
 
@@ -119,7 +119,7 @@ impl Options {
             asking.learn(asking.fetch_map().await?);
             asking.probe().await
         });
-        let connected = connecting.await.unwrap_or_else(|_| Err(super::client::closed()));
+        let connected = connecting.await.unwrap_or_else(|_| Err(closed()));
         connected.map_err(|error| error.called("connect").within(ENGINE))?;
         Ok(Cluster { nodes })
     }

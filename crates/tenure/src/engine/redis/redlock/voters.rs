@@ -13,9 +13,8 @@ use tokio::sync::oneshot;
 use super::protocol::{AHEAD, Bid, Held, Return, Says, Voter};
 use crate::background::Background;
 use crate::engine::Released;
-use crate::engine::redis::client::closed;
 use crate::engine::redis::lock::micros;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result, closed};
 use crate::time::Moment;
 
 /// How long to wait for the remaining voters after a majority has replied, if more replies are useful.

@@ -23,6 +23,7 @@ mod engine_url;
 mod engines;
 mod exit;
 mod fence;
+mod grace;
 mod guard;
 mod held;
 mod hold;

@@ -9,7 +9,7 @@ use tenure::Moment;
 
 use crate::duration;
 use crate::exit::{Exit, Failure};
-use crate::guard::protocol;
+use crate::grace::grace;
 
 /// How a hold ends the program that works under it.
 #[derive(Args)]
@@ -52,7 +52,7 @@ impl Program {
     /// Opens the process of `--program`, if given. Fails if it does not run, or if the grace does not fit the term.
     pub(super) fn named(args: &ProgramArgs, term: Duration) -> Result<Option<Program>, Failure> {
         let Some(pid) = args.program else { return Ok(None) };
-        let grace = protocol::grace(args.grace, term)?;
+        let grace = grace(args.grace, term)?;
         // A pidfd, because the pid may be reused later.
         let process = Pid::from_raw(pid)
             .ok_or(rustix::io::Errno::SRCH)

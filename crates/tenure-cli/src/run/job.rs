@@ -21,8 +21,9 @@ use super::hook::Hook;
 use super::watch::{Outcome, Watch, Why};
 use crate::duration;
 use crate::exit::{Exit, Failure};
+use crate::grace::grace;
 use crate::guard::program::missing_interpreter;
-use crate::guard::protocol::{self, OnLost, Terms};
+use crate::guard::protocol::{OnLost, Terms};
 use crate::held::Held;
 use crate::names::quoted;
 use crate::say;
@@ -79,7 +80,7 @@ pub(crate) enum End {
 impl<'a> Job<'a> {
     /// Fails if the grace does not fit the term.
     pub(crate) fn new(key: &'a str, args: &'a CommandArgs, term: Duration) -> Result<Job<'a>, Failure> {
-        let grace = protocol::grace(args.grace, term)?;
+        let grace = grace(args.grace, term)?;
         let (on_lost, max_hold, at_least) = (OnLost::Terminate, None, Duration::ZERO);
         Ok(Job { key, args, term, grace, on_lost, max_hold, at_least, before: None, after: None })
     }

@@ -25,7 +25,7 @@ impl Progress {
         if !stderr().is_terminal() {
             return;
         }
-        let size = rustix::termios::tcgetwinsize(stderr()).ok();
+        let size = rustix::termios::tcgetwinsize(stderr()).ok().filter(|size| size.ws_col > 0);
         // A line that is full would wrap, and could not be taken back.
         let width = size.map_or(80, |size| usize::from(size.ws_col).max(20)) - 1;
         let text: String = text.chars().take(width).collect();

@@ -22,6 +22,8 @@ pub mod patience;
 pub mod proxy;
 pub mod raw;
 pub mod register;
+#[deprecated(note = "use the time limits of `patience`, which a busy machine keeps, too")]
+pub mod room;
 pub mod server;
 pub mod sim;
 pub mod suite;

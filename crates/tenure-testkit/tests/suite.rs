@@ -4,8 +4,8 @@ mod contenders;
 
 use std::process::ExitCode;
 
-use tenure_testkit::suite::{When, main as run};
+use tenure_testkit::suite::{When, main_at};
 
 fn main() -> ExitCode {
-    run(contenders::CONTENDERS, When::Quick)
+    main_at(When::Quick, contenders::CONTENDERS, contenders::quick)
 }

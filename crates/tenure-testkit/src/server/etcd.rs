@@ -4,7 +4,7 @@ use std::io::{self, Read, Write};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -40,8 +40,8 @@ pub struct EtcdOptions {
 #[derive(Debug)]
 pub struct Etcd {
     options: EtcdOptions,
-    /// The operator's authentication token, reused until the server rejects it.
-    token: Mutex<String>,
+    /// Made at its first use, since the ports are chosen after this is made.
+    gateway: OnceLock<Gateway>,
     /// The members of its cluster, as `name=URL`, if it is not alone.
     members: Option<String>,
 }
@@ -96,14 +96,14 @@ impl Store for Etcd {
 
     /// Another server may have taken the port and reply there, so the log must show this server's listeners.
     fn serves(server: &EtcdServer) -> bool {
-        let healthy = || server.send("GET", "/health", "", "").is_ok_and(|health| health["health"] == "true");
+        let healthy = || server.gateway().get("/health").is_ok_and(|health| health["health"] == "true");
         server.log().matches("serving client traffic").count() == LISTENERS && healthy()
     }
 }
 
 impl Etcd {
     fn new(options: &EtcdOptions) -> Etcd {
-        Etcd { options: options.clone(), token: Mutex::default(), members: None }
+        Etcd { options: options.clone(), gateway: OnceLock::new(), members: None }
     }
 }
 
@@ -179,24 +179,22 @@ impl EtcdServer {
         Ok(())
     }
 
-    /// Sends a request as the operator, on a separate port and through the JSON interface over HTTP, which no
-    /// client of ours uses. Names and values are in base64, numbers are strings.
+    /// The operator's way to the server. A clone can be moved to another thread.
+    #[must_use]
+    pub fn gateway(&self) -> &Gateway {
+        self.store.gateway.get_or_init(|| Gateway {
+            address: self.of_operator(),
+            has_users: self.store.options.password.is_some(),
+            token: Arc::default(),
+        })
+    }
+
+    /// Sends a request as the operator, by [`Gateway::ask`].
     ///
     /// # Errors
     /// If the server does not reply, or refuses.
     pub fn try_ask(&self, path: &str, body: &Value) -> io::Result<Value> {
-        let (body, has_users) = (body.to_string(), self.store.options.password.is_some());
-        let token = self.token().clone();
-        match self.send("POST", path, &body, &token) {
-            Err(refused) if has_users && refused.to_string().contains("etcdserver") => {
-                let login = json!({"name": ROOT, "password": ROOT}).to_string();
-                let answer = self.send("POST", "/v3/auth/authenticate", &login, "")?;
-                let token = answer["token"].as_str().unwrap_or_default().to_owned();
-                self.token().clone_from(&token);
-                self.send("POST", path, &body, &token)
-            }
-            answer => answer,
-        }
+        self.gateway().ask(path, body)
     }
 
     /// As [`try_ask`](EtcdServer::try_ask), for requests that must succeed.
@@ -205,29 +203,6 @@ impl EtcdServer {
     /// If the server does not reply, or refuses.
     pub fn ask(&self, path: &str, body: &Value) -> Value {
         self.try_ask(path, body).unwrap_or_else(|error| panic!("{path} {body}: {error}"))
-    }
-
-    fn token(&self) -> MutexGuard<'_, String> {
-        self.store.token.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn send(&self, method: &str, path: &str, body: &str, token: &str) -> io::Result<Value> {
-        let mut stream = dial(self.of_operator(), HANG)?;
-        let token = if token.is_empty() { String::new() } else { format!("Authorization: {token}\r\n") };
-        let head = format!(
-            "{method} {path} HTTP/1.0\r\nHost: etcd\r\n{token}Content-Length: {}\r\n\r\n",
-            body.len()
-        );
-        stream.write_all((head + body).as_bytes())?;
-        let mut reply = String::new();
-        // In HTTP/1.0 a reply ends when the connection closes.
-        stream.read_to_string(&mut reply)?;
-        let status = reply.lines().next().unwrap_or_default();
-        let (_, body) = reply.split_once("\r\n\r\n").unwrap_or_default();
-        match status.split(' ').nth(1) {
-            Some("200") => serde_json::from_str(body).map_err(io::Error::other),
-            _ => Err(io::Error::other(format!("{status} {body}"))),
-        }
     }
 
     /// Shuts the server down (SIGTERM), as an operator does: a leader transfers leadership first.
@@ -246,7 +221,7 @@ impl EtcdServer {
         }
         let before = self.revision()?;
         // A new cluster blocks a request with an earlier cluster's token until it has reached that token's index.
-        self.token().clear();
+        self.gateway().token().clear();
         self.start_again(data)?;
         self.make_users()?;
         while self.revision()? <= before {
@@ -276,6 +251,68 @@ impl EtcdServer {
     fn revision(&self) -> io::Result<i64> {
         let answer = self.try_ask("/v3/kv/range", &json!({"key": bytes("revision")}))?;
         Ok(number(&answer["header"]["revision"]))
+    }
+}
+
+/// Sends the operator's requests to one server, on a separate port and through the JSON interface over HTTP, which no
+/// client of ours uses.
+#[derive(Clone, Debug)]
+pub struct Gateway {
+    address: SocketAddr,
+    has_users: bool,
+    /// The operator's authentication token, reused until the server rejects it.
+    token: Arc<Mutex<String>>,
+}
+
+impl Gateway {
+    /// Sends a POST. Names and values are in base64, numbers are strings.
+    ///
+    /// # Errors
+    /// If the server does not reply, or refuses.
+    pub fn ask(&self, path: &str, body: &Value) -> io::Result<Value> {
+        let body = body.to_string();
+        let token = self.token().clone();
+        match self.send("POST", path, &body, &token) {
+            Err(refused) if self.has_users && refused.to_string().contains("etcdserver") => {
+                let login = json!({"name": ROOT, "password": ROOT}).to_string();
+                let answer = self.send("POST", "/v3/auth/authenticate", &login, "")?;
+                let token = answer["token"].as_str().unwrap_or_default().to_owned();
+                self.token().clone_from(&token);
+                self.send("POST", path, &body, &token)
+            }
+            answer => answer,
+        }
+    }
+
+    /// Sends a GET.
+    ///
+    /// # Errors
+    /// If the server does not reply, or refuses.
+    pub fn get(&self, path: &str) -> io::Result<Value> {
+        self.send("GET", path, "", "")
+    }
+
+    fn token(&self) -> MutexGuard<'_, String> {
+        self.token.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn send(&self, method: &str, path: &str, body: &str, token: &str) -> io::Result<Value> {
+        let mut stream = dial(self.address, HANG)?;
+        let token = if token.is_empty() { String::new() } else { format!("Authorization: {token}\r\n") };
+        let head = format!(
+            "{method} {path} HTTP/1.0\r\nHost: etcd\r\n{token}Content-Length: {}\r\n\r\n",
+            body.len()
+        );
+        stream.write_all((head + body).as_bytes())?;
+        let mut reply = String::new();
+        // In HTTP/1.0 a reply ends when the connection closes.
+        stream.read_to_string(&mut reply)?;
+        let status = reply.lines().next().unwrap_or_default();
+        let (_, body) = reply.split_once("\r\n\r\n").unwrap_or_default();
+        match status.split(' ').nth(1) {
+            Some("200") => serde_json::from_str(body).map_err(io::Error::other),
+            _ => Err(io::Error::other(format!("{status} {body}"))),
+        }
     }
 }
 

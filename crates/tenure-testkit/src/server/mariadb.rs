@@ -143,7 +143,7 @@ impl Dialect for Mariadb {
     }
 
     fn empty(database: &MariadbServer) {
-        until("its clients are gone", || database.kill_connections() == 0).expect("they end");
+        until("its clients are gone", || database.kill_and_count() == 0).expect("they end");
         database.sql(
             &["holds", "places", "notes", "keys"]
                 .map(|table| format!("delete from tenure_{table}"))
@@ -174,11 +174,21 @@ impl MariadbServer {
         MariadbServer::start_and(options, "init", Mariadb::create_database)
     }
 
-    /// Kills all client connections to the database, as an operator does, and returns their number.
+    /// How the superuser connects with `sqlx`, by the socket.
+    #[must_use]
+    pub fn superuser(&self) -> MySqlConnectOptions {
+        Mariadb::superuser(self, self.database())
+    }
+
+    /// Kills all client connections to the database, as an operator does.
     ///
     /// # Panics
     /// If the server does not reply.
-    pub fn kill_connections(&self) -> usize {
+    pub fn kill_connections(&self) {
+        self.kill_and_count();
+    }
+
+    fn kill_and_count(&self) -> usize {
         let database = self.database();
         let open = self.sql(&format!(
             "select id from information_schema.processlist where db = '{database}' and user = '{USER}'"

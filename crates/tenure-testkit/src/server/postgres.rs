@@ -144,7 +144,7 @@ impl Dialect for Postgres {
     }
 
     fn empty(database: &PostgresServer) {
-        until("its clients are gone", || database.kill_connections() == 0).expect("they end");
+        until("its clients are gone", || database.kill_and_count() == 0).expect("they end");
         database.sql(
             "do $$ declare name text; begin
                for name in select format('%I.%I', schemaname, tablename) from pg_tables
@@ -249,17 +249,28 @@ impl PostgresServer {
         self.try_sql("select pg_promote(true, 60)").map(drop)
     }
 
+    /// The folder with its socket.
+    #[deprecated(note = "use `folder`")]
+    #[must_use]
+    pub fn socket_folder(&self) -> &Path {
+        self.folder()
+    }
+
     /// How the superuser connects with `sqlx`, by the socket.
     #[must_use]
     pub fn superuser(&self) -> PgConnectOptions {
         Postgres::superuser(self, self.database()).application_name("tenure-superuser")
     }
 
-    /// Kills all connections to the database except the operator's, and returns their number.
+    /// Kills all connections to the database except the operator's.
     ///
     /// # Panics
     /// If the server does not reply.
-    pub fn kill_connections(&self) -> usize {
+    pub fn kill_connections(&self) {
+        self.kill_and_count();
+    }
+
+    fn kill_and_count(&self) -> usize {
         self.sql(&format!(
             "select pg_terminate_backend(pid) from pg_stat_activity
              where datname = current_database() and application_name <> '{OPERATOR}'"

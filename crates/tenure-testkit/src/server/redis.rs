@@ -107,7 +107,7 @@ impl Store for Redis {
         }
         if options.member != Member::OfNone {
             set("cluster-enabled", "yes");
-            set("cluster-port", &server.bus_port().to_string());
+            set("cluster-port", &server.bus().to_string());
         }
         if options.member == Member::Alone {
             std::fs::write(folder.join("nodes.conf"), server.follows_nobody())?;
@@ -168,8 +168,13 @@ impl RedisServer {
         self.start_again(data)
     }
 
-    /// The port for the other nodes of the cluster.
-    fn bus_port(&self) -> u16 {
+    /// The port for the other nodes of the cluster, if it is a node of one.
+    #[must_use]
+    pub fn bus_port(&self) -> Option<u16> {
+        (self.store.0.member != Member::OfNone).then(|| self.bus())
+    }
+
+    fn bus(&self) -> u16 {
         self.ports[2]
     }
 
@@ -220,7 +225,7 @@ impl RedisServer {
     /// A primary serves no client for two seconds after its start. So a lone node starts as a replica without a primary,
     /// and [takes over](RedisServer::takes_over) at once. Valkey crashes on a message if the node has no shard.
     fn follows_nobody(&self) -> String {
-        let ([own, other], port, bus) = (IDS, self.address().port(), self.bus_port());
+        let ([own, other], port, bus) = (IDS, self.address().port(), self.bus());
         format!(
             "{own} :{port}@{bus},,shard-id={own} myself,slave {other} 0 0 1 connected\n\
              {other} 127.0.0.1:1@1,,shard-id={own} master - 0 0 1 connected 0-16383\n\
@@ -308,7 +313,7 @@ impl RedisCluster {
                 raw.demand(&["CLUSTER", "ADDSLOTSRANGE", &range[0], &range[1]])?;
             }
             let first = &cluster.nodes[0];
-            let (port, bus) = (first.address().port().to_string(), first.bus_port().to_string());
+            let (port, bus) = (first.address().port().to_string(), first.bus().to_string());
             raw.demand(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus])?;
         }
         let all = format!("cluster_known_nodes:{}\r", cluster.nodes.len());

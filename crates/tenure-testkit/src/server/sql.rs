@@ -401,6 +401,57 @@ impl<D: Dialect> Database<D> {
     }
 }
 
+// `Deref` does not serve those who name a method by its path, as in `map(PostgresServer::address)`.
+impl<D: Dialect> Database<D> {
+    /// As [`Server::address`].
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        Server::address(self)
+    }
+
+    /// As [`Server::folder`].
+    #[must_use]
+    pub fn folder(&self) -> &Path {
+        Server::folder(self)
+    }
+
+    /// As [`Server::certificate`].
+    #[must_use]
+    pub fn certificate(&self) -> PathBuf {
+        Server::certificate(self)
+    }
+
+    /// As [`Server::log`].
+    #[must_use]
+    pub fn log(&self) -> String {
+        Server::log(self)
+    }
+
+    /// As [`Server::pause`].
+    ///
+    /// # Errors
+    /// If the server is not running.
+    pub fn pause(&self) -> io::Result<()> {
+        Server::pause(self)
+    }
+
+    /// As [`Server::resume`].
+    ///
+    /// # Errors
+    /// If the server is not running.
+    pub fn resume(&self) -> io::Result<()> {
+        Server::resume(self)
+    }
+
+    /// As [`Server::step_clock`].
+    ///
+    /// # Errors
+    /// If the server has no clock of its own.
+    pub fn step_clock(&self, seconds: i64) -> io::Result<()> {
+        Server::step_clock(self, seconds)
+    }
+}
+
 impl<D: Dialect> Deref for Database<D> {
     type Target = Server<Sql<D>>;
 

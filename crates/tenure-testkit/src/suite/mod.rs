@@ -159,11 +159,10 @@ pub struct Contender {
     pub guises: &'static [Guise],
     /// Groups of cases that another contender covers: the same store behind another transport.
     pub skips: &'static [&'static str],
-    /// The name prefixes of the cases that run in the quick tests; the others run nightly.
-    pub quick: &'static [&'static str],
-    /// Only cases that need this.
-    pub only: Option<Need>,
 }
+
+/// The name prefixes of a contender's cases that run in the quick tests; the others run nightly.
+pub type Quick = fn(&Contender) -> &'static [&'static str];
 
 /// When a test runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -177,14 +176,15 @@ pub enum When {
 impl Contender {
     /// The cases that the contender must pass.
     pub fn cases(&self) -> impl Iterator<Item = &'static Case> {
-        let (skips, only) = (self.skips, self.only);
-        let is_one = move |case: &&Case| only.is_none_or(|need| case.needs.contains(&need));
-        all().into_iter().filter(move |case| !skips.contains(&case.group)).filter(is_one)
+        let skips = self.skips;
+        all().into_iter().filter(move |case| !skips.contains(&case.group))
     }
+}
 
-    fn when(&self, case: &Case, guise: Guise) -> When {
+impl When {
+    fn of(case: &Case, guise: Guise, quick: &[&str]) -> When {
         let path = case.path();
-        let is_quick = self.quick.iter().any(|start| path.starts_with(start));
+        let is_quick = quick.iter().any(|start| path.starts_with(start));
         match is_quick && guise == Guise::Mutex && !case.needs.contains(&Need::Processors) {
             true => When::Quick,
             false => When::Nightly,
@@ -195,10 +195,27 @@ impl Contender {
 /// One test for each contender and case, and for each guise of the mutex; and one for each thing that a contender lacks.
 /// With `require_all`, a test that cannot run fails.
 #[must_use]
-pub fn trials(contenders: &[Contender], require_all: bool) -> Vec<(When, Trial)> {
+pub fn trials(contenders: &[Contender], require_all: bool) -> Vec<Trial> {
+    schedule(contenders, |_| &[], require_all).into_iter().map(|(_, trial)| trial).collect()
+}
+
+/// As [`trials`], each with the time when it runs.
+#[must_use]
+pub fn schedule(contenders: &[Contender], quick: Quick, require_all: bool) -> Vec<(When, Trial)> {
+    schedule_only(None, contenders, quick, require_all)
+}
+
+fn schedule_only(
+    only: Option<Need>,
+    contenders: &[Contender],
+    quick: Quick,
+    require_all: bool,
+) -> Vec<(When, Trial)> {
+    let is_wanted = |case: &&Case| only.is_none_or(|need| case.needs.contains(&need));
     let mut trials = Vec::new();
     for contender in contenders {
         let missing = (contender.missing)();
+        let quick = quick(contender);
         let contender = *contender;
         let mut add = |when, name: String, run: Box<dyn FnOnce() -> Result<(), Failed> + Send>| {
             let trial = match missing.clone() {
@@ -212,17 +229,17 @@ pub fn trials(contenders: &[Contender], require_all: bool) -> Vec<(When, Trial)>
         };
         for (need, _) in contender.lacks {
             let name = format!("{}::lacks::{need:?}", contender.name);
-            let when = if contender.quick.contains(&"") { When::Quick } else { When::Nightly };
+            let when = if quick.contains(&"") { When::Quick } else { When::Nightly };
             add(when, name, Box::new(move || check_that_it_lacks(contender, *need)));
         }
         let is_met = |case: &&Case| !contender.lacks.iter().any(|(need, _)| case.needs.contains(need));
-        for case in contender.cases().filter(is_met) {
+        for case in contender.cases().filter(is_wanted).filter(is_met) {
             let guises = if guise::GROUPS.contains(&case.group) { contender.guises } else { &[] };
             for guise in [Guise::Mutex].iter().chain(guises) {
                 let infix =
                     if *guise == Guise::Mutex { String::new() } else { format!("{}::", guise.name()) };
                 let name = format!("{}::{infix}{}", contender.name, case.path());
-                add(contender.when(case, *guise), name, Box::new(move || in_time(contender, case, *guise)));
+                add(When::of(case, *guise, quick), name, Box::new(move || in_time(contender, case, *guise)));
             }
         }
     }
@@ -295,17 +312,20 @@ fn check_that_it_lacks(contender: Contender, need: Need) -> Result<(), Failed> {
     Ok(())
 }
 
-/// Runs the quick or the nightly tests, as the `main` of a test binary without a harness.
+/// Runs all tests, as the `main` of a test binary without a harness.
 #[must_use]
-pub fn main(contenders: &[Contender], now: When) -> ExitCode {
-    let mut contenders = contenders.to_vec();
-    if figures_count() {
-        contenders.iter_mut().for_each(|contender| contender.only = Some(Need::Figures));
-    }
-    let require_all = all_are_required();
+pub fn main(contenders: &[Contender]) -> ExitCode {
+    // Where no test is quick, all are nightly.
+    main_at(When::Nightly, contenders, |_| &[])
+}
+
+/// As [`main`], but only the quick or the nightly tests.
+#[must_use]
+pub fn main_at(now: When, contenders: &[Contender], quick: Quick) -> ExitCode {
+    let only = figures_count().then_some(Need::Figures);
     let mut arguments = Arguments::from_args();
     arguments.test_threads.get_or_insert(AT_ONCE);
-    let trials = trials(&contenders, require_all).into_iter();
+    let trials = schedule_only(only, contenders, quick, all_are_required()).into_iter();
     let mut trials: Vec<Trial> = trials.filter(|(when, _)| *when == now).map(|(_, trial)| trial).collect();
     // Shuffled with a fixed seed, so that processor-bound cases run beside waiting ones, not beside each other.
     trials.shuffle(&mut StdRng::seed_from_u64(1));

@@ -21,6 +21,15 @@ const CORE: &[&str] = &["claims", "queues", "renewals", "faults"];
 /// The same store behind another transport: requests reach it, and notifications come back.
 const ONE: &[&str] = &["queues::r7_hand_over_is_pushed"];
 
+/// Which cases of a contender run in the quick tests.
+pub(crate) fn quick(contender: &Contender) -> &'static [&'static str] {
+    match contender.name {
+        "cluster" | "redlock" | "postgres-session" => CORE,
+        _ if contender.skips.is_empty() => ALL,
+        _ => ONE,
+    }
+}
+
 const NOT_REDIS: (Need, &str) = (Need::Redis, "not Redis");
 const ENCRYPTED: (Need, &str) = (Need::Words, "the connection is encrypted");
 
@@ -32,12 +41,10 @@ const WHOLE: Contender = Contender {
     lacks: &[NOT_REDIS],
     guises: PERMITS,
     skips: &[],
-    quick: ALL,
-    only: None,
 };
 
 /// A store that another row tests in full, behind another transport.
-const OTHER_TRANSPORT: Contender = Contender { guises: &[], skips: &OF_THE_STORE, quick: ONE, ..WHOLE };
+const OTHER_TRANSPORT: Contender = Contender { guises: &[], skips: &OF_THE_STORE, ..WHOLE };
 
 pub(crate) const CONTENDERS: &[Contender] = &[
     Contender {
@@ -90,7 +97,6 @@ pub(crate) const CONTENDERS: &[Contender] = &[
         missing: RedisServer::missing,
         start: || Box::new(RedisHarness::cluster()),
         lacks: &[(Need::Redis, "not one server")],
-        quick: CORE,
         ..OTHER_TRANSPORT
     },
     Contender {
@@ -99,7 +105,6 @@ pub(crate) const CONTENDERS: &[Contender] = &[
         start: || Box::new(RedlockHarness::of(3)),
         lacks: &[(Need::Redis, "not one server")],
         guises: &[],
-        quick: CORE,
         ..WHOLE
     },
     Contender {
@@ -126,7 +131,6 @@ pub(crate) const CONTENDERS: &[Contender] = &[
         missing: PostgresServer::missing,
         start: || Box::new(PostgresSessionHarness::plain()),
         guises: &[],
-        quick: CORE,
         ..WHOLE
     },
     Contender {

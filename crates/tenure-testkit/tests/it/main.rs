@@ -16,6 +16,7 @@ mod postgres_schema;
 mod postgres_server;
 mod proxy;
 mod redlock_rule;
+mod released;
 mod servers;
 mod sim;
 mod simulator;

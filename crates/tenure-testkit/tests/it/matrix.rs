@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use libtest_mimic::Trial;
 use tenure_testkit::guise::Guise;
 use tenure_testkit::harness::Need;
 use tenure_testkit::suite::{self, Contender, When};
 
-use crate::contenders::{CONTENDERS, PERMITS};
+use crate::contenders::{self, CONTENDERS, PERMITS};
 
 fn names_in(folder: &str) -> BTreeSet<String> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
@@ -18,7 +19,7 @@ fn names_in(folder: &str) -> BTreeSet<String> {
 #[test]
 fn every_engine_meets_every_case() {
     let trials = suite::trials(CONTENDERS, true);
-    let names: BTreeSet<&str> = trials.iter().map(|(_, trial)| trial.name()).collect();
+    let names: BTreeSet<&str> = trials.iter().map(Trial::name).collect();
     assert_eq!(names.len(), trials.len(), "two tests have one name");
     for contender in CONTENDERS {
         for case in contender.cases() {
@@ -33,7 +34,7 @@ fn every_engine_meets_every_case() {
 /// A case that is nightly on one engine is quick on another, unless it needs many processors.
 #[test]
 fn every_quick_case_runs_each_time_on_an_engine_that_can() {
-    let trials = suite::trials(CONTENDERS, true);
+    let trials = suite::schedule(CONTENDERS, contenders::quick, true);
     let quick = trials.iter().filter(|(when, _)| *when == When::Quick).map(|(_, trial)| trial.name());
     let quick: BTreeSet<String> =
         quick.filter_map(|name| Some(name.split_once("::")?.1.to_owned())).collect();
@@ -99,7 +100,7 @@ fn what_a_contender_lacks_is_stated_once_and_for_a_reason() {
 fn what_cannot_run_is_ignored_with_its_reason_or_required() {
     let absent = Contender { missing: || Some("no server is installed".to_owned()), ..CONTENDERS[0] };
     for require_all in [false, true] {
-        for (_, trial) in suite::trials(&[absent], require_all) {
+        for trial in suite::trials(&[absent], require_all) {
             assert_eq!(trial.has_ignored_flag(), !require_all, "{}", trial.name());
             assert!(trial.kind().contains("no server is installed"), "{}", trial.kind());
         }

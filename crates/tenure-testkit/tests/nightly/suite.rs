@@ -5,8 +5,8 @@ mod contenders;
 
 use std::process::ExitCode;
 
-use tenure_testkit::suite::{When, main as run};
+use tenure_testkit::suite::{When, main_at};
 
 fn main() -> ExitCode {
-    run(contenders::CONTENDERS, When::Nightly)
+    main_at(When::Nightly, contenders::CONTENDERS, contenders::quick)
 }

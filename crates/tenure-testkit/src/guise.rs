@@ -111,6 +111,10 @@ impl Harness for Disguised {
         self.inner.remaining(key).await
     }
 
+    async fn spread(&self, key: &Key) {
+        self.inner.spread(key).await;
+    }
+
     async fn evict(&self, key: &Key) {
         self.inner.evict(key).await;
     }

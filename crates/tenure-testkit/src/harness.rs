@@ -58,6 +58,10 @@ pub trait Harness: Send + Sync {
     /// How long the store will keep the hold from now on; `None` if there is none.
     async fn remaining(&self, key: &Key) -> Option<Duration>;
 
+    /// Waits until a grant has reached every server. Where servers vote it returns with the majority, and the next request may
+    /// overtake it at the others.
+    async fn spread(&self, _key: &Key) {}
+
     /// Removes the hold behind the client's back, as an operator or an expiry would.
     async fn evict(&self, key: &Key);
 

@@ -5,9 +5,10 @@
 //! test which blocks does not stop the proxy.
 
 use std::collections::VecDeque;
+use std::hash::{BuildHasher, RandomState};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -389,6 +390,16 @@ const PIECE: usize = 64 * 1024;
 /// of requests.
 const BUFFER: usize = 64 * 1024;
 
+/// With `TENURE_STRAGGLE=MILLISECONDS`, one message in eight is late by up to as much. Connections then overtake each other, as
+/// they rarely do on a busy machine, and a test that relies on their order fails often enough to be found.
+fn straggle() -> Duration {
+    static MOST: LazyLock<Option<u64>> =
+        LazyLock::new(|| std::env::var("TENURE_STRAGGLE").ok()?.parse().ok());
+    let Some(most) = *MOST else { return Duration::ZERO };
+    let chance = RandomState::new().hash_one(());
+    Duration::from_millis(if chance.is_multiple_of(8) { (chance >> 8) % (most + 1) } else { 0 })
+}
+
 /// How a direction ended.
 #[derive(Debug, PartialEq, Eq)]
 enum End {
@@ -473,7 +484,7 @@ impl Pipe<'_> {
                     Verdict::Cut if !muted => return End::Cut,
                     _ => continue,
                 };
-                let delay = delay + self.shared.state.borrow().delay[self.direction as usize];
+                let delay = delay + self.shared.state.borrow().delay[self.direction as usize] + straggle();
                 if send.send((Instant::now() + delay, message)).await.is_err() {
                     return End::Closed;
                 }

@@ -158,14 +158,18 @@ impl Harness for RedlockHarness {
         left.get(self.servers.len() / 2).map(|left| Duration::from_millis(*left))
     }
 
-    async fn evict(&self, key: &Key) {
-        // A grant returns with the majority, and a vote that is still in flight would write the key again. A server on which a
-        // rival's bid came first never gets it, so the wait is bounded.
+    async fn spread(&self, key: &Key) {
+        // A server on which a rival's bid came first never gets the key, so the wait is bounded.
         let begun = Instant::now();
         let is_uneven = || self.on_all(&["EXISTS", key.as_str()]).windows(2).any(|pair| pair[0] != pair[1]);
         while is_uneven() && begun.elapsed() < Duration::from_secs(2) {
             tokio::time::sleep(crate::patience::pause(begun)).await;
         }
+    }
+
+    async fn evict(&self, key: &Key) {
+        // A vote that is still in flight would write the key again.
+        self.spread(key).await;
         self.on_all(&["DEL", key.as_str()]);
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use tenure::engine::{Answer, Claim, Engine, Mode, Released};
+use tenure::engine::{Answer, Claim, Engine, Mode, Released, Stake};
 use tenure::{ErrorKind, Token};
 
 use super::tools::*;
@@ -150,7 +150,7 @@ async fn r6_numbers_grow(h) {
         if term == LONG {
             release(&*engines[(round + 1) % 3], &stake).await;
         } else {
-            tokio::time::sleep(term + Duration::from_millis(20)).await;
+            let_expire(h, &key).await;
         }
     }
 }
@@ -189,8 +189,14 @@ async fn r5_terms_at_the_bounds(h) {
     let engine = h.engine().await;
     let promises = engine.promises();
     for (name, term) in [("shortest", promises.shortest_term), ("longest", promises.longest_term)] {
-        let begun = Instant::now();
-        let stake = take(&*engine, &key(name), term).await;
+        let (stake, begun) = loop {
+            let (claim, begun) = (claim(&key(name), term), Instant::now());
+            match engine.claim(&claim).await {
+                // A stall outlasts the shortest term.
+                Err(error) if error.kind() == ErrorKind::Unavailable && begun.elapsed() > term / 2 => {}
+                answer => break (Stake { raw: Some(grant_of(answer).raw), ..claim.stake() }, begun),
+            }
+        };
         let remaining = h.remaining(&stake.key).await;
         assert!(remaining.is_none_or(|left| left <= term), "{name}: {remaining:?}");
         let released = engine.release(&stake).await.expect("released");

@@ -15,6 +15,7 @@ cases! { renewals:
 async fn r2_renewal_prolongs_and_never_shortens(h) {
     let (engine, key) = (h.engine().await, key("prolong"));
     let stake = take(&*engine, &key, LONG / 4).await;
+    h.spread(&key).await;
     let long = Stake { term: LONG, ..stake.clone() };
     // Where a hold ends with its process, the term no longer matters.
     let most = if engine.promises().ends == Ends::Process { engine.promises().longest_term } else { LONG };
@@ -65,7 +66,7 @@ async fn r2_renewal_never_creates(h) {
         is_free(h, &key).await;
     }
     let expired = take(&*engine, &key, h.ttl()).await;
-    tokio::time::sleep(h.ttl() + Duration::from_millis(20)).await;
+    let_expire(h, &key).await;
     is_lost(&*engine, &Stake { term: LONG, ..expired }).await;
     // On etcd an expired entry is deleted in the background; one that this renewal made would stay.
     if h.promises().engine != "etcd" {
@@ -93,7 +94,7 @@ async fn r4_only_the_owner_renews_and_releases(h) {
 async fn r4_a_late_release_leaves_the_next_holder_alone(h) {
     let (engine, key) = (h.engine().await, key("late"));
     let first = take(&*engine, &key, h.ttl()).await;
-    tokio::time::sleep(h.ttl() + Duration::from_millis(20)).await;
+    let_expire(h, &key).await;
     let second = take(&*engine, &key, LONG).await;
     assert_eq!(engine.release(&first).await.expect("an answer"), Released::WasLost);
     is_lost(&*engine, &first).await;

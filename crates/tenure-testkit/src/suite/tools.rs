@@ -84,6 +84,16 @@ pub(super) async fn take(engine: &dyn Engine, key: &Key, term: Duration) -> Stak
     Stake { raw: Some(grant.raw), ..claim.stake() }
 }
 
+/// Waits until a hold that was just granted for the harness's `ttl` has expired.
+pub(super) async fn let_expire(h: &dyn Harness, key: &Key) {
+    h.spread(key).await;
+    tokio::time::sleep(h.ttl() + Duration::from_millis(20)).await;
+    // There the client ends the hold, by a request that takes its time.
+    if h.name() == "postgres-session" {
+        eventually(HANG, "the expired hold", Vec::new(), || h.truth(key)).await;
+    }
+}
+
 /// Claims many free keys concurrently: one after the other they take a busy machine longer than a term.
 pub(super) async fn take_all(
     engine: &dyn Engine,

@@ -25,7 +25,7 @@ pub(crate) fn peers(root: &Path, runs: u32) -> Result<(), String> {
     Ok(())
 }
 
-/// Prints the rows of the store at `TENURE_URL`: medians of alternating runs.
+/// Prints the rows of the store at `TENURE_URL`: medians of runs in turns, and of their ratios.
 pub(crate) fn on_a_store(root: &Path, store: &str, runs: u32) -> Result<(), String> {
     let url = std::env::var("TENURE_URL").map_err(|error| format!("TENURE_URL: {error}"))?;
     let all = [("now", "tenure"), (BEFORE, "tenure"), ("now", "rslock"), ("now", "server")];
@@ -41,10 +41,11 @@ pub(crate) fn on_a_store(root: &Path, store: &str, runs: u32) -> Result<(), Stri
                 rates[at].push(rate.trim().parse::<f64>().map_err(|error| format!("{client}: {error}"))?);
             }
         }
-        let rates: Vec<f64> = rates.into_iter().map(median).collect();
-        let ratio =
-            |at: usize| rates.get(at).map_or("-".to_owned(), |other| format!("{:.2}", rates[0] / other));
-        println!("| {store} | {tasks} | {:.0} | {} | {} | {} |", rates[0], ratio(1), ratio(2), ratio(3));
+        // Each run is compared with its neighbour in time, so that drift cancels out.
+        let to = |other: &Vec<f64>| median(rates[0].iter().zip(other).map(|(a, b)| a / b).collect());
+        let ratio = |at: usize| rates.get(at).map_or("-".to_owned(), |other| format!("{:.2}", to(other)));
+        let rate = median(rates[0].clone());
+        println!("| {store} | {tasks} | {rate:.0} | {} | {} | {} |", ratio(1), ratio(2), ratio(3));
     }
     Ok(())
 }

@@ -58,6 +58,10 @@ async fn rate<F>(tasks: usize, pairs_of: impl Fn(usize) -> F) -> Outcome<f64>
 where
     F: Future<Output = Outcome<usize>> + Send + 'static,
 {
+    // A first round does not count: it opens connections, and finds out which keys the store knows.
+    for warmed in (0..tasks).map(&pairs_of).collect::<JoinSet<_>>().join_all().await {
+        warmed?;
+    }
     let begun = Instant::now();
     let mut running: JoinSet<Outcome<usize>> = (0..tasks).map(pairs_of).collect();
     let mut done = 0;

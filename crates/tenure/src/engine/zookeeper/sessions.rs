@@ -154,7 +154,8 @@ impl Sessions {
                 None => Ok(Arc::new(Reservation::on(&self.begin(Params::default(), term).await?, bytes))),
             }
         };
-        self.beginning.make(reservation).await
+        // Boxed: opening a connection would be most of the future of every claim and release.
+        self.beginning.make(Box::pin(reservation)).await
     }
 
     /// A session for requests that belong to no lease.
@@ -176,7 +177,7 @@ impl Sessions {
             let first = if let Some(known) = known() { known } else { self.first_used(session).await? };
             Ok(*session.counts_from.get_or_init(|| first))
         };
-        self.counting.make(read).await
+        self.counting.make(Box::pin(read)).await
     }
 
     /// The time, in microseconds since 1970, at which these servers were first used by Tenure. Tokens count from

@@ -253,7 +253,8 @@ impl Faults for RedisHarness {
     }
 
     fn term_on_the_line(&self, term: Duration) -> Vec<u8> {
-        term.as_millis().to_string().into_bytes()
+        // A whole word: the time of day, which is in the value, may contain the digits.
+        format!("\n{}\r", term.as_millis()).into_bytes()
     }
 
     fn notices_the_dead(&self) -> bool {

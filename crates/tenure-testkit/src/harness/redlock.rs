@@ -219,7 +219,8 @@ impl Faults for RedlockHarness {
     }
 
     fn term_on_the_line(&self, term: Duration) -> Vec<u8> {
-        term.as_millis().to_string().into_bytes()
+        // A whole word: the time of day, which is in the value, may contain the digits.
+        format!("\n{}\r", term.as_millis()).into_bytes()
     }
 
     async fn lone_client(&self) -> LoneClient {

@@ -19,6 +19,7 @@ use tenure::fence::sql::{Database, Fence, TokenColumn, script};
 use tenure::fence::{FenceError, Mark, Stamp};
 use tenure::{Background, ErrorKind, Key, Token};
 use tenure_testkit::patience::HANG;
+use tenure_testkit::proxy::{Direction, Pg, Proxy, Verdict};
 use tenure_testkit::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
 
 /// One test of each case for each database.
@@ -487,6 +488,24 @@ async fn statements_sent<DB: Kind>() {
         sent.push(counter.0.load(Ordering::SeqCst) - before);
     }
     assert_eq!(sent, [1, 1, 1, 1, 1, 2]);
+}
+
+#[tokio::test]
+async fn a_reset_without_a_reply_may_have_taken_effect() {
+    let server = PostgresServer::start(PostgresOptions::default()).unwrap();
+    let proxy = Proxy::start(server.address(), Pg).unwrap();
+    let (fence, pool) =
+        (Fence::<Postgres>::new(), pool::<Postgres>(&server.url_at(proxy.address()), "").await);
+    let mut connection = pool.acquire().await.unwrap();
+    fence.create(&mut *connection).await.unwrap();
+    proxy.rule(|message| {
+        let is_done = message.direction == Direction::Reply && message.holds("DELETE 0");
+        if is_done { Verdict::Cut } else { Verdict::Pass }
+    });
+    match fence.reset(&mut *connection, "account/7").await {
+        Err(FenceError::Store(error)) => assert!(error.may_have_taken_effect(), "{error}"),
+        other => panic!("{other:?}"),
+    }
 }
 
 #[tokio::test]

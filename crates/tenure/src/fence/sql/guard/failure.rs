@@ -1,5 +1,6 @@
 //! What the database's errors mean to a guard.
 
+use super::{CREATE, ENTER, RESET};
 use crate::error::{Error, ErrorKind};
 use crate::fence::FenceError;
 
@@ -7,7 +8,7 @@ use crate::fence::FenceError;
 const CONTENTION: [&str; 11] =
     ["40001", "40P01", "55P03", "1205", "1213", "1020", "5", "6", "261", "262", "517"];
 
-/// Explains a database error. Whatever it was, nothing is stored: the transaction has not committed.
+/// Explains a database error.
 pub(super) fn failure(operation: &'static str, table: &str, error: sqlx::Error) -> FenceError {
     let code = error.as_database_error().and_then(code_of).unwrap_or_default();
     let message = error.as_database_error().map_or("", |error| error.message());
@@ -16,7 +17,7 @@ pub(super) fn failure(operation: &'static str, table: &str, error: sqlx::Error) 
         "42P01" | "3F000" | "1146" | "1049" => true,
         code => code == "1" && (message.contains("no such table") || message.contains("unknown database")),
     };
-    let not_raised = "roll back; the mark was not raised";
+    let otherwise = if operation == ENTER { "roll back; the mark was not raised" } else { "try again" };
     let (kind, what, advice) = match code.as_str() {
         "25P02" => (
             ErrorKind::Invalid,
@@ -43,10 +44,13 @@ pub(super) fn failure(operation: &'static str, table: &str, error: sqlx::Error) 
             format!("there is no table {table}: {message}"),
             "run: tenure init URL --only fence, or Fence::create once",
         ),
-        _ if message.is_empty() => (ErrorKind::Unavailable, error.to_string(), not_raised),
-        _ => (ErrorKind::Internal, format!("the database answered: {message}"), not_raised),
+        _ if message.is_empty() => (ErrorKind::Unavailable, error.to_string(), otherwise),
+        _ => (ErrorKind::Internal, format!("the database answered: {message}"), otherwise),
     };
+    // These two commit by themselves, unless the caller has begun a transaction.
+    let is_unknown = [CREATE, RESET].contains(&operation) && advice == otherwise;
     let failure = Error::new(kind, what).advice(advice).operation(operation).source_error(error);
+    let failure = if is_unknown { failure.maybe() } else { failure };
     if contended { FenceError::Contended(failure) } else { FenceError::Store(failure) }
 }
 

@@ -259,13 +259,14 @@ impl<DB: Database> Fence<DB> {
     ) -> Result<Option<Shown>, FenceError> {
         let shown = self.show(connection, name).await?;
         let reset = DB::pass(connection, &self.statements.reset, &[Value::Text(name)]).await;
-        reset.map_err(|error| failure("fence reset", &self.statements.table, error))?;
+        reset.map_err(|error| failure(RESET, &self.statements.table, error))?;
         Ok(shown)
     }
 }
 
 const ENTER: &str = "fence enter";
 const CREATE: &str = "fence create";
+const RESET: &str = "fence reset";
 
 fn outside() -> Error {
     Error::new(

@@ -73,6 +73,11 @@ impl Connection {
 pub(super) async fn dial(options: &Options) -> Result<Connection> {
     let config = options.config();
     let mut servers: Vec<_> = options.servers().into_iter().enumerate().collect();
+    let ports = config.get_ports().len();
+    if ports > 1 && ports != servers.len() {
+        let what = format!("the configuration has {} hosts and {ports} ports", servers.len());
+        return Err(Error::new(ErrorKind::Invalid, what).advice("name one port, or one for each host"));
+    }
     balance(&config, &mut servers);
     // A login at a distant server takes most of a second.
     let limit = if servers.len() > 1 { options.limit / 2 } else { options.limit };
@@ -335,6 +340,14 @@ fn meaning(code: &SqlState) -> (ErrorKind, &'static str, bool) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn no_port_is_guessed_for_a_host() {
+        let mut config = Config::new();
+        config.host("/no/first").host("/no/second").host("/no/third").port(1).port(2);
+        let error = dial(&Options::from_config(config)).await.err().expect("a refusal");
+        assert!(error.to_string().contains("3 hosts and 2 ports"), "{error}");
+    }
 
     #[test]
     fn refusals_have_a_kind_and_say_whether_they_are_definite() {

@@ -138,8 +138,14 @@ pub(super) async fn held_and_awaited(
     awaited: Lock,
 ) -> (Lease, JoinHandle<Lease>) {
     let lease = held.acquire().await.expect("acquired");
-    let waiting = acquiring(awaited);
+    let awaited = Arc::new(awaited);
+    let lock = awaited.clone();
+    let waiting = tokio::spawn(async move { lock.acquire().await.expect("acquired") });
     queued(observer, lease.key(), 1).await;
+    if observer.promises().fifo {
+        // A connection that breaks before the reply has arrived fails the acquire.
+        eventually(HANG, "the waiter knows its position", true, || async { awaited.ahead().is_some() }).await;
+    }
     (lease, waiting)
 }
 

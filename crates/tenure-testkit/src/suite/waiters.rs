@@ -44,7 +44,10 @@ async fn r3_swallowed_reply_of_a_waiter_is_undone(h) needs [Faults, Words] {
 async fn r7_lost_push_is_found(h) needs [Faults, Words, Figures, Patience] {
     let (holder, waiter, key) = (h.tenure().await, h.tenure().await, key("lost-push"));
     let lost = Arc::new(AtomicU64::new(0));
-    for term in [LONG, SHORT] {
+    // Only a store that pushes notifications can lose one.
+    let pushes = holder.promises().wakes == Wakes::Push;
+    let mut terms = vec![SHORT, LONG];
+    while let Some(&term) = terms.last() {
         let (held, awaited) = (h.lock(&holder, &key).ttl(LONG), h.lock(&waiter, &key).ttl(term));
         let (lease, waiting) = held_and_awaited(&holder, held, awaited).await;
         let count = lost.clone();
@@ -62,10 +65,11 @@ async fn r7_lost_push_is_found(h) needs [Faults, Words, Figures, Patience] {
         ends_before_the_hold(h, &next).await;
         proxy(h).clear_rule();
         let _ = next.release().await.expect("released");
+        // A refresh may overtake the push; then the round is repeated.
+        if lost.swap(0, Ordering::SeqCst) > 0 || !pushes {
+            terms.pop();
+        }
     }
-    // Only a store that pushes notifications can lose one.
-    let pushes = holder.promises().wakes == Wakes::Push;
-    assert!(!pushes || lost.load(Ordering::SeqCst) >= 2, "no push was lost");
     nothing_is_left(h).await;
 }
 

@@ -148,8 +148,9 @@ fn tells_every_change(url: &str) {
         let mut hold = Piped::hold(url, &["--ttl", "9s", "k"]);
         let owner = hold.event("granted")["owner"].clone();
         let mut held = watch.json();
-        // The watch may have seen the client while it still waited for the store's reply.
-        while held["holders"] == json!([]) {
+        // The watch may have seen the client before its grant: waiting for the store's reply, or between two claims.
+        let since = who(url, &["--json", "k"]).rows()[0]["holders"][0]["since"].clone();
+        while held["holders"] == json!([]) || held["holders"][0]["since"] != since {
             held = watch.json();
         }
         assert_eq!((&held["key"], &held["holders"][0]["owner"]), (&json!("k"), &owner), "{url}: {held}");

@@ -5,7 +5,6 @@
 //! test which blocks does not stop the proxy.
 
 use std::collections::VecDeque;
-use std::hash::{BuildHasher, RandomState};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
@@ -13,6 +12,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
+use rand::Rng as _;
 use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_send_buffer_size};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -396,8 +396,8 @@ fn straggle() -> Duration {
     static MOST: LazyLock<Option<u64>> =
         LazyLock::new(|| std::env::var("TENURE_STRAGGLE").ok()?.parse().ok());
     let Some(most) = *MOST else { return Duration::ZERO };
-    let chance = RandomState::new().hash_one(());
-    Duration::from_millis(if chance.is_multiple_of(8) { (chance >> 8) % (most + 1) } else { 0 })
+    let mut random = rand::rng();
+    Duration::from_millis(if random.random_ratio(1, 8) { random.random_range(0..=most) } else { 0 })
 }
 
 /// How a direction ended.

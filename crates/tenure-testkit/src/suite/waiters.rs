@@ -46,8 +46,9 @@ async fn r7_lost_push_is_found(h) needs [Faults, Words, Figures, Patience] {
     let lost = Arc::new(AtomicU64::new(0));
     // Only a store that pushes notifications can lose one.
     let pushes = holder.promises().wakes == Wakes::Push;
-    let mut terms = vec![SHORT, LONG];
+    let (mut terms, started) = (vec![SHORT, LONG], Instant::now());
     while let Some(&term) = terms.last() {
+        assert!(started.elapsed() < HANG, "no push was lost");
         let (held, awaited) = (h.lock(&holder, &key).ttl(LONG), h.lock(&waiter, &key).ttl(term));
         let (lease, waiting) = held_and_awaited(&holder, held, awaited).await;
         let count = lost.clone();

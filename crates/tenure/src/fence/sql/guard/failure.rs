@@ -47,8 +47,9 @@ pub(super) fn failure(operation: &'static str, table: &str, error: sqlx::Error) 
         _ if message.is_empty() => (ErrorKind::Unavailable, error.to_string(), otherwise),
         _ => (ErrorKind::Internal, format!("the database answered: {message}"), otherwise),
     };
+    let is_refusal = contended || matches!(kind, ErrorKind::Invalid | ErrorKind::Denied);
     // These two commit by themselves, unless the caller has begun a transaction.
-    let is_unknown = [CREATE, RESET].contains(&operation) && advice == otherwise;
+    let is_unknown = [CREATE, RESET].contains(&operation) && !is_refusal;
     let failure = Error::new(kind, what).advice(advice).operation(operation).source_error(error);
     let failure = if is_unknown { failure.maybe() } else { failure };
     if contended { FenceError::Contended(failure) } else { FenceError::Store(failure) }

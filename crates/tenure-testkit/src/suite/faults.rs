@@ -78,6 +78,9 @@ async fn a_half_open_line_under_a_lease(h) needs [Faults, Figures] {
     let lease = tenure.mutex(&key).ttl(Duration::from_secs(6)).acquire().await.expect("acquired");
     // Shorter than the time limit of a request: reconnecting comes too late.
     let short = acquire_for(tenure.mutex(format!("{key}/short")), Duration::from_secs(1)).await;
+    // A cluster opens the connection for renewals late; one that is opened after the fault would be spared.
+    let granted = short.valid_until();
+    eventually(HANG, "a first renewal", true, || async { !short.is_held() || short.valid_until() > granted }).await;
     proxy(h).half_open();
     // The lease is reported lost, or kept over another connection.
     let proved = short.valid_until();

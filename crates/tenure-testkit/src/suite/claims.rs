@@ -184,7 +184,7 @@ async fn r9_every_allowed_key_is_a_key_of_its_own(h) {
     nothing_is_left(h).await;
 }
 
-/// Terms at the bounds are kept, terms beyond them are refused by the engine too, unharmed.
+/// Terms at the bounds are kept.
 async fn r5_terms_at_the_bounds(h) {
     let engine = h.engine().await;
     let promises = engine.promises();

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use tenure::ErrorKind;
+use tenure::{ErrorKind, Released};
 
 use super::tools::*;
 use crate::proxy::{Direction, Verdict};
@@ -300,7 +300,7 @@ async fn r16_requests_travel_together(h) needs [Faults, Patience] {
         let lock = h.lock(&tenure, format!("{base}/{number}")).ttl(LONG);
         tasks.spawn(async move { lock.acquire().await.expect("acquired").release().await.expect("released") });
     }
-    tasks.join_all().await;
+    assert_eq!(tasks.join_all().await, [Released::Released; 256]);
     let (requests, reads) = (proxy.requests() - requests, proxy.reads() - reads);
     assert!(reads < 256, "{requests} requests for 256 locks came in {reads} pieces");
     nothing_is_left(h).await;

@@ -21,6 +21,7 @@ async fn r10_the_lock_is_a_plain_string(h) needs [Redis] {
     let parts: Vec<&str> = value.split(':').collect();
     assert_eq!((parts[0], parts[1]), ("t1", lease.owner().to_string().as_str()), "{value}");
     assert!(parts[2].starts_with(&format!("{}@", std::process::id())), "{value}");
+    assert_eq!(parts.last(), Some(&"bm90ZQ=="), "{value}");
     assert_eq!(redis.command(&["SET", &name, "other", "NX", "PX", "30000"]), Value::Nil);
     let _ = lease.release().await.expect("released");
     assert_eq!(redis.command(&["SET", &name, "other", "NX", "PX", "30000"]), Value::Text("OK".to_owned()));
@@ -79,15 +80,15 @@ async fn r8_only_the_head_polls_a_foreign_holder(h) needs [Redis, Faults, Patien
 /// A key that holds something that is no lock is refused and left alone.
 async fn r10_what_is_no_lock_is_left_alone(h) needs [Redis] {
     let (redis, tenure) = (redis(h), h.tenure().await);
-    let things: [&[&str]; 6] = [
-        &["HSET", "", "3f1c:1", "1"],
-        &["RPUSH", "", "a"],
-        &["SADD", "", "a"],
-        &["ZADD", "", "1", "a"],
-        &["SET", "", "a value for ever"],
-        &["XADD", "", "*", "a", "b"],
+    let things: [(&str, &[&str]); 6] = [
+        ("hash", &["HSET", "", "3f1c:1", "1"]),
+        ("list", &["RPUSH", "", "a"]),
+        ("set", &["SADD", "", "a"]),
+        ("zset", &["ZADD", "", "1", "a"]),
+        ("string without expiry", &["SET", "", "a value for ever"]),
+        ("stream", &["XADD", "", "*", "a", "b"]),
     ];
-    for thing in things {
+    for (kind, thing) in things {
         let key = key("thing");
         let name = redis.physical(&key);
         let mut words = thing.to_vec();
@@ -99,11 +100,13 @@ async fn r10_what_is_no_lock_is_left_alone(h) needs [Redis] {
             lock.try_acquire().await.map(drop),
             lock.acquire().await.map(drop),
             lock.acquire_within(LONG).await.map(drop),
+            tenure.look(&key).await.map(drop),
         ] {
             let error = result.expect_err("no lock");
             assert_refused(&error, ErrorKind::NotALock, key.as_str());
+            assert_error(&error, ErrorKind::NotALock, kind);
         }
-        tenure.engine().release(&claim(&key, LONG).stake()).await.ok();
+        assert_eq!(tenure.engine().release(&claim(&key, LONG).stake()).await.expect("an answer"), Released::WasLost);
         assert_eq!(redis.command(&["DUMP", &name]), dump, "{thing:?}");
         assert_eq!(redis.command(&["PTTL", &name]), Value::Int(-1), "{thing:?}");
         redis.command(&["DEL", &name]);

@@ -33,7 +33,7 @@ use crate::error::{Error, ErrorKind, Result, closed};
 use crate::observe::{Counter, Histogram};
 
 /// Requests that one connection keeps at most, written or not (R14).
-pub(super) const MOST_OUTSTANDING: usize = if cfg!(test) { 4096 } else { 65_536 };
+pub(super) const MOST_OUTSTANDING: usize = 65_536;
 /// Bytes that may be buffered for a socket that is full. Further requests stay queued, and time out as not sent.
 const MOST_UNSENT: usize = 1 << 20;
 /// The most requests in one write: the server works on these while the next are written. Measured; without a bound, client and

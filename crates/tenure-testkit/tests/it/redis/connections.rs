@@ -1,0 +1,289 @@
+//! Connections that fall silent, fill up, break, or lead to another server.
+
+use std::net::SocketAddr;
+
+use tenure::engine::redis::DEFAULT_REQUEST_LIMIT as LIMIT;
+use tenure::engine::{Released, Stake, Woken};
+use tenure_testkit::proxy::{Proxy, Resp, Verdict};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+
+use super::*;
+
+/// A proxy to the server, and a client behind it with this time limit.
+async fn proxied(server: &RedisServer, limit: Duration) -> (Proxy, Redis) {
+    let proxy = Proxy::start(server.address(), Resp).unwrap();
+    let redis = open(patient(&format!("redis://{}", proxy.address())).request_limit(limit)).await.unwrap();
+    (proxy, redis)
+}
+
+#[tokio::test]
+async fn a_late_reply_belongs_to_the_request_that_timed_out() {
+    let server = server(&[]);
+    let (_proxy, redis) = proxied(&server, LIMIT).await;
+    server.pause().unwrap();
+    let begun = Instant::now();
+    let error = redis.fails(&claim("a", 1, ALONE)).await;
+    assert!(error.may_have_taken_effect() && error.kind() == ErrorKind::Unavailable, "{error}");
+    assert!(begun.elapsed() >= LIMIT, "{:?}", begun.elapsed());
+    server.resume().unwrap();
+    redis.released(&claim("a", 1, ALONE)).await;
+    assert!(redis.granted(&claim("a", 2, ALONE)).await.made);
+}
+
+/// Right after a reply the timer of the connection's task still runs; after an idle period the task must be woken to start it.
+#[tokio::test]
+async fn a_silent_socket_is_replaced_right_after_a_reply_and_after_a_rest() {
+    let server = server(&[]);
+    for rest in [Duration::ZERO, LIMIT * 2] {
+        let ((proxy, redis), mine) = (proxied(&server, LIMIT).await, claim("a", 1, ALONE));
+        redis.gone(&mine).await;
+        tokio::time::sleep(rest).await;
+        proxy.rule(|message| if message.answers("tenure:") { Verdict::Mute } else { Verdict::Pass });
+        assert!(in_time(redis.fails(&mine)).await.may_have_taken_effect());
+        until("only the socket for renewals is open", HANG, async || proxy.open() == 1).await;
+        proxy.heal();
+        // The claim took effect, and is undone on a new socket.
+        redis.released(&mine).await;
+    }
+}
+
+#[tokio::test]
+async fn a_cut_makes_what_is_in_flight_unknown_and_the_next_request_goes_on() {
+    let server = server(&[]);
+    let (proxy, redis) = proxied(&server, HANG).await;
+    proxy.rule(|message| if message.answers("INCR") { Verdict::Cut } else { Verdict::Pass });
+    let error = redis.fails(&claim("a", 1, ALONE)).await;
+    assert!(error.may_have_taken_effect() && error.to_string().contains("closed"), "{error}");
+    proxy.heal();
+    redis.released(&claim("a", 1, ALONE)).await;
+}
+
+#[tokio::test]
+async fn a_silent_socket_is_noticed_while_a_notification_is_awaited() {
+    let (server, holder) = start().await;
+    let (proxy, waiter) = proxied(&server, LIMIT).await;
+    holder.granted(&claim("a", 1, ALONE)).await;
+    let waiting = waiter.busy(&claim("a", 2, ALONE)).await;
+    proxy.half_open();
+    assert_eq!(in_time(waiting.wake).await, Woken::Ask);
+}
+
+/// A mailbox that is left behind shows as a PING every second.
+#[tokio::test]
+async fn no_mailbox_is_left_by_a_try_a_lost_entry_or_an_unread_notification() {
+    let (server, holder) = start().await;
+    let (proxy, redis) = proxied(&server, HANG).await;
+    let (held, lost, served) = (claim("a", 1, ALONE), claim("b", 2, ALONE), claim("a", 3, ALONE));
+    redis.granted(&held).await;
+    holder.granted(&claim("b", 4, ALONE)).await;
+    redis.busy(&attempt("a", 5, ALONE)).await;
+    let waiting = [redis.busy(&lost).await, redis.busy(&served).await];
+    // After the reconnect nothing listens to their mailboxes.
+    run(&server, "CLIENT KILL TYPE pubsub");
+    for busy in waiting {
+        assert_eq!(in_time(busy.wake).await, Woken::Ask);
+    }
+    run(&server, "DEL tenure:{b}:queue tenure:{b}:entries");
+    assert!(matches!(redis.renew(&[lost.stake()]).await[..], [Renewed::Lost]));
+    redis.released(&held).await;
+    redis.kept(&served).await;
+    assert!(!redis.granted(&served).await.made);
+    redis.released(&served).await;
+    let before = proxy.requests();
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(proxy.requests(), before, "{}", proxy.last());
+}
+
+#[tokio::test]
+async fn a_waiter_asks_and_keeps_its_position_after_a_killed_connection_or_a_restart_with_data() {
+    let (server, redis) = start().await;
+    for restarts in [false, true] {
+        let (holder, waiter) = (claim("a", 1, ALONE), claim("a", 2, ALONE));
+        let first = redis.granted(&holder).await;
+        let waiting = redis.busy(&waiter).await;
+        match restarts {
+            true => server.restart(Data::Kept).unwrap(),
+            false => _ = run(&server, "CLIENT KILL TYPE pubsub"),
+        }
+        assert_eq!(in_time(waiting.wake).await, Woken::Ask);
+        let waiting = redis.waiting(&waiter).await;
+        assert_eq!(waiting.ahead, Some(0));
+        redis.released(&holder).await;
+        assert!(pushed(waiting).await.raw > first.raw);
+        redis.released(&waiter).await;
+    }
+}
+
+#[tokio::test]
+async fn a_claim_that_waits_for_a_socket_is_sent_unless_it_timed_out_or_was_dropped() {
+    let server = server(&[]);
+    let (proxy, redis) = proxied(&server, LIMIT).await;
+    proxy.refuse(true);
+    proxy.cut();
+    // This one may be written before the cut is noticed.
+    assert_eq!(redis.fails(&claim("first", 1, ALONE)).await.kind(), ErrorKind::Unavailable);
+    let late = claim("late", 2, ALONE);
+    assert_refused(&redis.fails(&late).await, ErrorKind::Unavailable, "not sent");
+    assert!(matches!(redis.renew(&[late.stake()]).await[..], [Renewed::Unknown(_)]));
+    let _ = poll_once(&mut redis.claim(&claim("dropped", 3, ALONE)));
+    let stays = claim("stays", 4, ALONE);
+    let mut queued = redis.claim(&stays);
+    assert!(poll_once(&mut queued).is_pending());
+    proxy.heal();
+    grant_of(queued.await);
+    assert_eq!(number(&server, "EXISTS late dropped"), 0);
+}
+
+#[tokio::test]
+async fn a_dropped_release_is_carried_out_though_its_script_must_be_sent_again() {
+    let ((server, redis), mine) = (start().await, claim("a", 1, ALONE));
+    redis.granted(&mine).await;
+    run(&server, "SCRIPT FLUSH");
+    let _ = poll_once(&mut redis.release(&mine.stake()));
+    until("the key is free", HANG, async || number(&server, "EXISTS a") == 0).await;
+}
+
+#[tokio::test]
+async fn r14_more_requests_than_the_bound_are_refused() {
+    let ((server, redis), mine) = (start().await, claim("a", 1, ALONE));
+    // The server knows the script from now on.
+    redis.gone(&mine).await;
+    server.pause().unwrap();
+    let stake = mine.stake();
+    let mut asked: Vec<_> = (0..65_536).map(|_| redis.release(&stake)).collect();
+    assert!(asked.iter_mut().all(|release| poll_once(release).is_pending()));
+    assert_refused(&redis.release(&stake).await.unwrap_err(), ErrorKind::Full, "outstanding");
+    server.resume().unwrap();
+    for release in asked {
+        assert_eq!(release.await.unwrap(), Released::WasLost);
+    }
+    redis.gone(&mine).await;
+}
+
+#[tokio::test]
+async fn r16_thousands_of_renewals_are_told_apart_though_their_script_must_be_sent_again() {
+    let (server, redis) = start().await;
+    let claims: Vec<Claim> = (0..5000).map(|n| claim(&format!("k{n}"), n + 1, ALONE)).collect();
+    for claim in claims.iter().step_by(100) {
+        redis.granted(claim).await;
+    }
+    run(&server, "SCRIPT FLUSH");
+    let renewed = redis.renew(&claims.iter().map(Claim::stake).collect::<Vec<Stake>>()).await;
+    assert_eq!(renewed.len(), 5000);
+    for (n, renewed) in renewed.iter().enumerate() {
+        let right =
+            if n % 100 == 0 { matches!(renewed, Renewed::Kept(_)) } else { matches!(renewed, Renewed::Lost) };
+        assert!(right, "{n}: {renewed:?}");
+    }
+}
+
+// One address, behind which the server changes.
+
+/// A service's load balancer: its URL, and the server to which it leads. A notified change also moves the open connections.
+async fn balancer(first: &RedisServer) -> (String, watch::Sender<SocketAddr>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (url, target) =
+        (format!("redis://{}", listener.local_addr().unwrap()), watch::Sender::new(first.address()));
+    let carry = async |mut client: TcpStream, mut target: watch::Receiver<SocketAddr>| {
+        let mut is_moved = false;
+        loop {
+            let address = *target.borrow();
+            let mut server = TcpStream::connect(address).await.unwrap();
+            if is_moved {
+                server.write_all(b"HELLO 3\r\n").await.unwrap();
+                assert!(server.read(&mut [0; 4096]).await.unwrap() > 0);
+            }
+            tokio::select! {
+                biased;
+                _ = target.changed() => is_moved = true,
+                _ = copy_bidirectional(&mut client, &mut server) => return,
+            }
+        }
+    };
+    let current = target.clone();
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(carry(client, current.subscribe()));
+        }
+    });
+    (url, target)
+}
+
+/// Only new connections reach this server.
+fn lead_to(balancer: &watch::Sender<SocketAddr>, server: &RedisServer) {
+    balancer.send_if_modified(|address| {
+        *address = server.address();
+        false
+    });
+}
+
+/// The other server has the data, but for the last numbers.
+#[tokio::test]
+async fn r6_tokens_grow_across_a_failover_behind_an_open_connection() {
+    let (first, second) = (server(&[]), server(&[]));
+    let (url, balancer) = balancer(&first).await;
+    let redis = client(&url).await;
+    let before = redis.granted(&claim("a", 1, ALONE)).await.raw;
+    run(&second, &format!("SET tenure:token {}", before - 1000));
+    balancer.send_replace(second.address());
+    // The server's identity is trusted for almost this long.
+    tokio::time::sleep(Duration::from_secs(11)).await;
+    let mut owner = 1;
+    let after = loop {
+        owner += 1;
+        let claim = claim("a", owner, ALONE);
+        match redis.claim(&claim).await {
+            Err(error) => assert!(error.may_have_taken_effect(), "{error}"),
+            answer => break grant_of(answer).raw,
+        }
+        let _ = redis.release(&claim.stake()).await.unwrap();
+    };
+    assert!(after > before, "{after} after {before}");
+}
+
+/// One connection detects the demotion, and both move to the new primary.
+#[tokio::test]
+async fn a_server_that_was_made_a_replica_is_left() {
+    let (old, new) = (server(&[]), server(&[]));
+    let (url, balancer) = balancer(&old).await;
+    let redis = client(&url).await;
+    let (before, after) = (claim("a", 1, ALONE), claim("a", 2, ALONE));
+    let first = redis.granted(&before).await;
+    lead_to(&balancer, &new);
+    run(&old, &format!("REPLICAOF 127.0.0.1 {}", new.address().port()));
+    assert_refused(&redis.fails(&claim("b", 3, ALONE)).await, ErrorKind::Unavailable, "READONLY");
+    assert!(redis.granted(&after).await.raw > first.raw);
+    let renewed = redis.renew(&[before.stake(), after.stake()]).await;
+    assert!(matches!(renewed[..], [Renewed::Lost, Renewed::Kept(_)]), "{renewed:?}");
+    assert_eq!(text(&new, "CLIENT LIST").matches("name=tenure").count(), 2);
+}
+
+/// What the old server granted is not confirmed by replicas of the new one.
+#[tokio::test]
+async fn replicas_of_another_server_do_not_count() {
+    let (old, new) = (server(&[]), server(&["--repl-diskless-sync-delay", "0"]));
+    let replica = server(&["--replicaof", "127.0.0.1", &new.address().port().to_string()]);
+    let (url, balancer) = balancer(&old).await;
+    let redis = client(&format!("{url}?min_replicas=1&ack_timeout=2s")).await;
+    assert_refused(&redis.fails(&claim("a", 1, ALONE)).await, ErrorKind::Unavailable, "0 of the 1");
+    let mut raw = new.raw(0).unwrap();
+    raw.demand(&["SET", "b", "1"]).unwrap();
+    assert_eq!(raw.demand(&["WAIT", "1", "60000"]).unwrap(), Value::Int(1));
+    // The connection that runs WAIT reconnects first.
+    lead_to(&balancer, &new);
+    assert!(kill_client(&old, "CLIENT LIST", "cmd=wait"));
+    let error = redis.fails(&claim("a", 2, ALONE)).await;
+    assert!(error.may_have_taken_effect() && error.to_string().contains("another server"), "{error}");
+    assert_eq!(number(&old, "EXISTS a"), 1);
+    let held = claim("a", 3, ALONE);
+    redis.granted(&held).await;
+    assert_eq!(number(&new, "EXISTS a"), 1);
+    // Records are waited for, too.
+    let record = Record(b"done".to_vec());
+    redis.note(&held.stake(), &record).await.unwrap();
+    drop(replica);
+    let error = redis.note(&held.stake(), &record).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Unavailable && error.may_have_taken_effect(), "{error}");
+}

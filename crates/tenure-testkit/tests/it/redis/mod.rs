@@ -1,0 +1,72 @@
+//! What only the engine for one Redis server does. The suite covers the rest.
+
+mod connections;
+mod logins;
+mod queues;
+mod sharing;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tenure::engine::redis::{Options, Redis};
+use tenure::engine::{Claim, Engine, Mode, Record, Renewed};
+use tenure::{Background, ErrorKind, Tenure};
+use tenure_testkit::patience::{HANG, until};
+use tenure_testkit::raw::Value;
+use tenure_testkit::server::{Data, RedisOptions, RedisServer};
+
+use crate::requests::*;
+use crate::support::{assert_error, assert_refused, busy_of, command, grant_of, in_time};
+
+const ALONE: Mode = Mode::Exclusive;
+const READER: Mode = Mode::Shared;
+
+/// A server with further arguments.
+fn server(extra: &[&str]) -> RedisServer {
+    let extra = extra.iter().map(|word| (*word).to_owned()).collect();
+    RedisServer::start(RedisOptions { extra, ..RedisOptions::default() }).unwrap()
+}
+
+fn url(server: &RedisServer) -> String {
+    format!("redis://{}", server.address())
+}
+
+/// For a client that waits for its replies, however busy the machine is.
+fn patient(url: &str) -> Options {
+    Redis::options(url).unwrap().request_limit(HANG)
+}
+
+async fn open(options: Options) -> tenure::Result<Redis> {
+    options.connect(&Background::threads().unwrap()).await
+}
+
+async fn client(url: &str) -> Redis {
+    open(patient(url)).await.unwrap()
+}
+
+async fn start() -> (RedisServer, Redis) {
+    let server = server(&[]);
+    let redis = client(&url(&server)).await;
+    (server, redis)
+}
+
+/// Sends a command whose words have no spaces.
+fn run(server: &RedisServer, line: &str) -> Value {
+    command(server, &line.split_whitespace().collect::<Vec<_>>())
+}
+
+fn text(server: &RedisServer, line: &str) -> String {
+    run(server, line).text().unwrap()
+}
+
+fn number(server: &RedisServer, line: &str) -> i64 {
+    run(server, line).int().unwrap()
+}
+
+/// Cuts the first connection whose line in the reply to `list` contains a text. Returns whether there was one.
+fn kill_client(server: &RedisServer, list: &str, wanted: &str) -> bool {
+    let clients = text(server, list);
+    let line = clients.lines().find(|line| line.contains(wanted));
+    let id = line.and_then(|line| line.strip_prefix("id=")?.split(' ').next());
+    id.map(|id| run(server, &format!("CLIENT KILL ID {id}"))).is_some()
+}

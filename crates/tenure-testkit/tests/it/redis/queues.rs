@@ -1,0 +1,152 @@
+//! Waiters: when they ask again, what they learn of a foreign holder, and who is skipped.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use tenure::engine::Cursor;
+
+use super::*;
+use crate::support::connect;
+
+#[tokio::test]
+async fn a_notification_that_was_not_read_does_not_release_a_later_hold() {
+    let (server, redis) = start().await;
+    let (first, second) = (claim("a", 1, ALONE), claim("a", 2, ALONE));
+    redis.granted(&first).await;
+    let waiting = redis.busy(&second).await;
+    redis.released(&first).await;
+    // A refresh reports the hold. The hold expires before the owner requests a number, as when the process stalls; the
+    // notification stays unread.
+    redis.kept(&second).await;
+    run(&server, "DEL a");
+    assert!(redis.granted(&attempt("a", 2, ALONE)).await.made);
+    drop(waiting);
+    // On the same connection, after any release that was sent.
+    assert_eq!(redis.look(&second.key).await.unwrap().holders.len(), 1);
+}
+
+/// Queues a claim of a client that ends, and waits until the server has noticed that.
+async fn dies_waiting(server: &RedisServer, claim: &Claim) {
+    let dead = client(&url(server)).await;
+    dead.busy(claim).await;
+    drop(dead);
+    until("its channel is gone", HANG, async || run(server, "PUBSUB CHANNELS").texts().len() == 1).await;
+}
+
+#[tokio::test]
+async fn r7_waiters_whose_channel_has_no_subscriber_are_skipped() {
+    let (server, redis) = start().await;
+    let (writer, readers) = (claim("a", 1, ALONE), [3, 5].map(|owner| claim("a", owner, READER)));
+    redis.granted(&writer).await;
+    dies_waiting(&server, &claim("a", 2, ALONE)).await;
+    let first = redis.busy(&readers[0]).await;
+    dies_waiting(&server, &claim("a", 4, READER)).await;
+    let second = redis.busy(&readers[1]).await;
+    redis.released(&writer).await;
+    let view = redis.look(&writer.key).await.unwrap();
+    let holders: Vec<_> = view.holders.iter().filter_map(|holder| holder.owner).collect();
+    assert_eq!((holders, view.waiters), (readers.map(|reader| reader.owner).to_vec(), Vec::new()));
+    assert!(pushed(first).await.raw < pushed(second).await.raw);
+
+    // A newcomer at an expiry keeps its whole term if only the dead wait.
+    dies_waiting(&server, &claim("a", 6, ALONE)).await;
+    run(&server, "DEL a");
+    let grant = redis.granted(&claim("a", 7, ALONE)).await;
+    assert!(grant.made && grant.term == TERM && number(&server, "PTTL a") > 3_000_000, "{grant:?}");
+}
+
+#[tokio::test]
+async fn r7_the_head_asks_when_enough_holds_have_ended() {
+    let (_server, redis) = start().await;
+    let one = Mode::Permits { take: 1, of: 3 };
+    // Holders with their terms in ms, the mode of the head, and when it can enter.
+    let table = [
+        (vec![(ALONE, 600)], ALONE, 600),
+        (vec![(READER, 300), (READER, 700)], ALONE, 700),
+        (vec![(one, 500), (one, 800), (one, 3_600_000)], Mode::Permits { take: 2, of: 3 }, 800),
+    ];
+    let mut keys = (0..1000).map(|number| format!("k{number}"));
+    for (holders, mode, millis) in table {
+        // Repeated on a new key if the first hold may have expired meanwhile.
+        let (key, begun, head, next) = loop {
+            let (key, begun) = (keys.next().expect("the machine never kept up"), Instant::now());
+            for (owner, &(mode, millis)) in (1..).zip(&holders) {
+                let _ = redis
+                    .claim(&Claim { term: Duration::from_millis(millis), ..claim(&key, owner, mode) })
+                    .await;
+            }
+            let (head, next) =
+                (redis.claim(&claim(&key, 4, mode)).await, redis.claim(&claim(&key, 5, mode)).await);
+            if begun.elapsed() < Duration::from_millis(holders[0].1) / 2 {
+                break (key, begun, busy_of(head), busy_of(next));
+            }
+        };
+        let end = Duration::from_millis(millis);
+        let at_the_end = end.saturating_sub(begun.elapsed())..=end + Duration::from_millis(2);
+        assert!(at_the_end.contains(&head.ask_within), "{holders:?}: {head:?}");
+        assert_eq!((next.ahead, next.ask_within), (Some(1), Duration::from_secs(1)));
+        tokio::time::sleep(head.ask_within).await;
+        redis.waiting(&claim(&key, 4, mode)).await;
+        pushed(head).await;
+    }
+}
+
+#[tokio::test]
+async fn r8_behind_a_foreign_holder_only_the_head_asks_often_and_its_value_stays_secret() {
+    let (server, redis) = start().await;
+    let often = Duration::from_millis(50)..Duration::from_millis(200);
+    for (key, owner, mode) in [("a", 1, ALONE), ("b", 3, READER)] {
+        run(&server, &format!("SET {key} foreign-secret NX PX 3600000"));
+        let first = claim(key, owner, mode);
+        let (head, next) = (redis.busy(&first).await, redis.busy(&claim(key, owner + 1, mode)).await);
+        assert!(often.contains(&head.ask_within) && next.ask_within == Duration::from_secs(1));
+        assert!(often.contains(&redis.waiting(&first).await.ask_within));
+        assert!(!head.holder.as_ref().unwrap().contains("secret"));
+        let holder = redis.look(&first.key).await.unwrap().holders.remove(0);
+        assert_eq!((holder.owner, holder.value), (None, Vec::new()));
+        run(&server, &format!("DEL {key}"));
+        redis.waiting(&first).await;
+        let raw = pushed(head).await.raw;
+        assert!(mode == ALONE || raw < pushed(next).await.raw);
+    }
+}
+
+#[tokio::test]
+async fn a_listing_names_locks_only() {
+    let server = server(&[]);
+    let redis = client(&format!("{}?prefix=p:", url(&server))).await;
+    redis.granted(&claim("a*1", 1, ALONE)).await;
+    redis.granted(&claim("a*2", 2, READER)).await;
+    redis.granted(&claim("ab", 3, ALONE)).await;
+    run(&server, "SET p:a*foreign x PX 3600000");
+    assert_eq!(redis.list("a*", None).await.unwrap().keys, ["a*1", "a*2"].map(key));
+    assert_eq!(redis.list("", None).await.unwrap().keys, ["a*1", "a*2", "ab"].map(key));
+    assert!(redis.list("", Some(Cursor("x y".into()))).await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn many_clients_hand_one_key_around_while_scripts_are_flushed_and_renewals_are_cut() {
+    let server = server(&[]);
+    // What the lock protects: the last token, or the largest number while a holder is inside.
+    let (protected, mut clients) = (Arc::new(AtomicU64::new(0)), Vec::new());
+    for _ in 0..8 {
+        let lock = connect(format!("{}?timeout=60s", url(&server))).await.mutex("a").ttl(TERM);
+        let protected = protected.clone();
+        clients.push(tokio::spawn(async move {
+            for _ in 0..50 {
+                let lease = lock.acquire().await.unwrap();
+                let before = protected.swap(u64::MAX, Ordering::SeqCst);
+                assert!(lease.token().get() > before, "{} after {before}", lease.token());
+                tokio::task::yield_now().await;
+                protected.store(lease.token().get(), Ordering::SeqCst);
+                let _ = lease.release().await.unwrap();
+            }
+        }));
+    }
+    while !clients.iter().all(tokio::task::JoinHandle::is_finished) {
+        kill_client(&server, "CLIENT LIST TYPE normal", "name=tenure");
+        run(&server, "SCRIPT FLUSH");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    futures_util::future::try_join_all(clients).await.unwrap();
+    assert_eq!(number(&server, "EXISTS a"), 0);
+}

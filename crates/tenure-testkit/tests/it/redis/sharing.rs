@@ -1,0 +1,243 @@
+//! Shared holders: what is stored, and how they interact with other programs and operators.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tenure::Owner;
+use tenure_testkit::proxy::{Proxy, Resp, Verdict};
+
+use super::*;
+
+fn three(take: u32) -> Mode {
+    Mode::Permits { take, of: 3 }
+}
+
+/// Asserts that a moment of the server's clock, in ms, is at most `span` ahead, and at most [`HANG`] less.
+#[track_caller]
+fn assert_ahead(server: &RedisServer, moment: &str, span: Duration) {
+    let now = Duration::from_secs(run(server, "TIME").texts()[0].parse().unwrap());
+    let (moment, latest) =
+        (Duration::from_millis(moment.parse().unwrap()), now + span + Duration::from_secs(1));
+    assert!((latest - HANG..=latest).contains(&moment), "{moment:?} at {now:?}");
+}
+
+#[tokio::test]
+async fn golden_formats_of_those_who_share() {
+    let (server, redis) = start().await;
+    let [one, two, writer, permits] =
+        [(1, READER), (2, READER), (3, ALONE), (4, three(2))].map(|(owner, mode)| claim("a", owner, mode));
+    let holds = |field: &str| text(&server, &format!("HGET tenure:{{a}}:holds {field}"));
+    let (first, second) = (redis.granted(&one).await, redis.granted(&two).await);
+    assert!(first.made && second.made && first.raw < second.raw && second.term == TERM);
+    let (marker, owner) = (format!("t1:shared:{}", one.owner), two.owner.to_string());
+    assert_eq!(text(&server, "GET a"), marker);
+    assert_eq!(run(&server, "SET a foreign NX PX 1000"), Value::Nil);
+    assert_eq!(
+        run(&server, "ZRANGE tenure:{a}:holders 0 -1").texts(),
+        [one.owner.to_string(), owner.clone()]
+    );
+    assert_ahead(&server, &text(&server, &format!("ZSCORE tenure:{{a}}:holders {owner}")), TERM);
+    assert_eq!((holds(&marker), holds(&owner)), ("0".to_owned(), format!("1|{}", second.raw)));
+    let value = holds(&format!("={owner}"));
+    assert!(value.starts_with(&format!("t1:{owner}:{}@", std::process::id())) && value.ends_with(":dg=="));
+    assert_eq!(number(&server, "HLEN tenure:{a}:holds"), 5);
+
+    let waiting = redis.busy(&writer).await;
+    let entry = text(&server, &format!("HGET tenure:{{a}}:entries {}", writer.owner));
+    let (deadline, rest) = entry.split_once('|').unwrap();
+    assert_ahead(&server, deadline, Duration::from_secs(3));
+    assert!(rest.starts_with("3000|x|t1:"), "{entry}");
+    assert!(waiting.holder.as_deref().unwrap().contains('@'), "{waiting:?}");
+    redis.released(&one).await;
+    redis.released(&two).await;
+    pushed(waiting).await;
+    assert!(redis.busy(&attempt("a", 5, ALONE)).await.holder.is_some());
+    redis.released(&writer).await;
+
+    redis.granted(&permits).await;
+    assert_eq!(holds(&format!("t1:shared:{}", permits.owner)), "3");
+    assert!(holds(&permits.owner.to_string()).starts_with("2|"));
+    redis.released(&permits).await;
+    let mut left = run(&server, "KEYS *").texts();
+    left.sort();
+    assert_eq!(left, ["tenure:token", "tenure:token:run"]);
+}
+
+#[tokio::test]
+async fn a_look_names_all_who_share_in_the_order_of_their_numbers() {
+    let ((_server, redis), mut raws) = (start().await, Vec::new());
+    for owner in [3, 1, 2] {
+        raws.push(redis.granted(&claim("a", owner, three(1))).await.raw);
+    }
+    let view = redis.look(&key("a")).await.unwrap();
+    assert_eq!(view.holders.iter().map(|one| one.raw.unwrap()).collect::<Vec<_>>(), raws);
+    let first = &view.holders[0];
+    assert_eq!((first.owner, first.mode, &first.value[..]), (Some(Owner::from_id(3)), three(1), &b"v"[..]));
+    assert!(first.remaining <= TERM && first.since_unix_ms.is_some() && first.host.is_some());
+    assert_eq!(view.physical[3..5], ["tenure:{a}:holders", "tenure:{a}:holds"]);
+}
+
+#[tokio::test]
+async fn to_share_a_key_takes_one_request() {
+    let (server, redis) = start().await;
+    for owner in 1..=3 {
+        run(&server, "CONFIG RESETSTAT");
+        redis.granted(&claim("a", owner, READER)).await;
+        redis.granted(&claim("b", 10 + owner, three(1))).await;
+    }
+    let stats = text(&server, "INFO commandstats");
+    assert!(stats.contains("cmdstat_evalsha:calls=2,") && !stats.contains("cmdstat_eval:"), "{stats}");
+}
+
+#[tokio::test]
+async fn the_marker_lasts_as_long_as_the_longest_of_them() {
+    let (server, redis) = start().await;
+    let left =
+        |name: &str| Duration::from_millis(number(&server, &format!("PTTL {name}")).try_into().unwrap());
+    let lasts = |term: Duration| (term - HANG..=term).contains(&left("a"));
+    let reader = |owner, term| Claim { term, ..claim("a", owner, READER) };
+    for (owner, term) in [(1, TERM), (2, TERM * 10), (3, TERM)] {
+        redis.granted(&reader(owner, term)).await;
+    }
+    assert!(lasts(TERM * 10));
+    // A renewal never shortens a hold, and returns the holder's own term.
+    assert!(redis.kept(&reader(2, TERM)).await > TERM * 9);
+    assert_eq!(redis.kept(&reader(1, TERM)).await, TERM);
+    redis.released(&reader(2, TERM)).await;
+    redis.gone(&reader(2, TERM)).await;
+    assert!(lasts(TERM));
+    redis.kept(&reader(3, TERM * 2)).await;
+    assert!(lasts(TERM * 2));
+    for helper in ["tenure:{a}:holders", "tenure:{a}:holds"] {
+        assert!(left(helper) > left("a"), "it outlives the marker");
+    }
+}
+
+#[tokio::test]
+async fn r10_whoever_deletes_or_replaces_the_marker_ends_all_who_share() {
+    let (server, redis) = start().await;
+    let (one, two) = (claim("a", 1, READER), claim("a", 2, READER));
+    for foreign in [false, true] {
+        redis.granted(&one).await;
+        redis.granted(&two).await;
+        run(&server, "DEL a");
+        if foreign {
+            run(&server, "SET a foreign NX PX 3600000");
+            assert!(matches!(redis.renew(&[one.stake()]).await[..], [Renewed::Lost]));
+            assert_eq!(redis.look(&one.key).await.unwrap().holders[0].owner, None);
+            run(&server, "DEL a");
+        }
+        // A new set, even where its first member is of the old one.
+        redis.granted(&one).await;
+        assert_eq!(redis.look(&one.key).await.unwrap().holders.len(), 1);
+        assert!(redis.note(&two.stake(), &Record(b"late".to_vec())).await.unwrap_err().is_lost());
+        redis.gone(&two).await;
+        redis.note(&one.stake(), &Record(b"mine".to_vec())).await.unwrap();
+        redis.released(&one).await;
+        assert_eq!(number(&server, "EXISTS a tenure:{a}:holders tenure:{a}:holds"), 0);
+    }
+}
+
+#[tokio::test]
+async fn a_marker_whose_set_is_lost_is_waited_for() {
+    let (server, redis) = start().await;
+    let (first, second) = (claim("a", 1, READER), claim("a", 2, READER));
+    redis.granted(&first).await;
+    run(&server, "DEL tenure:{a}:holds");
+    let waiting = redis.busy(&second).await;
+    assert_eq!((waiting.ahead, waiting.holder.as_deref()), (Some(0), Some("shared holders")));
+    assert!(matches!(redis.renew(&[first.stake()]).await[..], [Renewed::Lost]));
+    assert_eq!(redis.look(&first.key).await.unwrap().holders[0].mode, READER);
+    assert_eq!(number(&server, "PEXPIRE a 0"), 1);
+    redis.waiting(&second).await;
+    redis.kept(&second).await;
+}
+
+/// A foreign program tries the key before each request and each reply.
+#[tokio::test]
+async fn r10_a_hold_changes_its_mode_and_others_see_no_gap() {
+    let server = server(&[]);
+    let proxy = Proxy::start(server.address(), Resp).unwrap();
+    let redis = client(&format!("redis://{}", proxy.address())).await;
+    let mut last = redis.granted(&claim("a", 1, ALONE)).await.raw;
+    let (mut raw, gap) = (server.raw(0).unwrap(), Arc::new(AtomicBool::new(false)));
+    let found = gap.clone();
+    proxy.rule(move |_| {
+        let taken = raw.demand(&["SET", "a", "foreign", "NX", "PX", "1000"]).unwrap();
+        found.fetch_or(taken != Value::Nil, Ordering::SeqCst);
+        Verdict::Pass
+    });
+    for mode in [READER, ALONE, READER, ALONE] {
+        let grant = redis.granted(&claim("a", 1, mode)).await;
+        assert!(!grant.made && grant.raw > last && grant.term <= TERM && !gap.load(Ordering::SeqCst));
+        last = grant.raw;
+    }
+}
+
+#[tokio::test]
+async fn r14_at_most_4096_share_a_key() {
+    let (server, redis) = start().await;
+    for owner in 1..=4096 {
+        redis.granted(&claim("a", owner, READER)).await;
+    }
+    assert_refused(&redis.fails(&claim("a", 5000, READER)).await, ErrorKind::Full, "");
+    assert_eq!(redis.look(&key("a")).await.unwrap().holders.len(), 4096);
+    // A writer is let in when all of them have expired, in one step.
+    let writer = claim("a", 5001, ALONE);
+    let waiting = redis.busy(&writer).await;
+    run(&server, "ZUNIONSTORE tenure:{a}:holders 1 tenure:{a}:holders WEIGHTS 0");
+    redis.waiting(&writer).await;
+    pushed(waiting).await;
+    assert_eq!(number(&server, "EXISTS tenure:{a}:holders tenure:{a}:holds"), 0);
+}
+
+#[tokio::test]
+async fn r6_numbers_of_those_who_share_grow_across_a_lost_counter() {
+    let ((server, redis), mut last) = (start().await, 0);
+    for owner in 1..5 {
+        let raw = redis.granted(&claim("a", owner, READER)).await.raw;
+        assert!(raw > last, "{raw} after {last}");
+        last = raw;
+        run(&server, "DEL tenure:token");
+    }
+}
+
+#[tokio::test]
+async fn without_memory_holds_are_renewed_released_and_handed_over() {
+    for (mode, holders) in [(ALONE, 1), (READER, 2)] {
+        let (server, redis) = start().await;
+        for owner in 1..=holders {
+            redis.granted(&claim("a", owner, mode)).await;
+        }
+        let writer = claim("a", 3, ALONE);
+        let waiting = redis.busy(&writer).await;
+        run(&server, "CONFIG SET maxmemory 1");
+        assert_refused(&redis.fails(&claim("b", 4, mode)).await, ErrorKind::Unavailable, "out of memory");
+        // So that the renewal has something to write.
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        assert_eq!(redis.kept(&claim("a", 1, mode)).await, TERM);
+        redis.waiting(&writer).await;
+        for owner in 1..=holders {
+            redis.released(&claim("a", owner, mode)).await;
+        }
+        pushed(waiting).await;
+    }
+}
+
+#[tokio::test]
+async fn a_refusal_names_the_use_that_the_key_has() {
+    let (_server, redis) = start().await;
+    for (held, asked, named) in [
+        (three(2), three(0), "cannot be taken"),
+        (three(2), three(4), "cannot be taken"),
+        (three(2), Mode::Permits { take: 0, of: 0 }, "cannot be taken"),
+        (three(2), Mode::Permits { take: 1, of: 4 }, "total of 3 permits, not 4"),
+        (three(2), READER, "permits of 3, not as a lock"),
+        (three(2), ALONE, "permits of 3, not as a lock"),
+        (READER, three(1), "used as a lock"),
+        (ALONE, three(1), "used as a lock"),
+    ] {
+        redis.granted(&claim("a", 1, held)).await;
+        assert_refused(&redis.fails(&claim("a", 2, asked)).await, ErrorKind::Invalid, named);
+        redis.released(&claim("a", 1, held)).await;
+    }
+}

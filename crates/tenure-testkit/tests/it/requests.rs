@@ -1,0 +1,82 @@
+//! Requests to an engine without the core, by owners that the test numbers.
+
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use tenure::engine::{Busy, Claim, Engine, Grant, Mode, Released, Renewed, Woken};
+use tenure::{Error, Key, Owner};
+
+use crate::support::{busy_of, grant_of, in_time};
+
+/// A term that does not end during a test.
+pub(crate) const TERM: Duration = Duration::from_secs(3600);
+
+pub(crate) fn key(name: &str) -> Key {
+    Key::new(name).unwrap()
+}
+
+/// A claim that joins the queue.
+pub(crate) fn claim(name: &str, owner: u128, mode: Mode) -> Claim {
+    Claim { key: key(name), owner: Owner::from_id(owner), mode, term: TERM, value: b"v".to_vec(), join: true }
+}
+
+/// A claim that does not wait.
+pub(crate) fn attempt(name: &str, owner: u128, mode: Mode) -> Claim {
+    Claim { join: false, ..claim(name, owner, mode) }
+}
+
+/// Each request panics unless it has the outcome that its name says.
+pub(crate) trait Requests: Engine {
+    async fn granted(&self, claim: &Claim) -> Grant {
+        grant_of(self.claim(claim).await)
+    }
+
+    /// Keep the result: a waiter that cannot be notified is skipped.
+    async fn busy(&self, claim: &Claim) -> Busy {
+        busy_of(self.claim(claim).await)
+    }
+
+    async fn fails(&self, claim: &Claim) -> Error {
+        self.claim(claim).await.unwrap_err()
+    }
+
+    /// Returns the remaining term.
+    async fn kept(&self, claim: &Claim) -> Duration {
+        match self.renew(&[claim.stake()]).await.remove(0) {
+            Renewed::Kept(term) => term,
+            other => panic!("{} should hold: {other:?}", claim.owner),
+        }
+    }
+
+    async fn waiting(&self, claim: &Claim) -> Busy {
+        match self.renew(&[claim.stake()]).await.remove(0) {
+            Renewed::Waiting(busy) => busy,
+            other => panic!("{} should wait: {other:?}", claim.owner),
+        }
+    }
+
+    /// Neither a renewal nor a release finds it.
+    async fn gone(&self, claim: &Claim) {
+        let renewed = self.renew(&[claim.stake()]).await;
+        assert!(matches!(renewed[..], [Renewed::Lost]), "{} should be gone: {renewed:?}", claim.owner);
+        assert_eq!(self.release(&claim.stake()).await.unwrap(), Released::WasLost);
+    }
+
+    async fn released(&self, claim: &Claim) {
+        assert_eq!(self.release(&claim.stake()).await.unwrap(), Released::Released, "{}", claim.owner);
+    }
+}
+
+impl<E: Engine + ?Sized> Requests for E {}
+
+/// Waits for the notification of a hand-over.
+pub(crate) async fn pushed(busy: Busy) -> Grant {
+    match in_time(busy.wake).await {
+        Woken::Granted(grant) => grant,
+        Woken::Ask => panic!("told to ask, not that it holds the key"),
+    }
+}
+
+pub(crate) fn poll_once<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
+    std::pin::Pin::new(future).poll(&mut Context::from_waker(Waker::noop()))
+}

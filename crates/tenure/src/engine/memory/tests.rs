@@ -1,4 +1,4 @@
-//! What the memory engine does, on a paused clock.
+//! What the suite cannot show: exact moments, on a paused clock, and what the store keeps.
 
 use futures_util::FutureExt as _;
 use tokio::time::{advance, sleep};
@@ -58,24 +58,6 @@ fn pushed(wake: &mut Wake) -> Option<Grant> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_hands_the_key_to_the_head_with_a_short_term_and_a_new_number() {
-    let engine = engine();
-    let another = engine.client(&Background::on_this_runtime(2));
-    let first = granted(&engine, &ask(1, EXCLUSIVE)).await;
-    assert_eq!((first.term, first.made), (TERM, true));
-    let mut second = busy(&another, &ask(2, EXCLUSIVE)).await;
-    let mut third = busy(&engine, &ask(3, EXCLUSIVE)).await;
-    assert_eq!((second.ahead, third.ahead), (Some(0), Some(1)));
-    assert_eq!(woken(&mut second.wake), None);
-    assert_eq!(release(&engine, &ask(1, EXCLUSIVE)).await, Released::Released);
-    let grant = pushed(&mut second.wake).unwrap();
-    assert_eq!((grant.term, grant.made), (pushed_term(TERM), false));
-    assert!(grant.raw > first.raw);
-    assert_eq!(woken(&mut third.wake), None, "a departure wakes only waiters that it admits");
-    assert_eq!(release(&engine, &ask(1, EXCLUSIVE)).await, Released::WasLost);
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_dead_waiter_costs_three_refreshes_at_most() {
     let engine = held_by(&ask(1, EXCLUSIVE)).await;
     let mut dead = busy(&engine, &ask(2, EXCLUSIVE)).await;
@@ -104,19 +86,6 @@ async fn a_waiter_nobody_can_tell_is_skipped_and_a_grant_nobody_takes_is_handed_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_hand_back_does_not_take_what_was_granted_anew() {
-    let engine = held_by(&ask(1, EXCLUSIVE)).await;
-    let waiting = busy(&engine, &ask(2, EXCLUSIVE)).await;
-    let _ = release(&engine, &ask(1, EXCLUSIVE)).await;
-    // The notification is in flight; a refresh reports the hold first, and the owner requests its number.
-    assert!(matches!(renew(&engine, &ask(2, EXCLUSIVE)).await, Renewed::Kept(_)));
-    let grant = granted(&engine, &ask(2, EXCLUSIVE)).await;
-    assert!(!grant.made);
-    drop(waiting);
-    assert!(matches!(renew(&engine, &ask(2, EXCLUSIVE)).await, Renewed::Kept(_)));
-}
-
-#[tokio::test(start_paused = true)]
 async fn places_run_out_unless_they_are_refreshed() {
     let engine = held_by(&ask(1, EXCLUSIVE)).await;
     let _second = busy(&engine, &ask(2, EXCLUSIVE)).await;
@@ -142,17 +111,6 @@ async fn the_head_asks_when_the_hold_ends_and_others_when_their_place_needs_it()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_newcomer_at_expiry_does_not_pass_who_waits() {
-    let engine = held_by(&Claim { term: Duration::from_millis(500), ..ask(1, EXCLUSIVE) }).await;
-    let mut head = busy(&engine, &ask(2, EXCLUSIVE)).await;
-    advance(Duration::from_millis(600)).await;
-    let newcomer = Claim { join: false, ..ask(3, EXCLUSIVE) };
-    assert_eq!(busy(&engine, &newcomer).await.ahead, None);
-    assert!(pushed(&mut head.wake).is_some());
-    assert!(matches!(renew(&engine, &newcomer).await, Renewed::Lost), "a try leaves nothing");
-}
-
-#[tokio::test(start_paused = true)]
 async fn asking_twice_is_asking_once_and_changes_the_value_but_never_the_term() {
     let engine = engine();
     let first = granted(&engine, &ask(1, EXCLUSIVE)).await;
@@ -172,62 +130,12 @@ async fn asking_twice_is_asking_once_and_changes_the_value_but_never_the_term() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renewal_never_shortens_and_never_creates() {
-    let engine = held_by(&ask(1, EXCLUSIVE)).await;
-    let short = Claim { term: Duration::from_secs(1), ..ask(1, EXCLUSIVE) };
-    assert!(matches!(renew(&engine, &short).await, Renewed::Kept(left) if left == TERM));
-    advance(TERM).await;
-    assert!(matches!(renew(&engine, &ask(1, EXCLUSIVE)).await, Renewed::Lost));
-    assert_eq!(engine.census(), Census::default());
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_hold_is_converted_without_a_gap_or_not_at_all() {
-    let engine = engine();
-    let written = granted(&engine, &ask(1, EXCLUSIVE)).await;
-    let mut reader = busy(&engine, &ask(2, Mode::Shared)).await;
-    let read = granted(&engine, &ask(1, Mode::Shared)).await;
-    assert!(read.raw > written.raw && !read.made);
-    assert!(pushed(&mut reader.wake).is_some(), "readers come in when a writer becomes a reader");
+async fn a_reader_that_could_not_become_a_writer_is_woken_when_the_others_have_left() {
+    let engine = held_by(&ask(1, Mode::Shared)).await;
+    granted(&engine, &ask(2, Mode::Shared)).await;
     let mut refused = busy(&engine, &ask(1, EXCLUSIVE)).await;
-    assert_eq!(refused.ahead, None);
-    assert!(matches!(renew(&engine, &ask(1, Mode::Shared)).await, Renewed::Kept(_)));
     let _ = release(&engine, &ask(2, Mode::Shared)).await;
     assert_eq!(woken(&mut refused.wake), Some(Woken::Ask));
-    granted(&engine, &ask(1, EXCLUSIVE)).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_writer_is_not_starved_and_permits_are_weighed() {
-    let engine = held_by(&ask(1, Mode::Shared)).await;
-    let mut writer = busy(&engine, &ask(2, EXCLUSIVE)).await;
-    let mut reader = busy(&engine, &ask(3, Mode::Shared)).await;
-    let _ = release(&engine, &ask(1, Mode::Shared)).await;
-    assert!(pushed(&mut writer.wake).is_some() && woken(&mut reader.wake).is_none());
-
-    let take =
-        |owner, take| Claim { key: Key::new("pool").unwrap(), ..ask(owner, Mode::Permits { take, of: 5 }) };
-    granted(&engine, &take(1, 3)).await;
-    granted(&engine, &take(2, 1)).await;
-    let mut large = busy(&engine, &take(3, 2)).await;
-    let mut small = busy(&engine, &take(4, 1)).await;
-    let other = Claim { mode: Mode::Permits { take: 1, of: 6 }, ..take(5, 1) };
-    let error = engine.claim(&other).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Invalid);
-    assert!(error.to_string().contains("total of 5 permits, not 6"), "{error}");
-    let _ = release(&engine, &take(2, 1)).await;
-    assert!(pushed(&mut large.wake).is_some() && woken(&mut small.wake).is_none());
-    let _ = release(&engine, &take(1, 3)).await;
-    assert!(pushed(&mut small.wake).is_some());
-}
-
-#[tokio::test(start_paused = true)]
-async fn leaving_the_queue_lets_the_next_one_in() {
-    let engine = held_by(&ask(1, Mode::Shared)).await;
-    let _writer = busy(&engine, &ask(2, EXCLUSIVE)).await;
-    let mut reader = busy(&engine, &ask(3, Mode::Shared)).await;
-    assert_eq!(release(&engine, &ask(2, EXCLUSIVE)).await, Released::Released);
-    assert!(pushed(&mut reader.wake).is_some());
 }
 
 #[tokio::test(start_paused = true)]
@@ -286,17 +194,6 @@ async fn what_ran_out_is_removed_by_other_requests() {
         let _ = release(&engine, &ask(2, EXCLUSIVE)).await;
     }
     assert!(engine.store.lock().keys.is_empty());
-}
-
-#[tokio::test(start_paused = true)]
-async fn terms_out_of_bounds_are_refused() {
-    let engine = engine();
-    for term in [Duration::ZERO, Duration::from_millis(99), LONGEST_TERM + Duration::from_millis(1)] {
-        let error = engine.claim(&Claim { term, ..ask(1, EXCLUSIVE) }).await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Invalid);
-        assert!(error.to_string().contains("on memory"), "{error}");
-    }
-    assert_eq!(engine.census(), Census::default());
 }
 
 #[tokio::test(start_paused = true)]

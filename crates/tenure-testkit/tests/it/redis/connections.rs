@@ -225,8 +225,10 @@ async fn r6_tokens_grow_across_a_failover_behind_an_open_connection() {
     let (first, second) = (server(&[]), server(&[]));
     let (url, balancer) = balancer(&first).await;
     let redis = client(&url).await;
+    // Above the connection's minimum: only the server's identity tells that numbers are missing.
+    let replicated = redis.granted(&claim("a", 1, ALONE)).await.raw;
+    run(&second, &format!("SET tenure:token {replicated}"));
     let before = redis.granted(&claim("a", 1, ALONE)).await.raw;
-    run(&second, &format!("SET tenure:token {}", before - 1000));
     balancer.send_replace(second.address());
     // The server's identity is trusted for almost this long.
     tokio::time::sleep(Duration::from_secs(11)).await;

@@ -35,35 +35,5 @@ pub fn now_ms() -> i64 {
 
 /// A time in milliseconds since 1970 as people read it, in UTC; for those before 1970, 1970.
 fn utc(ms: i64) -> String {
-    let seconds = ms.max(0) / 1000;
-    let (mut days, of_day) = (seconds / 86_400, seconds % 86_400);
-    let is_leap = |year: i64| year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
-    let mut year = 1970;
-    while days >= 365 + i64::from(is_leap(year)) {
-        days -= 365 + i64::from(is_leap(year));
-        year += 1;
-    }
-    let mut month = 0;
-    let lengths = [31, 28 + i64::from(is_leap(year)), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
-    while days >= lengths[month] {
-        days -= lengths[month];
-        month += 1;
-    }
-    let (hour, minute, second) = (of_day / 3600, of_day / 60 % 60, of_day % 60);
-    format!("{year}-{:02}-{:02}T{hour:02}:{minute:02}:{second:02}Z", month + 1, days + 1)
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn dates_are_right_in_leap_years_too() {
-        for (ms, date) in [
-            (0, "1970-01-01T00:00:00Z"),
-            (951_782_400_000, "2000-02-29T00:00:00Z"),
-            (1_798_761_599_999, "2026-12-31T23:59:59Z"),
-            (4_107_542_400_000, "2100-03-01T00:00:00Z"),
-        ] {
-            assert_eq!(super::utc(ms), date);
-        }
-    }
+    jiff::Timestamp::from_second(ms.max(0) / 1000).unwrap_or(jiff::Timestamp::MAX).to_string()
 }

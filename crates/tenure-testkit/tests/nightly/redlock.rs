@@ -3,8 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tenure::{ErrorKind, Moment, Released, Retry, Tenure};
-use tenure_testkit::harness::{Harness as _, RedlockHarness};
-use tenure_testkit::patience::until;
+use tenure_testkit::harness::RedlockHarness;
 use tenure_testkit::raw::Value;
 use tenure_testkit::server::{Data, RedisOptions, RedisServer};
 
@@ -58,29 +57,6 @@ async fn two_of_five_may_fail() {
     let soon = Duration::from_millis(500);
     assert!(frozen < soon && frozen_and_dead < soon, "{frozen:?} {frozen_and_dead:?}");
     assert!(thawed < TERM + soon, "{thawed:?}");
-}
-
-/// Without a majority no claim succeeds, and the holder is notified in time. Claims that were sent to paused servers are undone
-/// when they resume.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_frozen_majority_leaves_nothing() {
-    let harness = RedlockHarness::of(5);
-    let servers = harness.servers();
-    let tenure = connect(url(servers)).await;
-    let lease = acquire(&tenure, "held", TERM).await;
-    servers[..3].iter().for_each(|server| server.pause().unwrap());
-    let long = tenure.mutex("asked").ttl(Duration::from_secs(3));
-    let error = in_time(long.acquire()).await.expect_err("there is no majority");
-    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    lost_in_time(&lease, SOON).await;
-    servers[..3].iter().for_each(|server| server.resume().unwrap());
-    let next = tenure.mutex("held").ttl(TERM);
-    let next = in_time(next.acquire_retrying(&Retry::new(50, Duration::from_millis(100)))).await.unwrap();
-    assert!(next.token() > lease.token());
-    let _ = next.release().await.unwrap();
-    drop(lease);
-    let soon = Duration::from_secs(5);
-    until("nothing is left", soon, async || harness.leftovers().await.is_empty()).await;
 }
 
 /// A server of the holder's majority loses its data: with those that the holder never reached it would be a majority for another

@@ -27,7 +27,7 @@ const SETTINGS: &[&str] = &[
 pub struct Mariadb;
 
 /// How a server is set up.
-pub type MariadbOptions = SqlOptions;
+pub type MariadbOptions = SqlOptions<'m'>;
 
 /// A running server, and a database in it that no other test uses.
 pub type MariadbServer = Database<Mariadb>;
@@ -169,6 +169,14 @@ fn is_mysql() -> bool {
 }
 
 impl MariadbServer {
+    /// Returns a server for the caller alone, with an empty database: from the pool, or a new one.
+    ///
+    /// # Errors
+    /// If the server does not start; the message carries the end of its log.
+    pub fn start(options: MariadbOptions) -> io::Result<MariadbServer> {
+        MariadbServer::start_and(options, "", Mariadb::create_database)
+    }
+
     /// As [`start`](MariadbServer::start), with the empty tables of locks if a test has left them.
     pub(crate) fn for_locks(options: MariadbOptions) -> io::Result<MariadbServer> {
         MariadbServer::start_and(options, "init", Mariadb::create_database)

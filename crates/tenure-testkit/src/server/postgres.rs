@@ -39,7 +39,7 @@ const SETTINGS: &[&str] = &[
 pub struct Postgres;
 
 /// How a server is set up.
-pub type PostgresOptions = SqlOptions;
+pub type PostgresOptions = SqlOptions<'p'>;
 
 /// A running server, and a database in it that no other test uses.
 pub type PostgresServer = Database<Postgres>;
@@ -187,6 +187,14 @@ fn create_with(server: &Server<Sql<Postgres>>, name: &str, script: &str) -> io::
 }
 
 impl PostgresServer {
+    /// Returns a server for the caller alone, with an empty database: from the pool, or a new one.
+    ///
+    /// # Errors
+    /// If the server does not start; the message carries the end of its log.
+    pub fn start(options: PostgresOptions) -> io::Result<PostgresServer> {
+        PostgresServer::start_and(options, "", Postgres::create_database)
+    }
+
     /// As [`start`](PostgresServer::start), with `script` run in the database as its owner.
     ///
     /// # Errors

@@ -29,8 +29,10 @@ pub(super) const USER: &str = "app";
 pub type Rows = Vec<Vec<Option<String>>>;
 
 /// How a server is set up. The default: no password, no TLS, no fsync.
+///
+/// `OF` makes the options of each database a type of its own, so that a user's trait can be implemented for both.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SqlOptions {
+pub struct SqlOptions<const OF: char = '*'> {
     /// The password of the user `app`. On PostgreSQL that one then owns the database; without one clients are the
     /// superuser.
     pub password: Option<String>,
@@ -264,20 +266,13 @@ impl<D: Dialect> Database<D> {
         Server::<Sql<D>>::clock_missing()
     }
 
-    /// Returns a server for the caller alone, with an empty database: from the pool, or a new one.
-    ///
-    /// # Errors
-    /// If the server does not start; the message carries the end of its log.
-    pub fn start(options: SqlOptions) -> io::Result<Database<D>> {
-        Database::start_and(options, "", D::create_database)
-    }
-
     /// Reuses a database that was [kept](Database::keep) after `script` had created its tables, or creates one.
-    pub(super) fn start_and(
-        options: SqlOptions,
+    pub(super) fn start_and<const OF: char>(
+        SqlOptions { password, tls, own_clock, durable, extra }: SqlOptions<OF>,
         script: &str,
         create: impl FnOnce(&Server<Sql<D>>, &str) -> io::Result<()>,
     ) -> io::Result<Database<D>> {
+        let options = SqlOptions { password, tls, own_clock, durable, extra };
         let server = match D::shared().free.take(|server| server.store.options == options) {
             Some(server) => server,
             None => {

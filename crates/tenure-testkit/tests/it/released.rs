@@ -13,8 +13,16 @@ use sqlx::mysql::MySqlConnectOptions;
 use tenure_testkit::harness::MemoryHarness;
 use tenure_testkit::room::{self, Room};
 use tenure_testkit::server::etcd::Gateway;
-use tenure_testkit::server::{EtcdServer, MariadbServer, PostgresServer, RedisServer};
+use tenure_testkit::server::{
+    EtcdServer, MariadbOptions, MariadbServer, PostgresOptions, PostgresServer, RedisServer,
+};
 use tenure_testkit::suite::{self, Contender};
+
+#[allow(dead_code, reason = "it only has to compile")]
+trait ForEachDatabase {}
+
+impl ForEachDatabase for PostgresOptions {}
+impl ForEachDatabase for MariadbOptions {}
 
 #[test]
 fn the_names_of_7c6409b_keep_their_types() {

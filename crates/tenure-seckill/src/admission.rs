@@ -24,8 +24,6 @@ pub struct Rules {
     pub per_buyer: Option<NonZeroU32>,
     /// Requests per second of one address; no limit without it.
     pub per_address: Option<NonZeroU32>,
-    /// Proxies whose `X-Forwarded-For` is trusted.
-    pub proxies: Vec<Network>,
 }
 
 /// An address, or all that begin like it: `10.0.0.7` or `10.0.0.0/8`.
@@ -91,9 +89,15 @@ impl Admission {
             denied: rules.denied,
             buyers,
             addresses,
-            proxies: rules.proxies,
+            proxies: Vec::new(),
             warned: AtomicBool::new(false),
         }
+    }
+
+    /// Trusts the `X-Forwarded-For` of these proxies.
+    #[must_use]
+    pub fn behind(self, proxies: Vec<Network>) -> Admission {
+        Admission { proxies, ..self }
     }
 
     /// Returns the client's address: the last one in the header `X-Forwarded-For` that is no trusted proxy's. Earlier ones may be
@@ -165,8 +169,8 @@ mod tests {
     #[test]
     fn s3_behind_a_trusted_proxy_each_buyer_has_an_address() {
         let proxies = ["10.0.0.0/8", "fd00::1"].map(|text| text.parse().unwrap()).to_vec();
-        let rules = Rules { per_address: NonZeroU32::new(1), proxies, ..Rules::default() };
-        let admission = Admission::new(rules);
+        let rules = Rules { per_address: NonZeroU32::new(1), ..Rules::default() };
+        let admission = Admission::new(rules).behind(proxies);
         for (peer, forwarded, whose) in [
             ("10.1.2.3", "198.51.100.7", "198.51.100.7"),
             ("::ffff:10.1.2.3", "198.51.100.7:4711", "198.51.100.7"),

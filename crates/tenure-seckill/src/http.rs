@@ -128,7 +128,7 @@ struct NewSale {
 
 async fn create(Shared(app): Shared<App>, _: Admin, Body(new): Body<NewSale>) -> Answer<Response> {
     let NewSale { sale, stock } = new;
-    sale.check().map_err(Problem::invalid)?;
+    sale.validate().map_err(Problem::invalid)?;
     stock.lines().iter().try_for_each(|line| line.item.plain()).map_err(Problem::invalid)?;
     if sale.closes_at <= now_ms()
         && matches!(app.service.books().sale(&sale.id).await, Err(BooksError::Unknown))
@@ -188,7 +188,7 @@ async fn restock(
     if more.new {
         app.service.offer(&sale, &more.item).await?;
     }
-    let is_new = app.service.restock(&sale, &more.item, more.quantity, &request).await;
+    let is_new = app.service.adjust(&sale, &more.item, more.quantity, &request).await;
     let is_new = is_new.map_err(|refusal| match refusal {
         Refusal::SoldOut => Problem {
             detail: format!("fewer than {} are left to take back", -more.quantity),

@@ -90,7 +90,8 @@ async fn repair(
     let Some(known) = cache.known(&sale.id).await.map_err(text)? else {
         return reload(sale, service, cache, None).await;
     };
-    if known.hours != (sale.opens_at, sale.closes_at) {
+    let hours = cache.hours(&sale.id).await.map_err(text)?;
+    if hours.is_some_and(|hours| hours != (sale.opens_at, sale.closes_at)) {
         cache.keep(sale).await.map_err(text)?;
     }
     for some in known.open.chunks(TOGETHER) {

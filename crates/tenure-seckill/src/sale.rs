@@ -88,20 +88,34 @@ const LATEST_MS: i64 = 253_402_300_800_000;
 const EARLIEST_MS: i64 = 100_000_000_000;
 
 impl Sale {
+    /// Whether its hours are in order, and it can have an order.
+    ///
+    /// # Errors
+    /// What is wrong.
+    #[deprecated(note = "use `validate`, which also refuses times in seconds")]
+    pub fn check(&self) -> Result<(), &'static str> {
+        self.check_hours()?;
+        let has_orders = self.most_per_order > 0 && (1..=LATEST_MS).contains(&self.pay_within_ms);
+        has_orders.then_some(()).ok_or("an order has a unit, and waits for its payment")
+    }
+
+    fn check_hours(&self) -> Result<(), &'static str> {
+        let is_in_order = (0..self.closes_at).contains(&self.opens_at) && self.closes_at <= LATEST_MS;
+        is_in_order.then_some(()).ok_or("a sale opens before it closes, and before the year 10000")
+    }
+
     /// Whether it makes sense.
     ///
     /// # Errors
     /// What does not.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), String> {
         self.id.plain()?;
         for (name, at) in [("opens_at", self.opens_at), ("closes_at", self.closes_at)] {
             if (1..EARLIEST_MS).contains(&at) {
                 return Err(format!("{name} is {at}, which is {}: write it in milliseconds", utc(at)));
             }
         }
-        if self.opens_at < 0 || self.closes_at <= self.opens_at || self.closes_at > LATEST_MS {
-            return Err("a sale opens before it closes, and before the year 10000".to_owned());
-        }
+        self.check_hours()?;
         if self.most_per_order == 0 {
             return Err("most_per_order is 0, and an order has a unit".to_owned());
         }
@@ -273,7 +287,7 @@ mod tests {
     fn sales_that_no_clock_can_reach_are_refused() {
         let sale = |opens_at, closes_at, pay_within_ms| {
             Sale { id: "s".parse().unwrap(), opens_at, closes_at, most_per_order: 1, pay_within_ms }
-                .check()
+                .validate()
                 .is_ok()
         };
         assert!(sale(0, 9_999_999_999_999, 1000));
@@ -291,11 +305,11 @@ mod tests {
             most_per_order: 1,
             pay_within_ms: 900_000,
         };
-        let refused = sale(1_796_119_200, 9_999_999_999_999).check().unwrap_err();
+        let refused = sale(1_796_119_200, 9_999_999_999_999).validate().unwrap_err();
         assert!(refused.contains("opens_at") && refused.contains("1970-01-21T18:55:19Z"), "{refused}");
-        let refused = sale(0, 1_796_119_200).check().unwrap_err();
+        let refused = sale(0, 1_796_119_200).validate().unwrap_err();
         assert!(refused.contains("closes_at") && refused.contains("1970-01-21"), "{refused}");
-        let hasty = Sale { pay_within_ms: 900, ..sale(0, 9_999_999_999_999) }.check().unwrap_err();
+        let hasty = Sale { pay_within_ms: 900, ..sale(0, 9_999_999_999_999) }.validate().unwrap_err();
         assert!(hasty.contains("pay_within_ms is 900"), "{hasty}");
     }
 

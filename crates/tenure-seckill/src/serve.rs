@@ -116,7 +116,7 @@ impl Serve {
         let locks = locks.map_err(|error| format!("--lock or SECKILL_LOCK: {error}"))?;
         let patience = Duration::from_secs(self.patience);
         let service = Service::new(Layers {
-            admission: Admission::new(rules),
+            admission: Admission::new(rules).behind(self.trusted_proxy),
             cache,
             sold_out_for: Duration::from_millis(self.sold_out_for),
             turns: self.lock.as_ref().map(|_| Turns::new(locks.clone())),
@@ -180,8 +180,7 @@ impl Serve {
             }
             None => HashSet::new(),
         };
-        let proxies = self.trusted_proxy.clone();
-        Ok(Rules { denied, per_buyer: self.per_buyer, per_address: self.per_address, proxies })
+        Ok(Rules { denied, per_buyer: self.per_buyer, per_address: self.per_address })
     }
 }
 

@@ -331,7 +331,9 @@ impl Service {
         // What the cache may know is of another sale that was called so.
         if let Some(cache) = self.cache() {
             let _ = cache.forget(&sale.id).await;
-            self.load(cache, sale).await;
+            // A cache that cannot forget is overwritten, unless a purchase is in flight.
+            let kept = cache.known(&sale.id).await.ok().flatten().filter(|known| known.open.is_empty());
+            self.load(cache, sale, kept.map(|known| known.changes)).await;
         }
         Ok(true)
     }
@@ -348,7 +350,7 @@ impl Service {
             let opened = if seen.opens_at < 100_000_000_000 { 0 } else { seen.opens_at };
             let opens_at = terms.opens_at.unwrap_or(opened);
             let pay_within_ms = terms.pay_within_ms.unwrap_or(seen.pay_within_ms.max(1000));
-            Sale { opens_at, pay_within_ms, ..new.clone() }.check().map_err(Refusal::Invalid)?;
+            Sale { opens_at, pay_within_ms, ..new.clone() }.validate().map_err(Refusal::Invalid)?;
             if new == seen || self.books().change(&seen, &new).await? {
                 self.keep(&new).await;
                 return Ok(new);
@@ -391,21 +393,40 @@ impl Service {
         Ok(())
     }
 
-    /// Adds units or, with a negative quantity, takes back unsold ones.
-    ///
-    /// # Errors
-    /// `Unknown`, `Reused`, `SoldOut` if there is not so much to take back, or `Busy`.
+    /// As [`adjust`](Service::adjust), to add units.
     pub async fn restock(
         &self,
         sale: &Name,
         item: &Name,
-        quantity: impl Into<i64>,
+        quantity: u32,
         request: &Name,
     ) -> Result<bool, Refusal> {
-        let (filled, quantity) = (self.filled(sale).await, quantity.into());
-        let is_new = self.books().restock(sale, item, quantity, request, "admin").await?;
-        if is_new {
-            self.add(sale, &[(item.clone(), quantity)], None, filled).await;
+        self.adjust(sale, item, quantity.into(), request).await
+    }
+
+    /// Adds units or, with a negative `delta`, takes back unsold ones. Returns whether the request was new.
+    ///
+    /// # Errors
+    /// `Unknown`, `Reused`, `SoldOut` if there is not so much to take back, or `Busy`.
+    pub async fn adjust(
+        &self,
+        sale: &Name,
+        item: &Name,
+        delta: i64,
+        request: &Name,
+    ) -> Result<bool, Refusal> {
+        let filled = self.filled(sale).await;
+        let is_new = self.books().adjust(sale, item, delta, request, "admin").await?;
+        // The reconciler counts what a line cannot hold.
+        if is_new && let Ok(quantity) = u32::try_from(delta.unsigned_abs()) {
+            let lines = [Line { item: item.clone(), quantity }];
+            if delta >= 0 {
+                self.add(sale, &lines, None, filled).await;
+            } else if let (Some(cache), Some(filled)) = (self.cache(), filled)
+                && let Err(error) = cache.withdraw(sale, &lines, filled).await
+            {
+                tracing::debug!(%error, "the reconciler will take these units back");
+            }
         }
         Ok(is_new)
     }
@@ -488,7 +509,7 @@ impl Service {
     async fn taken(&self, cache: &dyn Cache, sale: &Sale, wish: &Wish) -> Result<Taken, CacheError> {
         match cache.take(wish).await? {
             Taken::Unknown => {
-                self.load(cache, sale).await;
+                self.load(cache, sale, None).await;
                 cache.take(wish).await
             }
             known => Ok(known),
@@ -551,8 +572,7 @@ impl Service {
     async fn end(&self, order: &Order, how: State) -> Result<(), Refusal> {
         let filled = self.filled(&order.sale).await;
         if self.books().end(order, how).await? {
-            let units = order.lines.iter().map(|line| (line.item.clone(), i64::from(line.quantity)));
-            self.add(&order.sale, &units.collect::<Vec<_>>(), Some(&order.buyer), filled).await;
+            self.add(&order.sale, &order.lines, Some(&order.buyer), filled).await;
         }
         Ok(())
     }
@@ -563,9 +583,9 @@ impl Service {
     }
 
     /// Lets the cache know of units that the database has put up for sale.
-    async fn add(&self, sale: &Name, units: &[(Name, i64)], buyer: Option<&Name>, filled: Option<i64>) {
+    async fn add(&self, sale: &Name, lines: &[Line], buyer: Option<&Name>, filled: Option<i64>) {
         if let (Some(cache), Some(filled)) = (self.cache(), filled)
-            && let Err(error) = cache.add(sale, units, buyer, filled).await
+            && let Err(error) = cache.add(sale, lines, buyer, filled).await
         {
             tracing::debug!(%error, "the reconciler will put these units up for sale");
         }
@@ -586,13 +606,13 @@ impl Service {
         self.0.offers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Fills a cache that knows nothing of the sale. If this fails, the next purchase tries again.
-    async fn load(&self, cache: &dyn Cache, sale: &Sale) {
+    /// Fills the cache, as [`Cache::load`] does. If it still knows nothing, the next purchase tries again.
+    async fn load(&self, cache: &dyn Cache, sale: &Sale, changes: Option<i64>) {
         // The conversion logs a failure. A sale without items was removed a moment ago.
         if let Ok(truth) = self.books().truth(&sale.id).await.map_err(Refusal::from)
             && !truth.available.is_empty()
         {
-            let _ = cache.load(sale, &truth, None).await;
+            let _ = cache.load(sale, &truth, changes).await;
         }
     }
 

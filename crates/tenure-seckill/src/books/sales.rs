@@ -111,21 +111,32 @@ impl Books {
         .await
     }
 
-    /// Adds units during a sale or, with a negative quantity, takes back unsold ones. Repeating a request changes nothing.
+    /// As [`adjust`](Books::adjust), to add units.
+    pub async fn restock(
+        &self,
+        sale: &Name,
+        item: &Name,
+        quantity: u32,
+        request: &Name,
+        actor: &str,
+    ) -> Result<bool, BooksError> {
+        self.adjust(sale, item, quantity.into(), request, actor).await
+    }
+
+    /// Adds units during a sale or, with a negative `delta`, takes back unsold ones. Repeating a request changes nothing.
     /// Returns whether the request was new.
     ///
     /// # Errors
     /// `Unknown` if the sale has no such item, `SoldOut` if there is not so much to take back, `Reused` if the request was about another
     /// quantity, or `Failed`.
-    pub async fn restock(
+    pub async fn adjust(
         &self,
         sale: &Name,
         item: &Name,
-        quantity: impl Into<i64>,
+        delta: i64,
         request: &Name,
         actor: &str,
     ) -> Result<bool, BooksError> {
-        let delta = quantity.into();
         let key = (sale.as_str(), item.as_str(), request.as_str());
         self.in_time(async {
             let mut tx = self.pool.begin().await?;

@@ -33,6 +33,14 @@ impl MemoryCache {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn change(&self, sale: &Name, lines: &[Line], sign: i64, buyer: Option<&Name>, filled: i64) {
+        if let Some(counts) = self.lock().get_mut(sale).filter(|counts| counts.filled == filled) {
+            counts.changes += 1;
+            counts.add(lines, sign);
+            buyer.map(|buyer| counts.buyers.remove(buyer.as_str()));
+        }
+    }
+
     /// Ends a request. Returns whether it was open.
     fn end(&self, sale: &Name, open: &Open, puts_back: bool) -> bool {
         let mut all = self.lock();
@@ -95,17 +103,16 @@ impl Cache for MemoryCache {
     async fn add(
         &self,
         sale: &Name,
-        units: &[(Name, i64)],
+        lines: &[Line],
         buyer: Option<&Name>,
         filled: i64,
     ) -> Result<(), CacheError> {
-        if let Some(counts) = self.lock().get_mut(sale).filter(|counts| counts.filled == filled) {
-            counts.changes += 1;
-            for (item, units) in units {
-                *counts.available.entry(item.to_string()).or_default() += units;
-            }
-            buyer.map(|buyer| counts.buyers.remove(buyer.as_str()));
-        }
+        self.change(sale, lines, 1, buyer, filled);
+        Ok(())
+    }
+
+    async fn withdraw(&self, sale: &Name, lines: &[Line], filled: i64) -> Result<(), CacheError> {
+        self.change(sale, lines, -1, None, filled);
         Ok(())
     }
 
@@ -115,7 +122,6 @@ impl Cache for MemoryCache {
             Open { buyer: buyer.clone(), request: request.clone(), age_ms }
         };
         Ok(self.lock().get(sale).map(|counts| Known {
-            hours: (counts.opens_at, counts.closes_at),
             changes: counts.changes,
             available: counts.available.clone(),
             buyers: counts.buyers.len(),
@@ -144,6 +150,10 @@ impl Cache for MemoryCache {
         };
         all.insert(sale.id.clone(), counts);
         Ok(true)
+    }
+
+    async fn hours(&self, sale: &Name) -> Result<Option<(i64, i64)>, CacheError> {
+        Ok(self.lock().get(sale).map(|counts| (counts.opens_at, counts.closes_at)))
     }
 
     async fn keep(&self, sale: &Sale) -> Result<(), CacheError> {

@@ -14,7 +14,7 @@ use async_trait::async_trait;
 pub use self::memory::MemoryCache;
 pub use self::redis::RedisCache;
 use crate::books::{Books, BooksError, Tally, Truth};
-use crate::sale::{Name, Sale, Wish};
+use crate::sale::{Line, Name, Sale, Wish};
 
 /// The outcome of [`Cache::take`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,8 +65,6 @@ impl Open {
 /// What a cache knows of a sale.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Known {
-    /// When the sale opens and closes, according to the cache.
-    pub hours: (i64, i64),
     /// How often the counts were changed.
     pub changes: i64,
     /// The remaining stock, according to the cache.
@@ -110,6 +108,8 @@ pub fn words(counts: &BTreeMap<String, i64>) -> String {
 pub struct CacheError(pub String);
 
 /// A store for counts.
+///
+/// With the default methods a cache may be wrong for longer. That oversells nothing: the database decides.
 #[async_trait]
 pub trait Cache: Send + Sync {
     /// Atomically checks that the sale is open, the buyer has nothing yet and enough is left, and takes the units.
@@ -125,15 +125,20 @@ pub trait Cache: Send + Sync {
     /// change in the database that [`add`](Cache::add) then repeats.
     async fn filled(&self, sale: &Name) -> Result<Option<i64>, CacheError>;
 
-    /// Adds units, or removes them if negative. `buyer`, whose order returned them, may buy again. Does nothing if the sale was
-    /// loaded since `filled`, perhaps with these units.
+    /// Adds units. `buyer`, whose order returned them, may buy again. Does nothing if the sale was loaded since `filled`, perhaps
+    /// with these units.
     async fn add(
         &self,
         sale: &Name,
-        units: &[(Name, i64)],
+        lines: &[Line],
         buyer: Option<&Name>,
         filled: i64,
     ) -> Result<(), CacheError>;
+
+    /// As [`add`](Cache::add), for units that the operator took back. By default that is left to the reconciler.
+    async fn withdraw(&self, _sale: &Name, _lines: &[Line], _filled: i64) -> Result<(), CacheError> {
+        Ok(())
+    }
 
     /// Returns the counts of a sale; `None` if it is unknown.
     async fn known(&self, sale: &Name) -> Result<Option<Known>, CacheError>;
@@ -144,11 +149,23 @@ pub trait Cache: Send + Sync {
     /// Replaces the sale's data if its count of changes is still `changes` (`None`: unknown sale). Returns whether it did.
     async fn load(&self, sale: &Sale, truth: &Truth, changes: Option<i64>) -> Result<bool, CacheError>;
 
-    /// Updates the hours of a known sale.
-    async fn keep(&self, sale: &Sale) -> Result<(), CacheError>;
+    /// When a sale opens and closes; `None` if it is unknown, and by default: then the reconciler does not repair its hours.
+    async fn hours(&self, _sale: &Name) -> Result<Option<(i64, i64)>, CacheError> {
+        Ok(None)
+    }
 
-    /// Removes all data of a sale.
-    async fn forget(&self, sale: &Name) -> Result<(), CacheError>;
+    /// Updates the hours of a known sale. By default the sale is loaded again with its own counts, which has no effect if a
+    /// purchase comes in between.
+    async fn keep(&self, sale: &Sale) -> Result<(), CacheError> {
+        let Some(known) = self.known(&sale.id).await? else { return Ok(()) };
+        let truth = Truth { available: known.available, buyers: self.buyers(&sale.id).await? };
+        self.load(sale, &truth, Some(known.changes)).await.map(drop)
+    }
+
+    /// Removes all data of a sale. By default it stays, until a later sale of that name replaces it.
+    async fn forget(&self, _sale: &Name) -> Result<(), CacheError> {
+        Ok(())
+    }
 
     /// Checks that the cache replies.
     async fn ping(&self) -> Result<(), CacheError>;

@@ -15,7 +15,7 @@ use url::Url;
 use super::{Cache, CacheError, Known, Open, Taken};
 use crate::books::Truth;
 use crate::now_ms;
-use crate::sale::{Name, Sale, Wish};
+use crate::sale::{Line, Name, Sale, Wish};
 
 /// Default time limit. After it a request continues without the cache.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -104,6 +104,11 @@ impl RedisCache {
         (include_str!("take.lua"), names(sale))
     }
 
+    /// As [`Cache::forget`], without importing the trait.
+    pub async fn forget(&self, sale: &Name) -> Result<(), CacheError> {
+        self.query::<i64>(redis::cmd("DEL").arg(&names(sale))).await.map(drop)
+    }
+
     async fn end(&self, sale: &Name, open: &Open, how: &str) -> Result<bool, CacheError> {
         self.invoke(END.key(&names(sale)).arg(open.name()).arg(how)).await
     }
@@ -157,6 +162,21 @@ fn client_of(text: &str) -> Result<Client, CacheError> {
     Ok(Client::build_with_tls(text, TlsCertificates { client_tls, root_cert })?)
 }
 
+fn adding(
+    sale: &Name,
+    lines: &[Line],
+    sign: i64,
+    buyer: Option<&Name>,
+    filled: i64,
+) -> ScriptInvocation<'static> {
+    let mut call = ADD.key(&names(sale));
+    call.arg(filled).arg(buyer.map_or("", Name::as_str));
+    for line in lines {
+        call.arg(line.item.as_str()).arg(sign * i64::from(line.quantity));
+    }
+    call
+}
+
 /// In milliseconds.
 fn kept_for(sale: &Sale) -> i64 {
     (sale.closes_at - now_ms()).max(0) + KEPT_MS
@@ -201,16 +221,15 @@ impl Cache for RedisCache {
     async fn add(
         &self,
         sale: &Name,
-        units: &[(Name, i64)],
+        lines: &[Line],
         buyer: Option<&Name>,
         filled: i64,
     ) -> Result<(), CacheError> {
-        let mut call = ADD.key(&names(sale));
-        call.arg(filled).arg(buyer.map_or("", Name::as_str));
-        for (item, units) in units {
-            call.arg(item.as_str()).arg(*units);
-        }
-        self.invoke(&call).await.map(drop)
+        self.invoke(&adding(sale, lines, 1, buyer, filled)).await.map(drop)
+    }
+
+    async fn withdraw(&self, sale: &Name, lines: &[Line], filled: i64) -> Result<(), CacheError> {
+        self.invoke(&adding(sale, lines, -1, None, filled)).await.map(drop)
     }
 
     async fn known(&self, sale: &Name) -> Result<Option<Known>, CacheError> {
@@ -220,15 +239,13 @@ impl Cache for RedisCache {
         type Reply = (Vec<(String, i64)>, usize, Vec<(String, String)>, (i64, i64));
         let (counts, buyers, open, time): Reply =
             self.checked(call.query_async(&mut self.connection()).await)?;
-        let count = |wanted: &str| counts.iter().find(|(name, _)| name == wanted).map(|(_, count)| *count);
-        let Some(changes) = count("#changes") else { return Ok(None) };
+        let Some(&(_, changes)) = counts.iter().find(|(name, _)| name == "#changes") else { return Ok(None) };
         let now = time.0 * 1000 + time.1 / 1000;
         let open = open.iter().filter_map(|(name, taken)| {
             let since = taken.split(' ').next().and_then(|since| since.parse().ok()).unwrap_or(now);
             Open::of(name, now - since)
         });
         Ok(Some(Known {
-            hours: (count("#opens").unwrap_or(0), count("#closes").unwrap_or(0)),
             changes,
             available: counts.iter().filter(|(name, _)| !name.starts_with('#')).cloned().collect(),
             buyers,
@@ -255,6 +272,13 @@ impl Cache for RedisCache {
         self.invoke(&call).await
     }
 
+    async fn hours(&self, sale: &Name) -> Result<Option<(i64, i64)>, CacheError> {
+        let [counts, ..] = names(sale);
+        let (opens, closes): (Option<i64>, Option<i64>) =
+            self.query(redis::cmd("HMGET").arg(counts).arg("#opens").arg("#closes")).await?;
+        Ok(opens.zip(closes))
+    }
+
     async fn keep(&self, sale: &Sale) -> Result<(), CacheError> {
         let mut call = KEEP.key(&names(&sale.id));
         call.arg(sale.opens_at).arg(sale.closes_at).arg(kept_for(sale));
@@ -262,7 +286,7 @@ impl Cache for RedisCache {
     }
 
     async fn forget(&self, sale: &Name) -> Result<(), CacheError> {
-        self.query::<i64>(redis::cmd("DEL").arg(&names(sale))).await.map(drop)
+        RedisCache::forget(self, sale).await
     }
 
     async fn ping(&self) -> Result<(), CacheError> {

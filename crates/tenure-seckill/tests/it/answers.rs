@@ -11,7 +11,7 @@ use tenure_seckill::cache::{Cache, RedisCache, Taken};
 use crate::support::served::{
     LATE, Served, assert_failed, free_port, items, new_sale, report, seckill, serve, wait_until,
 };
-use crate::support::{Database, name, redis, redis_url, tea};
+use crate::support::{Database, basket, name, redis, redis_url, tea};
 
 fn new(id: &str, stock: &[(&str, u32)], closes_at: i64) -> String {
     new_sale(id, (0, closes_at), stock).to_string()
@@ -167,7 +167,7 @@ async fn s11_an_audit_gives_no_false_alarm_while_somebody_buys() {
     assert_eq!(open[0].buyer.as_str(), "ann:1");
     assert!(cache.undo(&id, &open[0]).await.unwrap());
     let filled = cache.filled(&id).await.unwrap().unwrap();
-    cache.add(&id, &[(name("tea"), 2)], None, filled).await.unwrap();
+    cache.add(&id, basket(&[("tea", 2)]).lines(), None, filled).await.unwrap();
     let (code, printed) = audit();
     let what = printed["findings"][0]["what"].as_str().unwrap();
     assert_eq!((code, &printed["cache_agrees"]), (Some(1), &false.into()), "{printed}");

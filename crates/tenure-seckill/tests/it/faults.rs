@@ -66,7 +66,7 @@ async fn what_is_added_is_for_sale_at_once_and_once() {
         let changes = cache.known(&sale.id).await.unwrap().unwrap().changes;
         let truth = service.books().truth(&sale.id).await.unwrap();
         assert!(cache.load(&sale, &truth, Some(changes)).await.unwrap());
-        cache.add(&sale.id, &[(name("tea"), 5)], None, filled).await.unwrap();
+        cache.add(&sale.id, basket(&[("tea", 5)]).lines(), None, filled).await.unwrap();
         assert_eq!(cache.known(&sale.id).await.unwrap().unwrap().available, truth.available);
     }
 }

@@ -7,6 +7,7 @@ mod answers;
 mod books;
 mod faults;
 mod openapi;
+mod released;
 mod replies;
 mod sales;
 mod served;

@@ -60,14 +60,15 @@ async fn s8_a_sale_is_closed_goes_on_and_gives_stock_back() {
         // Gives the cache outdated hours.
         cache.keep(&closed).await.unwrap();
         reconcile::once(&service, std::time::Duration::MAX, false).await.unwrap();
-        assert_eq!(cache.known(&sale.id).await.unwrap().unwrap().hours, (sale.opens_at, sale.closes_at));
+        assert_eq!(cache.hours(&sale.id).await.unwrap(), Some((sale.opens_at, sale.closes_at)));
 
         let back = async |quantity: i64, request: &str| {
-            service.restock(&sale.id, &name("tea"), quantity, &name(request)).await
+            service.adjust(&sale.id, &name("tea"), quantity, &name(request)).await
         };
         assert_eq!(back(-3, "r1").await, Err(Refusal::SoldOut), "two are left");
         assert_eq!(back(-1, "r1").await, Ok(true));
         assert_eq!(back(-1, "r1").await, Ok(false), "once");
+        assert_eq!(cache.known(&sale.id).await.unwrap().unwrap().available["tea"], 1);
         assert_eq!(back(-2, "r1").await, Err(Refusal::Reused));
         buy(&service, "eve").await.unwrap();
         assert_eq!(buy(&service, "joe").await, Err(Refusal::SoldOut));

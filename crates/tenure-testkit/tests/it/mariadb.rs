@@ -6,6 +6,7 @@ use sqlx::mysql::MySqlConnection;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, Row as _};
 use tenure::{ErrorKind, LossCause, Tenure};
 use tenure_testkit::patience::HANG;
+use tenure_testkit::proxy::{Opaque, Proxy};
 use tenure_testkit::server::{Data, MariadbOptions, MariadbServer};
 
 use crate::support::{assert_error, connect, in_time};
@@ -56,18 +57,27 @@ async fn a_server_has_a_clock_of_its_own() {
     assert!(year() > before);
 }
 
-/// Connections that were closed while idle fail no request: neither the first nor the next.
+/// Connections that were closed while idle fail no request: neither the first nor the next. Nor do those that a firewall has
+/// dropped silently.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_that_ended_meanwhile_are_not_used() {
     let server = with_schema(MariadbOptions::default()).await;
-    let tenure = tenure(&server).await;
+    let proxy = Proxy::start(server.address(), Opaque).unwrap();
+    // A silent connection is waited for during a quarter of the time limit.
+    let tenure = connect(server.url_at(proxy.address()) + "?timeout=12s").await;
     let (engine, key) = (tenure.engine(), tenure::Key::new("k").unwrap());
-    let looks = tokio::join!(engine.look(&key), engine.look(&key), engine.look(&key));
-    assert!(looks.0.is_ok() && looks.1.is_ok() && looks.2.is_ok());
-    server.kill_connections();
-    // Long enough for them to be in doubt.
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    engine.look(&key).await.unwrap();
+    for silently in [false, true] {
+        let looks = tokio::join!(engine.look(&key), engine.look(&key), engine.look(&key));
+        assert!(looks.0.is_ok() && looks.1.is_ok() && looks.2.is_ok());
+        if silently {
+            proxy.half_open()
+        } else {
+            server.kill_connections()
+        }
+        // Long enough for them to be in doubt.
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        engine.look(&key).await.unwrap();
+    }
 }
 
 /// Another server is the primary now. The procedures can still write if a privileged user created them: the client must not trust

@@ -253,7 +253,7 @@ impl<D: Driver> Pool<D> {
     async fn usable(&self) -> Option<D::Connection> {
         let (mut connection, used) = self.idle().pop()?;
         let unused = self.background.now().since(used);
-        // After a minute a firewall on the way may have forgotten it.
+        // After a minute a firewall on the way may have forgotten it, and MySQL's driver cannot switch keepalive on.
         let ping =
             unused >= D::DOUBTFUL && (self.role == Role::Requests || unused >= Duration::from_secs(60));
         self.driver.is_alive(&mut connection, ping).await.then_some(connection)
@@ -338,6 +338,22 @@ mod tests {
             let first = pool.call((), false).await;
             assert_eq!(first.is_ok(), pings_first, "a renewal has no time to ask whether the route is there");
             assert!(pool.call((), false).await.is_ok_and(|rows| rows[0] >= BEFORE));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connections_that_were_dropped_while_idle_fail_no_request_and_no_renewal() {
+        let (background, limit) = (Background::on_this_runtime(1), Duration::from_secs(2));
+        let pair = |is_shared| Pool::pair(is_shared, |_| Cut(AtomicUsize::new(0)), limit, &background);
+        let ([requests, renewals], [both, _]) = (pair(false), pair(true));
+        for pool in [requests, renewals, both] {
+            for _ in 0..BEFORE {
+                pool.open().await.unwrap();
+            }
+            tokio::time::sleep(Duration::from_secs(60)).await;
+            let begun = background.now();
+            assert!(pool.call((), false).await.is_ok());
+            assert!(background.now().since(begun) < limit / 3, "only one of them is waited for");
         }
     }
 }

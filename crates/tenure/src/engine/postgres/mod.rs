@@ -101,8 +101,10 @@ impl Options {
         let channel = format!("tenure_{}", background.owner());
         let (first, is_notified) =
             pool::on(background.renewals(), first(self.clone(), channel.clone())).await?;
-        let statements = Statements::new(&self, if is_notified { channel.clone() } else { String::new() });
-        let subscription = is_notified.then(|| Arc::new(Subscription { channel, ..Subscription::default() }));
+        let subscription = is_notified
+            .then(|| Arc::new(Subscription { channel: channel.clone(), ..Subscription::default() }));
+        let channel = if is_notified { channel } else { String::new() };
+        let statements = Statements { options: self.clone(), channel, host: crate::engine::host() };
         let mut first = Some(first);
         let driver = |role| PostgresDriver {
             options: self.clone(),
@@ -115,7 +117,7 @@ impl Options {
             subscription: subscription.clone().filter(|_| role != Role::Requests),
         };
         let [requests, renewals] = Pool::pair(self.connections == 1, driver, self.limit, background);
-        let tables = Arc::new(Tables { requests, renewals, statements, longest_term: self.longest_term });
+        let tables = Arc::new(Tables { requests, renewals, statements });
         // Connect early: to a distant server that takes longer than a short term.
         tables.renewals.open().await?;
         tables.check_version().await?;

@@ -7,12 +7,14 @@ use std::time::Duration;
 use tokio_postgres::Config;
 use tokio_postgres::config::{ChannelBinding, Host, SslMode};
 
+use super::schema::quoted;
 use crate::engine::credentials::{Ask, Credentials};
 pub use crate::engine::sql::options::DEFAULT_REQUEST_LIMIT;
 use crate::engine::sql::options::{self, LONGEST_TERM, SHORTEST_TERM};
 use crate::engine::tls::Certificates;
 use crate::engine::url::{self, Url, invalid};
 use crate::error::Result;
+use crate::key::Key;
 
 /// Parameters of libpq, JDBC and Prisma that are accepted: some are used, the others concern only those drivers.
 const FOREIGN: &[&str] = &[
@@ -228,6 +230,16 @@ impl Options {
             Host::Unix(path) => login.clone().port(port).socket(path),
         };
         self.servers().into_iter().map(of).collect()
+    }
+
+    /// A statement, in which `@` stands for the schema.
+    pub(super) fn sql(&self, text: &str) -> String {
+        text.replace('@', &quoted(&self.schema))
+    }
+
+    /// The name of a key in rows.
+    pub(super) fn row(&self, key: &Key) -> String {
+        format!("{}{key}", self.prefix)
     }
 
     /// The server's address, for messages.

@@ -14,7 +14,6 @@ use tokio_postgres::{Client, Row, Statement};
 
 use super::connection::{Connection, dial, drive, driven, failure};
 use super::options::Options;
-use super::schema::quoted;
 use crate::engine::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use crate::engine::mailboxes::Mailboxes;
 use crate::engine::sql::codec::{self, Arguments, bad_reply, micros, owner_bytes};
@@ -40,7 +39,6 @@ pub(super) struct Tables {
     /// Separate, so that claims that wait cannot delay renewals.
     pub(super) renewals: Arc<Pool<PostgresDriver>>,
     pub(super) statements: Statements,
-    pub(super) longest_term: Duration,
 }
 
 impl Tables {
@@ -64,7 +62,7 @@ impl Tables {
 impl Database for Tables {
     fn promises(&self) -> Promises {
         let wakes = if self.statements.channel.is_empty() { Wakes::Poll } else { Wakes::Push };
-        Promises { longest_term: self.longest_term, wakes, ..super::promises() }
+        Promises { longest_term: self.statements.options.longest_term, wakes, ..super::promises() }
     }
 
     fn capacity(&self) -> Capacity {
@@ -86,7 +84,7 @@ impl Database for Tables {
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<bool> {
         let values = vec![
-            value(self.statements.name(&stake.key), Type::TEXT),
+            value(self.statements.options.row(&stake.key), Type::TEXT),
             value(owner_bytes(stake.owner), Type::BYTEA),
             value(record.0.clone(), Type::BYTEA),
         ];
@@ -95,15 +93,15 @@ impl Database for Tables {
     }
 
     async fn look(&self, key: &Key) -> Result<Snapshot> {
-        let name = self.statements.name(key);
-        let tables = ["keys", "holds", "places", "notes"];
-        let physical = tables.map(|table| format!("{}.{table}.key = {name}", self.statements.schema));
+        let name = self.statements.options.row(key);
+        let tables = ["@.keys", "@.holds", "@.places", "@.notes"];
+        let physical = tables.map(|table| format!("{}.key = {name}", self.statements.options.sql(table)));
         let call = self.statements.call("select * from @.look($1)", vec![value(name, Type::TEXT)]);
         codec::snapshot(&self.call(call).await?, physical.into())
     }
 
     async fn list(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
-        let prefix = &self.statements.prefix;
+        let prefix = &self.statements.options.prefix;
         let (starts, after, most) = codec::listing(prefix, starts_with, after);
         let values = vec![value(starts, Type::TEXT), value(after, Type::TEXT), value(most, Type::INT4)];
         codec::page(&self.call(self.statements.call("select * from @.list($1,$2,$3)", values)).await?, prefix)
@@ -129,28 +127,16 @@ fn mode_in_use(row: &Row) -> Result<Mode> {
 /// Builds the statements of a client.
 #[derive(Debug)]
 pub(super) struct Statements {
-    /// Quoted for SQL.
-    schema: String,
-    prefix: String,
+    pub(super) options: Options,
     /// Where this client listens; empty where it does not.
-    channel: String,
-    host: String,
+    pub(super) channel: String,
+    pub(super) host: String,
 }
 
 impl Statements {
-    pub(super) fn new(options: &Options, channel: String) -> Statements {
-        let (schema, prefix) = (quoted(&options.schema), options.prefix.clone());
-        Statements { schema, prefix, channel, host: crate::engine::host() }
-    }
-
-    /// The name of a key in the tables.
-    fn name(&self, key: &Key) -> String {
-        format!("{}{key}", self.prefix)
-    }
-
     /// A call of a function; `@` stands for the schema.
     fn call(&self, text: &str, values: Vec<Value>) -> Call {
-        Call { sql: text.replace('@', &self.schema), values }
+        Call { sql: self.options.sql(text), values }
     }
 
     pub(super) fn batch(&self, requests: &[Request], alone: bool) -> Call {
@@ -162,7 +148,7 @@ impl Statements {
             value(self.channel.clone(), Type::TEXT),
             value(self.host.clone(), Type::TEXT),
             array(&requests, |request| request.kind, Type::INT2_ARRAY),
-            array(&requests, |request| self.name(request.key), Type::TEXT_ARRAY),
+            array(&requests, |request| self.options.row(request.key), Type::TEXT_ARRAY),
             array(&requests, |request| owner_bytes(request.owner), Type::BYTEA_ARRAY),
             array(&requests, |request| request.mode, Type::INT2_ARRAY),
             array(&requests, |request| count(request.take), Type::INT4_ARRAY),
@@ -177,7 +163,7 @@ impl Statements {
     pub(super) fn renew(&self, stakes: &[Stake]) -> Call {
         let values = vec![
             value(self.channel.clone(), Type::TEXT),
-            array(stakes, |stake| self.name(&stake.key), Type::TEXT_ARRAY),
+            array(stakes, |stake| self.options.row(&stake.key), Type::TEXT_ARRAY),
             array(stakes, |stake| owner_bytes(stake.owner), Type::BYTEA_ARRAY),
             array(stakes, |stake| micros(stake.term), Type::INT8_ARRAY),
         ];

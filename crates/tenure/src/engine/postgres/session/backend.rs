@@ -91,8 +91,8 @@ impl Session {
         takes: bool,
         term: Duration,
     ) -> Result<ClaimReply> {
-        let Shared { names, channel, host, .. } = &*self.shared;
-        let (row, owner, value) = (names.row(&claim.key), owner_bytes(claim.owner), claim.value);
+        let Shared { options, channel, host, .. } = &*self.shared;
+        let (row, owner, value) = (options.row(&claim.key), owner_bytes(claim.owner), claim.value);
         let (how, life, minimum, most) =
             (how as i16, self.shared.life(), self.minimum, i32::from(LONGEST_QUEUE));
         let (term, linger) = (micros(term), micros(linger(claim.term)));
@@ -119,14 +119,14 @@ impl Session {
         owner: Owner,
         held: bool,
     ) -> Result<bool> {
-        let row = self.shared.names.row(&key);
+        let row = self.shared.options.row(&key);
         get(&self.call(&self.release, &[&lock, &row, &owner_bytes(owner), &held]).await?, "was")
     }
 
     /// Proves that this session is alive, and with it all its holds; writes the new expiry of `holds` for other clients.
     pub(super) async fn renew(&self, holds: &[Renewal]) -> Result<()> {
         let (locks, owners, terms) = arrays(holds);
-        let rows: Vec<String> = holds.iter().map(|hold| self.shared.names.row(&hold.key)).collect();
+        let rows: Vec<String> = holds.iter().map(|hold| self.shared.options.row(&hold.key)).collect();
         self.call(&self.renew, &[&locks, &rows, &owners, &terms]).await.map(drop)
     }
 
@@ -148,7 +148,7 @@ impl Session {
 
     /// Gets another number for the holder. `None`: the owner no longer holds the key.
     pub(super) async fn again(self: Arc<Self>, lock: i64, claim: Claim) -> Result<Option<u64>> {
-        let text = self.shared.names.sql("select pid, raw from @.session_again($1, $2, $3)");
+        let text = self.shared.options.sql("select pid, raw from @.session_again($1, $2, $3)");
         let values: [Value<'_>; 3] =
             [(&lock, Type::INT8), (&owner_bytes(claim.owner), Type::BYTEA), (&claim.value, Type::BYTEA)];
         let rows = self.client.query_typed(&text, &values).await.map_err(failure)?;
@@ -168,8 +168,8 @@ impl Session {
         owner: Owner,
         record: Vec<u8>,
     ) -> Result<bool> {
-        let text = self.shared.names.sql("select pid, stored from @.session_note($1, $2, $3, $4)");
-        let (owner, row) = (owner_bytes(owner), self.shared.names.row(&key));
+        let text = self.shared.options.sql("select pid, stored from @.session_note($1, $2, $3, $4)");
+        let (owner, row) = (owner_bytes(owner), self.shared.options.row(&key));
         let values: [Value<'_>; 4] =
             [(&lock, Type::INT8), (&owner, Type::BYTEA), (&row, Type::TEXT), (&record, Type::BYTEA)];
         let rows = self.client.query_typed(&text, &values).await.map_err(failure)?;
@@ -180,7 +180,7 @@ impl Session {
 
     /// Raises the counter again, after a number that was not above the minimum.
     pub(super) async fn raise(self: Arc<Self>) -> Result<()> {
-        self.execute(&self.shared.names.sql("select @.session_raise(true)")).await
+        self.execute(&self.shared.options.sql("select @.session_raise(true)")).await
     }
 
     /// Sets how long the server keeps the session after its last request.
@@ -220,8 +220,8 @@ fn unsigned(raw: i64) -> Result<u64> {
 async fn set_up(shared: Arc<Shared>, client: Arc<Client>, idle_timeout: Duration) -> Result<Session> {
     let setup = format!("{SETUP}; {}", idle_timeout_sql(idle_timeout));
     client.batch_execute(&setup).await.map_err(failure)?;
-    let (backend, minimum) = backend_of(&client, &shared.names.sql("@.session_raise(false)")).await?;
-    let call = async |text| client.prepare(&shared.names.sql(text)).await.map_err(failure);
+    let (backend, minimum) = backend_of(&client, &shared.options.sql("@.session_raise(false)")).await?;
+    let call = async |text| client.prepare(&shared.options.sql(text)).await.map_err(failure);
     let claim = call(
         "select * from @.session_claim($1::int2, $2::bool, $3::int8, $4::text, $5::bytea, $6::int8, $7::text, \
          $8::text, $9::int8, $10::bytea, $11::int8, $12::int8, $13::int4)",

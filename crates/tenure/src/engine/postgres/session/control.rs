@@ -126,7 +126,7 @@ async fn serve(
     ending: &mut Option<Backend>,
 ) {
     let soon = || shared.background.now() + SIGN_OF_LIFE;
-    let end = shared.names.sql("select @.session_end($1, $2)");
+    let end = shared.options.sql("select @.session_end($1, $2)");
     loop {
         if let Some(Backend { pid, started }) = *ending {
             let values: [Value<'_>; 2] = [(&pid, Type::INT4), (&started, Type::INT8)];

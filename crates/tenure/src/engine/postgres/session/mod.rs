@@ -26,7 +26,6 @@ use tokio_postgres::{Client, Row};
 
 use self::backend::{Backend, SessionConnection, get};
 use self::control::Control;
-use self::names::Names;
 use self::worker::{Command, Request, SHORTEST_IDLE_TIMEOUT, Worker};
 use super::connection::{dial, failure};
 use crate::background::Background;
@@ -77,7 +76,6 @@ type Value<'a> = (&'a (dyn ToSql + Sync), Type);
 /// What all sessions of a client have in common.
 struct Shared {
     options: super::Options,
-    names: Names,
     /// The channel of the client's notifications.
     channel: String,
     host: String,
@@ -121,7 +119,7 @@ impl Shared {
     async fn query(&self, text: &str, values: &[Value<'_>]) -> Result<Vec<Row>> {
         let running = async {
             let client = self.client.subscribe().wait_for(Option::is_some).await.ok()?.clone()?;
-            Some(client.query_typed(&self.names.sql(text), values).await.map_err(failure))
+            Some(client.query_typed(&self.options.sql(text), values).await.map_err(failure))
         };
         self.before(self.background.now() + self.options.limit, running).await.flatten().ok_or_else(|| {
             self.suspicion.notify_one();
@@ -164,7 +162,6 @@ pub(super) async fn open(options: super::Options, background: &Background) -> Re
     let promises = Promises { longest_term: LONGEST_TERM.min(options.longest_term), ..promises() };
     let (given_up, to_end) = mpsc::unbounded_channel();
     let shared = Arc::new(Shared {
-        names: Names::new(&options.schema, &options.prefix),
         channel: format!("tenure_{}", background.owner()),
         host: crate::engine::host(),
         background: background.clone(),
@@ -216,7 +213,7 @@ impl Sessions {
     fn send<T>(&self, key: &Key, owner: Owner, request: impl FnOnce(Sender<T>) -> Request) -> Receiver<T> {
         let (done, reply) = oneshot::channel();
         // While the engine lives, a worker ends only with the background; the caller then sees its reply channel close.
-        dispatch(&self.workers.0, self.shared.names.lock(key), owner, request(done));
+        dispatch(&self.workers.0, names::lock(&self.shared.options, key), owner, request(done));
         reply
     }
 }
@@ -224,7 +221,7 @@ impl Sessions {
 /// Releases for an owner of another client: deletes a queue entry at once, or asks the client to release its hold.
 /// `_open` keeps the control session, also if the engine is dropped meanwhile.
 async fn revoke(shared: Arc<Shared>, _open: Arc<Workers>, stake: Stake) -> Result<Released> {
-    let (lock, owner) = (shared.names.lock(&stake.key), owner_bytes(stake.owner));
+    let (lock, owner) = (names::lock(&shared.options, &stake.key), owner_bytes(stake.owner));
     let background = &shared.background;
     let until = background.now() + shared.options.limit * 3 / 4;
     let (mut notifies, mut pause) = (true, Duration::from_millis(2));
@@ -308,16 +305,16 @@ impl driver::Driver for Sessions {
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        let names = &self.shared.names;
+        let options = &self.shared.options;
+        let (lock, row) = (names::lock(options, key), options.row(key));
         let text =
             "select kind, owner, 1, 0, 0, left_us, raw, host, since_ms, value from @.session_look($1, $2)";
-        let rows =
-            self.shared.query(text, &[(&names.lock(key), Type::INT8), (&names.row(key), Type::TEXT)]).await?;
-        Ok(codec::snapshot(&rows, names.physical(key))?.view(Wake::never()))
+        let rows = self.shared.query(text, &[(&lock, Type::INT8), (&row, Type::TEXT)]).await?;
+        Ok(codec::snapshot(&rows, names::physical(options, key))?.view(Wake::never()))
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        let prefix = &self.shared.names.prefix;
+        let prefix = &self.shared.options.prefix;
         let (starts, after, most) = codec::listing(prefix, starts_with, after.as_ref());
         let values: [Value<'_>; 3] = [(&starts, Type::TEXT), (&after, Type::TEXT), (&most, Type::INT4)];
         codec::page(

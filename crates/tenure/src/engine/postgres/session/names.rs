@@ -3,65 +3,40 @@
 
 use sha2::{Digest, Sha256};
 
-use crate::engine::postgres::schema::quoted;
+use crate::engine::postgres::Options;
 use crate::key::Key;
 
 /// The first part of what is hashed: another version of this rule would use another label.
 const LABEL: &str = "tenure/postgres/session/1";
 
-/// How keys of one deployment are named.
-#[derive(Clone, Debug)]
-pub(super) struct Names {
-    schema: String,
-    pub(super) prefix: String,
-    /// The schema as SQL writes it.
-    quoted: String,
+/// The first 64 bits of SHA-256 over label, schema, prefix and key. The parts end with a zero byte, which
+/// none of them can hold.
+pub(super) fn lock(options: &Options, key: &Key) -> i64 {
+    let mut hash = Sha256::new();
+    for part in [LABEL, &options.schema, &options.prefix] {
+        hash.update(part);
+        hash.update([0]);
+    }
+    hash.update(key.as_str());
+    let digest: [u8; 32] = hash.finalize().into();
+    let mut first = [0; 8];
+    first.copy_from_slice(&digest[..8]);
+    i64::from_be_bytes(first)
 }
 
-impl Names {
-    pub(super) fn new(schema: &str, prefix: &str) -> Names {
-        Names { schema: schema.to_owned(), prefix: prefix.to_owned(), quoted: quoted(schema) }
-    }
-
-    /// A statement, in which `@` stands for the schema.
-    pub(super) fn sql(&self, text: &str) -> String {
-        text.replace('@', &self.quoted)
-    }
-
-    /// The first 64 bits of SHA-256 over label, schema, prefix and key. The parts end with a zero byte, which
-    /// none of them can hold.
-    pub(super) fn lock(&self, key: &Key) -> i64 {
-        let mut hash = Sha256::new();
-        for part in [LABEL, &self.schema, &self.prefix] {
-            hash.update(part);
-            hash.update([0]);
-        }
-        hash.update(key.as_str());
-        let digest: [u8; 32] = hash.finalize().into();
-        let mut first = [0; 8];
-        first.copy_from_slice(&digest[..8]);
-        i64::from_be_bytes(first)
-    }
-
-    /// The name of a key in rows.
-    pub(super) fn row(&self, key: &Key) -> String {
-        format!("{}{}", self.prefix, key.as_str())
-    }
-
-    /// Everything that may be kept of a key: the lock, as `pg_locks` shows it and as its number, then rows.
-    pub(super) fn physical(&self, key: &Key) -> Vec<String> {
-        let (lock, row) = (self.lock(key), self.row(key));
-        let (classid, objid) = halves(lock);
-        let mut names =
-            vec![format!("advisory lock {lock} (classid {classid}, objid {objid}, objsubid 1) of {row}")];
-        let tables = ["session_holds", "session_places", "session_notes"];
-        names.extend(tables.map(|table| format!("{}.{table} {row}", self.quoted)));
-        names
-    }
+/// Everything that may be kept of a key: the lock, as `pg_locks` shows it and as its number, then rows.
+pub(super) fn physical(options: &Options, key: &Key) -> Vec<String> {
+    let (lock, row) = (lock(options, key), options.row(key));
+    let (classid, objid) = halves(lock);
+    let mut names =
+        vec![format!("advisory lock {lock} (classid {classid}, objid {objid}, objsubid 1) of {row}")];
+    let tables = ["@.session_holds", "@.session_places", "@.session_notes"];
+    names.extend(tables.map(|table| format!("{} {row}", options.sql(table))));
+    names
 }
 
 /// The two numbers by which `pg_locks` shows a lock.
-pub(super) fn halves(lock: i64) -> (u32, u32) {
+fn halves(lock: i64) -> (u32, u32) {
     let bytes = lock.to_be_bytes();
     let half = |at: usize| u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
     (half(0), half(4))
@@ -73,8 +48,12 @@ mod tests {
 
     const PREFIXED: i64 = -1_716_013_402_353_437_684;
 
+    fn options(schema: &str, prefix: &str) -> Options {
+        Options::from_config(tokio_postgres::Config::new()).schema(schema).unwrap().prefix(prefix).unwrap()
+    }
+
     fn lock(schema: &str, prefix: &str, key: &str) -> i64 {
-        Names::new(schema, prefix).lock(&Key::new(key).unwrap())
+        super::lock(&options(schema, prefix), &Key::new(key).unwrap())
     }
 
     /// Computed by another program: `printf 'tenure/postgres/session/1\0tenure\0\0orders/42' | sha256sum`.
@@ -99,7 +78,7 @@ mod tests {
         assert_eq!(halves(0x0123_4567_89ab_cdef), (0x0123_4567, 0x89ab_cdef));
         assert_eq!(halves(-1), (u32::MAX, u32::MAX));
         let key = Key::new("orders/42").unwrap();
-        let physical = Names::new("tenure", "app:").physical(&key);
+        let physical = physical(&options("tenure", "app:"), &key);
         let (classid, objid) = halves(PREFIXED);
         assert_eq!(
             physical[0],

@@ -882,7 +882,6 @@ fn numbers_went_back() -> Error {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Names;
     use super::*;
     use crate::background::Background;
     use crate::engine::Mode;
@@ -892,7 +891,6 @@ mod tests {
     fn answer_without_a_session(reply: ClaimReply) -> Result<Answer> {
         let shared = Shared {
             options: Options::from_config(tokio_postgres::Config::new()),
-            names: Names::new("tenure", ""),
             channel: String::new(),
             host: String::new(),
             background: Background::on_this_runtime(1),

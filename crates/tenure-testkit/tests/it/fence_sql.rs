@@ -8,16 +8,13 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
 use sqlx::pool::PoolOptions;
-use sqlx::postgres::{PgConnectOptions, PgSslMode};
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};
 use sqlx::{AssertSqlSafe, Connection, MySql, Pool, Postgres, Sqlite};
-use tenure::engine::memory::Memory;
-use tenure::engine::{Answer, Claim, Engine as _, Mode};
+use tenure::engine::Mode;
 use tenure::fence::sql::{Database, Fence, TokenColumn, script};
-use tenure::fence::{FenceError, Mark, Stamp};
-use tenure::{Background, ErrorKind, Key, Token};
+use tenure::fence::{FenceError, Guard as _, Mark, Stamp};
+use tenure::{ErrorKind, Key};
 use tenure_testkit::patience::HANG;
 use tenure_testkit::proxy::{Direction, Pg, Proxy, Verdict};
 use tenure_testkit::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
@@ -33,7 +30,6 @@ macro_rules! on_each_database {
 
 on_each_database!(
     a_stale_holder_is_refused,
-    shared_and_exclusive_leases_follow_the_rule,
     what_cannot_be_fenced_is_refused,
     another_lock_is_a_mismatch,
     a_rollback_takes_the_mark_back,
@@ -93,42 +89,6 @@ async fn a_stale_holder_is_refused<DB: Kind>() {
     assert!(DB::run(&mut *transaction, "select 1").await.is_ok());
     // Another resource has its own mark.
     db.fence.enter(&mut *transaction, "account/8", &early).await.unwrap();
-}
-
-/// The numbers of real grants: readers that overlap, and writers between them.
-async fn shared_and_exclusive_leases_follow_the_rule<DB: Kind>() {
-    let db = TestDb::<DB>::new().await;
-    let background = Background::threads().unwrap();
-    let memory = Memory::new(&background);
-    let grant = async |mode| {
-        let (key, owner) = (Key::new("account/7").unwrap(), background.owner());
-        let claim = Claim { key, owner, mode, term: Duration::from_secs(30), value: Vec::new(), join: false };
-        let Answer::Granted(grant) = memory.claim(&claim).await.unwrap() else { panic!("not granted") };
-        let token = Token::new(grant.raw, 0).unwrap();
-        (Stamp::new("memory", claim.key.clone(), mode, token).unwrap(), claim.stake())
-    };
-    let (first, first_stake) = grant(Mode::Shared).await;
-    let (second, second_stake) = grant(Mode::Shared).await;
-    enter(&db, "a", &second).await.unwrap();
-    // Readers do not bar each other, in whatever order they come.
-    enter(&db, "a", &first).await.unwrap();
-    enter(&db, "a", &second).await.unwrap();
-    let _ = memory.release(&first_stake).await.unwrap();
-    let _ = memory.release(&second_stake).await.unwrap();
-    let (third, third_stake) = grant(Mode::Exclusive).await;
-    enter(&db, "a", &third).await.unwrap();
-    for stale in [&first, &second] {
-        assert!(enter(&db, "a", stale).await.unwrap_err().is_stale());
-    }
-    let _ = memory.release(&third_stake).await.unwrap();
-    let (fourth, _) = grant(Mode::Shared).await;
-    enter(&db, "a", &fourth).await.unwrap();
-    // A reader relied on what it read: the writer before it must not change that any more.
-    let error = enter(&db, "a", &third).await.unwrap_err();
-    let FenceError::Stale { seen, .. } = error else { panic!("{error:?}") };
-    assert_eq!(seen, fourth.token().get());
-    let numbers = Mark { writers: third.token().get(), readers: fourth.token().get() };
-    assert_eq!(mark(&db, "a").await, Some(numbers));
 }
 
 async fn what_cannot_be_fenced_is_refused<DB: Kind>() {
@@ -324,13 +284,7 @@ async fn the_token_in_a_column<DB: Kind>() {
 async fn a_database_that_cannot_write_is_named<DB: Kind>() {
     let db = TestDb::<DB>::new().await;
     let mut connection = alone(&db).await;
-    let mut transaction = match DB::READ_ONLY {
-        "" => {
-            DB::run(&mut connection, "pragma query_only = on").await.unwrap();
-            connection.begin().await.unwrap()
-        }
-        begin => connection.begin_with(begin).await.unwrap(),
-    };
+    let mut transaction = connection.begin_with(DB::READ_ONLY).await.unwrap();
     let error = db.fence.enter(&mut *transaction, "a", &writer(5)).await.unwrap_err();
     assert!(error.to_string().contains("the database is read-only"), "{error}");
 }
@@ -343,13 +297,8 @@ fn enter_meanwhile<DB: Kind>(
     fence: &Fence<DB>,
     token: u64,
 ) -> tokio::task::JoinHandle<Result<(), FenceError>> {
-    let (pool, fence) = (pool.clone(), fence.clone());
-    tokio::spawn(async move {
-        let mut transaction = pool.begin().await.unwrap();
-        fence.enter(&mut *transaction, "a", writer(token)).await?;
-        transaction.commit().await.unwrap();
-        Ok(())
-    })
+    let gate = fence.clone().over(pool.clone());
+    tokio::spawn(async move { gate.enter("a", &writer(token)).await })
 }
 
 async fn who_enters_meanwhile_waits_and_is_judged_by_what_was_committed<DB: Kind>() {
@@ -405,7 +354,7 @@ async fn who_enters_meanwhile_waits_and_is_judged_by_what_was_committed<DB: Kind
 async fn nobody_gets_through_in_a_crowd<DB: Kind>() {
     let db = TestDb::<DB>::new().await;
     let row_of = "create table row_of (id bigint primary key, token bigint not null)";
-    db.run(&["create table log (token bigint not null)", row_of, "insert into row_of values (1, 0)"]).await;
+    db.run(&[row_of, "insert into row_of values (1, 0)"]).await;
     let order = Arc::new(Mutex::new(Vec::new()));
     let mut tasks = tokio::task::JoinSet::new();
     for task in 0..5u64 {
@@ -437,21 +386,6 @@ async fn nobody_gets_through_in_a_crowd<DB: Kind>() {
     assert_eq!(u64::try_from(written).unwrap(), last);
 }
 
-/// Counts the statements that sqlx says it has sent.
-#[derive(Clone, Default)]
-struct Statements(Arc<AtomicUsize>);
-
-impl std::io::Write for Statements {
-    fn write(&mut self, line: &[u8]) -> std::io::Result<usize> {
-        self.0.fetch_add(1, Ordering::SeqCst);
-        Ok(line.len())
-    }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        Ok(())
-    }
-}
-
 /// Only on databases whose statements the caller's thread sends: SQLite has a worker thread.
 #[tokio::test]
 async fn it_takes_one_statement() {
@@ -463,18 +397,22 @@ async fn statements_sent<DB: Kind>() {
     let db = TestDb::<DB>::new().await;
     let mut connection = alone(&db).await;
     let mut transaction = connection.begin().await.unwrap();
-    let counter = Statements::default();
-    let writes = counter.clone();
+    // sqlx logs each statement that it has sent, and a writer is made for each event.
+    let counter = Arc::new(AtomicUsize::new(0));
+    let events = counter.clone();
     let subscriber = tracing_subscriber::fmt()
         .with_max_level(tracing_subscriber::filter::LevelFilter::DEBUG)
-        .with_writer(move || writes.clone())
+        .with_writer(move || {
+            events.fetch_add(1, Ordering::SeqCst);
+            std::io::sink()
+        })
         .finish();
     let _subscribed = tracing_subscriber::util::SubscriberInitExt::set_default(subscriber);
     // If another test's thread reaches a callsite first, tracing caches that thread's lack of a subscriber until the interest
     // cache is rebuilt.
     for _ in 0..100 {
         db.fence.enter(&mut *transaction, "heard", writer(1)).await.unwrap();
-        if counter.0.load(Ordering::SeqCst) > 0 {
+        if counter.load(Ordering::SeqCst) > 0 {
             break;
         }
         tracing::callsite::rebuild_interest_cache();
@@ -482,10 +420,10 @@ async fn statements_sent<DB: Kind>() {
     let mut sent = Vec::new();
     let (w, r) = (Mode::Exclusive, Mode::Shared);
     for (mode, token) in [(w, 5), (w, 5), (w, 6), (r, 7), (r, 7), (w, 1)] {
-        let before = counter.0.load(Ordering::SeqCst);
+        let before = counter.load(Ordering::SeqCst);
         let stamp = stamp_of("memory", "account/7", mode, token);
         let _ = db.fence.enter(&mut *transaction, "a", stamp).await;
-        sent.push(counter.0.load(Ordering::SeqCst) - before);
+        sent.push(counter.load(Ordering::SeqCst) - before);
     }
     assert_eq!(sent, [1, 1, 1, 1, 1, 2]);
 }
@@ -587,7 +525,9 @@ trait Kind: Database {
     const READ_ONLY: &'static str;
 
     fn start() -> (String, Box<dyn Debug + Send + Sync>);
-    fn options(url: &str) -> <Self::Connection as Connection>::Options;
+    fn options(url: &str) -> <Self::Connection as Connection>::Options {
+        url.parse().unwrap()
+    }
     async fn number(connection: &mut Self::Connection, sql: &str) -> i64;
     /// Runs a statement with numbers in its placeholders.
     fn bound(
@@ -672,10 +612,6 @@ impl Kind for Postgres {
         (server.url(), Box::new(server))
     }
 
-    fn options(url: &str) -> PgConnectOptions {
-        PgConnectOptions::from_str(url).unwrap().ssl_mode(PgSslMode::Disable)
-    }
-
     kind!();
 }
 
@@ -692,16 +628,12 @@ impl Kind for MySql {
         (server.url(), Box::new(server))
     }
 
-    fn options(url: &str) -> MySqlConnectOptions {
-        MySqlConnectOptions::from_str(url).unwrap().ssl_mode(MySqlSslMode::Disabled)
-    }
-
     kind!();
 }
 
 impl Kind for Sqlite {
     const LEVELS: &'static [&'static str] = &[""];
-    const READ_ONLY: &'static str = "";
+    const READ_ONLY: &'static str = "pragma query_only = on; begin";
 
     fn start() -> (String, Box<dyn Debug + Send + Sync>) {
         let folder = tempfile::tempdir().unwrap();

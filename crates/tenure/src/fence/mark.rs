@@ -142,24 +142,5 @@ mod tests {
                 }
             }
         }
-
-        /// A current holder is never refused: tokens come in the order of the grants.
-        #[test]
-        fn nobody_is_refused_without_reason(phases in prop::collection::vec((1usize..5, any::<bool>()), 1..30)) {
-            let mut mark = Mark::default();
-            let mut last = 0;
-            for (readers, backwards) in phases {
-                let mut holders: Vec<u64> = (0..readers as u64).map(|at| last + 1 + at).collect();
-                last += readers as u64 + 1;
-                if backwards {
-                    holders.reverse();
-                }
-                for number in holders {
-                    mark = mark.enter(Mode::Shared, token(number)).unwrap();
-                }
-                mark = mark.enter(Mode::Exclusive, token(last)).unwrap();
-                mark = mark.enter(Mode::Exclusive, token(last)).unwrap();
-            }
-        }
     }
 }

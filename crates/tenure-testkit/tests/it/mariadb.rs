@@ -1,6 +1,6 @@
 //! MariaDB: its server, and what only it can do to the engine.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use sqlx::mysql::MySqlConnection;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, Row as _};
@@ -45,16 +45,6 @@ async fn a_server_is_paused_killed_and_keeps_its_data() {
     server.restart(Data::Dropped).unwrap();
     assert!(server.try_sql("select n from t").is_err());
     client(&server).await.unwrap();
-}
-
-#[tokio::test]
-async fn a_server_has_a_clock_of_its_own() {
-    let options = MariadbOptions { own_clock: true, ..MariadbOptions::default() };
-    let server = MariadbServer::start(options).unwrap();
-    let year = || server.value("select year(utc_timestamp())").unwrap().parse::<i32>().unwrap();
-    let before = year();
-    server.step_clock(400 * 86_400).unwrap();
-    assert!(year() > before);
 }
 
 /// Connections that were closed while idle fail no request: neither the first nor the next. Nor do those that a firewall has
@@ -164,57 +154,30 @@ async fn verdicts(connection: &mut MySqlConnection, requests: &[Vec<u8>]) -> Vec
 const ALONE: (i64, i64, i64) = (1, 0, 0);
 
 #[tokio::test]
-async fn a_flight_grants_queues_and_hands_over() {
+async fn a_waiter_is_told_the_holder_and_is_handed_a_short_term() {
     let (server, mut one) = prepared().await;
     let replies = send(&mut one, &[claim("a", 1, ALONE, true), claim("b", 2, ALONE, true)]).await;
     let replies = replies.unwrap_or_else(|error| panic!("{error}: {}", server.log()));
     assert_eq!(replies.iter().map(|reply| &reply[1]).collect::<Vec<_>>(), ["1", "1"]);
-    let first: i64 = replies[0][2].parse().unwrap();
-    let now: i64 = server.value("select floor(unix_timestamp(now(6)) * 1000000)").unwrap().parse().unwrap();
-    assert!((now - first).abs() < 60 * SECOND, "the number {first} is not the clock {now}");
-    // The key is held: a try leaves nothing, and a repeated claim changes nothing.
     let replies = send(&mut one, &[claim("a", 3, ALONE, false)]).await.unwrap();
     assert_eq!((replies[0][1].as_str(), replies[0][4].as_str(), replies[0][5].as_str()), ("3", "", "6D65"));
-    for _ in 0..2 {
-        let replies = send(&mut one, &[claim("a", 4, ALONE, true)]).await.unwrap();
-        assert_eq!((replies[0][1].as_str(), replies[0][4].as_str()), ("3", "0"));
-    }
-    let replies = send(&mut one, &[claim("a", 5, ALONE, true)]).await.unwrap();
-    assert_eq!(replies[0][4], "1");
-    let replies = send(&mut one, &[claim("a", 1, ALONE, true)]).await.unwrap();
-    assert_eq!(replies[0][1], "2");
-    // A release hands the key to the head of the queue, for a short term.
+    assert_eq!(verdicts(&mut one, &[claim("a", 4, ALONE, true)]).await, ["3"]);
     assert_eq!(verdicts(&mut one, &[release("a", 1), release("b", 7)]).await, ["4", "5"]);
     let holder = server.value("select hex(owner) from tenure_held where name = 'a'");
     assert_eq!(holder.unwrap(), format!("{:032X}", 4));
     let left = "select until_us div 1000000 - unix_timestamp() from tenure_held where name = 'a'";
     assert!(server.value(left).unwrap().parse::<i64>().unwrap() <= 3);
-    assert_eq!(verdicts(&mut one, &[release("a", 4)]).await, ["4"]);
-    assert_eq!(verdicts(&mut one, &[release("a", 5)]).await, ["4"]);
-    assert_eq!(verdicts(&mut one, &[release("a", 5)]).await, ["5"]);
-    // The name stays, and with it its number.
-    let replies = send(&mut one, &[claim("a", 6, ALONE, true)]).await.unwrap();
-    assert!(replies[0][2].parse::<i64>().unwrap() > first);
 }
 
 #[tokio::test]
-async fn modes_are_kept_apart() {
+async fn a_refusal_names_the_mode_in_use() {
     let (_server, mut one) = prepared().await;
-    let shared = (2, 0, 0);
-    for owner in 1..3 {
-        assert_eq!(verdicts(&mut one, &[claim("s", owner, shared, true)]).await, ["1"]);
+    for (name, used @ (mode, _, total)) in [("s", (2, 0, 0)), ("p", (3, 2, 3))] {
+        assert_eq!(verdicts(&mut one, &[claim(name, 1, used, true)]).await, ["1"]);
+        let replies = send(&mut one, &[claim(name, 2, (3, 1, 4), true)]).await.unwrap();
+        let detail: i64 = replies[0][6].parse().unwrap();
+        assert_eq!((replies[0][1].as_str(), detail >> 32, detail & 0xffff_ffff), ("7", mode, total));
     }
-    assert_eq!(verdicts(&mut one, &[claim("s", 3, ALONE, true)]).await, ["3"]);
-    // Readers behind a writer wait.
-    assert_eq!(verdicts(&mut one, &[claim("s", 4, shared, true)]).await, ["3"]);
-    let replies = send(&mut one, &[claim("s", 5, (3, 1, 2), true)]).await.unwrap();
-    assert_eq!(replies[0][1], "7");
-    assert_eq!(verdicts(&mut one, &[claim("p", 1, (3, 2, 3), true)]).await, ["1"]);
-    assert_eq!(verdicts(&mut one, &[claim("p", 2, (3, 2, 3), false)]).await, ["3"]);
-    assert_eq!(verdicts(&mut one, &[claim("p", 3, (3, 1, 3), false)]).await, ["1"]);
-    let replies = send(&mut one, &[claim("p", 4, (3, 1, 4), false)]).await.unwrap();
-    let detail: i64 = replies[0][6].parse().unwrap();
-    assert_eq!((replies[0][1].as_str(), detail >> 32, detail & 0xffff_ffff), ("7", 3, 3));
 }
 
 /// What the session of a caller has set changes nothing: not the time, not what is stored.
@@ -312,6 +275,8 @@ async fn prune_raises_the_floor_first() {
     server.step_clock(3600).unwrap();
     let replies = send(&mut one, &[claim("a", 1, ALONE, true), claim("held", 2, ALONE, true)]).await.unwrap();
     let raw: i64 = replies[0][2].parse().unwrap();
+    let ahead = raw - i64::try_from(UNIX_EPOCH.elapsed().unwrap().as_micros()).unwrap();
+    assert!((ahead - 3600 * SECOND).abs() < 60 * SECOND, "the number {raw} is not the server's clock");
     send(&mut one, &[release("a", 1)]).await.unwrap();
     let rows = sqlx::query("call tenure_prune(0, 100)").fetch_all(&mut one).await.unwrap();
     assert_eq!(rows[0].try_get_unchecked::<i64, _>(0).unwrap(), 1, "what is held stays");

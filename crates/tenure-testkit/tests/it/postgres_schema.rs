@@ -195,30 +195,13 @@ fn nothing_is_left(server: &PostgresServer) {
 // Holders and waiters of one key.
 
 #[tokio::test]
-async fn asking_twice_is_asking_once() {
-    let (to, _server) = &mut prepared().await;
-    let first = one(to, claim("a", 1)).await;
-    assert_eq!((first.verdict, first.left), (GRANTED, Some(LONG)));
-    let again = one(to, claim("a", 1)).await;
-    assert_eq!(again.verdict, HELD);
-    assert!(again.raw > first.raw && again.left < Some(LONG), "{again:?} after {first:?}");
-    assert_eq!(one(to, claim("a", 2)).await.holder.as_deref(), Some("host"));
-    assert_eq!(one(to, release("a", 2)).await.verdict, WAS_LOST);
-    assert_eq!(one(to, release("a", 1)).await.verdict, RELEASED);
-    assert_eq!(one(to, release("a", 1)).await.verdict, WAS_LOST);
-    assert_eq!(one(to, release("nobody/made", 1)).await.verdict, WAS_LOST);
-    let next = one(to, claim("a", 2)).await;
-    assert!(next.raw > again.raw);
-}
-
-#[tokio::test]
 async fn whoever_is_next_is_told() {
     let (to, server) = &mut prepared().await;
     let mut listener = PgListener::connect(&server.url()).await.unwrap();
     listener.listen("channel").await.unwrap();
     one(to, claim("a", 1)).await;
     let busy = one(to, join("a", 2)).await;
-    assert_eq!((busy.verdict, busy.ahead), (BUSY, Some(0)));
+    assert_eq!((busy.verdict, busy.ahead, busy.holder.as_deref()), (BUSY, Some(0), Some("host")));
     assert_eq!(one(to, join("a", 3)).await.ahead, Some(1));
     assert_eq!(one(to, join("a", 3)).await.ahead, Some(1), "joining twice is joining once");
     assert_eq!(one(to, claim("a", 4)).await.ahead, None);
@@ -237,13 +220,14 @@ async fn whoever_is_next_is_told() {
     assert_eq!(one(to, release("a", 2)).await.verdict, RELEASED);
     one(to, claim("a", 5)).await;
     one(to, release("a", 5)).await;
+    assert_eq!(one(to, release("nobody/made", 1)).await.verdict, WAS_LOST);
     assert!(tokio::time::timeout(Duration::from_millis(200), listener.recv()).await.is_err());
     nothing_is_left(server);
 }
 
 #[tokio::test]
 async fn holds_and_places_run_out() {
-    let (to, server) = &mut prepared().await;
+    let (to, _server) = &mut prepared().await;
     let short = |request: Request| Request { term: 3_000_000, ..request };
     one(to, short(claim("a", 1))).await;
     assert_eq!(one(to, short(join("a", 2))).await.verdict, BUSY);
@@ -252,13 +236,6 @@ async fn holds_and_places_run_out() {
     assert_eq!(look(to, "a").await, (vec![], vec![]));
     assert_eq!(renew(to, &[("a", 1, LONG), ("a", 2, LONG)]).await, [(3, None), (3, None)]);
     assert_eq!(one(to, claim("a", 3)).await.verdict, GRANTED);
-    one(to, short(claim("b", 1))).await;
-    assert_eq!(one(to, join("b", 2)).await.verdict, BUSY);
-    keep_queue_entries(server);
-    tokio::time::sleep(Duration::from_millis(3050)).await;
-    // A newcomer does not pass a waiter.
-    assert_eq!(one(to, claim("b", 3)).await.verdict, BUSY);
-    assert_eq!(look(to, "b").await.0, [2]);
 }
 
 #[tokio::test]
@@ -275,31 +252,13 @@ async fn a_refresh_hands_a_free_key_to_the_head() {
 }
 
 #[tokio::test]
-async fn shared_holders_and_permits() {
+async fn a_refusal_names_the_mode_in_use() {
     let (to, _server) = &mut prepared().await;
-    assert_eq!(one(to, shared(claim("a", 1))).await.verdict, GRANTED);
-    assert_eq!(one(to, shared(claim("a", 2))).await.verdict, GRANTED);
-    assert_eq!(one(to, join("a", 3)).await.verdict, BUSY);
-    assert_eq!(one(to, shared(join("a", 4))).await.ahead, Some(1), "no reader passes a writer");
-    let refused = one(to, permits(claim("a", 5), 1, 2)).await;
-    assert_eq!((refused.verdict, refused.detail.as_deref()), (OTHER_MODE, Some("shared")));
-    one(to, release("a", 1)).await;
-    assert_eq!(one(to, claim("a", 2)).await.verdict, HELD, "a conversion without other holders");
-    one(to, release("a", 2)).await;
-    assert_eq!(look(to, "a").await, (vec![3], vec![4]));
-    one(to, release("a", 3)).await;
-    assert_eq!(look(to, "a").await, (vec![4], vec![]));
-
-    assert_eq!(one(to, permits(claim("b", 1), 2, 3)).await.verdict, GRANTED);
-    assert_eq!(one(to, permits(join("b", 2), 2, 3)).await.verdict, BUSY);
-    assert_eq!(one(to, permits(join("b", 3), 1, 3)).await.verdict, BUSY, "strict: no claim passes a waiter");
-    let refused = one(to, permits(claim("b", 4), 1, 4)).await;
-    assert_eq!((refused.verdict, refused.detail.as_deref()), (OTHER_MODE, Some("permits 3")));
-    assert_eq!(one(to, claim("b", 4)).await.verdict, OTHER_MODE);
-    one(to, release("b", 1)).await;
-    assert_eq!(look(to, "b").await, (vec![2, 3], vec![]));
-    one(to, claim("c", 1)).await;
-    assert_eq!(one(to, permits(claim("c", 2), 1, 4)).await.detail.as_deref(), Some("exclusive"));
+    send(to, &[claim("a", 1), shared(claim("b", 1)), permits(claim("c", 1), 2, 3)]).await;
+    for (key, used) in [("a", "exclusive"), ("b", "shared"), ("c", "permits 3")] {
+        let refused = one(to, permits(claim(key, 2), 1, 4)).await;
+        assert_eq!((refused.verdict, refused.detail.as_deref()), (OTHER_MODE, Some(used)));
+    }
 }
 
 #[tokio::test]

@@ -4,7 +4,8 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use tenure::{ErrorKind, LossCause, Released, Tenure};
+use tenure::engine::{Claim, Mode};
+use tenure::{ErrorKind, Key, LossCause, Owner, Released, Tenure};
 use tenure_testkit::patience::{HANG, promised, until};
 use tenure_testkit::proxy::{Direction, Opaque, Proxy, Verdict};
 use tenure_testkit::server::etcd::{bytes, number, text};
@@ -234,6 +235,34 @@ async fn r3_a_claim_that_arrives_after_its_undo_ends_with_its_term() {
     until("it goes", left(16), async || leases(&server, "late").is_empty()).await;
     assert!(held.is_held());
     let _ = held.release().await.unwrap();
+}
+
+/// The client names an entry before it sends it, so the repeated claim finds that of the first.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r3_a_claim_that_is_repeated_after_a_lost_reply_has_one_entry() {
+    let Some(server) = server(EtcdOptions::default()) else { return };
+    let proxy = Proxy::start(server.address(), Opaque).unwrap();
+    let tenure = connect(format!("etcd://{}?timeout=60s", proxy.address())).await;
+    let (key, owner, term) = (Key::new("twice").unwrap(), Owner::from_id(1), Duration::from_secs(3600));
+    let claim = Claim { key, owner, mode: Mode::Exclusive, term, value: Vec::new(), join: true };
+    let mut is_sent = false;
+    proxy.rule(move |message| {
+        is_sent |= message.holds("twice/");
+        if is_sent && message.direction == Direction::Reply { Verdict::Mute } else { Verdict::Pass }
+    });
+    let cut = async {
+        until("it arrives", HANG, async || !leases(&server, "twice").is_empty()).await;
+        proxy.clear_rule();
+        proxy.cut();
+    };
+    let (first, ()) = tokio::join!(tenure.engine().claim(&claim), cut);
+    assert!(first.unwrap_err().may_have_taken_effect());
+    let grant = grant_of(tenure.engine().claim(&claim).await);
+    let there = entries(&server, "twice");
+    assert_eq!(there["count"], "1");
+    assert_eq!(number(&there["kvs"][0]["create_revision"]).unsigned_abs(), grant.raw);
+    assert_eq!(tenure.engine().release(&claim.stake()).await.unwrap(), Released::Released);
+    assert!(leases(&server, "twice").is_empty());
 }
 
 // False grants: what etcd's own locks get wrong.

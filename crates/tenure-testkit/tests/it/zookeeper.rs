@@ -1,9 +1,11 @@
 //! What is particular to ZooKeeper: logins, bounds of its own.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use tenure::engine::{Answer, Claim, Mode, Renewed, zookeeper};
+use tenure::engine::{Answer, Claim, Engine, Mode, Renewed, Stake, zookeeper};
 use tenure::{Background, ErrorKind, Key, Tenure};
 use tenure_testkit::patience::{HANG, promised, until};
 use tenure_testkit::proxy::{Direction, Jute, Proxy, Verdict};
@@ -19,6 +21,40 @@ fn server() -> ZookeeperServer {
 /// A client with its locks below a path, which waits for its replies.
 async fn client(server: &ZookeeperServer, path: &str) -> Tenure {
     connect(format!("zk://{}{path}?timeout=60s", server.address())).await
+}
+
+/// The same without the core, and a claim of a key by a new owner.
+async fn engine(address: SocketAddr) -> (Arc<dyn Engine>, impl Fn(&str) -> Claim) {
+    let background = Background::threads().unwrap();
+    let engine = zookeeper::open(&format!("zk://{address}/locks?timeout=60s"), &background).await.unwrap();
+    (engine, move |key: &str| Claim {
+        key: Key::new(key).unwrap(),
+        owner: background.owner(),
+        mode: Mode::Exclusive,
+        term: Duration::from_secs(3600),
+        value: Vec::new(),
+        join: true,
+    })
+}
+
+/// A proxy that is to lose replies about the key `a`, whose directory stays: the server would remove an empty one that the
+/// client created, and the reply that says so would be lost, too.
+fn lossy(server: &ZookeeperServer) -> (Proxy, Zk) {
+    let mut raw = server.raw().unwrap();
+    for directory in ["/locks", "/locks/a"] {
+        raw.create(directory, &[], Lives::On).unwrap();
+    }
+    (Proxy::start(server.address(), Jute).unwrap(), raw)
+}
+
+/// Cuts the connection in place of the first reply to a request with this text.
+fn lose_the_reply(proxy: &Proxy, text: &'static str) {
+    let mut is_lost = false;
+    proxy.rule(move |message| {
+        let cuts = !is_lost && message.answers(text);
+        is_lost |= cuts;
+        if cuts { Verdict::Cut } else { Verdict::Pass }
+    });
 }
 
 /// Creates another program's entry in the queue of a key. The server may remove the empty directory just before that.
@@ -150,9 +186,7 @@ async fn r10_what_would_not_see_us_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn r6_no_two_entries_share_a_number() {
     let server = server();
-    let background = Background::threads().unwrap();
-    let url = format!("zk://{}/locks?timeout=60s", server.address());
-    let engine = zookeeper::open(&url, &background).await.unwrap();
+    let (engine, claim) = engine(server.address()).await;
     for (key, modes) in [
         ("a0", [Mode::Shared, Mode::Shared]),
         ("a1", [Mode::Shared, Mode::Exclusive]),
@@ -161,12 +195,9 @@ async fn r6_no_two_entries_share_a_number() {
     ] {
         let claims: Vec<Claim> = (0..100)
             .map(|number| Claim {
-                key: Key::new(key).unwrap(),
-                owner: background.owner(),
                 mode: modes[number % 2],
                 term: Duration::from_secs(if number % 10 == 0 { 20 } else { 10 }),
-                value: Vec::new(),
-                join: true,
+                ..claim(key)
             })
             .collect();
         let answers = futures_util::future::join_all(claims.iter().map(|claim| engine.claim(claim))).await;
@@ -223,12 +254,7 @@ async fn r10_entries_of_other_programs_are_waited_for() {
 #[tokio::test(flavor = "multi_thread")]
 async fn r3_an_entry_of_a_session_that_has_ended_is_not_taken_for_ours() {
     let server = server();
-    // The server would remove an empty directory that the client created, and the reply that says so would be lost, too.
-    let mut raw = server.raw().unwrap();
-    for directory in ["/locks", "/locks/a"] {
-        raw.create(directory, &[], Lives::On).unwrap();
-    }
-    let proxy = Proxy::start(server.address(), Jute).unwrap();
+    let (proxy, mut raw) = lossy(&server);
     let tenure = tenure::connect(format!("zk://{}/locks", proxy.address())).await.unwrap();
     let term = Duration::from_secs(3);
     let lock = tenure.mutex("a").ttl(term);
@@ -264,31 +290,18 @@ async fn r3_an_entry_of_a_session_that_has_ended_is_not_taken_for_ours() {
 #[tokio::test(flavor = "multi_thread")]
 async fn r4_a_repeated_claim_whose_entry_is_gone_is_a_new_one() {
     let server = server();
-    let background = Background::threads().unwrap();
-    let engine =
-        zookeeper::open(&format!("zk://{}/locks?timeout=60s", server.address()), &background).await.unwrap();
+    let (engine, claim) = engine(server.address()).await;
     for (key, value, is_taken) in [("a", "", false), ("b", "new", false), ("c", "", true), ("d", "new", true)]
     {
-        let claim = |owner, value: &str| Claim {
-            key: Key::new(key).unwrap(),
-            owner,
-            mode: Mode::Exclusive,
-            term: Duration::from_secs(20),
-            value: value.into(),
-            join: true,
-        };
-        let owner = background.owner();
-        assert!(matches!(engine.claim(&claim(owner, "")).await.unwrap(), Answer::Granted(_)));
+        let first = claim(key);
+        grant_of(engine.claim(&first).await);
         let mut raw = server.raw().unwrap();
         let entry = raw.children(&format!("/locks/{key}")).unwrap().remove(0);
         assert!(raw.delete(&format!("/locks/{key}/{entry}")).unwrap());
         if is_taken {
-            assert!(matches!(
-                engine.claim(&claim(background.owner(), "")).await.unwrap(),
-                Answer::Granted(_)
-            ));
+            grant_of(engine.claim(&claim(key)).await);
         }
-        let again = claim(owner, value);
+        let again = Claim { value: value.into(), ..first };
         let answer = engine.claim(&again).await.unwrap();
         let renewed = engine.renew(&[again.stake()]).await.remove(0);
         match (is_taken, &answer, &renewed) {
@@ -297,6 +310,66 @@ async fn r4_a_repeated_claim_whose_entry_is_gone_is_a_new_one() {
             _ => panic!("{key}: {answer:?}, then {renewed:?}"),
         }
     }
+}
+
+/// The first claim's entry is deleted, so a client that joined since goes first: it has the lower number.
+#[tokio::test(flavor = "multi_thread")]
+async fn r3_a_claim_that_is_repeated_after_a_lost_reply_has_one_entry() {
+    let server = server();
+    let (proxy, mut raw) = lossy(&server);
+    let (engine, claim) = engine(proxy.address()).await;
+    // After this the client knows that the directory exists.
+    let earlier = claim("a");
+    grant_of(engine.claim(&earlier).await);
+    let _ = engine.release(&earlier.stake()).await.unwrap();
+    for rival in [None, Some(claim("a"))] {
+        let repeated = claim("a");
+        lose_the_reply(&proxy, "-x-lock-");
+        assert!(engine.claim(&repeated).await.unwrap_err().may_have_taken_effect());
+        assert_eq!(raw.children("/locks/a").unwrap().len(), 1);
+        // Its wake is kept: without it the rival would leave the queue.
+        let _waits = match &rival {
+            Some(rival) => Some(busy_of(engine.claim(rival).await)),
+            None => None,
+        };
+        let answer = engine.claim(&repeated).await.unwrap();
+        let entries = raw.children("/locks/a").unwrap();
+        assert_eq!(entries.len(), 1 + usize::from(rival.is_some()), "{entries:?}");
+        assert_eq!(matches!(answer, Answer::Granted(_)), rival.is_none(), "{answer:?}");
+        for claim in rival.iter().chain([&repeated]) {
+            let _ = engine.release(&claim.stake()).await.unwrap();
+        }
+        assert!(raw.children("/locks/a").unwrap().is_empty());
+    }
+}
+
+/// The reply to a move is lost, and then the session that the entry has left ends. The other session lives on, and would keep the
+/// entry for as long as the client runs.
+#[tokio::test(flavor = "multi_thread")]
+async fn r3_an_entry_that_has_moved_unnoticed_ends_with_its_term() {
+    let server = server();
+    let (proxy, mut raw) = lossy(&server);
+    let (engine, claim) = engine(proxy.address()).await;
+    let long = claim("a");
+    let short = Claim { term: Duration::from_secs(3), ..long.clone() };
+    let number = grant_of(engine.claim(&short).await).raw;
+    let entry = format!("/locks/a/{}", raw.children("/locks/a").unwrap()[0]);
+    let first = raw.node(&entry).unwrap().unwrap().session;
+    // Only the new node names the longer term.
+    proxy.rule(|message| if message.answers(":3600000:") { Verdict::Mute } else { Verdict::Pass });
+    let outage = async {
+        until("it moves", HANG, async || raw.node(&entry).unwrap().unwrap().session != first).await;
+        proxy.refuse(true);
+        proxy.cut();
+    };
+    let stakes = [Stake { raw: Some(number), ..long.stake() }];
+    let (renewed, ()) = tokio::join!(engine.renew(&stakes), outage);
+    assert!(matches!(renewed[..], [Renewed::Unknown(_)]), "{renewed:?}");
+    // Longer than the first session lives.
+    tokio::time::sleep(short.term * 2).await;
+    proxy.clear_rule();
+    proxy.refuse(false);
+    until("it goes", HANG, async || raw.node(&entry).unwrap().is_none()).await;
 }
 
 /// An extension moves an entry to a session that lasts longer. If the reply is lost, the lease is proved by the session that owns
@@ -311,12 +384,7 @@ async fn r3_a_lost_answer_to_an_extension_costs_no_lease() {
     let entry = format!("/locks/a/{}", raw.children("/locks/a").unwrap()[0]);
     let first = raw.node(&entry).unwrap().unwrap().session;
     // Only the new node names the longer term.
-    let mut is_lost = false;
-    proxy.rule(move |message| {
-        let cuts = !is_lost && message.answers(":20000:");
-        is_lost |= cuts;
-        if cuts { Verdict::Cut } else { Verdict::Pass }
-    });
+    lose_the_reply(&proxy, ":20000:");
     let extended = lease.extend(Duration::from_secs(20)).await;
     assert_ne!(raw.node(&entry).unwrap().unwrap().session, first, "{extended:?}");
     tokio::time::sleep(Duration::from_secs(8)).await;

@@ -37,6 +37,7 @@ pub(super) struct State {
     moved_lasts: Moment,
     /// Empty until the server has named it.
     pub(super) path: String,
+    /// 0 until the entry's number is known.
     pub(super) raw: u64,
     pub(super) term: Duration,
     pub(super) value: Vec<u8>,
@@ -258,12 +259,13 @@ impl Nodes {
         due
     }
 
-    /// Forgets all entries of a session that has ended, and reports their owners as in doubt.
+    /// Forgets the entries of a session that has ended, and reports their owners as in doubt. One that may have moved to another
+    /// session is kept, so that it is deleted when it expires.
     pub(super) fn end_with(&self, session: i64) {
         let is_gone = |node: &&Arc<Node>| node.lock().is_with(session);
         let gone: Vec<_> =
             self.lock().by_owner.values().map(|listed| &listed.node).filter(is_gone).cloned().collect();
-        gone.iter().for_each(|node| self.forget(node));
+        gone.iter().filter(|node| node.lock().pending.is_none()).for_each(|node| self.forget(node));
         if let Some(doubt) = self.doubt.get() {
             gone.iter().for_each(|node| doubt.tell(node.owner));
         }

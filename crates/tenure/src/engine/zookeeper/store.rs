@@ -342,11 +342,11 @@ impl Store {
         let Some(Written::Created(path)) = result.written.into_iter().next() else { return Err(garbled()) };
         node.lives(session, path);
         let raw = u64::try_from(result.number).unwrap_or_default().saturating_add(counts_from?);
-        node.change(|state| state.raw = raw);
         if raw >= Token::RAW_END {
             let what = "the server's transactions have come to numbers that no token can carry";
             return Err(Error::new(ErrorKind::Full, what));
         }
+        node.change(|state| state.raw = raw);
         self.read_queue(result.found.pop())
     }
 
@@ -382,7 +382,15 @@ impl Store {
     /// `None` if the entry is gone.
     async fn claim_again(self: &Arc<Self>, claim: &Claim, node: &Arc<Node>) -> Result<Option<Answer>> {
         let state = node.state();
-        let Some(session) = state.session.filter(|_| self.nodes.has(node)) else { return Ok(None) };
+        if !self.nodes.has(node) {
+            return Ok(None);
+        }
+        let Some(session) = state.session.filter(|_| state.raw > 0) else {
+            // The earlier claim failed before its number was known. If it made an entry, that would stay as long as its session,
+            // and the new entry would be granted in its position.
+            self.delete(node).await.map_err(Error::maybe)?;
+            return Ok(None);
+        };
         if claim.mode != node.mode {
             let what = "a hold cannot be converted to another mode without a gap";
             return Err(Error::new(ErrorKind::Unsupported, what).advice("release it, and acquire it again"));
@@ -427,7 +435,11 @@ impl Store {
     async fn delete(&self, node: &Node) -> Result<bool> {
         let state = node.state();
         let was_there = match (state.session, state.pending) {
-            (Some(session), _) => self.delete_at(&session, state.path).await?,
+            (Some(session), None) => self.delete_at(&session, state.path).await?,
+            // If the node has moved, it outlives the session that it has left.
+            (Some(from), Some(to)) => {
+                self.delete_at(&from, state.path.clone()).await? || self.delete_at(&to, state.path).await?
+            }
             // The node may or may not have been created: delete any entry with the owner's name.
             (None, Some(pending)) => match self.remove(&pending, &node.key, node.owner).await {
                 Err(_) if pending.is_over() => false,

@@ -72,18 +72,14 @@ impl Node {
     }
 
     /// Promises that the node exists for `term` after `sent`, when a request over its session proved it. Returns that time, or
-    /// the end of an earlier, longer promise. Returns `None` if the session does not last that long or no longer owns the node.
+    /// the end of an earlier, longer promise. The session must last that long. Returns `None` if it no longer owns the node.
     ///
     /// During a move either of two sessions may own the node, so the promise is limited to what both guarantee.
-    pub(super) fn promise(
-        &self,
-        by: &Reservation,
-        sent: Moment,
-        term: Duration,
-        lasts: impl FnOnce(&Reservation) -> bool,
-    ) -> Option<Moment> {
+    pub(super) fn promise(&self, by: &Reservation, sent: Moment, term: Duration) -> Option<Moment> {
         let mut state = self.lock();
-        state.session.as_deref().filter(|session| session.id == by.id && lasts(session))?;
+        if !state.is_with(by.id) {
+            return None;
+        }
         let until = if state.pending.is_some() { state.moved_lasts.min(sent + term) } else { sent + term };
         state.proved = state.proved.max(until);
         Some(state.proved)

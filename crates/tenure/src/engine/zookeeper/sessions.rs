@@ -5,7 +5,7 @@
 //! when one breaks.
 
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -317,14 +317,6 @@ fn fail(requests: impl IntoIterator<Item = Request>, failure: &Failure) {
     requests.into_iter().for_each(|request| drop(request.done.send(Err(failure.clone()))));
 }
 
-/// What a session and its task share.
-#[derive(Debug, Default)]
-struct Shared {
-    over: AtomicBool,
-    /// Bytes of the paths of the session's nodes.
-    load: AtomicUsize,
-}
-
 /// Room on a session for the bytes of one node's path. Released on drop.
 #[derive(Debug)]
 pub(super) struct Reservation {
@@ -334,7 +326,7 @@ pub(super) struct Reservation {
 
 impl Reservation {
     fn on(session: &Arc<Session>, bytes: usize) -> Reservation {
-        session.shared.load.fetch_add(bytes, Ordering::Relaxed);
+        session.load.fetch_add(bytes, Ordering::Relaxed);
         Reservation { session: session.clone(), bytes }
     }
 }
@@ -349,7 +341,7 @@ impl std::ops::Deref for Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.session.shared.load.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.session.load.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
@@ -363,7 +355,9 @@ pub(super) struct Session {
     pub(super) timeout: Duration,
     /// The offset that turns a transaction id into a token.
     pub(super) counts_from: OnceLock<u64>,
-    shared: Arc<Shared>,
+    /// Bytes of the paths of the session's nodes.
+    load: Arc<AtomicUsize>,
+    /// The task closes it when the session is over.
     requests: mpsc::UnboundedSender<Request>,
 }
 
@@ -372,11 +366,11 @@ impl Session {
     /// session owns nodes.
     fn serve(site: &Arc<Site>, stream: Stream, params: Params, tick: Duration, on_end: OnEnd) -> Session {
         let (requests, receiver) = mpsc::unbounded_channel();
-        let shared = Arc::new(Shared::default());
+        let load = Arc::<AtomicUsize>::default();
         let (id, timeout) = (params.id, params.timeout());
         let actor = Actor {
             site: site.clone(),
-            shared: shared.clone(),
+            load: load.clone(),
             params,
             tick,
             requests: receiver,
@@ -390,15 +384,15 @@ impl Session {
         };
         // On the renewer's runtime: a blocked task must not stop the pings.
         site.background.renewals().spawn(actor.run(stream, on_end));
-        Session { id, timeout, counts_from: OnceLock::new(), shared, requests }
+        Session { id, timeout, counts_from: OnceLock::new(), load, requests }
     }
 
     pub(super) fn is_over(&self) -> bool {
-        self.shared.over.load(Ordering::Acquire)
+        self.requests.is_closed()
     }
 
     fn load(&self) -> usize {
-        self.shared.load.load(Ordering::Relaxed)
+        self.load.load(Ordering::Relaxed)
     }
 
     async fn request(&self, step: Step, watcher: Option<oneshot::Sender<()>>) -> Outcome<StepResult> {
@@ -479,7 +473,7 @@ enum Expected {
 
 struct Actor {
     site: Arc<Site>,
-    shared: Arc<Shared>,
+    load: Arc<AtomicUsize>,
     params: Params,
     tick: Duration,
     requests: mpsc::UnboundedReceiver<Request>,
@@ -507,7 +501,6 @@ impl Actor {
             }
             next = self.reconnect(error).await;
         }
-        self.shared.over.store(true, Ordering::Release);
         self.requests.close();
         fail(self.queue.drain(..).map(|(_, request)| request), &over);
         fail(std::iter::from_fn(|| self.requests.try_recv().ok()), &over);
@@ -583,7 +576,7 @@ impl Actor {
     /// its nodes.
     fn interval(&self) -> Duration {
         let timeout = self.params.timeout();
-        let is_carrying = self.shared.load.load(Ordering::Relaxed) > 0;
+        let is_carrying = self.load.load(Ordering::Relaxed) > 0;
         if is_carrying { self.tick.min(timeout / 3) } else { timeout / 3 }
     }
 

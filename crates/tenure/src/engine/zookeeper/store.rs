@@ -373,7 +373,7 @@ impl Store {
             (state.raw, state.term)
         });
         // The node's session lasts for this term, and no move has begun yet.
-        node.promise(session, sent, term, |_| true);
+        node.promise(session, sent, term);
         self.nodes.extend(node, self.now() + term);
         Grant { raw, term, made: true }
     }
@@ -800,8 +800,8 @@ impl Store {
         (session, sent): (&Reservation, Moment),
         patience: Duration,
     ) -> Result<Renewed> {
-        let lasts = |session: &Reservation| self.sessions.lasts(session, stake.term);
-        let promised = match node.promise(session, sent, stake.term, lasts) {
+        let lasts = self.sessions.lasts(session, stake.term);
+        let promised = match lasts.then(|| node.promise(session, sent, stake.term)).flatten() {
             Some(until) => until,
             // The node is being moved, or was moved during this request.
             None if !node.stays_with(session) => return Err(unclear()),
@@ -866,7 +866,7 @@ impl Store {
         match session.write(Dispatch::Together, writes).await {
             Ok(_) => {
                 node.lives(&session, path);
-                Ok(node.promise(&session, since, term, |_| true))
+                Ok(node.promise(&session, since, term))
             }
             Err(failure) if failure.is(code::NO_NODE) => Ok(None),
             // The next renewal finds out whether the node moved.

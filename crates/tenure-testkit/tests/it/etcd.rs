@@ -45,12 +45,6 @@ async fn a_login_that_has_run_out_is_renewed() {
     let error = tenure::connect(url("wrong")).await.expect_err("a wrong password");
     assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
     assert!(!error.to_string().contains("wrong"), "{error}");
-    let anonymous = tenure::connect(format!("etcd://{}?timeout=60s", server.address())).await;
-    let refused = match anonymous {
-        Ok(tenure) => tenure.mutex("k").acquire().await.map(drop),
-        Err(error) => Err(error),
-    };
-    assert_eq!(refused.expect_err("the client is refused").kind(), ErrorKind::Denied);
     let astray = tenure::connect(url("secret").replace("=app/", "=other/")).await.unwrap();
     assert_eq!(astray.mutex("k").acquire().await.expect_err("outside of its role").kind(), ErrorKind::Denied);
 

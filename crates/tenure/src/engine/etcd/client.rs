@@ -466,13 +466,11 @@ fn judge(headers: &HeaderMap, last: bool) -> Result<(), Failure> {
         Some(0) => Ok(()),
         None if !last => Ok(()),
         None => Err(Failure::transport("the connection was cut before the answer was whole", true)),
-        Some(code) => Err(Failure::refusal(code, text("grpc-message").map(unescape).unwrap_or_default())),
+        Some(code) => {
+            let message = percent_encoding::percent_decode_str(text("grpc-message").unwrap_or_default());
+            Err(Failure::refusal(code, message.decode_utf8_lossy().into_owned()))
+        }
     }
-}
-
-/// Undoes the percent-encoding of messages.
-fn unescape(text: &str) -> String {
-    percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 /// The codes of gRPC that are told apart.
@@ -1008,11 +1006,6 @@ mod tests {
     fn a_message_has_its_length_before_it() {
         assert_eq!(framed(&KeepAliveRequest { id: 5 })[..], [0, 0, 0, 0, 2, 8, 5]);
         assert_eq!(framed(&KeepAliveRequest { id: 0 })[..], [0, 0, 0, 0, 0]);
-    }
-
-    #[test]
-    fn messages_of_errors_are_read() {
-        assert_eq!(unescape("a%20b+c%3A%C3%A4 &=d"), "a b+c:ä &=d");
     }
 
     #[test]

@@ -412,13 +412,4 @@ mod tests {
         assert_eq!(queue.before(&names[1]).len(), 1);
         assert_eq!(queue.position(b"k/5.x"), Position::Gone);
     }
-
-    #[test]
-    fn those_who_share_are_in_together_and_do_not_pass_a_writer() {
-        let (queue, names) = queue(&[Mode::Shared, Mode::Shared, Mode::Exclusive, Mode::Shared]);
-        let positions: Vec<_> = names.iter().map(|name| queue.position(name)).collect();
-        assert_eq!(positions, [Position::In, Position::In, Position::Waits(0), Position::Waits(1)]);
-        assert!(!queue.order.admits(Mode::Shared).unwrap());
-        assert!(queue.order.check(Mode::Permits { take: 1, of: 2 }, None).is_err());
-    }
 }

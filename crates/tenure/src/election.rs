@@ -1,6 +1,7 @@
 //! Leader election, and observing the leader.
 
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, Stream};
@@ -80,6 +81,8 @@ pub struct Leader {
 #[must_use = "dropping an office resigns it"]
 pub struct Office {
     lease: Lease,
+    /// Locked while a value is on its way, so that a later one cannot overtake it.
+    proclaiming: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Tenure {
@@ -120,8 +123,9 @@ impl Election {
     /// As for [`Lock::acquire`], except that the candidate waits through an outage, unless the [policy](Election::policy) says
     /// otherwise. `Invalid` for a value that is too long.
     pub async fn campaign(&self, value: impl AsRef<[u8]>) -> Result<Office> {
-        let lease = self.lock.clone().value(value).acquire().await;
-        Ok(Office { lease: lease.map_err(|error| error.called("campaign"))? })
+        let lease =
+            self.lock.clone().value(value).acquire().await.map_err(|error| error.called("campaign"))?;
+        Ok(Office { lease, proclaiming: Arc::default() })
     }
 
     /// The lock that the leader holds. Use it to lead only if the office is vacant (`try_acquire`), or with other locks in a
@@ -257,7 +261,7 @@ impl Office {
     /// Changes the value that other clients see of the leader. The token stays the same.
     ///
     /// # Cancel safety
-    /// The request continues in the background and may still take effect.
+    /// The request continues in the background and may still take effect. The next one waits for its reply.
     ///
     /// # Errors
     /// `Invalid` for a value that is too long, `Lost` if the office is lost, `Unavailable` if the store did not reply; in that
@@ -270,7 +274,8 @@ impl Office {
                 format!("a value has at most {MAX_OFFICE_VALUE_BYTES} bytes, this one has {}", value.len());
             return Err(named(Error::new(ErrorKind::Invalid, what)));
         }
-        self.lease.set_value(value).await.map_err(named)
+        let in_order = self.proclaiming.clone().lock_owned().await;
+        self.lease.turn().set_value(value.to_vec(), in_order).await.map_err(named)
     }
 
     /// Gives up the office, so that the next candidate leads at once. See [`Lease::release`].

@@ -36,7 +36,7 @@ impl Lease {
         Lease { turn: Some(Arc::new(turn)), tenure }
     }
 
-    fn turn(&self) -> &Turn {
+    pub(crate) fn turn(&self) -> &Turn {
         // Taken only by `release` and by drop, which consume the lease.
         self.turn.as_ref().unwrap_or_else(|| unreachable!("a lease has a turn until it ends"))
     }
@@ -273,11 +273,6 @@ impl Lease {
             Ok(_) if was_lost => Ok(Released::WasLost),
             other => other.map_err(|error| error.operation("release").key(&key).engine(engine)),
         }
-    }
-
-    /// Changes the value that other clients see with the holder.
-    pub(crate) async fn set_value(&self, value: &[u8]) -> Result<()> {
-        self.turn().set_value(value.to_vec()).await
     }
 
     /// Stores a record beside the key, provided that the lease still holds it.

@@ -806,11 +806,14 @@ impl Turn {
 
     /// Changes the value that other clients see.
     ///
-    /// The request continues in the background if the future is dropped.
-    pub(crate) async fn set_value(&self, value: Vec<u8>) -> Result<()> {
+    /// The request continues in the background if the future is dropped, and keeps `guard` until it ends.
+    pub(crate) async fn set_value(&self, value: Vec<u8>, guard: impl Send + 'static) -> Result<()> {
         let (core, queue, hold) = (self.core.clone(), self.queue.clone(), self.hold.clone());
         let mode = self.mode();
-        let claiming = async move { claim_again(&core, &queue, &hold, mode, value).await.map(drop) };
+        let claiming = async move {
+            let _guard = guard;
+            claim_again(&core, &queue, &hold, mode, value).await.map(drop)
+        };
         in_background(&self.core, claiming).await
     }
 }

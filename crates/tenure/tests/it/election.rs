@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
+use futures_util::{FutureExt as _, StreamExt as _};
 use tenure::{ErrorKind, LossCause, MAX_OFFICE_VALUE_BYTES, Policy};
 
 use crate::support::{Lossy, assert_unused, client, force_release, holders, ms, settle, two_clients};
@@ -73,6 +73,21 @@ async fn who_does_not_lead_any_more_proclaims_nothing() {
     settle().await;
     assert_eq!(holders(&memory, "k").await, 0);
     assert!(office.proclaim("c").await.unwrap_err().is_lost());
+}
+
+/// A worker of such a runtime first runs the task that it spawned last.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_value_is_not_overwritten_by_an_earlier_one_that_was_dropped() {
+    let tenure = tenure::connect_beside("memory:?ttl=1h").await.unwrap();
+    let election = tenure.election("k");
+    let office = election.campaign("a").await.unwrap();
+    let leading = tokio::spawn(async move {
+        assert!(office.proclaim("b").now_or_never().is_none());
+        office.proclaim("c").await.unwrap();
+        settle().await;
+        election.leader().await.unwrap().unwrap().value
+    });
+    assert_eq!(leading.await.unwrap(), b"c");
 }
 
 #[tokio::test(start_paused = true)]

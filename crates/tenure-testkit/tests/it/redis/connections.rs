@@ -219,7 +219,7 @@ fn lead_to(balancer: &watch::Sender<SocketAddr>, server: &RedisServer) {
     });
 }
 
-/// The other server has the data, but for the last numbers.
+/// The other server has the data, but for the last numbers. Several tasks claim at once after a pause.
 #[tokio::test]
 async fn r6_tokens_grow_across_a_failover_behind_an_open_connection() {
     let (first, second) = (server(&[]), server(&[]));
@@ -228,21 +228,22 @@ async fn r6_tokens_grow_across_a_failover_behind_an_open_connection() {
     // Above the connection's minimum: only the server's identity tells that numbers are missing.
     let replicated = redis.granted(&claim("a", 1, ALONE)).await.raw;
     run(&second, &format!("SET tenure:token {replicated}"));
-    let before = redis.granted(&claim("a", 1, ALONE)).await.raw;
+    let (claims, mut before): (Vec<_>, _) = ((2..10).map(|n| claim(&n.to_string(), n, ALONE)).collect(), 0);
+    for claim in &claims {
+        before = redis.granted(claim).await.raw;
+    }
     balancer.send_replace(second.address());
     // The server's identity is trusted for almost this long.
     tokio::time::sleep(Duration::from_secs(11)).await;
-    let mut owner = 1;
-    let after = loop {
-        owner += 1;
-        let claim = claim("a", owner, ALONE);
-        match redis.claim(&claim).await {
-            Err(error) => assert!(error.may_have_taken_effect(), "{error}"),
-            answer => break grant_of(answer).raw,
+    let again = claims.iter().map(async |claim| match redis.claim(claim).await {
+        Ok(answer) => grant_of(Ok(answer)).raw,
+        Err(error) => {
+            assert!(error.may_have_taken_effect(), "{error}");
+            redis.granted(claim).await.raw
         }
-        let _ = redis.release(&claim.stake()).await.unwrap();
-    };
-    assert!(after > before, "{after} after {before}");
+    });
+    let after = futures_util::future::join_all(again).await;
+    assert!(after.iter().all(|after| *after > before), "{after:?} after {before}");
 }
 
 /// One connection detects the demotion, and both move to the new primary.

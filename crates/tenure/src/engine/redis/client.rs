@@ -12,7 +12,7 @@ use std::net::{Shutdown, TcpStream};
 use std::ops::Deref;
 use std::os::fd::OwnedFd;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -27,7 +27,9 @@ use super::ENGINE;
 use super::handshake::{Established, Server, establish};
 use super::lock::Script;
 use super::options::Options;
-use super::resp::{Elsewhere, Encoder, Incoming, Value, command, is_demoted, is_no_script};
+use super::resp::{
+    Elsewhere, Encoder, Incoming, Value, command, is_demoted, is_no_script, repl_id_in, run_id_in,
+};
 use crate::engine::mailboxes::Mailboxes;
 use crate::error::{Error, ErrorKind, Result, closed};
 use crate::observe::{Counter, Histogram};
@@ -43,8 +45,8 @@ const BATCH: usize = 16;
 /// were answered within this time, the next caller polls for so long before it sleeps.
 const QUICK: Duration = Duration::from_micros(250);
 const QUICK_STREAK: u8 = 8;
-/// How long a server's run id or replication id is trusted. A node that was demoted and promoted again behind an open socket has
-/// a new replication id, and may lack numbers that another node issued meanwhile.
+/// How long a server's run id or replication id is trusted. Behind an open socket a proxy may fail over, or a node be demoted and
+/// promoted again: the server may then lack numbers that were issued.
 const IDENTITY_CHECK_EVERY: Duration = Duration::from_secs(10);
 /// The pauses between attempts to connect.
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
@@ -64,6 +66,10 @@ pub(super) struct Request {
     pub(super) must: bool,
     /// On a cluster, the replication id under which it requests numbers: see [`Counter`](super::lock::Counter).
     pub(super) repl_id: Option<u64>,
+    /// Whether it is a claim. Its number counts only if it comes from the server of the handshake.
+    pub(super) is_claim: bool,
+    /// Whether it is the connection's own check of that.
+    pub(super) is_identity_check: bool,
     pub(super) answer: Option<oneshot::Sender<Result<Value>>>,
     /// When the request times out. Set when it is enqueued.
     pub(super) deadline: Option<Instant>,
@@ -205,8 +211,6 @@ pub(super) struct Shared {
     task: AtomicWaker,
     /// The token counter at the handshake: a grant's number must be above it.
     minimum: AtomicU64,
-    /// Whether the server's identity was due for a check when the last reply was read.
-    identity_was_due: AtomicBool,
 }
 
 impl Shared {
@@ -217,11 +221,6 @@ impl Shared {
 
     pub(super) fn minimum(&self) -> u64 {
         self.minimum.load(Ordering::Acquire)
-    }
-
-    /// As [`Pipeline::takes_identity_check`], for a caller that just got a reply: mostly without the mutex and the clock.
-    pub(super) fn takes_identity_check(&self) -> bool {
-        self.identity_was_due.load(Ordering::Acquire) && self.lock().takes_identity_check()
     }
 
     fn raise_minimum(&self, minimum: u64) {
@@ -239,10 +238,6 @@ impl Shared {
             }
             answered.await.unwrap_or_else(|_| Err(closed().maybe()))
         }
-    }
-
-    pub(super) async fn info(&self, section: &str) -> Result<String> {
-        Ok(self.request(Request::command(&[b"INFO", section.as_bytes()])).await?.accepted()?.lossy())
     }
 
     /// Enqueues a request, and writes it if it need not wait. Returns whether a quick reply is expected.
@@ -466,7 +461,7 @@ pub(super) struct Pipeline {
     /// `None` while disconnected, or while a writer has taken it.
     socket: Option<Writer>,
     /// Incremented when a socket begins and when it ends.
-    pub(super) sockets: u64,
+    sockets: u64,
     /// When the latest socket began.
     begun: Option<Instant>,
     /// Why a write failed, or why the socket was abandoned.
@@ -478,6 +473,8 @@ pub(super) struct Pipeline {
     left: bool,
     /// The replication id under which this socket may request numbers: see [`Counter`](super::lock::Counter).
     pub(super) repl_id: Option<u64>,
+    /// The run id that the handshake found.
+    run_id: String,
     /// When the server's identity was last requested.
     identity_checked: Option<Instant>,
     /// The shard channels to which this socket is subscribed, on a cluster.
@@ -507,28 +504,6 @@ impl Pipeline {
         request.deadline.get_or_insert_with(|| Instant::now() + self.limit);
         self.waiting.push_back(request);
         Ok(())
-    }
-
-    /// Whether the caller must check the server's identity again: the replication id on a cluster, else the run id. Returns true
-    /// to one caller per interval.
-    pub(super) fn takes_identity_check(&mut self) -> bool {
-        let now = Instant::now();
-        let is_due = self.is_identity_due(now);
-        if is_due {
-            self.identity_checked = Some(now);
-        }
-        is_due
-    }
-
-    fn is_identity_due(&self, now: Instant) -> bool {
-        self.identity_checked.is_none_or(|at| now >= at + IDENTITY_CHECK_EVERY)
-    }
-
-    /// Stores the replication id that the server reported, unless the socket has changed since the request.
-    pub(super) fn set_repl_id(&mut self, repl_id: u64, sockets: u64) {
-        if self.sockets == sockets {
-            self.repl_id = Some(repl_id);
-        }
     }
 
     /// Takes the socket for the caller to write, if nothing is in flight or a batch is full.
@@ -574,11 +549,11 @@ impl Pipeline {
         !self.in_flight.is_empty()
     }
 
-    /// Installs a new socket, to a server with this replication id.
-    pub(super) fn begin(&mut self, writer: Writer, repl_id: Option<u64>) {
+    /// Installs a new socket.
+    pub(super) fn begin(&mut self, writer: Writer, server: Server) {
         self.broken = None;
         self.begun = Some(Instant::now());
-        (self.repl_id, self.identity_checked) = (repl_id, self.begun);
+        (self.run_id, self.repl_id, self.identity_checked) = (server.run_id, server.repl_id, self.begun);
         self.sockets += 1;
         self.is_near = writer.is_near;
         self.socket = Some(writer);
@@ -588,14 +563,17 @@ impl Pipeline {
     fn fill(&mut self, socket: &mut Writer) {
         let mut size: u16 = 0;
         while socket.bytes.len() < MOST_UNSENT && usize::from(size) < BATCH {
-            let Some(mut request) = self.waiting.pop_front() else { break };
+            let Some(request) = self.waiting.pop_front() else { break };
             if !request.must && request.answer.as_ref().is_some_and(|answer| answer.is_closed()) {
                 // The caller cancelled before the request was sent, so nothing would undo it.
                 continue;
             }
-            request.start = socket.start + socket.bytes.len() as u64;
-            socket.bytes.extend_from_slice(&request.bytes);
-            self.in_flight.push_back(request);
+            let check = self.identity_check_before(&request);
+            for mut request in check.into_iter().chain([request]) {
+                request.start = socket.start + socket.bytes.len() as u64;
+                socket.bytes.extend_from_slice(&request.bytes);
+                self.in_flight.push_back(request);
+            }
             size += 1;
         }
         if size > 0 {
@@ -604,7 +582,31 @@ impl Pipeline {
         }
     }
 
-    /// Matches a reply to the oldest request. Returns the completion once that request has all its replies.
+    /// The check of the server's identity, if one is due. Replies arrive in order, so none behind it is accepted before it passed.
+    fn identity_check_before(&mut self, request: &Request) -> Option<Request> {
+        let relies = request.is_claim || request.repl_id.is_some();
+        if !relies || self.identity_checked?.elapsed() < IDENTITY_CHECK_EVERY {
+            return None;
+        }
+        self.identity_checked = Some(Instant::now());
+        let section = if self.repl_id.is_some() { "replication" } else { "server" };
+        let info = Request::command(&[b"INFO", section.as_bytes()]);
+        Some(Request { is_identity_check: true, deadline: request.deadline, ..info })
+    }
+
+    /// Fails unless `info` is from the server of the handshake. The next socket's handshake then raises the token counter.
+    fn check_identity(&self, info: Value) -> Result<()> {
+        let info = info.accepted()?.lossy();
+        let is_same = match self.repl_id {
+            Some(repl_id) => repl_id_in(&info)? == repl_id,
+            None => run_id_in(&info) == self.run_id,
+        };
+        let what = "another server answers behind the open connection";
+        if is_same { Ok(()) } else { Err(Error::new(ErrorKind::Unavailable, what)) }
+    }
+
+    /// Matches a reply to the oldest request. Returns the completion once that request has all its replies. After an error the
+    /// socket's further replies are worthless.
     fn complete(&mut self, mut reply: Value, now: Instant) -> Result<Option<Completion>> {
         let Some(front) = self.in_flight.front() else {
             return Err(Error::new(ErrorKind::Internal, "the server answered what was not asked"));
@@ -619,6 +621,9 @@ impl Pipeline {
         let Some(mut request) = self.in_flight.pop_front() else { return Ok(None) };
         let timed_out = self.timed_out > 0;
         self.timed_out = self.timed_out.saturating_sub(1);
+        if request.is_identity_check {
+            return self.check_identity(reply).map(|()| None);
+        }
         if let Some(deadline) = request.deadline {
             let took = now + self.limit - deadline;
             self.meters.roundtrip.record(took.as_secs_f64());
@@ -895,10 +900,12 @@ impl Actor {
             }
             match pipeline.complete(reply, self.last_read) {
                 Ok(completion) => self.completions.extend(completion),
-                Err(error) => sound = Err(error),
+                Err(error) => {
+                    sound = Err(error);
+                    break;
+                }
             }
         }
-        self.shared.identity_was_due.store(pipeline.is_identity_due(self.last_read), Ordering::Release);
         self.was_alone = pipeline.is_empty() && self.completions.len() < 2;
         drop(pipeline);
         notify(self.completions.drain(..));
@@ -1044,39 +1051,26 @@ impl Sockets {
 
     /// Installs a new socket, after abandoning those to another server.
     fn begin(&self, shared: &Arc<Shared>, writer: Writer, server: Server) {
-        let (mut known, repl_id) = (self.lock(), server.repl_id);
+        let mut known = self.lock();
         if !known.connections.iter().any(|other| Arc::ptr_eq(other, shared)) {
             known.connections.push(shared.clone());
         }
         if known.server.as_ref() != Some(&server) {
-            if known.server.replace(server).is_some() {
+            if known.server.replace(server.clone()).is_some() {
                 self.changes.fetch_add(1, Ordering::SeqCst);
             }
             known.give_up("another connection found another server");
         }
-        shared.lock().begin(writer, repl_id);
-    }
-
-    /// Whether a run id read on an open socket is that of the handshake. If not, a proxy has failed over behind the socket: all
-    /// sockets are abandoned, and the new ones raise the token counter.
-    pub(super) fn is_led_to(&self, run_id: &str) -> bool {
-        let why = "another server answers behind the open connection";
-        !self.give_up_if(|server| server.run_id != run_id, why)
+        shared.lock().begin(writer, server);
     }
 
     /// Takes the current epoch from a sentinel. Sockets opened under an older epoch are abandoned, even if their server still
     /// replies.
     pub(super) fn epoch_is(&self, epoch: u64) {
-        self.give_up_if(|server| server.epoch < Some(epoch), "the sentinels name another primary");
-    }
-
-    fn give_up_if(&self, is_wrong: impl FnOnce(&Server) -> bool, why: &'static str) -> bool {
         let known = self.lock();
-        let gives_up = known.server.as_ref().is_some_and(is_wrong);
-        if gives_up {
-            known.give_up(why);
+        if known.server.as_ref().is_some_and(|server| server.epoch < Some(epoch)) {
+            known.give_up("the sentinels name another primary");
         }
-        gives_up
     }
 }
 

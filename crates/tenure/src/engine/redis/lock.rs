@@ -470,7 +470,7 @@ pub(super) fn enter(names: Names<'_>, claim: &Claim, value: &[&[u8]], counter: &
     out.word(b"NX").word(b"PX").number(millis(claim.term));
     counter.next(&mut out);
     out.command(2).word(b"EXISTS").parts(&names.queue());
-    Request { repl_id: counter.repl_id, ..Request::several(out.into_bytes(), 3) }
+    Request { is_claim: true, repl_id: counter.repl_id, ..Request::several(out.into_bytes(), 3) }
 }
 
 /// All other claims. `fresh`: [`enter`] made a hold that may have to be undone.
@@ -488,7 +488,7 @@ pub(super) fn claim(
     out.word(&owner_prefix(claim.owner)).number(millis(claim.term)).word(value);
     out.number(millis(pushed_term(claim.term))).number(patience(claim.term)).word(channel);
     out.word(flag(claim.join)).number(minimum).word(flag(fresh)).word(mode(claim.mode).as_bytes());
-    Request { repl_id: counter.repl_id, ..Request::script(&CLAIM, out) }
+    Request { is_claim: true, repl_id: counter.repl_id, ..Request::script(&CLAIM, out) }
 }
 
 /// A release. It is sent even if the caller no longer waits for the reply.

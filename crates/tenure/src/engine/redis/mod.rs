@@ -28,7 +28,7 @@ use self::lock::{Blocker, Counter, Entered, FOREIGN_POLL, Names, Reply, entered,
 use self::options::Opening;
 pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
 use self::replicas::Acks;
-use self::resp::{Encoder, Value, is_no_script, refusal, run_id_in, unexpected};
+use self::resp::{Encoder, Value, is_no_script, refusal, unexpected};
 pub use super::Credentials;
 use super::admission;
 use super::mailboxes::{self, Mailboxes};
@@ -344,7 +344,7 @@ pub(super) fn promises() -> Promises {
         token: "one counter per server and prefix, never below the server's clock in microseconds. Tokens grow as \
                 long as the server's clock does not step back across a loss of the counter, a promoted or \
                 restored server's clock is at most 10 s behind the one before, and nobody sets the counter back in a running server: restart it after \
-                restoring keys into it. A proxy that fails over behind an open connection is noticed within 10 s of use; \
+                restoring keys into it. A proxy that fails over behind an open connection is noticed within 10 s; \
                 tokens of that time may be too small",
         exclusion: "a server clock that steps forward; a restart that lost the last writes (no persistence, or \
                     appendfsync other than always); a fail-over to a replica that had not received them; \
@@ -361,19 +361,11 @@ impl driver::Driver for Redis {
         Promises { longest_term: self.options.longest_term, ..promises() }
     }
 
-    /// A number is valid only if it came from the server whose counter was raised. If replicas must acknowledge a grant, it
-    /// counts only after they have.
+    /// If replicas must acknowledge a grant, it counts only after they have.
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
         let changes = self.sockets.changes();
         let answer = self.claim_here(claim).await?;
         let Answer::Granted(Grant { made, .. }) = answer else { return Ok(answer) };
-        if !self.is_node() && self.commands.takes_identity_check() {
-            let info = self.commands.info("server").await.map_err(Error::maybe)?;
-            if !self.sockets.is_led_to(&run_id_in(&info)) {
-                let what = "another server answers behind the open connection";
-                return Err(Error::new(ErrorKind::Unavailable, what).maybe());
-            }
-        }
         if self.acks.is_some() {
             // Boxed, so that a claim without it stays small.
             Box::pin(self.confirm(claim, made, changes)).await?;

@@ -21,7 +21,7 @@ use crate::engine::redis::client::{Connection, Request};
 use crate::engine::redis::handshake::probed;
 use crate::engine::redis::lock::{self, Names, SLOTS};
 use crate::engine::redis::options::Options;
-use crate::engine::redis::resp::{Elsewhere, Value, command, field, refusal, repl_id_in, unexpected};
+use crate::engine::redis::resp::{Elsewhere, Value, command, field, refusal, unexpected};
 use crate::engine::{Engine as _, Mode, Released, Renewed, Stake};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
@@ -361,21 +361,12 @@ impl Node {
     }
 }
 
+/// A socket gets the replication id in its handshake.
 async fn ensure_repl_id(connection: &Connection) -> Result<()> {
-    let (is_new, is_due, sockets) = {
-        let mut pipeline = connection.lock();
-        let is_new = pipeline.repl_id.is_none();
-        (is_new, !is_new && pipeline.takes_identity_check(), pipeline.sockets)
-    };
-    if is_new {
-        // A new socket gets the replication id in its handshake.
-        return connection.request(Request::command(&[b"PING"])).await.map(drop);
+    if connection.lock().repl_id.is_some() {
+        return Ok(());
     }
-    if is_due {
-        let repl_id = repl_id_in(&connection.info("replication").await?)?;
-        connection.lock().set_repl_id(repl_id, sockets);
-    }
-    Ok(())
+    connection.request(Request::command(&[b"PING"])).await.map(drop)
 }
 
 /// Where a node listens.

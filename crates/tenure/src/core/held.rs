@@ -138,7 +138,7 @@ impl Hold {
 
     /// Whether the hold is still usable, and would not be reported lost at once.
     pub(crate) fn is_worth_having(&self) -> bool {
-        self.is_held() && self.background.now() < self.notify_at()
+        !self.degraded && self.loss().is_none() && self.background.now() < self.notify_at()
     }
 
     pub(crate) fn loss(&self) -> Option<LossCause> {

@@ -391,7 +391,10 @@ impl LocalQueue {
                 return None;
             }
         };
-        if held.may_pass_on(core.background.now()) && state.give_turn(core, self, &held) {
+        if !state.waiting.is_empty()
+            && held.may_pass_on(core.background.now())
+            && state.give_turn(core, self, &held)
+        {
             state.phase = Phase::Held(Held { turns: held.turns + 1, ..held });
             let _ = result.send(Ok(Released::Released));
             return None;
@@ -575,10 +578,8 @@ impl Held {
 /// Creates a job that counts as pending until it ends: closing and the last handle wait for it.
 fn job(core: &Core, work: impl Future<Output = ()> + Send + 'static) -> Job {
     let owed = core.background.owe();
-    Box::pin(async move {
-        work.await;
-        drop(owed);
-    })
+    // An async block would hold the work twice, and each acquire and release copies its job.
+    Box::pin(work.map(move |()| drop(owed)))
 }
 
 /// Holds a queue's job while a task of the user polls it.
@@ -719,7 +720,8 @@ async fn release_and_serve(
     drop(under_way);
     let _ = result.send(answer);
     if !idle {
-        serve(core, queue).await;
+        // Boxed, so that the job of a release stays small.
+        Box::pin(serve(core, queue)).await;
     }
 }
 

@@ -134,7 +134,7 @@ impl Encoder {
     /// A word that consists of parts, written without joining them first.
     pub(super) fn parts(&mut self, parts: &[&[u8]]) -> &mut Encoder {
         self.head(b'$', parts.iter().map(|part| part.len() as u64).sum());
-        for part in parts {
+        for part in parts.iter().filter(|part| !part.is_empty()) {
             self.0.extend_from_slice(part);
         }
         self.end()
@@ -158,8 +158,8 @@ impl Encoder {
 
     fn head(&mut self, mark: u8, number: u64) -> &mut Encoder {
         self.0.push(mark);
-        let mut digits = [0; 20];
-        self.0.extend_from_slice(decimal(number, &mut digits));
+        // Mostly two digits, for which a call that copies costs more than a loop.
+        decimal(number, &mut [0; 20]).iter().for_each(|digit| self.0.push(*digit));
         self.end()
     }
 

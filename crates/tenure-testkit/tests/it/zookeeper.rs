@@ -27,14 +27,18 @@ async fn client(server: &ZookeeperServer, path: &str) -> Tenure {
 async fn engine(address: SocketAddr) -> (Arc<dyn Engine>, impl Fn(&str) -> Claim) {
     let background = Background::threads().unwrap();
     let engine = zookeeper::open(&format!("zk://{address}/locks?timeout=60s"), &background).await.unwrap();
-    (engine, move |key: &str| Claim {
+    (engine, move |key: &str| new_claim(&background, key))
+}
+
+fn new_claim(background: &Background, key: &str) -> Claim {
+    Claim {
         key: Key::new(key).unwrap(),
         owner: background.owner(),
         mode: Mode::Exclusive,
         term: Duration::from_secs(3600),
         value: Vec::new(),
         join: true,
-    })
+    }
 }
 
 /// A proxy that is to lose replies about the key `a`, whose directory stays: the server would remove an empty one that the
@@ -341,6 +345,28 @@ async fn r3_a_claim_that_is_repeated_after_a_lost_reply_has_one_entry() {
         }
         assert!(raw.children("/locks/a").unwrap().is_empty());
     }
+}
+
+/// A server that throttles carries out the write of a claim, and refuses the read that has waited behind it. On a busy machine it
+/// may refuse any other request, too.
+#[tokio::test(flavor = "multi_thread")]
+async fn r3_an_entry_whose_queue_was_not_read_is_undone() {
+    let mut options = ZookeeperOptions::default();
+    options.extra.extend(["request_throttle_max_requests=1", "throttled_op_wait_time=1"].map(str::to_owned));
+    let server = ZookeeperServer::start(options).unwrap();
+    let (mut raw, background) = (server.raw().unwrap(), Background::threads().unwrap());
+    let mut entries = || (0..1000).find_map(|_| raw.children("/locks/a").ok()).unwrap();
+    let url = format!("zk://{}/locks?timeout=60s", server.address());
+    until("a claim fails after its write", HANG, async || {
+        let Ok(engine) = zookeeper::open(&url, &background).await else { return false };
+        let claim = new_claim(&background, "a");
+        let failed = engine.claim(&claim).await.err().filter(|_| !entries().is_empty());
+        assert!(failed.as_ref().is_none_or(tenure::Error::may_have_taken_effect), "{failed:?}");
+        until("it is undone", HANG, async || engine.release(&claim.stake()).await.is_ok()).await;
+        assert_eq!(entries(), [""; 0]);
+        failed.is_some()
+    })
+    .await;
 }
 
 /// The reply to a move is lost, and then the session that the entry has left ends. The other session lives on, and would keep the

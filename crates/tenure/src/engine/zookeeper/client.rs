@@ -200,7 +200,7 @@ const TRY_AGAIN: &str = "try again shortly";
 pub(super) enum Failure {
     /// The server refused the operation at this index: nothing was changed.
     Refused { at: usize, code: i32 },
-    /// The connection broke or stayed silent.
+    /// The connection broke or stayed silent, or the step was carried out in part.
     Broken(Error),
     /// The session has ended, and its nodes are gone.
     Over,

@@ -707,6 +707,10 @@ impl Actor {
         let Sent { expected, requests, .. } = self.sent.pop_front().ok_or_else(garbled)?;
         self.in_flight -= usize::from(matches!(expected, Expected::Writes { counted: true }));
         match expected {
+            // The writes ahead of these reads were carried out.
+            Expected::Reads if code != code::OK && requests.iter().any(|it| !it.step.writes.is_empty()) => {
+                fail(requests, &Failure::Broken(refused(code).maybe()));
+            }
             _ if code != code::OK => fail(requests, &Failure::Refused { at: 0, code }),
             Expected::Writes { .. } => self.written(requests, transaction, written),
             Expected::Nothing | Expected::Reads | Expected::Watch => self.found(requests, found),

@@ -8,7 +8,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
 use clap::Args;
-use percent_encoding::percent_decode_str;
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use tenure::engine::{Url, sqlite};
 
 use crate::exit::{Exit, Failure};
@@ -99,7 +99,8 @@ pub(crate) fn is_database(url: &str) -> bool {
     ["postgres:", "postgresql:", "mysql:"].iter().any(|scheme| url.starts_with(scheme))
 }
 
-/// The path in a URL of SQLite, without the engine's parameters. Its percent-encoding is undone, as by the engine.
+/// The path in a URL of SQLite, without parameters. It is the engine's for each URL that the engine takes. The others, such as
+/// `sqlite:100%.db`, stay valid for `fence`, as they were at 7c6409b.
 pub(crate) fn sqlite_path(url: &str) -> PathBuf {
     let path = url.strip_prefix("sqlite:").unwrap_or(url).split(['?', '#']).next().unwrap_or_default();
     OsString::from_vec(percent_decode_str(path).collect()).into()
@@ -111,25 +112,19 @@ pub(crate) fn plain(url: &str) -> Option<Url> {
     Url::read(url).ok().filter(|url| url.is_secure().is_ok_and(|is_secure| !is_secure))
 }
 
-/// What stands before the hosts of a URL, the hosts with commas between them, and what follows.
+/// The same URL with other hosts.
 #[cfg(feature = "lab")]
-pub(crate) fn around_hosts(url: &str) -> (&str, &str, &str) {
-    let start = url.find("://").map_or(0, |scheme| scheme + "://".len());
-    let end = url[start..].find(['/', '?']).map_or(url.len(), |length| start + length);
-    let start = url[..end].rfind('@').map_or(start, |login| login + 1);
-    (&url[..start], &url[start..end], &url[end..])
+pub(crate) fn with_hosts(url: &str, hosts: &[std::net::SocketAddr]) -> tenure::Result<String> {
+    let at = Url::read(url)?.hosts_at;
+    let hosts: Vec<String> = hosts.iter().map(ToString::to_string).collect();
+    Ok([&url[..at.start], &hosts.join(","), &url[at.end..]].concat())
 }
 
-/// `host:port`.
-#[cfg(feature = "lab")]
-pub(crate) fn first_server(url: &Url, usual_port: u16) -> Option<String> {
-    let (host, port) = url.servers(usual_port).ok()?.remove(0);
-    Some(address(&host, port))
-}
-
-#[cfg(feature = "lab")]
-pub(crate) fn address(host: &str, port: u16) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+/// The same URL with one more parameter, which overrides an earlier one of that name.
+pub(crate) fn with_parameter(url: &str, name: &str, value: &str) -> String {
+    let url = url.split('#').next().unwrap_or_default();
+    let joint = if url.contains('?') { '&' } else { '?' };
+    format!("{url}{joint}{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC))
 }
 
 /// The folder of the default engine. If it is missing, it is created with access for its owner only.
@@ -157,9 +152,9 @@ impl EngineUrl {
     /// The URL for a command that holds or waits for one lock, which needs only one connection to a database.
     pub(crate) fn for_one_lock(&self) -> String {
         let is_said = Url::read(&self.url).is_ok_and(|url| url.parameter("connections").is_some());
-        match self.url.split('#').next().filter(|_| is_database(&self.url) && !is_said) {
-            Some(url) => format!("{url}{}connections=1", if url.contains('?') { '&' } else { '?' }),
-            None => self.url.clone(),
+        match is_database(&self.url) && !is_said {
+            true => with_parameter(&self.url, "connections", "1"),
+            false => self.url.clone(),
         }
     }
 }
@@ -238,6 +233,17 @@ mod tests {
             ("redis://h", "redis://h"),
         ] {
             assert_eq!(EngineUrl { url: url.to_owned(), source: OPTION }.for_one_lock(), asked);
+        }
+    }
+
+    #[cfg(feature = "lab")]
+    #[test]
+    fn other_hosts_keep_what_stands_around_them() {
+        let hosts = ["127.0.0.1:1", "[::1]:2"].map(|host| host.parse().unwrap());
+        for (before, after) in [("etcd://", ""), ("redlock://u:p@", "/2?prefix=x:"), ("zk://u:a@b/c@", "/d")]
+        {
+            let url = with_hosts(&format!("{before}h1,h2:7000{after}"), &hosts).unwrap();
+            assert_eq!(url, format!("{before}127.0.0.1:1,[::1]:2{after}"));
         }
     }
 

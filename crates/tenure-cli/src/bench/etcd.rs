@@ -1,6 +1,7 @@
 //! The raw limits of etcd: single transactions that create and delete a key, its own lock service, and the time until a watch
 //! sees a deletion. Implements only the part of gRPC that this takes, on one HTTP/2 connection.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -8,11 +9,11 @@ use h2::client::{SendRequest, handshake};
 use h2::{RecvStream, SendStream};
 use http::HeaderMap;
 use prost::Message;
-use tokio::net::TcpStream;
+use tenure::engine::dial;
 
 use super::Result;
 use super::load::{Load, closed_loop, delivery_time, shared};
-use crate::engine_url::{first_server, plain};
+use crate::engine_url::plain;
 
 /// The TTL of the leases, in seconds.
 const TERM: i64 = 60;
@@ -24,7 +25,7 @@ const CREATED: i32 = 1;
 /// An etcd server, accessed without Tenure.
 #[derive(Clone)]
 pub(super) struct Etcd {
-    address: String,
+    address: (String, u16),
     /// What every name of this measurement begins with.
     prefix: String,
 }
@@ -33,7 +34,8 @@ impl Etcd {
     /// Only without TLS and login. `own`: what keys of this measurement begin with.
     pub(super) fn of(url: &str, own: &str) -> Option<Etcd> {
         let url = plain(url).filter(|url| url.scheme == "etcd" && url.password.is_none())?;
-        let (address, prefix) = (first_server(&url, 2379)?, url.parameter("prefix").unwrap_or_default());
+        let (address, prefix) =
+            (url.servers(2379).ok()?.remove(0), url.parameter("prefix").unwrap_or_default());
         Some(Etcd { address, prefix: format!("{prefix}{own}") })
     }
 
@@ -160,7 +162,7 @@ messages! {
 #[derive(Clone)]
 struct Connection {
     send: SendRequest<Bytes>,
-    address: String,
+    address: SocketAddr,
 }
 
 /// The reply stream of a call.
@@ -172,13 +174,13 @@ struct Replies {
 }
 
 impl Connection {
-    async fn open(address: &str) -> Result<Connection> {
-        let stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
+    async fn open((host, port): &(String, u16)) -> Result<Connection> {
+        let stream = dial(host, *port).await?;
+        let address = stream.peer_addr()?;
         let (send, connection) = handshake(stream).await?;
         // The task ends when the last request handle is dropped.
         tokio::spawn(connection);
-        Ok(Connection { send, address: address.to_owned() })
+        Ok(Connection { send, address })
     }
 
     async fn unary<A: Message + Default>(&self, method: &str, message: &impl Message) -> Result<A> {
@@ -250,7 +252,7 @@ mod tests {
     #[test]
     fn limits_are_measured_where_the_engine_speaks_plainly() {
         let etcd = Etcd::of("etcd://h1,h2:99?prefix=a%3A&ttl=5s", "bench:").unwrap();
-        assert_eq!((etcd.address.as_str(), etcd.prefix.as_str()), ("h1:2379", "a:bench:"));
+        assert_eq!((etcd.address, etcd.prefix.as_str()), (("h1".to_owned(), 2379), "a:bench:"));
         for url in ["etcds://h1", "etcd://u:p@h1", "redis://h1", "nonsense"] {
             assert!(Etcd::of(url, "bench:").is_none(), "{url}");
         }

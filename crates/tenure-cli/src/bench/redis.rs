@@ -1,22 +1,22 @@
 //! The raw limits of Redis: locks as most programs make them, a replay of the engine's own requests, and the latency of a
 //! published message.
 
-use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use tenure::engine::{Url, dial};
 use tenure_testkit::proxy::{Direction, Protocol, Proxy, Resp, Verdict};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
-use url::Url;
 
 use super::Result;
 use super::load::{Load, closed_loop, delivery_time};
-use crate::engine_url::{around_hosts, plain};
+use crate::engine_url::{plain, with_hosts, with_parameter};
 
 const COMPARE_AND_DELETE: &str =
     "if redis.call('GET',KEYS[1])==ARGV[1] then return redis.call('DEL',KEYS[1]) else return 0 end";
+const PORT: u16 = 6379;
 const PATIENCE: Duration = Duration::from_secs(5);
 /// The interval of a polling client.
 const EACH: Duration = Duration::from_millis(1);
@@ -30,8 +30,9 @@ const YES: &[u8] = b"\n:1\r";
 /// A Redis server, accessed without Tenure.
 #[derive(Clone)]
 pub(super) struct Server {
-    pub(super) url: Url,
-    address: SocketAddr,
+    /// For connecting only: it may hold a password.
+    pub(super) url: String,
+    address: (String, u16),
     /// What every name on the server begins with: locks, helpers, the counter.
     pub(super) prefix: String,
 }
@@ -39,25 +40,17 @@ pub(super) struct Server {
 impl Server {
     /// Only over plain TCP. The engine gets a prefix, so that helpers and the counter are ours, too.
     pub(super) fn of(text: &str, own: &str) -> Option<Server> {
-        let read = plain(text).filter(|url| url.scheme == "redis")?;
-        let address = read.servers(6379).ok()?[0].to_socket_addrs().ok()?.next()?;
-        let mut url = Url::parse(text).ok()?;
-        let pairs: Vec<(String, String)> = url.query_pairs().into_owned().collect();
-        let theirs = pairs.iter().rev().find(|(name, _)| name == "prefix").map_or("", |(_, value)| value);
-        let prefix = format!("{theirs}{own}");
-        let others = pairs.iter().filter(|(name, _)| name != "prefix");
-        let mut query = url::form_urlencoded::Serializer::new(String::new());
-        query.extend_pairs(others).append_pair("prefix", &prefix);
-        url.set_query(Some(&query.finish()));
-        Some(Server { url, address, prefix })
+        let url = plain(text).filter(|url| url.scheme == "redis")?;
+        let address = url.servers(PORT).ok()?.remove(0);
+        let prefix = format!("{}{own}", url.parameter("prefix").unwrap_or_default());
+        Some(Server { url: with_parameter(text, "prefix", &prefix), address, prefix })
     }
 
     /// A connection that is logged in.
     async fn open(&self) -> Result<Connection> {
-        let stream = timeout(PATIENCE, TcpStream::connect(self.address)).await??;
-        stream.set_nodelay(true)?;
+        let stream = timeout(PATIENCE, dial(&self.address.0, self.address.1)).await??;
         let mut connection = Connection { stream, received: Vec::with_capacity(1 << 16) };
-        let url = tenure::engine::Url::read(self.url.as_str())?;
+        let url = Url::read(&self.url)?;
         if let Some(password) = &url.password {
             let words: &[&str] =
                 if url.user.is_empty() { &["AUTH", password] } else { &["AUTH", &url.user, password] };
@@ -146,10 +139,10 @@ impl Server {
 
     /// Pairs per second of what the engine sends.
     pub(super) async fn replay(&self, depth: usize, span: Duration) -> Result<f64> {
-        let pairs = record(self.url.as_str(), self.address, "", depth).await?;
-        let mut connection = self.open().await?;
-        connection.ask(&["HELLO", "3"]).await?;
-        repeat(vec![connection], pairs, false, span).await
+        let mut connections = vec![self.open().await?];
+        connections[0].ask(&["HELLO", "3"]).await?;
+        let pairs = record(&self.url, &connections, "", depth).await?;
+        repeat(connections, pairs, false, span).await
     }
 
     /// The time from `PUBLISH` to its delivery on another connection, after an idle period.
@@ -307,10 +300,11 @@ async fn send(connections: &mut [Connection], batch: &Batch) -> Result<usize> {
     Ok(found)
 }
 
-/// Records what the engine sends for `count` pairs, through a proxy in front of `server`, which is the first of the URL. `keys`:
-/// what the keys begin with.
-async fn record(url: &str, server: SocketAddr, keys: &str, count: usize) -> Result<Pairs> {
-    let (proxy, tape) = (Proxy::start(server, Resp)?, Arc::new(Mutex::new(Vec::new())));
+/// Records what the engine sends for `count` pairs, through a proxy in front of the first of the URL's `servers`. `keys`: what
+/// the keys begin with.
+async fn record(url: &str, servers: &[Connection], keys: &str, count: usize) -> Result<Pairs> {
+    let mut hosts = servers.iter().map(|server| server.stream.peer_addr()).collect::<Result<Vec<_>, _>>()?;
+    let (proxy, tape) = (Proxy::start(hosts[0], Resp)?, Arc::new(Mutex::new(Vec::new())));
     let written = tape.clone();
     proxy.rule(move |message| {
         if message.direction == Direction::Request {
@@ -318,9 +312,8 @@ async fn record(url: &str, server: SocketAddr, keys: &str, count: usize) -> Resu
         }
         Verdict::Pass
     });
-    let (before, hosts, after) = around_hosts(url);
-    let others = &hosts[hosts.find(',').unwrap_or(hosts.len())..];
-    let tenure = tenure::connect(format!("{before}{}{others}{after}", proxy.address())).await?;
+    hosts[0] = proxy.address();
+    let tenure = tenure::connect(with_hosts(url, &hosts)?).await?;
     // The first pair uploads the script, so that the recorded ones call it by its hash.
     let _ = tenure.mutex(format!("{keys}warm")).acquire().await?.release().await?;
     at_rest(&tape).await;
@@ -357,36 +350,33 @@ fn lock(tape: &Mutex<Vec<u8>>) -> MutexGuard<'_, Vec<u8>> {
 /// The Redlock servers of one URL, accessed without Tenure.
 #[derive(Clone)]
 pub(super) struct Voters {
-    /// For connecting only: it may hold a password.
-    url: String,
+    /// One at least. Each has the whole URL, and the prefix of the keys of this measurement.
     servers: Vec<Server>,
-    /// What keys of this measurement begin with.
-    own: String,
 }
 
 impl Voters {
     /// Only without TLS.
     pub(super) fn of(url: &str, own: &str) -> Option<Voters> {
-        let (before, hosts, after) = around_hosts(url);
-        let login = before.strip_prefix("redlock://")?;
-        let servers = hosts.split(',').map(|host| Server::of(&format!("redis://{login}{host}{after}"), own));
-        Some(Voters { url: url.to_owned(), servers: servers.collect::<Option<_>>()?, own: own.to_owned() })
+        let addresses = plain(url).filter(|url| url.scheme == "redlock")?.servers(PORT).ok()?;
+        let server = |address| Server { url: url.to_owned(), address, prefix: own.to_owned() };
+        Some(Voters { servers: addresses.into_iter().map(server).collect() })
     }
 
     /// Pairs per second of what the engine sends, with new ballots.
     pub(super) async fn replay(&self, depth: usize, span: Duration) -> Result<f64> {
-        let pairs = record(&self.url, self.servers[0].address, &self.own, depth).await?;
         let mut connections = Vec::new();
         for server in &self.servers {
             connections.push(server.open().await?);
         }
+        let Server { url, prefix, .. } = &self.servers[0];
+        let pairs = record(url, &connections, prefix, depth).await?;
         repeat(connections, pairs, true, span).await
     }
 
     /// Removes every name of this measurement.
     pub(super) async fn remove_all(&self) -> Result<()> {
         for server in &self.servers {
-            server.remove(&format!("*{}*", self.own)).await?;
+            server.remove(&format!("*{}*", server.prefix)).await?;
         }
         Ok(())
     }
@@ -442,10 +432,9 @@ mod tests {
     }
 
     #[test]
-    fn hosts_share_what_stands_around_them() {
+    fn each_host_of_redlock_is_a_voter() {
         let voters = Voters::of("redlock://u:p@127.0.0.1:1,127.0.0.2,127.0.0.3:3?prefix=x:", "own:").unwrap();
-        let (before, _, after) = around_hosts(&voters.url);
-        assert_eq!((voters.servers.len(), before, after), (3, "redlock://u:p@", "?prefix=x:"));
+        assert_eq!(voters.servers.len(), 3);
         assert!(Voters::of("redis://a", "own:").is_none());
     }
 

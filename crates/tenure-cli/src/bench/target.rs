@@ -37,7 +37,7 @@ impl Target {
         let own = format!("tenure-bench:{:016x}:", rand::random::<u64>());
         let store = Store::of(url, &own);
         if let Some(Store::Redis(server)) = &store {
-            let url = server.url.to_string();
+            let url = server.url.clone();
             return Target { url, keys: String::new(), store, fixture: None, is_shared: true };
         }
         Target {
@@ -186,9 +186,8 @@ mod tests {
         let target = Target::of("redis://u:p%40w@127.0.0.1:7000/3?prefix=a%3A&ttl=5s");
         let Some(Store::Redis(server)) = target.store else { panic!("it is a Redis server") };
         assert!(server.prefix.starts_with("a:tenure-bench:"), "{}", server.prefix);
-        let read: Vec<_> = server.url.query_pairs().into_owned().collect();
-        assert_eq!(read[0], ("ttl".to_owned(), "5s".to_owned()));
-        assert_eq!(read[1], ("prefix".to_owned(), server.prefix.clone()));
+        let read = tenure::engine::Url::read(&server.url).unwrap();
+        assert_eq!((read.parameter("ttl"), read.parameter("prefix")), (Some("5s"), Some(&*server.prefix)));
         assert!(target.url.starts_with("redis://u:p%40w@127.0.0.1:7000/3?"));
     }
 

@@ -3,13 +3,14 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use tenure::engine::dial;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 
 use super::Result;
 use super::load::{Load, closed_loop, shared};
-use crate::engine_url::{first_server, plain};
+use crate::engine_url::plain;
 
 /// How long a session lives on without its client. No measurement is silent for so long.
 const TIMEOUT_MS: i32 = 10_000;
@@ -25,7 +26,7 @@ const CLOSE: i32 = -11;
 /// A server, accessed without Tenure.
 #[derive(Clone)]
 pub(super) struct Zookeeper {
-    address: String,
+    address: (String, u16),
     /// What the path of every node of this measurement begins with.
     prefix: String,
 }
@@ -35,7 +36,7 @@ impl Zookeeper {
     pub(super) fn of(url: &str, own: &str) -> Option<Zookeeper> {
         let url = plain(url).filter(|url| url.scheme == "zk" && url.password.is_none())?;
         let prefix = format!("{}/{own}", url.path.trim_end_matches('/'));
-        Some(Zookeeper { address: first_server(&url, 2181)?, prefix })
+        Some(Zookeeper { address: url.servers(2181).ok()?.remove(0), prefix })
     }
 
     /// Pairs of so many tasks: each makes a node that lives with the session, and deletes it.
@@ -68,7 +69,7 @@ impl Zookeeper {
 
     /// The server's version.
     pub(super) async fn facts(&self) -> Result<String> {
-        let mut stream = TcpStream::connect(&self.address).await?;
+        let mut stream = dial(&self.address.0, self.address.1).await?;
         stream.write_all(b"srvr").await?;
         let mut reply = String::new();
         stream.read_to_string(&mut reply).await?;
@@ -87,9 +88,8 @@ struct Session(mpsc::UnboundedSender<Call>);
 
 impl Session {
     /// Also returns a channel with the arrival times of watch events.
-    async fn open(address: &str) -> Result<(Session, mpsc::UnboundedReceiver<Instant>)> {
-        let mut stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
+    async fn open((host, port): &(String, u16)) -> Result<(Session, mpsc::UnboundedReceiver<Instant>)> {
+        let mut stream = dial(host, *port).await?;
         // Version, last change that was seen, timeout, no session yet, its password.
         let hello =
             [&[0; 12][..], &TIMEOUT_MS.to_be_bytes(), &[0; 8], &16_i32.to_be_bytes(), &[0; 16]].concat();
@@ -191,13 +191,13 @@ mod tests {
 
     #[test]
     fn limits_are_measured_where_there_is_no_login() {
-        for (url, address, prefix) in [
-            ("zk://h1,h2:99/a/b?ttl=5s", "h1:2181", "/a/b/own:"),
-            ("zk://h1:99", "h1:99", "/own:"),
-            ("zk://[::1]:99/", "[::1]:99", "/own:"),
+        for (url, host, port, prefix) in [
+            ("zk://h1,h2:99/a/b?ttl=5s", "h1", 2181, "/a/b/own:"),
+            ("zk://h1:99", "h1", 99, "/own:"),
+            ("zk://[::1]:99/", "::1", 99, "/own:"),
         ] {
             let server = Zookeeper::of(url, "own:").unwrap();
-            assert_eq!((server.address.as_str(), server.prefix.as_str()), (address, prefix), "{url}");
+            assert_eq!((server.address, &*server.prefix), ((host.to_owned(), port), prefix), "{url}");
         }
         for url in ["zk://u:p@h1", "redis://h1", "zk://", "nonsense"] {
             assert!(Zookeeper::of(url, "own:").is_none(), "{url}");

@@ -10,7 +10,6 @@ use tenure::engine::tls_settings;
 use tenure_testkit::raw::tls::secure_with;
 
 use super::{PATIENCE, Result};
-use crate::engine_url::address;
 
 /// The scheme whose path is a Unix socket.
 pub(super) const SOCKET: &str = "redis+unix";
@@ -50,7 +49,8 @@ impl<'a> Server<'a> {
 
 impl fmt::Display for Server<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&address(&self.host, self.port))
+        let Server { host, port, .. } = self;
+        if host.contains(':') { write!(f, "[{host}]:{port}") } else { write!(f, "{host}:{port}") }
     }
 }
 

@@ -15,7 +15,6 @@ use tenure::engine::{Url, tls_refused, tls_settings};
 use tenure::fence::sql::{Dialect, Fence, Shown, script};
 use tenure::{Error, ErrorKind, Result};
 use tokio_rustls::TlsConnector;
-use url::form_urlencoded;
 
 use super::tunnel;
 use crate::engine_url::sqlite_path;
@@ -128,19 +127,13 @@ fn postgres(url: &str) -> Result<Store> {
 /// As the engine reads it; `tls` is an older name of `sslmode`.
 fn mysql(url: &str) -> Result<Store> {
     let (address, query) = url.split_once('?').unwrap_or((url, ""));
-    let mut known = form_urlencoded::Serializer::new(String::new());
-    for (name, value) in form_urlencoded::parse(query.as_bytes()) {
-        let (name, value) = match (&*name, &*value) {
-            ("tls", "require") => {
-                known.append_pair("verify", "no");
-                ("sslmode", "verify-full")
-            }
-            ("tls", mode) => ("sslmode", mode),
-            known => known,
-        };
-        known.append_pair(name, value);
-    }
-    Ok(Store::Mysql(Box::new(Mysql::options(&format!("{address}?{}", known.finish()))?)))
+    let renamed = query.split('&').map(|part| match part.strip_prefix("tls=") {
+        Some("require") => "verify=no&sslmode=verify-full".to_owned(),
+        Some(mode) => format!("sslmode={mode}"),
+        None => part.to_owned(),
+    });
+    let url = format!("{address}?{}", renamed.collect::<Vec<_>>().join("&"));
+    Ok(Store::Mysql(Box::new(Mysql::options(&url)?)))
 }
 
 /// Removes what the engine of a URL keeps in its database of keys that begin so. Other engines keep nothing that could be

@@ -20,7 +20,7 @@ use tenure_testkit::work::{Protected, Worker, longest_term};
 use tokio::task::JoinSet;
 
 use super::{Kind, Result};
-use crate::engine_url::around_hosts;
+use crate::engine_url::{plain, with_hosts};
 use crate::exit::{Exit, Failure};
 
 /// The variable that says where its proxy listens, if it has one.
@@ -32,8 +32,7 @@ pub(super) const STOP: &str = "stop";
 const AGAIN: Duration = Duration::from_millis(100);
 const TRIES: u32 = 600;
 
-/// The plain-text schemes and their default ports. For these the URL names the proxy instead of the hosts. With TLS the
-/// certificate would not match the proxy's address.
+/// The schemes whose URL names the proxy instead of the hosts, and their default ports.
 const PORTS: [(&str, u16); 5] =
     [("postgres", 5432), ("postgresql", 5432), ("mysql", 3306), ("etcd", 2379), ("zk", 2181)];
 
@@ -148,10 +147,9 @@ pub(super) fn by_proxy(url: &str) -> io::Result<(Option<Proxy>, String)> {
         return Ok((Some(Proxy::to_anywhere(Opaque)?), url.to_owned()));
     }
     let Some(servers) = servers(url) else { return Ok((None, url.to_owned())) };
-    let (before, _, after) = around_hosts(url);
     let proxy = Proxy::in_front_of(&servers, Opaque)?;
-    let hosts: Vec<String> = proxy.addresses().iter().map(SocketAddr::to_string).collect();
-    Ok((Some(proxy), format!("{before}{}{after}", hosts.join(","))))
+    let url = with_hosts(url, proxy.addresses()).map_err(io::Error::other)?;
+    Ok((Some(proxy), url))
 }
 
 /// Connects a worker. `proxy`: where its own one listens.
@@ -174,18 +172,14 @@ fn is_dialed(url: &str) -> bool {
     url.starts_with("redis") && !url.starts_with("redis+unix:") || url.starts_with("redlock")
 }
 
-/// The servers of a URL in which a proxy can take their place.
+/// The servers of a URL in which a proxy can take their place. Not with TLS: the certificate would not match the proxy's
+/// address, and a database that seems to be on this machine would be reached in plain text.
 fn servers(url: &str) -> Option<Vec<SocketAddr>> {
-    let (scheme, _) = url.split_once("://")?;
-    let (_, port) = PORTS.iter().find(|(known, _)| *known == scheme)?;
+    let url = plain(url)?;
+    let (_, port) = PORTS.iter().find(|(known, _)| *known == url.scheme)?;
     // An unknown host name is left for the engine to report.
-    let address = |host: &str| {
-        let has_port = host.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-        let address = if has_port { host.to_owned() } else { format!("{host}:{port}") };
-        address.to_socket_addrs().ok()?.find(SocketAddr::is_ipv4).or(address.to_socket_addrs().ok()?.next())
-    };
-    let (_, hosts, _) = around_hosts(url);
-    hosts.split(',').map(address).collect()
+    let address = |server: &(String, u16)| server.to_socket_addrs().ok()?.min_by_key(SocketAddr::is_ipv6);
+    url.servers(*port).ok()?.iter().map(address).collect()
 }
 
 #[cfg(test)]
@@ -195,7 +189,6 @@ mod tests {
     #[test]
     fn hosts_are_found_in_urls() {
         let url = "etcd://u:p@127.0.0.1,127.0.0.2:7000/2?prefix=a";
-        assert_eq!(around_hosts(url), ("etcd://u:p@", "127.0.0.1,127.0.0.2:7000", "/2?prefix=a"));
         let addresses: Vec<String> = servers(url).unwrap().iter().map(SocketAddr::to_string).collect();
         assert_eq!(addresses, ["127.0.0.1:2379", "127.0.0.2:7000"]);
         for (url, breaks) in [
@@ -203,6 +196,10 @@ mod tests {
             ("redis+sentinel://h?master=m", true),
             ("sqlite:/x", false),
             ("etcds://127.0.0.1", false),
+            ("postgres://localhost/d", true),
+            // In capitals the name resolves to this machine, but counts as a remote host, which gets TLS.
+            ("postgres://LOCALHOST/d", false),
+            ("mysql://localhost/d?sslmode=verify-full", false),
             ("memory:", false),
             ("redis+unix:///x", false),
         ] {

@@ -134,8 +134,13 @@ fn a_name_whose_first_address_is_silent_is_reached_by_the_next() {
             || TcpStream::connect_timeout(&silent.local_addr().unwrap(), Duration::from_millis(300)).ok();
         let _full: Vec<_> = std::iter::from_fn(fill).collect();
         let mut command = Command::new("unshare");
-        let script = "mount --bind hosts /etc/hosts && $0 init && $0 prune && $0 run silent -- true";
-        command.args(["-rm", "sh", "-c", script, env!("CARGO_BIN_EXE_tenure")]).current_dir(bench.file(""));
+        let mut script =
+            "mount --bind hosts /etc/hosts && $0 init && $0 prune && $0 run silent -- true".to_owned();
+        // The raw limits of a database are dialled by its driver.
+        if !url.starts_with("postgres") && !url.starts_with("mysql") {
+            script += " && $0 bench --quick --only pairs --max-time 40s";
+        }
+        command.args(["-rm", "sh", "-c", &script, env!("CARGO_BIN_EXE_tenure")]).current_dir(bench.file(""));
         command.env("TENURE_URL", url.replace("127.0.0.1", "localhost") + "?timeout=6s");
         command.exits(0);
     }

@@ -4,6 +4,7 @@
 #![cfg_attr(not(feature = "full"), allow(dead_code))]
 
 use std::net::IpAddr;
+use std::ops::Range;
 use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
@@ -32,6 +33,8 @@ pub struct Url {
     pub password: Option<String>,
     /// With the slash before it; empty if there is none.
     pub path: String,
+    /// Where the hosts stand in the text that was read.
+    pub hosts_at: Range<usize>,
     hosts: Vec<(String, Option<u16>)>,
     parameters: Vec<(String, String)>,
 }
@@ -61,11 +64,13 @@ impl Url {
             return Err(invalid("the URL does not name a socket by an absolute path")
                 .advice("write redis+unix:///PATH or redis+unix://user:password@/PATH"));
         }
+        let start = hosts.as_ptr().addr() - text.as_ptr().addr();
         Ok(Url {
             scheme: scheme.to_owned(),
             user: decoded(user, "user")?,
             password: password.map(|password| decoded(password, "password")).transpose()?,
             path: decoded(path, "path")?,
+            hosts_at: start..start + hosts.len(),
             hosts: hosts.split(',').filter(|_| !hosts.is_empty()).map(host).collect::<Result<_>>()?,
             parameters: query.split('&').filter(|part| !part.is_empty()).map(parameter).collect(),
         })

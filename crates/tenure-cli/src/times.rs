@@ -4,24 +4,35 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-/// In microseconds, to three digits.
+/// Ten minutes, in nanoseconds: there is room for times up to this from the start, so that recording them allocates nothing.
+const USUAL: u64 = 600_000_000_000;
+
+/// In nanoseconds, to within one percent.
 pub(crate) struct Times(pub(crate) Histogram<u64>);
 
 impl Default for Times {
     fn default() -> Times {
-        Times(Histogram::new(3).unwrap_or_else(|_| unreachable!("three digits can be kept")))
+        let mut times =
+            Histogram::new_with_max(USUAL, 2).unwrap_or_else(|_| unreachable!("two digits can be kept"));
+        times.auto(true);
+        Times(times)
     }
 }
 
 impl Times {
     /// The histogram resizes itself. A value beyond its bounds is dropped.
     pub(crate) fn record(&mut self, time: Duration) {
-        let _ = self.0.record(micros(time));
+        let _ = self.0.record(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
+    }
+
+    /// In milliseconds.
+    pub(crate) fn quantile(&self, quantile: f64) -> f64 {
+        self.0.value_at_quantile(quantile) as f64 / 1e6
     }
 
     /// The median, the 99th percentile, and the longest.
     pub(crate) fn quantiles(&self) -> [Duration; 3] {
-        [0.5, 0.99, 1.0].map(|quantile| Duration::from_micros(self.0.value_at_quantile(quantile)))
+        [0.5, 0.99, 1.0].map(|quantile| Duration::from_nanos(self.0.value_at_quantile(quantile)))
     }
 }
 

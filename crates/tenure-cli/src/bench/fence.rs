@@ -11,10 +11,11 @@ use tenure::fence::sql::MAX_LISTED;
 use tokio::task::JoinSet;
 
 use super::figures::Figures;
-use super::load::{Times, Window, joined};
+use super::load::{Window, joined};
 use super::{Bench, Result};
 use crate::engine_url::{is_database, sqlite_path};
 use crate::fence::store::{Open, Store};
+use crate::times::Times;
 
 /// The times without the fence, and with it.
 type Both = [Times; 2];
@@ -109,10 +110,10 @@ pub(super) async fn measure(bench: &Bench, tasks: usize, span: Duration) -> Resu
         let fixture = fixture.clone();
         set.spawn(async move { in_turns(open, &fixture.table, &name, &lease, window).await });
     }
-    let [mut without, mut with] = [Times::new()?, Times::new()?];
+    let [mut without, mut with] = Both::default();
     for both in joined(set).await? {
-        without.add(&both[0])?;
-        with.add(&both[1])?;
+        without.0.add(&both[0].0)?;
+        with.0.add(&both[1].0)?;
     }
     Ok(vec![
         ("unfenced_p50_ms", without.quantile(0.5)),
@@ -136,7 +137,7 @@ async fn in_turns(open: Open, table: &str, name: &str, lease: &Lease, window: Wi
                 let made_anew = sqlx::query(AssertSqlSafe(made_anew));
                 made_anew.bind(name.as_bytes()).execute(&mut $connection).await?;
             }
-            let mut both = [Times::new()?, Times::new()?];
+            let mut both = Both::default();
             while !window.is_over(Instant::now()) {
                 for (fenced, times) in both.iter_mut().enumerate() {
                     let begun = Instant::now();

@@ -4,48 +4,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use hdrhistogram::Histogram;
 use tenure::{Lock, Released};
 use tokio::task::JoinSet;
 
 use super::Result;
 use super::figures::Figures;
 use super::machine::process_cpu;
+use crate::times::Times;
 
-/// Longer times are recorded as this.
-const LONGEST: Duration = Duration::from_secs(600);
 /// The most connections that the raw limits use. More were not faster on any machine it was tried on.
 const MOST_CONNECTIONS: usize = 32;
 
 /// How many connections so many tasks share.
 pub(super) fn connections(tasks: usize) -> usize {
     tasks.clamp(1, MOST_CONNECTIONS)
-}
-
-/// Times to within one percent.
-pub(super) struct Times(Histogram<u64>);
-
-impl Times {
-    pub(super) fn new() -> Result<Times> {
-        Ok(Times(Histogram::new_with_bounds(1, nanos(LONGEST), 2)?))
-    }
-
-    pub(super) fn record(&mut self, time: Duration) {
-        self.0.saturating_record(nanos(time));
-    }
-
-    pub(super) fn add(&mut self, others: &Times) -> Result<()> {
-        Ok(self.0.add(&others.0)?)
-    }
-
-    /// In milliseconds.
-    pub(super) fn quantile(&self, quantile: f64) -> f64 {
-        self.0.value_at_quantile(quantile) as f64 / 1e6
-    }
-}
-
-fn nanos(time: Duration) -> u64 {
-    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// When to count: after a while of warming up, for a while.
@@ -194,13 +166,13 @@ pub(super) async fn closed_loop<C, F: Future<Output = Result<Turns>> + Send + 's
     let changes = Arc::new(Changes { last: AtomicUsize::new(usize::MAX), count: AtomicU64::new(0) });
     let mut tasks = JoinSet::new();
     for (number, client) in clients.into_iter().enumerate() {
-        let (changes, times) = (changes.clone(), Times::new()?);
+        let (changes, times) = (changes.clone(), Times::default());
         tasks.spawn(task(client, Turns { task: number, window, changes, asked: None, granted: None, times }));
     }
     let cpu = tokio::spawn(window.cpu());
-    let (mut times, mut grants) = (Times::new()?, Vec::new());
+    let (mut times, mut grants) = (Times::default(), Vec::new());
     for counted in joined(tasks).await? {
-        times.add(&counted.times)?;
+        times.0.add(&counted.times.0)?;
         grants.push(counted.times.0.len());
     }
     Ok(Load {

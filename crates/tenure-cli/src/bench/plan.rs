@@ -7,10 +7,11 @@ use tenure::{Lease, Tenure};
 use tokio::task::JoinSet;
 
 use super::figures::{Figures, Kind, Row};
-use super::load::{Times, delivery_time, in_a_task, joined, of_locks};
+use super::load::{delivery_time, in_a_task, joined, of_locks};
 use super::machine::{process_cpu, resident_bytes, thread_cpu};
 use super::target::{Store, Target};
 use super::{Bench, BenchArgs, Part, Result, fence};
+use crate::times::Times;
 
 /// How many requests the raw limits keep in flight.
 const DEPTH: usize = 64;
@@ -173,7 +174,7 @@ async fn hand_over(bench: &Bench, count: usize) -> Result<Figures> {
     let waiter = if bench.target.is_shared { bench.connect().await? } else { holder.clone() };
     let key = bench.target.key("hand-over");
     let with_messages = bench.target.store.as_ref().and_then(|store| Some((store, store.messages()?)));
-    let (mut handover, mut message) = (Times::new()?, Times::new()?);
+    let (mut handover, mut message) = (Times::default(), Times::default());
     for n in 0..count {
         let quiet = Duration::from_millis(20 + (n as u64 * 37) % 50);
         if let Some((store, _)) = with_messages {

@@ -380,7 +380,8 @@ fn troubles(history: &History, micros: impl Fn(Moment) -> u64) -> (Vec<Value>, V
 fn distribution(name: &str, times: &Times) -> String {
     let mut counts: Vec<(u64, u64)> = Vec::new();
     for value in times.0.iter_recorded() {
-        let (upper, count) = (round_above(value.value_iterated_to()), value.count_since_last_iteration());
+        let (upper, count) =
+            (round_above(value.value_iterated_to().div_ceil(1000)), value.count_since_last_iteration());
         match counts.last_mut() {
             Some((last, all)) if *last == upper => *all += count,
             _ => counts.push((upper, count)),

@@ -1,14 +1,7 @@
 //! `tenure release --force`: a key is taken from its holder.
 
-use std::fs::File;
-use std::io::{Read, Write};
-use std::process::Stdio;
-
-use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
-use tenure_testkit::raw::Value;
-
 use crate::piped::{Piped, urls};
-use crate::support::{Bench, Launch, tenure, until};
+use crate::support::{Bench, Launch, tenure};
 
 #[test]
 fn without_force_it_explains() {
@@ -62,57 +55,4 @@ fn a_holder_that_is_not_ours_is_left_alone() {
     let end = tenure(&["release", "--force", "--engine", &bench.url(), "k"]).exits(69);
     end.prints("").says("delete \"k\" in the store by hand");
     assert_eq!(bench.redis(&["GET", "k"]).text().as_deref(), Some("go-program"));
-}
-
-/// On a terminal the command prompts, and releases only after a yes.
-#[test]
-fn on_a_terminal_it_asks() {
-    let bench = Bench::new();
-    let (hold, _) = Piped::holding(&bench.url(), &["k"]);
-    let pid = hold.pid().to_string();
-    for (answer, code) in [("n\n", 130), ("\n", 130), ("\u{4}", 130), ("y\n", 0)] {
-        let mut command = tenure(&["release", "--force", "--engine", &bench.url(), "k"]);
-        let mut terminal = Terminal::open();
-        command.stdin(terminal.end()).stdout(terminal.end()).stderr(terminal.end());
-        let mut child = command.spawn().unwrap();
-        terminal.until_shown("[y/N] ");
-        assert!(terminal.shown.contains(&format!("process {pid} on ")), "{}", terminal.shown);
-        assert!(bench.is_held("k"), "nothing is done before the answer");
-        terminal.master.write_all(answer.as_bytes()).unwrap();
-        until("it ends", || child.try_wait().unwrap().is_some());
-        assert_eq!(child.wait().unwrap().code(), Some(code), "{answer:?}");
-        assert_eq!(bench.redis(&["EXISTS", "k"]), Value::Int(i64::from(code != 0)));
-    }
-    let mut command = tenure(&["release", "--force", "--yes", "--engine", &bench.url(), "k"]);
-    let terminal = Terminal::open();
-    command.stdin(terminal.end()).stdout(terminal.end()).stderr(terminal.end());
-    assert_eq!(command.status().unwrap().code(), Some(1), "with --yes it does not ask");
-}
-
-struct Terminal {
-    master: File,
-    shown: String,
-}
-
-impl Terminal {
-    fn open() -> Terminal {
-        let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
-        grantpt(&master).unwrap();
-        unlockpt(&master).unwrap();
-        Terminal { master: master.into(), shown: String::new() }
-    }
-
-    fn end(&self) -> Stdio {
-        let name = ptsname(&self.master, Vec::new()).unwrap();
-        let end = File::options().read(true).write(true).open(name.to_str().unwrap()).unwrap();
-        end.into()
-    }
-
-    fn until_shown(&mut self, text: &str) {
-        while !self.shown.contains(text) {
-            let mut buffer = [0; 4096];
-            let read = self.master.read(&mut buffer).unwrap();
-            self.shown.push_str(&String::from_utf8_lossy(&buffer[..read]));
-        }
-    }
 }

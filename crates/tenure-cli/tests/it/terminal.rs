@@ -5,6 +5,7 @@ use std::process::Command;
 
 use rustix::process::Signal;
 
+use crate::piped::Piped;
 use crate::support::{Bench, until};
 
 /// A terminal on its own tmux server, which is killed on drop.
@@ -46,11 +47,15 @@ impl Terminal<'_> {
         self.tmux(&["capture-pane", "-p"])
     }
 
-    /// Types `tenure run` with these arguments. The shell writes its exit code to a file.
     fn run(&self, words: &str) {
+        self.tenure("run", words);
+    }
+
+    /// Types a subcommand with these arguments. The shell writes its exit code to a file.
+    fn tenure(&self, name: &str, words: &str) {
         let url = self.bench.url();
         let after = "PROMPT_COMMAND='echo $? > code; unset PROMPT_COMMAND'";
-        self.type_line(&format!("{after}; {} run --engine {url} {words}", env!("CARGO_BIN_EXE_tenure")));
+        self.type_line(&format!("{after}; {} {name} --engine {url} {words}", env!("CARGO_BIN_EXE_tenure")));
     }
 
     fn code(&self) -> String {
@@ -174,4 +179,23 @@ fn ctrl_c_ends_the_script_around_it_and_the_shortest_hold() {
     terminal.key("C-c");
     assert_eq!(terminal.code(), "130");
     assert!(!bench.file("next").exists() && bench.traces().is_empty());
+}
+
+#[test]
+fn a_forced_release_asks_and_needs_a_yes() {
+    let bench = Bench::new();
+    let (hold, _) = Piped::holding(&bench.url(), &["k"]);
+    let terminal = Terminal::open(&bench);
+    let answers =
+        [(&["n", "Enter"][..], "130"), (&["Enter"], "130"), (&["C-d"], "130"), (&["y", "Enter"], "0")];
+    for (asked, (keys, code)) in (1..).zip(answers) {
+        terminal.tenure("release", "--force k");
+        until("it asks", || terminal.shows().matches("[y/N]").count() == asked);
+        assert_eq!(terminal.shows().matches(&format!("process {} on ", hold.pid())).count(), asked);
+        assert!(bench.is_held("k"), "nothing is done before the answer");
+        keys.iter().for_each(|key| terminal.key(key));
+        assert_eq!((terminal.code().as_str(), bench.is_held("k")), (code, code != "0"), "{keys:?}");
+    }
+    terminal.tenure("release", "--force --yes k");
+    assert_eq!(terminal.code(), "1", "with --yes it does not ask");
 }

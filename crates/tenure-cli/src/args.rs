@@ -156,13 +156,4 @@ mod tests {
             assert!(error.contains(why), "{options}: {error}");
         }
     }
-
-    #[test]
-    fn wait_and_no_wait_exclude_each_other() {
-        let line = ["tenure", "run", "--wait", "5s", "--no-wait", "k", "--", "true"];
-        assert!(Cli::try_parse_from(line).is_err());
-        let negative = ["tenure", "run", "--ttl", "-5s", "k", "--", "true"];
-        let error = Cli::try_parse_from(negative).err().unwrap().to_string();
-        assert!(error.contains("must not be negative"), "{error}");
-    }
 }

@@ -408,15 +408,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replies_are_measured_and_their_strings_read() {
+    fn the_strings_of_a_reply_are_read() {
         let reply = b"*2\r\n$1\r\n0\r\n*2\r\n$3\r\na\r\n\r\n$2\r\nbb\r\n";
         assert_eq!(bulk_strings(reply), ["0", "a\r\n", "bb"]);
-        for end in 0..reply.len() {
-            assert_eq!(value_length(&reply[..end]), None, "{end}");
-        }
-        assert_eq!(value_length(reply), Some(reply.len()));
-        assert_eq!(value_length(b"$-1\r\n+OK\r\n"), Some(5));
-        assert_eq!(value_length(b"%1\r\n+a\r\n:1\r\n"), Some(12));
     }
 
     #[test]

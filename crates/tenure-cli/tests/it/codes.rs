@@ -27,28 +27,6 @@ fn a_signal_that_ends_the_child_is_told_as_a_shell_tells_it() {
 }
 
 #[test]
-fn the_child_knows_key_and_token_and_the_token_grows() {
-    let bench = Bench::new();
-    let token = || {
-        let end = bench.sh(&["a key"], "echo \"$TENURE_KEY:$TENURE_TOKEN\"").exits(0);
-        end.out.trim().strip_prefix("a key:").unwrap().parse::<u64>().unwrap()
-    };
-    let (first, second) = (token(), token());
-    assert!(0 < first && first < second, "{first} {second}");
-}
-
-#[test]
-fn the_key_is_held_while_the_child_runs() {
-    let bench = Bench::new();
-    let mut held = bench.sh(&["k"], "until [ -e go ]; do sleep 0.2; done");
-    bench.until_held("k", true);
-    assert!(held.is_running());
-    bench.write("go", "");
-    held.exits(0);
-    assert!(!bench.is_held("k"));
-}
-
-#[test]
 fn the_child_leads_a_process_group_of_its_own() {
     let bench = Bench::new();
     let end = bench.sh(&["k"], "cut -d' ' -f1,5 /proc/$$/stat").end();

@@ -83,23 +83,6 @@ fn the_next_one_enters_after_the_job_of_a_killed_tenure_is_gone() {
     assert!(entered > written(&bench, "last"));
 }
 
-#[test]
-fn the_next_one_enters_after_the_job_of_a_stopped_tenure_is_gone() {
-    let bench = Bench::new();
-    let url = bench.url();
-    let (run, job) = Job::start(&bench, &url, &["--ttl", "10s"]);
-    let next = bench.sh_on(&url, &["k"], NEXT);
-    run.stop_at_rest();
-    let stopped = now();
-    let end = next.end();
-    assert_eq!((end.code(), end.out.as_str()), (1, ""), "the job still ran: {end:?}");
-    assert!(!job.runs());
-    let (last, entered) = (written(&bench, "last"), written(&bench, "entered"));
-    assert!(last < entered, "it wrote {:?} after the next one had entered", last - entered);
-    assert!(last - stopped < promised(Duration::from_millis(9_800)), "{:?}", last - stopped);
-    run.end_by(Signal::CONT).exits(76);
-}
-
 /// Simulates a suspended machine: no other client can want its local lock meanwhile, so the job continues.
 #[test]
 fn a_local_lock_outlasts_a_stop_that_is_longer_than_its_term() {
@@ -149,6 +132,7 @@ fn a_stopped_tenure_keeps_no_job_past_its_validity() {
     // The job received TERM one grace period earlier, and wrote until it was killed.
     let (asked, last) = (written(&bench, "asked"), written(&bench, "last"));
     assert!(last - asked > Duration::from_millis(900), "{:?}", last - asked);
+    assert!(last < written(&bench, "entered"), "it wrote after the next one had entered");
     assert!(last - stopped < promised(Duration::from_millis(14_700)), "{:?}", last - stopped);
     run.end_by(Signal::CONT).exits(76).says("lost \"k\"");
 }
@@ -164,7 +148,7 @@ fn a_stop_that_is_shorter_than_the_term_costs_nothing() {
 }
 
 #[test]
-fn a_lost_key_ends_the_whole_family() {
+fn a_key_that_is_taken_ends_the_whole_family_and_stays_theirs() {
     let bench = Bench::new();
     let (run, job) = Job::start(&bench, &bench.url(), &["--ttl", "3s", "--grace", "300ms"]);
     let taken = Instant::now();
@@ -172,6 +156,7 @@ fn a_lost_key_ends_the_whole_family() {
     run.exits(76);
     assert!(!job.runs());
     assert!(taken.elapsed() < promised(Duration::from_secs(3)), "{:?}", taken.elapsed());
+    assert_eq!(bench.redis(&["GET", "k"]).text().as_deref(), Some("somebody else"));
 }
 
 /// Runs a bash script under a lock, until it exits.

@@ -29,7 +29,7 @@ fn keys_and_durations_are_checked_before_anything_is_sent() {
     try_one(&[&long, "--", "true"], "1024 bytes");
     try_one(&["a\u{1b}[31mb", "--", "true"], "a\\u{1b}[31mb");
     try_one(&["--ttl", "0s", "k", "--", "true"], "longer than zero");
-    try_one(&["--ttl", "-1s", "k", "--", "true"], "negative");
+    try_one(&["--ttl", "-1s", "k", "--", "true"], "must not be negative");
     try_one(&["--ttl", "5", "k", "--", "true"], "no unit");
     try_one(&["--ttl", "1ms", "k", "--", "true"], "100ms");
     try_one(&["--ttl", "200000d", "k", "--", "true"], "out of bounds");

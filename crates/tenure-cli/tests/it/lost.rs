@@ -17,16 +17,6 @@ fn a_key_that_is_deleted_ends_the_command_with_76() {
     assert!(!bench.is_held("k"), "renewal did not create it again");
 }
 
-#[test]
-fn a_key_that_somebody_else_took_stays_theirs() {
-    let bench = Bench::new();
-    let run = bench.sh(&["--ttl", "3s", "k"], "echo $$ > pid; exec sleep 600");
-    bench.until_written("pid");
-    bench.redis(&["SET", "k", "somebody else", "PX", "3600000"]);
-    run.exits(76);
-    assert_eq!(bench.redis(&["GET", "k"]).text().as_deref(), Some("somebody else"));
-}
-
 /// The server is paused past the term. The command and its children ignore TERM, yet are gone before the validity of the lease
 /// ends.
 #[test]

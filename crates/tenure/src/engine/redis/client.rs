@@ -180,13 +180,9 @@ impl Connection {
 
     /// Spawns the connection's task. Without a `first` socket, one is opened on demand.
     pub(super) fn start(&self, first: Option<Established>) {
-        if let Some(first) = &first {
-            // The first request may be made before the task begins.
-            self.raise_minimum(first.minimum);
-        }
         // Built outside the task: if the runtime ends before the task runs, the drop must still fail the requests.
         let _runtime = self.runtime.enter();
-        let actor = Actor {
+        let mut actor = Actor {
             shared: self.shared.clone(),
             sockets: self.sockets.clone(),
             options: self.options.clone(),
@@ -199,7 +195,9 @@ impl Connection {
             tick: Box::pin(tokio::time::sleep(Duration::ZERO)),
             trouble: None,
         };
-        self.runtime.spawn(actor.run(first));
+        // Not left to the task: if that began late, its socket would count as the latest, and displace those to a new primary.
+        let reader = first.map(|first| actor.install(first));
+        self.runtime.spawn(actor.run(reader));
     }
 }
 
@@ -221,10 +219,6 @@ impl Shared {
 
     pub(super) fn minimum(&self) -> u64 {
         self.minimum.load(Ordering::Acquire)
-    }
-
-    fn raise_minimum(&self, minimum: u64) {
-        self.minimum.fetch_max(minimum, Ordering::AcqRel);
     }
 
     /// Enqueues a request at once; the returned future only waits for the replies.
@@ -755,13 +749,13 @@ struct Actor {
 
 impl Actor {
     /// Runs until all handles are dropped and their requests are done.
-    async fn run(mut self, mut next: Option<Established>) {
+    async fn run(mut self, mut next: Option<Reader>) {
         loop {
             if next.is_none() {
-                next = self.reconnect().await;
+                next = self.reconnect().await.map(|established| self.install(established));
             }
-            let Some(established) = next.take() else { return };
-            let Err(error) = self.serve(established).await else { return };
+            let Some(reader) = next.take() else { return };
+            let Err(error) = self.serve(reader).await else { return };
             tracing::debug!(%error, "a connection to redis broke");
             let cut = self.shared.lock().socket_broke(&error);
             notify(cut);
@@ -769,14 +763,18 @@ impl Actor {
         }
     }
 
-    /// Uses a socket until nothing is left to do, or until it breaks.
-    async fn serve(&mut self, established: Established) -> Result<()> {
-        let Established { mut reader, writer, minimum, server, early } = established;
-        self.shared.raise_minimum(minimum);
+    /// Lets requests be written to a new socket.
+    fn install(&mut self, Established { reader, writer, minimum, server, early }: Established) -> Reader {
+        self.shared.minimum.fetch_max(minimum, Ordering::AcqRel);
         self.trouble = None;
         self.last_read = Instant::now();
         early.into_iter().for_each(|push| self.deliver(push));
         self.sockets.begin(&self.shared, writer, server);
+        reader
+    }
+
+    /// Uses a socket until nothing is left to do, or until it breaks.
+    async fn serve(&mut self, mut reader: Reader) -> Result<()> {
         self.write_all = true;
         while poll_fn(|cx| self.poll_socket(&mut reader, cx)).await? {
             // Lets ready tasks, and those that just got a reply, enqueue requests before the next write.

@@ -151,8 +151,6 @@ pub enum Need {
     Faults,
     /// A proxy that can read messages, and so pick some.
     Words,
-    /// Clients that wait for every reply: the case reads or delays messages, and drops no reply.
-    Patience,
     /// A Redis server.
     Redis,
     /// A queue in the store, first come, first served: a promise.
@@ -167,8 +165,6 @@ pub enum Need {
     Notes,
     /// All processors for some seconds: the case runs only in the nightly tests.
     Processors,
-    /// A machine on which nothing else runs, for what is promised in figures; elsewhere they do not count.
-    Figures,
 }
 
 impl Need {
@@ -184,7 +180,7 @@ impl Need {
             Need::Converts => harness.promises().converts,
             Need::Permits => harness.promises().permits,
             Need::Notes => harness.promises().notes,
-            Need::Patience | Need::Processors | Need::Figures => true,
+            Need::Processors => true,
         }
     }
 }

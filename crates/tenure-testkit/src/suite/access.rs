@@ -20,7 +20,7 @@ const PASSWORD: &str = "Tr0ub4dor";
 cases! { access:
 
 /// A wrong or missing password fails at once and is not retried for ever.
-async fn a_wrong_password_is_denied_at_once(h) needs [Redis, Figures] {
+async fn a_wrong_password_is_denied_at_once(h) needs [Redis] is [Timed] {
     user(h, "app", &format!("{NAMES} {DOCUMENTED}"));
     // The last raw command: from now on the default user has a password too.
     redis(h).command(&["ACL", "SETUSER", "default", "resetpass", &format!(">{PASSWORD}")]);
@@ -34,7 +34,7 @@ async fn a_wrong_password_is_denied_at_once(h) needs [Redis, Figures] {
 }
 
 /// After a client's user is deleted, its new connections are denied, and the error says so.
-async fn a_login_that_is_withdrawn_is_denied(h) needs [Redis, Figures] {
+async fn a_login_that_is_withdrawn_is_denied(h) needs [Redis] is [Timed] {
     user(h, "app", &format!("{NAMES} {DOCUMENTED}"));
     let tenure = connect(h, &format!("app:{PASSWORD}@")).await.expect("connected");
     let lock = tenure.mutex(key("withdrawn")).ttl(LONG);

@@ -120,7 +120,7 @@ async fn asking_twice_keeps_the_place(h) needs [Queue] {
 }
 
 /// A hold ends by itself, not before its term and not long after.
-async fn expiry_frees(h) needs [Figures] {
+async fn expiry_frees(h) is [Timed] {
     let (engine, key) = (h.engine().await, key("expiry"));
     let begun = Instant::now();
     let holder = take(&*engine, &key, h.ttl()).await;

@@ -54,7 +54,7 @@ async fn a_cut_line_is_made_anew(h) needs [Faults] {
 
 /// A client of a distant server reconnects after a cut, even if that takes many round trips, and keeps its lease; or, where a
 /// hold ends with its connection, the loss is reported at once.
-async fn a_cut_line_to_a_distant_server_does_not_cost_the_lease(h) needs [Faults, Figures] {
+async fn a_cut_line_to_a_distant_server_does_not_cost_the_lease(h) needs [Faults] is [Timed] {
     let (tenure, key) = (of_a_slow_server(h).await, key("distant"));
     if tenure.promises().ends == Ends::Connection {
         return lost_at_once(h, &tenure, Duration::from_millis(100)).await;
@@ -73,7 +73,7 @@ async fn a_cut_line_to_a_distant_server_does_not_cost_the_lease(h) needs [Faults
 
 /// On a half-open connection a lease with a long term is kept over a new one, and the loss of a lease with a short term is
 /// reported in time. Where a hold ends with its connection, both losses are reported in time.
-async fn a_half_open_line_under_a_lease(h) needs [Faults, Figures] {
+async fn a_half_open_line_under_a_lease(h) needs [Faults] is [Timed] {
     let (tenure, key) = (h.tenure().await, key("half-open"));
     let lease = tenure.mutex(&key).ttl(Duration::from_secs(6)).acquire().await.expect("acquired");
     // Shorter than the time limit of a request: reconnecting comes too late.
@@ -124,7 +124,7 @@ async fn frozen_for_less_than_the_term(h) needs [Faults] {
 }
 
 /// A server frozen for longer than the term: the loss is reported in time, and after the thaw nothing brings the hold back.
-async fn frozen_for_longer_than_the_term(h) needs [Faults, Figures] {
+async fn frozen_for_longer_than_the_term(h) needs [Faults] is [Timed] {
     let (faults, tenure, key) = (h.faults().expect("needed"), h.tenure().await, key("long-freeze"));
     let lease = acquire_for(tenure.mutex(&key), Duration::from_secs(1)).await;
     faults.pause().await;
@@ -140,7 +140,7 @@ async fn frozen_for_longer_than_the_term(h) needs [Faults, Figures] {
 }
 
 /// Acquiring from a frozen server ends with an error that says what is unclear, and nothing stays.
-async fn r3_acquiring_from_a_frozen_server_leaves_nothing(h) needs [Faults, Figures] {
+async fn r3_acquiring_from_a_frozen_server_leaves_nothing(h) needs [Faults] is [Timed] {
     let (faults, tenure, key) = (h.faults().expect("needed"), h.tenure().await, key("frozen"));
     // Use the connection first: a client that is still probing it has sent no claim.
     let _ = tenure.mutex(&key).ttl(LONG).acquire().await.expect("acquired").release().await.expect("released");
@@ -154,7 +154,7 @@ async fn r3_acquiring_from_a_frozen_server_leaves_nothing(h) needs [Faults, Figu
 }
 
 /// The URL's time limit applies to a request, and to one queued behind it. A vote has a limit of its own.
-async fn a_patient_client_waits_longer_than_usual(h) needs [Faults, Patience, Queue] {
+async fn a_patient_client_waits_longer_than_usual(h) needs [Faults, Queue] is [Patient] {
     let (tenure, mut asking) = (h.tenure().await, Vec::new());
     proxy(h).hold(Direction::Reply, true);
     for pause in [100, 2200] {
@@ -276,7 +276,7 @@ async fn a_release_is_tried_again(h) needs [Faults] {
 }
 
 /// A renewal that arrives after the release brings nothing back and reports no loss.
-async fn r2_a_delayed_renewal_does_not_undo_a_release(h) needs [Faults, Words, Patience] {
+async fn r2_a_delayed_renewal_does_not_undo_a_release(h) needs [Faults, Words] is [Patient] {
     for _ in 0..3 {
         let (tenure, key) = (h.tenure().await, key("delayed"));
         let lease = tenure.mutex(&key).ttl(SHORT).acquire().await.expect("acquired");
@@ -300,7 +300,7 @@ async fn r2_a_delayed_renewal_does_not_undo_a_release(h) needs [Faults, Words, P
 }
 
 /// A grant whose reply is late is used only for the rest of its term, or released.
-async fn r1_a_late_grant_is_not_used_beyond_its_term(h) needs [Faults, Patience] {
+async fn r1_a_late_grant_is_not_used_beyond_its_term(h) needs [Faults] is [Patient] {
     let (tenure, key) = (h.tenure().await, key("late-grant"));
     for (term, late) in [(1000, 400), (1000, 1200)] {
         proxy(h).hold(Direction::Reply, true);
@@ -325,12 +325,12 @@ async fn r1_a_late_grant_is_not_used_beyond_its_term(h) needs [Faults, Patience]
 }
 
 /// A server that restarts empty: the holder is notified, tokens go on growing.
-async fn r6_tokens_grow_across_restart_empty(h) needs [Faults, Figures] {
+async fn r6_tokens_grow_across_restart_empty(h) needs [Faults] is [Timed] {
     restarted(h, "empty", Data::Dropped).await;
 }
 
 /// A server that restarts with its data: tokens go on growing.
-async fn r6_tokens_grow_across_restart_with_data(h) needs [Faults, Figures] {
+async fn r6_tokens_grow_across_restart_with_data(h) needs [Faults] is [Timed] {
     restarted(h, "data", Data::Kept).await;
 }
 
@@ -361,7 +361,7 @@ async fn a_restart_with_data_keeps_leases_and_places(h) needs [Faults] {
 
 /// Connections that the server kills cost neither holder nor waiter, even during the release. Where a hold ends with its
 /// connection, the loss is reported at once, and the waiter gets the key.
-async fn killed_connections_cost_nothing(h) needs [Faults, Figures] {
+async fn killed_connections_cost_nothing(h) needs [Faults] is [Timed] {
     let (faults, holder, waiter, key) = (h.faults().expect("needed"), h.tenure().await, h.tenure().await, key("kill"));
     for round in 0..2 {
         let (held, awaited) = (holder.mutex(&key).ttl(SHORT), waiter.mutex(&key).ttl(SHORT));
@@ -391,7 +391,7 @@ async fn killed_connections_cost_nothing(h) needs [Faults, Figures] {
 }
 
 /// A server that is down: an error soon, and work goes on when it is back.
-async fn a_server_that_is_down_is_told_soon(h) needs [Faults, Figures] {
+async fn a_server_that_is_down_is_told_soon(h) needs [Faults] is [Timed] {
     let (tenure, key) = (h.tenure().await, key("down"));
     proxy(h).refuse(true);
     proxy(h).cut();

@@ -22,7 +22,7 @@ async fn r1_validity_ends_before_the_hold(h) {
 }
 
 /// Validity counts from before the request: a late reply shortens it, and never moves its end.
-async fn r1_validity_counts_from_before_the_request(h) needs [Faults, Patience] {
+async fn r1_validity_counts_from_before_the_request(h) needs [Faults] is [Patient] {
     let (tenure, proxy, key) = (h.tenure().await, proxy(h), key("late"));
     for direction in [Direction::Reply, Direction::Request] {
         proxy.delay(direction, Duration::from_millis(150));
@@ -72,7 +72,7 @@ async fn r1_an_extension_whose_answer_is_lost(h) needs [Faults] {
 }
 
 /// The same holds for a grant by hand-over, however late its notification is.
-async fn r1_validity_of_a_pushed_grant(h) needs [Faults, Patience] {
+async fn r1_validity_of_a_pushed_grant(h) needs [Faults] is [Patient] {
     let faults = h.faults().expect("needed");
     let (holder, key) = (h.tenure().await, key("pushed"));
     let waiter = faults.lone_client().await;
@@ -106,7 +106,7 @@ async fn r2_a_lease_outlives_its_term(h) {
 }
 
 /// Without renewal the term is the longest hold, and the loss is reported before the hold expires at the store.
-async fn r1_without_renewal_the_end_is_told_in_time(h) needs [Figures] {
+async fn r1_without_renewal_the_end_is_told_in_time(h) is [Timed] {
     let (tenure, key) = (h.tenure().await, key("unrenewed"));
     let lease = acquire_for(h.lock(&tenure, &key).renewal(false), h.ttl()).await;
     let valid_until = lease.valid_until();
@@ -119,7 +119,7 @@ async fn r1_without_renewal_the_end_is_told_in_time(h) needs [Figures] {
 
 /// The loss of an evicted or usurped key is reported within a renewal. The hold is not created again, and the usurper's hold is
 /// left alone.
-async fn r2_a_loss_is_told_within_a_renewal(h) needs [Figures] {
+async fn r2_a_loss_is_told_within_a_renewal(h) is [Timed] {
     let tenure = h.tenure().await;
     let term = SHORT;
     for usurped in [false, true] {
@@ -239,7 +239,7 @@ async fn r15_drop_releases(h) {
 }
 
 /// Dropping everything waits for the release, so that a program that ends leaves nothing.
-async fn r15_dropping_the_last_handle_waits_for_the_release(h) needs [Figures] {
+async fn r15_dropping_the_last_handle_waits_for_the_release(h) is [Timed] {
     let (tenure, key) = (h.tenure().await, key("last"));
     let lock = h.lock(&tenure, &key).ttl(LONG);
     let lease = lock.acquire().await.expect("acquired");

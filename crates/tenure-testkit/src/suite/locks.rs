@@ -133,7 +133,7 @@ async fn r5_bad_terms_are_refused_before_any_request(h) {
 }
 
 /// Terms are rounded up to whole milliseconds, never down: it shows only in what is sent.
-async fn r5_terms_are_rounded_up(h) needs [Words, Patience] {
+async fn r5_terms_are_rounded_up(h) needs [Words] is [Patient] {
     let (tenure, key) = (h.tenure().await, key("rounded"));
     let sent = Arc::new(Mutex::new(Vec::new()));
     let (name, for_rule) = (key.clone(), sent.clone());
@@ -287,7 +287,7 @@ async fn r8_turns_are_bounded_when_others_wait(h) needs [Queue] {
 }
 
 /// Requests that are ready together are sent as a batch.
-async fn r16_requests_travel_together(h) needs [Faults, Patience] {
+async fn r16_requests_travel_together(h) needs [Faults] is [Patient] {
     let (tenure, proxy, base) = (h.tenure().await, proxy(h), key("flight"));
     // A server that has only just started takes long for its first requests, and would meet all of these at once.
     for _ in 0..16 {
@@ -307,7 +307,7 @@ async fn r16_requests_travel_together(h) needs [Faults, Patience] {
 }
 
 /// A thousand keys at once from one client.
-async fn a_thousand_keys_at_once(h) needs [Processors, Figures] {
+async fn a_thousand_keys_at_once(h) needs [Processors] is [Timed] {
     let (tenure, base) = (h.tenure().await, key("thousand"));
     let locks = (0..1000).map(|number| h.lock(&tenure, format!("{base}/{number}")).ttl(LONG));
     let leases = futures_util::future::try_join_all(locks.map(acquiring)).await.expect("no panic");

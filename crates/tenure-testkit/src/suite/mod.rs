@@ -32,11 +32,11 @@ use crate::server::{all_are_required, tail};
 
 mod tools;
 
-/// Defines cases and registers them: `cases! { group: /// Doc. async fn name(h) needs [..] { .. } }`.
+/// Defines cases and registers them: `cases! { group: /// Doc. async fn name(h) needs [..] is [..] { .. } }`.
 macro_rules! cases {
     ($group:ident: $(
         $(#[$attribute:meta])*
-        async fn $name:ident($harness:ident) $(needs [$($need:ident),+])? $body:block
+        async fn $name:ident($harness:ident) $(needs [$($need:ident),+])? $(is [$($mark:ident),+])? $body:block
     )+) => {
         $(
             $(#[$attribute])*
@@ -49,6 +49,7 @@ macro_rules! cases {
                 group: stringify!($group),
                 name: stringify!($name),
                 needs: &[$($($crate::harness::Need::$need),+)?],
+                marks: &[$($($crate::suite::Mark::$mark),+)?],
                 run: |harness| Box::pin($name(harness)),
             }),+
         ];
@@ -122,7 +123,17 @@ pub struct Case {
     pub name: &'static str,
     /// What the case needs besides clients.
     pub needs: &'static [Need],
+    marks: &'static [Mark],
     run: Run,
+}
+
+/// How a case is run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mark {
+    /// Its clients wait for every reply: it reads or delays messages, and drops no reply.
+    Patient,
+    /// It checks what is promised in figures, which count only on a machine where nothing else runs.
+    Timed,
 }
 
 impl Case {
@@ -206,12 +217,12 @@ pub fn schedule(contenders: &[Contender], quick: Quick, require_all: bool) -> Ve
 }
 
 fn schedule_only(
-    only: Option<Need>,
+    only: Option<Mark>,
     contenders: &[Contender],
     quick: Quick,
     require_all: bool,
 ) -> Vec<(When, Trial)> {
-    let is_wanted = |case: &&Case| only.is_none_or(|need| case.needs.contains(&need));
+    let is_wanted = |case: &&Case| only.is_none_or(|mark| case.marks.contains(&mark));
     let mut trials = Vec::new();
     for contender in contenders {
         let missing = (contender.missing)();
@@ -281,7 +292,7 @@ fn in_time(contender: Contender, case: &'static Case, guise: Guise) -> Result<()
             }
         };
         let breaks = [Need::Faults, Need::Words].iter().any(|need| case.needs.contains(need));
-        let run = IS_ANSWERED.scope(!breaks || case.needs.contains(&Need::Patience), run);
+        let run = IS_ANSWERED.scope(!breaks || case.marks.contains(&Mark::Patient), run);
         let failure = match tokio::time::timeout(CASE_LIMIT, AssertUnwindSafe(run).catch_unwind()).await {
             Ok(Ok(())) => {
                 harness.passed();
@@ -322,7 +333,7 @@ pub fn main(contenders: &[Contender]) -> ExitCode {
 /// As [`main`], but only the quick or the nightly tests.
 #[must_use]
 pub fn main_at(now: When, contenders: &[Contender], quick: Quick) -> ExitCode {
-    let only = figures_count().then_some(Need::Figures);
+    let only = figures_count().then_some(Mark::Timed);
     let mut arguments = Arguments::from_args();
     arguments.test_threads.get_or_insert(AT_ONCE);
     let trials = schedule_only(only, contenders, quick, all_are_required()).into_iter();

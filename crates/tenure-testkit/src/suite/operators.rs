@@ -12,7 +12,7 @@ cases! { operators:
 
 /// A waiter gets a key that is taken from its holder, with a greater token; the holder learns of it within a renewal, and cannot
 /// harm its successor.
-async fn a_forced_release_passes_the_key_on(h) needs [Queue, Figures] {
+async fn a_forced_release_passes_the_key_on(h) needs [Queue] is [Timed] {
     let (holder, next, operator, key) = (h.tenure().await, h.tenure().await, h.tenure().await, key("forced"));
     let term = SHORT;
     let lease = holder.mutex(&key).ttl(term).acquire().await.expect("acquired");

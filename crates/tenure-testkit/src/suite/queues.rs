@@ -196,7 +196,7 @@ async fn r7_a_lost_push_is_found(h) needs [Queue] {
 }
 
 /// A grant for a waiter that has gone is released.
-async fn r7_a_push_that_nobody_takes_is_given_back(h) needs [Queue, Figures] {
+async fn r7_a_push_that_nobody_takes_is_given_back(h) needs [Queue] is [Timed] {
     let (engine, key) = (h.engine().await, key("gone"));
     let holder = take(&*engine, &key, LONG).await;
     let (_gone, busy) = wait_for(&*engine, &key, LONG).await;
@@ -226,7 +226,7 @@ async fn a_waiter_can_leave(h) needs [Queue] {
 }
 
 /// A waiter behind one that left is notified as promptly as any other.
-async fn r7_one_behind_a_leaver_is_told(h) needs [Queue, Figures] {
+async fn r7_one_behind_a_leaver_is_told(h) needs [Queue] is [Timed] {
     let (one, engine, key) = (h.engine().await, h.engine().await, key("behind"));
     // A client may know after the first time that there are waiters here.
     for _ in 0..4 {
@@ -295,7 +295,7 @@ async fn a_waiter_that_leaves_as_it_is_served_hands_on(h) needs [Queue] {
 }
 
 /// A waiter that died at the head of the queue, unnoticed, costs three refreshes at most.
-async fn r7_a_dead_waiter_at_the_head(h) needs [Queue, Figures] {
+async fn r7_a_dead_waiter_at_the_head(h) needs [Queue] is [Timed] {
     let (engine, key) = (h.engine().await, key("dead-head"));
     let term = SHORT;
     let holder = take(&*engine, &key, LONG).await;

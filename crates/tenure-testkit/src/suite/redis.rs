@@ -28,7 +28,7 @@ async fn r10_the_lock_is_a_plain_string(h) needs [Redis] {
 }
 
 /// A foreign holder blocks the lock, which is acquired soon after that hold is released or expires.
-async fn r10_foreign_holder(h) needs [Redis, Figures] {
+async fn r10_foreign_holder(h) needs [Redis] is [Timed] {
     let (redis, tenure, key) = (redis(h), h.tenure().await, key("foreign"));
     let name = redis.physical(&key);
     for runs_out in [false, true] {
@@ -55,7 +55,7 @@ async fn r10_foreign_holder(h) needs [Redis, Figures] {
 }
 
 /// While a foreign program holds the key, only the head of the queue polls, and not too often.
-async fn r8_only_the_head_polls_a_foreign_holder(h) needs [Redis, Faults, Patience] {
+async fn r8_only_the_head_polls_a_foreign_holder(h) needs [Redis, Faults] is [Patient] {
     let (redis, key) = (redis(h), key("polling"));
     redis.command(&["SET", &redis.physical(&key), "foreign", "PX", "3600000"]);
     let mut waiting = Vec::new();
@@ -159,7 +159,7 @@ async fn scripts_that_are_gone_are_sent_again(h) needs [Redis] {
 }
 
 /// `CLIENT PAUSE` for less than the term costs nothing; for more, the loss is reported in time.
-async fn a_paused_server(h) needs [Redis, Figures] {
+async fn a_paused_server(h) needs [Redis] is [Timed] {
     let (redis, tenure, key) = (redis(h), h.tenure().await, key("pause"));
     let lease = tenure.mutex(&key).ttl(SHORT * 2).acquire().await.expect("acquired");
     redis.command(&["CLIENT", "PAUSE", "1000"]);
@@ -322,7 +322,7 @@ async fn r7_no_traffic_for_wakes_when_nobody_waits(h) needs [Redis] {
 }
 
 /// A server that accepts no more connections: new clients get an error, connected ones go on.
-async fn a_server_without_connections(h) needs [Redis, Figures] {
+async fn a_server_without_connections(h) needs [Redis] is [Timed] {
     let (redis, holder, waiter, key) = (redis(h), h.tenure().await, h.tenure().await, key("clients"));
     let lease = holder.mutex(&key).ttl(SHORT).acquire().await.expect("acquired");
     let mut operator = redis.raw();

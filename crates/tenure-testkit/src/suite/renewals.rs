@@ -38,7 +38,7 @@ async fn r2_renewal_keeps(h) {
 }
 
 /// A slow server costs no lease: its late replies count.
-async fn r2_late_answers_count(h) needs [Faults, Figures] {
+async fn r2_late_answers_count(h) needs [Faults] is [Timed] {
     let (tenure, key) = (of_a_slow_server(h).await, key("late"));
     let (term, renewals) = if figures_count() { (SHORT, 3) } else { (SHORT * 5, 1) };
     let lease = tenure.mutex(&key).ttl(term).acquire().await.expect("acquired");

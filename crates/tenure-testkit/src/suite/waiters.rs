@@ -41,7 +41,7 @@ async fn r3_swallowed_reply_of_a_waiter_is_undone(h) needs [Faults, Words] {
 }
 
 /// A refresh of the queue entry makes up for a notification that the network lost.
-async fn r7_lost_push_is_found(h) needs [Faults, Words, Figures, Patience] {
+async fn r7_lost_push_is_found(h) needs [Faults, Words] is [Timed, Patient] {
     let (holder, waiter, key) = (h.tenure().await, h.tenure().await, key("lost-push"));
     let lost = Arc::new(AtomicU64::new(0));
     // Only a store that pushes notifications can lose one.
@@ -75,7 +75,7 @@ async fn r7_lost_push_is_found(h) needs [Faults, Words, Figures, Patience] {
 }
 
 /// A waiter that has learned of its hold by a refresh keeps it when the notification arrives late.
-async fn r7_a_late_push_takes_nothing_back(h) needs [Queue, Faults, Words, Patience] {
+async fn r7_a_late_push_takes_nothing_back(h) needs [Queue, Faults, Words] is [Patient] {
     let (one, other, key) = (h.engine().await, h.engine().await, key("late-push"));
     let holder = take(&*one, &key, LONG).await;
     let mine = claim(&key, LONG);
@@ -116,7 +116,7 @@ async fn r7_waiter_skipped_while_its_subscriber_reconnects(h) needs [Faults] {
 
 /// A client that died at the head of the queue is skipped at once if the store notices that it is gone; otherwise it delays later
 /// waiters by three refreshes at most.
-async fn r7_dead_waiter_at_the_head(h) needs [Faults, Figures] {
+async fn r7_dead_waiter_at_the_head(h) needs [Faults] is [Timed] {
     let (holder, alive, faults) = (h.tenure().await, h.tenure().await, h.faults().expect("needed"));
     for half_open in [false, true] {
         let (key, term) = (key("dead"), SHORT);
@@ -144,7 +144,7 @@ async fn r7_dead_waiter_at_the_head(h) needs [Faults, Figures] {
 }
 
 /// A waiter gets the key of a dead holder as soon as the term is over.
-async fn r7_dead_holder(h) needs [Faults, Figures] {
+async fn r7_dead_holder(h) needs [Faults] is [Timed] {
     let (faults, waiter, key) = (h.faults().expect("needed"), h.tenure().await, key("dead-holder"));
     let dead = faults.lone_client().await;
     let term = SHORT;

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use libtest_mimic::Trial;
 use serde_json::Value;
 use sqlx::mysql::MySqlConnectOptions;
-use tenure_testkit::harness::MemoryHarness;
+use tenure_testkit::harness::{MemoryHarness, Need};
 use tenure_testkit::room::{self, Room};
 use tenure_testkit::server::etcd::Gateway;
 use tenure_testkit::server::{
@@ -26,6 +26,10 @@ impl ForEachDatabase for MariadbOptions {}
 
 #[test]
 fn the_names_of_7c6409b_keep_their_types() {
+    let _: fn(Need) -> bool = |need| match need {
+        Need::Faults | Need::Words | Need::Redis | Need::Processors => false,
+        Need::Queue | Need::Shared | Need::Converts | Need::Permits | Need::Notes => true,
+    };
     let _: fn() -> Room = room::enter;
     let _: fn(&EtcdServer) -> &Gateway = EtcdServer::gateway;
     let _: fn(&Gateway) -> Gateway = Gateway::clone;

@@ -7,6 +7,9 @@ use std::process::{Command, Stdio};
 const BEFORE: &str = "7c6409b";
 const TASKS: [&str; 3] = ["1", "64", "256"];
 const STORES: &str = "redis cluster redlock sqlite postgres postgres-session mysql etcd zookeeper";
+/// Hundredths of a second: 2 % of a run on two processors.
+const MOST_STOLEN: u64 = 8;
+const MOST_TRIES: usize = 4;
 /// The subcommand with which xtask invokes itself while a store runs.
 pub(crate) const ON_A_STORE: &str = "peers-on";
 
@@ -37,7 +40,7 @@ pub(crate) fn on_a_store(root: &Path, store: &str, runs: u32) -> Result<(), Stri
             for at in (0..contenders.len()).map(|at| (at + run) % contenders.len()) {
                 let (version, client) = contenders[at];
                 let program = program(&root.join("target/peers"), version);
-                let rate = output(Command::new(program).args([client, &url, tasks]))?;
+                let rate = undisturbed(Command::new(program).args([client, &url, tasks]))?;
                 rates[at].push(rate.trim().parse::<f64>().map_err(|error| format!("{client}: {error}"))?);
             }
         }
@@ -48,6 +51,26 @@ pub(crate) fn on_a_store(root: &Path, store: &str, runs: u32) -> Result<(), Stri
         println!("| {store} | {tasks} | {rate:.0} | {} | {} | {} |", ratio(1), ratio(2), ratio(3));
     }
     Ok(())
+}
+
+/// The output of a run. On a virtual machine a run is repeated if the host took the processors meanwhile, which can cost two
+/// thirds of the rate. The rate itself decides nothing.
+fn undisturbed(program: &mut Command) -> Result<String, String> {
+    for _ in 1..MOST_TRIES {
+        let before = stolen();
+        let rate = output(program)?;
+        if stolen() <= before + MOST_STOLEN {
+            return Ok(rate);
+        }
+    }
+    eprintln!("==> the host disturbed a run {} times; the next one counts as it is", MOST_TRIES - 1);
+    output(program)
+}
+
+/// Hundredths of a second for which the host has withheld a processor; 0 where that is not known.
+fn stolen() -> u64 {
+    let times = std::fs::read_to_string("/proc/stat").unwrap_or_default();
+    times.split_whitespace().nth(8).and_then(|ticks| ticks.parse().ok()).unwrap_or(0)
 }
 
 fn program(folder: &Path, version: &str) -> PathBuf {

@@ -5,11 +5,13 @@ use std::net::SocketAddr;
 use tenure::engine::redis::DEFAULT_REQUEST_LIMIT as LIMIT;
 use tenure::engine::{Released, Stake, Woken};
 use tenure_testkit::proxy::{Proxy, Resp, Verdict};
+use tenure_testkit::server::Member;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use super::*;
+use crate::support::{connect, take_a_turn};
 
 /// A proxy to the server, and a client behind it with this time limit.
 async fn proxied(server: &RedisServer, limit: Duration) -> (Proxy, Redis) {
@@ -244,6 +246,30 @@ async fn r6_tokens_grow_across_a_failover_behind_an_open_connection() {
     });
     let after = futures_util::future::join_all(again).await;
     assert!(after.iter().all(|after| *after > before), "{after:?} after {before}");
+}
+
+/// As after a demotion and a promotion, in which the node has missed the last number. The new id costs no lease.
+#[tokio::test]
+async fn r6_tokens_grow_across_a_new_replication_id_behind_an_open_connection() {
+    let extra = ["--enable-debug-command", "yes"].map(str::to_owned).to_vec();
+    let node =
+        RedisServer::start(RedisOptions { member: Member::Alone, extra, ..Default::default() }).unwrap();
+    let tenure = connect(format!("redis+cluster://{}?timeout=60s&ttl=1h", node.address())).await;
+    let held = tenure.mutex("{a}held").acquire().await.unwrap();
+    let before = take_a_turn(tenure.mutex("a")).await;
+    let counter = run(&node, "KEYS *:token").texts().remove(0);
+    let id = run(&node, &format!("HKEYS {counter}")).texts().remove(0);
+    run(&node, &format!("HINCRBY {counter} {id} -1"));
+    run(&node, "DEBUG CHANGE-REPL-ID");
+    tokio::time::sleep(Duration::from_secs(11)).await;
+    // The engine's claim is repeated here: the core does so only within a second.
+    let mine = claim("a", 1, ALONE);
+    let after = match tenure.engine().claim(&mine).await {
+        Err(error) if error.may_have_taken_effect() => tenure.engine().granted(&mine).await,
+        answer => grant_of(answer),
+    };
+    assert!(after.raw > before.raw(), "{after:?} after {before}");
+    assert_eq!(held.release().await.unwrap(), Released::Released);
 }
 
 /// One connection detects the demotion, and both move to the new primary.

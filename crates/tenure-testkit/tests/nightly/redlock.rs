@@ -7,7 +7,7 @@ use tenure_testkit::harness::RedlockHarness;
 use tenure_testkit::raw::Value;
 use tenure_testkit::server::{Data, RedisOptions, RedisServer};
 
-use crate::cluster::{SOON, acquire, in_time};
+use crate::cluster::{acquire, in_time};
 use crate::support::*;
 use crate::wrong_clock::{add_until, worker};
 

@@ -188,7 +188,7 @@ impl fmt::Debug for Flawed {
 }
 
 #[async_trait]
-#[deny(clippy::missing_trait_methods)]
+// `update_lock` keeps its default, so that the mistakes in acquire requests also affect a holder's requests.
 impl Engine for Flawed {
     fn promises(&self) -> Promises {
         self.inner.promises()

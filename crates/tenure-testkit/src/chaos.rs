@@ -14,8 +14,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tenure::engine::redis::redlock::protocol::{Bid, Held, Listener, Removal, Return, Silent, Voter, Votes};
 use tenure::engine::{
-    Answer, Busy, Claim, Cursor, Doubt, Engine, Holder, Page, PrunePage, Record, Released, Renewed, Stake,
-    View, Wake, Woken,
+    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Holder, Page, PrunePage, Record, Released, Renewed,
+    Stake, View, Wake, Woken,
 };
 use tenure::{Error, ErrorKind, Key, Promises, Result};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
@@ -320,6 +320,13 @@ impl Engine for Chaos {
             })
         });
         answer.await?
+    }
+
+    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
+        let update = |inner: Arc<dyn Engine>, (stake, value): (Stake, Vec<u8>)| async move {
+            inner.update_lock(&stake, &value).await
+        };
+        self.pass(Copies::Close, (stake.clone(), value.to_vec()), update).await?
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {

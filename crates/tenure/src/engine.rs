@@ -32,6 +32,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
+use self::events::StoreEvent;
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 use crate::promises::Promises;
@@ -48,6 +49,7 @@ mod dial;
 pub(crate) mod driver;
 #[cfg(feature = "etcd")]
 pub mod etcd;
+pub(crate) mod events;
 mod hand_over;
 #[cfg(any(feature = "etcd", feature = "mysql", feature = "postgres", feature = "redis-plain"))]
 mod mailboxes;
@@ -69,6 +71,7 @@ mod sql;
 pub mod sqlite;
 #[cfg(feature = "_tls")]
 mod tls;
+mod update;
 #[cfg(feature = "_servers")]
 mod url;
 #[cfg(feature = "zookeeper")]
@@ -150,6 +153,8 @@ fn host() -> String {
 /// - Dropping a returned future must not cancel a request that was already sent.
 /// - The store's clock decides when a lock expires. An engine replies with durations, and Tenure counts them from
 ///   before the request was sent.
+/// - A released owner is finished. An engine may release a lock by itself, such as a handoff that has no waiter, only
+///   if it can no longer report that lock as granted. It never repeats an acquire request that may have taken effect.
 /// - An engine that wraps another should forward every method, including those that have a default.
 ///
 /// [`Memory`](memory::Memory) implements this trait, and so does the engine type in each other submodule.
@@ -185,6 +190,23 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// After an error that may have taken effect, the caller must undo the request with [`release`](Engine::release).
     #[doc(alias = "acquire", alias = "lock")]
     async fn claim(&self, claim: &Claim) -> Result<Answer>;
+
+    /// Gives a lock that the stake's owner already holds the stake's mode and a new value, and returns its token.
+    ///
+    /// Tenure uses this to fetch the token of a handoff whose notification it has missed, to change a leader's value,
+    /// and to downgrade. It never changes the TTL, and **never creates a lock**: a holder that has lost its lock must
+    /// find that out, even if the reply is lost.
+    ///
+    /// The default calls [`claim`](Engine::claim), which may create a lock. It therefore fails with `Lost` unless the
+    /// reply shows the existing lock, or the request has certainly had no effect.
+    ///
+    /// # Errors
+    /// `Lost` if the owner must give up the lock, because it does not hold the key, because another holder prevents
+    /// the new mode, or because the request may have created a lock. After any other error, the lease remains valid.
+    #[doc(alias = "proclaim", alias = "convert")]
+    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
+        update::by_claim(self, stake, value).await
+    }
 
     /// Renews locks and refreshes queue entries. Returns one reply per stake, in order.
     ///
@@ -266,18 +288,27 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
 /// It is cheap to clone, can be called from any thread, and never blocks.
 #[doc(alias = "LossHint")]
 #[derive(Clone)]
-pub struct Doubt(Arc<dyn Fn(Owner) + Send + Sync>);
+pub struct Doubt {
+    on_hint: Arc<dyn Fn(Owner) + Send + Sync>,
+    /// Receives what a built-in engine notices about the store as a whole. It travels with the callback, because every
+    /// wrapper of an engine forwards that.
+    on_event: Arc<dyn Fn(StoreEvent) + Send + Sync>,
+}
 
 impl Doubt {
     /// Creates a callback that passes each reported owner to `told`.
     #[must_use]
     pub fn new(told: impl Fn(Owner) + Send + Sync + 'static) -> Doubt {
-        Doubt(Arc::new(told))
+        Doubt { on_hint: Arc::new(told), on_event: Arc::new(drop) }
+    }
+
+    pub(crate) fn with_events(self, on_event: impl Fn(StoreEvent) + Send + Sync + 'static) -> Doubt {
+        Doubt { on_event: Arc::new(on_event), ..self }
     }
 
     /// Reports that this owner's lock or queue entry may be gone.
     pub fn tell(&self, owner: Owner) {
-        (self.0)(owner);
+        (self.on_hint)(owner);
     }
 }
 

@@ -26,7 +26,8 @@ use async_trait::async_trait;
 
 use crate::engine::memory::Memory;
 use crate::engine::{
-    Answer, Claim, Cursor, Doubt, Engine, Mode, Page, PrunePage, Record, Released, Renewed, Stake, View,
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, Released, Renewed, Stake,
+    View,
 };
 use crate::{Background, Error, ErrorKind, Key, Promises, Result, Tenure};
 
@@ -140,6 +141,10 @@ impl Engine for Connection {
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
         self.if_available()?.claim(claim).await
+    }
+
+    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
+        self.if_available()?.update_lock(stake, value).await
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {

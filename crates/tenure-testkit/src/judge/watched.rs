@@ -6,8 +6,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
 use tenure::engine::{
-    Answer, Busy, Claim, Cursor, Doubt, Engine, Page, PrunePage, Record, Released, Renewed, Stake, View,
-    Wake, Woken,
+    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake,
+    View, Wake, Woken,
 };
 use tenure::{Key, Moment, Owner, Promises, Result};
 
@@ -75,6 +75,20 @@ impl Engine for Watched {
             }
             answer => Ok(answer),
         }
+    }
+
+    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
+        let owner = stake.owner;
+        let sent = self.recorder.now();
+        self.record(&stake.key, What::ClaimBegins { owner, mode: stake.mode });
+        let grant = self.inner.update_lock(stake, value).await;
+        let what = match &grant {
+            Ok(_) => What::Granted { owner },
+            Err(error) if error.may_have_taken_effect() => What::ClaimUnknown { owner, sent },
+            Err(_) => What::Gone { owner },
+        };
+        self.record(&stake.key, what);
+        grant
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::{
-    Answer, Claim, Cursor, Doubt, Engine, Page, PrunePage, Record, Released, Renewed, Stake, View,
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
 };
 use tenure::{Error, ErrorKind, Key, Owner, Promises, Result};
 use tokio::sync::watch;
@@ -193,6 +193,14 @@ impl Engine for Tap {
         let inner = self.inner.clone();
         let claim = claim.clone();
         self.pass(call, async move { inner.claim(&claim).await }).await?
+    }
+
+    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
+        let call = self.unless_ignored(&stake.key, Call::Acquire);
+        let inner = self.inner.clone();
+        let stake = stake.clone();
+        let value = value.to_vec();
+        self.pass(call, async move { inner.update_lock(&stake, &value).await }).await?
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {

@@ -66,6 +66,8 @@ pub mod model;
 pub mod once;
 pub mod operators;
 pub mod outages;
+#[doc(hidden)]
+pub mod owners;
 pub mod permits;
 pub mod queues;
 pub mod readers;
@@ -89,6 +91,7 @@ const GROUPS: &[&[Case]] = &[
     cancel::CASES,
     faults::CASES,
     outages::CASES,
+    owners::CASES,
     waiters::CASES,
     readers::CASES,
     permits::CASES,

@@ -18,7 +18,7 @@ pub(crate) const PERMITS: &[Guise] = &[Guise::OnePermit, Guise::AllPermits];
 /// All cases that are quick.
 const ALL: &[&str] = &[""];
 /// What a store of another shape does in ways of its own; what is above that is the same code for all.
-const CORE: &[&str] = &["claims", "queues", "renewals", "faults"];
+const CORE: &[&str] = &["claims", "queues", "renewals", "faults", "owners"];
 /// Everything except the groups that mostly test the core, which the other stores cover.
 const ENGINE_SPECIFIC: &[&str] = &[
     "admission",
@@ -27,6 +27,7 @@ const ENGINE_SPECIFIC: &[&str] = &[
     "faults",
     "once",
     "operators",
+    "owners",
     "permits",
     "queues",
     "readers",

@@ -4,6 +4,7 @@ mod axum_service;
 mod blocking_work;
 mod builder;
 mod cas;
+mod changed_servers;
 mod chaos;
 #[path = "../contenders/mod.rs"]
 mod contenders;

@@ -93,6 +93,7 @@ struct Inner {
     maybe: bool,
     crowded: bool,
     contended: bool,
+    inconclusive: bool,
     schema_missing: bool,
     what: String,
     advice: Option<String>,
@@ -119,6 +120,7 @@ impl Error {
             maybe: false,
             crowded: false,
             contended: false,
+            inconclusive: false,
             schema_missing: false,
             what: what.into(),
             advice: None,
@@ -159,6 +161,17 @@ impl Error {
 
     pub(crate) fn is_contended(&self) -> bool {
         self.0.contended
+    }
+
+    /// Marks an `Unavailable` error that does not prove an outage, because a healthy store can cause it too.
+    pub(crate) fn inconclusive(self) -> Error {
+        self.with(|inner| inner.inconclusive = true)
+    }
+
+    /// Returns whether this is evidence of an outage: a failed connection, a request timeout, an open breaker, or a reply
+    /// that the store cannot serve. Nothing else degrades a lease or counts toward opening a breaker.
+    pub(crate) fn is_outage(&self) -> bool {
+        self.is_unavailable() && !self.0.contended && !self.0.inconclusive
     }
 
     /// Marks that the database [lacks Tenure's tables](Error::is_schema_missing).

@@ -12,7 +12,8 @@ use tokio::sync::{oneshot, watch};
 
 use crate::background::Background;
 use crate::engine::{
-    Answer, Claim, Cursor, Doubt, Engine, Page, PrunePage, Record, Released, Renewed, Stake, View, registry,
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
+    registry,
 };
 use crate::error::{Error, Result};
 use crate::key::Key;
@@ -85,6 +86,10 @@ impl Engine for Lazy {
         // This server may have tighter bounds than the engine's general guarantees.
         check_term(claim.term, &engine.promises())?;
         engine.claim(claim).await
+    }
+
+    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
+        self.engine()?.update_lock(stake, value).await
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {

@@ -150,14 +150,15 @@ impl Tenure {
     /// Closes the client and all its clones. Waiting tasks fail with `Closed`. Holders are notified of the loss, and
     /// then their locks are released.
     ///
-    /// A lock that is used by work from [`Lease::spawn_blocking`](crate::Lease::spawn_blocking) stays held until that
-    /// work ends, and this method waits for it. It does not wait for other tasks or threads, so stop those first.
+    /// A lock stays held until the future of its [`run`](crate::Lease::run) has been dropped, and until its work from
+    /// [`spawn_blocking`](crate::Lease::spawn_blocking) has ended. This method waits for both. It does not wait for other
+    /// tasks or threads, so stop those first.
     ///
     /// Locks are released 4,096 at a time. With more of them, this method waits for as long as the releases succeed.
     ///
     /// # Errors
     /// `Unavailable` if a lock could not be released within 5 s. That lock then expires with its TTL, or is released
-    /// when its blocking work ends.
+    /// when its work ends.
     ///
     /// # Cancel safety
     /// Releases that have started continue in the background.
@@ -174,8 +175,8 @@ impl Tenure {
                 deadline = core.background.now() + CLOSE_TIMEOUT;
             }
             if core.background.now() > deadline {
-                let (what, advice) = if core.blocking_work.is_running() {
-                    ("blocking work did not end in time", "its lock stays held until it ends")
+                let (what, advice) = if core.running_work.is_running() {
+                    ("a `run` or blocking work did not end in time", "its lock stays held until it ends")
                 } else {
                     ("a lock could not be released in time", "it expires with its TTL")
                 };

@@ -10,7 +10,7 @@
 //! | Granted | Return the hold. If it is already about to expire, release it and make one more attempt. |
 //! | Busy, queued at the store | Wait for a handoff while the renewer refreshes the queue entry. |
 //! | Busy, not queued, and the caller waits | Wait for a wakeup or the recheck time, then make another attempt. |
-//! | Busy, and the caller tries once | Return the blocker. |
+//! | Busy, and the caller tries once | Return the blocker. If that may be this client's own leftover, try again after its undo. |
 //! | The queue entry is lost | Make another attempt. |
 //! | The last local waiter leaves | Remove the queue entry. |
 //! | Error | Release in the background if the request may have taken effect. Then retry or fail. |
@@ -18,7 +18,8 @@
 //! # Invariants
 //!
 //! - An owner that may have an entry in the store is either returned as a hold or released (cancel safety, R3).
-//! - An owner is never reused after its release was sent, so a late release cannot remove a newer lock.
+//! - An owner sends one acquire request. Fetching its token later cannot create a lock, so no release, however late,
+//!   can remove a lock that is newer than the decision to release.
 //! - Validity counts from a request that was sent before the grant was made (lease validity, R1).
 //! - A hold is returned only if the renewer would not report it lost immediately.
 
@@ -30,11 +31,10 @@ use super::Core;
 use super::held::{Hold, Settings};
 use super::local_queue::{LocalQueue, StoreWait};
 use super::queue_entry::{Blocker, EntryEvent, QueueEntry};
-use super::renewer::{FirstRenewal, Renewal, Ticket};
+use super::renewer::{Renewal, Ticket};
 use super::undo::undo;
 use crate::engine::{Answer, Busy, Claim, Grant, REQUEST_LIMIT, Renewed, Stake, Wake, Woken};
 use crate::error::{Error, ErrorKind, Result};
-use crate::key::Owner;
 use crate::policy::{Probe, QUEUE_OUTAGE_TIMEOUT};
 use crate::promises::Wakes;
 use crate::time::Moment;
@@ -44,6 +44,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The maximum delay between retries during an outage. Jitter shortens it by up to half.
 const MAX_OUTAGE_RETRY_DELAY: Duration = Duration::from_millis(400);
+
+/// How often a single attempt is repeated because this client's own leftovers may have blocked it: once for an earlier
+/// acquisition, and once for a failed request of its own.
+const MAX_UNDO_WAITS: u8 = 2;
 
 /// Attempts that end sooner than this are followed by an exponential backoff.
 const FAST_ATTEMPT: Duration = Duration::from_millis(20);
@@ -70,7 +74,7 @@ pub(crate) struct Acquisition<'a> {
 /// The outcome of an acquisition.
 pub(crate) enum Outcome {
     /// The key was granted.
-    Held { hold: Arc<Hold>, first_renewal: FirstRenewal },
+    Held(Arc<Hold>),
     /// The key is held by another owner, and the caller does not wait.
     Busy(Blocker),
     /// The last local waiter has left. Nothing remains in the store.
@@ -88,6 +92,8 @@ enum Step {
     Woken,
     /// The grant arrived after its own TTL and is being released. The process was paused, or the TTL is too short.
     LateGrant,
+    /// A single attempt found the key busy while this client was still undoing another request for it.
+    BusyDuringUndo(Blocker),
 }
 
 impl Acquisition<'_> {
@@ -127,6 +133,7 @@ impl Acquisition<'_> {
     async fn acquire(&self) -> Result<Outcome> {
         let mut retried_broken_connection = false;
         let mut last_grant_was_late = false;
+        let mut undo_waits = 0;
         let mut backoff = Duration::ZERO;
         // When the store last replied that the key is busy.
         let mut last_busy_at = None;
@@ -155,6 +162,13 @@ impl Acquisition<'_> {
                     last_busy_at = Some(self.now());
                     backoff = Duration::ZERO;
                 }
+                Ok(Step::BusyDuringUndo(blocker)) if undo_waits == MAX_UNDO_WAITS => {
+                    return Ok(Outcome::Busy(blocker));
+                }
+                Ok(Step::BusyDuringUndo(_)) => {
+                    undo_waits += 1;
+                    Box::pin(self.wait_for_undos()).await?;
+                }
                 // A paused process explains one late grant, but not two in a row.
                 Ok(Step::LateGrant) if last_grant_was_late => return Err(late_grant_error()),
                 Ok(Step::LateGrant) => last_grant_was_late = true,
@@ -182,7 +196,7 @@ impl Acquisition<'_> {
                 }
                 Err(error) => {
                     if let Some(gate) = &self.settings.gate
-                        && error.kind() == ErrorKind::Unavailable
+                        && error.is_outage()
                     {
                         gate.unanswered(began, &error);
                     }
@@ -193,12 +207,13 @@ impl Acquisition<'_> {
     }
 
     async fn attempt(&self, probe: Option<Probe<'_>>) -> Result<Step> {
-        let claim = self.claim(self.core.background.owner(), self.wait_mode);
+        let claim = self.claim();
+        let may_meet_leftover = !claim.join && self.core.undos.has_any(&claim.key);
         let sent = self.now();
         self.queue.claim_sent(sent);
         let answer = self.core.engine.claim(&claim).await;
         if store_replied(&answer) {
-            self.queue.claim_answered();
+            self.queue.claim_answered(sent);
         }
         // The probe ends here, so that waiting in the store's queue does not occupy one of the breaker's probe slots.
         drop(probe);
@@ -206,13 +221,16 @@ impl Acquisition<'_> {
             && store_replied(&answer)
         {
             gate.answered();
-            self.queue.end_outage();
+            // An `Unavailable` error still counts toward the time for which the policy waits.
+            if !answer.as_ref().is_err_and(Error::is_unavailable) {
+                self.queue.end_outage();
+            }
         }
         match answer {
             Ok(Answer::Granted(grant)) => {
                 let hold = self.hold(&claim.stake(), &grant, sent);
                 if hold.is_usable() {
-                    Ok(Step::Done(Outcome::Held { hold, first_renewal: FirstRenewal::Regular }))
+                    Ok(Step::Done(Outcome::Held(Arc::new(hold))))
                 } else {
                     undo(self.core, claim.stake(), sent);
                     Ok(Step::LateGrant)
@@ -228,7 +246,12 @@ impl Acquisition<'_> {
                 Box::pin(self.wait_unqueued(busy)).await
             }
             Ok(Answer::Busy(busy)) => {
-                Ok(Step::Done(Outcome::Busy(Blocker { holder: busy.holder, ahead: busy.ahead })))
+                let blocker = Blocker { holder: busy.holder, ahead: busy.ahead };
+                Ok(if may_meet_leftover {
+                    Step::BusyDuringUndo(blocker)
+                } else {
+                    Step::Done(Outcome::Busy(blocker))
+                })
             }
             Err(error) => {
                 if error.may_have_taken_effect() {
@@ -243,21 +266,34 @@ impl Acquisition<'_> {
         self.core.background.now()
     }
 
-    fn claim(&self, owner: Owner, wait_mode: WaitMode) -> Claim {
+    /// Returns the acquire request of a new owner.
+    fn claim(&self) -> Claim {
         Claim {
             key: self.queue.id.key.clone(),
-            owner,
+            owner: self.core.background.owner(),
             mode: self.queue.id.mode,
             term: self.settings.term,
             value: self.settings.value.to_vec(),
-            join: wait_mode == WaitMode::Wait,
+            join: self.wait_mode == WaitMode::Wait,
         }
     }
 
-    fn hold(&self, stake: &Stake, grant: &Grant, since: Moment) -> Arc<Hold> {
+    fn hold(&self, stake: &Stake, grant: &Grant, since: Moment) -> Hold {
         let settings = self.settings.clone();
         let background = self.core.background.clone();
-        Arc::new(Hold::new(stake.clone(), grant.raw, settings, background, since, grant.term))
+        Hold::new(stake.clone(), grant.raw, settings, background, since, grant.term)
+    }
+
+    /// Waits until the undos of the key that are in progress now have ended.
+    async fn wait_for_undos(&self) -> Result<()> {
+        tokio::select! {
+            biased;
+            () = self.core.undos.ended(self.core, &self.queue.id.key) => Ok(()),
+            () = self.core.background.sleep_until(self.now() + REQUEST_LIMIT) => {
+                let what = "the key is busy, possibly with an earlier lock of this client that could not be released yet";
+                Err(Error::new(ErrorKind::Unavailable, what).advice("try again").inconclusive())
+            }
+        }
     }
 
     /// Waits without a queue entry until a wakeup or the recheck time.
@@ -325,14 +361,14 @@ impl Acquisition<'_> {
     /// that request.
     async fn accept_handoff(&self, entry: &QueueEntry, grant: &Grant) -> Result<Step> {
         let since = entry.last_waiting_at();
-        let hold = self.hold(&entry.stake, grant, since);
+        let mut hold = self.hold(&entry.stake, grant, since).handed_off();
         if !hold.is_usable() {
             // Counted from that earlier request, the TTL is already used up. Renew the hold before using it.
             let sent = self.now();
             let stakes = std::slice::from_ref(&entry.stake);
             let answer = Renewal::of(self.settings).send(&*self.core.engine, stakes).await.pop();
-            if let Some(Renewed::Kept(granted)) = answer {
-                hold.extend_validity(sent, granted);
+            if let Some(Renewed::Kept(term)) = answer {
+                hold = self.hold(&entry.stake, &Grant { term, ..*grant }, sent).handed_off();
             }
             // This reply may also have taken longer than the TTL, and a lease must be valid when its task receives it.
             if !hold.is_usable() {
@@ -340,25 +376,23 @@ impl Acquisition<'_> {
                 return Ok(Step::Restart);
             }
         }
-        Ok(Step::Done(Outcome::Held { hold, first_renewal: FirstRenewal::Early }))
+        Ok(Step::Done(Outcome::Held(Arc::new(hold))))
     }
 
-    /// Obtains a token after a handoff whose notification was lost, by sending another acquire request as the holder.
+    /// Fetches the token of a handoff whose notification was missed. The refresh that found the lock gives the validity.
     async fn recover_token(&self, stake: &Stake, held_since: Moment, granted: Duration) -> Result<Step> {
-        let claim = self.claim(stake.owner, WaitMode::TryOnce);
         let sent = self.now();
-        let answer = self.core.engine.claim(&claim).await;
-        if let Ok(Answer::Granted(grant)) = &answer {
-            let (since, term) = if grant.made { (sent, grant.term) } else { (held_since, granted) };
-            let hold = self.hold(stake, &Grant { term, ..*grant }, since);
+        let answer = self.core.engine.update_lock(stake, &self.settings.value).await;
+        if let Ok(grant) = &answer {
+            let hold = self.hold(stake, &Grant { term: granted, ..*grant }, held_since).handed_off();
             if hold.is_usable() {
-                return Ok(Step::Done(Outcome::Held { hold, first_renewal: FirstRenewal::Early }));
+                return Ok(Step::Done(Outcome::Held(Arc::new(hold))));
             }
         }
         undo(self.core, stake.clone(), sent);
         match answer {
             // The next attempt finds out whether the store is reachable.
-            Err(error) if error.kind() != ErrorKind::Unavailable => Err(error),
+            Err(error) if !error.is_unavailable() && !error.is_lost() => Err(error),
             _ => Ok(Step::Restart),
         }
     }
@@ -366,7 +400,7 @@ impl Acquisition<'_> {
 
 /// Returns whether the store replied. "Busy" and a rejection with a reason both count as replies.
 fn store_replied(answer: &Result<Answer>) -> bool {
-    answer.as_ref().err().is_none_or(|error| error.kind() != ErrorKind::Unavailable)
+    answer.as_ref().err().is_none_or(|error| !error.is_outage())
 }
 
 /// The renewer refreshes the queue entry until this guard is dropped.
@@ -394,4 +428,5 @@ fn late_grant_error() -> Error {
         "the lock was granted after its TTL had already passed, and was released",
     )
     .advice("use a longer TTL, or find out why the store replies so slowly")
+    .inconclusive()
 }

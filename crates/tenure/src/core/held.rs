@@ -9,7 +9,7 @@
 //! | Lost | A [`LossCause`] is set | None |
 //!
 //! The renewer's thread extends the validity and normally declares the loss. A caller's task declares it when it
-//! notices the expiry first, when a conversion finds the lock gone, or when it closes the client. Everything that
+//! notices the expiry first, when an update does not confirm the lock, or when it closes the client. Everything that
 //! changes is an atomic value, so a hold has no mutex.
 //!
 //! # Invariants
@@ -21,7 +21,7 @@
 //! - A degraded hold is never held.
 
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
@@ -41,7 +41,7 @@ use crate::time::{Moment, drift};
 pub enum LossCause {
     /// The store no longer has this holder. The lock expired there or was removed.
     Taken,
-    /// The lease could not be renewed in time, or renewal was off. Its validity is about to end.
+    /// The lease could not be renewed or confirmed in time, or renewal was off. The lock ends with its validity.
     Expired,
     /// The client was closed.
     Closed,
@@ -87,7 +87,15 @@ pub(crate) struct Hold {
     pub(crate) settings: Arc<Settings>,
     /// When the request that proves the grant was sent.
     pub(crate) since: Moment,
+    /// The TTL of that grant.
+    granted: Duration,
+    /// Whether the hold must be renewed soon, even if automatic renewal is off. A handoff grants only a short TTL.
+    needs_early_renewal: AtomicBool,
+    /// Whether a task has asked for another TTL than that of the settings. The store may have granted it.
+    has_other_ttl: AtomicBool,
     background: Background,
+    /// When the latest request that has confirmed the lock was sent.
+    confirmed_at: AtomicU64,
     valid_until: AtomicU64,
     loss: OnceLock<LossCause>,
     lost: Notify,
@@ -110,11 +118,20 @@ impl Hold {
             degraded: false,
             settings,
             since,
+            granted,
+            needs_early_renewal: AtomicBool::new(false),
+            has_other_ttl: AtomicBool::new(false),
             background,
+            confirmed_at: AtomicU64::new(since.as_nanos()),
             valid_until: AtomicU64::new(validity(since, granted).as_nanos()),
             loss: OnceLock::new(),
             lost: Notify::new(),
         }
+    }
+
+    /// Marks a new hold as the result of a handoff.
+    pub(crate) fn handed_off(self) -> Hold {
+        Hold { needs_early_renewal: AtomicBool::new(true), ..self }
     }
 
     /// Creates the hold of a task that continues without the lock for at most `limit`.
@@ -133,8 +150,25 @@ impl Hold {
         let settings = self.settings.clone();
         let background = self.background.clone();
         let stake = Stake { mode, ..self.stake() };
-        let hold = Hold::new(stake, raw, settings, background, self.background.now(), Duration::ZERO);
-        Hold { valid_until: AtomicU64::new(self.valid_until().as_nanos()), ..hold }
+        // The renewal that the old hold has scheduled ends with that hold.
+        let needs_early_renewal = settings.renewal || self.needs_early_renewal.load(Ordering::Acquire);
+        let now = self.background.now();
+        Hold {
+            needs_early_renewal: AtomicBool::new(needs_early_renewal),
+            confirmed_at: AtomicU64::new(self.confirmed_at().as_nanos()),
+            valid_until: AtomicU64::new(self.valid_until().as_nanos()),
+            ..Hold::new(stake, raw, settings, background, now, self.valid_until().since(now))
+        }
+    }
+
+    /// Returns when a new hold is first renewed, if ever. Like the validity, this counts from the request, because a
+    /// slow reply may have used up most of the TTL.
+    pub(crate) fn first_renewal_at(&self, now: Moment) -> Option<Moment> {
+        let regular = self.since + self.term().min(self.granted) / 3;
+        if self.needs_early_renewal.load(Ordering::Acquire) {
+            return Some(regular.min(now + early_renewal_delay(self.term())));
+        }
+        self.settings.renewal.then_some(regular)
     }
 
     pub(crate) fn stake(&self) -> Stake {
@@ -153,6 +187,20 @@ impl Hold {
         self.term_nanos.store(nanos(term), Ordering::Release);
     }
 
+    /// Records that a task asks for `term`, before the request is sent.
+    pub(crate) fn request_term(&self, term: Duration) {
+        self.has_other_ttl.fetch_or(term != self.settings.term, Ordering::AcqRel);
+    }
+
+    /// Returns whether the store may keep the lock for another TTL than that of the settings.
+    pub(crate) fn has_other_ttl(&self) -> bool {
+        self.has_other_ttl.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn confirmed_at(&self) -> Moment {
+        Moment::from_nanos(self.confirmed_at.load(Ordering::Acquire))
+    }
+
     pub(crate) fn valid_until(&self) -> Moment {
         Moment::from_nanos(self.valid_until.load(Ordering::Acquire))
     }
@@ -161,6 +209,8 @@ impl Hold {
     /// request shortens a TTL at the store.
     pub(crate) fn extend_validity(&self, sent: Moment, granted: Duration) {
         self.valid_until.fetch_max(validity(sent, granted).as_nanos(), Ordering::AcqRel);
+        self.confirmed_at.fetch_max(sent.as_nanos(), Ordering::AcqRel);
+        self.needs_early_renewal.store(false, Ordering::Release);
     }
 
     /// Returns when the holder must be notified of expiry unless the hold is renewed first. This is shortly before its
@@ -180,6 +230,12 @@ impl Hold {
 
     pub(crate) fn loss(&self) -> Option<LossCause> {
         self.loss.get().copied()
+    }
+
+    /// Returns whether the lock is still worth keeping. After the client was closed, it is kept for the work that has
+    /// not stopped yet.
+    pub(crate) fn may_be_renewed(&self) -> bool {
+        self.loss().is_none_or(|cause| cause == LossCause::Closed)
     }
 
     /// Marks the hold as lost and wakes all listeners. Returns true if this call was the first to do so.
@@ -236,6 +292,14 @@ fn nanos(term: Duration) -> u64 {
 
 fn validity(since: Moment, granted: Duration) -> Moment {
     since + granted.saturating_sub(drift(granted))
+}
+
+/// Returns the delay before the first renewal after a handoff: 1% of the TTL, at most 5 ms.
+///
+/// The TTL of the handoff is far longer. The delay lets the notified task run first, and a lock that is released within
+/// it needs no renewal.
+fn early_renewal_delay(term: Duration) -> Duration {
+    (term / 100).min(Duration::from_millis(5))
 }
 
 /// Returns how long before its validity ends a holder is notified: 1% of the TTL plus 5 ms, at most 250 ms.

@@ -8,7 +8,8 @@
 //!
 //! [`jobs`] completes requests whose caller has gone away, [`releases`] tracks the releases in flight, and [`undo`]
 //! retries those that failed. [`release_limit`] keeps a mass of releases from flooding the engine. [`queue_entry`]
-//! connects a waiting acquisition to the renewer.
+//! connects a waiting acquisition to the renewer. [`work`] keeps a lock until the work under it has ended, and
+//! [`store_events`] remembers failed connections and changes of server.
 //!
 //! # Terms
 //!
@@ -23,7 +24,6 @@
 //! Labels such as R3 refer to the rules in `DESIGN.md`.
 
 pub(crate) mod acquire;
-pub(crate) mod blocking_work;
 pub(crate) mod held;
 pub(crate) mod jobs;
 pub(crate) mod local_queue;
@@ -31,21 +31,25 @@ mod queue_entry;
 mod release_limit;
 mod releases;
 pub(crate) mod renewer;
+mod store_events;
 mod undo;
+pub(crate) mod work;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use self::blocking_work::BlockingWork;
 use self::held::LossCause;
 use self::local_queue::LocalQueues;
 use self::release_limit::ReleaseLimit;
 use self::releases::Releases;
 use self::renewer::Renewer;
+use self::store_events::StoreEvents;
+use self::undo::ReleaseTime;
+use self::work::RunningWork;
 use crate::background::Background;
-use crate::engine::Engine;
+use crate::engine::{Doubt, Engine};
 use crate::observe::{ClassMeters, DEFAULT_CLASS};
 use crate::policy::Gates;
 use crate::promises::Promises;
@@ -60,12 +64,17 @@ pub(crate) struct Core {
     pub(crate) background: Background,
     pub(crate) renewer: Arc<Renewer>,
     pub(crate) promises: Promises,
+    /// The releases in flight. A single attempt waits for them before it sends its request.
     pub(crate) releases: Arc<Releases>,
+    /// The releases that are retried in the background. The store may be down, so a single attempt waits for them only
+    /// if it finds the key busy.
+    undos: Arc<Releases>,
     pub(crate) release_limit: Arc<ReleaseLimit>,
     pub(crate) default_term: Duration,
     queues: LocalQueues,
     pub(crate) gates: Gates,
-    pub(crate) blocking_work: BlockingWork,
+    pub(crate) running_work: RunningWork,
+    store_events: Arc<StoreEvents>,
     default_meters: Arc<ClassMeters>,
     meters: Mutex<HashMap<&'static str, Arc<ClassMeters>>>,
     closed: AtomicBool,
@@ -74,9 +83,14 @@ pub(crate) struct Core {
 impl Core {
     pub(crate) fn new(engine: Arc<dyn Engine>, background: Background, default_term: Duration) -> Arc<Core> {
         let promises = engine.promises();
+        let renewer = Renewer::start(engine.clone(), &background);
+        let store_events = Arc::default();
+        engine.on_doubt(callbacks(&renewer, &store_events, &background));
         Arc::new(Core {
-            renewer: Renewer::start(engine.clone(), &background),
+            renewer,
+            store_events,
             releases: Arc::default(),
+            undos: Arc::default(),
             release_limit: Arc::new(ReleaseLimit::new(&background)),
             default_meters: Arc::new(ClassMeters::new(promises.engine, DEFAULT_CLASS)),
             engine,
@@ -85,7 +99,7 @@ impl Core {
             default_term,
             queues: LocalQueues::default(),
             gates: Gates::default(),
-            blocking_work: BlockingWork::default(),
+            running_work: RunningWork::default(),
             meters: Mutex::default(),
             closed: AtomicBool::new(false),
         })
@@ -96,18 +110,17 @@ impl Core {
     }
 
     /// Fails all waiting tasks with `Closed`, marks all holds as lost, and releases those that no
-    /// [blocking work](blocking_work) uses.
+    /// [running work](work) uses.
     pub(crate) fn close(self: &Arc<Self>) {
         self.closed.store(true, Ordering::Release);
         let mut queues: Vec<_> = self.queues.lock().values().filter_map(Weak::upgrade).collect();
         // A fixed order keeps simulations deterministic.
         queues.sort_by(|one, other| one.id.cmp(&other.id));
         for queue in queues {
-            if let Some(hold) = queue.close(self)
-                && hold.lose(LossCause::Closed)
-                && !self.blocking_work.defer_release(&queue, &hold)
-            {
-                queue.hold_lost(self, &hold);
+            let Some(hold) = queue.close(self) else { continue };
+            hold.lose(LossCause::Closed);
+            if !self.running_work.defer_release(&queue, &hold) {
+                queue.hold_lost(self, &hold, ReleaseTime::Now);
             }
         }
     }
@@ -119,4 +132,18 @@ impl Core {
         let mut meters = self.meters.lock().unwrap_or_else(PoisonError::into_inner);
         meters.entry(class).or_insert_with(|| Arc::new(ClassMeters::new(self.promises.engine, class))).clone()
     }
+}
+
+/// Returns the callbacks through which an engine reaches the core. The engine owns them, so they must not keep the
+/// renewer alive, which owns the engine.
+fn callbacks(renewer: &Arc<Renewer>, store_events: &Arc<StoreEvents>, background: &Background) -> Doubt {
+    let renewer = Arc::downgrade(renewer);
+    let store_events = store_events.clone();
+    let background = background.clone();
+    let on_hint = move |owner| {
+        if let Some(renewer) = renewer.upgrade() {
+            renewer.handle_loss_hint(owner);
+        }
+    };
+    Doubt::new(on_hint).with_events(move |event| store_events.record(event, background.now()))
 }

@@ -44,10 +44,22 @@ impl Releases {
     }
 
     pub(crate) fn begin(self: &Arc<Self>, queue: &Arc<LocalQueue>) -> PendingRelease {
-        let key = queue.id.key.clone();
+        self.add(queue.id.key.clone(), Arc::downgrade(queue))
+    }
+
+    /// Like [`begin`](Releases::begin), for a release that has a task of its own.
+    pub(super) fn begin_in_background(self: &Arc<Self>, key: &Key) -> PendingRelease {
+        self.add(key.clone(), Weak::new())
+    }
+
+    pub(super) fn has_any(&self, key: &Key) -> bool {
+        self.lock().contains_key(key)
+    }
+
+    fn add(self: &Arc<Self>, key: Key, queue: Weak<LocalQueue>) -> PendingRelease {
         let mut by_key = self.lock();
         let number = self.last_number.fetch_add(1, Ordering::Relaxed) + 1;
-        by_key.entry(key.clone()).or_default().pending.push_back((number, Arc::downgrade(queue)));
+        by_key.entry(key.clone()).or_default().pending.push_back((number, queue));
         PendingRelease { releases: self.clone(), key, number }
     }
 

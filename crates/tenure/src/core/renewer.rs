@@ -6,11 +6,12 @@
 //! | Entry | Event | Result |
 //! | --- | --- | --- |
 //! | Any | Its send time arrives | A request is sent, and a retry is scheduled in case no reply arrives. |
-//! | Any | A loss hint arrives | The request is sent immediately. |
+//! | Any | A loss hint or a wakeup arrives | The request is sent immediately. |
 //! | Any | [`forget`](Renewer::forget) | The entry is removed, and replies in flight are ignored. |
 //! | Hold | Reply `Kept` | Validity is extended. With automatic renewal, the next one is due after a third of the TTL. |
 //! | Hold | Reply `Lost` or `Waiting` | The hold is lost with `Taken`, and removed. |
 //! | Hold | Reply `Unknown` | The renewal is retried. |
+//! | Hold | A task has declared it lost | It is no longer renewed or extended, and stays until its notification time. |
 //! | Hold | Its notification time arrives | The hold is lost with `Expired`, and removed. |
 //! | Queue entry | Reply `Waiting` | The next refresh is scheduled. |
 //! | Queue entry | Reply `Kept` or `Lost` | The acquisition is notified, and the entry is removed. |
@@ -20,13 +21,14 @@
 //!
 //! The loop and the batches run on the renewal runtime. Entries are added, removed and rescheduled from any thread. The
 //! schedule's mutex is taken before the mutex of a queue entry. Loss callbacks lock a local queue and call
-//! back into the renewer, so they are called and dropped only while the schedule is unlocked.
+//! back into the renewer, so they are called and dropped only while the schedule is unlocked. A log writer may block,
+//! so warnings are written on the request runtime.
 //!
 //! # Invariants
 //!
 //! - Every hold is due no later than its notification time, whether or not a request is in flight.
 //! - A reply extends validity from the moment at which its request was sent, never from its arrival.
-//! - A reply to a request that was sent before a loss hint does not settle that hint.
+//! - A reply to a request that was sent before a hint does not settle that hint.
 //! - A reply for a removed entry has no effect, so a renewal cannot outlive a release.
 //!
 //! # Cancellation
@@ -43,8 +45,9 @@ use tokio::sync::{Notify, oneshot};
 use super::FastMap;
 use super::held::{Hold, LossCause, Settings};
 use super::queue_entry::{EntryEvent, QueueEntry};
+use super::undo::ReleaseTime;
 use crate::background::Background;
-use crate::engine::{Doubt, Engine, MOST_RENEWED, REQUEST_LIMIT, Renewed, Stake};
+use crate::engine::{Engine, MOST_RENEWED, REQUEST_LIMIT, Renewed, Stake};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Owner;
 use crate::observe::RenewalMeters;
@@ -55,20 +58,11 @@ use crate::time::{Moment, refresh_interval};
 const CONTENDED_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Called when a hold is lost, after the hold itself was marked.
-type OnLoss = Box<dyn Fn() + Send + Sync>;
+type OnLoss = Box<dyn Fn(ReleaseTime) + Send + Sync>;
 
 /// Identifies an entry of the schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Ticket(u64);
-
-/// When a new hold is first renewed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FirstRenewal {
-    /// After a third of the TTL, or never if automatic renewal is off.
-    Regular,
-    /// Within a few milliseconds, even if automatic renewal is off. A handoff grants only a short TTL.
-    Early,
-}
 
 /// Which request renews a lock, or refreshes the queue entry that may already have become the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,8 +127,8 @@ struct Entry {
     /// When to send the next request, if ever.
     send_at: Option<Moment>,
     extension: Option<Extension>,
-    /// When the engine last reported that the lock entry may be gone.
-    loss_hint_at: Option<Moment>,
+    /// How many hints have said that the lock entry may have changed.
+    hints: u64,
 }
 
 /// What an entry of the schedule keeps alive.
@@ -170,6 +164,8 @@ struct Request {
     stake: Stake,
     renewal: Renewal,
     extension: Option<Extension>,
+    /// The number of hints that this request settles.
+    hints: u64,
 }
 
 impl Renewer {
@@ -182,12 +178,6 @@ impl Renewer {
             changed: Notify::new(),
         });
         background.renewals().spawn(renewer.clone().supervise());
-        let weak = Arc::downgrade(&renewer);
-        renewer.engine.on_doubt(Doubt::new(move |owner| {
-            if let Some(renewer) = weak.upgrade() {
-                renewer.handle_loss_hint(owner);
-            }
-        }));
         renewer
     }
 
@@ -206,18 +196,8 @@ impl Renewer {
     }
 
     /// Starts renewing a hold and watching for its expiry, once the returned wakeup has been dropped.
-    pub(crate) fn add_hold(
-        &self,
-        hold: Arc<Hold>,
-        first_renewal: FirstRenewal,
-        now: Moment,
-        on_loss: OnLoss,
-    ) -> (Ticket, Wakeup<'_>) {
-        let term = hold.settings.term;
-        let send_at = match first_renewal {
-            FirstRenewal::Early => Some(now + early_renewal_delay(term)),
-            FirstRenewal::Regular => hold.settings.renewal.then(|| now + term / 3),
-        };
+    pub(crate) fn add_hold(&self, hold: Arc<Hold>, now: Moment, on_loss: OnLoss) -> (Ticket, Wakeup<'_>) {
+        let send_at = hold.first_renewal_at(now);
         self.add(Subject::Hold { hold, on_loss }, send_at)
     }
 
@@ -243,7 +223,7 @@ impl Renewer {
         schedule.last_ticket += 1;
         let ticket = Ticket(schedule.last_ticket);
         schedule.by_owner.insert(subject.owner(), ticket);
-        let entry = Entry { subject, due: Moment::default(), send_at, extension: None, loss_hint_at: None };
+        let entry = Entry { subject, due: Moment::default(), send_at, extension: None, hints: 0 };
         schedule.entries.insert(ticket, entry);
         (ticket, self.reschedule(schedule, ticket))
     }
@@ -255,27 +235,26 @@ impl Renewer {
         Wakeup(would_oversleep.then_some(&self.changed))
     }
 
-    /// Makes an entry due now.
+    /// Makes an entry due now, because it may have changed. A reply that is already in flight does not count.
     pub(crate) fn refresh_now(&self, ticket: Ticket) {
         let now = self.background.now();
-        let mut schedule = self.lock();
-        if let Some(entry) = schedule.entries.get_mut(&ticket) {
-            entry.send_at = Some(now);
-            self.reschedule(schedule, ticket);
-        }
+        self.apply_hint(self.lock(), ticket, now);
     }
 
     /// Checks an owner's lock entry immediately, because the engine has reported that it may be gone.
-    fn handle_loss_hint(&self, owner: Owner) {
+    pub(super) fn handle_loss_hint(&self, owner: Owner) {
         let now = self.background.now();
         let mut schedule = self.lock();
-        let Some(&ticket) = schedule.by_owner.get(&owner) else {
-            schedule.unmatched_loss_hint = schedule.unmatched_loss_hint.max(Some(now));
-            return;
-        };
+        match schedule.by_owner.get(&owner) {
+            Some(&ticket) => self.apply_hint(schedule, ticket, now),
+            None => schedule.unmatched_loss_hint = schedule.unmatched_loss_hint.max(Some(now)),
+        }
+    }
+
+    fn apply_hint(&self, mut schedule: MutexGuard<'_, Schedule>, ticket: Ticket, now: Moment) {
         if let Some(entry) = schedule.entries.get_mut(&ticket) {
             entry.send_at = Some(now);
-            entry.loss_hint_at = Some(now);
+            entry.hints += 1;
             self.reschedule(schedule, ticket);
         }
     }
@@ -323,7 +302,8 @@ impl Renewer {
             let now = self.background.now();
             let due = self.take_due(now);
             for on_loss in due.lost {
-                on_loss();
+                // An expiry is reported shortly before the validity ends.
+                on_loss(ReleaseTime::AfterValidity);
             }
             if !due.requests.is_empty() {
                 let (repeated, single) =
@@ -399,6 +379,7 @@ impl Renewer {
         };
         let mut on_loss = None;
         let mut extended = None;
+        let mut failure = None;
         match &mut entry.subject {
             Subject::Hold { hold, .. } => {
                 let status = apply_to_hold(hold, &request, &answer, sent, now);
@@ -408,8 +389,13 @@ impl Renewer {
                 {
                     entry.send_at = renew_at;
                 }
-                extended =
-                    request.extension.take().map(|extension| (extension.done, extension_result(answer)));
+                if let Renewed::Unknown(error) = &answer {
+                    failure = Some(error.clone());
+                }
+                extended = request
+                    .extension
+                    .take()
+                    .map(|extension| (extension.done, extension_result(hold, answer)));
                 if matches!(status, HoldStatus::Lost) {
                     on_loss = schedule.lose(request.ticket, LossCause::Taken);
                 }
@@ -423,17 +409,21 @@ impl Renewer {
             }
         }
         if let Some(entry) = schedule.entries.get_mut(&request.ticket)
-            && entry.loss_hint_at.is_some_and(|at| at >= sent)
+            && entry.hints > request.hints
         {
-            // This request was sent before the loss hint, so its reply may be stale. Renew again.
+            // This request was sent before the hint, so its reply may be stale. Renew again.
             entry.send_at = Some(now);
         }
         self.reschedule(schedule, request.ticket);
         if let Some(on_loss) = on_loss {
-            on_loss();
+            on_loss(ReleaseTime::Now);
         }
         if let Some((done, result)) = extended {
             let _ = done.send(result);
+        }
+        if let Some(error) = failure {
+            let key = request.stake.key;
+            self.background.spawn(async move { tracing::warn!(%key, %error, "lease renewal failed") });
         }
     }
 }
@@ -489,6 +479,12 @@ impl Schedule {
                 due.lost.extend(self.lose(ticket, LossCause::Expired));
                 return;
             }
+            Subject::Hold { hold, .. } if !hold.may_be_renewed() => {
+                entry.send_at = None;
+                entry.extension = None;
+                self.reschedule(ticket);
+                return;
+            }
             Subject::Hold { hold, .. } => (hold.stake(), retry_interval(hold.term())),
             // There can be many waiters. If each retried as often as a holder does, a slow store would reply to none.
             Subject::QueueEntry { queued, .. } => (queued.stake.clone(), refresh_interval(queued.stake.term)),
@@ -499,7 +495,8 @@ impl Schedule {
                 Some(extension) => Stake { term: extension.term, ..stake },
                 None => stake,
             };
-            due.requests.push(Request { ticket, stake, renewal: entry.subject.renewal(), extension });
+            let renewal = entry.subject.renewal();
+            due.requests.push(Request { ticket, stake, renewal, extension, hints: entry.hints });
             // Schedule the retry now, so that a lost reply does not cost the lease.
             entry.send_at = Some(now + retry_after);
         }
@@ -519,6 +516,8 @@ enum HoldStatus {
 
 fn apply_to_hold(hold: &Hold, request: &Request, answer: &Renewed, sent: Moment, now: Moment) -> HoldStatus {
     match answer {
+        // Nobody uses this lock any more, so a longer validity would only delay its release.
+        Renewed::Kept(_) if !hold.may_be_renewed() => HoldStatus::Alive { renew_at: None },
         Renewed::Kept(granted) => {
             hold.extend_validity(sent, *granted);
             if let Some(extension) = &request.extension {
@@ -530,10 +529,8 @@ fn apply_to_hold(hold: &Hold, request: &Request, answer: &Renewed, sent: Moment,
         // An owner that is back in the queue no longer holds the key.
         Renewed::Lost | Renewed::Waiting(_) => HoldStatus::Lost,
         Renewed::Unknown(error) => {
-            let stake = hold.stake();
-            tracing::warn!(key = %stake.key, %error, "lease renewal failed");
             let should_retry = request.extension.is_none() || hold.settings.renewal;
-            let mut delay = retry_interval(stake.term);
+            let mut delay = retry_interval(hold.term());
             // Connections and rows can become free at any moment, and other clients compete for them.
             if error.is_crowded() || error.is_contended() {
                 delay = delay.min(CONTENDED_RETRY_INTERVAL);
@@ -588,10 +585,10 @@ fn apply_to_queue_entry(
     }
 }
 
-fn extension_result(answer: Renewed) -> Result<()> {
+fn extension_result(hold: &Hold, answer: Renewed) -> Result<()> {
     match answer {
-        Renewed::Kept(_) => Ok(()),
-        Renewed::Lost | Renewed::Waiting(_) => Err(lost()),
+        Renewed::Kept(_) if hold.may_be_renewed() => Ok(()),
+        Renewed::Kept(_) | Renewed::Lost | Renewed::Waiting(_) => Err(lost()),
         Renewed::Unknown(error) => Err(error),
     }
 }
@@ -600,14 +597,6 @@ fn extension_result(answer: Renewed) -> Result<()> {
 pub(crate) fn lost() -> Error {
     Error::new(ErrorKind::Lost, "the lease was lost")
         .advice("stop the work, because another client may now hold the lock")
-}
-
-/// Returns the delay before the first renewal after a handoff: 1% of the TTL, at most 5 ms.
-///
-/// The TTL of the handoff is far longer. The delay lets the notified task run first, and a lock that is released within
-/// it needs no renewal.
-fn early_renewal_delay(term: Duration) -> Duration {
-    (term / 100).min(Duration::from_millis(5))
 }
 
 /// Returns the retry interval for an unanswered request: a tenth of the TTL, between 20 ms and 1 s.

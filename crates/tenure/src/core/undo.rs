@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Core;
-use super::held::{Hold, LossCause};
+use super::held::Hold;
 use super::releases::PendingRelease;
 use crate::engine::{REQUEST_LIMIT, Stake};
 use crate::promises::Ends;
@@ -14,6 +14,15 @@ const FIRST_RETRY_DELAY: Duration = Duration::from_millis(20);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a renewed lock that ends with its process can remain, whatever `max_ttl` is.
 const PROCESS_LOCK_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// When the lock of a lost hold is released.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReleaseTime {
+    /// The store no longer has the lock, or no work depends on it.
+    Now,
+    /// The holder may rely on the lock until its validity ends.
+    AfterValidity,
+}
 
 /// Removes whatever an acquire request that was sent at `sent` may have left in the store.
 pub(crate) fn undo(core: &Arc<Core>, stake: Stake, sent: Moment) {
@@ -27,10 +36,11 @@ pub(crate) fn undo_hold(core: &Arc<Core>, hold: &Hold) {
 }
 
 /// Removes what the store may still have of a lost lock. `pending` lasts until the first attempt has ended.
-pub(crate) fn undo_lost_hold(core: &Arc<Core>, hold: &Hold, pending: PendingRelease) {
-    // An expiry is reported shortly before the validity ends, and the holder may rely on the lock until then.
-    let release_at =
-        if hold.loss() == Some(LossCause::Expired) { hold.valid_until() } else { Moment::default() };
+pub(crate) fn undo_lost_hold(core: &Arc<Core>, hold: &Hold, time: ReleaseTime, pending: PendingRelease) {
+    let release_at = match time {
+        ReleaseTime::Now => Moment::default(),
+        ReleaseTime::AfterValidity => hold.valid_until(),
+    };
     let background = core.background.clone();
     let release = release_hold(core, hold, Some(pending));
     core.background.spawn(async move {
@@ -72,6 +82,7 @@ fn release_until_expiry(
         Ends::Term | Ends::Connection => lifetime,
     };
     let give_up_at = background.now() + lifetime;
+    let unfinished = core.undos.begin_in_background(&stake.key);
     async move {
         let mut delay = FIRST_RETRY_DELAY;
         while let Err(error) = limit.run(give_up_at, || engine.release(&stake)).await {
@@ -84,6 +95,7 @@ fn release_until_expiry(
             delay = (delay * 2).min(MAX_RETRY_DELAY);
         }
         drop(pending);
+        drop(unfinished);
         let final_release_at = (sent + REQUEST_LIMIT * 2).max(background.now() + REQUEST_LIMIT);
         // This task is not counted as pending, so closing the client does not wait for it.
         background.requests().clone().spawn(async move {

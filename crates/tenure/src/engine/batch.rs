@@ -1,8 +1,8 @@
 //! Group commit for the stores in which every commit is expensive: PostgreSQL, MySQL and etcd (R16 in DESIGN.md).
 //!
 //! A store implements [`Database`], and [`Batched`] turns it into an engine. Acquire and release requests that are
-//! ready at the same time share one call and one commit, so the cost per request falls as load grows. Renewals and
-//! queries bypass the queue, so a backlog of acquire requests cannot delay them.
+//! ready at the same time share one call and one commit, so the cost per request falls as load grows. Renewals,
+//! updates and queries bypass the queue, so a backlog of acquire requests cannot delay them.
 //!
 //! # States of a request
 //!
@@ -51,8 +51,8 @@ use self::refresher::Refresher;
 use self::retry_schedule::RetrySchedule;
 use super::mailboxes::{Mailboxes, Registration};
 use super::{
-    Answer, Busy, Claim, Cursor, Grant, Holder, Page, PrunePage, Record, Released, Renewed, Stake, View,
-    Wake, driver,
+    Answer, Busy, Claim, Cursor, Doubt, Grant, Holder, Page, PrunePage, Record, Released, Renewed, Stake,
+    View, Wake, driver, update,
 };
 use crate::background::Background;
 use crate::error::{Error, ErrorKind, Result};
@@ -173,6 +173,11 @@ pub(super) trait Database: fmt::Debug + Send + Sync + 'static {
     /// or a lock timeout means that nothing was done.
     async fn execute(&self, requests: &[Request], alone: bool) -> Result<Vec<Reply>>;
 
+    /// Executes an acquire request only if its owner already holds the key. A busy reply means that it does not.
+    ///
+    /// Returns `None`, and changes nothing, if the database's routines are too old for such a request.
+    async fn update_lock(&self, claim: &Claim) -> Result<Option<Reply>>;
+
     /// Renews locks and refreshes queue entries, without queuing behind batches. Returns one reply per stake, in order.
     /// The stakes are not sorted, and several may have the same key.
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>>;
@@ -193,6 +198,9 @@ pub(super) trait Database: fmt::Debug + Send + Sync + 'static {
 
     /// Returns the database's clock as the time since the Unix epoch.
     async fn time(&self) -> Result<Duration>;
+
+    /// Registers the callbacks for loss hints and for events of the store.
+    fn on_doubt(&self, doubt: Doubt);
 }
 
 /// An engine that sends its requests to a database in batches. Use it through the [`Engine`](super::Engine) trait.
@@ -243,7 +251,8 @@ impl Batched {
                 Renewed::Waiting(self.busy(stake, blocker, wake, sent))
             }
             RenewReply::Lost => {
-                self.forget(stake);
+                self.mailboxes.entry_lost(stake.owner);
+                self.schedule.forget(stake.owner);
                 Renewed::Lost
             }
             RenewReply::Unclear => {
@@ -251,11 +260,6 @@ impl Batched {
                 Renewed::Unknown(Error::new(ErrorKind::Unavailable, what).contended())
             }
         }
-    }
-
-    fn forget(&self, stake: &Stake) {
-        self.mailboxes.forget(stake.owner);
-        self.schedule.forget(stake.owner);
     }
 }
 
@@ -291,7 +295,7 @@ impl driver::Driver for Batched {
         let sent = self.batcher.background.now();
         match self.batcher.send(Request::Claim(claim.clone())).await? {
             Reply::Granted { raw, term, made } => {
-                self.mailboxes.granted(claim.owner);
+                self.mailboxes.accept(claim.owner);
                 self.schedule.forget(claim.owner);
                 Ok(Answer::Granted(Grant { raw, term, made }))
             }
@@ -310,6 +314,23 @@ impl driver::Driver for Batched {
         }
     }
 
+    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
+        let claim = update::as_claim(stake, value);
+        driver::check_value(&claim)?;
+        if !self.schedule.polls() {
+            self.mailboxes.check_not_finished(stake)?;
+        }
+        self.schedule.forget(stake.owner);
+        match self.batcher.database.update_lock(&claim).await? {
+            None => update::by_claim(self, stake, value).await,
+            Some(Reply::Granted { raw, term, .. }) => Ok(Grant { raw, term, made: false }),
+            Some(Reply::Busy(_)) => Err(driver::not_held()),
+            Some(Reply::Refused(error)) => Err(error),
+            Some(Reply::Alone) => Err(batcher::row_locked()),
+            Some(Reply::Released(_) | Reply::Unfinished) => Err(mismatched_reply()),
+        }
+    }
+
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
         let sent = self.batcher.background.now();
         // Only a queue entry has no token. The renewal of a lease never waits for another call.
@@ -322,7 +343,8 @@ impl driver::Driver for Batched {
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {
-        self.forget(stake);
+        self.mailboxes.finish(stake.owner);
+        self.schedule.forget(stake.owner);
         match self.batcher.send(Request::Release(stake.clone())).await? {
             Reply::Released(true) => Ok(Released::Released),
             Reply::Released(false) => Ok(Released::WasLost),
@@ -353,5 +375,9 @@ impl driver::Driver for Batched {
 
     async fn time(&self, _key: &Key) -> Result<Duration> {
         self.batcher.database.time().await
+    }
+
+    fn on_doubt(&self, doubt: Doubt) {
+        self.batcher.database.on_doubt(doubt);
     }
 }

@@ -8,7 +8,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::{
-    Answer, Claim, Cursor, Doubt, Engine, Mode, Page, PrunePage, Record, Released, Renewed, Stake, View,
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, Released, Renewed, Stake,
+    View,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Key;
@@ -22,6 +23,9 @@ pub(super) trait Driver: Debug + Any + Send + Sync {
 
     /// Tries to acquire a key. The caller has already validated the TTL and the mode.
     fn claim(&self, claim: &Claim) -> impl Future<Output = Result<Answer>> + Send;
+
+    /// Changes the mode and the value of a held lock. It has no default, because no built-in engine may create a lock here.
+    fn update_lock(&self, stake: &Stake, value: &[u8]) -> impl Future<Output = Result<Grant>> + Send;
 
     /// Renews stakes, of which there is at least one. An error applies to every stake.
     fn renew(&self, stakes: &[Stake]) -> impl Future<Output = Result<Vec<Renewed>>> + Send;
@@ -70,6 +74,12 @@ impl<D: Driver> Engine for D {
         check_term(claim.term, &Driver::promises(self)).map_err(&with_context)?;
         check_permits(claim.mode).map_err(&with_context)?;
         Driver::claim(self, claim).await.map_err(with_context)
+    }
+
+    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
+        let with_context = with_context(self, "update_lock", &stake.key);
+        check_permits(stake.mode).map_err(&with_context)?;
+        Driver::update_lock(self, stake, value).await.map_err(with_context)
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
@@ -148,7 +158,7 @@ pub(crate) fn check_permits(mode: Mode) -> Result<()> {
     }
 }
 
-/// Returns the error for an attempt to store a run record without holding the lock.
+/// Returns the error for a request that only the holder may make.
 pub(super) fn not_held() -> Error {
     Error::new(ErrorKind::Lost, "this owner no longer holds the lock")
 }

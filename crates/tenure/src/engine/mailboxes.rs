@@ -1,36 +1,39 @@
 //! Mailboxes, in which this client's waiters receive the notification that a lock was handed to them.
 //!
+//! A mailbox also decides whether a handoff is delivered or released. It is opened before the request that joins the
+//! queue is sent, and stays open for as long as its owner can use the lock. A notification without a mailbox therefore
+//! belongs to an owner that is finished.
+//!
 //! # States
 //!
-//! | state of an owner | a grant notification | the owner leaves this state when |
+//! | State of an owner | A grant notification | The owner leaves this state when |
 //! | --- | --- | --- |
-//! | waiting (a wakeup future exists) | is stored, and wakes the future | the future resolves or is dropped |
-//! | refreshing (the future resolved with `Ask`) | is stored for the next future | `listen_again` creates that future |
-//! | granted by a reply | is ignored once | that notification arrives |
-//! | unknown | releases the lock | `register` opens a mailbox |
-//!
-//! From the first two states, `granted` leads to the third. From any state, `forget` leads to the last.
+//! | Waiting | Is stored, and wakes the wakeup future | It accepts the lock, its entry is lost, its first wakeup is dropped, or it is released |
+//! | Holding | Is ignored | It is released |
+//! | Finished (no mailbox) | Releases the lock | Never |
 //!
 //! # Invariants
 //!
-//! - A mailbox is registered before the request that joins the queue is sent, so a notification cannot arrive too early.
-//! - A grant that has no waiter is released, so a cancelled waiter does not block the lock.
-//! - A grant that a reply has reported is never released here, because its owner may be using the lock.
+//! - An owner becomes a holder or is finished under one mutex, so delivering a lock and releasing it exclude each other.
+//! - A finished owner cannot become a holder: [`accept`](Mailboxes::accept) fails, and its wakeups never resolve.
+//! - No reply ends the state of a holder. Replies and notifications have separate connections, so either may be stale.
 //!
 //! # Threads and cancellation
 //!
-//! Waiters and the engine's connection tasks share one lock. Tasks are woken and grants are released only after that
-//! lock has been dropped. Dropping a waiter's first future before it resolves closes the mailbox, and releases any
-//! unread grant. Dropping a later future leaves the mailbox open.
+//! Waiters and the engine's connection tasks share one mutex. Tasks are woken and grants are released only after it has
+//! been unlocked. Dropping a waiter's first wakeup before it resolves finishes the owner, and releases any unread grant.
+//! Dropping a later wakeup has no effect.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use crate::engine::{Grant, Wake, Woken};
+use crate::engine::driver::not_held;
+use crate::engine::{Grant, Stake, Wake, Woken};
+use crate::error::Result;
 use crate::key::{Key, Owner};
 
 /// The key and owner of a grant that has no waiter in this client.
@@ -43,9 +46,9 @@ pub(in crate::engine) struct Mailboxes {
     /// The prefix that precedes the key in a notification.
     prefix: String,
     state: Mutex<State>,
-    /// The number of mailboxes, readable without the lock.
+    /// The number of waiters, readable without the mutex.
     count: AtomicUsize,
-    /// Whether `state` knows any owner, readable without the lock.
+    /// Whether `state` knows any owner, readable without the mutex.
     is_used: AtomicBool,
     next_id: AtomicU64,
     release_unwanted: ReleaseUnwanted,
@@ -53,10 +56,9 @@ pub(in crate::engine) struct Mailboxes {
 
 #[derive(Default)]
 struct State {
-    boxes: HashMap<Owner, Mailbox>,
-    /// The owners that learned of their grant from a reply. The notification of the same grant may still arrive,
-    /// especially if notifications have a dedicated connection.
-    granted_by_reply: HashSet<Owner>,
+    /// The map is ordered, so that a simulation wakes the waiters in the same order in every run.
+    waiting: BTreeMap<Owner, Mailbox>,
+    holding: HashSet<Owner>,
 }
 
 struct Mailbox {
@@ -64,14 +66,8 @@ struct Mailbox {
     id: u64,
     key: Key,
     notification: Option<Woken>,
-    listener: Listener,
-}
-
-enum Listener {
-    /// A wakeup future exists. There is a waker if the future has been polled since the last notification.
-    Waiting(Option<Waker>),
-    /// The owner is still queued, but has no wakeup future until a refresh of its queue entry is answered.
-    Refreshing,
+    /// The waker of the wakeup that was polled last.
+    waker: Option<Waker>,
 }
 
 /// A registered mailbox. As a future, it resolves with the next notification.
@@ -79,9 +75,8 @@ pub(in crate::engine) struct Registration {
     mailboxes: Arc<Mailboxes>,
     owner: Owner,
     id: u64,
-    /// This is true only for the first future of a queue entry.
-    closes_on_drop: bool,
-    has_resolved: bool,
+    /// This is true only for the first wakeup of a queue entry, and only until it resolves.
+    finishes_on_drop: bool,
 }
 
 impl Mailboxes {
@@ -96,15 +91,15 @@ impl Mailboxes {
         }
     }
 
-    /// Runs `change` under the lock, and updates the fields that are read without it.
+    /// Runs `change` under the mutex, and updates the fields that are read without it.
     ///
-    /// If `change` removes a mailbox that may have a waker, it must return that mailbox, so that it is dropped outside
-    /// the lock. The waker may be the last reference to a task that owns another mailbox.
+    /// If `change` removes a mailbox, it must return that mailbox, so that it is dropped outside the mutex. Its waker
+    /// may be the last reference to a task that owns another mailbox.
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let result = change(&mut state);
-        self.count.store(state.boxes.len(), Ordering::Release);
-        self.is_used.store(!state.boxes.is_empty() || !state.granted_by_reply.is_empty(), Ordering::Release);
+        self.count.store(state.waiting.len(), Ordering::Release);
+        self.is_used.store(!state.waiting.is_empty() || !state.holding.is_empty(), Ordering::Release);
         result
     }
 
@@ -116,49 +111,54 @@ impl Mailboxes {
     /// Opens a mailbox. Call this before sending the request that joins the queue.
     pub(in crate::engine) fn register(self: &Arc<Self>, key: &Key, owner: Owner) -> Registration {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let mailbox = Mailbox { id, key: key.clone(), notification: None, listener: Listener::Waiting(None) };
-        self.update(|state| state.boxes.insert(owner, mailbox));
-        Registration { mailboxes: self.clone(), owner, id, closes_on_drop: true, has_resolved: false }
+        let mailbox = Mailbox { id, key: key.clone(), notification: None, waker: None };
+        self.update(|state| state.waiting.insert(owner, mailbox));
+        Registration { mailboxes: self.clone(), owner, id, finishes_on_drop: true }
     }
 
-    /// Returns a new wakeup for a waiter whose previous one resolved with `Ask`. For any other owner, the released
-    /// wakeup never resolves.
+    /// Returns another wakeup for a waiter, to replace one that has resolved with `Ask`. For an owner that does not
+    /// wait, it never resolves.
     pub(in crate::engine) fn listen_again(self: &Arc<Self>, owner: Owner) -> Wake {
-        self.update(|state| match state.boxes.get_mut(&owner) {
-            Some(Mailbox { id, listener: listener @ Listener::Refreshing, .. }) => {
-                *listener = Listener::Waiting(None);
-                Wake::new(Registration {
-                    mailboxes: self.clone(),
-                    owner,
-                    id: *id,
-                    closes_on_drop: false,
-                    has_resolved: false,
-                })
+        match self.update(|state| Some(state.waiting.get(&owner)?.id)) {
+            Some(id) => {
+                Wake::new(Registration { mailboxes: self.clone(), owner, id, finishes_on_drop: false })
             }
-            _ => Wake::never(),
-        })
-    }
-
-    /// Closes the mailbox of an owner that learned of its grant from a reply, so that a late notification of the same
-    /// grant does not release the lock.
-    pub(in crate::engine) fn granted(&self, owner: Owner) {
-        if self.count() > 0 {
-            self.update(|state| {
-                let mailbox = state.boxes.remove(&owner);
-                if mailbox.is_some() {
-                    state.granted_by_reply.insert(owner);
-                }
-                mailbox
-            });
+            None => Wake::never(),
         }
     }
 
-    /// Closes the mailbox of an owner whose acquisition is over.
-    pub(in crate::engine) fn forget(&self, owner: Owner) {
+    /// Makes a waiter a holder, so that no notification releases its lock. Returns false if the owner has no mailbox,
+    /// because it is finished or has never waited.
+    pub(in crate::engine) fn accept(&self, owner: Owner) -> bool {
+        if !self.is_used.load(Ordering::Acquire) {
+            return false;
+        }
+        let (_mailbox, is_holder) =
+            self.update(|state| (state.accept(owner), state.holding.contains(&owner)));
+        is_holder
+    }
+
+    /// Accepts the lock for a waiter that is about to fetch its token, and fails if that waiter is finished. The release
+    /// of its handoff may then be in flight.
+    pub(in crate::engine) fn check_not_finished(&self, stake: &Stake) -> Result<()> {
+        // An owner that has its token may have been granted the lock without ever waiting.
+        if self.accept(stake.owner) || stake.raw.is_some() { Ok(()) } else { Err(not_held()) }
+    }
+
+    /// Finishes a waiter whose queue entry the store no longer has. A holder stays one, because the reply may be older
+    /// than its grant.
+    pub(in crate::engine) fn entry_lost(&self, owner: Owner) {
+        if self.count() > 0 {
+            self.update(|state| state.waiting.remove(&owner));
+        }
+    }
+
+    /// Finishes an owner that is being released.
+    pub(in crate::engine) fn finish(&self, owner: Owner) {
         if self.is_used.load(Ordering::Acquire) {
             self.update(|state| {
-                state.granted_by_reply.remove(&owner);
-                state.boxes.remove(&owner)
+                state.holding.remove(&owner);
+                state.waiting.remove(&owner)
             });
         }
     }
@@ -166,50 +166,46 @@ impl Mailboxes {
     /// Makes all waiters refresh their queue entries, because notifications may have been lost.
     pub(in crate::engine) fn ask_all(&self) {
         let ask = |mailbox: &mut Mailbox| mailbox.notify(Woken::Ask);
-        let wakers: Vec<Waker> = self.update(|state| state.boxes.values_mut().filter_map(ask).collect());
+        let wakers: Vec<Waker> = self.update(|state| state.waiting.values_mut().filter_map(ask).collect());
         wakers.into_iter().for_each(Waker::wake);
     }
 
     /// Handles a notification.
     ///
     /// Fencing tokens must increase, so a raw token that is not above the connection's `minimum` is not delivered as a
-    /// grant. The owner instead refreshes its queue entry, finds that it holds the lock, and requests a new token. The
-    /// lock is not released in that case: the owner's request may already be in flight, and a release that followed it
-    /// would free a lock that is in use.
+    /// grant. The owner instead refreshes its queue entry, finds that it holds the lock, and requests a new token.
     pub(in crate::engine) fn deliver(&self, payload: &[u8], minimum: u64) {
         let Some((owner, grant, lock_name)) = parse_notification(payload) else { return };
         let notification = if grant.raw > minimum { Woken::Granted(grant) } else { Woken::Ask };
-        let (waker, is_unwanted) = self.update(|state| match state.boxes.get_mut(&owner) {
+        let (waker, is_finished) = self.update(|state| match state.waiting.get_mut(&owner) {
             Some(mailbox) => (mailbox.notify(notification), false),
-            // Each grant has only one notification, so the owner need not be remembered any longer.
-            None => (None, !state.granted_by_reply.remove(&owner)),
+            None => (None, !state.holding.contains(&owner)),
         });
         if let Some(waker) = waker {
             waker.wake();
         }
-        if is_unwanted && let Some(Ok(key)) = lock_name.strip_prefix(self.prefix.as_str()).map(Key::new) {
+        if is_finished && let Some(Ok(key)) = lock_name.strip_prefix(self.prefix.as_str()).map(Key::new) {
             (self.release_unwanted)((key, owner));
         }
     }
 }
 
+impl State {
+    /// Makes a waiter a holder, and returns the mailbox that it no longer needs.
+    fn accept(&mut self, owner: Owner) -> Option<Mailbox> {
+        let mailbox = self.waiting.remove(&owner)?;
+        self.holding.insert(owner);
+        Some(mailbox)
+    }
+}
+
 impl Mailbox {
-    /// Stores a notification, and returns the waker to call. A stored grant is never replaced by an `Ask`.
+    /// Stores a notification, and returns the waker to call. A stored grant is never replaced.
     fn notify(&mut self, notification: Woken) -> Option<Waker> {
-        match (&mut self.listener, notification) {
-            // The owner is already refreshing, and the reply will show any grant.
-            (Listener::Refreshing, Woken::Ask) => None,
-            (Listener::Refreshing, Woken::Granted(_)) => {
-                self.notification = Some(notification);
-                None
-            }
-            (Listener::Waiting(waker), _) => {
-                if !matches!(self.notification, Some(Woken::Granted(_))) {
-                    self.notification = Some(notification);
-                }
-                waker.take()
-            }
+        if !matches!(self.notification, Some(Woken::Granted(_))) {
+            self.notification = Some(notification);
         }
+        self.waker.take()
     }
 }
 
@@ -224,36 +220,34 @@ impl Future for Registration {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Woken> {
         let woken = self.mailboxes.update(|state| {
-            // If the mailbox is gone, the acquisition has ended in another way, and this future never resolves.
-            let mailbox = state.boxes.get_mut(&self.owner).filter(|mailbox| mailbox.id == self.id)?;
+            // If the mailbox is gone, the wait has ended in another way, and this future never resolves.
+            let mailbox = state.waiting.get_mut(&self.owner).filter(|mailbox| mailbox.id == self.id)?;
             let notification = mailbox.notification.take();
             match notification {
-                None => mailbox.listener = Listener::Waiting(Some(cx.waker().clone())),
-                Some(Woken::Ask) => mailbox.listener = Listener::Refreshing,
-                Some(Woken::Granted(_)) => drop(state.boxes.remove(&self.owner)),
+                None => mailbox.waker = Some(cx.waker().clone()),
+                Some(Woken::Ask) => {}
+                // Storing the notification has taken the waker, so this mailbox can be dropped here.
+                Some(Woken::Granted(_)) => drop(state.accept(self.owner)),
             }
             notification
         });
-        self.has_resolved |= woken.is_some();
-        woken.map_or(Poll::Pending, Poll::Ready)
+        let Some(woken) = woken else { return Poll::Pending };
+        self.finishes_on_drop = false;
+        Poll::Ready(woken)
     }
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        if self.has_resolved {
+        if !self.finishes_on_drop {
             return;
         }
-        let closed = self.mailboxes.update(|state| {
-            let mailbox = state.boxes.get_mut(&self.owner).filter(|mailbox| mailbox.id == self.id)?;
-            if !self.closes_on_drop {
-                // An unread grant is kept: the owner may have learned of it from a refresh, and be using it.
-                mailbox.listener = Listener::Refreshing;
-                return None;
-            }
-            state.boxes.remove(&self.owner)
+        let finished = self.mailboxes.update(|state| {
+            state.waiting.get(&self.owner).filter(|mailbox| mailbox.id == self.id)?;
+            Some((state.waiting.remove(&self.owner)?, state.holding.contains(&self.owner)))
         });
-        if let Some(Mailbox { key, notification: Some(Woken::Granted(_)), .. }) = closed {
+        // A holder has a mailbox too while it repeats its acquire request.
+        if let Some((Mailbox { key, notification: Some(Woken::Granted(_)), .. }, false)) = finished {
             (self.mailboxes.release_unwanted)((key, self.owner));
         }
     }
@@ -319,7 +313,7 @@ mod tests {
         // The owner has sent its own release, so no second one is needed.
         let wake = mailboxes.register(&key, owner).into_wake();
         mailboxes.deliver(&message(owner), 0);
-        mailboxes.forget(owner);
+        mailboxes.finish(owner);
         drop(wake);
         assert!(released.lock().unwrap().is_empty());
     }
@@ -328,17 +322,51 @@ mod tests {
     fn a_notification_after_the_reply_releases_nothing() {
         let (mailboxes, released, key, owner) = mailboxes();
         let wake = mailboxes.register(&key, owner).into_wake();
-        mailboxes.granted(owner);
+        assert!(mailboxes.accept(owner));
         drop(wake);
         mailboxes.deliver(&message(owner), 0);
         assert!(released.lock().unwrap().is_empty());
         // A grant that is notified after its owner has left is released.
         let wake = mailboxes.register(&key, owner).into_wake();
-        mailboxes.granted(owner);
-        mailboxes.forget(owner);
+        assert!(mailboxes.accept(owner));
+        mailboxes.finish(owner);
         drop(wake);
         mailboxes.deliver(&message(owner), 0);
         assert_eq!(released.lock().unwrap().len(), 1);
+    }
+
+    #[test]
+    fn no_repeated_notification_and_no_stale_reply_releases_a_held_lock() {
+        let (mailboxes, released, key, owner) = mailboxes();
+        let mut wake = mailboxes.register(&key, owner).into_wake();
+        mailboxes.deliver(&message(owner), 0);
+        assert_eq!(poll(&mut wake), Some(Woken::Granted(GRANT)));
+        mailboxes.deliver(&message(owner), 0);
+        mailboxes.entry_lost(owner);
+        mailboxes.deliver(&message(owner), 0);
+        assert!(released.lock().unwrap().is_empty());
+    }
+
+    #[test]
+    fn a_finished_owner_cannot_accept_the_lock() {
+        let (mailboxes, released, key, owner) = mailboxes();
+        let mut wake = mailboxes.register(&key, owner).into_wake();
+        mailboxes.entry_lost(owner);
+        assert!(!mailboxes.accept(owner));
+        mailboxes.deliver(&message(owner), 0);
+        assert_eq!(poll(&mut wake), None);
+        assert_eq!(released.lock().unwrap().len(), 1);
+    }
+
+    #[test]
+    fn a_wakeup_from_a_reply_that_preceded_the_hint_still_fires() {
+        let (mailboxes, _, key, owner) = mailboxes();
+        let mut first = mailboxes.register(&key, owner).into_wake();
+        let mut second = mailboxes.listen_again(owner);
+        mailboxes.ask_all();
+        assert_eq!(poll(&mut first), Some(Woken::Ask));
+        mailboxes.deliver(&message(owner), 0);
+        assert_eq!(poll(&mut second), Some(Woken::Granted(GRANT)));
     }
 
     #[test]

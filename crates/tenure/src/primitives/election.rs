@@ -352,7 +352,8 @@ impl Leadership {
     ///
     /// # Errors
     /// `Invalid` for a value that is too long. `Lost` if leadership is lost. `Unavailable` if the store did not reply,
-    /// in which case other clients may see either value.
+    /// in which case other clients may see either value. If the engine cannot [limit the request to the
+    /// holder](crate::engine::Engine::update_lock), a missing reply loses the leadership instead.
     #[doc(alias = "set_value")]
     pub async fn proclaim(&self, value: impl AsRef<[u8]>) -> Result<()> {
         let value = value.as_ref();

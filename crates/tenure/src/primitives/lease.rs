@@ -11,6 +11,7 @@ use crate::client::Tenure;
 use crate::core::held::{Hold, LossCause};
 use crate::core::local_queue::Turn;
 use crate::core::renewer;
+use crate::core::work::WorkGuard;
 use crate::engine::{Mode, Record, Released};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner, Token};
@@ -68,10 +69,6 @@ impl Lease {
 
     pub(crate) fn turn(&self) -> &Turn {
         &self.shared().turn
-    }
-
-    pub(crate) fn tenure(&self) -> &Tenure {
-        &self.tenure
     }
 
     /// Gives up this lease's share of the turn. If it was the last one, returns the turn, which the caller must end.
@@ -217,12 +214,16 @@ impl Lease {
     /// Work can be cancelled only at an `.await`, and cancelling it does not stop the tasks and threads that it has
     /// started. See [`spawn_blocking`](Lease::spawn_blocking) and [`watch`](Lease::watch) for those.
     ///
+    /// [`Tenure::close`] cancels the work too, and releases the lock only after the work's future has been dropped.
+    ///
     /// # Errors
     /// `Lost` if the lease is lost before the work completes.
     ///
     /// # Cancel safety
     /// Dropping the future drops the work. The lease stays held.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T> {
+        // The guard is declared first, so that it outlives the work and its destructors.
+        let _guard = self.guard_work();
         tokio::select! {
             biased;
             cause = self.lost() => {
@@ -238,6 +239,11 @@ impl Lease {
             }
             result = work => Ok(result),
         }
+    }
+
+    /// Keeps a closing client from releasing the lock until the guard is dropped. Check for a loss after this call.
+    pub(crate) fn guard_work(&self) -> WorkGuard {
+        WorkGuard::new(self.tenure.core(), self.owner())
     }
 
     /// Renews the lease immediately with a new TTL, which later renewals also use. A TTL that the store has already
@@ -266,8 +272,7 @@ impl Lease {
         let core = self.tenure.core();
         let result = async {
             let term = check_term(ttl, &core.promises)?;
-            let ticket = self.turn().ticket().ok_or_else(renewer::lost)?;
-            core.renewer.extend(ticket, term).instrument(self.span("extend", self.key())).await
+            self.turn().extend(term).instrument(self.span("extend", self.key())).await
         };
         result.await.map_err(|error| self.with_context("extend", error))
     }

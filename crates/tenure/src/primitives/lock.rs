@@ -297,7 +297,7 @@ impl Lock {
     ///
     /// # Errors
     /// `TimedOut` if the lock was not granted in time. That error names the holder, if it is known. `Unavailable` if
-    /// the store did not reply in that time. Otherwise as for [`acquire`](Lock::acquire).
+    /// the store did not reply in that time, which alone is no reason for a [degraded](Lease::is_degraded) lease. Otherwise as for [`acquire`](Lock::acquire).
     #[doc(alias("timeout", "lock_timeout", "try_lock_for"))]
     pub fn acquire_within(&self, wait: Duration) -> impl Future<Output = Result<Lease>> + Send + use<> {
         let lock = self.prepared_clone();
@@ -436,10 +436,10 @@ impl Lock {
         }
     }
 
-    /// Turns an `Unavailable` error into a degraded lease, if the policy allows one.
+    /// Turns evidence of an outage into a degraded lease, if the policy allows one.
     fn degrade(&self, error: Error) -> Result<Lease> {
         let limit = self.policy.and_then(|policy| policy.degraded_limit());
-        let (Some(limit), ErrorKind::Unavailable) = (limit, error.kind()) else { return Err(error) };
+        let Some(limit) = limit.filter(|_| error.is_outage()) else { return Err(error) };
         let core = self.tenure.core();
         let key = self.key()?;
         let queue = core.private_queue(key, self.mode);
@@ -479,10 +479,7 @@ impl Lock {
         let Some(mut waiting) = queue.join(core, settings, wait_mode)? else { return Ok(None) };
         let reply = match timeout.filter(|timeout| !timeout.is_zero()) {
             None => waiting.turn().await,
-            Some(timeout) => match tokio::time::timeout(timeout, waiting.turn()).await {
-                Ok(reply) => reply,
-                Err(_) => return Err(waiting.timeout_error(timeout)),
-            },
+            Some(timeout) => waiting.turn_within(timeout).await,
         };
         Ok(reply?.map(|turn| Lease::new(self.tenure.clone(), turn)))
     }

@@ -325,6 +325,7 @@ impl LeaseSet {
     /// # Cancel safety
     /// Dropping the future drops the work; the leases stay held.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T> {
+        let _guards: Vec<_> = self.leases.iter().map(Lease::guard_work).collect();
         tokio::select! {
             biased;
             (key, _) = self.lost() => {

@@ -222,7 +222,7 @@ impl Once {
             Begun::Now(run) => run,
             Begun::Already(last) => return Ok(JobOutcome::Skipped(last)),
         };
-        let outcome = match run.run(job(run.lease())).await? {
+        let outcome = match run.run(async { job(run.lease()).await }).await? {
             Ok(value) => {
                 run.record_success().await?;
                 JobOutcome::Succeeded(value)

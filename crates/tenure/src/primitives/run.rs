@@ -267,9 +267,10 @@ impl Election {
     }
 }
 
+// A closure may do work before it returns its future, so these methods call it inside the future that `run` guards.
 impl Lease {
     async fn run_and_release<T>(self, work: impl AsyncFnOnce(&Lease) -> T) -> Result<T> {
-        let done = self.run(work(&self)).await?;
+        let done = self.run(async { work(&self).await }).await?;
         let key = self.key().clone();
         log_release(&key, self.release().await);
         Ok(done)
@@ -278,7 +279,7 @@ impl Lease {
 
 impl LeaseSet {
     async fn run_and_release<T>(self, work: impl AsyncFnOnce(&LeaseSet) -> T) -> Result<T> {
-        let done = self.run(work(&self)).await?;
+        let done = self.run(async { work(&self).await }).await?;
         let key = self.leases()[0].key().clone();
         log_release(&key, self.release().await);
         Ok(done)
@@ -287,7 +288,7 @@ impl LeaseSet {
 
 impl Leadership {
     async fn run_and_release<T>(self, work: impl AsyncFnOnce(&Leadership) -> T) -> Result<T> {
-        let done = self.run(work(&self)).await?;
+        let done = self.run(async { work(&self).await }).await?;
         let key = self.lease().key().clone();
         log_release(&key, self.resign().await);
         Ok(done)

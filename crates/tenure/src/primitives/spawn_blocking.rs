@@ -1,11 +1,11 @@
 //! Blocking work that keeps its lock until it has ended.
 //!
 //! A thread cannot be cancelled, so it gets its own share of the lease. The caller may then be cancelled, or release its
-//! lease, without freeing the lock. A [`BlockingGuard`] gives the same protection against closing the client.
+//! lease, without freeing the lock. A [`WorkGuard`] gives the same protection against closing the client.
 
 use std::panic::resume_unwind;
 
-use crate::core::blocking_work::BlockingGuard;
+use crate::core::work::WorkGuard;
 use crate::error::{Error, ErrorKind, Result};
 use crate::primitives::election::Leadership;
 use crate::primitives::lease::Lease;
@@ -113,15 +113,14 @@ impl Run {
 /// A lease or a set of leases that belongs to a blocking thread.
 struct Kept<H> {
     // The guards must be dropped first. A lease may be the client's last handle, whose drop waits for them.
-    _guards: Vec<BlockingGuard>,
+    _guards: Vec<WorkGuard>,
     held: H,
     leases_of: fn(&H) -> &[Lease],
 }
 
 impl<H: Send + 'static> Kept<H> {
     fn new(held: H, leases_of: fn(&H) -> &[Lease]) -> Kept<H> {
-        let guard = |lease: &Lease| BlockingGuard::new(lease.tenure().core(), lease.owner());
-        Kept { _guards: leases_of(&held).iter().map(guard).collect(), held, leases_of }
+        Kept { _guards: leases_of(&held).iter().map(Lease::guard_work).collect(), held, leases_of }
     }
 
     fn spawn<T, F>(self, work: F) -> impl Future<Output = Result<T>> + Send + use<H, T, F>

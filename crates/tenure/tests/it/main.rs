@@ -2,16 +2,20 @@
 
 mod blocking;
 mod calls;
+mod closing;
 mod election;
 mod from_env;
+mod late_replies;
 mod lease;
 mod lock_set;
+mod logging;
 mod metrics;
 mod modes;
 mod mutex;
 mod once;
 mod policy;
 mod retry;
+mod scripted;
 mod single_attempts;
 mod slots;
 mod spawn_blocking;

@@ -14,7 +14,7 @@
 //! | `Working` | The job finds no waiter, or is dropped with its runtime. | `Idle` |
 //! | `Held` | A turn ends, and the next waiter takes over the hold. | `Held` |
 //! | `Held` | A turn ends without a local handoff. A job releases the lock, then serves the waiters. | `Working` |
-//! | `Held` | The hold is lost or converted, or the client closes. A job serves the waiters. | `Working` |
+//! | `Held` | The renewer reports a loss, the hold is converted, or the client closes. A job serves the waiters. | `Working` |
 //!
 //! # Threads
 //!
@@ -50,6 +50,7 @@ mod job_slot;
 mod queue;
 mod registry;
 mod serve;
+mod timeout;
 mod turn;
 
 pub(crate) use self::queue::{LocalQueue, StoreWait};

@@ -10,6 +10,7 @@ use tokio::sync::{Notify, oneshot};
 use super::job_slot::{JobPoller, JobSlot};
 use super::registry::QueueId;
 use super::serve::{queue_job, release_and_serve, serve};
+use super::timeout::{MIN_STALL, Requests};
 use super::turn::Turn;
 use crate::core::Core;
 use crate::core::acquire::WaitMode;
@@ -17,8 +18,8 @@ use crate::core::held::{Hold, Settings};
 use crate::core::jobs::Job;
 use crate::core::queue_entry::{Blocker, QueueEntry};
 use crate::core::releases::PendingRelease;
-use crate::core::renewer::{FirstRenewal, Ticket};
-use crate::core::undo::undo_lost_hold;
+use crate::core::renewer::Ticket;
+use crate::core::undo::{ReleaseTime, undo_lost_hold};
 use crate::engine::{Released, Stake};
 use crate::error::{Error, ErrorKind, Result, closed};
 use crate::key::Token;
@@ -31,8 +32,6 @@ const LOG_TARGET: &str = "tenure::core::local_queue";
 const MAX_TURNS_PER_GRANT: u64 = 1000;
 /// How long after a grant the lock may still be handed off locally.
 const LOCAL_HANDOFF_WINDOW: Duration = Duration::from_millis(50);
-/// How long a request must go unanswered before a timeout is blamed on the store.
-const MIN_UNANSWERED_TIME: Duration = Duration::from_millis(100);
 /// The maximum number of tasks that wait in one local queue.
 const MAX_WAITERS: usize = 100_000;
 
@@ -62,8 +61,7 @@ struct State {
     cleanup: Option<PendingRelease>,
     /// The error of the current outage, while tasks keep waiting through it.
     outage: Option<Error>,
-    /// When the oldest unanswered acquire request was sent.
-    unanswered_since: Option<Moment>,
+    requests: Requests,
 }
 
 /// How a job waits for a lock that another owner holds.
@@ -121,15 +119,29 @@ impl Waiting<'_> {
         self.poller.wait_for(&mut self.reply).await.unwrap_or_else(|| Err(closed()))
     }
 
-    /// Returns the error for a wait that ended after `timeout` without a grant.
-    pub(crate) fn timeout_error(&self, timeout: Duration) -> Error {
-        let state = self.poller.queue.lock();
-        let now = self.poller.core.background.now();
-        if state.unanswered_since.is_some_and(|sent_at| now.since(sent_at) >= MIN_UNANSWERED_TIME) {
-            let what = format!("the engine did not answer within {timeout:?}");
-            return Error::new(ErrorKind::Unavailable, what)
-                .advice("check that the server is running and reachable");
+    /// Waits at most `timeout` for this task's turn.
+    pub(crate) async fn turn_within(&mut self, timeout: Duration) -> Reply {
+        let JobPoller { core, queue, .. } = self.poller;
+        let began = core.background.now();
+        if let Ok(reply) = tokio::time::timeout(timeout, self.turn()).await {
+            return reply;
         }
+        // This task may poll the request itself, so a stall of its runtime has also kept the store from replying. The
+        // store gets that time back.
+        let stall = core.background.now().since(began + timeout);
+        if stall >= MIN_STALL
+            && queue.lock().requests.unanswered_since.is_some()
+            && let Ok(reply) = tokio::time::timeout(stall.min(timeout), self.turn()).await
+        {
+            return reply;
+        }
+        let requests = queue.lock().requests;
+        Err(requests.blame_store(core, began, timeout).unwrap_or_else(|| self.timeout_error(timeout)))
+    }
+
+    /// Returns the error for a wait that a holder has outlasted.
+    fn timeout_error(&self, timeout: Duration) -> Error {
+        let state = self.poller.queue.lock();
         let blocker = state.blocker();
         let outage = state.outage.clone();
         drop(state);
@@ -280,11 +292,11 @@ impl LocalQueue {
 
     /// Records that an acquire request is being sent. The oldest unanswered request determines the time.
     pub(crate) fn claim_sent(&self, now: Moment) {
-        self.lock().unanswered_since.get_or_insert(now);
+        self.lock().requests.unanswered_since.get_or_insert(now);
     }
 
-    pub(crate) fn claim_answered(&self) {
-        self.lock().unanswered_since = None;
+    pub(crate) fn claim_answered(&self, sent: Moment) {
+        self.lock().requests = Requests { unanswered_since: None, last_answered: Some(sent) };
     }
 
     /// Returns the number of waiters ahead of this queue at the store, if it is known.
@@ -306,25 +318,23 @@ impl LocalQueue {
 
     /// Registers a new hold with the renewer and gives it to the first waiter. If no task can use the hold, returns it
     /// so that the caller can release it.
-    pub(super) fn deliver_hold(
-        self: &Arc<Self>,
-        core: &Arc<Core>,
-        hold: Arc<Hold>,
-        first_renewal: FirstRenewal,
-    ) -> Option<Arc<Hold>> {
+    pub(super) fn deliver_hold(self: &Arc<Self>, core: &Arc<Core>, hold: Arc<Hold>) -> Option<Arc<Hold>> {
         let since = core.background.now();
         // The renewer is woken last, so that the waiting task runs first.
         let (ticket, _wakeup) = {
             let queue = self.clone();
             let client = core.clone();
             let lost = hold.clone();
-            let on_loss = Box::new(move || {
-                queue.hold_lost(&client, &lost);
-                let stake = lost.stake();
+            let on_loss = Box::new(move |time| {
+                queue.hold_lost(&client, &lost, time);
+                let Stake { key, owner, .. } = lost.stake();
                 let cause = lost.loss().map(tracing::field::display);
-                tracing::warn!(target: LOG_TARGET, key = %stake.key, owner = %stake.owner, cause, "lease lost");
+                // This runs on the renewer's thread, which a log writer must not block.
+                client.background.spawn(async move {
+                    tracing::warn!(target: LOG_TARGET, %key, %owner, cause, "lease lost");
+                });
             });
-            core.renewer.add_hold(hold.clone(), first_renewal, since, on_loss)
+            core.renewer.add_hold(hold.clone(), since, on_loss)
         };
         let mut state = self.lock();
         // If the renewer has already reported a loss, `hold_lost` did not find the hold in this queue and will not run
@@ -343,10 +353,10 @@ impl LocalQueue {
     }
 
     /// Handles a lost hold. The waiters acquire the lock again without waiting for the holder to notice the loss.
-    pub(crate) fn hold_lost(self: &Arc<Self>, core: &Arc<Core>, hold: &Arc<Hold>) {
+    pub(crate) fn hold_lost(self: &Arc<Self>, core: &Arc<Core>, hold: &Arc<Hold>, time: ReleaseTime) {
         let pending = core.releases.begin(self);
         if self.detach_hold(core, hold) {
-            undo_lost_hold(core, hold, pending);
+            undo_lost_hold(core, hold, time, pending);
         }
     }
 
@@ -401,8 +411,6 @@ impl LocalQueue {
     pub(crate) fn adopt(self: &Arc<Self>, core: &Arc<Core>, hold: Arc<Hold>) -> Option<Turn> {
         let (reply, mut answer) = oneshot::channel();
         let settings = hold.settings.clone();
-        // A renewal that was due in the old queue may have been missed.
-        let first_renewal = if settings.renewal { FirstRenewal::Early } else { FirstRenewal::Regular };
         {
             let mut state = self.lock();
             state.phase = Phase::Working;
@@ -414,7 +422,7 @@ impl LocalQueue {
                 reply,
             });
         }
-        let unusable = self.deliver_hold(core, hold, first_renewal);
+        let unusable = self.deliver_hold(core, hold);
         if unusable.is_some() {
             self.lock().waiting.clear();
             return None;
@@ -622,12 +630,13 @@ impl State {
 
 impl Held {
     /// Returns whether another task may take over the hold: other clients must get their chance, and the next task must
-    /// start with more than a third of the TTL left.
+    /// start with the TTL of its settings, of which more than a third is left.
     fn allows_local_handoff(&self, now: Moment) -> bool {
         let term = self.hold.settings.term;
         self.turns < MAX_TURNS_PER_GRANT
             && now.since(self.since) < LOCAL_HANDOFF_WINDOW
             && self.hold.is_held()
+            && !self.hold.has_other_ttl()
             && self.hold.valid_until().since(now) > term / 3
     }
 }

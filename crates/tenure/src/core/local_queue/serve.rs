@@ -47,8 +47,7 @@ pub(super) async fn serve(core: Arc<Core>, queue: Arc<LocalQueue>) {
     while let Some((settings, wait_mode)) = queue.next_or_idle() {
         let acquisition = Acquisition { core: &core, queue: &queue, settings: &settings, wait_mode };
         match acquisition.run().await {
-            Ok(Outcome::Held { hold, first_renewal }) => match queue.deliver_hold(&core, hold, first_renewal)
-            {
+            Ok(Outcome::Held(hold)) => match queue.deliver_hold(&core, hold) {
                 None => return,
                 Some(unwanted) => {
                     let _ = release(&core, &unwanted).await;
@@ -65,21 +64,30 @@ pub(super) async fn serve(core: Arc<Core>, queue: Arc<LocalQueue>) {
 async fn release(core: &Arc<Core>, hold: &Arc<Hold>) -> Result<Released> {
     let stake = hold.stake();
     let began = core.background.now();
-    match core.engine.release(&stake).await {
+    let first_error = match core.engine.release(&stake).await {
         // A failure this fast indicates a broken connection rather than an unresponsive store.
         Err(error)
             if error.kind() == ErrorKind::Unavailable
                 && hold.is_held()
-                && core.background.now().since(began) < REQUEST_LIMIT / 2 => {}
+                && core.background.now().since(began) < REQUEST_LIMIT / 2 =>
+        {
+            error
+        }
         Err(error) => {
             undo_hold(core, hold);
             return Err(error);
         }
         done => return done,
-    }
+    };
     match core.engine.release(&stake).await {
-        // No other client can have taken a lock whose lease is still valid, so the first request released it.
-        Ok(Released::WasLost) if hold.is_held() => Ok(Released::Released),
+        // The server that confirmed a lease keeps its lock while the lease is valid, so the first request released it.
+        Ok(Released::WasLost)
+            if first_error.may_have_taken_effect()
+                && hold.is_held()
+                && !core.store_events.has_server_changed(hold.confirmed_at()) =>
+        {
+            Ok(Released::Released)
+        }
         Err(error) => {
             undo_hold(core, hold);
             Err(error)

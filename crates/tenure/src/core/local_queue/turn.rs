@@ -1,6 +1,7 @@
-//! One task's use of a hold: ending it, converting its mode, and changing its value.
+//! One task's use of a hold: ending it, and changing its TTL, its mode or its value.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::oneshot;
 
@@ -9,10 +10,10 @@ use super::job_slot::JobPoller;
 use crate::core::Core;
 use crate::core::held::{Hold, LossCause};
 use crate::core::jobs::pending_job;
-use crate::core::renewer::{self, Ticket};
-use crate::core::undo::undo;
-use crate::engine::{Answer, Claim, Mode, Released, Stake};
-use crate::error::{Result, closed};
+use crate::core::renewer;
+use crate::core::undo::{ReleaseTime, undo_hold};
+use crate::engine::{Mode, Released, Stake};
+use crate::error::{Error, Result, closed};
 use crate::key::{Key, Token};
 use crate::time::Moment;
 
@@ -41,8 +42,11 @@ impl Turn {
         self.queue.id.mode
     }
 
-    pub(crate) fn ticket(&self) -> Option<Ticket> {
-        self.queue.ticket_of(&self.hold)
+    /// Renews the hold immediately with a new TTL.
+    pub(crate) async fn extend(&self, term: Duration) -> Result<()> {
+        let ticket = self.queue.ticket_of(&self.hold).ok_or_else(renewer::lost)?;
+        self.hold.request_term(term);
+        self.core.renewer.extend(ticket, term).await
     }
 
     /// Drops a turn without ending it, because it never began or because its hold has moved to another queue.
@@ -77,7 +81,7 @@ impl Turn {
         let converted = self.try_convert(mode).await;
         if converted.is_err() {
             // The hold's mode is now unknown, so no task may use it, not even the next one in this queue.
-            self.queue.hold_lost(&self.core, &self.hold);
+            self.queue.hold_lost(&self.core, &self.hold, ReleaseTime::Now);
         }
         self.disarm();
         converted
@@ -85,11 +89,11 @@ impl Turn {
 
     async fn try_convert(&self, mode: Mode) -> Result<Turn> {
         let Turn { core, queue, hold, .. } = self;
-        let raw = reacquire_as_holder(core, queue, hold, mode, hold.settings.value.to_vec()).await?;
+        let raw = update_lock(core, queue, hold, mode, &hold.settings.value).await.map_err(cause_of_loss)?;
         let converted = Arc::new(hold.converted(mode, raw));
         let turn = core.private_queue(self.key(), mode).adopt(core, converted).ok_or_else(renewer::lost)?;
-        // The old hold may have been reported lost meanwhile.
-        if queue.detach_hold(core, hold) { Ok(turn) } else { Err(renewer::lost()) }
+        // The old hold may have been lost meanwhile. Dropping the new turn then releases the lock.
+        if queue.detach_hold(core, hold) && hold.loss().is_none() { Ok(turn) } else { Err(renewer::lost()) }
     }
 
     /// Changes the value that other clients see.
@@ -102,10 +106,17 @@ impl Turn {
         let mode = self.mode();
         let request = async move {
             let _guard = guard;
-            reacquire_as_holder(&core, &queue, &hold, mode, value).await.map(drop)
+            update_lock(&core, &queue, &hold, mode, &value).await.map(drop)
         };
         run_detached(&self.core, request).await
     }
+}
+
+/// Returns the failure of the request that made an engine give up a lock. A conversion ends its turn in any case, so its
+/// caller needs to know why the request failed.
+fn cause_of_loss(error: Error) -> Error {
+    let cause = std::error::Error::source(&error).and_then(|source| source.downcast_ref::<Error>());
+    cause.filter(|_| error.is_lost()).cloned().unwrap_or(error)
 }
 
 /// Runs `work` on the request runtime, where it completes even if the returned future is dropped.
@@ -121,30 +132,32 @@ async fn run_detached<T: Send + 'static>(
     answer.await.unwrap_or_else(|_| Err(closed()))
 }
 
-/// Sends another acquire request as the current holder, and returns the raw token that it yields. The request changes
-/// the mode and the value, but never the TTL.
-async fn reacquire_as_holder(
+/// Changes the mode and the value of a held lock, and returns the raw token that this yields.
+async fn update_lock(
     core: &Arc<Core>,
     queue: &Arc<LocalQueue>,
     hold: &Arc<Hold>,
     mode: Mode,
-    value: Vec<u8>,
+    value: &[u8],
 ) -> Result<u64> {
     if !hold.is_held() {
         return Err(renewer::lost());
     }
-    let Stake { key, owner, term, .. } = hold.stake();
-    let claim = Claim { key, owner, mode, term, value, join: false };
-    let sent = core.background.now();
-    match core.engine.claim(&claim).await? {
-        Answer::Granted(grant) if !grant.made => return Ok(grant.raw),
-        // The old hold was gone and this grant is new, so another client may have held the key in between.
-        Answer::Granted(_) => undo(core, claim.stake(), sent),
-        Answer::Busy(_) => {}
+    let error = match core.engine.update_lock(&Stake { mode, ..hold.stake() }, value).await {
+        Ok(grant) => return Ok(grant.raw),
+        Err(error) if error.is_lost() => error,
+        Err(error) => return Err(error),
+    };
+    let is_unknown = error.may_have_taken_effect();
+    if queue.ticket_of(hold).is_some() {
+        // The store may still have the lock, and the holder's work has not stopped yet. The lock is therefore released
+        // only when the turn or the validity ends.
+        hold.lose(if is_unknown { LossCause::Expired } else { LossCause::Taken });
+    } else if hold.loss().is_none() {
+        // The turn has ended meanwhile, and this request may have overtaken its release.
+        undo_hold(core, hold);
     }
-    hold.lose(LossCause::Taken);
-    queue.detach_hold(core, hold);
-    Err(renewer::lost())
+    Err(if is_unknown { error.advice("stop the work") } else { renewer::lost() })
 }
 
 impl Drop for Turn {

@@ -283,9 +283,10 @@ impl State {
     }
 }
 
-fn row_locked() -> Error {
+pub(super) fn row_locked() -> Error {
     Error::new(ErrorKind::Unavailable, "another transaction has locked the key's row")
         .advice("the lock was not acquired, and nothing was changed; look for open transactions")
+        .inconclusive()
 }
 
 fn cancelled() -> Error {

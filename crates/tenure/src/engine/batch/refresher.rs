@@ -112,7 +112,7 @@ mod tests {
 
     use super::*;
     use crate::engine::batch::{Blocker, Capacity, Reply, Request, Snapshot};
-    use crate::engine::{Cursor, Mode, Page, Record};
+    use crate::engine::{Claim, Cursor, Doubt, Mode, Page, Record};
     use crate::key::{Key, Owner};
     use crate::promises::Promises;
 
@@ -136,6 +136,12 @@ mod tests {
                 |stake: &Stake| Blocker { holder: Some(stake.owner.to_string()), ..Blocker::default() };
             Ok(stakes.iter().map(blocker).map(RenewReply::Waits).collect())
         }
+
+        async fn update_lock(&self, _: &Claim) -> Result<Option<Reply>> {
+            unreachable!()
+        }
+
+        fn on_doubt(&self, _: Doubt) {}
 
         fn promises(&self) -> Promises {
             unreachable!()

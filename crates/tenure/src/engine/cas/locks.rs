@@ -1,4 +1,4 @@
-//! The calls that change a lock: acquire, renew, release, and storing a run record.
+//! The calls that change a lock: acquire, update, renew, release, and storing a run record.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use super::cells::KnownCell;
 use super::client::{Call, Client, Lane};
 use super::knowledge::Standing;
 use super::rules::{Acquired, Rules};
-use crate::engine::{Answer, Busy, Claim, Record, Released, Stake, Wake, host};
+use crate::engine::{Answer, Busy, Claim, Grant, Record, Released, Stake, Wake, host};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The bounds of the random interval at which a waiter reads the cell.
@@ -39,7 +39,7 @@ impl Client {
             Ok(Acquired::Created(_, at)) if self.background.now().since(at) > MAX_CREATION_TIME => {
                 knowledge.change_standing(owner, Standing::Holding, Standing::Abandoned);
                 let what = "the key's record was created too late for its first fencing token to be safe";
-                return Err(Error::new(ErrorKind::Unavailable, what).maybe());
+                return Err(Error::new(ErrorKind::Unavailable, what).maybe().inconclusive());
             }
             Ok(Acquired::Granted(grant) | Acquired::Created(grant, _)) => {
                 knowledge.keep(owner, self.background.now() + grant.term);
@@ -48,7 +48,7 @@ impl Client {
             Ok(Acquired::Busy { .. }) if knowledge.may_have_entry(owner) => {
                 knowledge.change_standing(owner, Standing::Acquiring, Standing::Abandoned);
                 let what = "the store rejected a write that it has executed or may still execute";
-                return Err(Error::new(ErrorKind::Unavailable, what).maybe());
+                return Err(Error::new(ErrorKind::Unavailable, what).maybe().inconclusive());
             }
             Ok(Acquired::Busy { holder, remaining }) => (holder, remaining),
             Err(error) if knowledge.may_have_entry(owner) => {
@@ -66,6 +66,14 @@ impl Client {
         let takeover = remaining.saturating_add(self.background.jitter(Duration::ZERO..MAX_TAKEOVER_JITTER));
         let ask_within = self.poll_interval().min(takeover);
         Ok(Answer::Busy(Busy { ahead: None, wake: Wake::never(), ask_within, holder }))
+    }
+
+    /// Returns the holder's new grant, or `None` if the lock is lost.
+    pub(super) async fn update_lock(&self, claim: &Claim) -> Result<Option<Grant>> {
+        let key = self.full_key(&claim.key);
+        let cell = self.cell_of(&claim.key);
+        let call = holder_call(&cell, &key, &claim.stake(), Lane::Others);
+        self.run(&call, |rules| rules.update_lock(claim)).await
     }
 
     pub(super) fn poll_interval(&self) -> Duration {

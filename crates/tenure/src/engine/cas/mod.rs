@@ -47,6 +47,7 @@ pub use self::store::{Cell, CellStore, NativeHolder, Profile, Reading, Shown, Ve
 use super::url::{checked_prefix, invalid, request_limit};
 use super::{Answer, Claim, Cursor, Mode, Page, PrunePage, Record, Released, Renewed, Stake, View, driver};
 use crate::background::Background;
+use crate::engine::{Grant, update};
 use crate::error::{Error, ErrorKind, Result, closed};
 use crate::key::Key;
 use crate::promises::Promises;
@@ -136,6 +137,14 @@ impl driver::Driver for CasEngine {
         );
         let claim = claim.clone();
         self.spawn(|client| async move { client.acquire(&cell, &claim).await }).await?
+    }
+
+    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
+        let claim = update::as_claim(stake, value);
+        check_mode(claim.mode)?;
+        driver::check_value(&claim)?;
+        let grant = self.spawn(|client| async move { client.update_lock(&claim).await }).await??;
+        grant.ok_or_else(driver::not_held)
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {

@@ -70,7 +70,7 @@ impl Rules<'_> {
             return Err(Error::new(ErrorKind::Lost, "the owner was released before it acquired the lock"));
         }
         if let Some(held) = self.held_by(claim.owner) {
-            return self.acquire_again(claim, held);
+            return self.update_entry(claim, held, Acquired::Granted);
         }
         if let Some(busy) = self.blocker(claim.owner) {
             return Ok(Step::Reply(busy));
@@ -98,13 +98,21 @@ impl Rules<'_> {
         Ok(Step::Write { body, shown, reply })
     }
 
+    /// Replies with the holder's new grant, or with `None` if the lock is lost.
+    pub(super) fn update_lock(&self, claim: &Claim) -> Result<Step<Option<Grant>>> {
+        match self.held_by(claim.owner) {
+            Some(held) => self.update_entry(claim, held, Some),
+            None => Ok(Step::Reply(None)),
+        }
+    }
+
     /// Changes the value and the token of a held lock, but not its heartbeat.
-    fn acquire_again(&self, claim: &Claim, held: &Entry) -> Result<Step<Acquired>> {
+    fn update_entry<T>(&self, claim: &Claim, held: &Entry, reply: fn(Grant) -> T) -> Result<Step<T>> {
         let mut body = self.next_body();
         let token = self.issue_token(&mut body)?;
         replace_entry(&mut body, Entry { token, value: claim.value.clone(), ..held.clone() });
         let grant = Grant { raw: token, term: self.remaining(held), made: false };
-        Ok(Step::Write { body, shown: Shown::Unchanged, reply: Acquired::Granted(grant) })
+        Ok(Step::Write { body, shown: Shown::Unchanged, reply: reply(grant) })
     }
 
     /// Replies with the granted TTL, or with `None` if the lock is lost.

@@ -40,6 +40,7 @@ pub use super::Credentials;
 use super::batch::Batched;
 use super::{Answer, Claim, Cursor, Doubt, Engine, Page, PrunePage, Record, Released, Renewed, Stake, View};
 use crate::background::Background;
+use crate::engine::Grant;
 use crate::error::{Error, Result};
 use crate::key::Key;
 use crate::promises::{Ends, Promises, Wakes};
@@ -130,6 +131,10 @@ impl Engine for Etcd {
         self.batched.claim(claim).await
     }
 
+    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
+        self.batched.update_lock(stake, value).await
+    }
+
     async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
         self.batched.renew(stakes).await
     }
@@ -160,6 +165,6 @@ impl Engine for Etcd {
     }
 
     fn on_doubt(&self, doubt: Doubt) {
-        self.store.set_loss_hints(doubt);
+        self.batched.on_doubt(doubt);
     }
 }

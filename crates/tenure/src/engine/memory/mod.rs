@@ -23,6 +23,7 @@ use super::{
     Wake, admission, driver,
 };
 use crate::background::Background;
+use crate::engine::update;
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 use crate::promises::{Ends, Promises, Wakes};
@@ -189,6 +190,16 @@ impl driver::Driver for Memory {
             waiter.expires_at = queue_entry_expiry(waiter.term, now);
             let wake = self.store.mailbox(&claim.key, waiter);
             Ok(Answer::Busy(queue.busy(Some(position), claim.term, wake, now)))
+        })
+    }
+
+    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
+        self.store.with_queue(&stake.key, |queue, counter, now| {
+            let held = queue.holders.iter().position(|held| held.owner == stake.owner);
+            let held = held.ok_or_else(driver::not_held)?;
+            let all = queue.entries().map(|entry| (entry.owner, entry.mode));
+            admission::check(stake.mode, admission::in_use(all, stake.owner))?;
+            update::grant_of(queue.claim_again(held, &update::as_claim(stake, value), counter, now))
         })
     }
 

@@ -13,10 +13,11 @@ use super::options::Options;
 use super::retry::MissingProcedureRetry;
 use super::revision::are_procedures_current;
 use super::schema::{Replacement, VERSION};
-use super::tables::{BATCH, NOTE, RENEW};
+use super::tables::{BATCH, NOTE, RENEW, UPDATE_LOCK};
 use super::writable::{self, is_off, was_demoted};
 use crate::engine::sql::codec;
 use crate::engine::sql::errors::{single_line, unavailable, warn_of_outdated_routines};
+use crate::engine::sql::identity::CurrentServer;
 use crate::engine::sql::pool::{CallError, Driver, Rows};
 use crate::error::{Error, ErrorKind, Result};
 
@@ -44,13 +45,15 @@ pub(super) struct MysqlDriver {
     pub(super) statement: &'static str,
     /// All drivers of a client share this flag, so that outdated procedures are reported only once.
     pub(super) is_revision_checked: Arc<AtomicBool>,
+    /// All drivers of a client share this too.
+    pub(super) server: Arc<CurrentServer>,
 }
 
 impl MysqlDriver {
     /// Sets up a session. Rejects a server that is too old, does not accept writes or lacks the schema.
     async fn set_up(&self, connection: &mut MySqlConnection) -> Result<()> {
         connection.execute(SESSION_SETTINGS).await.map_err(|error| failure(&error))?;
-        check_server(connection).await?;
+        self.server.connected_to(&check_server(connection).await?.id);
         let mut retry = MissingProcedureRetry::new(self.options.limit);
         let version = loop {
             match connection.fetch_all("call tenure_version()").await {
@@ -117,7 +120,7 @@ impl Driver for MysqlDriver {
             }
         };
         // A write that committed on a demoted primary may be missing on the new one, so its result cannot be trusted.
-        if [BATCH, RENEW, NOTE].contains(&call.sql)
+        if [BATCH, UPDATE_LOCK, RENEW, NOTE].contains(&call.sql)
             && was_demoted(&rows, &mut connection).await.unwrap_or(true)
         {
             let error =
@@ -128,15 +131,23 @@ impl Driver for MysqlDriver {
     }
 }
 
-/// Rejects a server that is too old or does not accept writes. Returns how the server can replace a procedure.
-pub(super) async fn check_server(connection: &mut MySqlConnection) -> Result<Replacement> {
+/// A server that accepts writes.
+pub(super) struct Server {
+    /// The `server_id`, which differs between a primary and its replicas.
+    id: String,
+    /// How the server can replace a procedure.
+    pub(super) replacement: Replacement,
+}
+
+/// Rejects a server that is too old or does not accept writes.
+pub(super) async fn check_server(connection: &mut MySqlConnection) -> Result<Server> {
     let failed = |error: sqlx::Error| failure(&error).surely();
     // MySQL 8.0 renamed the session variable. Since version 12, MariaDB reports words instead of numbers. An Aurora
     // reader sets only `innodb_read_only`.
     let query = |session: &str| {
         sqlx::raw_sql(AssertSqlSafe(format!(
-            "select version(), cast(@@global.read_only as char), cast(@@global.innodb_read_only as char), \
-             cast(@@session.{session} as char)"
+            "select version(), cast(@@global.server_id as char), cast(@@global.read_only as char), \
+             cast(@@global.innodb_read_only as char), cast(@@session.{session} as char)"
         )))
     };
     let row = match connection.fetch_one(query("tx_read_only")).await {
@@ -149,12 +160,13 @@ pub(super) async fn check_server(connection: &mut MySqlConnection) -> Result<Rep
         return Err(Error::new(ErrorKind::Unsupported, what)
             .advice("MariaDB 10.6, MySQL 8.0.4 or a later version is required"));
     }
-    for column in 1..row.len() {
+    for column in 2..row.len() {
         if !is_off(&row.try_get_unchecked::<String, _>(column).map_err(failed)?) {
             return Err(writable::read_only());
         }
     }
-    Ok(if is_mariadb(&version) { Replacement::Atomic } else { Replacement::DropAndCreate })
+    let replacement = if is_mariadb(&version) { Replacement::Atomic } else { Replacement::DropAndCreate };
+    Ok(Server { id: row.try_get_unchecked(1).map_err(failed)?, replacement })
 }
 
 /// Checks the reply of `tenure_version`, and rejects tables with a different version.

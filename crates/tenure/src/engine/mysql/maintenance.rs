@@ -34,7 +34,7 @@ pub(super) async fn init(options: Options) -> Result<()> {
 }
 
 async fn install(connection: &mut MySqlConnection, timeout: Duration) -> Result<()> {
-    let replacement = check_server(connection).await?;
+    let replacement = check_server(connection).await?.replacement;
     for setting in schema::SETTINGS {
         execute(connection, setting.to_owned()).await?;
     }

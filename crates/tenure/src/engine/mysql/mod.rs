@@ -119,9 +119,15 @@ impl Options {
     /// The same as for [`open`], except for URL errors.
     pub async fn connect(self, background: &Background) -> Result<Batched> {
         let is_revision_checked = Arc::new(AtomicBool::new(false));
+        let server = Arc::default();
         let driver = |role| {
             let statement = if role == Role::Renewals { RENEW } else { BATCH };
-            MysqlDriver { options: self.clone(), statement, is_revision_checked: is_revision_checked.clone() }
+            MysqlDriver {
+                options: self.clone(),
+                statement,
+                is_revision_checked: is_revision_checked.clone(),
+                server: Arc::clone(&server),
+            }
         };
         let sharing = if self.has_one_connection { Sharing::OneConnection } else { Sharing::Separate };
         let Pools { requests, renewals } = Pools::new(sharing, driver, self.limit, background);

@@ -15,7 +15,7 @@ use crate::engine::sql::codec::{self, Arguments, Columns, Listing, micros, owner
 use crate::engine::sql::errors::bad_reply;
 use crate::engine::sql::pool::{OnConflict, Pool};
 use crate::engine::sql::prune::run_batch;
-use crate::engine::{Cursor, Mode, Page, PrunePage, Record, Stake};
+use crate::engine::{Claim, Cursor, Doubt, Mode, Page, PrunePage, Record, Stake};
 use crate::error::Result;
 use crate::key::Key;
 use crate::promises::Promises;
@@ -31,6 +31,7 @@ const MAX_BATCH_REQUESTS: usize = 128;
 const MODE_SHIFT: u32 = 32;
 
 pub(super) const BATCH: &str = guarded_call!("tenure_fly", ", ?, ?");
+pub(super) const UPDATE_LOCK: &str = guarded_call!("tenure_update_lock", ", ?, ?");
 pub(super) const RENEW: &str = guarded_call!("tenure_renew", "");
 pub(super) const NOTE: &str = guarded_call!("tenure_note", ", ?, ?");
 const LOOK: &str = guarded_call!("tenure_look", "");
@@ -114,6 +115,12 @@ impl Database for Tables {
         }
     }
 
+    async fn update_lock(&self, claim: &Claim) -> Result<Option<Reply>> {
+        let request = [Request::Claim(claim.clone())];
+        let rows = self.call(UPDATE_LOCK, self.batch(&request, true).values).await;
+        codec::update_reply(rows.and_then(|rows| lines(&rows)), &request, mode_in_use)
+    }
+
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
         let rows = self.renewals.renew(self.renewal(stakes), stakes).await?;
         codec::renew_replies(&lines(&rows)?, stakes.len())
@@ -148,6 +155,10 @@ impl Database for Tables {
     async fn time(&self) -> Result<Duration> {
         let sql = "select timestampdiff(microsecond, timestamp'1970-01-01 00:00:00', utc_timestamp(6))";
         Ok(codec::duration(codec::single_number(&self.call(sql, Vec::new()).await?)?))
+    }
+
+    fn on_doubt(&self, doubt: Doubt) {
+        self.requests.driver.server.events.register(doubt);
     }
 }
 

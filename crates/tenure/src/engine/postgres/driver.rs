@@ -9,18 +9,21 @@ use futures_util::future::join;
 use tokio::task::AbortHandle;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
-use tokio_postgres::{Client, Row, Statement};
+use tokio_postgres::{Client, Row, SimpleQueryMessage, Statement};
 
 use super::connection::{Connection, dial, drive, drive_while};
 use super::failure::failure;
 use super::options::Options;
 use super::statements::Call;
 use super::subscription::{Listener, Subscription};
+use crate::engine::sql::identity::CurrentServer;
 use crate::engine::sql::pool::{CallError, Driver, Rows};
 use crate::error::Result;
 
 /// The settings of every direct connection. The statement timeout ends requests that the client has abandoned.
-const SETUP: &str = "set default_transaction_isolation = 'read committed'; set statement_timeout = '3s'";
+/// The last statement identifies the server process, which differs after a restart and after a failover.
+const SETUP: &str = "set default_transaction_isolation = 'read committed'; set statement_timeout = '3s'; \
+                     select extract(epoch from pg_postmaster_start_time())";
 
 /// Executes calls to the schema's functions.
 pub(super) struct PostgresDriver {
@@ -32,6 +35,8 @@ pub(super) struct PostgresDriver {
     pub(super) first: Mutex<Option<Connection>>,
     /// `None` behind a pooler, and for a pool that serves only requests.
     pub(super) subscription: Option<Arc<Subscription>>,
+    /// All drivers of a client share this. It stays unknown behind a pooler, which can change servers unnoticed.
+    pub(super) server: Arc<CurrentServer>,
 }
 
 #[async_trait]
@@ -60,9 +65,13 @@ impl Driver for PostgresDriver {
             let setup = listen.map_or_else(|| SETUP.to_owned(), |listen| format!("{SETUP}; {listen}"));
             let types = call.types();
             // Pipelining saves a round trip to a distant server.
-            let both = join(client.batch_execute(&setup), client.prepare_typed(&call.sql, &types));
+            let both = join(client.simple_query(&setup), client.prepare_typed(&call.sql, &types));
             let (done, statement) = drive_while(&mut messages, both.map(Ok)).await?;
-            done.map_err(failure)?;
+            for message in done.map_err(failure)? {
+                if let SimpleQueryMessage::Row(row) = message {
+                    self.server.connected_to(row.get(0).unwrap_or_default());
+                }
+            }
             // If the function does not exist yet, the first request reports the error.
             prepared = statement.ok().map(|statement| (call.sql.clone(), statement));
         }

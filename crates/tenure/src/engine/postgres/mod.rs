@@ -146,6 +146,7 @@ impl Options {
         let channel = if is_notified { channel } else { String::new() };
         let statements = Statements { options: self.clone(), channel, host: crate::engine::host() };
         let mut first = Some(connection);
+        let server = Arc::default();
         let driver = |role| {
             // The pool that renews also listens, so it takes over the first connection.
             let listens = role != Role::Requests;
@@ -158,6 +159,7 @@ impl Options {
                 }),
                 first: Mutex::new(if listens { first.take() } else { None }),
                 subscription: if listens { subscription.clone() } else { None },
+                server: Arc::clone(&server),
             }
         };
         let sharing = if self.connections == 1 { Sharing::OneConnection } else { Sharing::Separate };

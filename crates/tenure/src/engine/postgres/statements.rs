@@ -29,10 +29,23 @@ impl Statements {
 
     /// Builds the call for a batch. `alone` allows its single request to wait for a locked row.
     pub(super) fn batch(&self, requests: &[Request], alone: bool) -> Call {
+        self.call(
+            "select * from @.fly($1,$2,$3,$4,$5,$6,$7,$8,$9,$10,$11,$12)",
+            self.batch_values(requests, alone),
+        )
+    }
+
+    /// Builds the call for an acquire request that only the holder may make.
+    pub(super) fn update_lock(&self, request: &[Request; 1]) -> Call {
+        let text = "select * from @.update_lock($1,$2,$3,$4,$5,$6,$7,$8,$9,$10,$11,$12)";
+        self.call(text, self.batch_values(request, true))
+    }
+
+    fn batch_values(&self, requests: &[Request], alone: bool) -> Vec<Value> {
         // The columns have 32 bits. Larger permit counts saturate, and totals are compared in that form.
         let count = |count: u32| i32::try_from(count).unwrap_or(i32::MAX);
         let requests: Vec<Arguments<'_>> = requests.iter().map(Arguments::from).collect();
-        let values = vec![
+        vec![
             value(alone, Type::BOOL),
             value(self.channel.clone(), Type::TEXT),
             value(self.host.clone(), Type::TEXT),
@@ -45,8 +58,7 @@ impl Statements {
             array(&requests, |request| request.term, Type::INT8_ARRAY),
             array(&requests, |request| request.value.to_vec(), Type::BYTEA_ARRAY),
             array(&requests, |request| request.joins, Type::BOOL_ARRAY),
-        ];
-        self.call("select * from @.fly($1,$2,$3,$4,$5,$6,$7,$8,$9,$10,$11,$12)", values)
+        ]
     }
 
     pub(super) fn renew(&self, stakes: &[Stake]) -> Call {

@@ -15,7 +15,7 @@ use crate::engine::sql::codec::{self, Listing, owner_bytes};
 use crate::engine::sql::errors::bad_reply;
 use crate::engine::sql::pool::{OnConflict, Pool};
 use crate::engine::sql::prune::run_batch;
-use crate::engine::{Cursor, Mode, Page, PrunePage, Record, Stake};
+use crate::engine::{Claim, Cursor, Doubt, Mode, Page, PrunePage, Record, Stake};
 use crate::error::Result;
 use crate::key::Key;
 use crate::promises::{Promises, Wakes};
@@ -76,6 +76,11 @@ impl Database for Tables {
         }
     }
 
+    async fn update_lock(&self, claim: &Claim) -> Result<Option<Reply>> {
+        let request = [Request::Claim(claim.clone())];
+        codec::update_reply(self.call(self.statements.update_lock(&request)).await, &request, mode_in_use)
+    }
+
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
         let rows = self.renewals.renew(self.statements.renew(stakes), stakes).await?;
         codec::renew_replies(&rows, stakes.len())
@@ -115,6 +120,10 @@ impl Database for Tables {
     async fn time(&self) -> Result<Duration> {
         let rows = self.call(self.statements.call("select @.clock()", Vec::new())).await?;
         Ok(codec::duration(codec::single_number(&rows)?))
+    }
+
+    fn on_doubt(&self, doubt: Doubt) {
+        self.requests.driver.server.events.register(doubt);
     }
 }
 

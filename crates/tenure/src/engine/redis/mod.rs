@@ -47,7 +47,7 @@ use self::lock::names::{self, Names};
 use self::lock::replies::{
     self, Blocker, FOREIGN_POLL, FastPath, Reply, parse_fast_path, parse_reply, parse_view,
 };
-use self::lock::requests::{self, Entry, FastPathEffect};
+use self::lock::requests::{self, ClaimKind, Entry};
 use self::lock::scripts::RENEW;
 use self::lock::value;
 use self::options::Deployment;
@@ -59,11 +59,12 @@ pub use super::Credentials;
 use super::admission;
 use super::mailboxes::{self, Mailboxes};
 use super::{
-    Answer, Busy, Claim, Cursor, Engine, Grant, Mode, Page, PrunePage, Record, Released, Renewed, Stake,
-    View, Wake,
+    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, Released, Renewed,
+    Stake, View, Wake,
 };
 use crate::background::Background;
-use crate::engine::driver;
+use crate::engine::events::EventSender;
+use crate::engine::{driver, update};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 use crate::promises::{Ends, Promises, Wakes};
@@ -138,7 +139,7 @@ impl Options {
     /// # Errors
     /// The same as for [`open`].
     pub async fn connect(self, background: &Background) -> Result<Redis> {
-        let redis = Redis::new(self, background.owner(), None, background);
+        let redis = Redis::new(self, background.owner(), None, EventSender::default(), background);
         // The first connection checks the permissions, so its error takes precedence.
         for connected in join_all(redis.connections().map(Connection::connect)).await {
             connected.map_err(|error| redis.options.redactor.error(error))?;
@@ -176,15 +177,17 @@ impl Redis {
         Options::from_url(url).map_err(|error| error.operation("connect").engine(ENGINE))
     }
 
-    /// Creates an engine whose connections are not started yet. All nodes of a cluster share `cluster_mailboxes`.
+    /// Creates an engine whose connections are not started yet. All nodes of a cluster share `cluster_mailboxes`
+    /// and `events`.
     fn new(
         options: Options,
         client: Owner,
         cluster_mailboxes: Option<Arc<Mailboxes>>,
+        events: EventSender,
         background: &Background,
     ) -> Redis {
         let prefix = &options.prefix;
-        let group = Arc::default();
+        let group = Arc::new(ConnectionGroup::new(events));
         let mut commands = Connection::new(options.clone(), &group, background.requests());
         let counter = names::counter(prefix);
         let channel = cluster_mailboxes.is_none().then(|| names::channel(prefix, client));
@@ -249,7 +252,7 @@ impl Redis {
     async fn claim_on_server(&self, claim: &Claim) -> Result<Answer> {
         let names = self.names(&claim.key)?;
         if claim.mode != Mode::Exclusive {
-            return Box::pin(self.claim_by_script(claim, names, FastPathEffect::None)).await;
+            return Box::pin(self.claim_by_script(claim, names, ClaimKind::Ordinary)).await;
         }
         let sent = self.background.now();
         let encode = |value: &[&[u8]]| {
@@ -261,60 +264,62 @@ impl Redis {
         // A server that is out of memory rejects SET even if the owner was handed the lock and only needs its token.
         // The script can still serve that owner.
         if !claim.join && replies.first().is_some_and(is_out_of_memory) {
-            return Box::pin(self.claim_by_script(claim, names, FastPathEffect::None)).await;
+            return Box::pin(self.claim_by_script(claim, names, ClaimKind::Ordinary)).await;
         }
-        let fast_path = match parse_fast_path(replies)? {
+        let kind = match parse_fast_path(replies)? {
             FastPath::Acquired { raw, bypassed_queue: false } if raw > self.commands.minimum() => {
                 // SET and INCR are separate commands. Only a reply within the TTL proves that INCR ran while the lock
                 // was held, and therefore that every later holder gets a larger token.
                 if self.background.now().since(sent) + drift(claim.term) >= claim.term {
                     let what = "the reply arrived after the requested TTL had passed";
-                    return Err(Error::new(ErrorKind::Unavailable, what).maybe());
+                    return Err(Error::new(ErrorKind::Unavailable, what).maybe().inconclusive());
                 }
                 // An unread handoff message for this owner is now stale, and must not cause this lock to be released.
-                self.mailboxes.granted(claim.owner);
+                self.mailboxes.accept(claim.owner);
                 return Ok(Answer::Granted(Grant { raw, term: claim.term, made: true }));
             }
-            FastPath::Acquired { .. } => FastPathEffect::LockCreated,
-            FastPath::Occupied => FastPathEffect::None,
+            FastPath::Acquired { .. } => ClaimKind::AfterCreation,
+            FastPath::Occupied => ClaimKind::Ordinary,
         };
         // Boxing keeps the future small on the fast path.
-        let answer = Box::pin(self.claim_by_script(claim, names, fast_path)).await;
-        match fast_path {
-            // Whatever happened to the script, the first request has created a lock.
-            FastPathEffect::LockCreated => answer.map_err(Error::maybe),
-            FastPathEffect::None => answer,
-        }
+        Box::pin(self.claim_by_script(claim, names, kind)).await
     }
 
-    /// Runs the acquire script, for shared and permit modes, and whenever the fast path was not enough.
-    async fn claim_by_script(
-        &self,
-        claim: &Claim,
-        names: Names<'_>,
-        fast_path: FastPathEffect,
-    ) -> Result<Answer> {
+    /// Runs the acquire script, for shared and permit modes, for a holder, and whenever the fast path was not enough.
+    async fn claim_by_script(&self, claim: &Claim, names: Names<'_>, kind: ClaimKind) -> Result<Answer> {
         let value = value::encode(claim.owner, &self.process, value::unix_ms(), &claim.value);
         // The mailbox and the subscription must exist before the request, so that no wakeup is missed.
         let mailbox = claim.join.then(|| self.mailboxes.register(&claim.key, claim.owner));
-        let channel = if claim.join { self.ensure_subscribed(names.slot()).await? } else { Cow::default() };
+        // Once a step has granted the lock, no later failure is without effect.
+        let mut has_lock = kind == ClaimKind::AfterCreation;
+        let failure = |error: Error, has_lock| if has_lock { error.maybe() } else { error };
+        let channel = if claim.join {
+            self.ensure_subscribed(names.slot()).await.map_err(|error| failure(error.surely(), has_lock))?
+        } else {
+            Cow::default()
+        };
         for attempt in 0..MAX_TOKEN_ATTEMPTS {
             let minimum = self.commands.minimum();
-            let fast_path = if attempt == 0 { fast_path } else { FastPathEffect::None };
+            let kind =
+                if attempt > 0 && kind == ClaimKind::AfterCreation { ClaimKind::Ordinary } else { kind };
             let counter = self.counter(&names, &self.commands);
-            let request = requests::claim(names, claim, &value, &counter, &channel, minimum, fast_path);
-            match parse_reply(&self.commands.request(request).await?)? {
+            let request = requests::claim(names, claim, &value, &counter, &channel, minimum, kind);
+            let reply = self.commands.request(request).await.and_then(|reply| parse_reply(&reply));
+            match reply.map_err(|error| failure(error, has_lock))? {
                 // The counter was lost between two requests. The next attempt gets a new token while the lock is held.
-                Reply::Granted(grant) if grant.raw <= self.commands.minimum() => {}
+                Reply::Granted(grant) if grant.raw <= self.commands.minimum() => has_lock = true,
                 Reply::Granted(grant) => {
-                    self.mailboxes.granted(claim.owner);
+                    self.mailboxes.accept(claim.owner);
                     return Ok(Answer::Granted(grant));
                 }
                 Reply::Busy(blocker) => {
                     let wake = mailbox.map_or_else(Wake::never, mailboxes::Registration::into_wake);
                     return Ok(Answer::Busy(self.busy(blocker, claim.term, wake)));
                 }
-                Reply::ModeConflict(mode) => admission::check(claim.mode, Some(mode))?,
+                Reply::ModeConflict(mode) => {
+                    admission::check(claim.mode, Some(mode)).map_err(|error| failure(error, has_lock))?;
+                }
+                Reply::Lost if kind == ClaimKind::HolderOnly => return Err(driver::not_held()),
                 Reply::Kept(_) | Reply::Lost => return Err(unexpected(&[])),
             }
         }
@@ -360,7 +365,7 @@ impl Redis {
                 Renewed::Waiting(self.busy(blocker, stake.term, wake))
             }
             Ok(Reply::Lost) => {
-                self.mailboxes.forget(stake.owner);
+                self.mailboxes.entry_lost(stake.owner);
                 Renewed::Lost
             }
             Ok(Reply::Granted(_) | Reply::ModeConflict(_)) => Renewed::Unknown(unexpected(&[])),
@@ -457,6 +462,16 @@ impl driver::Driver for Redis {
         Ok(answer)
     }
 
+    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
+        self.mailboxes.check_not_finished(stake)?;
+        let server_changes = self.group.server_changes();
+        let claim = update::as_claim(stake, value);
+        let answer = self.claim_by_script(&claim, self.names(&stake.key)?, ClaimKind::HolderOnly).await?;
+        let grant = update::grant_of(answer)?;
+        self.await_replicas(server_changes, &stake.key).await.map_err(Error::maybe)?;
+        Ok(grant)
+    }
+
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
         let server_changes = self.group.server_changes();
         let mut renewed = self.renew_on_server(stakes).await;
@@ -480,7 +495,7 @@ impl driver::Driver for Redis {
         let answered = self.commands.request(request);
         // The mailbox is removed only after the release is enqueued. A handoff without a mailbox is released
         // automatically, and if that release came first, this one would report the lock as lost.
-        self.mailboxes.forget(stake.owner);
+        self.mailboxes.finish(stake.owner);
         Ok(if was_held(&answered.await?)? { Released::Released } else { Released::WasLost })
     }
 
@@ -533,5 +548,9 @@ impl driver::Driver for Redis {
 
     async fn time(&self, _key: &Key) -> Result<Duration> {
         self.commands.request(Request::command(&[b"TIME"])).await?.time()
+    }
+
+    fn on_doubt(&self, doubt: Doubt) {
+        self.group.events.register(doubt);
     }
 }

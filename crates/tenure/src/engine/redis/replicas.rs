@@ -120,7 +120,8 @@ impl Redis {
             && self.release(&claim.stake()).await.is_ok()
             && self.group.server_changes() == server_changes;
         if undone {
-            return Err(error.prefixed("the grant was undone: ").surely());
+            // The owner is finished, so the error must not carry a hint that makes a cluster repeat the request.
+            return Err(error.prefixed("the grant was undone: ").surely().without_source());
         }
         Err(error.maybe())
     }

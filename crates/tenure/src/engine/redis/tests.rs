@@ -10,7 +10,9 @@ fn options() -> Options {
 async fn golden_metrics() {
     let recorder = metrics_util::debugging::DebuggingRecorder::new();
     let background = Background::on_this_runtime(1);
-    metrics::with_local_recorder(&recorder, || Redis::new(options(), background.owner(), None, &background));
+    metrics::with_local_recorder(&recorder, || {
+        Redis::new(options(), background.owner(), None, Default::default(), &background)
+    });
     let mut registered = Vec::new();
     for (metric, ..) in recorder.snapshotter().snapshot().into_vec() {
         let labels: Vec<_> = metric.key().labels().map(|l| format!("{}={}", l.key(), l.value())).collect();

@@ -146,6 +146,20 @@ pub(in crate::engine) fn replies<R: Columns>(
     })
 }
 
+/// Decodes the reply of the routine that updates a held lock. Returns `None` if the database lacks that routine, or if
+/// the user's permissions were granted before it existed.
+pub(in crate::engine) fn update_reply<R: Columns>(
+    rows: Result<Vec<R>>,
+    request: &[Request; 1],
+    in_use: impl Fn(&R) -> Result<Mode>,
+) -> Result<Option<Reply>> {
+    match rows {
+        Ok(rows) => Ok(replies(&rows, request, in_use)?.pop()),
+        Err(error) if error.is_schema_missing() || error.kind() == ErrorKind::Denied => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
 /// Decodes the replies to renewals, in the order of the requests.
 pub(in crate::engine) fn renew_replies(rows: &[impl Columns], count: usize) -> Result<Vec<RenewReply>> {
     in_order(rows, count, |row, _| {

@@ -2,6 +2,7 @@
 
 pub(super) mod codec;
 pub(super) mod errors;
+pub(super) mod identity;
 pub(super) mod options;
 pub(super) mod pool;
 pub(super) mod prune;

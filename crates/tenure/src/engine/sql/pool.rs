@@ -102,7 +102,9 @@ pub(in crate::engine) enum CallError {
 impl From<CallError> for Error {
     fn from(error: CallError) -> Error {
         match error {
-            CallError::Conflict(error) | CallError::Failed(error) => error,
+            // The server has replied, and was busy with another client's transaction.
+            CallError::Conflict(error) => error.inconclusive(),
+            CallError::Failed(error) => error,
         }
     }
 }

@@ -45,6 +45,7 @@ use super::{
 };
 use crate::background::Background;
 use crate::engine::driver;
+use crate::engine::{Grant, update};
 use crate::error::{Error, ErrorKind, Result, closed};
 use crate::key::Key;
 use crate::promises::{Ends, Promises, Wakes};
@@ -322,6 +323,15 @@ impl driver::Driver for Sqlite {
                 Ok(granted)
             }
         }
+    }
+
+    /// The new token protects the lock from the release of an unwanted handoff, which compares the handoff's token.
+    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
+        let request = update::as_claim(stake, value);
+        let grant =
+            self.submit(Priority::Normal, move |transaction| transaction.update_lock(&request)).await?;
+        self.shared.forget(stake.owner);
+        grant.ok_or_else(driver::not_held)
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {

@@ -277,6 +277,16 @@ impl<'a> Transaction<'a> {
         Ok((Answer::Busy(busy), blockers))
     }
 
+    /// Handles a request that only the current holder may make. Returns `None` if the owner does not hold the key, or
+    /// if the new mode does not fit beside the other holders.
+    pub(super) fn update_lock(&mut self, claim: &Claim) -> Step<Option<Grant>> {
+        let settled = self.settle_without_dead_holders(&claim.key)?;
+        let Some(held) = settled.hold_of(claim.owner) else { return Ok(None) };
+        settled.check(claim)?;
+        let left = duration(held.until - self.now);
+        settled.admits(claim).then(|| self.claim_again(claim, left)).transpose()
+    }
+
     fn grant(&mut self, claim: &Claim) -> Step<Grant> {
         let held = Entry {
             owner: claim.owner,

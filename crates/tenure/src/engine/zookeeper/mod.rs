@@ -32,6 +32,7 @@ pub use super::Credentials;
 use super::driver::{self, Driver};
 use super::{Answer, Claim, Cursor, Doubt, Engine, Page, PrunePage, Record, Released, Renewed, Stake, View};
 use crate::background::Background;
+use crate::engine::{Grant, update};
 use crate::error::{Error, Result};
 use crate::key::Key;
 use crate::promises::{Ends, Promises, Wakes};
@@ -116,6 +117,12 @@ impl Driver for Zookeeper {
         driver::check_value(claim)?;
         let (node, guard) = self.0.node_for(claim);
         run_detached(self.0.background(), self.0.clone().acquire(claim.clone(), node, guard)).await
+    }
+
+    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
+        let claim = update::as_claim(stake, value);
+        driver::check_value(&claim)?;
+        run_detached(self.0.background(), self.0.clone().update_lock(claim)).await
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {

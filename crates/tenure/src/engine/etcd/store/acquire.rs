@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::batch::Planned;
 use super::wait::WaitFor;
 use super::{QUEUE_READ_LIMIT, Store};
-use crate::engine::batch::{Reply, Request};
+use crate::engine::batch::{Blocker, Reply, Request};
 use crate::engine::etcd::client::Failure;
 use crate::engine::etcd::client::proto::{Compare, Op, RangeRequest, TxnRequest, TxnResponse};
 use crate::engine::etcd::entries::OwnEntry;
@@ -203,7 +203,7 @@ impl Store {
             }
         }
         let what = "the lock was not acquired, because the keys below it kept changing";
-        Err(Error::new(ErrorKind::Unavailable, what).advice("try again, or wait for the lock"))
+        Err(Error::new(ErrorKind::Unavailable, what).advice("try again, or wait for the lock").inconclusive())
     }
 
     /// Makes a non-blocking attempt by compare-and-swap. It reads the queue, and creates the entry only if the queue
@@ -235,6 +235,15 @@ impl Store {
             }
             Err(failure) => Err(self.handle_failure(failure, &[Planned::Acquire(claim, own)], &[lease])),
         }
+    }
+
+    /// Changes the value of an entry that holds the lock. It never creates an entry.
+    pub(super) async fn update_entry(&self, claim: &Claim) -> Result<Reply> {
+        let reply = match self.entries.get(claim.owner) {
+            Some(own) => self.acquire_with_entry(claim, &own).await?,
+            None => None,
+        };
+        Ok(reply.unwrap_or_else(|| Reply::Busy(Blocker::default())))
     }
 
     /// Handles a request of an owner that already has an entry. The entry's value changes, but its lease and position

@@ -75,7 +75,7 @@ use super::{Options, names};
 use crate::background::Background;
 use crate::engine::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use crate::engine::mailboxes::Mailboxes;
-use crate::engine::{Cursor, Doubt, Page, PrunePage, Record, Stake};
+use crate::engine::{Claim, Cursor, Doubt, Page, PrunePage, Record, Stake};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 use crate::promises::Promises;
@@ -164,10 +164,6 @@ impl Store {
         let _ = self.mailboxes.set(mailboxes);
     }
 
-    pub(super) fn set_loss_hints(&self, loss_hints: Doubt) {
-        *self.loss_hints.lock().unwrap_or_else(PoisonError::into_inner) = Some(loss_hints);
-    }
-
     /// Tells the renewer that an owner's entry may be gone, so that it checks immediately.
     fn send_loss_hint(&self, owner: Owner) {
         let loss_hints = self.loss_hints.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -232,6 +228,10 @@ impl Database for Store {
         }
     }
 
+    async fn update_lock(&self, claim: &Claim) -> Result<Option<Reply>> {
+        self.update_entry(claim).await.map(Some)
+    }
+
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
         match self.renew_all(stakes, Moves::Allowed).await {
             // Moving an entry is a write, which a full store rejects.
@@ -258,5 +258,9 @@ impl Database for Store {
 
     async fn list(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
         self.list_page(starts_with, after).await
+    }
+
+    fn on_doubt(&self, loss_hints: Doubt) {
+        *self.loss_hints.lock().unwrap_or_else(PoisonError::into_inner) = Some(loss_hints);
     }
 }

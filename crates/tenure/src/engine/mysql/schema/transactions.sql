@@ -20,6 +20,34 @@ begin
     select v_said as said, cast(@@global.read_only as char) as read_only;
 end
 //
+-- Changes the mode and the value of a held lock. The arguments and the reply are those of tenure_fly with one acquire request
+-- that does not join the queue. The request never creates a lock: if the owner does not hold the key, the reply is "busy".
+--
+-- This is a separate procedure so that a database without it fails the call, instead of treating it as an ordinary request.
+create procedure tenure_update_lock(in p_alone int, in p_host varbinary(512), in p_asks longblob)
+sql security invoker
+begin
+    declare v_new_lock varchar(16) default '1,1,%';
+    declare v_busy varchar(16) default '1,3,,,,,\n';
+    declare v_said longtext;
+    declare exit handler for sqlexception
+    begin
+        rollback;
+        resignal;
+    end;
+    set transaction isolation level read committed;
+    start transaction;
+    call tenure_fly_rows(p_alone, p_host, p_asks, v_said);
+    call tenure_check_writable();
+    if v_said like v_new_lock then
+        rollback;
+        set v_said = v_busy;
+    else
+        commit;
+    end if;
+    select v_said as said, cast(@@global.read_only as char) as read_only;
+end
+//
 create procedure tenure_renew(in p_stakes longblob)
 sql security invoker
 begin

@@ -10,7 +10,7 @@ pub(super) const VERSION: i64 = 1;
 ///
 /// Each function stores the revision in its body. An older `tenure init` replaces the bodies, so it erases the revision
 /// too, whereas it would keep a `COMMENT` or a table row. Functions of revision 1 have no such marker.
-const REVISION: u32 = 2;
+const REVISION: u32 = 3;
 const REVISION_PREFIX: &str = "tenure revision ";
 
 /// Takes the advisory lock that serializes concurrent runs of the script.
@@ -19,10 +19,11 @@ pub(super) const LOCK: &str = "select pg_advisory_xact_lock(7310586371929040741)
 const CREATE_FUNCTION: &str = "create or replace function ";
 
 /// The parts of the script, in order. They run as one transaction.
-const PARTS: [&str; 6] = [
+const PARTS: [&str; 7] = [
     include_str!("tables.sql"),
     include_str!("crowd.sql"),
     include_str!("fly.sql"),
+    include_str!("update_lock.sql"),
     include_str!("renew.sql"),
     include_str!("session.sql"),
     include_str!("views.sql"),

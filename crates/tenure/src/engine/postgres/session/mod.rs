@@ -49,6 +49,7 @@ use crate::engine::sql::prune::run_batch;
 use crate::engine::{
     Answer, Claim, Cursor, Doubt, Engine, Mode, Page, PrunePage, Record, Released, Renewed, Stake, View, Wake,
 };
+use crate::engine::{Grant, update};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 use crate::promises::{Ends, Promises, Wakes};
@@ -251,9 +252,14 @@ async fn revoke(shared: Arc<Shared>, _open: Arc<Workers>, stake: Stake) -> Resul
     }
 }
 
-fn unsupported_mode(what: &str) -> Error {
-    Error::new(ErrorKind::Unsupported, format!("session locks do not support {what}"))
-        .advice("remove hold=session from the URL to use row locks")
+fn check_mode(mode: Mode) -> Result<()> {
+    let what = match mode {
+        Mode::Exclusive => return Ok(()),
+        Mode::Shared => "shared locks",
+        Mode::Permits { .. } => "permits",
+    };
+    Err(Error::new(ErrorKind::Unsupported, format!("session locks do not support {what}"))
+        .advice("remove hold=session from the URL to use row locks"))
 }
 
 fn reply_overdue() -> Error {
@@ -270,13 +276,16 @@ impl driver::Driver for Sessions {
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        match claim.mode {
-            Mode::Exclusive => {}
-            Mode::Shared => return Err(unsupported_mode("shared locks")),
-            Mode::Permits { .. } => return Err(unsupported_mode("permits")),
-        }
+        check_mode(claim.mode)?;
         self.until_not_stalled(&claim.key).await?;
         self.request(&claim.key, claim.owner, |done| Request::Claim(claim.clone(), done)).await
+    }
+
+    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
+        check_mode(stake.mode)?;
+        self.until_not_stalled(&stake.key).await?;
+        let request = |done| Request::Update(update::as_claim(stake, value), done);
+        update::grant_of(self.request(&stake.key, stake.owner, request).await?)
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {

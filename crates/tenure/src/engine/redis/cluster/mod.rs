@@ -19,7 +19,7 @@ use futures_util::future::join_all;
 use tokio::net::TcpStream;
 
 use self::node::Node;
-use self::nodes::{Nodes, redirect_as_outage};
+use self::nodes::{Nodes, Repeat, redirect_as_outage};
 use self::slot_map::Address;
 use super::lock::requests::invalid_cursor;
 use super::options::{Deployment, Options as ServerOptions, invalid};
@@ -28,7 +28,7 @@ use crate::background::Background;
 use crate::engine::driver;
 use crate::engine::registry::Settings;
 use crate::engine::{
-    Answer, Claim, Credentials, Cursor, Page, PrunePage, Record, Released, Renewed, Stake, View,
+    Answer, Claim, Credentials, Cursor, Doubt, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
 };
 use crate::error::{Error, ErrorKind, Result, closed};
 use crate::key::Key;
@@ -311,7 +311,9 @@ impl Cluster {
 
     async fn delete_expired_record(&self, key: &Key) -> Result<u64> {
         self.nodes
-            .request(self.nodes.slot(key)?, |node| async move { node.redis.delete_expired_record(key).await })
+            .request(self.nodes.slot(key)?, Repeat::Always, |node| async move {
+                node.redis.delete_expired_record(key).await
+            })
             .await
     }
 }
@@ -323,9 +325,18 @@ impl driver::Driver for Cluster {
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
         self.nodes
-            .request(self.nodes.slot(&claim.key)?, |node| async move {
+            .request(self.nodes.slot(&claim.key)?, Repeat::OnlyIfNotExecuted, |node| async move {
                 node.ready().await?;
                 node.redis.claim(claim).await
+            })
+            .await
+    }
+
+    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
+        self.nodes
+            .request(self.nodes.slot(&stake.key)?, Repeat::OnlyIfNotExecuted, |node| async move {
+                node.ready().await?;
+                node.redis.update_lock(stake, value).await
             })
             .await
     }
@@ -358,12 +369,16 @@ impl driver::Driver for Cluster {
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
         self.nodes
-            .request(self.nodes.slot(&stake.key)?, |node| async move { node.redis.note(stake, record).await })
+            .request(self.nodes.slot(&stake.key)?, Repeat::OnlyIfNotExecuted, |node| async move {
+                node.redis.note(stake, record).await
+            })
             .await
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        self.nodes.request(self.nodes.slot(key)?, |node| async move { node.redis.look(key).await }).await
+        self.nodes
+            .request(self.nodes.slot(key)?, Repeat::Always, |node| async move { node.redis.look(key).await })
+            .await
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
@@ -379,7 +394,13 @@ impl driver::Driver for Cluster {
     }
 
     async fn time(&self, key: &Key) -> Result<Duration> {
-        self.nodes.request(self.nodes.slot(key)?, |node| async move { node.redis.time(key).await }).await
+        self.nodes
+            .request(self.nodes.slot(key)?, Repeat::Always, |node| async move { node.redis.time(key).await })
+            .await
+    }
+
+    fn on_doubt(&self, doubt: Doubt) {
+        self.nodes.events.register(doubt);
     }
 }
 

@@ -9,7 +9,7 @@ use crate::engine::redis::Redis;
 use crate::engine::redis::connection::{Connection, Request};
 use crate::engine::redis::resp::command;
 use crate::engine::{Engine as _, Renewed, Stake};
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 /// A cluster node. Its sockets are opened on the first request.
 pub(super) struct Node {
@@ -43,7 +43,8 @@ impl Node {
             // This opens the renewal socket before the first renewal is due.
             self.redis.renewals.send(Request::command(&[b"PING"]))?;
         }
-        ensure_repl_id(&self.redis.commands).await
+        // The request itself has not been sent yet.
+        ensure_repl_id(&self.redis.commands).await.map_err(Error::surely)
     }
 
     /// Renews locks and refreshes queue entries.

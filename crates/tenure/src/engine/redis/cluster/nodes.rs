@@ -24,7 +24,7 @@
 //!
 //! Dropping a request stops its retries. An attempt that was already sent may still take effect.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -35,6 +35,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use super::node::Node;
 use super::slot_map::{Address, SlotMap};
 use crate::background::Background;
+use crate::engine::events::{EventSender, StoreEvent};
 use crate::engine::mailboxes::{self, Mailboxes};
 use crate::engine::redis::Redis;
 use crate::engine::redis::connection::Request;
@@ -61,6 +62,16 @@ const EPOCH_PRECEDENCE: Duration = Duration::from_secs(10);
 /// How long the connections to the target of a migration are kept after their last use.
 const IMPORTING_RETENTION: Duration = Duration::from_secs(60);
 
+/// Whether a request may be repeated after an attempt that may have taken effect.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Repeat {
+    /// A second execution changes nothing, and gives an equally good reply.
+    Always,
+    /// The request concerns an owner, so the core must learn of an unknown outcome. A repeated acquire request would
+    /// race with the release of a handoff to its first attempt, and a repeated release would report a loss.
+    OnlyIfNotExecuted,
+}
+
 /// The nodes of a cluster.
 pub(super) struct Nodes {
     pub(super) options: Options,
@@ -69,6 +80,7 @@ pub(super) struct Nodes {
     /// The id in the names of this client's notification channels.
     client: Owner,
     pub(super) mailboxes: Arc<Mailboxes>,
+    pub(super) events: EventSender,
     topology: Mutex<Topology>,
     /// When the latest refresh of the map started. It stays locked during that refresh.
     last_refresh: tokio::sync::Mutex<Moment>,
@@ -83,13 +95,15 @@ struct Topology {
     /// When each node was last reported as the target of a migration. Such a node may have no slots yet, but is kept
     /// for a while.
     importing: HashMap<Address, Moment>,
-    nodes: HashMap<Address, Arc<Node>>,
+    /// The map is ordered, so that a simulation closes nodes in the same order in every run.
+    nodes: BTreeMap<Address, Arc<Node>>,
 }
 
 impl Nodes {
     pub(super) fn new(seeds: Vec<Address>, options: Options, background: &Background) -> Arc<Nodes> {
         Arc::new_cyclic(|nodes| Nodes {
             mailboxes: Arc::new(Mailboxes::new(&options.prefix, release_unwanted(nodes.clone(), background))),
+            events: EventSender::default(),
             options,
             background: background.clone(),
             seeds,
@@ -136,7 +150,13 @@ impl Nodes {
             topology.map.host_names.get(address).into_iter().chain(self.seeds.iter().map(|seed| &seed.host));
         let Address { host, port } = address.clone();
         let options = Options { host, port, aliases: aliases.cloned().collect(), ..self.options.clone() };
-        let redis = Redis::new(options, self.client, Some(self.mailboxes.clone()), &self.background);
+        let redis = Redis::new(
+            options,
+            self.client,
+            Some(self.mailboxes.clone()),
+            self.events.clone(),
+            &self.background,
+        );
         for connection in redis.connections() {
             connection.start(None);
         }
@@ -162,11 +182,11 @@ impl Nodes {
 
     /// Sends a request to the slot's node, and follows redirections until the request timeout.
     ///
-    /// A retry uses the same owner, so it is safe even if an earlier attempt took effect. Once any attempt may have
-    /// taken effect, the final error says so.
+    /// Once any attempt may have taken effect, the final error says so.
     pub(super) async fn request<T, F>(
         self: &Arc<Self>,
         slot: u16,
+        repeat: Repeat,
         request: impl Fn(Arc<Node>) -> F,
     ) -> Result<T>
     where
@@ -198,6 +218,12 @@ impl Nodes {
             };
             // Slots usually move in groups, so the rest of the map is probably stale too.
             self.refresh_map_in_background();
+            if may_have_taken_effect && repeat == Repeat::OnlyIfNotExecuted {
+                return Err(redirect_as_outage(
+                    &format!("the request for slot {slot} was interrupted"),
+                    &error,
+                ));
+            }
             if retry_now {
                 // Only the first redirection is followed without a delay. A second means that the nodes disagree.
                 was_redirected = true;
@@ -217,7 +243,10 @@ impl Nodes {
             node.ready().await?;
             node.redis.release(stake).await
         };
-        self.request(self.slot(&stake.key)?, release).await
+        let released = self.request(self.slot(&stake.key)?, Repeat::OnlyIfNotExecuted, release).await;
+        // The owner is finished even if no node was ready to take the release.
+        self.mailboxes.finish(stake.owner);
+        released
     }
 
     /// Tries every command that the engine needs, so that a missing permission is reported when connecting. Only one
@@ -233,7 +262,7 @@ impl Nodes {
             check_probe(&self.options, node.redis.commands.request(Request::one(probe.clone())).await?)?;
             node.redis.ensure_subscribed(slot).await.map(drop)
         };
-        self.request(slot, request).await
+        self.request(slot, Repeat::Always, request).await
     }
 
     /// Records a `MOVED` reply. Returns whether the slot's address has changed.
@@ -246,6 +275,9 @@ impl Nodes {
         let Some(before) = topology.map.address_of(slot).cloned() else { return false };
         let address = before.named_by(host, port);
         topology.map.assign(slot..=slot, address.clone());
+        if address != before {
+            self.events.send(StoreEvent::ServerChanged);
+        }
         address != before
     }
 
@@ -328,11 +360,14 @@ impl Nodes {
             topology.importing.retain(|address, _| !addresses.contains(address));
             addresses.extend(topology.importing.keys().cloned());
             addresses.sort();
+            if topology.map.slots != map.slots {
+                self.events.send(StoreEvent::ServerChanged);
+            }
             topology.map = map;
             topology.map_updated = now;
             topology
                 .nodes
-                .extract_if(|address, _| addresses.binary_search(address).is_err())
+                .extract_if(.., |address, _| addresses.binary_search(address).is_err())
                 .map(|(_, node)| node)
                 .collect()
         };

@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::shared::Shared;
 use super::socket::Writer;
+use crate::engine::events::{EventSender, StoreEvent};
 use crate::engine::redis::identity::Server;
 use crate::engine::redis::sentinel::Primary;
 
@@ -22,6 +23,7 @@ use crate::engine::redis::sentinel::Primary;
 pub(crate) struct ConnectionGroup {
     members: Mutex<Members>,
     server_changes: AtomicU64,
+    pub(in crate::engine) events: EventSender,
 }
 
 #[derive(Default)]
@@ -32,6 +34,10 @@ struct Members {
 }
 
 impl ConnectionGroup {
+    pub(in crate::engine) fn new(events: EventSender) -> ConnectionGroup {
+        ConnectionGroup { events, ..ConnectionGroup::default() }
+    }
+
     fn lock(&self) -> MutexGuard<'_, Members> {
         self.members.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -50,6 +56,7 @@ impl ConnectionGroup {
         if members.server.as_ref() != Some(&server) {
             if members.server.replace(server.clone()).is_some() {
                 self.server_changes.fetch_add(1, Ordering::SeqCst);
+                self.events.send(StoreEvent::ServerChanged);
             }
             members.abandon_sockets("another connection of this client reached a different server");
         }

@@ -44,6 +44,7 @@ use super::request::{Completion, Request, notify};
 use super::shared::{Shared, WriteScope};
 use super::socket::Reader;
 use super::{Connection, ConnectionGroup, LOG_TARGET, Subscriber};
+use crate::engine::events::StoreEvent;
 use crate::engine::redis::handoff;
 use crate::engine::redis::handshake::{Established, establish};
 use crate::engine::redis::identity::{Check, Identity};
@@ -340,9 +341,11 @@ impl Task {
                             subscriber.mailboxes.ask_all();
                         }
                     }
+                    self.report(StoreEvent::Connected);
                     return Some(established);
                 }
                 Err(error) if error.kind() == ErrorKind::Unavailable => {
+                    self.report(StoreEvent::ConnectionFailed(error.clone()));
                     self.last_error = Some(error);
                     timeout = (timeout * 2).min(self.options.connect_timeout);
                 }
@@ -354,6 +357,14 @@ impl Task {
             }
             self.expire_during(tokio::time::sleep(delay)).await;
             delay = (delay * 2).min(MAX_RECONNECT_DELAY);
+        }
+    }
+
+    /// Tells the core about the state of this connection, if it carries all acquire requests of the client. On a cluster
+    /// and on Redlock, one unreachable server says nothing about a particular key.
+    fn report(&self, event: StoreEvent) {
+        if self.subscriber.as_ref().is_some_and(|subscriber| subscriber.channel.is_some()) {
+            self.group.events.send(event);
         }
     }
 

@@ -17,13 +17,16 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::key::Owner;
 use crate::time::{millis, pushed_term, refresh_interval};
 
-/// What [`claim_free`] left on the server before the acquire script runs.
+/// What the acquire script may assume about its request.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FastPathEffect {
-    None,
-    /// It created the lock, but bypassed a queue or got a token that is too small. The script either confirms that
-    /// lock or passes it to the waiters.
-    LockCreated,
+pub(crate) enum ClaimKind {
+    /// An ordinary acquire request, for which [`claim_free`] has created nothing.
+    Ordinary,
+    /// [`claim_free`] has created the lock, but bypassed a queue or got a token that is too small. The script either
+    /// confirms that lock or passes it to the waiters.
+    AfterCreation,
+    /// Only the holder may make the request, so the script must not create a lock.
+    HolderOnly,
 }
 
 /// What a release expects to find.
@@ -79,14 +82,14 @@ pub(crate) fn claim(
     counter: &Counter<'_>,
     channel: &[u8],
     minimum: u64,
-    fast_path: FastPathEffect,
+    kind: ClaimKind,
 ) -> Request {
     let mut out = Encoder::with_capacity(640 + value.len());
     begin_call(&CLAIM, &mut out, 10, names, counter);
     out.word(&owner_prefix(claim.owner)).number(millis(claim.term)).word(value);
     out.number(millis(pushed_term(claim.term))).number(entry_ttl_ms(claim.term)).word(channel);
-    out.word(encode_flag(claim.join)).number(minimum);
-    out.word(encode_flag(fast_path == FastPathEffect::LockCreated)).word(encode_mode(claim.mode).as_bytes());
+    out.word(if kind == ClaimKind::HolderOnly { b"h" } else { encode_flag(claim.join) }).number(minimum);
+    out.word(encode_flag(kind == ClaimKind::AfterCreation)).word(encode_mode(claim.mode).as_bytes());
     Request { check: Check::Required, repl_id: counter.repl_id, ..Request::script(&CLAIM, out) }
 }
 

@@ -1,15 +1,18 @@
 -- Claims a key that was not simply free: it is held, or shared, or the fresh hold that SET NX made bypassed a queue or got a
 -- number that is too small.
--- ARGV: 1 `t1:<owner>:`, 2 term, 3 value, 4 pushed term, 5 patience, 6 channel, 7 join, 8 floor,
--- 9 whether a hold of this owner was made by this very request, 10 mode
--- Answers {'g', number, term, made} | {'b', ahead, remaining, holder} | {'n', type} | {'u', permits} | {'f', what}
+-- ARGV: 1 `t1:<owner>:`, 2 term, 3 value, 4 pushed term, 5 patience, 6 channel, 7 `1` to join the queue, `0` to try once, or `h` if
+-- only the holder may make this request, 8 floor, 9 whether a hold of this owner was made by this very request, 10 mode
+-- Answers {'g', number, term, made} | {'b', ahead, remaining, holder} | {'n', type} | {'u', permits} | {'f', what} |
+-- {'l'} if a holder's request finds that the owner does not hold the key
 local mine, term, value, mode = ARGV[1], ARGV[2], ARGV[3], ARGV[10]
 local owner, floor = string.sub(mine, 4, 35), tonumber(ARGV[8])
 local take, of = weight(mode)
 
 local other = survey()
+local alone = not other and starts_with(holder, mine)
+-- A holder's request never creates a lock.
+if ARGV[7] == 'h' and not alone and not (inside > 0 and redis.call('ZSCORE', holders, owner)) then return {'l'} end
 if other then return {'n', other} end
-local alone = starts_with(holder, mine)
 if alone and ARGV[9] == '1' then
   -- Waiters come before a hold that bypassed them.
   taken, alone = 0, false

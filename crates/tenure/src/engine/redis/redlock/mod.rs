@@ -50,11 +50,11 @@ use self::voters::{VoteLimits, Voters};
 use self::waiters::{POLL_INTERVAL, Waiters, Waiting};
 use super::lock::value;
 use crate::background::Background;
-use crate::engine::driver;
 use crate::engine::{
     Answer, Busy, Claim, Cursor, Engine, Grant, Mode, Page, REQUEST_LIMIT, Record, Released, Renewed, Stake,
     View, Wake,
 };
+use crate::engine::{driver, update};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 use crate::promises::{Ends, Promises, Wakes};
@@ -253,6 +253,54 @@ impl Redlock {
         self.lock().remove(&owner);
     }
 
+    /// Bids for a key, and turns the outcome into the reply to an acquire request.
+    async fn acquire(&self, claim: &Claim, kind: BidKind) -> Result<Answer> {
+        if claim.mode != Mode::Exclusive {
+            let what = "Redlock supports exclusive locks only: a majority vote cannot safely count readers or permits";
+            return Err(Error::new(ErrorKind::Unsupported, what));
+        }
+        driver::check_value(claim)?;
+        let waits = claim.join && kind == BidKind::First;
+        let mut waiting = if waits { self.waiters.resume(&claim.key) } else { None };
+        if let Some(deferral) = waiting.as_ref().and_then(Waiting::deferral)
+            && let Some(waiting) = waiting.take()
+        {
+            let holder = "a client that has waited longer".to_owned();
+            return Ok(Answer::Busy(waiting.into_busy(deferral, Some(holder))));
+        }
+        let straggler_timeout = match &waiting {
+            Some(waiting) => Some(waiting.turn().begin_bid()),
+            None => waits.then_some(FIRST_STRAGGLER_TIMEOUT),
+        };
+        let mut outcome = self.bid(claim, kind, straggler_timeout).await?;
+        if matches!(outcome, Outcome::Silent { .. }) && self.voters.shorten_silence().await {
+            outcome = self.bid(claim, kind, straggler_timeout).await?;
+        }
+        match outcome {
+            Outcome::Granted { ballot, sent_at } => {
+                if let Some(waiting) = waiting {
+                    waiting.granted();
+                }
+                // A repeated request changes the ballot, but not the TTL.
+                if kind == BidKind::First {
+                    self.record_bid(claim.owner, LastBid { ballot, until: sent_at + claim.term, held: true });
+                } else if let Some(bid) = self.lock().get_mut(&claim.owner) {
+                    bid.ballot = ballot;
+                }
+                Ok(Answer::Granted(Grant { raw: ballot, term: claim.term, made: kind == BidKind::First }))
+            }
+            Outcome::Taken { other, was_split } => {
+                self.forget(claim.owner);
+                let waiting = waiting.or_else(|| waits.then(|| self.waiters.wait_for(&claim.key)));
+                Ok(Answer::Busy(self.wait_for_release(waiting, other, was_split)))
+            }
+            Outcome::Silent { remaining } => {
+                self.forget(claim.owner);
+                self.wait_for_votes(claim, remaining)
+            }
+        }
+    }
+
     /// Answers an acquire request while the servers are silent. They may have lost a grant, so a waiter treats the
     /// key as busy.
     fn wait_for_votes(&self, claim: &Claim, remaining: Duration) -> Result<Answer> {
@@ -358,7 +406,9 @@ impl Redlock {
             }
         }
         let what = "the clocks of the servers disagree too much: no majority accepted a fencing token";
-        Err(Error::new(ErrorKind::Unavailable, what).advice("compare the clocks of the servers"))
+        Err(Error::new(ErrorKind::Unavailable, what)
+            .advice("compare the clocks of the servers")
+            .inconclusive())
     }
 
     /// Interprets a vote that the bid did not win. Returns `None` if a bid with another ballot may succeed.
@@ -460,51 +510,14 @@ impl driver::Driver for Redlock {
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        if claim.mode != Mode::Exclusive {
-            let what = "Redlock supports exclusive locks only: a majority vote cannot safely count readers or permits";
-            return Err(Error::new(ErrorKind::Unsupported, what));
-        }
-        driver::check_value(claim)?;
         let kind = if self.held_ballot(claim.owner).is_some() { BidKind::Repeated } else { BidKind::First };
-        let waits = claim.join && kind == BidKind::First;
-        let mut waiting = if waits { self.waiters.resume(&claim.key) } else { None };
-        if let Some(deferral) = waiting.as_ref().and_then(Waiting::deferral)
-            && let Some(waiting) = waiting.take()
-        {
-            let holder = "a client that has waited longer".to_owned();
-            return Ok(Answer::Busy(waiting.into_busy(deferral, Some(holder))));
-        }
-        let straggler_timeout = match &waiting {
-            Some(waiting) => Some(waiting.turn().begin_bid()),
-            None => waits.then_some(FIRST_STRAGGLER_TIMEOUT),
-        };
-        let mut outcome = self.bid(claim, kind, straggler_timeout).await?;
-        if matches!(outcome, Outcome::Silent { .. }) && self.voters.shorten_silence().await {
-            outcome = self.bid(claim, kind, straggler_timeout).await?;
-        }
-        match outcome {
-            Outcome::Granted { ballot, sent_at } => {
-                if let Some(waiting) = waiting {
-                    waiting.granted();
-                }
-                // A repeated request changes the ballot, but not the TTL.
-                if kind == BidKind::First {
-                    self.record_bid(claim.owner, LastBid { ballot, until: sent_at + claim.term, held: true });
-                } else if let Some(bid) = self.lock().get_mut(&claim.owner) {
-                    bid.ballot = ballot;
-                }
-                Ok(Answer::Granted(Grant { raw: ballot, term: claim.term, made: kind == BidKind::First }))
-            }
-            Outcome::Taken { other, was_split } => {
-                self.forget(claim.owner);
-                let waiting = waiting.or_else(|| waits.then(|| self.waiters.wait_for(&claim.key)));
-                Ok(Answer::Busy(self.wait_for_release(waiting, other, was_split)))
-            }
-            Outcome::Silent { remaining } => {
-                self.forget(claim.owner);
-                self.wait_for_votes(claim, remaining)
-            }
-        }
+        self.acquire(claim, kind).await
+    }
+
+    /// A voter accepts a repeated bid only if it has the owner's lock.
+    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
+        self.held_ballot(stake.owner).ok_or_else(driver::not_held)?;
+        update::grant_of(self.acquire(&update::as_claim(stake, value), BidKind::Repeated).await?)
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {

@@ -30,7 +30,7 @@ use super::tally::Tally;
 use crate::background::Background;
 use crate::engine::Released;
 use crate::engine::redis::lock::requests::micros;
-use crate::error::{Result, closed};
+use crate::error::{Error, ErrorKind, Result, closed};
 use crate::time::Moment;
 
 /// The delay before a failed release is retried.
@@ -53,6 +53,13 @@ pub(super) struct ReleaseOutcome {
     pub(super) released: Released,
     /// The number of waiting clients to which it was announced.
     pub(super) waiters: usize,
+}
+
+/// One voter's reply to a batch of releases.
+pub(super) struct ReleaseReply {
+    removals: Vec<Option<Removal>>,
+    /// Whether an earlier attempt may have been executed. A lock that is missing may then have been removed by it.
+    is_repeated: bool,
 }
 
 /// The servers, and the requests queued for them.
@@ -124,18 +131,19 @@ impl Voters {
     }
 
     /// Releases locks on all voters. A voter that fails is retried until the locks would have expired.
-    pub(super) fn release_everywhere(&self, releases: Arc<[Return]>) -> Answers<Vec<Option<Removal>>> {
+    pub(super) fn release_everywhere(&self, releases: Arc<[Return]>) -> Answers<ReleaseReply> {
         let longest = releases.iter().map(|release| release.held.term).max().unwrap_or_default();
         let deadline = self.background.now() + longest;
         self.broadcast((releases, self.background.clone()), |voter, (releases, background)| async move {
+            let mut is_repeated = false;
             loop {
                 match voter.release_and_announce(&releases).await {
-                    // The delay is short, so that the release is queued by the time the socket is replaced.
-                    Err(_) if background.now() < deadline => {
-                        background.sleep_until(background.now() + RELEASE_RETRY_DELAY).await
-                    }
-                    done => return done,
+                    Ok(removals) => return Ok(ReleaseReply { removals, is_repeated }),
+                    Err(error) if background.now() >= deadline => return Err(error),
+                    Err(error) => is_repeated |= error.may_have_taken_effect(),
                 }
+                // The delay is short, so that the release is queued by the time the socket is replaced.
+                background.sleep_until(background.now() + RELEASE_RETRY_DELAY).await;
             }
         })
     }
@@ -251,29 +259,22 @@ impl Voters {
         let mut open = Vec::with_capacity(queued.len());
         for QueuedRelease { release, sender } in queued {
             releases.push(release);
-            open.push(OpenRelease { found: 0, missing: 0, waiters: 0, sender: Some(sender) });
+            open.push(OpenRelease { found: 0, missing: 0, unclear: 0, waiters: 0, sender: Some(sender) });
         }
         let mut answers = self.release_everywhere(releases.into());
         let mut answered = 0;
         let mut last_error = None;
         while open.iter().any(|release| release.sender.is_some()) {
             match answers.next(deadline).await {
-                Some((_, Ok(replies))) => {
+                Some((_, Ok(ReleaseReply { removals, is_repeated }))) => {
                     answered += 1;
-                    for (release, removal) in open.iter_mut().zip(replies) {
+                    for (release, removal) in open.iter_mut().zip(removals) {
                         let Some(removal) = removal else { continue };
-                        release.found += usize::from(removal.existed);
-                        release.missing += usize::from(!removal.existed);
-                        release.waiters = release.waiters.max(removal.waiters);
-                        let released = if release.found >= self.majority() {
-                            Released::Released
-                        } else if release.missing > self.minority() {
-                            Released::WasLost
-                        } else {
-                            continue;
-                        };
-                        if let Some(sender) = release.sender.take() {
-                            let _ = sender.send(Ok(ReleaseOutcome { released, waiters: release.waiters }));
+                        release.count(removal, is_repeated);
+                        if let Some(outcome) = release.outcome(&self)
+                            && let Some(sender) = release.sender.take()
+                        {
+                            let _ = sender.send(outcome);
                         }
                     }
                 }
@@ -317,8 +318,39 @@ struct OpenRelease {
     found: usize,
     /// How many voters did not have it.
     missing: usize,
+    /// How many voters did not have it when the release was repeated.
+    unclear: usize,
     /// The most waiters that a voter has reported.
     waiters: usize,
     /// The channel to the caller, until the release is decided.
     sender: Option<oneshot::Sender<Result<ReleaseOutcome>>>,
+}
+
+impl OpenRelease {
+    fn count(&mut self, removal: Removal, is_repeated: bool) {
+        if removal.existed {
+            self.found += 1;
+        } else if is_repeated {
+            self.unclear += 1;
+        } else {
+            self.missing += 1;
+        }
+        self.waiters = self.waiters.max(removal.waiters);
+    }
+
+    /// Returns the result, once enough voters have replied. If it depends on what an unanswered attempt did, it is
+    /// unknown, as on a single server. The core then decides by the validity of the lease.
+    fn outcome(&self, voters: &Voters) -> Option<Result<ReleaseOutcome>> {
+        let released = if self.found >= voters.majority() {
+            Released::Released
+        } else if self.missing > voters.minority() {
+            Released::WasLost
+        } else if self.found + self.unclear >= voters.majority() {
+            let what = "the connections to the servers broke before they confirmed the release";
+            return Some(Err(Error::new(ErrorKind::Unavailable, what).maybe()));
+        } else {
+            return None;
+        };
+        Some(Ok(ReleaseOutcome { released, waiters: self.waiters }))
+    }
 }

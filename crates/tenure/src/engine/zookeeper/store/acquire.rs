@@ -8,6 +8,7 @@ use tokio::sync::OwnedMutexGuard;
 use super::Store;
 use super::wait::{OnDrop, Status};
 use crate::Token;
+use crate::engine::driver::not_held;
 use crate::engine::ordered::{Ordered, Position};
 use crate::engine::zookeeper::MAX_WAITERS;
 use crate::engine::zookeeper::client::failure::malformed_reply;
@@ -15,7 +16,7 @@ use crate::engine::zookeeper::client::proto::{CreateMode, Read, Write, WriteResu
 use crate::engine::zookeeper::entry::{self, Content, Entry};
 use crate::engine::zookeeper::nodes::Node;
 use crate::engine::zookeeper::sessions::{Dispatch, Reservation, Session, Step};
-use crate::engine::{Answer, Busy, Claim, Grant, Wake};
+use crate::engine::{Answer, Busy, Claim, Grant, Wake, update};
 use crate::error::{Error, ErrorKind, Result};
 use crate::time::{Moment, pushed_term, refresh_interval};
 
@@ -61,6 +62,14 @@ impl Store {
             Ok(_) => {}
         }
         answer
+    }
+
+    /// Changes the value of an entry that holds the lock. It never creates an entry.
+    pub(in crate::engine::zookeeper) async fn update_lock(self: Arc<Self>, claim: Claim) -> Result<Grant> {
+        self.delete_expired().await;
+        let node = self.nodes.get(claim.owner).ok_or_else(not_held)?;
+        let _guard = node.request_lock.lock().await;
+        update::grant_of(self.acquire_with_entry(&claim, &node).await?.ok_or_else(not_held)?)
     }
 
     /// Creates a new entry, and finds out whether it holds the lock.
@@ -230,7 +239,7 @@ enum Admission {
 fn admit(queue: &Ordered<Entry>, claim: &Claim) -> Result<Admission> {
     let Some(index) = entry::index_of(queue, claim.owner) else {
         let what = "the lock entry was deleted as soon as it was created";
-        return Err(Error::new(ErrorKind::Unavailable, what));
+        return Err(Error::new(ErrorKind::Unavailable, what).inconclusive());
     };
     queue.check_mode(claim.mode, Some(index))?;
     match queue.position(Some(index)) {

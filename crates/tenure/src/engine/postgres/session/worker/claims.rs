@@ -11,10 +11,10 @@ use std::time::Duration;
 use super::lock_state::{Held, PendingClaim, Waiter};
 use super::{ClaimSender, Command, Worker, queue_entry_ttl, session_gone, unusable};
 use crate::engine::batch::Blocker;
+use crate::engine::driver::not_held;
 use crate::engine::postgres::failure::is_read_only;
 use crate::engine::postgres::session::backend::{Attempt, ClaimReply, Session, StakeKind};
 use crate::engine::postgres::session::reply_overdue;
-use crate::engine::sql::errors::unavailable;
 use crate::engine::{Answer, Busy, Claim, Grant, Wake, Woken};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Owner;
@@ -28,15 +28,29 @@ impl Worker {
     /// Starts an acquire request. An owner that already holds the lock gets a new token but keeps its expiry.
     pub(super) fn claim(&mut self, lock: i64, claim: Claim, done: ClaimSender) {
         let owner = claim.owner;
+        if self.hold(lock, owner).is_some() {
+            return self.update_lock(lock, claim, done);
+        }
         if self.is_stalled() {
             let _ = done.send(Err(reply_overdue()));
             return;
         }
+        let attempt = if claim.join { Attempt::Join } else { Attempt::Try };
+        let entry = self.locks.entry(lock).or_default();
+        entry.claims.insert(owner, PendingClaim::new(claim, attempt, Some(done)));
+        self.send_claim(lock, owner);
+    }
+
+    /// Gives the holder a new value and a new token.
+    pub(super) fn update_lock(&mut self, lock: i64, claim: Claim, done: ClaimSender) {
+        let owner = claim.owner;
         if self.hold(lock, owner).is_none() {
-            let attempt = if claim.join { Attempt::Join } else { Attempt::Try };
-            let entry = self.locks.entry(lock).or_default();
-            entry.claims.insert(owner, PendingClaim::new(claim, attempt, Some(done)));
-            return self.send_claim(lock, owner);
+            let _ = done.send(Err(not_held()));
+            return;
+        }
+        if self.is_stalled() {
+            let _ = done.send(Err(reply_overdue()));
+            return;
         }
         let reissue = |session: Arc<Session>| session.reissue_token(lock, claim);
         self.send(reissue, move |worker, reply| {
@@ -45,7 +59,7 @@ impl Worker {
                 (Ok(Some(raw)), Some(held)) => {
                     Ok(Answer::Granted(Grant { raw, term: held.until.since(now), made: false }))
                 }
-                (Ok(_), _) => Err(unavailable("the lock was released or expired during the request").maybe()),
+                (Ok(_), _) => Err(not_held()),
                 (Err(error), _) => Err(error),
             });
             Ok(())

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use super::{Command, Request, Worker};
+use crate::engine::driver::not_held;
 use crate::engine::postgres::session::backend::Session;
 use crate::engine::postgres::session::reply_overdue;
 use crate::engine::{Record, Renewed};
@@ -30,6 +31,7 @@ impl Worker {
         }
         match request {
             Request::Claim(claim, done) => self.claim(lock, claim, done),
+            Request::Update(claim, done) => self.update_lock(lock, claim, done),
             Request::Release(done) => self.release(lock, owner, done),
             Request::Renew(term, done) => self.renew(lock, owner, term, done),
             Request::Note(record, done) => self.note(lock, owner, record, done),
@@ -59,6 +61,9 @@ impl Worker {
             }
             Request::Renew(_, done) if !waits => {
                 let _ = done.send(Renewed::Lost);
+            }
+            Request::Update(_, done) => {
+                let _ = done.send(Err(not_held()));
             }
             Request::Note(_, done) => {
                 let _ = done.send(Ok(false));

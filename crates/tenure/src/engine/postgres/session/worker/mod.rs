@@ -91,6 +91,8 @@ pub(super) enum Command {
 /// An operation on behalf of one owner.
 pub(super) enum Request {
     Claim(Claim, ClaimSender),
+    /// An acquire request that only the holder may make.
+    Update(Claim, ClaimSender),
     Release(ReleaseSender),
     Renew(Duration, oneshot::Sender<Renewed>),
     Note(Record, oneshot::Sender<Result<bool>>),

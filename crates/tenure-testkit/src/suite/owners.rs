@@ -1,0 +1,112 @@
+//! The rules for an owner's requests: a holder's request never creates a lock, and no retry hides an unknown outcome.
+
+use tenure::engine::{Mode, Stake};
+use tenure::{Ends, Released};
+
+use super::faults::spoil_reply;
+use super::tools::*;
+use crate::proxy::Verdict;
+
+cases! { owners:
+
+/// An update changes the value of a held lock, and never its TTL.
+async fn an_update_changes_the_value_but_not_the_ttl(h) {
+    let (engine, key) = (h.engine().await, key("update"));
+    let stake = take(&*engine, &key, LONG / 2).await;
+    let grant = engine.update_lock(&Stake { term: LONG, ..stake.clone() }, b"changed").await.expect("updated");
+    assert!(!grant.made && Some(grant.raw) >= stake.raw, "{grant:?} after {stake:?}");
+    held_by(h, &stake).await;
+    assert!(h.remaining(&key).await.expect("it is held") <= LONG / 2);
+    assert_eq!(engine.look(&key).await.expect("a view").holders[0].value, b"changed");
+    release(&*engine, &stake).await;
+    nothing_is_left(h).await;
+}
+
+/// An update fails for an owner that has released its lock, has lost it, or has never had one.
+async fn an_update_creates_no_lock(h) {
+    let (engine, key) = (h.engine().await, key("no-lock"));
+    let released = take(&*engine, &key, LONG).await;
+    release(&*engine, &released).await;
+    let evicted = take(&*engine, &key, LONG).await;
+    h.evict(&key).await;
+    for stake in [&evicted, &released, &claim(&key, LONG).stake()] {
+        // A store that ends a lock with its connection may first report that connection.
+        let is_lost = || async { engine.update_lock(stake, b"changed").await.expect_err("not held").is_lost() };
+        eventually(HANG, "the loss", true, is_lost).await;
+        if engine.promises().converts {
+            let shared = Stake { mode: Mode::Shared, ..stake.clone() };
+            assert!(engine.update_lock(&shared, b"").await.expect_err("not held").is_lost());
+        }
+        assert_eq!(h.truth(&key).await, Vec::<String>::new());
+    }
+    let _ = engine.release(&evicted).await.expect("a reply");
+    nothing_is_left(h).await;
+}
+
+/// A deposed leader does not get its lock back by proclaiming, even if it never reads the reply.
+async fn a_proclamation_without_a_reply_restores_no_lock(h) needs [Faults, Words] {
+    let (tenure, key) = (h.tenure().await, key("deposed"));
+    let leadership = tenure.election(&key).ttl(LONG).campaign("a").await.expect("elected");
+    h.evict(&key).await;
+    spoil_reply(h, &key, 0, Verdict::Cut);
+    leadership.proclaim("b").await.expect_err("it does not lead");
+    proxy(h).clear_rule();
+    let is_told = || async { leadership.lease().extend(LONG).await.is_err() && !leadership.is_leader() };
+    eventually(HANG, "the loss", true, is_told).await;
+    drop(leadership);
+    nothing_is_left(h).await;
+}
+
+/// An engine reports an acquire request whose reply was lost. If it sent the request again, the owner's new lock could be
+/// removed by the cleanup of the first attempt.
+async fn an_acquire_request_is_not_repeated_after_a_lost_reply(h) needs [Faults, Words, Queue] {
+    let (engine, key) = (h.engine().await, key("once"));
+    let first = take(&*engine, &key, LONG).await;
+    release(&*engine, &first).await;
+    let claim = claim(&key, LONG);
+    spoil_reply(h, &key, 0, Verdict::Cut);
+    assert_unknown(&engine.claim(&claim).await.expect_err("the reply was lost"));
+    proxy(h).clear_rule();
+    eventually(HANG, "the undo", true, || async { engine.release(&claim.stake()).await.is_ok() }).await;
+    nothing_is_left(h).await;
+}
+
+/// A single attempt whose reply is lost does not take its own first request for another holder.
+async fn a_single_attempt_is_not_blocked_by_its_own_request(h) needs [Faults, Words] {
+    let (tenure, key) = (h.tenure().await, key("own-request"));
+    let lock = if tenure.promises().permits { tenure.semaphore(&key, 1).permits(1) } else { tenure.mutex(&key) }.ttl(LONG);
+    let _ = lock.acquire().await.expect("acquired").release().await.expect("released");
+    spoil_reply(h, &key, 0, Verdict::Cut);
+    match lock.try_acquire().await {
+        Ok(lease) => drop(lease.expect("nobody else holds the key")),
+        Err(error) => assert!(error.is_unavailable(), "{error}"),
+    }
+    proxy(h).clear_rule();
+    nothing_is_left(h).await;
+}
+
+/// A release that was executed reports no loss, even if the connections break before the reply.
+async fn a_release_without_a_reply_reports_no_loss(h) needs [Faults, Words] {
+    let (tenure, key) = (h.tenure().await, key("unconfirmed"));
+    if tenure.promises().ends == Ends::Connection {
+        // A broken connection is a real loss there.
+        return;
+    }
+    let lock = tenure.mutex(&key).ttl(LONG);
+    // The first release may have to load a script.
+    let _ = lock.acquire().await.expect("acquired").release().await.expect("released");
+    let lease = lock.acquire().await.expect("acquired");
+    h.spread(&key).await;
+    let name = stored_name(h, &key);
+    proxy(h).rule(move |message| if message.answers(&name) { Verdict::Cut } else { Verdict::Pass });
+    let releasing = tokio::spawn(lease.release());
+    eventually(HANG, "the release", Vec::<String>::new(), || h.truth(&key)).await;
+    proxy(h).clear_rule();
+    match within(HANG, "the result", releasing).await.expect("no panic") {
+        Ok(released) => assert_eq!(released, Released::Released),
+        Err(error) => assert_unknown(&error),
+    }
+    nothing_is_left(h).await;
+}
+
+}

@@ -1,0 +1,45 @@
+//! Decides how a wait ends whose timeout has passed: as a busy lock, or as an unresponsive store.
+//!
+//! The end of a caller's wait proves no outage, because a healthy store may just be slower than the caller is patient.
+//! The error may still name the store as the likely cause, but only a failed connection makes it evidence of an outage.
+
+use std::time::Duration;
+
+use crate::core::Core;
+use crate::engine::REQUEST_LIMIT;
+use crate::error::{Error, ErrorKind};
+use crate::time::Moment;
+
+/// How long a store that has not replied during a wait must have been silent before the timeout is blamed on it.
+const MIN_SILENCE: Duration = Duration::from_millis(100);
+/// The same for a store that has replied during the wait, as it does to each request of a waiter that polls.
+const MIN_SILENCE_AFTER_REPLY: Duration = REQUEST_LIMIT.checked_div(2).expect("the divisor is not zero");
+/// A timeout that fires this late shows that the caller's runtime was stalled.
+pub(super) const MIN_STALL: Duration = Duration::from_millis(20);
+
+/// The progress of a queue's acquire requests.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Requests {
+    /// When the oldest unanswered request was sent.
+    pub(super) unanswered_since: Option<Moment>,
+    /// When the latest request that got a reply was sent.
+    pub(super) last_answered: Option<Moment>,
+}
+
+impl Requests {
+    /// Returns the error for a wait that began at `began`, if the store is more likely to blame than a holder.
+    pub(super) fn blame_store(self, core: &Core, began: Moment, timeout: Duration) -> Option<Error> {
+        // The silence before the wait began belongs to another task's request.
+        let silence = core.background.now().since(self.unanswered_since?.max(began)).min(timeout);
+        if let Some(error) = core.store_events.connection_failure(began) {
+            return Some(error.prefixed(&format!("the engine did not answer within {timeout:?}: ")));
+        }
+        let has_replied = self.last_answered.is_some_and(|sent| sent >= began);
+        if silence < if has_replied { MIN_SILENCE_AFTER_REPLY } else { MIN_SILENCE } {
+            return None;
+        }
+        let error =
+            Error::new(ErrorKind::Unavailable, format!("the engine did not answer within {timeout:?}"));
+        Some(error.advice("check that the server is running and reachable").inconclusive())
+    }
+}

@@ -1,0 +1,39 @@
+//! The parts of [`Engine::update_lock`] that engines share.
+
+use super::driver::not_held;
+use super::{Answer, Claim, Engine, Grant, Stake};
+use crate::error::{Error, ErrorKind, Result};
+
+/// Returns the acquire request that describes an update. It does not join the queue.
+pub(super) fn as_claim(stake: &Stake, value: &[u8]) -> Claim {
+    let Stake { key, owner, mode, term, .. } = stake.clone();
+    Claim { key, owner, mode, term, value: value.to_vec(), join: false }
+}
+
+/// Interprets the reply to an acquire request of an owner that is known to hold the key.
+pub(super) fn grant_of(answer: Answer) -> Result<Grant> {
+    match answer {
+        Answer::Granted(grant) => Ok(Grant { made: false, ..grant }),
+        Answer::Busy(_) => Err(not_held()),
+    }
+}
+
+/// Updates a lock with an ordinary acquire request, for a store that has no request that is limited to the holder.
+pub(super) async fn by_claim(engine: &(impl Engine + ?Sized), stake: &Stake, value: &[u8]) -> Result<Grant> {
+    match engine.claim(&as_claim(stake, value)).await {
+        // The old lock was gone, so another client may have held the key in between.
+        Ok(Answer::Granted(grant)) if grant.made => {
+            // The caller releases the owner too, so a failure here only frees the key later.
+            let _ = engine.release(&Stake { raw: Some(grant.raw), ..stake.clone() }).await;
+            Err(not_held())
+        }
+        Ok(answer) => grant_of(answer),
+        // If the request has created a lock, every later renewal would succeed and hide the loss of the old one.
+        Err(error) if error.may_have_taken_effect() => {
+            let what =
+                format!("the lease was given up, because the store did not confirm it: {}", error.what());
+            Err(Error::new(ErrorKind::Lost, what).maybe().source_error(error))
+        }
+        Err(error) => Err(error),
+    }
+}

@@ -1,0 +1,59 @@
+//! Closing a client while it runs work under a lock.
+
+use std::future::pending;
+use std::pin::pin;
+
+use futures_util::future::poll_immediate;
+use tenure::engine::memory::Memory;
+use tenure::{Result, Tenure};
+
+use crate::support::{client, holders, ms, settle};
+
+/// Closes the client while `run` is not polled, like work that is inside a synchronous step.
+async fn lock_outlasts<T>(tenure: Tenure, memory: &Memory, run: impl Future<Output = Result<T>>) {
+    let mut run = pin!(run);
+    assert!(poll_immediate(&mut run).await.is_none());
+    let closing = tokio::spawn(tenure.close());
+    tokio::time::sleep(ms(2000)).await;
+    assert_eq!(holders(memory, "k").await, 1);
+    assert!(!closing.is_finished());
+    assert!(run.await.is_err_and(|error| error.is_lost()));
+    closing.await.unwrap().unwrap();
+    assert_eq!(holders(memory, "k").await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_form_of_run_keeps_its_lock_until_the_work_is_dropped() {
+    let (tenure, memory) = client();
+    let lock = tenure.mutex("k").ttl(ms(600));
+    lock_outlasts(tenure, &memory, lock.run(async |_| pending::<()>().await)).await;
+
+    let (tenure, memory) = client();
+    let lease = tenure.semaphore("k", 2).acquire().await.unwrap();
+    lock_outlasts(tenure, &memory, lease.run(pending::<()>())).await;
+
+    let (tenure, memory) = client();
+    let set = tenure.lock_set([tenure.mutex("a"), tenure.mutex("k")]);
+    lock_outlasts(tenure, &memory, set.run(async |_| pending::<()>().await)).await;
+
+    let (tenure, memory) = client();
+    let election = tenure.election("k");
+    lock_outlasts(tenure, &memory, election.run("a", async |_| pending::<()>().await)).await;
+
+    let (tenure, memory) = client();
+    let job = tenure.once("k").tick("1");
+    lock_outlasts(tenure, &memory, job.run(async |_| pending::<Result<()>>().await)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_fails_if_the_work_does_not_end_and_the_lock_is_released_with_it() {
+    let (tenure, memory) = client();
+    let lease = tenure.mutex("k").ttl(ms(600)).acquire().await.unwrap();
+    let mut run = Box::pin(lease.run(pending::<()>()));
+    assert!(poll_immediate(&mut run).await.is_none());
+    assert!(tenure.close().await.unwrap_err().is_unavailable());
+    assert_eq!(holders(&memory, "k").await, 1);
+    drop(run);
+    settle().await;
+    assert_eq!(holders(&memory, "k").await, 0);
+}

@@ -1,0 +1,73 @@
+//! A log writer that blocks. The renewer has its own thread, so the subscriber must be the global one.
+
+use std::fmt::Debug;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt as _;
+use tenure::engine::memory::Memory;
+use tenure::{Background, Tenure};
+use tracing::field::Field;
+use tracing::span::{Attributes, Id, Record};
+use tracing::{Event, Level, Metadata, Subscriber};
+
+use crate::scripted::{Call, Fault, Scripted};
+
+const KEY: &str = "blocks-the-log";
+static WRITER: Mutex<()> = Mutex::new(());
+static HAS_WARNED: AtomicBool = AtomicBool::new(false);
+
+/// Waits for [`WRITER`] on each warning about [`KEY`].
+struct Blocking;
+
+impl Subscriber for Blocking {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        metadata.is_event() && *metadata.level() == Level::WARN
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        event.record(&mut |_: &Field, value: &dyn Debug| {
+            if format!("{value:?}") == KEY {
+                HAS_WARNED.store(true, Ordering::SeqCst);
+                drop(WRITER.lock());
+            }
+        });
+    }
+
+    fn new_span(&self, _: &Attributes<'_>) -> Id {
+        Id::from_u64(1)
+    }
+
+    fn record(&self, _: &Id, _: &Record<'_>) {}
+
+    fn record_follows_from(&self, _: &Id, _: &Id) {}
+
+    fn enter(&self, _: &Id) {}
+
+    fn exit(&self, _: &Id) {}
+}
+
+fn becomes_true(condition: impl Fn() -> bool) -> bool {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while !condition() && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    condition()
+}
+
+#[test]
+fn a_blocked_log_writer_stops_no_renewal() {
+    tracing::subscriber::set_global_default(Blocking).unwrap();
+    let background = Background::threads().unwrap();
+    let engine = Scripted::new(Memory::new(&background));
+    let tenure = Tenure::with_background(engine.clone(), background);
+    let lease = tenure.mutex(KEY).ttl(Duration::from_secs(3600)).blocking_acquire().unwrap();
+    let writer = WRITER.lock().unwrap();
+    engine.next(Call::Renew, Fault::NotSent);
+    assert!(lease.extend(Duration::from_secs(3600)).now_or_never().is_none_or(|extended| extended.is_err()));
+    assert!(becomes_true(|| HAS_WARNED.load(Ordering::SeqCst)));
+    let is_retried = becomes_true(|| engine.count(Call::Renew) > 1);
+    drop(writer);
+    assert!(is_retried);
+}

@@ -1,0 +1,149 @@
+//! An engine whose next calls a test can delay or fail. Like an engine of another crate, it has the default `update_lock`.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tenure::engine::memory::Memory;
+use tenure::engine::{
+    Answer, Busy, Claim, Cursor, Doubt, Engine, Page, Record, Released, Renewed, Stake, View, Wake, Woken,
+};
+use tenure::{Background, Error, ErrorKind, Key, Promises, Result, Tenure};
+use tokio::sync::oneshot;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Call {
+    Acquire,
+    Renew,
+    Release,
+}
+
+#[derive(Debug)]
+pub(crate) enum Fault {
+    /// The request and its reply each take this long.
+    Distance(Duration),
+    /// The reply is held until the sender is dropped.
+    HeldReply(oneshot::Receiver<()>),
+    /// The request is executed, and the connection breaks before the reply.
+    LostReply,
+    /// The connection cannot be opened, so the request is not sent.
+    NotSent,
+}
+
+#[derive(Debug)]
+pub(crate) struct Scripted {
+    store: Memory,
+    faults: Mutex<HashMap<Call, VecDeque<Fault>>>,
+    counts: Mutex<HashMap<Call, usize>>,
+    next_wakeup: Mutex<Option<oneshot::Receiver<()>>>,
+}
+
+impl Scripted {
+    pub(crate) fn new(store: Memory) -> Arc<Scripted> {
+        Arc::new(Scripted {
+            store,
+            faults: Mutex::default(),
+            counts: Mutex::default(),
+            next_wakeup: Mutex::default(),
+        })
+    }
+
+    /// Returns a client of a store that runs on the test's runtime, and its engine.
+    pub(crate) fn client(store: &Memory) -> (Tenure, Arc<Scripted>) {
+        let background = Background::on_this_runtime(7);
+        let engine = Scripted::new(store.client(&background));
+        (Tenure::with_background(engine.clone(), background), engine)
+    }
+
+    /// Applies a fault to the next call of this kind that has none yet.
+    pub(crate) fn next(&self, call: Call, fault: Fault) {
+        self.faults.lock().unwrap().entry(call).or_default().push_back(fault);
+    }
+
+    /// Holds the reply to the next call of this kind until the result is dropped.
+    pub(crate) fn hold_next_reply(&self, call: Call) -> oneshot::Sender<()> {
+        let (held, released) = oneshot::channel();
+        self.next(call, Fault::HeldReply(released));
+        held
+    }
+
+    /// Gives the next waiter a wakeup that asks for a refresh when the result is dropped.
+    pub(crate) fn control_next_wakeup(&self) -> oneshot::Sender<()> {
+        let (trigger, triggered) = oneshot::channel();
+        *self.next_wakeup.lock().unwrap() = Some(triggered);
+        trigger
+    }
+
+    pub(crate) fn count(&self, call: Call) -> usize {
+        self.counts.lock().unwrap().get(&call).copied().unwrap_or(0)
+    }
+
+    async fn send<T>(&self, call: Call, request: impl Future<Output = Result<T>>) -> Result<T> {
+        *self.counts.lock().unwrap().entry(call).or_default() += 1;
+        let fault = self.faults.lock().unwrap().entry(call).or_default().pop_front();
+        match fault {
+            None => request.await,
+            Some(Fault::Distance(one_way)) => {
+                tokio::time::sleep(one_way).await;
+                let reply = request.await;
+                tokio::time::sleep(one_way).await;
+                reply
+            }
+            Some(Fault::HeldReply(released)) => {
+                let reply = request.await;
+                let _ = released.await;
+                reply
+            }
+            Some(Fault::LostReply) => {
+                let _ = request.await;
+                Err(Error::new(ErrorKind::Unavailable, "the connection broke").maybe())
+            }
+            Some(Fault::NotSent) => Err(Error::new(ErrorKind::Unavailable, "the connection was refused")),
+        }
+    }
+}
+
+#[async_trait]
+impl Engine for Scripted {
+    fn promises(&self) -> Promises {
+        self.store.promises()
+    }
+
+    async fn claim(&self, claim: &Claim) -> Result<Answer> {
+        let answer = self.send(Call::Acquire, self.store.claim(claim)).await?;
+        Ok(match (answer, self.next_wakeup.lock().unwrap().take()) {
+            (Answer::Busy(busy), Some(triggered)) => {
+                let wake = Wake::new(async move {
+                    let _ = triggered.await;
+                    Woken::Ask
+                });
+                Answer::Busy(Busy { wake, ..busy })
+            }
+            (answer, _) => answer,
+        })
+    }
+
+    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
+        let replies = self.send(Call::Renew, async { Ok(self.store.renew(stakes).await) }).await;
+        replies.unwrap_or_else(|error| stakes.iter().map(|_| Renewed::Unknown(error.clone())).collect())
+    }
+
+    async fn release(&self, stake: &Stake) -> Result<Released> {
+        self.send(Call::Release, self.store.release(stake)).await
+    }
+
+    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
+        self.store.note(stake, record).await
+    }
+
+    async fn look(&self, key: &Key) -> Result<View> {
+        self.store.look(key).await
+    }
+
+    async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+        self.store.list(starts_with, after).await
+    }
+
+    fn on_doubt(&self, _: Doubt) {}
+}

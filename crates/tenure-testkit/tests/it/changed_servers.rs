@@ -66,6 +66,13 @@ async fn a_release_reports_a_lock_that_a_restart_of_postgres_has_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_release_reports_a_lock_that_has_ended_with_its_postgres_session() {
+    let server = postgres().await;
+    let url_at = |address| server.url_at(address) + "?hold=session&timeout=60s";
+    release_reports_the_loss(server.address(), url_at, || server.restart(Data::Kept).unwrap()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_release_reports_a_lock_that_another_mariadb_server_lacks() {
     let server = mariadb().await;
     server.spoil();

@@ -18,8 +18,8 @@
 //! # Invariants
 //!
 //! - An owner that may have an entry in the store is either returned as a hold or released (cancel safety, R3).
-//! - An owner sends one acquire request. Fetching its token later cannot create a lock, so no release, however late,
-//!   can remove a lock that is newer than the decision to release.
+//! - An owner becomes a hold only with the lock or queue entry of its first request. Fetching its token fails if that is
+//!   gone, so no release, however late, can remove a lock that is newer than the decision to release.
 //! - Validity counts from a request that was sent before the grant was made (lease validity, R1).
 //! - A hold is returned only if the renewer would not report it lost immediately.
 
@@ -79,7 +79,7 @@ pub(crate) enum Outcome {
     Busy(Blocker),
     /// The last local waiter has left. Nothing remains in the store.
     Abandoned,
-    /// The store is unavailable and the retry delay has passed. The caller starts again if a task still waits.
+    /// The attempt has failed for some tasks, but others may still wait. The caller starts again for those.
     Retry,
 }
 
@@ -167,7 +167,10 @@ impl Acquisition<'_> {
                 }
                 Ok(Step::BusyDuringUndo(_)) => {
                     undo_waits += 1;
-                    Box::pin(self.wait_for_undos()).await?;
+                    if !Box::pin(self.wait_for_undos()).await {
+                        self.queue.fail_single_attempts(&unfinished_undo_error());
+                        return Ok(Outcome::Retry);
+                    }
                 }
                 // A paused process explains one late grant, but not two in a row.
                 Ok(Step::LateGrant) if last_grant_was_late => return Err(late_grant_error()),
@@ -284,15 +287,12 @@ impl Acquisition<'_> {
         Hold::new(stake.clone(), grant.raw, settings, background, since, grant.term)
     }
 
-    /// Waits until the undos of the key that are in progress now have ended.
-    async fn wait_for_undos(&self) -> Result<()> {
+    /// Waits for the undos of the key that are in progress now. Returns whether they have ended in time.
+    async fn wait_for_undos(&self) -> bool {
         tokio::select! {
             biased;
-            () = self.core.undos.ended(self.core, &self.queue.id.key) => Ok(()),
-            () = self.core.background.sleep_until(self.now() + REQUEST_LIMIT) => {
-                let what = "the key is busy, possibly with an earlier lock of this client that could not be released yet";
-                Err(Error::new(ErrorKind::Unavailable, what).advice("try again").inconclusive())
-            }
+            () = self.core.undos.ended(self.core, &self.queue.id.key) => true,
+            () = self.core.background.sleep_until(self.now() + REQUEST_LIMIT) => false,
         }
     }
 
@@ -420,6 +420,11 @@ async fn leave_queue(core: &Arc<Core>, stake: Stake) {
     if core.engine.release(&stake).await.is_err() {
         undo(core, stake, core.background.now());
     }
+}
+
+fn unfinished_undo_error() -> Error {
+    let what = "the key is busy, possibly with an earlier lock of this client that could not be released yet";
+    Error::new(ErrorKind::Unavailable, what).advice("try again").inconclusive()
 }
 
 fn late_grant_error() -> Error {

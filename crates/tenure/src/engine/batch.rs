@@ -41,7 +41,7 @@ mod refresher;
 mod retry_schedule;
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -59,6 +59,10 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 use crate::promises::Promises;
 use crate::time::Moment;
+
+/// How long a client does not call the routine for updates after it has found it missing. A waiter that polls fetches the
+/// token of every handoff, and a failed call would delay each of them.
+const MISSING_ROUTINE_DELAY: Duration = Duration::from_secs(10);
 
 /// One request in a batch.
 #[derive(Clone, Debug)]
@@ -211,6 +215,8 @@ pub struct Batched {
     /// Used only if the database sends notifications.
     mailboxes: Arc<Mailboxes>,
     schedule: RetrySchedule,
+    /// When the routine for updates may be called again.
+    update_routine_from: Mutex<Moment>,
 }
 
 impl fmt::Debug for Batched {
@@ -227,13 +233,27 @@ impl Batched {
         let batcher = Arc::new(Batcher::new(database, background));
         let mailboxes = Arc::new(Mailboxes::new(prefix, release_unwanted(&batcher)));
         let schedule = RetrySchedule::new(promises.wakes, background);
-        Batched { promises, batcher, refresher, mailboxes, schedule }
+        Batched { promises, batcher, refresher, mailboxes, schedule, update_routine_from: Mutex::default() }
     }
 
     /// Returns the mailboxes to which the database must deliver its notifications.
     #[cfg(any(feature = "etcd", feature = "postgres"))]
     pub(super) fn mailboxes(&self) -> Arc<Mailboxes> {
         self.mailboxes.clone()
+    }
+
+    /// Calls [`Database::update_lock`], unless its routine was missing a short time ago.
+    async fn call_update_routine(&self, claim: &Claim) -> Result<Option<Reply>> {
+        let callable_from = || self.update_routine_from.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = self.batcher.background.now();
+        if now < *callable_from() {
+            return Ok(None);
+        }
+        let reply = self.batcher.database.update_lock(claim).await?;
+        if reply.is_none() {
+            *callable_from() = now + MISSING_ROUTINE_DELAY;
+        }
+        Ok(reply)
     }
 
     /// Builds the reply for a blocked request that was submitted at the time `sent`.
@@ -321,7 +341,7 @@ impl driver::Driver for Batched {
             self.mailboxes.check_not_finished(stake)?;
         }
         self.schedule.forget(stake.owner);
-        match self.batcher.database.update_lock(&claim).await? {
+        match self.call_update_routine(&claim).await? {
             None => update::by_claim(self, stake, value).await,
             Some(Reply::Granted { raw, term, .. }) => Ok(Grant { raw, term, made: false }),
             Some(Reply::Busy(_)) => Err(driver::not_held()),

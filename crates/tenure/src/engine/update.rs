@@ -27,13 +27,17 @@ pub(super) async fn by_claim(engine: &(impl Engine + ?Sized), stake: &Stake, val
             let _ = engine.release(&Stake { raw: Some(grant.raw), ..stake.clone() }).await;
             Err(not_held())
         }
+        // Contention inside the store makes a key look busy too, so the owner may still have the lock.
+        Ok(Answer::Busy(busy)) if busy.holder.is_none() => Err(unconfirmed("the key is busy")),
         Ok(answer) => grant_of(answer),
         // If the request has created a lock, every later renewal would succeed and hide the loss of the old one.
-        Err(error) if error.may_have_taken_effect() => {
-            let what =
-                format!("the lease was given up, because the store did not confirm it: {}", error.what());
-            Err(Error::new(ErrorKind::Lost, what).maybe().source_error(error))
-        }
+        Err(error) if error.may_have_taken_effect() => Err(unconfirmed(error.what()).source_error(error)),
         Err(error) => Err(error),
     }
+}
+
+/// Returns the error for a lease that must be given up although the store may still have its lock.
+fn unconfirmed(reason: &str) -> Error {
+    let what = format!("the lease was given up, because the store did not confirm it: {reason}");
+    Error::new(ErrorKind::Lost, what).maybe()
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use tenure::engine::{Claim, Engine as _, Mode};
 use tenure::{ErrorKind, LossCause, Outage, Policy, Released};
 use tokio::time::{advance, sleep};
 
@@ -127,6 +128,34 @@ async fn a_single_attempt_is_not_blocked_by_a_release_that_is_being_retried() {
     }
     assert!(lease.release().await.unwrap_err().is_unavailable());
     assert!(tenure.mutex("k").try_acquire().await.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_undo_fails_the_single_attempt_but_not_the_waiter_behind_it() {
+    let (_, memory) = client();
+    let (tenure, engine) = Scripted::client(&memory);
+    engine.next(Call::Acquire, Fault::LostReply);
+    engine.next(Call::Release, Fault::Distance(3 * SECOND));
+    let lock = tenure.mutex("k");
+    let (tried, waited) = tokio::join!(biased; lock.try_acquire(), lock.acquire());
+    assert!(tried.unwrap_err().is_unavailable());
+    assert!(waited.unwrap().is_held());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_proclamation_that_arrives_after_the_resignation_leaves_no_lock() {
+    let (_, memory) = client();
+    let (tenure, engine) = Scripted::client(&memory);
+    let leadership = tenure.election("k").campaign("a").await.unwrap();
+    let (key, owner) = (leadership.lease().key().clone(), leadership.lease().owner());
+    engine.next(Call::Acquire, Fault::LostReply);
+    assert!(leadership.proclaim("b").await.unwrap_err().is_lost());
+    let _ = leadership.resign().await.unwrap();
+    sleep(SECOND).await;
+    let late = Claim { key, owner, mode: Mode::Exclusive, term: 30 * SECOND, value: Vec::new(), join: false };
+    memory.claim(&late).await.unwrap();
+    sleep(4 * SECOND).await;
+    assert_eq!(holders(&memory, "k").await, 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,10 +1,15 @@
 //! Outdated procedures keep working, are reported, and are replaced by `init`.
 
+use std::io::Write as _;
+
+use serde_json::{Value, json};
+use tenure_testkit::proxy::{Opaque, Proxy, Verdict};
 use tenure_testkit::server::{MariadbServer, PostgresServer};
 
 use super::superuser_url;
 use crate::examined::{assert_levels, examined};
-use crate::support::{Launch, patient, tenure};
+use crate::piped::Piped;
+use crate::support::{Launch, patient, tenure, until};
 
 const MARIADB_REVISION_1: &str = include_str!("../../../../tenure-testkit/tests/it/mariadb/revision_1.sql");
 
@@ -77,4 +82,37 @@ fn an_older_init_is_noticed_on_postgres() {
     server.sql(&script.replace("tenure revision", "no revision"));
     let client_url = admin_url.replace("postgres@", "client:x@");
     outdated_until_init(&[client_url.clone(), client_url + "&hold=session"], &admin_url);
+}
+
+#[test]
+fn the_helper_keeps_the_lock_of_an_unconfirmed_leader_until_the_program_releases_it() {
+    let server = PostgresServer::start(Default::default()).unwrap();
+    tenure(&["init", &server.url()]).exits(0);
+    server.sql("drop function tenure.update_lock");
+    let proxy = Proxy::start(server.address(), Opaque).unwrap();
+    proxy.rule(|message| {
+        if message.holds("second value") && !message.holds("update_lock") {
+            Verdict::Cut
+        } else {
+            Verdict::Pass
+        }
+    });
+    let url = server.url_at(proxy.address()) + "?timeout=60s";
+    let mut helper = Piped::tenure(&["hold", "--many", "--protocol", "2", "--engine", &url]);
+    let send = |helper: &mut Piped, request: Value| writeln!(helper.input(), "{request}").unwrap();
+    let skip_to = |helper: &mut Piped, id: u32, event: &str| {
+        std::iter::repeat_with(|| helper.json())
+            .find(|line| line["id"] == id && line["event"] == event)
+            .unwrap()
+    };
+    send(&mut helper, json!({"id": 1, "op": "campaign", "key": "k", "value": "first", "ttl_ms": 3_600_000}));
+    skip_to(&mut helper, 1, "granted");
+    send(&mut helper, json!({"id": 2, "op": "proclaim", "lease": 1, "value": "second value"}));
+    assert_eq!(skip_to(&mut helper, 1, "lost")["cause"], "expired");
+    let rival = || tenure(&["run", "--no-wait", "--engine", &server.url(), "k", "--", "true"]);
+    rival().exits(75);
+    send(&mut helper, json!({"id": 1, "op": "release"}));
+    until("the lock is released", || {
+        server.sql("select 1 from tenure.keys where owner is not null").is_empty()
+    });
 }

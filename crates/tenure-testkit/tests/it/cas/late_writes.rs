@@ -130,7 +130,7 @@ async fn a_release_with_a_hidden_retry_is_recognized_after_the_next_acquire() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_removed_leader_does_not_adopt_the_entry_of_its_unanswered_proclamation() {
+async fn the_unanswered_proclamation_of_a_removed_leader_creates_no_entry() {
     let fixture = Fixture::new();
     let [leader, operator] = [fixture.client(), fixture.client()];
     let office = leader.tenure.election(KEY).ttl(TTL).campaign("first").await.unwrap();
@@ -139,7 +139,7 @@ async fn a_removed_leader_does_not_adopt_the_entry_of_its_unanswered_proclamatio
     release(operator.acquire().await).await;
     leader.script.writes([WriteFault::Unanswered]);
     office.proclaim("second").await.unwrap_err();
-    assert_eq!(fixture.entries(), 1);
+    assert_eq!(fixture.entries(), 0);
     assert!(office.lease().extend(TTL).await.unwrap_err().is_lost());
     sleep(UNDO_TIME).await;
     assert_eq!(fixture.entries(), 0);

@@ -8,11 +8,12 @@ use tokio::sync::oneshot;
 use super::queue::{Held, LocalQueue};
 use crate::core::Core;
 use crate::core::acquire::{Acquisition, Outcome};
-use crate::core::held::Hold;
+use crate::core::held::{Hold, LossCause};
 use crate::core::jobs::{Job, pending_job};
 use crate::core::undo::undo_hold;
 use crate::engine::{REQUEST_LIMIT, Released};
 use crate::error::{ErrorKind, Result};
+use crate::promises::Ends;
 
 /// Creates a job for a queue. If the job panics, or its runtime shuts down, no task is left waiting for it.
 pub(super) fn queue_job(
@@ -81,9 +82,11 @@ async fn release(core: &Arc<Core>, hold: &Arc<Hold>) -> Result<Released> {
     };
     match core.engine.release(&stake).await {
         // The server that confirmed a lease keeps its lock while the lease is valid, so the first request released it.
+        // A lock that ends with its connection may instead have ended long before that request.
         Ok(Released::WasLost)
             if first_error.may_have_taken_effect()
                 && hold.is_held()
+                && core.promises.ends != Ends::Connection
                 && !core.store_events.has_server_changed(hold.confirmed_at()) =>
         {
             Ok(Released::Released)
@@ -110,6 +113,10 @@ pub(super) async fn release_and_serve(
     } else {
         release(&core, &held.hold).await
     };
+    if answer.is_ok() && held.hold.loss() == Some(LossCause::Expired) {
+        // An unanswered update may be an acquire request that is still in transit, so the release must be repeated.
+        undo_hold(&core, &held.hold);
+    }
     drop(held);
     // Update the phase first, because the notified task may acquire again immediately and should find the queue idle.
     let idle = queue.next_or_idle().is_none();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use tenure::{LossCause, Released};
+use tenure::{LossCause, Moment, Released};
 use tokio::time;
 
 use super::Server;
@@ -17,6 +17,8 @@ use crate::commands::hold::program::Program;
 
 /// How many times per TTL the lease is checked for a renewal. It is renewed three times per TTL.
 const CHECKS_PER_TTL: u32 = 12;
+/// The library reports an ordinary expiry at most 1% of the TTL plus this long before the validity ends.
+const EXPIRY_NOTICE: Duration = Duration::from_millis(5);
 
 pub(super) struct Holding<'a> {
     pub(super) server: &'a Server,
@@ -32,7 +34,7 @@ pub(super) struct Holding<'a> {
 enum End {
     Release { result: JobResult },
     Downgrade(Reply),
-    Lost(LossCause),
+    Lost { cause: LossCause, valid_until: Moment },
     InputEnded,
 }
 
@@ -42,7 +44,7 @@ impl Holding<'_> {
         loop {
             match self.keep(&grant).await {
                 End::Release { result } => return self.release(grant, result).await,
-                End::Lost(cause) => return self.lost(cause).await,
+                End::Lost { cause, valid_until } => return self.lost(cause, valid_until).await,
                 End::InputEnded => {
                     self.reply.finish(&Event::Lost { cause: "closed" });
                     return drop(Box::pin(grant.release(JobResult::Failed)).await);
@@ -68,7 +70,7 @@ impl Holding<'_> {
             let is_unreported = grant.valid_until() != reported;
             tokio::select! {
                 biased;
-                cause = &mut lost => return End::Lost(cause),
+                cause = &mut lost => return End::Lost { cause, valid_until },
                 command = self.commands.recv() => match command {
                     None => return End::InputEnded,
                     Some(Command::Release { result }) => return End::Release { result },
@@ -147,16 +149,30 @@ impl Holding<'_> {
         self.reply.finish(&event);
     }
 
-    async fn lost(mut self, cause: LossCause) {
+    /// Reports a loss. Dropping the grant releases whatever the store still has, so this returns only when the client no
+    /// longer relies on the lock.
+    async fn lost(mut self, cause: LossCause, valid_until: Moment) {
         let name = match cause {
             LossCause::Taken => "taken",
             LossCause::Expired => "expired",
             _ => "closed",
         };
         self.reply.finish_but_keep_id(&Event::Lost { cause: name });
-        let Some(mut program) = self.program else { return };
-        // An expiring lease has already used up the grace period. A lock that was taken away has not.
-        let grace = if cause == LossCause::Taken { program.signal_once() } else { Duration::ZERO };
+        // An expiry normally leaves no time. If the store has not confirmed a proclamation, most of the validity remains.
+        let remaining = valid_until.since(Moment::now());
+        let time_to_stop = remaining.saturating_sub(self.ttl / 50);
+        let is_early = cause == LossCause::Expired && time_to_stop > EXPIRY_NOTICE;
+        let Some(mut program) = self.program else {
+            if is_early {
+                let _ = time::timeout(remaining, interruption(&mut self.commands)).await;
+            }
+            return;
+        };
+        let grace = match cause {
+            LossCause::Taken => program.signal_once(),
+            _ if is_early => program.signal_once().min(time_to_stop),
+            _ => Duration::ZERO,
+        };
         if time::timeout(grace, interruption(&mut self.commands)).await.is_err() {
             program.kill();
         }

@@ -22,6 +22,7 @@ mod once;
 mod piped;
 mod providers;
 mod python;
+mod readme;
 mod recipes;
 mod release;
 mod secrets;

@@ -12,6 +12,9 @@ kubernetes=1.34.3
 minio=2025.01.20.14.49.07
 folder=$PWD/target/servers/cloud-$kubernetes-$minio
 
+# A concurrent run must not delete a download that is in progress.
+exec 9<scripts/servers-cloud.sh
+flock 9
 if [ -z "${TENURE_KUBERNETES_BIN:-}" ] || [ -z "${TENURE_MINIO_BIN:-}" ] && [ ! -e "$folder/complete" ]; then
     if ! command -v micromamba >/dev/null; then
         echo "servers-cloud.sh: micromamba was not found; install it, or set TENURE_KUBERNETES_BIN and TENURE_MINIO_BIN" >&2
@@ -22,6 +25,7 @@ if [ -z "${TENURE_KUBERNETES_BIN:-}" ] || [ -z "${TENURE_MINIO_BIN:-}" ] && [ ! 
         "kubernetes-server=$kubernetes" "kubernetes-client=$kubernetes" "minio-server=$minio" >&2
     touch "$folder/complete"
 fi
+exec 9<&-
 [ $# -gt 0 ] || exec echo "$folder/bin"
 export TENURE_KUBERNETES_BIN=${TENURE_KUBERNETES_BIN:-$folder/bin} TENURE_MINIO_BIN=${TENURE_MINIO_BIN:-$folder/bin}
 exec "$@"

@@ -3,8 +3,8 @@
 #
 #     scripts/test.sh [CARGO-ARGUMENT...] [-- TEST-ARGUMENT...]
 #
-# Arguments for `cargo test` replace the default `--workspace`. Missing packages are installed with apt-get, as root or through
-# sudo. If that is impossible, the script lists them and exits.
+# Arguments for `cargo test` replace the default `--workspace`. With `--no-run`, the tests are only built. Missing packages are
+# installed with apt-get, as root or through sudo. If that is impossible, the script lists them and exits.
 #
 # The engines for Kubernetes and S3 take long to build, so they are left out unless TENURE_CLOUD=1 is set.
 set -euo pipefail
@@ -47,6 +47,7 @@ missing_packages() {
     [ -z "${TENURE_NIGHT:-}" ] || [ -e /usr/lib/uwsgi/plugins/python3_plugin.so ] || echo uwsgi-plugin-python3
     command -v node >/dev/null 2>&1 || echo nodejs
     command -v npm >/dev/null 2>&1 || echo npm
+    command -v git >/dev/null 2>&1 || echo git
     command -v curl >/dev/null 2>&1 || echo curl
     has_server ip || echo iproute2
     command -v tmux >/dev/null 2>&1 || echo tmux
@@ -78,9 +79,10 @@ install_packages() {
         return 1
     fi
     say "installing ${packages[*]}"
-    as_root env DEBIAN_FRONTEND=noninteractive apt-get update -q </dev/null
-    as_root env DEBIAN_FRONTEND=noninteractive \
-        apt-get install -q -y --no-install-recommends "${packages[@]}" </dev/null
+    # apt-get fails instead of waiting if a concurrent run of this script is using it.
+    local apt=(flock --close scripts/test.sh env DEBIAN_FRONTEND=noninteractive apt-get)
+    as_root "${apt[@]}" update -q </dev/null
+    as_root "${apt[@]}" install -q -y --no-install-recommends "${packages[@]}" </dev/null
 }
 
 find_cargo() {
@@ -149,9 +151,9 @@ log=$(mktemp)
 export TENURE_REQUIRE_ALL=1
 # Tests spend most of their time waiting, so many can run concurrently. The conformance suite sets its own number of threads.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-12}
-cargo_arguments=()
+cargo_arguments=() run=yes
 while [ $# -gt 0 ] && [ "$1" != -- ]; do
-    cargo_arguments+=("$1")
+    if [ "$1" = --no-run ]; then run=no; else cargo_arguments+=("$1"); fi
     shift
 done
 # All features, with one TLS provider. xtask/src/checks.rs lints the same ones.
@@ -173,6 +175,10 @@ begun=$SECONDS
 "${test[@]}" "${cargo_arguments[@]}" --no-run </dev/null
 [ ${#suite_arguments[@]} -eq 0 ] || "${test[@]}" "${suite_arguments[@]}" --no-run </dev/null
 building=$((SECONDS - begun))
+if [ "$run" = no ]; then
+    say "packages ${packages} s, building ${building} s"
+    exit
+fi
 
 use_ram_disk
 begun=$SECONDS passed=yes

@@ -24,6 +24,7 @@ jobs:
           # The nightly tests build released versions from the history.
           fetch-depth: 0
       - run: cargo xtask ci
+      # A new checkout has no results, so this runs every part. It ends with their table.
       - run: cargo xtask nightly
         if: github.event_name == 'schedule'
   dependencies:

@@ -17,7 +17,9 @@ Usage: cargo xtask TASK
 
 Tests:
   ci                 Run the quick tests and then the checks, as CI does
-  nightly [FILTER]   Run the nightly tests, or only those whose names contain FILTER
+  nightly [PART...]  Run the nightly parts that have not passed on this commit, or these (see `nightly --help`)
+  nightly FILTER     Run the nightly tests whose names contain FILTER
+  nightly --status   Print each nightly part with its commit, result and duration
   steady [--runs N]  Run the quick tests N times under CPU and disk load [default: 10]
 
 Checks:
@@ -45,8 +47,11 @@ fn main() -> ExitCode {
     let root = root();
     let outcome = match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["ci"] => checks::ci(&root),
-        ["nightly"] => nightly::run(&root, None),
-        ["nightly", filter] => nightly::run(&root, Some(filter)),
+        ["nightly", "--help" | "-h"] => {
+            print!("{}", nightly::HELP);
+            Ok(())
+        }
+        ["nightly", ref arguments @ ..] => nightly::run(&root, arguments),
         ["steady"] => steady::run(&root, 10),
         ["steady", "--runs", runs] => parse_runs(runs).and_then(|runs| steady::run(&root, runs)),
         ["checks"] => checks::run(&root),

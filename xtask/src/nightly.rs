@@ -1,164 +1,164 @@
 //! The nightly run: timing guarantees, slow tests, other server versions, long simulations and slow checks.
+//!
+//! The run is divided into [parts](parts). Each result goes into a [journal], so that a later run continues with the parts
+//! that have not passed. Several processes can run parts concurrently, and [locks] keep them from disturbing each other.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::time::Instant;
 
-use crate::process::{Step, run_steps};
-use crate::{checks, dependencies};
+use self::journal::{Journal, Record, Revision};
+use self::locks::{Locks, PartLock};
+use self::parts::Part;
+use crate::process::run_steps;
 
-const TEST_SCRIPT: &str = "scripts/test.sh";
+mod filter;
+mod journal;
+mod locks;
+mod parts;
+mod steps;
+mod table;
 
-/// The names of the engines in the conformance suite.
-const SUITE_ENGINES: [&str; 10] =
-    ["memory", "cas", "sqlite", "redis", "cluster", "redlock", "postgres", "mysql", "etcd", "zookeeper"];
+pub(crate) const HELP: &str = "\
+Usage: cargo xtask nightly [PART... | FILTER | --status]
 
-/// The engines that the other tests do not build. Each has a test target of this name, and one for the conformance suite.
-const CLOUD_ENGINES: [&str; 2] = ["kubernetes", "s3"];
+  (no argument)  Run the parts that have not passed on this commit
+  PART...        Run these parts, even if they have passed
+  FILTER         Run the nightly tests whose names contain FILTER, such as an engine's name, and record nothing
+  --status       Print each part with its commit, result and duration
 
-/// Nightly tests that must run one at a time, because they use all cores or depend on TTLs below a second.
-const SERIAL_TESTS: [&str; 4] = ["outside::", "many::", "many_buyers", "sim::"];
+The results are in target/nightly. A result counts for a commit only if the working tree had no changes.
+Several processes can run concurrently. They divide the remaining parts among themselves.
+";
 
-/// The tests of the command that contain timing guarantees.
-const TIMED_COMMAND_TESTS: [&str; 4] = ["supervisor::", "lost::", "signals::", "waiting::"];
+/// The folder of the journal and the lock files, relative to the root.
+const FOLDER: &str = "target/nightly";
 
-/// The versions of Redis and Valkey on which the suite also runs. `scripts/servers.sh` downloads them.
-const REDIS_VERSIONS: [[&str; 2]; 5] =
-    [["redis", "6.2"], ["redis", "7.2"], ["redis", "8.0"], ["valkey", "8.1"], ["valkey", "9.1"]];
-
-const ONE_THREAD: [&str; 2] = ["--test-threads", "1"];
-
-/// Runs everything, or only the tests whose names contain `filter`.
-pub(crate) fn run(root: &Path, filter: Option<&str>) -> Result<(), String> {
-    let includes = |engine: &str| filter.is_none_or(|filter| filter == engine);
-    if let Some(engine) = filter.filter(|filter| CLOUD_ENGINES.contains(filter)) {
-        return run_steps(root, &cloud_tests(engine));
-    }
-    let mut steps = Vec::new();
-    if SUITE_ENGINES.into_iter().any(includes) {
-        steps.push(tests(&["suite"]).args(&ONE_THREAD).args(filter.as_slice()).env("TENURE_FIGURES", "1"));
-    }
-    // The tests would build the released programs on demand, but the build would then compete with them for the CPU.
-    steps.push(Step::new("scripts/released.sh", &["build", "bd52f63"]));
-    steps.push(concurrent_tests(filter));
-    for server in downloaded_servers(root) {
-        if includes(server.engine) {
-            steps.push(server.tests());
-        }
-    }
-    if includes("redis") {
-        steps.push(Step::cargo(&["xtask", "instructions"]));
-        for version in REDIS_VERSIONS {
-            let suite = [TEST_SCRIPT, "--workspace", "--test", "suite", "--", "redis"];
-            steps.push(Step::new("scripts/servers.sh", &version).args(&suite));
-        }
-    }
-    if filter.is_none() {
-        let seeds = variable_or("TENURE_SIM_SEEDS", "250");
-        steps.extend(CLOUD_ENGINES.into_iter().flat_map(cloud_tests));
-        steps.extend([
-            with_cloud_engines(&["--bins"]),
-            with_cloud_engines(&["--doc"]),
-            checks::rustdoc(),
-            tests(&["nightly"]).args(&ONE_THREAD).args(&SERIAL_TESTS),
-            Step::new("scripts/check-semver.sh", &[]),
-            Step::cargo(&["xtask", "package-tools"]),
-            Step::new("scripts/check-python-install.sh", &[]),
-            Step::new("scripts/check-bench.sh", &["lints"]),
-            Step::new("scripts/check-targets.sh", &["daily,etcd,mysql,postgres,redis,zookeeper"]),
-            dependencies::cargo_deny(),
-            tests(&["it"]).args(&ONE_THREAD).args(&TIMED_COMMAND_TESTS).env("TENURE_FIGURES", "1"),
-            tests(&["it"]).args(&["sim::", "votes::"]).env("TENURE_SIM_SEEDS", &seeds),
-        ]);
-    }
-    run_steps(root, &steps)
+/// What the command line asks for.
+#[derive(Debug, PartialEq, Eq)]
+enum Request<'a> {
+    Remaining,
+    Parts(&'a [&'a str]),
+    Filter(&'a str),
+    Status,
 }
 
-/// Returns a step that runs the given test targets of all crates. Further arguments go to the test programs.
-fn tests(targets: &[&str]) -> Step {
-    let mut step = Step::new(TEST_SCRIPT, &["--workspace"]);
-    for target in targets {
-        step = step.args(&["--test", target]);
-    }
-    step.args(&["--"])
-}
-
-/// Returns the steps that test one of the [`CLOUD_ENGINES`] against its real server.
-fn cloud_tests(engine: &str) -> Vec<Step> {
-    vec![
-        with_cloud_engines(&["--lib", "--test", &format!("suite_{engine}"), "--test", engine]),
-        with_cloud_engines(&["--test", "cloud", "--", engine]),
-    ]
-}
-
-fn with_cloud_engines(arguments: &[&str]) -> Step {
-    Step::new("scripts/servers-cloud.sh", &[TEST_SCRIPT, "--workspace"])
-        .args(arguments)
-        .env("TENURE_CLOUD", "1")
-        .env("RUST_TEST_THREADS", &variable_or("RUST_TEST_THREADS", "4"))
-}
-
-/// Returns the step that runs most nightly tests. Without a filter it skips the serial tests, which have their own step.
-fn concurrent_tests(filter: Option<&str>) -> Step {
-    let selection = match filter {
-        Some(filter) => vec![filter],
-        None => SERIAL_TESTS.map(|name| ["--skip", name]).concat(),
-    };
-    tests(&["suite", "suite_nightly", "nightly", "peers", "languages"])
-        .args(&selection)
-        .env("TENURE_NIGHT", "1")
-        // Each test keeps several servers busy, so fewer tests run concurrently than in the quick run.
-        .env("RUST_TEST_THREADS", &variable_or("RUST_TEST_THREADS", "4"))
-        .env("TENURE_TORTURE_FOR", &variable_or("TENURE_TORTURE_FOR", "1m"))
-}
-
-fn variable_or(name: &str, default: &str) -> String {
-    std::env::var(name).unwrap_or_else(|_| default.to_owned())
-}
-
-/// A server version that one of the scripts has put into `target/servers`.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Server {
-    engine: &'static str,
-    /// The environment variable that makes the tests use `path`.
-    variable: &'static str,
-    path: PathBuf,
-}
-
-impl Server {
-    /// Recognizes a file or folder named `SERVER-VERSION`.
-    fn at(path: PathBuf) -> Option<Server> {
-        let (name, _version) = path.file_name()?.to_str()?.split_once('-')?;
-        Some(match name {
-            "mysql" => Server { engine: "mysql", variable: "TENURE_MARIADB_BIN", path: path.join("bin") },
-            "postgres" => {
-                Server { engine: "postgres", variable: "TENURE_POSTGRES_BIN", path: path.join("bin") }
+impl<'a> Request<'a> {
+    fn parse(arguments: &'a [&'a str], parts: &[Part]) -> Result<Request<'a>, String> {
+        let unknown = arguments.iter().find(|name| !parts.iter().any(|part| part.name == **name));
+        match (arguments, unknown) {
+            ([], _) => Ok(Request::Remaining),
+            (["--status"], _) => Ok(Request::Status),
+            (names, None) => Ok(Request::Parts(names)),
+            (_, Some(option)) if option.starts_with('-') => Err(format!("unexpected {option}\n\n{HELP}")),
+            ([filter], _) => Ok(Request::Filter(filter)),
+            (_, Some(name)) => {
+                Err(format!("no part is named {name}; `cargo xtask nightly --status` lists the parts"))
             }
-            "etcd" => Server { engine: "etcd", variable: "TENURE_ETCD", path },
-            "zookeeper" => Server {
-                engine: "zookeeper",
-                variable: "TENURE_ZOOKEEPER_JAR",
-                path: path.join("zookeeper.jar"),
-            },
-            _ => return None,
-        })
-    }
-
-    fn tests(&self) -> Step {
-        let mut step = tests(&["suite", "it"]).args(&[self.engine]);
-        // The downloaded databases were built without TLS, or support only obsolete versions of it.
-        if matches!(self.engine, "mysql" | "postgres") {
-            step = step.args(&["--skip", "tls"]);
         }
-        step.env(self.variable, &self.path.to_string_lossy())
     }
 }
 
-fn downloaded_servers(root: &Path) -> Vec<Server> {
-    let Ok(entries) = std::fs::read_dir(root.join("target/servers")) else { return Vec::new() };
-    let mut servers: Vec<Server> = entries
-        .flatten()
-        .filter_map(|entry| Server::at(entry.path()))
-        .filter(|server| server.path.exists())
-        .collect();
-    servers.sort();
-    servers
+pub(crate) fn run(root: &Path, arguments: &[&str]) -> Result<(), String> {
+    let parts = parts::all(root);
+    let request = Request::parse(arguments, &parts)?;
+    let runner = Runner::new(root)?;
+    let outcome = match request {
+        Request::Filter(word) => {
+            eprintln!(
+                "nightly: no part is named {word}, so it selects tests by name, and nothing is recorded"
+            );
+            let _machine = runner.locks.enter(filter::sharing(word))?;
+            return run_steps(root, &filter::steps(root, word));
+        }
+        Request::Status => Ok(()),
+        Request::Remaining => runner.run_remaining(&parts),
+        Request::Parts(names) => {
+            let selected = names.iter().filter_map(|name| parts.iter().find(|part| part.name == *name));
+            runner.run_named(&selected.collect::<Vec<_>>())
+        }
+    };
+    print!("{}", table::render(&parts, &runner.journal.read()?, &Revision::current(root)?));
+    outcome
 }
+
+struct Runner<'a> {
+    root: &'a Path,
+    journal: Journal,
+    locks: Locks,
+}
+
+impl Runner<'_> {
+    fn new(root: &Path) -> Result<Runner<'_>, String> {
+        let folder = root.join(FOLDER);
+        std::fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+        Ok(Runner { root, journal: Journal::new(&folder), locks: Locks::new(&folder) })
+    }
+
+    fn run_named(&self, parts: &[&Part]) -> Result<(), String> {
+        let mut failed = Vec::new();
+        for part in parts {
+            if !self.run_part(part, self.locks.lock_part(&part.name)?)? {
+                failed.push(part.name.as_str());
+            }
+        }
+        require_no_failure(&failed)
+    }
+
+    /// Runs the parts that have not passed, except those that another process runs meanwhile. It waits for their results.
+    fn run_remaining(&self, parts: &[Part]) -> Result<(), String> {
+        let earlier = self.journal.read()?;
+        let mut failed = Vec::new();
+        let mut settle = |part: &Part, lock: PartLock| -> Result<(), String> {
+            let records = self.journal.read()?;
+            let recent = records.get(earlier.len()..).unwrap_or_default();
+            let passed = match journal::result(recent, &part.name, &Revision::current(self.root)?) {
+                Some(record) => record.passed,
+                None => self.run_part(part, lock)?,
+            };
+            if !passed {
+                failed.push(part.name.clone());
+            }
+            Ok(())
+        };
+        let mut taken = Vec::new();
+        for part in remaining(parts, &earlier, &Revision::current(self.root)?) {
+            match self.locks.try_lock_part(&part.name)? {
+                Some(lock) => settle(part, lock)?,
+                None => taken.push(part),
+            }
+        }
+        for part in taken {
+            settle(part, self.locks.lock_part(&part.name)?)?;
+        }
+        require_no_failure(&failed)
+    }
+
+    /// Runs a part, and returns whether it passed. The lock is kept until the result is in the journal.
+    fn run_part(&self, part: &Part, _lock: PartLock) -> Result<bool, String> {
+        let _machine = self.locks.enter(part.sharing)?;
+        let mut revision = Revision::current(self.root)?;
+        eprintln!("\nnightly: running {} on {revision}", part.name);
+        let started = Instant::now();
+        let passed = run_steps(self.root, &part.steps).inspect_err(|error| eprintln!("{error}")).is_ok();
+        let seconds = started.elapsed().as_secs();
+        // A tree that was edited, or moved to another commit, while the part ran is not the commit either.
+        revision.modified |= Revision::current(self.root)? != revision;
+        self.journal.append(&Record { part: part.name.clone(), revision, passed, seconds })?;
+        Ok(passed)
+    }
+}
+
+/// Returns the parts that have not passed. Those that failed come last, so that they cannot keep the others from running.
+fn remaining<'a>(parts: &'a [Part], records: &[Record], revision: &Revision) -> Vec<&'a Part> {
+    let passed = |part: &Part| journal::result(records, &part.name, revision).map(|record| record.passed);
+    let mut remaining: Vec<&Part> = parts.iter().filter(|part| passed(part) != Some(true)).collect();
+    remaining.sort_by_key(|part| passed(part).is_some());
+    remaining
+}
+
+fn require_no_failure(failed: &[impl std::borrow::Borrow<str>]) -> Result<(), String> {
+    if failed.is_empty() { Ok(()) } else { Err(format!("these parts failed: {}", failed.join(" "))) }
+}
+
+#[cfg(test)]
+mod tests;

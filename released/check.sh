@@ -39,7 +39,7 @@ check_abandoned_locks() {
     local conflict=0
     if locks_survive; then conflict=75; fi
     expect_status $conflict "$TENURE" run --no-wait jobs/rebuild -- true
-    if [ "$fixture" != postgres-session ]; then
+    if has_modes; then
         expect_status $conflict "$TENURE" run --no-wait catalogue -- true
         expect_status 0 "$TENURE" run --no-wait --shared catalogue -- true
         expect_status $conflict "$TENURE" run --no-wait --permits 2 --of 4 gpu -- true
@@ -73,6 +73,21 @@ check_run_records() {
     [ -z "$out" ] || fail 'the daily job ran twice'
 }
 
+# Whether the release wrote run records with an expiry. Such a release also has run records on etcd.
+has_expiring_records() { [ -n "$(recorded expiring)" ]; }
+
+check_expired_record() {
+    expect_status 0 "$TENURE" run --tick 1 mail/expired -- echo again
+    [ "$out" = again ] || fail 'the job did not run again after its record had expired'
+}
+
+check_kept_record() {
+    expect_status 0 "$TENURE" run --tick 1 --keep-for 3650d mail/kept -- echo again
+    [ -z "$out" ] || fail 'the job ran again before its record had expired'
+    expect_status 0 "$TENURE" who --json mail/kept
+    [[ $out == *'"state":"done"'* && $out != *keep=* ]] || fail "tenure who misreads a record with an expiry: $out"
+}
+
 check_locks() {
     local token summary='tokens increase'
     export TENURE_URL=$url
@@ -87,11 +102,17 @@ check_locks() {
     check_abandoned_locks
     token=$(recorded token)
     check_next_token orders/42
-    expect_status 0 "$TENURE" prune --idle 1ms
+    # An expired record must be ignored even before it is pruned. The other records must survive the pruning.
+    if has_expiring_records; then check_expired_record; fi
+    [ "$fixture" = s3 ] || expect_status 0 "$TENURE" prune --idle 1ms
     check_next_token orders/42
-    if [ "$fixture" != etcd ]; then
+    if [ "$fixture" != etcd ] || has_expiring_records; then
         check_run_records
         summary+=', completed jobs are skipped'
+    fi
+    if has_expiring_records; then
+        check_kept_record
+        summary+=', records expire'
     fi
     expect_status 0 "$TENURE" run orders/43 -- true
     expect_status 0 "$TENURE" who

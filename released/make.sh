@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Uses each store with the programs in TENURE, SECKILL and FENCE_PROBE, and saves the result in released/COMMIT.
 #
-#     released/make.sh COMMIT
+#     scripts/servers-cloud.sh released/make.sh COMMIT
 #
-# The programs must be those of COMMIT. Only missing fixtures are created: an existing one is never rewritten.
+# The programs must be those of COMMIT, with all engines. Only missing fixtures are created: an existing one is never rewritten.
 here=$(cd "$(dirname "$0")" && pwd) && . "$here/stores.sh" || exit 1
 
 if [ $# != 1 ] || [[ ! $1 =~ ^[0-9a-f]{7,40}$ ]]; then
@@ -12,6 +12,7 @@ if [ $# != 1 ] || [[ ! $1 =~ ^[0-9a-f]{7,40}$ ]]; then
 fi
 data=$here/$1/data
 help=$here/$1/help
+python_tests=$here/$1/python-tests.tar.gz
 
 run() { timeout 60 "$@" </dev/null || fail "${*:2} exited with status $?"; }
 
@@ -35,6 +36,15 @@ start_holder() { # KEY OPTION...
     done
 }
 
+run_jobs() {
+    run "$TENURE" run --engine "$url" --once-per 3650d reports/nightly -- true
+    run "$TENURE" run --engine "$url" --tick 2026-12-01 'reports/größe 100%' -- true
+    run "$TENURE" run --engine "$url" --daily-at 02:00 --tz Europe/Berlin reports/daily -- true
+    run "$TENURE" run --engine "$url" --tick 1 --keep-for 3650d mail/kept -- true
+    run "$TENURE" run --engine "$url" --tick 1 --keep-for 1s mail/expired -- true
+    record expiring records
+}
+
 use_locks() {
     local token holders=() ttl=30d
     case $fixture in
@@ -46,14 +56,10 @@ use_locks() {
         token=$(next_token orders/42) || fail "$token"
     done
     record token "$token"
-    if [ "$fixture" != etcd ]; then # The etcd engine has no run records.
-        run "$TENURE" run --engine "$url" --once-per 3650d reports/nightly -- true
-        run "$TENURE" run --engine "$url" --tick 2026-12-01 'reports/größe 100%' -- true
-        run "$TENURE" run --engine "$url" --daily-at 02:00 --tz Europe/Berlin reports/daily -- true
-    fi
+    run_jobs
     mkfifo "$scratch/input"
     start_holder jobs/rebuild --ttl $ttl
-    if [ "$fixture" != postgres-session ]; then # Session locks are always exclusive.
+    if has_modes; then
         start_holder catalogue --ttl $ttl --shared
         start_holder gpu --ttl $ttl --permits 3 --of 4
     fi
@@ -207,4 +213,7 @@ if [ ! -d "$help" ]; then
     save_help "$TENURE" tenure
     save_help "$TENURE" tenure man # The list of commands hides this one.
     save_help "$SECKILL" seckill
+fi
+if [ ! -e "$python_tests" ]; then
+    git -C "$here/.." archive --format=tar.gz --output="$python_tests" "$1" ':(glob)python/tests/*.py'
 fi

@@ -15,7 +15,7 @@ unset TENURE_URL TENURE_URL_FILE SECKILL_DB SECKILL_CACHE SECKILL_LOCK
 PATH=$(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -n 1):$PATH:/usr/local/sbin:/usr/sbin
 
 all_fixtures=(
-    sqlite redis postgres postgres-session mysql etcd zookeeper
+    sqlite redis postgres postgres-session mysql etcd zookeeper kubernetes s3
     sale sale-postgres sale-mysql
     fence-sqlite fence-redis fence-postgres fence-mysql
 )
@@ -24,6 +24,9 @@ fail() {
     echo "FAILED $fixture: $*"
     exit 1
 }
+
+# Whether the engine has shared locks and permits.
+has_modes() { [[ ! $fixture =~ ^(postgres-session|kubernetes|s3)$ ]]; }
 
 begin() {
     scratch=$(mktemp -d)
@@ -35,8 +38,9 @@ begin() {
 
 stop_servers() {
     local pid tries=0
-    for pid in "${pids[@]}"; do kill "$pid"; done
-    for pid in "${pids[@]}"; do
+    # A server may need an earlier one to shut down, as the Kubernetes API server needs etcd.
+    for pid in $(printf '%s\n' "${pids[@]}" | tac); do
+        kill "$pid"
         while kill -0 "$pid" && [ $((tries += 1)) -lt 100 ]; do sleep 0.1; done
         ! kill -0 "$pid" || kill -KILL "$pid"
     done
@@ -198,6 +202,61 @@ open_zookeeper() {
 }
 
 save_zookeeper() { stop_servers && pack "$1" data; }
+
+# Hides this machine's clusters, cloud accounts and proxies from the servers and the clients of a fixture.
+isolate() {
+    unset $(compgen -e | grep -iE '^(AWS|KUBERNETES|MINIO)_|_PROXY$')
+    mkdir "$scratch/home"
+    export HOME=$scratch/home KUBECONFIG=$scratch/home/kubeconfig AWS_EC2_METADATA_DISABLED=true
+}
+
+# The fixture is a snapshot of the API server's etcd. The keys and the certificate are new each time.
+open_kubernetes() {
+    local bin=${TENURE_KUBERNETES_BIN:+$TENURE_KUBERNETES_BIN/} token=token-of-the-fixture
+    require "${bin}kube-apiserver" 'it with scripts/servers-cloud.sh'
+    require openssl openssl
+    isolate
+    open_etcd "$@"
+    find_port
+    openssl genrsa -out "$scratch/accounts.key" 2048 2>/dev/null
+    echo "$token,admin,1,system:masters" >"$scratch/tokens.csv"
+    "${bin}kube-apiserver" --etcd-servers "http://${url#etcd://}" --bind-address 127.0.0.1 --secure-port "$port" \
+        --advertise-address 127.0.0.1 --endpoint-reconciler-type none --service-cluster-ip-range 10.0.0.0/24 \
+        --cert-dir "$scratch/certs" --token-auth-file "$scratch/tokens.csv" --authorization-mode RBAC \
+        --service-account-issuer "https://127.0.0.1:$port" --service-account-key-file "$scratch/accounts.key" \
+        --service-account-signing-key-file "$scratch/accounts.key" >"$scratch/log" 2>&1 &
+    pids+=($!)
+    cat >"$KUBECONFIG" <<END
+current-context: local
+contexts: [{name: local, context: {cluster: local, user: admin}}]
+clusters: [{name: local, cluster: {server: "https://127.0.0.1:$port", certificate-authority: "$scratch/certs/apiserver.crt"}}]
+users: [{name: admin, user: {token: $token}}]
+END
+    wait_until_ready "${bin}kubectl" get --raw /readyz
+    wait_until_ready "${bin}kubectl" get namespace default
+    url="kubernetes://default?kubeconfig=$KUBECONFIG&timeout=30s"
+}
+
+save_kubernetes() { save_etcd "$@"; }
+
+open_s3() {
+    local minio=${TENURE_MINIO_BIN:+$TENURE_MINIO_BIN/}minio
+    require "$minio" 'it with scripts/servers-cloud.sh'
+    require curl curl
+    isolate
+    export AWS_ACCESS_KEY_ID=key-of-the-fixture AWS_SECRET_ACCESS_KEY=secret-of-the-fixture
+    # A folder is a bucket.
+    if [ -n "${1-}" ]; then unpack "$1"; else mkdir -p "$scratch/data/shop"; fi
+    find_port
+    MINIO_ROOT_USER=$AWS_ACCESS_KEY_ID MINIO_ROOT_PASSWORD=$AWS_SECRET_ACCESS_KEY MINIO_BROWSER=off MINIO_UPDATE=off \
+        MINIO_CALLHOME_ENABLE=off "$minio" server --address "127.0.0.1:$port" "$scratch/data" >"$scratch/log" 2>&1 &
+    pids+=($!)
+    wait_until_ready curl -sf "http://127.0.0.1:$port/minio/health/cluster"
+    url="s3://shop/locks?endpoint=http://127.0.0.1:$port&timeout=30s"
+}
+
+# The server's own settings are left out. It creates them again.
+save_s3() { stop_servers && pack "$1" data/shop; }
 
 # Starts the flash sale service. Sets `sale_database`, and sets `url` to the service's address.
 start_sale() { # DATABASE-URL LOCK-URL

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
 # Checks that the library crates keep the public API and the features of a released version. Needs the git history.
 #
-#     scripts/check-semver.sh            compares the working tree with bd52f63
+#     scripts/check-semver.sh            compares the working tree with ec28f570
 #     scripts/check-semver.sh install    only installs cargo-semver-checks, into the user's cache
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 say() { printf 'check-semver.sh: %s\n' "$*" >&2; }
 
-baseline=bd52f63
-released_crates=(tenure tenure-testkit tenure-seckill)
-current_crates=("${released_crates[@]}" tenure-raw)
+baseline=ec28f570
+crates=(tenure tenure-kubernetes tenure-raw tenure-testkit tenure-seckill)
+features=tenure/full,tenure/s3,tenure/tls-ring,tenure-kubernetes/earliest-api,tenure-kubernetes/tls-ring,tenure-testkit/s3
 # This version reads rustdoc's JSON formats 57 (Rust 1.95), 60 and 61.
 tool_version=0.51.0
 tool_folder=${XDG_CACHE_HOME:-$HOME/.cache}/tenure/cargo-semver-checks-$tool_version
@@ -29,9 +29,8 @@ install_tool() {
 
 # Writes the API of each crate, and the list of all features, to a folder. The tool could run rustdoc by itself, but it would
 # ignore Cargo.lock and compile all dependencies once per crate and version.
-describe() { # SOURCE-TREE DESTINATION CRATE...
+describe() { # SOURCE-TREE DESTINATION
     local manifest=(--manifest-path "$1/Cargo.toml" --locked)
-    local crates=("${@:3}")
     local packages=("${crates[@]/#/--package=}")
     # Both trees share the compiled dependencies. Their own crates have the same file names, and must be removed in between.
     cargo clean --quiet "${manifest[@]}" --target-dir "$work/build" "${packages[@]}"
@@ -39,7 +38,7 @@ describe() { # SOURCE-TREE DESTINATION CRATE...
     RUSTC_BOOTSTRAP=1 \
         RUSTDOCFLAGS='-Zunstable-options --output-format=json --document-private-items --document-hidden-items --cap-lints=allow' \
         cargo doc "${manifest[@]}" --target-dir "$work/build" "${packages[@]}" --lib --no-deps \
-        --no-default-features --features tenure/full,tenure/tls-ring
+        --no-default-features --features "$features"
     mv "$work/build/doc" "$2"
     cargo metadata "${manifest[@]}" --no-deps --format-version 1 | list_features | sort >"$2/features"
 }
@@ -64,10 +63,6 @@ compare() { # RELEASED-JSON CURRENT-JSON
     # The rules for a patch release also reject a new #[must_use] or #[deprecated], which breaks builds that deny warnings.
     report=$("$tool" semver-checks --color never --release-type patch --baseline-rustdoc "$1" --current-rustdoc "$2" 2>&1) && return
     failed=$(sed -n 's/^--- failure \([a-z0-9_]*\): .*/\1/p' <<<"$report")
-    # `Begun` became #[must_use] on purpose: a program that ignores it records a failed run without running the job.
-    if [ "$(sed -n '/^--- failure enum_must_use_added/,/^--- /s/^  enum \([A-Za-z]*\) .*/\1/p' <<<"$report")" = Begun ]; then
-        failed=$(grep -vx enum_must_use_added <<<"$failed")
-    fi
     if grep -q 'Summary semver requires' <<<"$report" && ! grep -qv '_now_doc_hidden$' <<<"$failed"; then
         return 0
     fi
@@ -88,13 +83,12 @@ case ${1-} in
 esac
 
 released=$(scripts/released.sh source "$baseline")
-describe "$released" "$work/released" "${released_crates[@]}"
-python3 scripts/split-raw-api.py "$work/released"
-describe "$PWD" "$work/current" "${current_crates[@]}"
+describe "$released" "$work/released"
+describe "$PWD" "$work/current"
 install_tool
 
 status=0
-for crate in "${current_crates[@]}"; do
+for crate in "${crates[@]}"; do
     say "checking $crate against $baseline"
     compare "$work/released/${crate//-/_}.json" "$work/current/${crate//-/_}.json" || status=1
 done

@@ -4,7 +4,8 @@
 #     scripts/released.sh source COMMIT    the source tree, in target/released/COMMIT/source
 #     scripts/released.sh build COMMIT     tenure, seckill and fence_probe, in target/released/COMMIT/bin
 #
-# Both results are cached. `build` uses the features of the test build, which exist since bd52f63.
+# Both results are cached. `build` uses the features of the test build, which exist since bd52f63. It includes the engines for
+# Kubernetes and S3 if the version has them.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -43,8 +44,9 @@ copy_dependencies() { # DESTINATION
 }
 
 build() {
-    local work=$folder/work
+    local work=$folder/work features=tenure/full,tenure/tls-ring,tenure-cli/lab
     extract "$work"
+    [ ! -d "$work/crates/tenure-kubernetes" ] || features+=,tenure-cli/kubernetes,tenure-cli/s3,tenure-testkit/s3
     say "building $commit; this happens once, and takes minutes"
     copy_dependencies "$work/target/debug"
     # No command sets a high-water mark, so today's probe is compiled against the released library.
@@ -53,8 +55,7 @@ build() {
     unset "${!CARGO_PKG_@}" "${!CARGO_MANIFEST_@}"
     # The profile and the features are those of scripts/test.sh. Otherwise Cargo could not use the copied crates.
     cargo build --manifest-path "$work/Cargo.toml" --target-dir "$work/target" --locked --profile test --workspace \
-        --no-default-features --features tenure/full,tenure/tls-ring,tenure-cli/lab \
-        --bin tenure --bin seckill --example fence_probe >&2
+        --no-default-features --features "$features" --bin tenure --bin seckill --example fence_probe >&2
     mkdir "$work/bin"
     cp "$work"/target/debug/{tenure,seckill,examples/fence_probe} "$work/bin/"
     mv "$work/bin" "$folder/bin"

@@ -21,10 +21,15 @@ mod doctor;
 #[path = "../support/examined.rs"]
 #[allow(dead_code, reason = "its way to start the doctor does not isolate the environment")]
 mod examined;
+#[path = "../nightly/history.rs"]
+#[allow(dead_code, reason = "the first release lacks these engines")]
+mod history;
 mod input;
 mod locks;
+mod mixed_fleet;
 mod operators;
 mod python;
+mod released;
 mod site;
 #[path = "../support/mod.rs"]
 mod support;

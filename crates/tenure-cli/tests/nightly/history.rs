@@ -7,19 +7,31 @@ use std::time::Duration;
 
 use crate::support::Launch;
 
-/// The latest version that the compatibility guarantees cover.
-const LATEST_RELEASE: &str = "bd52f63";
-
 /// A cold build competes with other tests for the processors.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Returns the `tenure` command of the latest release, and builds it unless it is cached. Panics without the git history.
-pub(crate) fn released_tenure() -> &'static Path {
-    static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
-    PROGRAM.get_or_init(|| {
-        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/released.sh");
-        let build = Command::new(script).args(["build", LATEST_RELEASE]).launch();
-        let folder = build.end_within(BUILD_TIMEOUT).exits(0).out;
-        Path::new(folder.trim_end()).join("tenure")
-    })
+pub(crate) static V0_1_0: Release = Release::new("bd52f63");
+pub(crate) static V0_1_1: Release = Release::new("ec28f570");
+
+/// A version that the compatibility guarantees cover.
+#[derive(Debug)]
+pub(crate) struct Release {
+    commit: &'static str,
+    program: OnceLock<PathBuf>,
+}
+
+impl Release {
+    const fn new(commit: &'static str) -> Release {
+        Release { commit, program: OnceLock::new() }
+    }
+
+    /// Returns the release's `tenure` command, and builds it unless it is cached. Panics without the git history.
+    pub(crate) fn tenure(&self) -> &Path {
+        self.program.get_or_init(|| {
+            let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/released.sh");
+            let build = Command::new(script).args(["build", self.commit]).launch();
+            let folder = build.end_within(BUILD_TIMEOUT).exits(0).out;
+            Path::new(folder.trim_end()).join("tenure")
+        })
+    }
 }

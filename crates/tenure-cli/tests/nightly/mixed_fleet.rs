@@ -1,7 +1,8 @@
-//! A rolling upgrade: clients of the latest release and of this tree use the same keys on the same deployment.
+//! A rolling upgrade: clients of a release and of this tree use the same keys on the same deployment.
 //!
 //! Each test starts one deployment, and runs every scenario that the released engine supports. A test's name contains the
-//! engine's name in the suite, because `cargo xtask nightly ENGINE` selects tests by it.
+//! engine's name in the suite, because `cargo xtask nightly ENGINE` selects tests by it. The target `cloud` has the tests for
+//! Kubernetes and S3.
 
 mod client;
 mod contention;
@@ -13,143 +14,143 @@ use tenure_testkit::server::{
     EtcdServer, MariadbServer, PostgresServer, RedisServer, WatchedRedis, ZookeeperServer,
 };
 
-use self::client::{Client, Version};
+use self::client::{Client, Fleet};
+use crate::history::{Release, V0_1_0, V0_1_1};
 use crate::support::{Launch, patient};
 
-#[test]
-fn sqlite() {
+/// Defines each test once per release. A test is a function of this module that takes the release.
+macro_rules! with_each_release {
+    ($($test:ident),+ $(,)?) => {
+        mod commit_bd52f63 {
+            $(#[test] fn $test() { super::$test(&super::V0_1_0); })+
+        }
+        mod commit_ec28f570 {
+            $(#[test] fn $test() { super::$test(&super::V0_1_1); })+
+        }
+    };
+}
+
+with_each_release!(
+    sqlite,
+    redis,
+    redis_sentinel,
+    cluster,
+    redlock,
+    postgres_with_the_released_schema,
+    postgres_with_the_current_schema,
+    postgres_sessions_with_the_released_schema,
+    postgres_sessions_with_the_current_schema,
+    mysql_with_the_released_schema,
+    mysql_with_the_current_schema,
+    etcd,
+    zookeeper,
+);
+
+fn sqlite(release: &'static Release) {
     // The version that connects first creates the file's tables.
-    for creator in [Version::Released, Version::Current] {
+    for creator in [Creator::Released, Creator::Current] {
         let folder = TempDir::new().unwrap();
-        let url = format!("sqlite:{}", folder.path().join("locks.sqlite").display());
-        Client::new(creator, &url).run(&["first"], "true").exits(0);
-        run_scenarios("sqlite", &url);
+        let fleet = Fleet::new(release, &format!("sqlite:{}", folder.path().join("locks.sqlite").display()));
+        let [creator, _] = creator.and_other(&fleet);
+        creator.run(&["first"], "true").exits(0);
+        scenarios::run_all("sqlite", &fleet);
     }
 }
 
-#[test]
-fn redis() {
+fn redis(release: &'static Release) {
     let server = RedisServer::start(Default::default()).unwrap();
-    run_scenarios("redis", &patient(&format!("redis://{}", server.address())));
+    run_on_server(release, "redis", &format!("redis://{}", server.address()));
 }
 
-#[test]
-fn redis_sentinel() {
+fn redis_sentinel(release: &'static Release) {
     let deployment = WatchedRedis::start().unwrap();
-    run_scenarios("redis", &patient(&deployment.url()));
+    run_on_server(release, "redis", &deployment.url());
 }
 
-#[test]
-fn cluster() {
+fn cluster(release: &'static Release) {
     let deployment = RedisHarness::cluster();
-    run_scenarios("cluster", &patient(&deployment.url()));
+    run_on_server(release, "cluster", &deployment.url());
 }
 
-#[test]
-fn redlock() {
+fn redlock(release: &'static Release) {
     let deployment = RedlockHarness::of(3);
-    run_scenarios("redlock", &patient(&deployment.url()));
+    run_on_server(release, "redlock", &deployment.url());
 }
 
-#[test]
-fn postgres_with_the_released_schema() {
+fn postgres_with_the_released_schema(release: &'static Release) {
     let server = PostgresServer::start(Default::default()).unwrap();
-    run_on_database("postgres", &server.url(), Version::Released);
+    run_on_database(release, "postgres", &server.url(), Creator::Released);
 }
 
-#[test]
-fn postgres_with_the_current_schema() {
+fn postgres_with_the_current_schema(release: &'static Release) {
     let server = PostgresServer::start(Default::default()).unwrap();
-    run_on_database("postgres", &server.url(), Version::Current);
+    run_on_database(release, "postgres", &server.url(), Creator::Current);
 }
 
-#[test]
-fn postgres_sessions_with_the_released_schema() {
+fn postgres_sessions_with_the_released_schema(release: &'static Release) {
     let server = PostgresServer::start(Default::default()).unwrap();
-    run_on_database("postgres-session", &format!("{}?hold=session", server.url()), Version::Released);
-}
-
-#[test]
-fn postgres_sessions_with_the_current_schema() {
-    let server = PostgresServer::start(Default::default()).unwrap();
-    run_on_database("postgres-session", &format!("{}?hold=session", server.url()), Version::Current);
-}
-
-#[test]
-fn mysql_with_the_released_schema() {
-    let server = MariadbServer::start(Default::default()).unwrap();
-    run_on_database("mysql", &server.url(), Version::Released);
-}
-
-#[test]
-fn mysql_with_the_current_schema() {
-    let server = MariadbServer::start(Default::default()).unwrap();
-    run_on_database("mysql", &server.url(), Version::Current);
-}
-
-#[test]
-fn etcd() {
-    let server = EtcdServer::start(Default::default()).unwrap();
-    let url = patient(&format!("etcd://{}", server.address()));
-    run_scenarios("etcd", &url);
-    scenarios::records_are_not_locks(
-        &Client::new(Version::Current, &url),
-        &Client::new(Version::Released, &url),
+    run_on_database(
+        release,
+        "postgres-session",
+        &format!("{}?hold=session", server.url()),
+        Creator::Released,
     );
 }
 
-#[test]
-fn zookeeper() {
+fn postgres_sessions_with_the_current_schema(release: &'static Release) {
+    let server = PostgresServer::start(Default::default()).unwrap();
+    run_on_database(release, "postgres-session", &format!("{}?hold=session", server.url()), Creator::Current);
+}
+
+fn mysql_with_the_released_schema(release: &'static Release) {
+    let server = MariadbServer::start(Default::default()).unwrap();
+    run_on_database(release, "mysql", &server.url(), Creator::Released);
+}
+
+fn mysql_with_the_current_schema(release: &'static Release) {
+    let server = MariadbServer::start(Default::default()).unwrap();
+    run_on_database(release, "mysql", &server.url(), Creator::Current);
+}
+
+fn etcd(release: &'static Release) {
+    let server = EtcdServer::start(Default::default()).unwrap();
+    let fleet = Fleet::new(release, &patient(&format!("etcd://{}", server.address())));
+    scenarios::run_all("etcd", &fleet);
+    if fleet.released.promises("etcd")["notes"] != true {
+        scenarios::records_are_not_locks(&fleet.current, &fleet.released);
+    }
+}
+
+fn zookeeper(release: &'static Release) {
     let server = ZookeeperServer::start(Default::default()).unwrap();
-    run_scenarios("zookeeper", &patient(&format!("zk://{}", server.address())));
+    run_on_server(release, "zookeeper", &format!("zk://{}", server.address()));
 }
 
-/// Runs the scenarios on the schema of `installer`. Then the other version runs `init` while both versions hold locks.
-fn run_on_database(engine: &str, url: &str, installer: Version) {
-    let url = patient(url);
-    let installer = Client::new(installer, &url);
-    let other = Client::new(installer.version.other(), &url);
-    installer.command("init").exits(0);
-    run_scenarios(engine, &url);
-    scenarios::init_keeps_held_locks(&other, &installer);
+/// The version that creates the tables.
+#[derive(Clone, Copy)]
+enum Creator {
+    Released,
+    Current,
 }
 
-fn run_scenarios(engine: &str, url: &str) {
-    let released = Client::new(Version::Released, url);
-    let current = Client::new(Version::Current, url);
-    // The released command selects the scenarios, so that withdrawing a capability cannot skip them.
-    let engines = Version::Released.command().args(["engines", "--json"]).exits(0).rows();
-    let promises = engines.iter().find(|row| row["name"] == engine).expect("the release has this engine");
-    let supports = |mode: &str| promises["modes"].as_array().unwrap().contains(&mode.into());
+impl Creator {
+    fn and_other(self, fleet: &Fleet) -> [&Client; 2] {
+        match self {
+            Creator::Released => [&fleet.released, &fleet.current],
+            Creator::Current => [&fleet.current, &fleet.released],
+        }
+    }
+}
 
-    for (first, second) in [(&released, &current), (&current, &released)] {
-        // The test harness shows this line on a failure.
-        println!("first: {:?}, second: {:?}", first.version, second.version);
-        scenarios::exclusive_locks(first, second);
-        if promises["fifo"] == true {
-            scenarios::handoff(first, second);
-        }
-        scenarios::election(first, second);
-        if supports("shared") {
-            scenarios::shared_locks(first, second);
-        }
-        if supports("permits") {
-            scenarios::permits(first, second);
-            scenarios::numbered_permits(first, second);
-        }
-        if promises["notes"] == true {
-            scenarios::once_per_period(first, second);
-            scenarios::once_per_tick(first, second);
-        }
-    }
+fn run_on_server(release: &'static Release, engine: &str, url: &str) {
+    scenarios::run_all(engine, &Fleet::new(release, &patient(url)));
+}
 
-    let fleet = [&released, &current, &released, &current];
-    if supports("shared") {
-        contention::readers_and_writers(&fleet);
-    } else {
-        contention::writers(&fleet);
-    }
-    if supports("permits") {
-        contention::permits(&fleet);
-    }
+/// Runs the scenarios on the schema of `creator`. Then the other version runs `init` while both versions hold locks.
+fn run_on_database(release: &'static Release, engine: &str, url: &str, creator: Creator) {
+    let fleet = Fleet::new(release, &patient(url));
+    let [creator, other] = creator.and_other(&fleet);
+    creator.command("init").exits(0);
+    scenarios::run_all(engine, &fleet);
+    scenarios::init_keeps_held_locks(other, creator);
 }

@@ -1,4 +1,4 @@
-//! The slow tests of the Python package, and the released package with this command.
+//! The slow tests of the Python package, and the released packages with this command.
 
 use tenure_testkit::patience::HANG;
 
@@ -13,7 +13,7 @@ fn passes(bench: &Bench, script: &str, urls: &[String]) {
     shell.launch().end_within(HANG * 10).exits(0).omits("Ran 0 tests");
 }
 
-/// The released package speaks protocol 1. Its tests also show that programs written for it work with this package.
+/// The package of 0.1.0 speaks protocol 1. Its tests also show that programs written for it work with this package.
 #[test]
 fn the_released_package_works_with_this_command_and_its_tests_pass_with_this_package() {
     let script = r#"
@@ -25,6 +25,28 @@ for url in "$@"; do
 done"#;
     let bench = Bench::new();
     passes(&bench, script, &[bench.url(), bench.apart(&bench.stores().postgres.url())]);
+}
+
+#[test]
+fn the_released_tests_of_ec28f570_pass_with_this_package() {
+    let script = r#"
+export TENURE=$0
+TENURE_URL=$1 "$root/released/python.sh" ec28f570
+for module in test_locks.py test_primitives.py; do
+    TENURE_URL=$2 "$root/released/python.sh" ec28f570 $module
+done"#;
+    let bench = Bench::new();
+    passes(&bench, script, &[bench.url(), bench.apart(&bench.stores().postgres.url())]);
+}
+
+/// This package speaks protocol 2.
+#[test]
+fn the_released_package_of_ec28f570_works_with_this_command() {
+    let script = r#"
+released=$("$root/scripts/released.sh" source ec28f570)/python
+PYTHONPATH=$released/src TENURE_URL=$1 /usr/bin/python3 -W error -m unittest discover -s "$released/tests""#;
+    let bench = Bench::new();
+    passes(&bench, script, &[bench.url()]);
 }
 
 #[test]

@@ -62,3 +62,10 @@ release! {
     sqlite, redis, postgres, postgres_session, mysql, etcd, zookeeper, sale,
     sale_postgres, sale_mysql, fence_sqlite, fence_redis, fence_postgres, fence_mysql,
 }
+
+// The target `cloud` checks the fixtures of Kubernetes and S3.
+release! {
+    commit_ec28f570 = "ec28f570":
+    sqlite, redis, postgres, postgres_session, mysql, etcd, zookeeper, sale,
+    sale_postgres, sale_mysql, fence_sqlite, fence_redis, fence_postgres, fence_mysql,
+}

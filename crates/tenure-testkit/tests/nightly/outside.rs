@@ -100,23 +100,29 @@ fn released_source(commit: &str) -> PathBuf {
 
 /// Builds the examples of a released version against this library, and runs that version's public tests except `skipped`.
 fn run_programs_of(commit: &str, skipped: &[&str]) {
-    // The lints stand for programs that deny warnings. The feature enables the released tests of rate limits.
+    // The lints stand for programs that deny warnings. The features enable the released tests that depend on them.
     let package = Package::new(
         r#"
         async-trait = "0.1"
+        axum = { version = "0.8", features = ["http1", "json", "tokio"], default-features = false }
         futures-util = "0.3"
         metrics = "0.24"
         metrics-util = { version = "0.20", features = ["debugging"] }
         rand = "0.9"
+        rusqlite = { version = "*", default-features = false }
         rustix = { version = "1", features = ["process"] }
+        serde_json = "1"
         sqlx = { version = "0.9", features = ["any"] }
         tempfile = "3"
         tenure = { path = "PATH", features = ["full", "tls-ring"], default-features = false }
         tokio = { version = "1", features = ["full", "test-util"] }
 
         [features]
-        default = ["rate-limit"]
+        default = ["daily", "rate-limit", "serde", "sqlite"]
+        daily = []
         rate-limit = []
+        serde = []
+        sqlite = []
 
         [lints.rust]
         deprecated = "deny"
@@ -144,6 +150,11 @@ fn programs_of_7c6409b_keep_working() {
 #[test]
 fn programs_of_bd52f63_keep_working() {
     run_programs_of("bd52f63", &[]);
+}
+
+#[test]
+fn programs_of_ec28f570_keep_working() {
+    run_programs_of("ec28f570", &[]);
 }
 
 /// Cargo allows only one copy of SQLite in a program, so Tenure accepts a range of rusqlite versions. The workspace itself is

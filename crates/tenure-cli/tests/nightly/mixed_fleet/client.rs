@@ -1,11 +1,12 @@
 //! Runs the `tenure` command of either version against one deployment.
 
+use std::ffi::OsString;
 use std::process::{Command, Stdio};
 
 use serde_json::Value;
 use tempfile::NamedTempFile;
 
-use crate::history::released_tenure;
+use crate::history::Release;
 use crate::support::{End, Launch, Running, tenure, until};
 
 /// Prints the grant, and keeps the lock until standard input ends.
@@ -14,47 +15,69 @@ const HOLD: &str = r#"echo "$TENURE_TOKEN ${TENURE_SLOT-}"; exec cat"#;
 /// The exit status for a lock that was not acquired.
 const BUSY: i32 = 75;
 
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Version {
-    Released,
-    Current,
+/// A client of each version, on one deployment.
+pub(super) struct Fleet {
+    pub(super) released: Client,
+    pub(super) current: Client,
 }
 
-impl Version {
-    pub(super) fn other(self) -> Version {
-        match self {
-            Version::Released => Version::Current,
-            Version::Current => Version::Released,
-        }
+impl Fleet {
+    pub(super) fn new(release: &'static Release, url: &str) -> Fleet {
+        let client = |release| Client { release, url: url.to_owned(), environment: None };
+        Fleet { released: client(Some(release)), current: client(None) }
     }
 
-    pub(super) fn command(self) -> Command {
-        match self {
-            Version::Released => Command::new(released_tenure()),
-            Version::Current => tenure(&[]),
-        }
+    /// Gives each process only the variables that were set on `model`.
+    #[allow(dead_code, reason = "only the tests of the cloud engines use it")]
+    pub(super) fn with_environment_of(mut self, model: &Command) -> Fleet {
+        let variables =
+            model.get_envs().filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned())));
+        self.released.environment = Some(variables.collect());
+        self.current.environment.clone_from(&self.released.environment);
+        self
     }
 }
 
 /// One version of the command, and the URL that it connects to.
 pub(super) struct Client {
-    pub(super) version: Version,
+    /// `None` stands for this tree.
+    release: Option<&'static Release>,
     url: String,
+    /// Replaces the environment of the test.
+    environment: Option<Vec<(OsString, OsString)>>,
 }
 
 impl Client {
-    pub(super) fn new(version: Version, url: &str) -> Client {
-        Client { version, url: url.to_owned() }
+    pub(super) fn version(&self) -> &'static str {
+        if self.release.is_some() { "released" } else { "current" }
+    }
+
+    fn program(&self) -> Command {
+        let mut command = self.release.map_or_else(|| tenure(&[]), |release| Command::new(release.tenure()));
+        if let Some(environment) = &self.environment {
+            command.env_clear().envs(environment.iter().cloned());
+        }
+        command
+    }
+
+    /// Returns what this version guarantees on an engine.
+    pub(super) fn promises(&self, engine: &str) -> Value {
+        let engines = self.program().args(["engines", "--json"]).exits(0).rows();
+        engines.into_iter().find(|row| row["name"] == engine).expect("the version has this engine")
+    }
+
+    pub(super) fn has_run_option(&self, option: &str) -> bool {
+        self.program().args(["run", "--help"]).exits(0).out.contains(option)
     }
 
     /// Returns a key for a scenario that this client begins. Each direction of a scenario has a separate key.
     pub(super) fn key(&self, scenario: &str) -> String {
         // The space, the percent sign and the umlaut require both versions to encode names identically.
-        format!("{scenario}/größe 100%/{:?}", self.version)
+        format!("{scenario}/größe 100%/{}", self.version())
     }
 
     pub(super) fn command(&self, subcommand: &str) -> Command {
-        let mut command = self.version.command();
+        let mut command = self.program();
         command.args([subcommand, "--engine", &self.url]);
         command
     }
@@ -91,7 +114,9 @@ impl Client {
     }
 
     pub(super) fn wait_for_waiters(&self, key: &str, count: u32) {
-        until(&format!("{:?} sees {count} waiters", self.version), || self.who(key)["waiting"] == count);
+        until(&format!("the {} version sees {count} waiters", self.version()), || {
+            self.who(key)["waiting"] == count
+        });
     }
 }
 

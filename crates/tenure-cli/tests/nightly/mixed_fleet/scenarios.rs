@@ -1,9 +1,52 @@
 //! Scripted encounters of two versions on one key. Each scenario runs twice, with the versions in either role.
 
-use super::client::Client;
-use crate::support::Launch;
+use super::client::{Client, Fleet};
+use super::contention;
+use crate::support::{Launch, until};
 
-pub(super) fn exclusive_locks(first: &Client, second: &Client) {
+/// Runs every scenario that the release supports on an engine, and then lets both versions compete.
+pub(super) fn run_all(engine: &str, fleet: &Fleet) {
+    let Fleet { released, current } = fleet;
+    // The released command selects the scenarios, so that withdrawing a capability cannot skip them.
+    let promises = released.promises(engine);
+    let supports = |mode: &str| promises["modes"].as_array().unwrap().contains(&mode.into());
+
+    for (first, second) in [(released, current), (current, released)] {
+        // The test harness shows this line on a failure.
+        println!("first: {}, second: {}", first.version(), second.version());
+        exclusive_locks(first, second);
+        if promises["fifo"] == true {
+            handoff(first, second);
+        }
+        election(first, second);
+        if supports("shared") {
+            shared_locks(first, second);
+        }
+        if supports("permits") {
+            permits(first, second);
+            numbered_permits(first, second);
+        }
+        if promises["notes"] == true {
+            once_per_period(first, second);
+            once_per_tick(first, second);
+            if released.has_run_option("--keep-for") {
+                expiring_records(first, second);
+            }
+        }
+    }
+
+    let clients = [released, current, released, current];
+    if supports("shared") {
+        contention::readers_and_writers(&clients);
+    } else {
+        contention::writers(&clients);
+    }
+    if supports("permits") {
+        contention::permits(&clients);
+    }
+}
+
+fn exclusive_locks(first: &Client, second: &Client) {
     let key = &first.key("exclusive");
     let mut last_token = 0;
     for (owner, rival) in [(first, second), (second, first)] {
@@ -16,7 +59,7 @@ pub(super) fn exclusive_locks(first: &Client, second: &Client) {
 }
 
 /// The release of one version grants the lock to a waiter of the other version.
-pub(super) fn handoff(first: &Client, second: &Client) {
+fn handoff(first: &Client, second: &Client) {
     let key = &first.key("handoff");
     let holder = first.acquire(&[key]);
     let mut waiter = second.request(&[key]);
@@ -30,7 +73,7 @@ pub(super) fn handoff(first: &Client, second: &Client) {
     waiter.release();
 }
 
-pub(super) fn election(first: &Client, second: &Client) {
+fn election(first: &Client, second: &Client) {
     let key = &first.key("election");
     let mut leader = first.campaign(key, "first");
     leader.wait_for_grant();
@@ -46,7 +89,7 @@ pub(super) fn election(first: &Client, second: &Client) {
     candidate.release();
 }
 
-pub(super) fn shared_locks(first: &Client, second: &Client) {
+fn shared_locks(first: &Client, second: &Client) {
     let key = &first.key("shared");
     let first_reader = first.acquire(&["--shared", key]);
     second.assert_busy(&[key]);
@@ -70,7 +113,7 @@ pub(super) fn shared_locks(first: &Client, second: &Client) {
     assert!(last_read.token > write.token, "{last_read:?} followed {write:?}");
 }
 
-pub(super) fn permits(first: &Client, second: &Client) {
+fn permits(first: &Client, second: &Client) {
     let key = &first.key("permits");
     let one_permit = &["--permits=1", "--of=3", key];
     let two_permits = &["--permits=2", "--of=3", key];
@@ -89,7 +132,7 @@ pub(super) fn permits(first: &Client, second: &Client) {
     small_holder.release();
 }
 
-pub(super) fn numbered_permits(first: &Client, second: &Client) {
+fn numbered_permits(first: &Client, second: &Client) {
     let key = &first.key("numbered");
     let numbered = &["--permits=1", "--of=2", "--slot", key];
     let low_holder = first.acquire(numbered);
@@ -104,7 +147,7 @@ pub(super) fn numbered_permits(first: &Client, second: &Client) {
     assert_eq!(high_holder.release().slot, Some(1));
 }
 
-pub(super) fn once_per_period(first: &Client, second: &Client) {
+fn once_per_period(first: &Client, second: &Client) {
     let key = &first.key("period");
     let job = &["--once-per=1d", key];
     let running = first.acquire(job);
@@ -114,13 +157,23 @@ pub(super) fn once_per_period(first: &Client, second: &Client) {
     assert_eq!(second.who(key)["last_run"]["state"], "done");
 }
 
-pub(super) fn once_per_tick(first: &Client, second: &Client) {
+fn once_per_tick(first: &Client, second: &Client) {
     let key = &first.key("tick");
     first.run(&["--tick=9", key], "echo ran").exits(0).prints("ran\n");
     second.run(&["--tick=9", key], "echo ran").exits(0).prints("");
     second.run(&["--tick=10", key], "echo ran").exits(0).prints("ran\n");
     first.run(&["--tick=10", key], "echo ran").exits(0).prints("");
     first.run(&["--tick=9", key], "echo ran").exits(0).prints("");
+}
+
+fn expiring_records(first: &Client, second: &Client) {
+    let kept = &first.key("kept");
+    first.run(&["--tick=1", "--keep-for=1d", kept], "echo ran").exits(0).prints("ran\n");
+    second.run(&["--tick=1", kept], "echo ran").exits(0).prints("");
+
+    let expired = &first.key("expired");
+    first.run(&["--tick=1", "--keep-for=1s", expired], "echo ran").exits(0).prints("ran\n");
+    until("the record expires", || second.run(&["--tick=1", expired], "echo ran").exits(0).out == "ran\n");
 }
 
 /// `other` has no run records on this engine, and must not take those of `writer` for locks.

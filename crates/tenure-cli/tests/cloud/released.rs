@@ -1,0 +1,28 @@
+//! This version opens the Leases and the objects that released versions stored. The checks are in `released/`.
+
+use std::process::Command;
+use std::time::Duration;
+
+use tempfile::TempDir;
+
+use crate::site::isolate;
+use crate::support::Launch;
+
+fn check_fixture(commit: &str, fixture: &str) {
+    let home = TempDir::new().unwrap();
+    let mut check = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../released/check.sh"));
+    isolate(&mut check, &home).args([commit, fixture]).env("TENURE", env!("CARGO_BIN_EXE_tenure"));
+    check.launch().end_within(Duration::from_secs(600)).exits(0).shows(&format!("ok {fixture}:"));
+}
+
+mod commit_ec28f570 {
+    #[test]
+    fn kubernetes() {
+        super::check_fixture("ec28f570", "kubernetes");
+    }
+
+    #[test]
+    fn s3() {
+        super::check_fixture("ec28f570", "s3");
+    }
+}

@@ -1,0 +1,21 @@
+#!/usr/bin/env bash
+# Runs the Python tests of a released version against the package of this tree and the program in TENURE.
+#
+#     TENURE_URL=URL released/python.sh COMMIT [PATTERN]
+#
+# The tests use the store at TENURE_URL, and all of them pass on Redis. PATTERN selects test modules by their file names.
+set -euo pipefail
+root=$(cd "$(dirname "$0")/.." && pwd)
+archive=$root/released/${1-}/python-tests.tar.gz
+if [ ! -e "$archive" ] || [ -z "${TENURE_URL-}" ]; then
+    echo "usage: TENURE_URL=URL python.sh COMMIT [PATTERN], where $root/released/COMMIT has python-tests.tar.gz" >&2
+    exit 64
+fi
+
+scratch=$(mktemp -d)
+trap 'rm -rf "$scratch"' EXIT
+tar -C "$scratch" -xzf "$archive"
+# One test compares the package's Lua scripts with those of the library. Both must come from this tree.
+ln -s "$root/crates" "$scratch/crates"
+TENURE_COMMAND=$(command -v "${TENURE:-tenure}") PYTHONPATH=$root/python/src PYTHONDONTWRITEBYTECODE=1 \
+    /usr/bin/python3 -W error -m unittest discover --start-directory "$scratch/python/tests" --pattern "${2:-test_*.py}"

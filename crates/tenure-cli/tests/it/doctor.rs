@@ -5,7 +5,8 @@ mod redis_full;
 use rustix::process::Signal;
 use serde_json::json;
 use tenure_testkit::server::{
-    MariadbOptions, MariadbServer, PostgresOptions, PostgresServer, RedisOptions, RedisServer,
+    MariadbOptions, MariadbServer, Member, PostgresOptions, PostgresServer, RedisOptions, RedisServer,
+    can_run,
 };
 
 use crate::examined::{assert_levels, examined, levels};
@@ -31,6 +32,28 @@ fn redis_eviction_and_missing_persistence_are_reported() {
     end.shows("\nERROR    eviction: maxmemory-policy is allkeys-lru\n");
     end.shows("\n         Set maxmemory-policy noeviction");
     assert!(end.out.ends_with("\n1 error, 1 warning\n"), "{}", end.out);
+}
+
+/// The primary that is ahead has no slots yet, like a node that was just added.
+#[test]
+fn cluster_primaries_whose_clocks_differ_are_reported() {
+    if !can_run(RedisServer::clock_missing()) {
+        return;
+    }
+    let node = |member| {
+        RedisServer::start(RedisOptions { member, own_clock: true, ..RedisOptions::default() }).unwrap()
+    };
+    let (old, new) = (node(Member::Alone), node(Member::New));
+    new.step_clock(3600).unwrap();
+    let id = new.raw(0).unwrap().demand(&["CLUSTER", "MYID"]).unwrap().text().unwrap();
+    let ask = |words: &[&str]| old.raw(0).unwrap().demand(words).unwrap().text().unwrap_or_default();
+    let (port, bus) = (new.address().port().to_string(), new.bus_port().unwrap().to_string());
+    ask(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
+    until("the nodes have met", || ask(&["CLUSTER", "NODES"]).contains(&id));
+
+    let (json, _) = examined(&[&format!("redis+cluster://{}?timeout=60s", old.address())]);
+    assert_levels(&json, &[("skew", "warning"), ("cluster", "ok")]);
+    assert!(json.to_string().contains(&format!("the clock of {} is at least 3", new.address())), "{json:#}");
 }
 
 #[test]

@@ -2,8 +2,8 @@
 
 use tenure_testkit::harness::{EtcdHarness, ZookeeperHarness};
 use tenure_testkit::server::{
-    EtcdServer, MariadbOptions, MariadbServer, PgBouncer, PostgresOptions, PostgresServer, WatchedRedis,
-    ZookeeperOptions, ZookeeperServer,
+    EtcdServer, MariadbOptions, MariadbServer, PgBouncer, PostgresOptions, PostgresServer, RedisCluster,
+    WatchedRedis, ZookeeperOptions, ZookeeperServer,
 };
 
 use crate::examined::{assert_levels, examined, levels};
@@ -26,6 +26,13 @@ fn redis_of_several_servers() {
     let (json, code) = examined(&[&bench.redlock().url()]);
     assert_levels(&json, &[("voters", "warning"), ("persistence", "ok"), ("eviction", "ok")]);
     assert_eq!((levels(&json, "eviction").len(), code), (3, 0), "{json:#}");
+}
+
+#[test]
+fn cluster_primaries_on_one_clock_agree() {
+    let cluster = RedisCluster::start(3).unwrap();
+    let (json, _) = examined(&[&cluster.url()]);
+    assert_levels(&json, &[("skew", "ok")]);
 }
 
 #[test]

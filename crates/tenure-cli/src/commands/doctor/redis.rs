@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use tenure::engine::Url;
 use tenure_raw::redis::{Raw, Value};
 
-use super::clock::Reading;
+use super::clock::{Reading, check_skew};
 use super::finding::{Finding, Level, NEAR_LIMIT};
 use super::server::{Server, Stream, UNIX_SCHEME};
 use super::settings::Settings;
@@ -21,6 +21,9 @@ const TESTED: [(&str, &str); 7] = [
     ("Valkey", "8.1"),
     ("Valkey", "9.1"),
 ];
+
+/// How often a primary's clock is read for the comparison. The fastest reply gives the tightest bounds.
+const SKEW_READINGS: usize = 3;
 
 /// The topology of the deployment.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,6 +47,22 @@ struct Node<'a> {
     config: Settings,
 }
 
+/// The primaries of a cluster.
+#[derive(Default)]
+struct Primaries<'a> {
+    serving: Vec<Server<'a>>,
+    /// They hold no locks, but are the likely targets of the next migration.
+    without_slots: Vec<Server<'a>>,
+}
+
+/// A primary in the reply to `CLUSTER NODES`.
+#[derive(Debug, PartialEq, Eq)]
+struct Primary {
+    host: String,
+    port: u16,
+    has_slots: bool,
+}
+
 pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
     let url = Url::read(url)?;
     if url.scheme == UNIX_SCHEME {
@@ -57,10 +76,15 @@ pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
         _ => Topology::Standalone,
     };
     let mut findings = vec![check_transport(&url)];
+    let mut without_slots = Vec::new();
     let servers = match topology {
         Topology::Standalone | Topology::Redlock => Server::all_of(&url, 6379)?,
         Topology::Sentinel => vec![primary(&url, &mut findings)?],
-        Topology::Cluster => primaries(&url, &mut findings)?,
+        Topology::Cluster => {
+            let primaries = primaries(&url, &mut findings)?;
+            without_slots = primaries.without_slots;
+            primaries.serving
+        }
     };
     if topology == Topology::Redlock {
         findings.push(check_voters(&url.servers(6379)?));
@@ -72,8 +96,39 @@ pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
             Err(error) => findings.push(Finding::unreachable(format!("{server}: {error}"))),
         }
     }
+    if topology == Topology::Cluster {
+        findings.extend(compare_clocks(&mut nodes, &without_slots));
+    }
     findings.extend(check_nodes(nodes, topology, &url));
     Ok(findings)
+}
+
+/// Compares the clocks of all primaries that reply, and names the others.
+fn compare_clocks<'a>(serving: &mut [Node<'a>], without_slots: &[Server<'a>]) -> Vec<Finding> {
+    let unread = |server: &Server<'_>, error| {
+        Level::Note.finding(
+            "skew",
+            format!("the clock of {server} could not be read: {error}"),
+            "The clocks of the primaries must agree when a slot migrates, and this one was not compared.",
+            "Check that the server is reachable, and that the user may run TIME on it.",
+        )
+    };
+    let mut findings = Vec::new();
+    // All connections are opened first, so that the readings are close in time.
+    let open = |server| Node::open(server).map_err(|error| findings.push(unread(server, error))).ok();
+    let mut empty: Vec<Node<'a>> = without_slots.iter().filter_map(open).collect();
+    let mut readings = Vec::new();
+    for node in serving.iter_mut().chain(&mut empty) {
+        match (0..SKEW_READINGS).map(|_| node.clock()).collect::<Result<Vec<_>>>() {
+            Ok(all) => {
+                let fastest = all.into_iter().min_by_key(Reading::latency);
+                readings.extend(fastest.map(|reading| (node.server.to_string(), reading)));
+            }
+            Err(error) => findings.push(unread(&node.server, error)),
+        }
+    }
+    findings.extend(check_skew(&readings));
+    findings
 }
 
 fn connect(server: &Server<'_>, user: Option<&str>, password: Option<&str>) -> Result<Connection> {
@@ -341,7 +396,7 @@ fn primary<'a>(url: &'a Url, findings: &mut Vec<Finding>) -> Result<Server<'a>> 
 }
 
 /// Asks a cluster node for all primaries, and checks the cluster's state.
-fn primaries<'a>(url: &'a Url, findings: &mut Vec<Finding>) -> Result<Vec<Server<'a>>> {
+fn primaries<'a>(url: &'a Url, findings: &mut Vec<Finding>) -> Result<Primaries<'a>> {
     let mut node = first_success(Server::all_of(url, 6379)?, Node::open)?;
     let reply =
         Settings::parse(&node.connection.demand(&["CLUSTER", "INFO"])?.text().unwrap_or_default(), ':');
@@ -356,27 +411,32 @@ fn primaries<'a>(url: &'a Url, findings: &mut Vec<Finding>) -> Result<Vec<Server
         ),
     });
     let nodes = node.connection.demand(&["CLUSTER", "NODES"])?.text().unwrap_or_default();
-    let found: Vec<_> = nodes.lines().filter_map(|line| parse_primary(line, &node.server.host)).collect();
+    let mut found = Primaries::default();
+    for Primary { host, port, has_slots } in
+        nodes.lines().filter_map(|line| parse_primary(line, &node.server.host))
+    {
+        let servers = if has_slots { &mut found.serving } else { &mut found.without_slots };
+        servers.push(Server { host, port, url });
+    }
+    let count = found.serving.len();
     let why = "If one primary fails, the others lack the majority that is needed to promote its replica.";
     findings.push(
-        Level::Warning
-            .finding("primaries", found.len(), why, "Run at least three primaries.")
-            .unless(found.len() >= 3),
+        Level::Warning.finding("primaries", count, why, "Run at least three primaries.").unless(count >= 3),
     );
-    Ok(found.into_iter().map(|(host, port)| Server { host, port, url }).collect())
+    Ok(found)
 }
 
-/// Parses a line of `CLUSTER NODES`, and returns the address if it describes a primary with slots. A node may omit the
-/// host by which it was reached.
-fn parse_primary(line: &str, contacted_host: &str) -> Option<(String, u16)> {
+/// Parses a line of `CLUSTER NODES`, if it describes a primary that has not failed. A node may omit the host by which it
+/// was reached.
+fn parse_primary(line: &str, contacted_host: &str) -> Option<Primary> {
     let words: Vec<&str> = line.split(' ').collect();
     let flags = words.get(2)?;
-    if !flags.contains("master") || flags.contains("fail") || words.len() < 9 {
+    if !flags.contains("master") || flags.contains("fail") || flags.contains("noaddr") {
         return None;
     }
     let (host, port) = words[1].split('@').next()?.rsplit_once(':')?;
     let host = if host.is_empty() { contacted_host } else { host };
-    Some((host.to_owned(), port.parse().ok()?))
+    Some(Primary { host: host.to_owned(), port: port.parse().ok()?, has_slots: words.len() > 8 })
 }
 
 fn check_voters(servers: &[(String, u16)]) -> Finding {
@@ -420,14 +480,12 @@ mod tests {
     #[test]
     fn primaries_are_read_from_the_lines_of_a_cluster() {
         let line = |words: &str| parse_primary(words, "asked");
+        let at = |host: &str, has_slots| Some(Primary { host: host.to_owned(), port: 30004, has_slots });
         let primary = "07c3 127.0.0.1:30004@31004,host master - 0 1426238317239 4 connected 0-5460";
-        assert_eq!(line(primary), Some(("127.0.0.1".to_owned(), 30004)));
-        assert_eq!(
-            line("07c3 :30004@31004 myself,master - 0 0 4 connected 1"),
-            Some(("asked".to_owned(), 30004))
-        );
+        assert_eq!(line(primary), at("127.0.0.1", true));
+        assert_eq!(line("07c3 :30004@31004 myself,master - 0 0 4 connected 1"), at("asked", true));
         assert_eq!(line("07c3 127.0.0.1:30004@31004 slave e7d1 0 1426238317239 4 connected"), None);
         assert_eq!(line("07c3 127.0.0.1:30004@31004 master,fail - 0 0 4 connected 1"), None);
-        assert_eq!(line("07c3 127.0.0.1:30004@31004 master - 0 0 4 connected"), None, "it has no slots");
+        assert_eq!(line("07c3 127.0.0.1:30004@31004 master - 0 0 4 connected"), at("127.0.0.1", false));
     }
 }

@@ -63,8 +63,10 @@ pub(in crate::engine) fn promises() -> Promises {
                 the counter or its last increments, tokens still increase as long as the clock of the node that issues \
                 the next token is behind by less than that event took, and by at most 10 s",
         exclusion: "a failover to a replica that had not received the last writes; a primary that is partitioned from \
-                    the other nodes, for up to cluster-node-timeout; a node's clock that steps forward; a restart that \
-                    loses the last writes; eviction, FLUSHALL or DEL of a held key by another client",
+                    the other nodes, for up to cluster-node-timeout; a node's clock that steps forward; a slot \
+                    migration to a primary whose clock is ahead, which ends shared locks and permits early and ages run \
+                    records by the offset; a restart that loses the last writes; eviction, FLUSHALL or DEL of a held \
+                    key by another client",
         ..super::promises()
     }
 }

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
@@ -23,12 +23,16 @@ mod http1;
 mod http2;
 mod protocol;
 mod stall;
+mod trap;
 
 pub use http1::Http1;
 pub use http2::Http2;
 pub use protocol::{Jute, Opaque, Pg, Protocol, Resp};
 use stall::Held;
 pub use stall::{Delivery, Stall};
+use trap::Traps;
+#[doc(hidden)]
+pub use trap::{Caught, Kind, Trap};
 
 /// The direction of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,6 +117,7 @@ struct Shared {
     protocol: Box<dyn Protocol>,
     rule: Mutex<Option<Rule>>,
     chooser: Mutex<Option<Chooser>>,
+    traps: Traps,
     state: watch::Sender<State>,
     requests: AtomicU64,
     replies: AtomicU64,
@@ -216,6 +221,7 @@ impl Proxy {
             protocol: Box::new(protocol),
             rule: Mutex::new(None),
             chooser: Mutex::new(None),
+            traps: Traps::default(),
             state: watch::Sender::default(),
             requests: AtomicU64::new(0),
             replies: AtomicU64::new(0),
@@ -318,6 +324,16 @@ impl Proxy {
         let chooser = Chooser { stall: stall.clone(), choose: Box::new(choose) };
         *self.shared.chooser.lock().unwrap_or_else(PoisonError::into_inner) = Some(chooser);
         stall
+    }
+
+    /// Holds each message for which `choose` returns true, until the test delivers that message. Whatever follows it on its
+    /// connection waits behind it. A held request reaches the server even if the client has closed the connection meanwhile.
+    ///
+    /// Several traps can be set. A message belongs to the oldest one that chooses it, and later ones are not asked. No trap
+    /// is asked about heartbeats, or about a message that a [stall](Proxy::stall) holds.
+    #[doc(hidden)]
+    pub fn trap(&self, choose: impl FnMut(Kind, &Message<'_>) -> bool + Send + 'static) -> Trap {
+        self.shared.traps.set(Box::new(choose))
     }
 
     /// Installs a closure that decides the fate of each further message.
@@ -468,6 +484,8 @@ struct Connection {
     unanswered: Mutex<VecDeque<Bytes>>,
     /// The last stall that chose this connection.
     stall: Mutex<Option<Stall>>,
+    /// Whether a trap has caught a request of this connection.
+    has_trapped_request: AtomicBool,
     /// Changes with each reply to a request.
     replied: watch::Sender<()>,
 }
@@ -475,6 +493,11 @@ struct Connection {
 impl Connection {
     fn lock_stall(&self) -> MutexGuard<'_, Option<Stall>> {
         self.stall.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the connection may still have requests to deliver after its client has gone.
+    fn outlives_client(&self) -> bool {
+        self.lock_stall().is_some() || self.has_trapped_request.load(Ordering::SeqCst)
     }
 }
 
@@ -537,8 +560,11 @@ impl Pipe<'_> {
                 self.shared.reads.fetch_add(1, Ordering::SeqCst);
             }
             while let Some(length) = self.shared.protocol.first(self.direction, &bytes) {
-                let message = bytes.split_to(length).freeze();
-                let verdict = self.judge(&message, index);
+                let bytes = bytes.split_to(length).freeze();
+                let request = self.count(&bytes);
+                let (direction, connection) = (self.direction, self.number);
+                let message = Message { direction, connection, index, bytes: &bytes, request: &request };
+                let verdict = self.judge(&message, &bytes);
                 index += 1;
                 muted |= verdict == Verdict::Mute;
                 let delay = match verdict {
@@ -548,16 +574,16 @@ impl Pipe<'_> {
                     _ => continue,
                 };
                 let delay = delay + self.shared.state.borrow().delay[self.direction as usize] + straggle();
-                let held = self.connection.lock_stall().as_ref().and_then(|stall| stall.hold(self.direction));
-                if send.send(InFlight { due: Instant::now() + delay, bytes: message, held }).await.is_err() {
+                let held = self.hold(&message);
+                if send.send(InFlight { due: Instant::now() + delay, bytes, held }).await.is_err() {
                     return End::Closed;
                 }
             }
         }
     }
 
-    /// Counts a message, finds the request it answers, and asks the rule.
-    fn judge(self, bytes: &Bytes, index: u64) -> Verdict {
+    /// Counts a message. Returns the request that it answers, which is empty if there is none.
+    fn count(self, bytes: &Bytes) -> Bytes {
         let protocol = &self.shared.protocol;
         let mut unanswered = self.connection.unanswered.lock().unwrap_or_else(PoisonError::into_inner);
         let mut request = Bytes::new();
@@ -576,18 +602,32 @@ impl Pipe<'_> {
                 }
             }
         }
-        drop(unanswered);
-        let (direction, connection) = (self.direction, self.number);
-        let message = Message { direction, connection, index, bytes, request: &request };
+        request
+    }
+
+    /// Lets a stall choose the connection, and asks the rule.
+    fn judge(self, message: &Message<'_>, bytes: &Bytes) -> Verdict {
         if self.is_request(bytes) {
             let mut stall = self.connection.lock_stall();
             if stall.as_ref().is_none_or(Stall::is_released)
-                && let Some(chosen) = self.shared.stall_for(&message)
+                && let Some(chosen) = self.shared.stall_for(message)
             {
                 *stall = Some(chosen);
             }
         }
-        self.shared.verdict(&message, bytes)
+        self.shared.verdict(message, bytes)
+    }
+
+    /// Holds a message if its connection is stalled, or if a trap chooses it.
+    fn hold(self, message: &Message<'_>) -> Option<Held> {
+        let stalled = self.connection.lock_stall().as_ref().and_then(|stall| stall.hold(self.direction));
+        stalled.or_else(|| {
+            let held = self.shared.traps.catch(&*self.shared.protocol, message)?;
+            if self.direction == Direction::Request {
+                self.connection.has_trapped_request.store(true, Ordering::SeqCst);
+            }
+            Some(held)
+        })
     }
 
     fn is_request(self, bytes: &[u8]) -> bool {
@@ -624,8 +664,7 @@ impl Pipe<'_> {
                 }
             }
             let is_silent = self.number < state.borrow().silent_before;
-            // A stalled connection outlives its client, because it may still have requests to deliver.
-            if !is_silent && to.write_all(&batch).await.is_err() && self.connection.lock_stall().is_none() {
+            if !is_silent && to.write_all(&batch).await.is_err() && !self.connection.outlives_client() {
                 // The reader of the other direction notices that this side is gone.
                 return;
             }

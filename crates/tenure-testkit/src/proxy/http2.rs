@@ -1,6 +1,6 @@
 //! HTTP/2 without TLS, as gRPC uses it.
 
-use super::{Direction, Protocol};
+use super::{Direction, Kind, Protocol};
 
 /// HTTP/2: each frame is a message. A frame that carries data counts as a request, so a gRPC call is one request.
 ///
@@ -17,6 +17,13 @@ const HTTP_1_STARTS: [&[u8]; 2] = [b"GET", b"HTT"];
 const FRAME_HEADER_BYTES: usize = 9;
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
+/// A gRPC message starts with a flag and its length.
+const GRPC_HEADER_BYTES: usize = 5;
+/// The field `events` of etcd's `WatchResponse`. No other reply to the engine has a field with this number.
+const WATCH_EVENTS_FIELD: u64 = 11;
+/// The two protobuf wire types that etcd's replies use.
+const VARINT: u64 = 0;
+const LENGTH_DELIMITED: u64 = 2;
 
 impl Http2 {
     /// The protocol.
@@ -28,6 +35,26 @@ impl Http2 {
 
 fn frame_type(frame: &[u8]) -> Option<u8> {
     frame.get(3).copied()
+}
+
+/// Returns the numbers of the top-level fields of a protobuf message, as far as it can be parsed.
+fn field_numbers(mut message: &[u8]) -> impl Iterator<Item = u64> {
+    std::iter::from_fn(move || {
+        let tag = take_varint(&mut message)?;
+        let value = take_varint(&mut message)?;
+        match tag & 7 {
+            VARINT => {}
+            LENGTH_DELIMITED => message = message.get(usize::try_from(value).ok()?..).unwrap_or_default(),
+            _ => return None,
+        }
+        Some(tag >> 3)
+    })
+}
+
+fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
+    let (varint, rest) = bytes.split_at(bytes.iter().position(|byte| byte & 0x80 == 0)? + 1);
+    *bytes = rest;
+    Some(varint.iter().rev().fold(0, |value, byte| (value << 7) | u64::from(byte & 0x7f)))
 }
 
 impl Protocol for Http2 {
@@ -56,5 +83,15 @@ impl Protocol for Http2 {
 
     fn is_request(&self, message: &[u8]) -> bool {
         frame_type(message) == Some(DATA) && message.len() > FRAME_HEADER_BYTES
+    }
+
+    /// A call is complete only after its data, so that frame stands for the whole reply.
+    fn kind_of_reply(&self, reply: &[u8]) -> Option<Kind> {
+        if frame_type(reply) != Some(DATA) {
+            return None;
+        }
+        let message = reply.get(FRAME_HEADER_BYTES + GRPC_HEADER_BYTES..)?;
+        let has_events = field_numbers(message).any(|field| field == WATCH_EVENTS_FIELD);
+        Some(if has_events { Kind::Push } else { Kind::Reply })
     }
 }

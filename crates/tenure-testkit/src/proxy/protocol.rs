@@ -1,6 +1,6 @@
 //! Message framing: how the proxy finds the end of a message in each store's protocol.
 
-use super::Direction;
+use super::{Direction, Kind};
 
 /// What a proxy has to know of a store's protocol.
 pub trait Protocol: Send + Sync + 'static {
@@ -16,6 +16,12 @@ pub trait Protocol: Send + Sync + 'static {
     /// Whether a message of the client is a request, and not only a heartbeat.
     fn is_request(&self, message: &[u8]) -> bool {
         !message.is_empty()
+    }
+
+    /// Classifies a message of the server. Returns `None` for one that only maintains the connection.
+    #[doc(hidden)]
+    fn kind_of_reply(&self, reply: &[u8]) -> Option<Kind> {
+        Some(if self.is_push(reply) { Kind::Push } else { Kind::Reply })
     }
 }
 
@@ -212,5 +218,13 @@ impl Protocol for Jute {
 
     fn is_request(&self, message: &[u8]) -> bool {
         xid(message) != Some(PING)
+    }
+
+    fn kind_of_reply(&self, reply: &[u8]) -> Option<Kind> {
+        match xid(reply) {
+            Some(PING) => None,
+            Some(EVENT) => Some(Kind::Push),
+            _ => Some(Kind::Reply),
+        }
     }
 }

@@ -87,6 +87,11 @@ impl Stall {
         self.progress.borrow().is_released
     }
 
+    /// Whether a message has been neither passed on nor dropped.
+    pub(super) fn is_holding(&self) -> bool {
+        self.progress.borrow().pending > 0
+    }
+
     pub(crate) fn mark_chosen(&self) {
         self.progress.send_modify(|progress| progress.has_chosen = true);
     }

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use tenure_testkit::patience::HANG;
-use tenure_testkit::proxy::{Direction, Http2, Pg, Protocol as _, Proxy, Resp, Verdict};
+use tenure_testkit::proxy::{Direction, Http2, Jute, Kind, Pg, Protocol as _, Proxy, Resp, Verdict};
 use tenure_testkit::raw::{Raw, Value};
 use tenure_testkit::server::{RedisOptions, RedisServer};
 
@@ -245,6 +245,43 @@ fn messages_end_where_they_end() {
             assert_eq!(first(&whole[..cut]), None, "{whole:?} cut at {cut}");
         }
         assert_eq!(first(&format!("{whole}+x\r\n")), Some(whole.len()), "{whole:?}");
+    }
+}
+
+#[tokio::test]
+async fn trapped_requests_arrive_in_the_chosen_order_after_their_clients_have_gone() {
+    let setup = Setup::new();
+    let trap = setup.proxy.trap(|kind, message| kind == Kind::Request && message.holds("APPEND"));
+    for (index, letter) in ["a", "b"].into_iter().enumerate() {
+        let mut client = TcpStream::connect(setup.proxy.address()).unwrap();
+        write!(client, "*3\r\n$6\r\nAPPEND\r\n$1\r\nk\r\n$1\r\n{letter}\r\n").unwrap();
+        wait_for("the request is caught", HANG, || trap.caught().into_iter().nth(index));
+    }
+    trap.stop();
+    setup.client().demand(&["APPEND", "k", "c"]).unwrap();
+    for (caught, value) in trap.caught().iter().rev().zip(["cb", "cba"]) {
+        assert!(caught.is_held());
+        caught.deliver().await;
+        setup.becomes("k", value);
+        assert!(!caught.is_held());
+    }
+}
+
+#[test]
+fn watch_events_are_told_from_replies_and_heartbeats() {
+    let grpc = |message: &[u8]| {
+        let length = u8::try_from(message.len()).unwrap();
+        [&[0, 0, length + 5, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, length], message].concat()
+    };
+    // Both have a header whose content looks like the tag of the events, and a number of two bytes.
+    let confirmation = [0x0a, 2, 0x5a, 0, 0x10, 0x80, 1];
+    let event = [&confirmation[..], &[0x5a, 2, 0x08, 1]].concat();
+    assert_eq!(Http2::new().kind_of_reply(&grpc(&confirmation)), Some(Kind::Reply));
+    assert_eq!(Http2::new().kind_of_reply(&grpc(&event)), Some(Kind::Push));
+    let ping = [&[0, 0, 8, 6, 1][..], &[0; 12]].concat();
+    assert_eq!(Http2::new().kind_of_reply(&ping), None);
+    for (xid, kind) in [(7_i32, Some(Kind::Reply)), (-1, Some(Kind::Push)), (-2, None)] {
+        assert_eq!(Jute.kind_of_reply(&[4_i32.to_be_bytes(), xid.to_be_bytes()].concat()), kind);
     }
 }
 

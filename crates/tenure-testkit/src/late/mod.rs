@@ -5,6 +5,9 @@
 //! after the same or a later step. A *witness* then tries the locks. The [history checker](crate::judge) judges safety, and one
 //! TTL after the last release no holder or waiter may remain. Timeouts and lost leases are legal outcomes.
 //!
+//! The tests of this repository also hold pairs of messages, with a TTL below the timeout. `docs/internals/tests.md` describes
+//! those cases.
+//!
 //! Rehearsals first count the messages that each write sends, so the sweep knows nothing about a store's commands.
 //!
 //! A case is named `STEP/CALL/MESSAGE/HOLD/DELIVERY`. For example, `GiveUp/Release/0/Request/AcquireAgain` holds the first
@@ -20,6 +23,7 @@
 
 mod case;
 mod ledger;
+mod pairs;
 mod report;
 mod scenario;
 mod stage;
@@ -34,6 +38,8 @@ use tenure::Promises;
 use tokio::time::timeout;
 
 use self::case::{Call, Case, Hold, MessageCounts, Target, Write};
+#[doc(hidden)]
+pub use self::pairs::{Extent, PairReport};
 pub use self::report::Report;
 use self::report::{CaseResult, judge_safety};
 use self::scenario::{Keys, Scenario};
@@ -143,7 +149,7 @@ impl Sweep {
         open: Open,
     ) -> Report {
         let route: Route = Box::new(route);
-        self.run(Stage::real(harness, Some((route, open))).await, CONCURRENT_CASES).await
+        self.run(Stage::real(harness, Some((route, open)), TIMEOUT).await, CONCURRENT_CASES).await
     }
 
     /// Runs sampled cases on a store that has no connection, by holding the calls of its engine.
@@ -154,7 +160,7 @@ impl Sweep {
     /// # Cancel safety
     /// Cases that have started run to their end.
     pub async fn without_proxy(self, harness: Arc<dyn Harness>) -> Report {
-        self.run(Stage::real(harness, None).await, CONCURRENT_CASES).await
+        self.run(Stage::real(harness, None, TIMEOUT).await, CONCURRENT_CASES).await
     }
 
     fn simulate_with(self, broken: Option<Broken>) -> Report {

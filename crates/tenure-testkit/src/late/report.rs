@@ -117,15 +117,24 @@ impl fmt::Display for Report {
         if !never_held.is_empty() {
             writeln!(f, "these writes were never held: {}", never_held.join(", "))?;
         }
-        let failures = self.results.iter().filter(|result| !result.verdict.is_sound());
-        for (index, CaseResult { case, verdict, .. }) in failures.enumerate() {
-            let name = case.map_or_else(|| "rehearsal".to_owned(), |case| case.to_string());
-            let verdict = verdict.to_string();
-            let lines = if index < HISTORIES_SHOWN { usize::MAX } else { 1 };
-            writeln!(f, "{name}: {}", verdict.lines().take(lines).collect::<Vec<_>>().join("\n"))?;
-            let variable = case.map(|case| format!("TENURE_LATE_CASE={case} ")).unwrap_or_default();
-            writeln!(f, "replay: {variable}cargo test {} -- --exact", self.test_arguments)?;
-        }
-        Ok(())
+        let verdicts = self.results.iter().map(|result| (result.case, &result.verdict));
+        write_failures(f, verdicts, &self.test_arguments)
     }
+}
+
+/// Writes each unsound verdict, and the command that replays its case. A rehearsal has no case.
+pub(super) fn write_failures<'a>(
+    f: &mut fmt::Formatter<'_>,
+    verdicts: impl Iterator<Item = (Option<impl fmt::Display>, &'a Verdict)>,
+    test_arguments: &str,
+) -> fmt::Result {
+    for (index, (case, verdict)) in verdicts.filter(|(_, verdict)| !verdict.is_sound()).enumerate() {
+        let name = case.as_ref().map_or_else(|| "rehearsal".to_owned(), ToString::to_string);
+        let verdict = verdict.to_string();
+        let lines = if index < HISTORIES_SHOWN { usize::MAX } else { 1 };
+        writeln!(f, "{name}: {}", verdict.lines().take(lines).collect::<Vec<_>>().join("\n"))?;
+        let variable = case.map(|case| format!("TENURE_LATE_CASE={case} ")).unwrap_or_default();
+        writeln!(f, "replay: {variable}cargo test {test_arguments} -- --exact")?;
+    }
+    Ok(())
 }

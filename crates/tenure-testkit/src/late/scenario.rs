@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure::{Key, Lock, Tenure};
+use tenure::{Key, Lock};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
@@ -11,7 +11,6 @@ use super::case::{Call, Case, Hold, Step, Target, Write};
 use super::ledger::{Ledger, Role};
 use super::stage::Cast;
 use super::{TIMEOUT, extended_ttl, ttl};
-use crate::judge::What;
 use crate::proxy::Delivery;
 
 /// A waiter refreshes its queue entry within a second. This leaves time for one retry.
@@ -75,7 +74,7 @@ impl<'a> Scenario<'a> {
         self.ledger.acquire(Role::Subject, &bystander, self.wait).await;
         let mut delivery = None;
         for step in Step::all(self.cast.subject.promises()) {
-            self.note(format!("step {step:?}"));
+            self.cast.note(format!("step {step:?}"));
             self.cast.tap.enter(Some(step));
             self.perform(step).await;
             self.settle().await;
@@ -93,7 +92,7 @@ impl<'a> Scenario<'a> {
         if self.cast.subject.promises().notes {
             self.run_both_ticks(Role::Witness).await;
         }
-        self.record_leftovers().await;
+        self.cast.record_leftovers(&self.keys.contended(), self.extended_ttl).await;
         self.ledger.release(Role::Subject, &self.keys.bystander).await;
         delivery
     }
@@ -142,20 +141,12 @@ impl<'a> Scenario<'a> {
         }
     }
 
-    fn client(&self, role: Role) -> &'a Tenure {
-        match role {
-            Role::Subject => &self.cast.subject,
-            Role::Rival => &self.cast.rival,
-            Role::Witness => &self.cast.witness,
-        }
-    }
-
     fn lock(&self, role: Role) -> Lock {
-        self.client(role).mutex(&self.keys.lock).ttl(self.ttl)
+        self.cast.client(role).mutex(&self.keys.lock).ttl(self.ttl)
     }
 
     fn permit(&self, role: Role) -> Lock {
-        self.client(role).semaphore(&self.keys.permits, PERMITS).permits(1).ttl(self.ttl)
+        self.cast.client(role).semaphore(&self.keys.permits, PERMITS).permits(1).ttl(self.ttl)
     }
 
     async fn acquire(&self, role: Role, wait: Duration) {
@@ -178,7 +169,7 @@ impl<'a> Scenario<'a> {
     }
 
     async fn begin_run(&self, role: Role, tick: u64) {
-        let job = self.client(role).once(&self.keys.job).ttl(self.ttl);
+        let job = self.cast.client(role).once(&self.keys.job).ttl(self.ttl);
         self.ledger.begin_run(role, &self.keys.job, job, tick, self.wait).await;
     }
 
@@ -224,9 +215,9 @@ impl<'a> Scenario<'a> {
     async fn deliver(&self) -> Option<Delivery> {
         let stall = self.cast.tap.stall()?;
         poll_until(self.wait, || stall.held_for().is_some_and(|held_for| held_for > TIMEOUT)).await;
-        self.note("the delivery starts".to_owned());
+        self.cast.note("the delivery starts".to_owned());
         let delivery = stall.deliver().await;
-        self.note(format!("{delivery:?}"));
+        self.cast.note(format!("{delivery:?}"));
         delivery.filter(|delivery| delivery.held_for > TIMEOUT)
     }
 
@@ -260,35 +251,10 @@ impl<'a> Scenario<'a> {
             self.ledger.release(Role::Rival, key).await;
         }
     }
-
-    /// Records the holders and waiters that remain one TTL after the last release. The clients are still open.
-    async fn record_leftovers(&self) {
-        let takeover_delay = self.cast.witness.engine().takeover_delay().unwrap_or_default();
-        let expiry = Instant::now() + self.extended_ttl + takeover_delay;
-        let mut grace_polls = self.cast.grace_polls;
-        loop {
-            let has_expired = Instant::now() >= expiry;
-            if let Ok(left) = self.cast.leftovers(&self.keys.contended()).await {
-                if left.is_empty() || (has_expired && grace_polls == 0) {
-                    let end =
-                        What::End { holders: left.holders.len(), waiters: left.waiters.len(), listeners: 0 };
-                    self.note(format!("{left:?}"));
-                    self.cast.recorder.record_plain(Role::Witness as u32, end);
-                    return;
-                }
-                grace_polls -= u32::from(has_expired);
-            }
-            sleep(POLL_INTERVAL * 5).await;
-        }
-    }
-
-    fn note(&self, text: String) {
-        self.cast.recorder.record_plain(Role::Subject as u32, What::Fault(text));
-    }
 }
 
 /// Waits for a condition, and continues without it after `timeout`.
-async fn poll_until(timeout: Duration, mut condition: impl FnMut() -> bool) {
+pub(super) async fn poll_until(timeout: Duration, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + timeout;
     while !condition() && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;

@@ -9,15 +9,14 @@ use futures_util::future::BoxFuture;
 use tenure::engine::Engine;
 use tenure::engine::memory::Memory;
 use tenure::{Background, Clock, Error, ErrorKind, Key, Moment, Promises, Result, Tenure};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use super::TIMEOUT;
 use super::case::{Hold, Target};
 use super::ledger::Role;
 use super::tap::Tap;
 use crate::broken::{Broken, Side};
 use crate::harness::{Harness, IS_ANSWERED};
-use crate::judge::{MachineClock, Recorder, Watched};
+use crate::judge::{MachineClock, Recorder, Watched, What};
 use crate::proxy::Proxy;
 
 /// Opens the engine that a URL names, such as `|url, background| Box::pin(etcd::open(url, background))`.
@@ -29,6 +28,7 @@ pub(super) type Route = Box<dyn Fn() -> (Proxy, String) + Send + Sync>;
 /// How many more times a real store is inspected after the TTL, before what remains counts as left over. Stores expire entries
 /// a little late. The grace is counted in replies, so it grows when the machine is busy.
 const GRACE_POLLS: u32 = 15;
+const INSPECTION_INTERVAL: Duration = Duration::from_millis(200);
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 pub(super) enum Stage {
@@ -42,6 +42,8 @@ pub(super) struct Deployment {
     harness: Arc<dyn Harness>,
     /// `None`: the subject has no connection, so its calls are held instead.
     connection: Option<(Route, Open)>,
+    /// The subject's request timeout, if it has a connection.
+    timeout: Duration,
     rival: Tenure,
     witness: Tenure,
 }
@@ -53,28 +55,32 @@ pub(super) struct Cast {
     pub(super) rival: Tenure,
     pub(super) witness: Tenure,
     pub(super) recorder: Recorder,
-    pub(super) grace_polls: u32,
+    grace_polls: u32,
     harness: Option<Arc<dyn Harness>>,
 }
 
 /// The owners that a store still has, each with its key.
 #[derive(Debug, Default)]
-pub(super) struct Leftovers {
-    pub(super) holders: Vec<String>,
-    pub(super) waiters: Vec<String>,
+struct Leftovers {
+    holders: Vec<String>,
+    waiters: Vec<String>,
 }
 
 impl Leftovers {
-    pub(super) fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.holders.is_empty() && self.waiters.is_empty()
     }
 }
 
 impl Stage {
-    pub(super) async fn real(harness: Arc<dyn Harness>, connection: Option<(Route, Open)>) -> Stage {
+    pub(super) async fn real(
+        harness: Arc<dyn Harness>,
+        connection: Option<(Route, Open)>,
+        timeout: Duration,
+    ) -> Stage {
         let rival = IS_ANSWERED.scope(true, harness.tenure()).await;
         let witness = IS_ANSWERED.scope(true, harness.tenure()).await;
-        Stage::Real(Deployment { harness, connection, rival, witness })
+        Stage::Real(Deployment { harness, connection, timeout, rival, witness })
     }
 
     pub(super) fn promises(&self) -> Promises {
@@ -121,7 +127,7 @@ impl Deployment {
         let tap = match &self.connection {
             Some((route, open)) => {
                 let (proxy, url) = route();
-                Tap::new(connect(*open, &url, &background).await, Some(proxy), target, ignored)
+                Tap::new(connect(*open, &url, self.timeout, &background).await, Some(proxy), target, ignored)
             }
             None => Tap::new(self.harness.engine().await, None, target, ignored),
         };
@@ -139,13 +145,13 @@ impl Deployment {
     }
 }
 
-/// Connects with the short timeout, which a busy machine may exceed several times.
-async fn connect(open: Open, url: &str, background: &Background) -> Arc<dyn Engine> {
+/// Connects with the subject's timeout, which a busy machine may exceed several times.
+async fn connect(open: Open, url: &str, timeout: Duration, background: &Background) -> Arc<dyn Engine> {
     // Clients that connect and retry concurrently keep a slow server so busy that none of them succeeds.
     static CONNECTING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let _one_at_a_time = CONNECTING.lock().await;
     let separator = if url.contains('?') { '&' } else { '?' };
-    let url = format!("{url}{separator}timeout={}ms", TIMEOUT.as_millis());
+    let url = format!("{url}{separator}timeout={}ms", timeout.as_millis());
     loop {
         match open(&url, background).await {
             Ok(engine) => return engine,
@@ -200,8 +206,42 @@ fn simulated_cast(broken: Option<Broken>, target: Option<Target>, ignored: Key) 
 }
 
 impl Cast {
+    pub(super) fn client(&self, role: Role) -> &Tenure {
+        match role {
+            Role::Subject => &self.subject,
+            Role::Rival => &self.rival,
+            Role::Witness => &self.witness,
+        }
+    }
+
+    /// Adds a line to the history, for the reader of a failure.
+    pub(super) fn note(&self, text: String) {
+        self.recorder.record_plain(Role::Subject as u32, What::Fault(text));
+    }
+
+    /// Records the holders and waiters that remain `ttl` after the last release. The clients are still open.
+    pub(super) async fn record_leftovers(&self, keys: &[&Key], ttl: Duration) {
+        let takeover_delay = self.witness.engine().takeover_delay().unwrap_or_default();
+        let expiry = Instant::now() + ttl + takeover_delay;
+        let mut grace_polls = self.grace_polls;
+        loop {
+            let has_expired = Instant::now() >= expiry;
+            if let Ok(left) = self.leftovers(keys).await {
+                if left.is_empty() || (has_expired && grace_polls == 0) {
+                    let end =
+                        What::End { holders: left.holders.len(), waiters: left.waiters.len(), listeners: 0 };
+                    self.note(format!("{left:?}"));
+                    self.recorder.record_plain(Role::Witness as u32, end);
+                    return;
+                }
+                grace_polls -= u32::from(has_expired);
+            }
+            sleep(INSPECTION_INTERVAL).await;
+        }
+    }
+
     /// The holders and waiters of these keys. If the engine reports none, the harness confirms that without the engine's code.
-    pub(super) async fn leftovers(&self, keys: &[&Key]) -> Result<Leftovers> {
+    async fn leftovers(&self, keys: &[&Key]) -> Result<Leftovers> {
         let mut left = Leftovers::default();
         for key in keys {
             let view = self.witness.look(key.as_str()).await?;

@@ -82,6 +82,10 @@ impl Tap {
         self.lock().step = step;
     }
 
+    pub(super) fn proxy(&self) -> Option<&Proxy> {
+        self.proxy.as_ref()
+    }
+
     pub(super) fn is_idle(&self) -> bool {
         self.lock().calls_in_flight == 0
     }

@@ -1,8 +1,13 @@
-//! The late-request sweep in the simulator. The nightly tests run it on real stores.
+//! The late-request sweep in the simulator, and a few pairs of messages on real stores. The nightly tests run more of both.
 
 use tenure_testkit::broken::Broken;
-use tenure_testkit::late::Sweep;
+use tenure_testkit::late::{Extent, Sweep};
+use tenure_testkit::server::{EtcdServer, MariadbServer, ZookeeperServer, can_run};
 
+use crate::pairs;
+
+/// The cases run concurrently, and mostly wait.
+const FEW_PAIRS: Extent = Extent::Cases(4);
 const LATE_RELEASE: &str = "GiveUp/Release/0/Request/AcquireAgain";
 
 #[test]
@@ -33,4 +38,25 @@ fn a_case_that_holds_nothing_does_not_pass() {
 fn a_late_record_of_a_running_job_does_not_undo_its_success() {
     let report = Sweep::from_env().only("BeginRun/Record/0/Request/RecordSuccess").simulate();
     assert!(report.passed(), "{report}");
+}
+
+#[test]
+fn etcd_pairs() {
+    if can_run(EtcdServer::missing()) {
+        assert!(pairs::etcd(FEW_PAIRS).passed(), "the report is above");
+    }
+}
+
+#[test]
+fn mysql_pairs() {
+    if can_run(MariadbServer::missing()) {
+        assert!(pairs::mysql(FEW_PAIRS).passed(), "the report is above");
+    }
+}
+
+#[test]
+fn zookeeper_pairs() {
+    if can_run(ZookeeperServer::missing()) {
+        assert!(pairs::zookeeper(FEW_PAIRS).passed(), "the report is above");
+    }
 }

@@ -19,6 +19,8 @@ mod mariadb;
 mod matrix;
 mod model;
 mod outages;
+#[path = "../support/pairs.rs"]
+mod pairs;
 mod postgres_schema;
 mod postgres_server;
 mod proxy;

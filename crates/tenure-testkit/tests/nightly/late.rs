@@ -1,21 +1,34 @@
 //! The late-request sweep on every engine. Each test has the name that the suite gives to its engine.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use tenure::engine;
+use tenure_testkit::broken::Broken;
 use tenure_testkit::cas::CellServer;
 use tenure_testkit::harness::{
     CasHarness, EtcdHarness, Harness, MemoryHarness, MysqlHarness, PostgresHarness, PostgresSessionHarness,
     RedisHarness, RedlockHarness, SqliteHarness, ZookeeperHarness,
 };
-use tenure_testkit::late::{Open, Report, Sweep};
+use tenure_testkit::late::{Extent, Open, PairReport, Report, Sweep};
 use tenure_testkit::proxy::{Http2, Jute, Opaque, Pg, Protocol, Proxy, Resp};
 
+use crate::pairs;
+
 /// Runs one sweep at a time: each has dozens of clients, and sweeps that starve each other mostly test timeouts.
-fn check(sweep: impl Future<Output = Report>) {
+fn one_at_a_time() -> MutexGuard<'static, ()> {
     static RUNNING: Mutex<()> = Mutex::new(());
-    let _running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
+    RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn check_pairs(sweep: impl FnOnce(Extent) -> PairReport) {
+    let _running = one_at_a_time();
+    assert!(sweep(Extent::Time(Duration::from_secs(120))).passed(), "the report is above");
+}
+
+fn check(sweep: impl Future<Output = Report>) {
+    let _running = one_at_a_time();
     // Harnesses block a thread while they ask the store.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(6).enable_all().build().unwrap();
     let report = runtime.block_on(sweep);
@@ -134,4 +147,47 @@ fn zookeeper() {
     let server = harness.server().address();
     let open: Open = |url, background| Box::pin(engine::zookeeper::open(url, background));
     check_server(harness, server, Jute, |proxy| format!("zk://{proxy}/locks"), open);
+}
+
+#[test]
+fn etcd_pairs() {
+    check_pairs(pairs::etcd);
+}
+
+#[test]
+fn zookeeper_pairs() {
+    check_pairs(pairs::zookeeper);
+}
+
+#[test]
+fn mysql_pairs() {
+    check_pairs(pairs::mysql);
+}
+
+#[test]
+fn postgres_pairs() {
+    let open: Open = |url, background| Box::pin(engine::postgres::open(url, background));
+    check_pairs(|extent| sweep_postgres_pairs(Sweep::from_env(), extent, open));
+}
+
+/// The lock expires while its grant is held, and the rival acquires it. A busy machine can miss that order.
+#[test]
+fn postgres_pairs_catch_a_client_that_believes_a_stale_grant() {
+    let _running = one_at_a_time();
+    let open: Open = |url, background| {
+        Box::pin(async move {
+            Ok(Broken::ValidityAfterReply.plot().wrap(engine::postgres::open(url, background).await?))
+        })
+    };
+    let is_caught = |_| {
+        let sweep = Sweep::from_env().only("Acquire/Mutex/Reply0/Request0/Long/InOrder");
+        !sweep_postgres_pairs(sweep, Extent::Cases(1), open).violated().is_empty()
+    };
+    assert!((0..10).any(is_caught), "the reports are above");
+}
+
+fn sweep_postgres_pairs(sweep: Sweep, extent: Extent, open: Open) -> PairReport {
+    let harness = Arc::new(PostgresHarness::plain());
+    let server = (harness.server().address(), Pg);
+    pairs::sweep(sweep, extent, harness.clone(), server, move |proxy| harness.server().url_at(proxy), open)
 }

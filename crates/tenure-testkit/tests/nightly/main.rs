@@ -10,6 +10,8 @@ mod judged;
 mod late;
 mod many;
 mod outside;
+#[path = "../support/pairs.rs"]
+mod pairs;
 mod postgres_faults;
 mod redlock;
 mod sentinel;

@@ -32,6 +32,7 @@ mod servers;
 mod sim;
 mod simulator;
 mod sqlite;
+mod stale_handoff;
 #[path = "../support/mod.rs"]
 mod support;
 mod versions;

@@ -61,7 +61,9 @@ pub(in crate::engine) fn promises() -> Promises {
         engine: ENGINE,
         token: "one counter per slot and prefix, which moves with its slot. If a failover, a restart or FLUSHALL loses \
                 the counter or its last increments, tokens still increase as long as the clock of the node that issues \
-                the next token is behind by less than that event took, and by at most 10 s",
+                the next token is behind by less than that event took, and by at most 10 s. If the old primary regains \
+                its slots behind an open connection, that is detected within 10 s; tokens issued in that time may be \
+                too small",
         exclusion: "a failover to a replica that had not received the last writes; a primary that is partitioned from \
                     the other nodes, for up to cluster-node-timeout; a node's clock that steps forward; a slot \
                     migration to a primary whose clock is ahead, which ends shared locks and permits early and ages run \

@@ -39,4 +39,6 @@ pub mod room;
 pub mod server;
 pub mod sim;
 pub mod suite;
+#[doc(hidden)]
+pub mod wire;
 pub mod work;

@@ -65,6 +65,9 @@ pub mod redis;
 pub(crate) mod registry;
 #[cfg(feature = "s3")]
 pub mod s3;
+#[cfg(any(feature = "postgres", feature = "redis-plain"))]
+#[doc(hidden)]
+pub mod simulated_network;
 #[cfg(any(feature = "mysql", feature = "postgres"))]
 mod sql;
 #[cfg(feature = "sqlite")]

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tenure::engine::{Mode, Released};
 use tenure::{Clock, Key, Moment, Owner};
@@ -272,6 +272,15 @@ impl History {
     }
 }
 
+/// A request to renew a lock or to refresh a queue entry.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Renewal {
+    pub(crate) owner: Owner,
+    pub(crate) sent: Moment,
+    /// When the client learned that the lock was renewed, if it did.
+    pub(crate) confirmed: Option<Moment>,
+}
+
 /// Records a history while it happens. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Recorder(Arc<Inner>);
@@ -289,6 +298,8 @@ struct Inner {
     clock: Arc<dyn Clock>,
     events: Mutex<(Vec<Event>, Option<Sink>)>,
     annotations: Mutex<Annotations>,
+    /// `None` unless renewal requests are logged.
+    renewals: Mutex<Option<Vec<Renewal>>>,
     reports_permanent_errors: AtomicBool,
     last_id: AtomicU64,
 }
@@ -318,6 +329,7 @@ impl Recorder {
             clock,
             events: Mutex::default(),
             annotations,
+            renewals: Mutex::default(),
             reports_permanent_errors: AtomicBool::new(false),
             last_id: AtomicU64::new(0),
         }))
@@ -334,6 +346,7 @@ impl Recorder {
             clock: Arc::new(MachineClock),
             events,
             annotations,
+            renewals: Mutex::default(),
             reports_permanent_errors: AtomicBool::new(false),
             last_id,
         }))
@@ -401,6 +414,25 @@ impl Recorder {
             (_, Some(sink)) => sink(&event),
             (events, None) => events.push(event),
         }
+    }
+
+    /// Returns the number of events so far.
+    pub(crate) fn event_count(&self) -> usize {
+        self.0.events.lock().unwrap_or_else(PoisonError::into_inner).0.len()
+    }
+
+    /// Logs renewal requests from now on. They have no events, because only their replies tell a client anything.
+    pub(crate) fn log_renewals(&self) {
+        *self.lock_renewals() = Some(Vec::new());
+    }
+
+    pub(super) fn lock_renewals(&self) -> MutexGuard<'_, Option<Vec<Renewal>>> {
+        self.0.renewals.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the logged renewal requests, in the order in which they were sent.
+    pub(crate) fn renewals(&self) -> Vec<Renewal> {
+        self.lock_renewals().clone().unwrap_or_default()
     }
 
     /// Returns everything that has been recorded so far.

@@ -11,7 +11,7 @@ use tenure::engine::{
 };
 use tenure::{Key, Moment, Owner, Promises, Result};
 
-use super::history::{Recorder, What};
+use super::history::{Recorder, Renewal, What};
 
 /// Records the requests of one client and their answers, as this client sees them.
 ///
@@ -34,8 +34,24 @@ impl Watched {
         self.recorder.record(self.client, key, what);
     }
 
+    /// Logs that renewals are being sent, and returns the time.
+    fn begin_renewals(&self, stakes: &[Stake]) -> Moment {
+        let sent = self.recorder.now();
+        if let Some(log) = &mut *self.recorder.lock_renewals() {
+            log.extend(stakes.iter().map(|stake| Renewal { owner: stake.owner, sent, confirmed: None }));
+        }
+        sent
+    }
+
     fn record_renewals(&self, stakes: &[Stake], answers: &[Renewed], sent: Moment) {
         for (stake, answer) in stakes.iter().zip(answers) {
+            if matches!(answer, Renewed::Kept(_))
+                && let Some(log) = &mut *self.recorder.lock_renewals()
+                && let Some(renewal) =
+                    log.iter_mut().rfind(|one| one.owner == stake.owner && one.sent == sent)
+            {
+                renewal.confirmed = Some(self.recorder.now());
+            }
             let what = match answer {
                 Renewed::Kept(_) => What::Granted { owner: stake.owner },
                 Renewed::Waiting(_) => What::Queued { owner: stake.owner, sent },
@@ -92,14 +108,14 @@ impl Engine for Watched {
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        let sent = self.recorder.now();
+        let sent = self.begin_renewals(stakes);
         let answers = self.inner.renew(stakes).await;
         self.record_renewals(stakes, &answers, sent);
         answers
     }
 
     async fn renew_once(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        let sent = self.recorder.now();
+        let sent = self.begin_renewals(stakes);
         let answers = self.inner.renew_once(stakes).await;
         self.record_renewals(stakes, &answers, sent);
         answers

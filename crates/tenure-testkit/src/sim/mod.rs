@@ -27,7 +27,8 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -36,17 +37,18 @@ use rand::{Rng, SeedableRng};
 use tenure::engine::memory::{Census, Memory};
 use tenure::engine::redis::Redis;
 use tenure::engine::{Engine, Mode};
-use tenure::fence::{FenceError, Mark};
-use tenure::{Background, Clock, Error, Key, Lease, Moment, Owner, Result, Tenure, refresh_interval};
+use tenure::fence::Mark;
+use tenure::{Background, Clock, Key, Moment, Owner, Result, Tenure, refresh_interval};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use self::workload::{How, LeaseEnd, Mix, Times, work};
 use crate::broken::{Broken, Plot, Side};
 use crate::chaos::{Chaos, Connection, Faults};
-use crate::judge::{
-    Attempt, Expectations, History, LeaseId, Outcome, Recorder, Verdict, Watched, What, judge,
-};
+use crate::judge::{Expectations, History, LeaseId, Recorder, Verdict, Watched, What, judge};
 
+mod handle;
 pub mod votes;
+pub(crate) mod workload;
 
 /// The configuration of one simulated run.
 #[derive(Clone, Copy, Debug)]
@@ -222,11 +224,11 @@ impl Setup {
     }
 }
 
-// The clients of a run, the store they share, and what a task does with a lease.
+// The clients of a run, and the store they share.
 
 /// The runtime's clock, or one that is a little fast or slow.
 #[derive(Debug)]
-struct SimClock {
+pub(crate) struct SimClock {
     start: Instant,
     rate: u64,
 }
@@ -241,14 +243,16 @@ impl Clock for SimClock {
 
 impl SimClock {
     /// `rate`: in thousandths of the runtime's clock.
-    fn new(rate: u64) -> Arc<SimClock> {
+    pub(crate) fn new(rate: u64) -> Arc<SimClock> {
         Arc::new(SimClock { start: Instant::now(), rate })
     }
 }
 
-struct Client {
+pub(crate) struct Client {
     number: u32,
-    tenure: Tenure,
+    pub(crate) tenure: Tenure,
+    /// Whether the workload has closed the client.
+    is_closed: AtomicBool,
     /// One to each server.
     connections: Vec<Arc<Connection>>,
 }
@@ -289,43 +293,62 @@ impl Store for Memory {
     }
 }
 
-struct World {
+pub(crate) struct World {
     seed: u64,
     setup: Setup,
+    pub(crate) mix: Mix,
     /// What the clients do wrong, or their store.
     plot: Option<Plot>,
     /// The clock of all clients.
     clock: Arc<SimClock>,
-    recorder: Recorder,
-    clients: Vec<Client>,
+    pub(crate) recorder: Recorder,
+    pub(crate) clients: Vec<Client>,
     keys: Vec<Key>,
+    /// The key of the run-once job.
+    job: Key,
     /// What the names of all keys begin with, where others use the same store.
     prefix: String,
     /// What the keys protect: registers that compare tokens. What each has seen.
     registers: Mutex<HashMap<Key, Mark>>,
+    /// What each holder knew when its lease ended, beyond the history's events.
+    pub(crate) lease_ends: Mutex<HashMap<LeaseId, LeaseEnd>>,
 }
 
 impl World {
     /// A world without clients yet.
-    fn new(seed: u64, setup: Setup, broken: Option<Broken>, clock: Arc<SimClock>, prefix: String) -> World {
+    pub(crate) fn new(
+        seed: u64,
+        setup: Setup,
+        broken: Option<Broken>,
+        clock: Arc<SimClock>,
+        prefix: String,
+    ) -> World {
         let keys =
             (0..setup.keys).filter_map(|number| Key::new(format!("{prefix}key/{number}")).ok()).collect();
         let (plot, recorder) = (broken.map(Broken::plot), Recorder::new(clock.clone()));
         World {
             seed,
             setup,
+            mix: Mix::default(),
             plot,
             clock,
             recorder,
             clients: Vec::new(),
             keys,
+            job: Key::new(format!("{prefix}job")).expect("the prefix is that of valid keys"),
             prefix,
             registers: Mutex::default(),
+            lease_ends: Mutex::default(),
         }
     }
 
+    /// Returns every key that the workload may use.
+    pub(crate) fn all_keys(&self) -> Vec<Key> {
+        self.keys.iter().chain([&self.job]).cloned().collect()
+    }
+
     /// The seed of the client that is added next.
-    fn next_seed(&self) -> u64 {
+    pub(crate) fn next_seed(&self) -> u64 {
         self.seed.wrapping_mul(1_000_003).wrapping_add(self.clients.len() as u64)
     }
 
@@ -341,193 +364,27 @@ impl World {
         self.add(Arc::new(chaos), background, connections);
     }
 
-    fn add(&mut self, engine: Arc<dyn Engine>, background: Background, connections: Vec<Arc<Connection>>) {
+    pub(crate) fn add(
+        &mut self,
+        engine: Arc<dyn Engine>,
+        background: Background,
+        connections: Vec<Arc<Connection>>,
+    ) {
         let number = u32::try_from(self.clients.len()).expect("a setup counts its clients in 32 bits");
         let engine = Arc::new(Watched::new(self.broken_on(Side::Client, engine), &self.recorder, number));
         self.clients.push(Client {
             number,
             tenure: Tenure::with_background(engine, background),
+            is_closed: AtomicBool::new(false),
             connections,
         });
     }
 
-    fn broken_on(&self, side: Side, engine: Arc<dyn Engine>) -> Arc<dyn Engine> {
+    pub(crate) fn broken_on(&self, side: Side, engine: Arc<dyn Engine>) -> Arc<dyn Engine> {
         match &self.plot {
             Some(plot) => plot.wrap_on(side, engine),
             None => engine,
         }
-    }
-
-    /// How a task wants to hold a key. Draws only where there is a choice.
-    fn mode(&self, key: usize, random: &mut StdRng) -> Mode {
-        match self.setup.permits.filter(|_| key + 1 == self.keys.len()) {
-            Some(of) => Mode::Permits { take: random.random_range(1..=of), of },
-            None if self.setup.readers > 0 && random.random_range(0..100) < self.setup.readers => {
-                Mode::Shared
-            }
-            None => Mode::Exclusive,
-        }
-    }
-
-    /// Acquires a key as `how` says, and records the outcome.
-    async fn acquire(&self, client: &Client, key: &Key, mode: Mode, how: How) -> Option<Held<'_>> {
-        let attempt = self.recorder.next_id();
-        self.recorder.record(client.number, key, What::AcquireBegins { attempt, mode });
-        let lock = match mode {
-            Mode::Exclusive => client.tenure.mutex(key),
-            Mode::Shared => client.tenure.rw_lock(key).read(),
-            Mode::Permits { take, of } => client.tenure.semaphore(key, of).permits(take),
-        };
-        let lock = lock.ttl(self.setup.term).renewal(self.setup.renewal);
-        let result = match how {
-            How::Try => {
-                lock.try_acquire().await.map_err(outcome).and_then(|lease| lease.ok_or(Outcome::Busy))
-            }
-            How::Within(span) => lock.acquire_within(span).await.map_err(outcome),
-            How::Wait => lock.acquire().await.map_err(outcome),
-            How::CancelAfter(span) => {
-                tokio::select! {
-                    biased;
-                    lease = lock.acquire() => lease.map_err(outcome),
-                    () = sleep(span) => Err(Outcome::Cancelled),
-                }
-            }
-            How::CancelAtPoll(polls) => give_up_at_poll(lock.acquire(), polls).await,
-        };
-        self.end_attempt(client.number, key, attempt, result)
-    }
-
-    /// Records how an attempt ended.
-    fn end_attempt(
-        &self,
-        client: u32,
-        key: &Key,
-        attempt: Attempt,
-        result: Result<Lease, Outcome>,
-    ) -> Option<Held<'_>> {
-        let record = |what| self.recorder.record(client, key, what);
-        let lease = result.map_err(|outcome| record(What::AcquireEnds { attempt, outcome })).ok()?;
-        let (id, token) = (self.recorder.next_id(), lease.token().get());
-        let (owner, valid_until) = (lease.owner(), lease.valid_until());
-        record(What::Acquired { attempt, lease: id, owner, token, valid_until });
-        Some(Held { world: self, client, key: key.clone(), id, lease })
-    }
-}
-
-/// How a task acquires.
-#[derive(Clone, Copy, Debug)]
-enum How {
-    Try,
-    Within(Duration),
-    Wait,
-    CancelAfter(Duration),
-    CancelAtPoll(u32),
-}
-
-impl How {
-    fn draw(random: &mut StdRng) -> How {
-        let span = |random: &mut StdRng, most: u64| Duration::from_micros(random.random_range(0..most));
-        match random.random_range(0..10) {
-            0 => How::Try,
-            1 => How::CancelAtPoll(random.random_range(1..6)),
-            2 => How::CancelAfter(span(random, 5_000)),
-            3 => How::CancelAfter(span(random, 2_000_000)),
-            4..7 => How::Within(span(random, 6_000_000)),
-            _ => How::Wait,
-        }
-    }
-}
-
-/// Drops a future when it is polled for the `polls`th time.
-async fn give_up_at_poll(
-    acquire: impl Future<Output = tenure::Result<Lease>>,
-    polls: u32,
-) -> Result<Lease, Outcome> {
-    let mut acquire = std::pin::pin!(acquire);
-    let mut left = polls;
-    std::future::poll_fn(|cx| {
-        left = left.saturating_sub(1);
-        match acquire.as_mut().poll(cx) {
-            std::task::Poll::Ready(lease) => std::task::Poll::Ready(lease.map_err(outcome)),
-            std::task::Poll::Pending if left == 0 => std::task::Poll::Ready(Err(Outcome::Cancelled)),
-            std::task::Poll::Pending => std::task::Poll::Pending,
-        }
-    })
-    .await
-}
-
-fn outcome(error: Error) -> Outcome {
-    match error.is_timed_out() {
-        true => Outcome::TimedOut,
-        false if error.may_have_taken_effect() => Outcome::Unknown(error.to_string()),
-        false => Outcome::Failed(error.to_string()),
-    }
-}
-
-/// A lease in a task's hands.
-struct Held<'a> {
-    world: &'a World,
-    client: u32,
-    key: Key,
-    id: LeaseId,
-    lease: Lease,
-}
-
-impl Held<'_> {
-    fn record(&self, what: What) {
-        self.world.recorder.record(self.client, &self.key, what);
-    }
-
-    fn state_validity(&self) {
-        self.record(What::Stated { lease: self.id, valid_until: self.lease.valid_until() });
-    }
-
-    /// Does some work, or extends the term: whatever the result, the lease states its validity. False if it was lost meanwhile.
-    async fn during(&self, work: impl Future) -> bool {
-        let kept = tokio::select! {
-            biased;
-            _ = self.lease.lost() => false,
-            _ = work => true,
-        };
-        self.state_validity();
-        if !kept {
-            self.record(What::ToldLost { lease: self.id });
-        }
-        kept
-    }
-
-    /// A write, with the lease's token, to what the key protects.
-    fn write(&self) {
-        let mut registers = self.world.registers.lock().unwrap_or_else(PoisonError::into_inner);
-        let (mark, token) = (registers.entry(self.key.clone()).or_default(), self.lease.token());
-        let entered = match mark.enter(self.lease.mode(), token) {
-            // No mark tells which of several takers is late.
-            Err(FenceError::Unsupported { .. }) => return,
-            entered => entered,
-        };
-        self.record(What::Wrote { lease: self.id, token: token.get(), accepted: entered.is_ok() });
-        *mark = entered.unwrap_or(*mark);
-    }
-
-    /// A writer becomes a reader. `None` if that failed: then the key is released.
-    async fn downgrade(self) -> Option<Self> {
-        self.state_validity();
-        let attempt = self.world.recorder.next_id();
-        self.record(What::ConversionBegins { attempt, lease: self.id, mode: Mode::Shared });
-        let result = self.lease.downgrade().await.map_err(outcome);
-        self.world.end_attempt(self.client, &self.key, attempt, result)
-    }
-
-    /// The lease counts no more: it is about to be released, or dropped.
-    fn begin_release(&self) {
-        self.state_validity();
-        self.record(What::ReleaseBegins { lease: self.id });
-    }
-
-    async fn release(self) {
-        self.begin_release();
-        let answer = self.lease.release().await.ok();
-        self.world.recorder.record(self.client, &self.key, What::ReleaseEnds { lease: self.id, answer });
     }
 }
 
@@ -538,46 +395,19 @@ const AUDIT: Duration = Duration::from_millis(40);
 /// How long tasks work when nothing is broken any more.
 const CALM: Duration = Duration::from_secs(4);
 /// The client number of events that belong to no client.
-const NOBODY: u32 = u32::MAX;
-
-/// When what begins and ends.
-#[derive(Clone, Copy)]
-struct Times {
-    storm_ends: Instant,
-    calm_begins: Instant,
-    ends: Instant,
-}
-
-impl Times {
-    fn of(setup: &Setup) -> Times {
-        let storm_ends = Instant::now() + setup.storm;
-        let calm_begins = storm_ends + setup.settling();
-        Times { storm_ends, calm_begins, ends: calm_begins + CALM }
-    }
-
-    fn storm(&self) -> bool {
-        Instant::now() < self.storm_ends
-    }
-
-    /// The longest pause between two leases of a task. While things settle there is little to learn.
-    fn longest_pause_us(&self) -> u64 {
-        let settling = !self.storm() && Instant::now() < self.calm_begins;
-        if settling { 2_000_000 } else { 150_000 }
-    }
-}
+pub(crate) const NOBODY: u32 = u32::MAX;
 
 async fn run(world: World, store: Arc<dyn Store>) -> History {
-    let (seed, setup) = (world.seed, world.setup.clone());
+    let setup = world.setup.clone();
     let world = Arc::new(world);
-    let times = Times::of(&setup);
+    let times = Times::starting_now(setup.storm, setup.settling(), CALM);
 
     let auditor = tokio::spawn(audit(world.clone(), store.clone()));
     let weather = tokio::spawn(partition(world.clone()));
     let mut tasks = Vec::new();
     for client in 0..setup.clients {
         for task in 0..setup.tasks {
-            let own_seed = seed.wrapping_mul(7919).wrapping_add(u64::from(client * 64 + task));
-            tasks.push(tokio::spawn(work(world.clone(), client, own_seed, times)));
+            tasks.push(tokio::spawn(work(world.clone(), client, task, times)));
         }
     }
     sleep_until(times.storm_ends).await;
@@ -648,55 +478,6 @@ async fn partition(world: Arc<World>) {
         let client = random.random_range(0..world.clients.len());
         let span = most.mul_f64(random.random_range(0.0..1.0));
         world.clients[client].cut_off(span);
-    }
-}
-
-/// One task: acquires, works, writes and releases until time is over.
-async fn work(world: Arc<World>, client: u32, seed: u64, times: Times) {
-    let mut random = StdRng::seed_from_u64(seed);
-    let client = &world.clients[client as usize];
-    while Instant::now() < times.ends {
-        sleep(Duration::from_micros(random.random_range(0..times.longest_pause_us()))).await;
-        let number = random.random_range(0..world.keys.len());
-        let mode = world.mode(number, &mut random);
-        let how = How::draw(&mut random);
-        if let Some(held) = world.acquire(client, &world.keys[number], mode, how).await {
-            use_lease(&world.setup, held, &mut random, times.storm()).await;
-        }
-    }
-}
-
-async fn use_lease(setup: &Setup, mut held: Held<'_>, random: &mut StdRng, stormy: bool) {
-    // Long enough that some are lost while they are used, which is what validity is about.
-    let long = stormy && random.random_bool(0.3);
-    let most = if long { (setup.term * 2).min(Duration::from_secs(5)) } else { Duration::from_millis(60) };
-    for _ in 0..random.random_range(1..=3) {
-        let span = most.mul_f64(random.random_range(0.0..1.0));
-        let extend = stormy && random.random_bool(0.1);
-        let kept = match extend {
-            true => held.during(held.lease.extend(setup.term.mul_f64(random.random_range(0.5..2.0)))).await,
-            false => held.during(sleep(span)).await,
-        };
-        if !kept {
-            // A holder that ignores its loss writes late, with its old token.
-            if random.random_bool(0.5) {
-                sleep(setup.term.mul_f64(random.random_range(0.0..1.0))).await;
-                held.write();
-            }
-            break;
-        }
-        if random.random_bool(0.7) {
-            held.write();
-        }
-        // The writer goes on as a reader.
-        if setup.readers > 0 && held.lease.mode() == Mode::Exclusive && random.random_bool(0.3) {
-            let Some(reader) = held.downgrade().await else { return };
-            held = reader;
-        }
-    }
-    match random.random_bool(0.7) {
-        true => held.release().await,
-        false => held.begin_release(),
     }
 }
 

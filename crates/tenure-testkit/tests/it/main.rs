@@ -37,4 +37,5 @@ mod stale_handoff;
 mod support;
 mod versions;
 mod votes;
+mod wire;
 mod zookeeper;

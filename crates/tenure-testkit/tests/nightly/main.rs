@@ -20,5 +20,6 @@ mod sqlite;
 #[path = "../support/mod.rs"]
 mod support;
 mod torn;
+mod wire;
 mod wrong_clock;
 mod zookeeper;

@@ -23,6 +23,7 @@ use super::failure::{failure, login_failure};
 use super::options::{Hold, KEEPALIVE, Options};
 use crate::base::callback::catch_tls_panic;
 use crate::engine::dial::{any_address, connect};
+use crate::engine::simulated_network;
 use crate::engine::sql::errors::{connect_timed_out, connection_failed, unavailable};
 use crate::error::{Error, ErrorKind, Result};
 
@@ -115,7 +116,7 @@ pub(super) async fn dial(options: &Options) -> Result<Connection> {
 /// Shuffles hosts or addresses if the configuration enables `load_balance_hosts`.
 #[allow(
     clippy::disallowed_methods,
-    reason = "no simulation opens connections, so the order need not be reproducible"
+    reason = "no simulation balances hosts, so the order need not be reproducible"
 )]
 fn shuffle_if_balanced<T>(config: &Config, choices: &mut [T]) {
     if config.get_load_balance_hosts() == LoadBalanceHosts::Random {
@@ -146,6 +147,9 @@ async fn connect_to_host(
             return log_in(options, config, stream, "").await.map_err(io::Error::other);
         }
     };
+    if let Some(stream) = simulated_network::dial(name) {
+        return log_in(options, config, stream?, name).await.map_err(io::Error::other);
+    }
     // An unresponsive address must leave time for the next one.
     let time_per_address = options.limit / 3;
     let limit = config.get_connect_timeout().copied().unwrap_or(time_per_address);

@@ -14,6 +14,7 @@ use crate::base::callback::catch_tls_panic;
 use crate::engine::dial::dial;
 use crate::engine::redis::connection::{Reader, WriteAccess, Writer, halves};
 use crate::engine::redis::options::Options;
+use crate::engine::simulated_network;
 #[cfg(feature = "redis")]
 use crate::engine::tls;
 use crate::error::{Error, ErrorKind, Result};
@@ -44,6 +45,10 @@ pub(super) fn unreachable_server(options: &Options) -> impl FnOnce(io::Error) ->
 
 /// Opens a socket, without logging in.
 pub(super) async fn open(options: &Options) -> Result<(Reader, Writer)> {
+    if let Some(stream) = simulated_network::dial(&options.host) {
+        let (read, write) = tokio::io::split(stream.map_err(unreachable_server(options))?);
+        return Ok(halves(read, write, WriteAccess::TaskOnly));
+    }
     if let Some(path) = &options.socket {
         return open_unix(options, path).await;
     }

@@ -8,7 +8,7 @@
 //! the mutex under which subscriptions are added, so none is left without a task. Listeners are called without that
 //! mutex.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -46,10 +46,10 @@ struct Shared {
 
 #[derive(Default)]
 struct State {
-    /// The listener of each channel.
-    listeners: HashMap<Vec<u8>, Listener>,
+    /// The listener of each channel. A fixed order keeps simulations deterministic.
+    listeners: BTreeMap<Vec<u8>, Listener>,
     /// The channels whose subscription at the server must be brought up to date.
-    changed: HashSet<Vec<u8>>,
+    changed: BTreeSet<Vec<u8>>,
     has_task: bool,
     is_closed: bool,
 }
@@ -197,7 +197,7 @@ impl Shared {
         let State { listeners, changed, .. } = &mut *state;
         let mut out = Encoder::default();
         let mut added = Vec::new();
-        for channel in changed.drain() {
+        for channel in std::mem::take(changed) {
             if listeners.contains_key(&channel) {
                 out.command(2).word(b"SUBSCRIBE").word(&channel);
                 added.push(channel);

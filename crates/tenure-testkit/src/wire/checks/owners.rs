@@ -1,0 +1,54 @@
+//! An owner is not used again once a cleanup can act on it.
+
+use std::collections::HashMap;
+
+use super::{Evidence, Violation, name};
+use crate::judge::What;
+use crate::wire::store::Role;
+
+/// Looks for a lease of an owner whose handoff its client had released as unwanted. That release could as well have removed the
+/// lease's lock.
+pub(super) fn released_owner_reused(evidence: &Evidence<'_>) -> Option<Violation> {
+    let ledger = evidence.ledger;
+    evidence.leases.iter().find_map(|lease| {
+        let handoff = ledger.locks_of(lease.owner).find(|lock| {
+            let mut earlier = ledger.entries_between(&lease.key, lock.from, lock.from);
+            let has_waited = earlier.any(|entry| {
+                entry.id.owner == lease.owner && entry.id.role == Role::Waiter && entry.from < lock.from
+            });
+            has_waited && lock.was_removed && lock.until < lease.acquired
+        })?;
+        let is_excused = evidence.is_disturbed(lease.owner, lease.acquired)
+            || evidence.may_have_rolled_back(handoff.from, lease.acquired);
+        let what = format!("{} was delivered after its owner's release at {:?}", name(lease), handoff.until);
+        (!is_excused).then_some((lease.acquired, what))
+    })
+}
+
+/// Looks for a first acquire request that the engine repeated on another connection after it had queued its owner. A handoff to
+/// that queue entry would be released as unwanted, while the repetition may report it as a grant.
+pub(super) fn queued_owner_retried(evidence: &Evidence<'_>) -> Option<Violation> {
+    // Whether the first acquire request of each owner is still unanswered.
+    let mut is_unanswered = HashMap::new();
+    evidence.history.events().iter().find_map(|event| {
+        let owner = match event.what {
+            What::ClaimBegins { owner, .. } => {
+                is_unanswered.entry(owner).or_insert(true);
+                return None;
+            }
+            What::Granted { owner }
+            | What::Queued { owner, .. }
+            | What::Gone { owner }
+            | What::ClaimUnknown { owner, .. } => owner,
+            _ => return None,
+        };
+        is_unanswered.insert(owner, false).filter(|was_unanswered| *was_unanswered)?;
+        let ledger = evidence.ledger;
+        let sent = ledger.first_requests.range((owner, 0)..=(owner, usize::MAX)).map(|(_, sent)| *sent);
+        let at = sent.filter(|sent| *sent < event.at).max()?;
+        ledger
+            .entries_between(event.key.as_ref()?, at, at)
+            .find(|entry| entry.id.owner == owner && entry.id.role == Role::Waiter && entry.from < at)?;
+        Some((at, format!("the engine repeated the acquire request of {owner}, which was already queued")))
+    })
+}

@@ -1,0 +1,84 @@
+//! The result of a release is true.
+
+use std::time::Duration;
+
+use tenure::Moment;
+use tenure::engine::Released;
+
+use super::{Evidence, Violation, any_between, name};
+use crate::judge::What;
+use crate::judge::leases::Lease;
+use crate::sim::workload::LeaseEnd;
+use crate::wire::ledger::Cause;
+
+/// The longest notice that a holder gets before its validity ends. From then on, its lease counts as lost.
+const LONGEST_NOTICE: Duration = Duration::from_millis(250);
+
+/// A release that has returned a result.
+struct Release<'a> {
+    lease: &'a Lease,
+    /// When the first request was sent. `None` for a local handoff.
+    sent: Option<Moment>,
+    ended: Moment,
+}
+
+fn releases<'a>(evidence: &'a Evidence<'_>, result: Released) -> impl Iterator<Item = Release<'a>> {
+    let events = evidence.history.events();
+    events.iter().enumerate().filter_map(move |(index, event)| {
+        let What::ReleaseEnds { lease, answer: Some(answer) } = event.what else { return None };
+        let lease = evidence.lease(lease).filter(|_| answer == result)?;
+        let began = events[..index]
+            .iter()
+            .rposition(|event| event.what == What::ReleaseBegins { lease: lease.id })?;
+        let is_request = What::GiveBegins { owner: lease.owner };
+        let request = events[began..index]
+            .iter()
+            .find(|event| event.client == lease.client && event.what == is_request);
+        // The release of a lock set or of a paused task may return after the next local holder has released.
+        let is_last =
+            !evidence.leases.iter().any(|other| other.owner == lease.owner && other.acquired_at > began);
+        Some(Release { lease, sent: request.filter(|_| is_last).map(|event| event.at), ended: event.at })
+    })
+}
+
+/// Looks for `WasLost` from a lease that was valid until the result, and whose lock only its own release had removed.
+pub(super) fn false_was_lost(evidence: &Evidence<'_>) -> Option<Violation> {
+    let notice = (evidence.plan.setup.longest_term() / 100 + Duration::from_millis(7)).min(LONGEST_NOTICE);
+    releases(evidence, Released::WasLost).find_map(|Release { lease, sent, ended }| {
+        let asked = evidence.history.events()[lease.asked_at].at;
+        let is_false = evidence.lease_ends.get(&lease.id) == Some(&LeaseEnd::Held)
+            && ended + notice < lease.valid_until
+            && !evidence.is_disturbed(lease.owner, ended)
+            && evidence.ledger.first_gap(lease.owner, lease.acquired, sent?).is_none()
+            // A client that finds another server cannot know that no data was lost.
+            && !any_between(&evidence.ledger.server_changes, asked, ended);
+        is_false.then(|| {
+            (ended, format!("the release of {} returned WasLost, but nothing was lost", name(lease)))
+        })
+    })
+}
+
+/// Looks for `Released` although the lock had been lost before the release, or remained after it.
+pub(super) fn false_released(evidence: &Evidence<'_>) -> Option<Violation> {
+    releases(evidence, Released::Released).find_map(|Release { lease, sent, ended }| {
+        let ledger = evidence.ledger;
+        let sent = sent?;
+        if ledger.expiry(lease.owner, ended).is_some() && !any_between(&ledger.data_losses, sent, ended) {
+            return Some((
+                ended,
+                format!("{} was reported as released, but the store has its lock", name(lease)),
+            ));
+        }
+        let gap = ledger.first_gap(lease.owner, lease.acquired, sent)?;
+        let has_lost_data =
+            ledger.disturbance(lease.owner, gap).is_some_and(|one| one.cause == Cause::DataLoss);
+        // If a reply is lost, the same server's missing lock looks like the effect of the client's own request.
+        let has_lost_reply = ledger
+            .disconnections
+            .iter()
+            .any(|(client, at)| *client == lease.client && (sent..=ended).contains(at));
+        let is_excused = if has_lost_data { evidence.is_redlock() } else { has_lost_reply };
+        let what = format!("{} was reported as released, but its lock was gone at {gap:?}", name(lease));
+        (!is_excused).then_some((ended, what))
+    })
+}

@@ -1,0 +1,127 @@
+//! Searches many seeds for violations.
+
+use std::collections::BTreeMap;
+use std::env;
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use super::{Deployment, Report, Simulator};
+
+/// How many findings of each kind a search prints.
+const PRINTED_PER_KIND: u64 = 5;
+
+/// Which seeds to run.
+#[derive(Clone, Copy, Debug)]
+pub struct Search {
+    first_seed: u64,
+    duration: Duration,
+    continues_after_finding: bool,
+    /// The only seed to run. Its trace is printed.
+    replayed: Option<u64>,
+}
+
+/// How often a kind of finding occurred.
+#[derive(Clone, Copy, Debug)]
+struct Tally {
+    runs: u64,
+    /// The number of the first run that had it, counted from 1.
+    first_run: u64,
+    first_seed: u64,
+}
+
+/// The result of a search.
+#[derive(Clone, Debug)]
+pub struct Summary {
+    deployment: Deployment,
+    runs: u64,
+    requests: usize,
+    faults: usize,
+    leases: usize,
+    elapsed: Duration,
+    tallies: BTreeMap<&'static str, Tally>,
+}
+
+impl Search {
+    /// Reads the variables `TENURE_WIRE_FOR`, `TENURE_WIRE_FIRST_SEED`, `TENURE_WIRE_KEEP_GOING` and `TENURE_WIRE_SEED`.
+    ///
+    /// # Panics
+    /// If a variable has an invalid value.
+    #[must_use]
+    pub fn from_env(default_duration: Duration) -> Search {
+        Search {
+            first_seed: variable("TENURE_WIRE_FIRST_SEED", str::parse).unwrap_or(1),
+            duration: variable("TENURE_WIRE_FOR", tenure::duration::parse).unwrap_or(default_duration),
+            continues_after_finding: env::var_os("TENURE_WIRE_KEEP_GOING").is_some_and(|value| value != "0"),
+            replayed: variable("TENURE_WIRE_SEED", str::parse),
+        }
+    }
+
+    /// Runs one seed after another, and prints the findings.
+    ///
+    /// # Panics
+    /// As for [`Simulator::run`].
+    pub fn run(&self, simulator: &mut Simulator) -> Summary {
+        let started = Instant::now();
+        let mut summary = Summary::new(simulator.deployment);
+        if let Some(seed) = self.replayed {
+            let report = simulator.trace(seed);
+            println!("{}", report.trace.join("\n"));
+            summary.add(&report);
+        } else {
+            while started.elapsed() < self.duration && (summary.is_clean() || self.continues_after_finding) {
+                summary.add(&simulator.run(self.first_seed.wrapping_add(summary.runs)));
+            }
+        }
+        Summary { elapsed: started.elapsed(), ..summary }
+    }
+}
+
+fn variable<T, E: fmt::Display>(name: &str, parse: impl FnOnce(&str) -> Result<T, E>) -> Option<T> {
+    let text = env::var(name).ok()?;
+    Some(parse(&text).unwrap_or_else(|error| panic!("{name} has the invalid value {text:?}: {error}")))
+}
+
+impl Summary {
+    fn new(deployment: Deployment) -> Summary {
+        let tallies = BTreeMap::new();
+        Summary { deployment, runs: 0, requests: 0, faults: 0, leases: 0, elapsed: Duration::ZERO, tallies }
+    }
+
+    /// Returns whether no run had a finding.
+    #[must_use]
+    pub fn is_clean(&self) -> bool {
+        self.tallies.is_empty()
+    }
+
+    fn add(&mut self, report: &Report) {
+        self.runs += 1;
+        self.requests += report.requests;
+        self.faults += report.faults;
+        self.leases += report.leases;
+        let mut is_printed = false;
+        for finding in &report.findings {
+            let first = Tally { runs: 0, first_run: self.runs, first_seed: report.seed };
+            let tally = self.tallies.entry(finding.kind).or_insert(first);
+            tally.runs += 1;
+            is_printed |= tally.runs <= PRINTED_PER_KIND;
+        }
+        if is_printed {
+            println!("{report}");
+        }
+    }
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Summary { runs, requests, faults, leases, elapsed, .. } = self;
+        let name = self.deployment.name();
+        write!(
+            f,
+            "{name}: {runs} runs in {elapsed:.0?}, with {requests} requests, {faults} faults and {leases} leases"
+        )?;
+        for (kind, Tally { runs, first_run, first_seed }) in &self.tallies {
+            write!(f, "\n  {kind}: in {runs} runs, first in run {first_run} (seed {first_seed})")?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,70 @@
+//! The wire simulator on a few fixed seeds. Only virtual time decides their outcome.
+
+use std::ops::RangeInclusive;
+
+use tenure_testkit::broken::Broken;
+use tenure_testkit::wire::{Deployment, Simulator};
+
+const DEPLOYMENTS: [Deployment; 4] =
+    [Deployment::Redis, Deployment::Cluster, Deployment::Redlock, Deployment::Postgres];
+
+fn is_sound(deployment: Deployment, seeds: RangeInclusive<u64>) {
+    let mut simulator = Simulator::start(deployment).unwrap();
+    let reports: Vec<_> = seeds.map(|seed| simulator.run(seed)).collect();
+    for report in &reports {
+        assert!(report.findings.is_empty(), "{report}");
+    }
+    assert!(reports.iter().any(|report| report.faults > 10 && report.leases > 10), "no run did much");
+}
+
+#[test]
+fn redis_is_sound() {
+    is_sound(Deployment::Redis, 1..=30);
+}
+
+#[test]
+fn cluster_is_sound() {
+    is_sound(Deployment::Cluster, 1..=12);
+}
+
+#[test]
+fn redlock_is_sound() {
+    is_sound(Deployment::Redlock, 1..=10);
+}
+
+#[test]
+fn postgres_is_sound() {
+    is_sound(Deployment::Postgres, 1..=8);
+}
+
+#[test]
+fn the_checks_find_deliberate_mistakes() {
+    let mut simulator = Simulator::start(Deployment::Redis).unwrap();
+    for (broken, kind) in [
+        (Broken::ValidityAfterReply, "overhang"),
+        (Broken::ReleaseWithoutOwnerCheck, "unbacked"),
+        (Broken::DowngradeWithGap, "unbacked"),
+    ] {
+        let is_found =
+            |seed| simulator.run_broken(seed, broken).findings.iter().any(|found| found.kind == kind);
+        assert!((1..=100).any(is_found), "{broken:?} was not found as {kind}");
+    }
+}
+
+/// The second pass has new servers and the opposite order, so nothing may carry over from one run to the next.
+#[test]
+fn a_seed_replays_exactly() {
+    let last_seed = if std::env::var_os("TENURE_NIGHT").is_some() { 40 } else { 3 };
+    for deployment in DEPLOYMENTS {
+        let mut simulator = Simulator::start(deployment).unwrap();
+        let reports: Vec<_> = (1..=last_seed).map(|seed| simulator.trace(seed)).collect();
+        let mut simulator = Simulator::start(deployment).unwrap();
+        for first in reports.iter().rev() {
+            let second = simulator.trace(first.seed);
+            for (line, (one, other)) in first.trace.iter().zip(&second.trace).enumerate() {
+                assert_eq!(one, other, "line {line} differs; {first}");
+            }
+            assert_eq!(first.trace.len(), second.trace.len(), "{first}");
+        }
+    }
+}

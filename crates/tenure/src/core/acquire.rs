@@ -149,12 +149,7 @@ impl Acquisition<'_> {
                 Ok(Step::Restart) => {
                     last_grant_was_late = false;
                     last_busy_at = Some(self.now());
-                    // Entries that are lost as soon as they are created must not cause a busy loop.
-                    backoff = if self.now().since(began) < FAST_ATTEMPT {
-                        (backoff * 2).clamp(MIN_BACKOFF, MAX_BACKOFF)
-                    } else {
-                        Duration::ZERO
-                    };
+                    backoff = next_backoff(backoff, self.now().since(began));
                     self.core.background.sleep_until(self.now() + backoff).await;
                 }
                 Ok(Step::Woken) => {
@@ -396,6 +391,12 @@ impl Acquisition<'_> {
             _ => Ok(Step::Restart),
         }
     }
+}
+
+/// Returns the delay after an attempt that took `elapsed`. Entries that are lost as soon as they are created must not cause
+/// a busy loop.
+fn next_backoff(previous: Duration, elapsed: Duration) -> Duration {
+    if elapsed < FAST_ATTEMPT { (previous * 2).clamp(MIN_BACKOFF, MAX_BACKOFF) } else { Duration::ZERO }
 }
 
 /// Returns whether the store replied. "Busy" and a rejection with a reason both count as replies.

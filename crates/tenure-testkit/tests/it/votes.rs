@@ -14,7 +14,7 @@ const SIMULATOR: Simulator<Wrong> = Simulator {
     seeds_each: 2,
     // A run takes longer than those of one store.
     cost: 10,
-    search: 0..150,
+    search: 0..500,
 };
 
 fn run(seed: u64, wrong: Option<Wrong>) -> Run {
@@ -33,7 +33,7 @@ simulator_tests! {
         no_allowance = NoAllowance, 85, ["exclusion"];
         validity_after_reply = ValidityAfterReply, 135, ["exclusion", "tokens_grow"];
         same_ballot_twice = SameBallotTwice, 23, ["gone_is_gone", "tokens_grow"];
-        ballot_forgotten = BallotForgotten, 142, ["tokens_grow", "gone_is_gone"];
+        ballot_forgotten = BallotForgotten, 319, ["tokens_grow", "gone_is_gone"];
         renewal_recreates = RenewalRecreates, 1, ["gone_is_gone"];
         renewal_overwrites = RenewalOverwrites, 0, ["gone_is_gone", "exclusion"];
         release_of_anybody = ReleaseOfAnybody, 0, ["exclusion", "tokens_grow"];

@@ -19,6 +19,8 @@ struct Release<'a> {
     lease: &'a Lease,
     /// When the first request was sent. `None` for a local handoff.
     sent: Option<Moment>,
+    /// Whether the client sent the request again, because the first one had failed or timed out.
+    is_repeated: bool,
     ended: Moment,
 }
 
@@ -31,20 +33,22 @@ fn releases<'a>(evidence: &'a Evidence<'_>, result: Released) -> impl Iterator<I
             .iter()
             .rposition(|event| event.what == What::ReleaseBegins { lease: lease.id })?;
         let is_request = What::GiveBegins { owner: lease.owner };
-        let request = events[began..index]
+        let mut requests = events[began..index]
             .iter()
-            .find(|event| event.client == lease.client && event.what == is_request);
+            .filter(|event| event.client == lease.client && event.what == is_request);
+        let request = requests.next();
         // The release of a lock set or of a paused task may return after the next local holder has released.
         let is_last =
             !evidence.leases.iter().any(|other| other.owner == lease.owner && other.acquired_at > began);
-        Some(Release { lease, sent: request.filter(|_| is_last).map(|event| event.at), ended: event.at })
+        let sent = request.filter(|_| is_last).map(|event| event.at);
+        Some(Release { lease, sent, is_repeated: requests.next().is_some(), ended: event.at })
     })
 }
 
 /// Looks for `WasLost` from a lease that was valid until the result, and whose lock only its own release had removed.
 pub(super) fn false_was_lost(evidence: &Evidence<'_>) -> Option<Violation> {
     let notice = (evidence.plan.setup.longest_term() / 100 + Duration::from_millis(7)).min(LONGEST_NOTICE);
-    releases(evidence, Released::WasLost).find_map(|Release { lease, sent, ended }| {
+    releases(evidence, Released::WasLost).find_map(|Release { lease, sent, ended, .. }| {
         let asked = evidence.history.events()[lease.asked_at].at;
         let is_false = evidence.lease_ends.get(&lease.id) == Some(&LeaseEnd::Held)
             && ended + notice < lease.valid_until
@@ -60,7 +64,7 @@ pub(super) fn false_was_lost(evidence: &Evidence<'_>) -> Option<Violation> {
 
 /// Looks for `Released` although the lock had been lost before the release, or remained after it.
 pub(super) fn false_released(evidence: &Evidence<'_>) -> Option<Violation> {
-    releases(evidence, Released::Released).find_map(|Release { lease, sent, ended }| {
+    releases(evidence, Released::Released).find_map(|Release { lease, sent, is_repeated, ended }| {
         let ledger = evidence.ledger;
         let sent = sent?;
         if ledger.expiry(lease.owner, ended).is_some() && !any_between(&ledger.data_losses, sent, ended) {
@@ -73,10 +77,11 @@ pub(super) fn false_released(evidence: &Evidence<'_>) -> Option<Violation> {
         let has_lost_data =
             ledger.disturbance(lease.owner, gap).is_some_and(|one| one.cause == Cause::DataLoss);
         // If a reply is lost, the same server's missing lock looks like the effect of the client's own request.
-        let has_lost_reply = ledger
-            .disconnections
-            .iter()
-            .any(|(client, at)| *client == lease.client && (sent..=ended).contains(at));
+        let has_lost_reply = is_repeated
+            || ledger
+                .disconnections
+                .iter()
+                .any(|(client, at)| *client == lease.client && (sent..=ended).contains(at));
         let is_excused = if has_lost_data { evidence.is_redlock() } else { has_lost_reply };
         let what = format!("{} was reported as released, but its lock was gone at {gap:?}", name(lease));
         (!is_excused).then_some((ended, what))

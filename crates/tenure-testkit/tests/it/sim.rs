@@ -21,7 +21,7 @@ simulator_tests! {
         validity_after_reply = ValidityAfterReply, 33, ["exclusion", "tokens_grow"];
         counter_restarts = CounterRestarts, 0, ["tokens_grow"];
         renewal_recreates = RenewalRecreates, 1, ["gone_is_gone", "exclusion", "tokens_grow"];
-        renewal_always_kept = RenewalAlwaysKept, 4, ["exclusion", "tokens_grow"];
+        renewal_always_kept = RenewalAlwaysKept, 16, ["exclusion", "tokens_grow"];
         no_undo_after_timeout = NoUndoAfterTimeout, 30, ["gone_is_gone"];
         owner_reused_after_undo = OwnerReusedAfterUndo, 1, ["gone_is_gone"];
         claim_resent_after_release = ClaimResentAfterRelease, 0, ["gone_is_gone"];

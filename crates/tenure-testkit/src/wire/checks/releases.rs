@@ -82,7 +82,10 @@ pub(super) fn false_released(evidence: &Evidence<'_>) -> Option<Violation> {
                 .disconnections
                 .iter()
                 .any(|(client, at)| *client == lease.client && (sent..=ended).contains(at));
-        let is_excused = if has_lost_data { evidence.is_redlock() } else { has_lost_reply };
+        // A store that has rolled back may hand the lock to the owner's old queue entry again. The release then finds it.
+        let was_handed_again = ledger.locks_of(lease.owner).any(|lock| (gap..=ended).contains(&lock.from));
+        let is_excused =
+            if has_lost_data { evidence.is_redlock() || was_handed_again } else { has_lost_reply };
         let what = format!("{} was reported as released, but its lock was gone at {gap:?}", name(lease));
         (!is_excused).then_some((ended, what))
     })

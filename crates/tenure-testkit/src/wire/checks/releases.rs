@@ -48,14 +48,17 @@ fn releases<'a>(evidence: &'a Evidence<'_>, result: Released) -> impl Iterator<I
 /// Looks for `WasLost` from a lease that was valid until the result, and whose lock only its own release had removed.
 pub(super) fn false_was_lost(evidence: &Evidence<'_>) -> Option<Violation> {
     let notice = (evidence.plan.setup.longest_term() / 100 + Duration::from_millis(7)).min(LONGEST_NOTICE);
-    releases(evidence, Released::WasLost).find_map(|Release { lease, sent, ended, .. }| {
+    releases(evidence, Released::WasLost).find_map(|Release { lease, sent, is_repeated, ended }| {
         let asked = evidence.history.events()[lease.asked_at].at;
+        // A client that finds another server cannot know that no data was lost. It notices the change only when it connects
+        // or checks the server, so a repeated release cannot tell whether the change preceded the grant either.
+        let has_server_changed =
+            evidence.ledger.server_changes.iter().any(|at| *at <= ended && (is_repeated || asked <= *at));
         let is_false = evidence.lease_ends.get(&lease.id) == Some(&LeaseEnd::Held)
             && ended + notice < lease.valid_until
             && !evidence.is_disturbed(lease.owner, ended)
             && evidence.ledger.first_gap(lease.owner, lease.acquired, sent?).is_none()
-            // A client that finds another server cannot know that no data was lost.
-            && !any_between(&evidence.ledger.server_changes, asked, ended);
+            && !has_server_changed;
         is_false.then(|| {
             (ended, format!("the release of {} returned WasLost, but nothing was lost", name(lease)))
         })

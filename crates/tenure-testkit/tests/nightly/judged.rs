@@ -10,7 +10,7 @@ use tenure::engine::redis::{self, cluster, redlock};
 use tenure::engine::{etcd, zookeeper};
 use tenure::{Background, Tenure, refresh_interval};
 use tenure_testkit::harness::{Harness as _, RedlockHarness};
-use tenure_testkit::judge::{Expectations, MachineClock, Recorder, Watched, What, judge};
+use tenure_testkit::judge::{Event, Expectations, MachineClock, Recorder, Watched, What, judge};
 use tenure_testkit::proxy::{Direction, Jute, Opaque, Proxy, Resp};
 use tenure_testkit::register::Register;
 use tenure_testkit::server::etcd::{bytes, number};
@@ -75,11 +75,26 @@ impl AtWork {
         u32::try_from(self.clients.len()).unwrap()
     }
 
-    /// Nothing is broken any more: that shows for as long as `settles`. Then all work in peace for a while, and end.
-    async fn end(&mut self, settles: Duration, peace: Duration) {
+    /// Waits until the history has more than `count` events that match. A busy machine only takes longer.
+    async fn until_more_than(&self, count: usize, what: &str, matches: impl Fn(&Event) -> bool) {
+        let deadline = Instant::now() + Duration::from_secs(120);
+        loop {
+            let found = self.recorder.history().events().iter().filter(|event| matches(event)).count();
+            if found > count {
+                return;
+            }
+            assert!(Instant::now() < deadline, "only {found} {what}");
+            pause(100).await;
+        }
+    }
+
+    /// Nothing is broken any more: that shows for as long as `settles`. Then all work in peace for a while, and end when they
+    /// have taken more than `turns` turns in all.
+    async fn end(&mut self, settles: Duration, peace: Duration, turns: usize) {
         tokio::time::sleep(settles).await;
         self.recorder.record_plain(self.count(), What::Calm);
         tokio::time::sleep(peace).await;
+        self.until_more_than(turns, "turns", |event| matches!(event.what, What::Acquired { .. })).await;
         self.over.store(true, Ordering::Relaxed);
         while let Some(ended) = self.tasks.join_next().await {
             ended.unwrap();
@@ -103,15 +118,12 @@ impl AtWork {
         }
     }
 
-    /// Judges what was seen. `holders`: how many are left at the servers. At least so many turns must have been taken.
-    fn is_sound(&self, holders: usize, expectations: &Expectations, turns: usize) {
+    /// Judges what was seen. `holders`: how many are left at the servers.
+    fn is_sound(&self, holders: usize, expectations: &Expectations) {
         self.recorder.record_plain(self.count(), What::End { holders, waiters: 0, listeners: 0 });
         let history = self.recorder.history();
         let verdict = judge(&history, expectations);
         assert!(verdict.is_sound(), "{verdict}");
-        let taken =
-            history.events().iter().filter(|event| matches!(event.what, What::Acquired { .. })).count();
-        assert!(taken > turns, "{taken} turns only");
     }
 }
 
@@ -160,13 +172,13 @@ impl<S: Store> Ensemble<S> {
         }
         self.breaks(&cut[0]).await;
         // The terms of abandoned holds restart with each new leader.
-        at_work.end(self.term + Duration::from_secs(1), Duration::from_secs(3)).await;
+        at_work.end(self.term + Duration::from_secs(1), Duration::from_secs(3), 500).await;
         let (begun, left) = (Instant::now(), || (self.left)(&self.servers[0]));
         while left() > 0 && begun.elapsed() < self.term {
             pause(50).await;
         }
         let expectations = Expectations { woken_in_vain: self.woken_in_vain, ..at_work.expectations() };
-        at_work.is_sound(left(), &expectations, 500);
+        at_work.is_sound(left(), &expectations);
     }
 
     async fn breaks(&self, proxies: &[Proxy]) {
@@ -252,6 +264,14 @@ async fn what_clients_see_of_cluster_slots_that_move_is_sound() {
     for _ in 0..3 {
         at_work.begin(&format!("{}?min_replicas=1", cluster.url()), &KEYS).await;
     }
+    // Wakeups in vain are allowed in proportion to a key's releases, so the first move must follow the first release.
+    for key in KEYS {
+        let is_release = |event: &Event| {
+            matches!(event.what, What::GiveBegins { .. })
+                && event.key.as_ref().is_some_and(|one| one.as_str() == key)
+        };
+        at_work.until_more_than(0, "releases", is_release).await;
+    }
     for key in KEYS {
         let (from, replica) = cluster.pair(key);
         let slot = cluster.slot(key);
@@ -272,12 +292,12 @@ async fn what_clients_see_of_cluster_slots_that_move_is_sound() {
     assert_eq!(cluster.pair(KEYS[0]).0, replica);
     cluster.nodes()[primary].restart(Data::Kept).unwrap();
     cluster.agree().unwrap();
-    at_work.end(Duration::from_secs(2), Duration::from_secs(2)).await;
+    at_work.end(Duration::from_secs(2), Duration::from_secs(2), 100).await;
     // A slot that moves and a reconnect make all waiters claim again.
     let expectations = Expectations { fifo: false, woken_in_vain: 100, ..at_work.expectations() };
     let is_held =
         |key: &&str| command(&cluster.nodes()[cluster.pair(key).0], &["EXISTS", key]).int() != Some(0);
-    at_work.is_sound(KEYS.into_iter().filter(is_held).count(), &expectations, 100);
+    at_work.is_sound(KEYS.into_iter().filter(is_held).count(), &expectations);
 }
 
 async fn break_voters(servers: &[RedisServer], proxy: &Proxy) {
@@ -319,11 +339,11 @@ async fn what_clients_see_of_redlock_servers_that_break_is_sound() {
     }
     break_voters(harness.servers(), &proxies[0]).await;
     // Silence, and what was undone late.
-    at_work.end(Duration::from_secs(6), Duration::from_secs(2)).await;
+    at_work.end(Duration::from_secs(6), Duration::from_secs(2), 100).await;
     tokio::time::sleep(TERM).await;
     let expectations =
         Expectations { fifo: false, patience: Duration::from_secs(5), ..at_work.expectations() };
-    at_work.is_sound(harness.leftovers().await.len(), &expectations, 100);
+    at_work.is_sound(harness.leftovers().await.len(), &expectations);
 }
 
 /// A grant counts when both replicas have it, so that the one that takes over knows of it: no two hold at once. The old
@@ -342,10 +362,10 @@ async fn no_grant_that_replicas_have_is_lost_with_sentinels() {
     let successor = watched.successor_of(0).unwrap();
     tokio::time::sleep(TERM).await;
     watched.servers()[0].restart(Data::Dropped).unwrap();
-    at_work.end(Duration::from_secs(5), Duration::from_secs(1)).await;
+    at_work.end(Duration::from_secs(5), Duration::from_secs(1), 100).await;
     tokio::time::sleep(TERM).await;
     let is_held = |key: &&str| command(&watched.servers()[successor], &["EXISTS", key]).int() == Some(1);
     // After a reconnect all waiters claim again.
     let expectations = Expectations { fifo: false, woken_in_vain: 2, ..at_work.expectations() };
-    at_work.is_sound(["a", "b"].into_iter().filter(is_held).count(), &expectations, 100);
+    at_work.is_sound(["a", "b"].into_iter().filter(is_held).count(), &expectations);
 }

@@ -10,6 +10,7 @@ use crate::judge::What;
 use crate::judge::leases::Lease;
 use crate::sim::workload::LeaseEnd;
 use crate::wire::ledger::Cause;
+use crate::wire::store::Role;
 
 /// The longest notice that a holder gets before its validity ends. From then on, its lease counts as lost.
 const LONGEST_NOTICE: Duration = Duration::from_millis(250);
@@ -85,10 +86,13 @@ pub(super) fn false_released(evidence: &Evidence<'_>) -> Option<Violation> {
                 .disconnections
                 .iter()
                 .any(|(client, at)| *client == lease.client && (sent..=ended).contains(at));
-        // A store that has rolled back may hand the lock to the owner's old queue entry again. The release then finds it.
-        let was_handed_again = ledger.locks_of(lease.owner).any(|lock| (gap..=ended).contains(&lock.from));
+        // A store that has rolled back may have the owner's old queue entry again. The release then finds that entry, or the
+        // lock that was handed to it.
+        let is_queued_again = ledger
+            .entries_between(&lease.key, gap, ended)
+            .any(|entry| entry.id.owner == lease.owner && entry.id.role == Role::Waiter);
         let is_excused =
-            if has_lost_data { evidence.is_redlock() || was_handed_again } else { has_lost_reply };
+            if has_lost_data { evidence.is_redlock() || is_queued_again } else { has_lost_reply };
         let what = format!("{} was reported as released, but its lock was gone at {gap:?}", name(lease));
         (!is_excused).then_some((ended, what))
     })

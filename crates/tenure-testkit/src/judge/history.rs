@@ -300,6 +300,8 @@ struct Inner {
     annotations: Mutex<Annotations>,
     /// `None` unless renewal requests are logged.
     renewals: Mutex<Option<Vec<Renewal>>>,
+    /// When each client noticed a restarted or different server.
+    noticed_server_changes: Mutex<Vec<(u32, Moment)>>,
     reports_permanent_errors: AtomicBool,
     last_id: AtomicU64,
 }
@@ -330,6 +332,7 @@ impl Recorder {
             events: Mutex::default(),
             annotations,
             renewals: Mutex::default(),
+            noticed_server_changes: Mutex::default(),
             reports_permanent_errors: AtomicBool::new(false),
             last_id: AtomicU64::new(0),
         }))
@@ -347,6 +350,7 @@ impl Recorder {
             events,
             annotations,
             renewals: Mutex::default(),
+            noticed_server_changes: Mutex::default(),
             reports_permanent_errors: AtomicBool::new(false),
             last_id,
         }))
@@ -433,6 +437,10 @@ impl Recorder {
     /// Returns the logged renewal requests, in the order in which they were sent.
     pub(crate) fn renewals(&self) -> Vec<Renewal> {
         self.lock_renewals().clone().unwrap_or_default()
+    }
+
+    pub(crate) fn noticed_server_changes(&self) -> MutexGuard<'_, Vec<(u32, Moment)>> {
+        self.0.noticed_server_changes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns everything that has been recorded so far.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
+use tenure::engine::simulated_network::observe_server_changes;
 use tenure::engine::{
     Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake,
     View, Wake, Woken,
@@ -155,7 +156,10 @@ impl Engine for Watched {
     }
 
     fn on_doubt(&self, doubt: Doubt) {
-        self.inner.on_doubt(doubt);
+        let recorder = self.recorder.clone();
+        let client = self.client;
+        let observer = move || recorder.noticed_server_changes().push((client, recorder.now()));
+        self.inner.on_doubt(observe_server_changes(doubt, observer));
     }
 }
 

@@ -175,7 +175,7 @@ fn report(plan: &Plan, world: &World, network: &mut Network, tracing: Tracing) -
     }
     let history = world.recorder.history();
     let lease_ends = lock(&world.lease_ends);
-    let evidence = Evidence::new(plan, &history, &network.ledger, &lease_ends, world.recorder.renewals());
+    let evidence = Evidence::new(plan, &history, &network.ledger, &lease_ends, &world.recorder);
     let lines = std::mem::take(&mut network.trace);
     Report {
         deployment: plan.deployment,

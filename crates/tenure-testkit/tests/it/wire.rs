@@ -1,14 +1,12 @@
 //! The wire simulator on a few fixed seeds. Only virtual time decides their outcome.
 
-use std::ops::RangeInclusive;
-
 use tenure_testkit::broken::Broken;
 use tenure_testkit::wire::{Deployment, Simulator};
 
 const DEPLOYMENTS: [Deployment; 4] =
     [Deployment::Redis, Deployment::Cluster, Deployment::Redlock, Deployment::Postgres];
 
-fn is_sound(deployment: Deployment, seeds: RangeInclusive<u64>) {
+fn is_sound(deployment: Deployment, seeds: impl Iterator<Item = u64>) {
     let mut simulator = Simulator::start(deployment).unwrap();
     let reports: Vec<_> = seeds.map(|seed| simulator.run(seed)).collect();
     for report in &reports {
@@ -24,7 +22,8 @@ fn redis_is_sound() {
 
 #[test]
 fn cluster_is_sound() {
-    is_sound(Deployment::Cluster, 1..=12);
+    // In seed 41, a failover interrupts an acquire request that has already queued its owner.
+    is_sound(Deployment::Cluster, (1..=12).chain([41]));
 }
 
 #[test]

@@ -21,7 +21,7 @@ use super::plan::{Fault, Plan};
 use super::{Deployment, Finding};
 use crate::judge::history::Renewal;
 use crate::judge::leases::{Lease, leases};
-use crate::judge::{Event, History, INVARIANTS, LeaseId, What};
+use crate::judge::{Event, History, INVARIANTS, LeaseId, Recorder, What};
 use crate::sim::workload::LeaseEnd;
 
 /// How long a Redis connection may take to detect that its server's role has changed.
@@ -55,6 +55,7 @@ pub(super) struct Evidence<'a> {
     leases: Vec<Lease>,
     lease_ends: &'a HashMap<LeaseId, LeaseEnd>,
     renewals: Vec<Renewal>,
+    noticed_server_changes: Vec<(u32, Moment)>,
 }
 
 impl<'a> Evidence<'a> {
@@ -63,9 +64,17 @@ impl<'a> Evidence<'a> {
         history: &'a History,
         ledger: &'a Ledger,
         lease_ends: &'a HashMap<LeaseId, LeaseEnd>,
-        renewals: Vec<Renewal>,
+        recorder: &Recorder,
     ) -> Evidence<'a> {
-        Evidence { plan, history, ledger, leases: leases(history), lease_ends, renewals }
+        Evidence {
+            plan,
+            history,
+            ledger,
+            leases: leases(history),
+            lease_ends,
+            renewals: recorder.renewals(),
+            noticed_server_changes: recorder.noticed_server_changes().clone(),
+        }
     }
 
     pub(super) fn lease_count(&self) -> usize {

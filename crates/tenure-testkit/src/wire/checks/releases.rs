@@ -51,10 +51,15 @@ pub(super) fn false_was_lost(evidence: &Evidence<'_>) -> Option<Violation> {
     let notice = (evidence.plan.setup.longest_term() / 100 + Duration::from_millis(7)).min(LONGEST_NOTICE);
     releases(evidence, Released::WasLost).find_map(|Release { lease, sent, is_repeated, ended }| {
         let asked = evidence.history.events()[lease.asked_at].at;
-        // A client that finds another server cannot know that no data was lost. It notices the change only when it connects
-        // or checks the server, so a repeated release cannot tell whether the change preceded the grant either.
+        // A client that finds another server cannot know that no data was lost. If it notices the change late, a repeated
+        // release cannot tell whether the change preceded the grant either.
+        let is_noticed_late = is_repeated
+            && evidence
+                .noticed_server_changes
+                .iter()
+                .any(|(client, at)| *client == lease.client && (asked..=ended).contains(at));
         let has_server_changed =
-            evidence.ledger.server_changes.iter().any(|at| *at <= ended && (is_repeated || asked <= *at));
+            evidence.ledger.server_changes.iter().any(|at| *at <= ended && (is_noticed_late || asked <= *at));
         let is_false = evidence.lease_ends.get(&lease.id) == Some(&LeaseEnd::Held)
             && ended + notice < lease.valid_until
             && !evidence.is_disturbed(lease.owner, ended)

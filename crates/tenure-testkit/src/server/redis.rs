@@ -317,17 +317,33 @@ impl RedisCluster {
                 let range = [first(number).to_string(), (first(number + 1) - 1).to_string()];
                 raw.demand(&["CLUSTER", "ADDSLOTSRANGE", &range[0], &range[1]])?;
             }
-            let first = &cluster.nodes[0];
-            let (port, bus) = (first.address().port().to_string(), first.bus().to_string());
-            raw.demand(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus])?;
         }
-        let all = format!("cluster_known_nodes:{}\r", cluster.nodes.len());
-        cluster.until("all know each other", |node| node.text(&["CLUSTER", "INFO"]).contains(&all))?;
+        cluster.introduce_nodes()?;
         for (node, primary) in cluster.nodes[primaries..].iter().zip(&cluster.ids) {
             node.demand(&["CLUSTER", "REPLICATE", primary])?;
         }
         cluster.agree()?;
         Ok(cluster)
+    }
+
+    /// Waits until all nodes know each other by their IDs.
+    fn introduce_nodes(&self) -> io::Result<()> {
+        until("all nodes know each other", || {
+            let mut is_complete = true;
+            for node in &self.nodes {
+                let known = node.text(&["CLUSTER", "NODES"]);
+                let strangers = self.nodes.iter().zip(&self.ids).filter(|(_, id)| !known.contains(*id));
+                for (stranger, _) in strangers {
+                    is_complete = false;
+                    // A node gives up a handshake after the node timeout, which a busy machine can exceed. It ignores this
+                    // command while the handshake is in progress.
+                    let port = stranger.address().port().to_string();
+                    let _ =
+                        node.demand(&["CLUSTER", "MEET", "127.0.0.1", &port, &stranger.bus().to_string()]);
+                }
+            }
+            is_complete
+        })
     }
 
     /// Waits until all nodes that run serve their slots, and replicas follow their primaries.

@@ -287,6 +287,9 @@ impl RedisCluster {
         let timeout = NODE_TIMEOUT.as_millis().to_string();
         let extra = [
             ["--cluster-node-timeout", &timeout],
+            // Without an announced address, Redis 7.0 crashes on a MEET whose sender has closed the connection. A busy
+            // machine causes that, because a handshake ends with the node timeout.
+            ["--cluster-announce-ip", "127.0.0.1"],
             // Slots that have a primary stay available while others do not.
             ["--cluster-require-full-coverage", "no"],
             // A replica may replace its primary however stale its data is.

@@ -12,6 +12,9 @@ from typing import Any
 
 Item = dict[str, Any]
 
+# Released types that have a new name. Their earlier names remain as hidden aliases.
+RENAMED = {"Promises": "Guarantees"}
+
 
 def read_crate(path: str) -> Item:
     with open(path, encoding="utf-8") as file:
@@ -56,7 +59,7 @@ def can_grow(item: Item, index: dict[str, Item]) -> bool:
 def main() -> int:
     current, released = map(read_crate, sys.argv[1:])
     # A released type may be exported under a new path, and must stay as it is.
-    known = {item["name"] for item in public_types(released).values()}
+    known = {RENAMED.get(item["name"], item["name"]) for item in public_types(released).values()}
     status = 0
     for path, item in sorted(public_types(current).items()):
         if item["name"] not in known and not can_grow(item, current["index"]):

@@ -56,14 +56,22 @@ for package in json.load(sys.stdin)["packages"]:
 '
 }
 
-# Compares two versions of a crate. The only change that is allowed is that an item becomes #[doc(hidden)]: programs can still
-# use it, which the test kit's tests/it/hidden_items.rs checks. The tool reads no lint settings when it is given JSON files.
+# Prints the methods that a report lists as newly #[must_use], except for those that create a primitive. A statement such as
+# `tenure.mutex("k");` looks like a lock but holds none, so it is worth a new warning.
+unexpected_must_use() { # REPORT
+    sed -n '/^--- failure inherent_method_must_use_added/,/^--- /s/^  method \([A-Za-z_:]*\) in .*/\1/p' <<<"$1" |
+        grep -vE '(^|::)Tenure::(mutex|rw_lock|semaphore|lock_set|election|once)$' || true
+}
+
+# Compares two versions of a crate. Apart from those methods, the only change that is allowed is that an item becomes
+# #[doc(hidden)]: programs can still use it, which the test kit's tests/it/hidden_items.rs checks. The tool reads no lint settings when it is given JSON files.
 compare() { # RELEASED-JSON CURRENT-JSON
     local report failed
     # The rules for a patch release also reject a new #[must_use] or #[deprecated], which breaks builds that deny warnings.
     report=$("$tool" semver-checks --color never --release-type patch --baseline-rustdoc "$1" --current-rustdoc "$2" 2>&1) && return
     failed=$(sed -n 's/^--- failure \([a-z0-9_]*\): .*/\1/p' <<<"$report")
-    if grep -q 'Summary semver requires' <<<"$report" && ! grep -qv '_now_doc_hidden$' <<<"$failed"; then
+    if grep -q 'Summary semver requires' <<<"$report" && [ -z "$(unexpected_must_use "$report")" ] &&
+        ! grep -qvE '_now_doc_hidden$|^inherent_method_must_use_added$' <<<"$failed"; then
         return 0
     fi
     printf '%s\n' "$report" >&2

@@ -43,7 +43,7 @@ use std::sync::Arc;
 pub use kube;
 use tenure::engine::Engine;
 use tenure::engine::cas::{CasEngine, Options};
-use tenure::{Background, Promises, Result, Tenure};
+use tenure::{Background, Guarantees, Result, Tenure};
 
 pub use self::lease::ANNOTATION;
 pub use self::store::LeaseStore;
@@ -63,7 +63,7 @@ pub fn register() -> Result<()> {
 
 /// Returns the engine's guarantees.
 #[must_use]
-pub fn promises() -> Promises {
+pub fn promises() -> Guarantees {
     store::profile().promises()
 }
 
@@ -93,7 +93,7 @@ pub async fn connect(config: kube::Config, options: Options) -> Result<Tenure> {
     Ok(Tenure::with_background(Arc::new(engine), background))
 }
 
-/// Opens the engine that a URL names, for [`Tenure::with_background`]. Most programs call [`register`] instead.
+/// Opens the engine that a URL names, for `Tenure::with_background`. Most programs call [`register`] instead.
 ///
 /// # Errors
 /// As for [`LeaseStore::open`].

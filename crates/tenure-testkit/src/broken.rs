@@ -14,7 +14,7 @@ use tenure::engine::{
     Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, Released, Renewed,
     Stake, View, Wake, Woken,
 };
-use tenure::{Error, Key, Owner, Promises, Result, pushed_term, refresh_interval};
+use tenure::{Error, Guarantees, Key, Owner, Result, pushed_term, refresh_interval};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -190,7 +190,7 @@ impl fmt::Debug for Flawed {
 #[async_trait]
 // `update_lock` keeps its default, so that the mistakes in acquire requests also affect a holder's requests.
 impl Engine for Flawed {
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         self.inner.promises()
     }
 

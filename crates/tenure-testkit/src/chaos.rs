@@ -17,7 +17,7 @@ use tenure::engine::{
     Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Holder, Page, PrunePage, Record, Released, Renewed,
     Stake, View, Wake, Woken,
 };
-use tenure::{Error, ErrorKind, Key, Promises, Result};
+use tenure::{Error, ErrorKind, Guarantees, Key, Result};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 /// The faults to inject. Probabilities are in thousandths.
@@ -305,7 +305,7 @@ impl fmt::Debug for Chaos {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Engine for Chaos {
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         self.inner.promises()
     }
 

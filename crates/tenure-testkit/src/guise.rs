@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::Engine;
-use tenure::{Key, Lock, Promises, Tenure};
+use tenure::{Guarantees, Key, Lock, Tenure};
 
 use crate::harness::{Faults, Harness, Need, RedisHarness};
 
@@ -88,7 +88,7 @@ impl Harness for Disguised {
         self.inner.name()
     }
 
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         self.inner.promises()
     }
 

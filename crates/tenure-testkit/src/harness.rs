@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::Engine;
-use tenure::{Background, Key, Lock, Promises, Tenure};
+use tenure::{Background, Guarantees, Key, Lock, Tenure};
 
 use crate::guise::Guise;
 use crate::proxy::Proxy;
@@ -44,7 +44,7 @@ pub trait Harness: Send + Sync {
     fn name(&self) -> &'static str;
 
     /// Returns the engine's guarantees.
-    fn promises(&self) -> Promises;
+    fn promises(&self) -> Guarantees;
 
     /// Returns the lock variant that the cases use as a mutex.
     fn guise(&self) -> Guise {
@@ -198,7 +198,7 @@ impl Need {
 }
 
 /// Returns the guarantees of a built-in engine.
-fn promises(engine: &str) -> Promises {
+fn promises(engine: &str) -> Guarantees {
     let known = tenure::engine::known().into_iter().map(|known| known.promises);
     known.into_iter().find(|promises| promises.engine == engine).expect("an engine of this build")
 }

@@ -11,7 +11,7 @@
 //! let lease = tenure.mutex("orders/42").blocking_acquire_within(Duration::from_secs(10))?;
 //! for step in ["read", "write"] {
 //!     // A thread cannot be stopped from outside, so check the lease between steps.
-//!     if !lease.is_held() {
+//!     if lease.should_stop() {
 //!         break;
 //!     }
 //!     println!("{step} with token {}", lease.token());
@@ -29,6 +29,16 @@ use std::time::Duration;
 
 use crate::{Lease, Lock, Result, Tenure};
 
+tokio::task_local! {
+    /// Set while [`wait`] polls a future.
+    static IS_WAITING: ();
+}
+
+/// Returns whether the current runtime belongs to [`wait`], and so ends with the call.
+pub(crate) fn is_inside_wait() -> bool {
+    IS_WAITING.try_with(|()| ()).is_ok()
+}
+
 /// Blocks until a future of this crate completes.
 ///
 /// # Panics
@@ -37,7 +47,8 @@ use crate::{Lease, Lock, Result, Tenure};
 pub fn wait<T>(call: impl Future<Output = T>) -> T {
     // Connections run on the client's threads, so the caller's runtime needs only a timer.
     let timer = tokio::runtime::Builder::new_current_thread().enable_time().build();
-    timer.unwrap_or_else(|error| unreachable!("a runtime without I/O opens nothing: {error}")).block_on(call)
+    let timer = timer.unwrap_or_else(|error| unreachable!("a runtime without I/O opens nothing: {error}"));
+    timer.block_on(IS_WAITING.scope((), call))
 }
 
 /// The blocking form of [`connect`](crate::connect()).
@@ -54,7 +65,7 @@ impl Lock {
     /// # Errors
     /// As for the async method.
     pub fn blocking_acquire(&self) -> Result<Lease> {
-        wait(self.acquire())
+        wait(self.acquire()).map_err(|error| error.called("blocking_acquire"))
     }
 
     /// The [blocking](crate::blocking) form of [`try_acquire`](Lock::try_acquire).
@@ -62,7 +73,7 @@ impl Lock {
     /// # Errors
     /// As for the async method.
     pub fn blocking_try_acquire(&self) -> Result<Option<Lease>> {
-        wait(self.try_acquire())
+        wait(self.try_acquire()).map_err(|error| error.called("blocking_try_acquire"))
     }
 
     /// The [blocking](crate::blocking) form of [`acquire_within`](Lock::acquire_within).
@@ -70,6 +81,6 @@ impl Lock {
     /// # Errors
     /// As for the async method.
     pub fn blocking_acquire_within(&self, limit: Duration) -> Result<Lease> {
-        wait(self.acquire_within(limit))
+        wait(self.acquire_within(limit)).map_err(|error| error.called("blocking_acquire_within"))
     }
 }

@@ -5,6 +5,7 @@
 //! [`Builder`](crate::Builder). This module is useful in three cases:
 //!
 //! - To open an engine directly, such as Redis with a dialer, use the `Options` of its submodule and a [`Background`].
+//!   Then pass both to `Tenure::with_background(engine, background)`.
 //! - To list the engines of this build and their guarantees, call [`known`].
 //! - To write or wrap an engine, implement [`Engine`], and run the suite of `tenure-testkit` against it. A store
 //!   with compare-and-swap needs only the smaller trait of the module `cas`. [`register`] gives the engine a URL.
@@ -34,8 +35,8 @@ use async_trait::async_trait;
 
 use self::events::StoreEvent;
 use crate::error::{Error, ErrorKind, Result};
-use crate::key::{Key, Owner};
-use crate::promises::Promises;
+use crate::key::Key;
+use crate::promises::Guarantees;
 
 mod admission;
 #[cfg(any(feature = "etcd", feature = "mysql", feature = "postgres"))]
@@ -90,7 +91,9 @@ pub use tls::{refused as tls_refused, tls_settings};
 pub use credentials::Credentials;
 
 pub use crate::background::{Background, Clock};
-pub use crate::time::{drift, pushed_term, refresh_interval};
+pub use crate::key::Owner;
+pub use crate::promises::{Ends, Wakes};
+pub use crate::time::{Moment, drift, pushed_term, refresh_interval};
 pub use registry::{Connect, Known, known, register};
 
 /// The maximum number of stakes in one call of [`Engine::renew`].
@@ -179,7 +182,7 @@ fn host() -> String {
 pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// Returns this engine's guarantees.
     #[doc(alias = "guarantees", alias = "capabilities")]
-    fn promises(&self) -> Promises;
+    fn promises(&self) -> Guarantees;
 
     /// Tries to acquire a key. This takes one round trip if nothing blocks the request.
     ///
@@ -223,7 +226,7 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// request.
     ///
     /// The default calls `renew`. Only an engine whose renewals outlast the TTL
-    /// ([`Ends::Process`](crate::Ends::Process)) needs to override it.
+    /// ([`Ends::Process`](crate::engine::Ends::Process)) needs to override it.
     async fn renew_once(&self, stakes: &[Stake]) -> Vec<Renewed> {
         self.renew(stakes).await
     }
@@ -335,6 +338,16 @@ pub enum Mode {
         /// The total number of permits. All clients of the key must use the same total.
         of: u32,
     },
+}
+
+impl fmt::Display for Mode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Mode::Exclusive => f.pad("exclusive"),
+            Mode::Shared => f.pad("shared"),
+            Mode::Permits { take, of } => f.pad(&format!("{take} of {of} permits")),
+        }
+    }
 }
 
 /// A request to acquire a key.
@@ -520,18 +533,23 @@ impl Released {
 pub struct Record(pub Vec<u8>);
 
 /// The state of a key, as an engine reports it.
+///
+/// An engine also sets two fields that programs do not need. `physical` lists the key's names in the store, with the
+/// lock's own name first. `wake` is a [`Wake`] that resolves when inspecting the key again may be worthwhile.
 #[derive(Debug)]
 pub struct View {
     /// The holders. It is empty if the key is free.
     pub holders: Vec<Holder>,
     /// The waiters, in queue order.
     pub waiters: Vec<Owner>,
-    /// The key's run record, and its age by the store's clock.
+    /// The key's run record, and its age by the store's clock. [`last_run`](View::last_run) interprets it.
     pub note: Option<(Record, Duration)>,
     /// Every name under which the store may keep data for this key, whether or not it exists now. The lock's own name
     /// comes first.
+    #[doc(hidden)]
     pub physical: Vec<String>,
     /// Resolves when inspecting the key again may be worthwhile.
+    #[doc(hidden)]
     pub wake: Wake,
 }
 

@@ -11,44 +11,33 @@
 //! ```
 //! use std::time::Duration;
 //!
-//! # async fn charge_card(token: tenure::Token) {}
-//! # #[tokio::main(flavor = "current_thread")] async fn main() -> tenure::Result<()> {
+//! # async fn charge_card(token: tenure::Token) -> std::io::Result<()> { Ok(()) }
+//! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! // Create one client per process. "memory:" locks only within this client.
 //! // Use a URL such as "redis://127.0.0.1:6379" to lock across processes.
 //! let tenure = tenure::connect("memory:").await?;
 //! let lock = tenure.mutex("orders/42").ttl(Duration::from_secs(30));
 //!
-//! // The work is cancelled if the lease is lost. Send the token with every write.
-//! lock.run(async |lease| charge_card(lease.token()).await).await?;
+//! // The work is cancelled if the lease is lost. The first `?` is for the lock, and the second for the work.
+//! lock.run(async |lease| charge_card(lease.token()).await).await??;
 //!
-//! tenure.close().await
+//! Ok(tenure.close().await?)
 //! # }
 //! ```
 //!
 //! # Where to start
 //!
-//! | Goal | Use |
+//! | Step | Use |
 //! | --- | --- |
-//! | Connect lazily, with cloud credentials, or with the settings of an sqlx pool | [`Tenure::builder`] |
-//! | Run a closure under a lock | [`Lock::run`], [`Lock::run_within`] or [`Lock::try_run`] |
-//! | Wait for a lock without a timeout | [`Lock::acquire`] |
-//! | Wait with a timeout | [`Lock::acquire_within`], which fails with [`ErrorKind::TimedOut`] |
-//! | Skip the work if the lock is held | [`Lock::try_acquire`], which returns `None` |
-//! | Retry with backoff, including through a short outage | [`Lock::acquire_retrying`] with a [`Retry`] |
-//! | Choose what happens while the store is unavailable | [`Lock::policy`] with a [`Policy`] |
-//! | Stop working when the lease is lost | [`Lease::run`], or [`Lease::lost`] in a `select!` |
-//! | Observe a lease from other tasks | [`Lease::watch`] |
-//! | Keep the lock until blocking work has ended | [`Lease::spawn_blocking`] |
-//! | Reject the writes of a stale holder | [`Lease::token`] and a [`fence`] |
-//! | Admit many readers or one writer | [`Tenure::rw_lock`] |
-//! | Admit at most N holders | [`Tenure::semaphore`] |
-//! | Assign worker IDs or shards | [`Lock::numbered`] |
-//! | Elect and observe a leader | [`Tenure::election`] |
-//! | Acquire several locks, all or none | [`Tenure::lock_set`] |
-//! | Run a job once per day or period | [`Tenure::once`] |
-//! | See who holds a lock | [`Tenure::inspect`] |
-//! | Use locks without Tokio | [`blocking`] |
-//! | Test your code against outages | [`testing`] |
+//! | Create a client | [`connect`] or [`Tenure::builder`], and [`Tenure::close`]. A SQL database needs [`init`] once. |
+//! | Describe a lock | [`Tenure::mutex`], [`rw_lock`](Tenure::rw_lock), [`semaphore`](Tenure::semaphore), [`lock_set`](Tenure::lock_set) or [`election`](Tenure::election), and [`ttl`](Lock::ttl) |
+//! | Run a closure under it | [`Lock::run`] waits, [`run_within`](Lock::run_within) waits with a timeout, and [`try_run`](Lock::try_run) skips the work if the lock is held. |
+//! | Keep a lease instead | [`Lock::acquire`], [`acquire_within`](Lock::acquire_within) or [`try_acquire`](Lock::try_acquire), and [`Lease::release`] |
+//! | Work under a lease | [`Lease::token`] for a [`fence`], [`watch`](Lease::watch) for other tasks, and [`spawn_blocking`](Lease::spawn_blocking) with [`should_stop`](Lease::should_stop) for threads |
+//! | Run a job once | [`Tenure::once`] with [`every`](Once::every), `daily_at` or [`tick`](Once::tick), and [`run`](Once::run), which returns a [`JobOutcome`] |
+//! | Handle errors | [`Error::kind`] |
+//!
+//! A service also chooses a [`Policy`] for outages. [`blocking`] is for programs without Tokio, and [`testing`] for tests.
 //!
 //! You need no distributed lock if the database can enforce the rule itself, with a unique constraint, a conditional
 //! `UPDATE` or a transaction. Within one process, use `tokio::sync::Mutex`. Unless the resource checks the fencing
@@ -87,7 +76,7 @@
 //! | `fence-redis` | The fence for data in Redis, over a connection of the `redis` crate |
 //! | `http` | The fence for HTTP services, as a Tower layer, and the header for their clients |
 //! | `axum` | `http`, and an axum extractor |
-//! | `serde` | `Serialize` and `Deserialize` for [`Token`] |
+//! | `serde` | `Serialize` and `Deserialize` for [`Token`], [`Key`], [`LastRun`] and [`Retry`] |
 //! | `full` | All of the above |
 //! | `tls-aws-lc-rs`, `tls-ring` | The rustls crypto provider that is used if the program has installed none |
 //!
@@ -97,10 +86,10 @@
 //! # Behavior on every engine
 //!
 //! - **Time.** Durations are rounded up to milliseconds, and the default TTL is 30 s. The client measures time with a
-//!   monotonic clock ([`Moment`]). Its wall clock decides nothing.
+//!   monotonic clock ([`Moment`](engine::Moment)). Its wall clock decides nothing.
 //! - **Validity.** A lease is valid from just before the request that granted or renewed it, for the TTL minus a
 //!   [drift allowance](engine::drift).
-//! - **Fairness.** The tasks of one client acquire in FIFO order. Different clients do so where [`Promises::fifo`] is
+//! - **Fairness.** The tasks of one client acquire in FIFO order. Different clients do so where [`Guarantees::fifo`] is
 //!   true.
 //! - **Cancellation.** Every future may be dropped at any time, and its documentation states the effect. A request in
 //!   flight completes in the background, and any lock that it acquires is released.
@@ -153,7 +142,7 @@ pub use client::inspect::{Listing, Pruned};
 pub use engine::Credentials;
 pub use engine::{Holder, MAX_LEADER_VALUE_BYTES, Mode, Released, View};
 pub use error::{Context, Error, ErrorKind, Result};
-pub use key::{Key, MAX_KEY_BYTES, Owner, Token};
+pub use key::{Key, MAX_KEY_BYTES, Token};
 pub use lease::Lease;
 pub use policy::{Outage, Policy, Retry};
 pub use primitives::election::{Election, Leader, Leadership};
@@ -164,8 +153,8 @@ pub use primitives::run_record::{LastRun, RunState};
 pub use primitives::rw_lock::RwLock;
 pub use primitives::semaphore::Semaphore;
 pub use primitives::watch::{LeaseEnd, LeaseSetWatch, LeaseWatch};
-pub use promises::{Ends, Promises, Wakes};
-pub use time::{DEFAULT_TTL, Moment};
+pub use promises::Guarantees;
+pub use time::DEFAULT_TTL;
 
 /// The crates whose types appear in this API, in the versions that Tenure uses.
 pub mod reexports {
@@ -192,9 +181,11 @@ pub use {
     client::connect::{connect_beside, connect_lazy, connect_retrying},
     client::from_env::connect_from_env,
     engine::MAX_OFFICE_VALUE_BYTES,
+    key::Owner,
     login::check_login,
     primitives::election::Leadership as Office,
-    time::{DEFAULT_TERM, drift, pushed_term, refresh_interval},
+    promises::{Ends, Guarantees as Promises, Wakes},
+    time::{DEFAULT_TERM, Moment, drift, pushed_term, refresh_interval},
 };
 
 // Shared with the project's other crates. These are not part of the public API.

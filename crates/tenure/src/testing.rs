@@ -29,7 +29,7 @@ use crate::engine::{
     Answer, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, Released, Renewed, Stake,
     View,
 };
-use crate::{Background, Error, ErrorKind, Key, Promises, Result, Tenure};
+use crate::{Background, Error, ErrorKind, Guarantees, Key, Result, Tenure};
 
 /// An in-process store that runs on the test's runtime and uses its clock, paused or not. It is cheap to clone.
 #[doc(alias("Mock", "Fake"))]
@@ -135,7 +135,7 @@ impl Connection {
 
 #[async_trait]
 impl Engine for Connection {
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         self.memory.promises()
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use serde::Serialize;
 use tenure::engine::{self, Known};
-use tenure::{Promises, Wakes};
+use tenure::{Guarantees, Wakes};
 
 use crate::args::heading;
 use crate::client::cloud;
@@ -64,7 +64,7 @@ struct Row {
 
 impl From<Known> for Row {
     fn from(known: Known) -> Row {
-        let Promises { engine, shared, permits, converts, fifo, wakes, notes, token, exclusion, .. } =
+        let Guarantees { engine, shared, permits, converts, fifo, wakes, notes, token, exclusion, .. } =
             known.promises;
         let modes = [("exclusive", true), ("shared", shared), ("permits", permits)];
         Row {

@@ -38,7 +38,7 @@ impl RunSummary {
 
     /// Summarizes the run record of a key, if it has one.
     pub(crate) fn of_view(view: &View, engine: &str) -> Option<RunSummary> {
-        let summary = RunSummary::of(&LastRun::of(view)?);
+        let summary = RunSummary::of(&view.last_run()?);
         // Only etcd can lack a clock. It then reports an age of zero, which it never does otherwise.
         let is_undated = engine == "etcd" && view.note.as_ref().is_some_and(|(_, age)| age.is_zero());
         Some(if is_undated { RunSummary { started_ago_ms: None, ..summary } } else { summary })

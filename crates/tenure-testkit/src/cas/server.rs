@@ -4,7 +4,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::thread::JoinHandle;
 
-use tenure::Promises;
+use tenure::Guarantees;
 use tenure::engine::cas::{CellStore, Version, Write, Written};
 use tenure::engine::{Connect, Cursor};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -153,7 +153,7 @@ impl CasDeployment for CellServer {
         "cas"
     }
 
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         remote::profile().promises()
     }
 

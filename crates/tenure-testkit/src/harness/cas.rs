@@ -14,7 +14,7 @@ use rand::Rng;
 use serde_json::{Value, json};
 use tenure::engine::cas::cell_name;
 use tenure::engine::{Connect, Engine};
-use tenure::{Background, ErrorKind, Key, Promises, Tenure};
+use tenure::{Background, ErrorKind, Guarantees, Key, Tenure};
 
 use super::{Faults, Harness, LoneClient, background, patient};
 use crate::late::{Report, Sweep};
@@ -34,7 +34,7 @@ pub trait CasDeployment: Send + Sync + 'static {
     fn name(&self) -> &'static str;
 
     /// Returns the engine's guarantees.
-    fn promises(&self) -> Promises;
+    fn promises(&self) -> Guarantees;
 
     /// Returns the server's address.
     fn address(&self) -> SocketAddr;
@@ -287,7 +287,7 @@ impl<D: CasDeployment> Harness for CasHarness<D> {
         self.deployment.name()
     }
 
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         self.deployment.promises()
     }
 

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use rand::Rng;
 use serde_json::{Value, json};
 use tenure::engine::{Engine, etcd};
-use tenure::{Key, Promises, Tenure};
+use tenure::{Guarantees, Key, Tenure};
 
 use super::{Faults, Harness, LoneClient, alone_on, background, connected, patient, percent, promises};
 use crate::proxy::{Opaque, Proxy};
@@ -154,7 +154,7 @@ impl Harness for EtcdHarness {
         self.name
     }
 
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         promises("etcd")
     }
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Condvar, LazyLock, Mutex, PoisonError};
 
 use serde_json::{Value, json};
-use tenure::Promises;
+use tenure::Guarantees;
 use tenure::engine::Connect;
 
 use super::{CasDeployment, RawCell, RawHolder, promises};
@@ -141,7 +141,7 @@ impl CasDeployment for KubernetesDeployment {
         "kubernetes"
     }
 
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         promises("kubernetes")
     }
 

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use rand::Rng;
 use tenure::engine::memory::Memory;
 use tenure::engine::{Claim, Engine, Holder, Mode, Stake};
-use tenure::{Background, Key, Owner, Promises, Tenure};
+use tenure::{Background, Guarantees, Key, Owner, Tenure};
 
 use super::{Harness, background, promises};
 
@@ -39,7 +39,7 @@ impl Harness for MemoryHarness {
         "memory"
     }
 
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         promises("memory")
     }
 

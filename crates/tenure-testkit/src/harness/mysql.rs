@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use rand::Rng;
 use tenure::engine::{Engine, mysql};
-use tenure::{Key, Promises, Tenure};
+use tenure::{Guarantees, Key, Tenure};
 
 use super::{Faults, Harness, LoneClient, alone_on, background, connected, patient, percent, promises};
 use crate::proxy::{Opaque, Proxy};
@@ -97,7 +97,7 @@ impl Harness for MysqlHarness {
         self.name
     }
 
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         promises("mysql")
     }
 

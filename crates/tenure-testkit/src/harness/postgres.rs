@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use rand::Rng;
 use sqlx::Connection as _;
 use tenure::engine::{Engine, postgres};
-use tenure::{Key, Promises, Tenure};
+use tenure::{Guarantees, Key, Tenure};
 
 use super::{Faults, Harness, LoneClient, alone_on, background, connected, patient, percent, promises};
 use crate::proxy::{Opaque, Pg, Proxy};
@@ -141,7 +141,7 @@ impl Harness for PostgresHarness {
         self.name
     }
 
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         promises("postgres")
     }
 

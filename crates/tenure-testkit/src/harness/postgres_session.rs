@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use sqlx::postgres::PgConnection;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _};
 use tenure::engine::{Engine, postgres};
-use tenure::{Key, Promises, Tenure};
+use tenure::{Guarantees, Key, Tenure};
 use tokio::sync::Mutex;
 
 use super::postgres::{proxy_to, script};
@@ -81,7 +81,7 @@ impl Harness for PostgresSessionHarness {
         "postgres-session"
     }
 
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         promises("postgres-session")
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::{Engine, redis};
-use tenure::{Key, Promises, Tenure};
+use tenure::{Guarantees, Key, Tenure};
 
 use super::{Faults, Harness, LoneClient, alone_on, background, connected, patient, percent, promises};
 use crate::proxy::{Opaque, Proxy, Resp};
@@ -165,7 +165,7 @@ impl Harness for RedisHarness {
         self.name
     }
 
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         promises(if self.is_cluster() { "cluster" } else { "redis" })
     }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use tenure::engine::Engine;
 use tenure::engine::redis::redlock;
-use tenure::{Key, Promises, Tenure};
+use tenure::{Guarantees, Key, Tenure};
 
 use super::{Faults, Harness, LoneClient, alone_on, background, connected, patient, promises};
 use crate::proxy::{Proxy, Resp};
@@ -123,7 +123,7 @@ impl Harness for RedlockHarness {
         "redlock"
     }
 
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         promises("redlock")
     }
 

@@ -9,7 +9,7 @@ use rand::Rng;
 use rusqlite::Connection;
 use tempfile::TempDir;
 use tenure::engine::{Engine, sqlite};
-use tenure::{Key, Moment, Promises, Tenure};
+use tenure::{Guarantees, Key, Moment, Tenure};
 
 use super::{Harness, background, connected, promises};
 
@@ -95,7 +95,7 @@ impl Harness for SqliteHarness {
         "sqlite"
     }
 
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         promises("sqlite")
     }
 

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use rustix::time::{ClockId, clock_gettime};
 use tenure::engine::Engine;
 use tenure::engine::zookeeper::{self, Zookeeper};
-use tenure::{Key, Promises, Tenure};
+use tenure::{Guarantees, Key, Tenure};
 
 use super::{Faults, Harness, LoneClient, alone_on, background, connected, patient, percent, promises};
 use crate::proxy::{Jute, Opaque, Proxy};
@@ -204,7 +204,7 @@ impl Harness for ZookeeperHarness {
         if self.server().has_tls() { "zookeeper-tls" } else { "zookeeper" }
     }
 
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         promises("zookeeper")
     }
 

@@ -10,7 +10,7 @@ use tenure::engine::{
     Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake,
     View, Wake, Woken,
 };
-use tenure::{Key, Moment, Owner, Promises, Result};
+use tenure::{Guarantees, Key, Moment, Owner, Result};
 
 use super::history::{Recorder, Renewal, What};
 
@@ -67,7 +67,7 @@ impl Watched {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Engine for Watched {
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         self.inner.promises()
     }
 

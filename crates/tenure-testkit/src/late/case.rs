@@ -6,7 +6,7 @@ use std::fmt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use tenure::Promises;
+use tenure::Guarantees;
 
 use crate::proxy::Direction;
 
@@ -47,7 +47,7 @@ pub(super) enum Step {
 
 impl Step {
     /// The steps that an engine with these guarantees supports, in order.
-    pub(super) fn all(promises: &Promises) -> Vec<Step> {
+    pub(super) fn all(promises: &Guarantees) -> Vec<Step> {
         let mut steps = vec![
             Step::Acquire,
             Step::AwaitRenewal,
@@ -81,7 +81,7 @@ impl Step {
     }
 
     /// The calls that the subject always makes in this step if nothing goes wrong.
-    fn calls(self, promises: &Promises) -> &'static [Call] {
+    fn calls(self, promises: &Guarantees) -> &'static [Call] {
         match self {
             Step::GiveUp if promises.fifo => &[Call::Acquire, Call::Refresh, Call::Release],
             Step::Receive if promises.fifo => &[Call::Renew],
@@ -133,7 +133,7 @@ pub(super) struct Write {
 
 impl Write {
     /// The writes that a sweep must have held to pass.
-    pub(super) fn required(promises: &Promises) -> Vec<Write> {
+    pub(super) fn required(promises: &Guarantees) -> Vec<Write> {
         let of_step = |step: Step| step.calls(promises).iter().map(move |call| Write { step, call: *call });
         Step::all(promises).into_iter().flat_map(of_step).collect()
     }
@@ -189,7 +189,7 @@ impl Target {
     }
 
     /// A case for each step after which this message can be delivered.
-    fn cases(self, promises: &Promises) -> Vec<Case> {
+    fn cases(self, promises: &Guarantees) -> Vec<Case> {
         let steps = Step::all(promises).into_iter().filter(|step| *step >= self.write.step);
         // A subject that cannot reach the store only accumulates timeouts in further steps.
         let limit = if self.hold == Hold::AllRequests { 2 } else { usize::MAX };
@@ -198,7 +198,7 @@ impl Target {
 
     /// Up to `count` of the [cases](Target::cases). The choice depends only on the seed and on this target, so it stays the
     /// same when an engine sends another message elsewhere.
-    pub(super) fn sample(self, promises: &Promises, seed: u64, count: usize) -> Vec<Case> {
+    pub(super) fn sample(self, promises: &Guarantees, seed: u64, count: usize) -> Vec<Case> {
         let mix = |seed: u64, byte: u8| seed.wrapping_mul(257).wrapping_add(u64::from(byte));
         let mut random = StdRng::seed_from_u64(self.to_string().bytes().fold(seed, mix));
         self.cases(promises).choose_multiple(&mut random, count).copied().collect()
@@ -214,7 +214,7 @@ pub(super) struct Case {
 
 impl Case {
     /// The case whose `Display` is `name`.
-    pub(super) fn named(name: &str, promises: &Promises) -> Option<Case> {
+    pub(super) fn named(name: &str, promises: &Guarantees) -> Option<Case> {
         let message: usize = name.split('/').nth(2)?.parse().ok()?;
         let mut targets = Vec::new();
         for step in Step::all(promises) {

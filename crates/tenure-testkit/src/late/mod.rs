@@ -34,7 +34,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use tenure::Promises;
+use tenure::Guarantees;
 use tokio::time::timeout;
 
 use self::case::{Call, Case, Hold, MessageCounts, Target, Write};
@@ -66,12 +66,12 @@ const DEFAULT_SEED: u64 = 1;
 const DEFAULT_SAMPLES: usize = 3;
 
 /// Returns the TTL of the scenario's locks.
-fn ttl(promises: &Promises) -> Duration {
+fn ttl(promises: &Guarantees) -> Duration {
     MIN_TTL.max(promises.shortest_term)
 }
 
 /// Returns the TTL after an extension, which is long enough to need another etcd lease or ZooKeeper session.
-fn extended_ttl(promises: &Promises) -> Duration {
+fn extended_ttl(promises: &Guarantees) -> Duration {
     ttl(promises) * 3 / 2
 }
 

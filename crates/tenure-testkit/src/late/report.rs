@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use tenure::{Promises, refresh_interval};
+use tenure::{Guarantees, refresh_interval};
 
 use super::case::{Case, Hold, Target, Write};
 use super::{TIMEOUT, extended_ttl, ttl};
@@ -16,7 +16,7 @@ const NOT_ABOUT_SAFETY: [&str; 4] = ["loss_told", "fifo", "served", "no_herd"];
 const HISTORIES_SHOWN: usize = 2;
 
 /// Judges a history by the safety invariants. The verdict has all events of the violation's key, since a history is short.
-pub(super) fn judge_safety(history: &History, promises: &Promises) -> Verdict {
+pub(super) fn judge_safety(history: &History, promises: &Guarantees) -> Verdict {
     let expectations = Expectations {
         fifo: false,
         term: extended_ttl(promises),

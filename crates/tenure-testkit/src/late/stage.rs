@@ -8,7 +8,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tenure::engine::Engine;
 use tenure::engine::memory::Memory;
-use tenure::{Background, Clock, Error, ErrorKind, Key, Moment, Promises, Result, Tenure};
+use tenure::{Background, Clock, Error, ErrorKind, Guarantees, Key, Moment, Result, Tenure};
 use tokio::time::{Instant, sleep};
 
 use super::case::{Hold, Target};
@@ -83,7 +83,7 @@ impl Stage {
         Stage::Real(Deployment { harness, connection, timeout, rival, witness })
     }
 
-    pub(super) fn promises(&self) -> Promises {
+    pub(super) fn promises(&self) -> Guarantees {
         match self {
             Stage::Simulated(_) => Memory::new(&Background::on_this_runtime(0)).promises(),
             Stage::Real(deployment) => deployment.harness.promises(),

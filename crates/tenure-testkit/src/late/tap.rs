@@ -13,7 +13,7 @@ use async_trait::async_trait;
 use tenure::engine::{
     Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
 };
-use tenure::{Error, ErrorKind, Key, Owner, Promises, Result};
+use tenure::{Error, ErrorKind, Guarantees, Key, Owner, Result};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -188,7 +188,7 @@ async fn run_late<T>(stall: Stall, work: impl Future<Output = T>) {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Engine for Tap {
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         self.inner.promises()
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure::{Begun, ErrorKind, LastRun, RunState};
+use tenure::{Begun, ErrorKind, RunState};
 
 use super::tools::*;
 
@@ -102,7 +102,7 @@ async fn only_expired_records_are_pruned(h) needs [Notes] {
     }
     drop(begin(job(&dead, "1").keep_for(KEEP)).await);
     let look = async |key: &tenure::Key| tenure.look(key).await.expect("a view");
-    eventually(HANG, "the expiry", true, || async { LastRun::of(&look(&dead).await).is_none() }).await;
+    eventually(HANG, "the expiry", true, || async { look(&dead).await.last_run().is_none() }).await;
     // Pruning is optional for an engine.
     if !tenure.prune(HOUR).await.is_err_and(|error| error.kind() == ErrorKind::Unsupported) {
         eventually(HANG, "the deletion", true, || async {
@@ -112,7 +112,7 @@ async fn only_expired_records_are_pruned(h) needs [Notes] {
         .await;
     }
     for (key, state) in [(&running, RunState::Running), (&replaced, RunState::Done), (&recent, RunState::Done)] {
-        assert_eq!(LastRun::of(&look(key).await).map(|last| last.state), Some(state), "{key}");
+        assert_eq!(look(key).await.last_run().map(|last| last.state), Some(state), "{key}");
     }
     let _ = run.succeed().await.expect("ended");
 }

@@ -133,7 +133,7 @@ async fn r11_the_list_of_engines_tells_its_promises(h) {
     // On some engines the server decides the shortest term.
     let (shortest_term, longest_term) = (known.promises.shortest_term, known.promises.longest_term);
     let wakes = known.promises.wakes;
-    assert_eq!(tenure::Promises { shortest_term, longest_term, wakes, ..promises }, known.promises);
+    assert_eq!(tenure::Guarantees { shortest_term, longest_term, wakes, ..promises }, known.promises);
 }
 
 /// Errors name operation, key and engine; a closed client sends nothing.

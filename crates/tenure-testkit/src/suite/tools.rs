@@ -13,7 +13,7 @@ use futures_util::{StreamExt, stream};
 use rand::Rng;
 use tenure::engine::cas::cell_name;
 use tenure::engine::{Busy, Claim, Engine, Grant, Mode, Released, Renewed, Stake, Woken};
-use tenure::{Error, ErrorKind, Key, Lease, Lock, Moment, Owner, Promises, Tenure, Wakes};
+use tenure::{Error, ErrorKind, Guarantees, Key, Lease, Lock, Moment, Owner, Tenure, Wakes};
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::harness::{Harness, IS_ANSWERED, Need};
@@ -36,7 +36,7 @@ pub(super) fn short(h: &dyn Harness) -> Duration {
 }
 
 /// Returns `ttl`, or the minimum TTL if that is longer.
-pub(super) fn allowed(promises: &Promises, ttl: Duration) -> Duration {
+pub(super) fn allowed(promises: &Guarantees, ttl: Duration) -> Duration {
     ttl.max(promises.shortest_term)
 }
 
@@ -361,7 +361,7 @@ async fn cannot_become_a_reader(h: &dyn Harness, tenure: &Tenure, key: &Key) {
 }
 
 /// Whether a grant's number is that of its queue entry: then claiming again mints none.
-pub(super) fn has_numbered_entries(promises: &Promises) -> bool {
+pub(super) fn has_numbered_entries(promises: &Guarantees) -> bool {
     promises.wakes == tenure::Wakes::Watch
 }
 

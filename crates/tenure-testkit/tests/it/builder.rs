@@ -11,10 +11,13 @@ use tenure_testkit::patience::{HANG, until};
 use tenure_testkit::server::{PostgresOptions, PostgresServer, RedisOptions, RedisServer};
 
 use self::checks::*;
+use self::runtime::calls_fail_after_the_shutdown;
 use crate::support::command;
 
 #[path = "../support/builder.rs"]
 mod checks;
+#[path = "../support/runtime.rs"]
+mod runtime;
 
 fn redis(tls: bool) -> RedisServer {
     let users = vec![format!("user app on >{PASSWORD} ~* &* +@all")];
@@ -76,6 +79,36 @@ async fn all_choices_combine_with_a_postgres_pool() {
 async fn a_lazy_client_says_that_the_tables_are_missing_and_works_once_they_exist() {
     let server = PostgresServer::start(PostgresOptions::default()).unwrap();
     survives_missing_tables(&server.url()).await;
+}
+
+#[test]
+fn calls_fail_after_the_runtime_has_shut_down() {
+    let folder = tempfile::tempdir().unwrap();
+    let redis = RedisServer::start(RedisOptions::default()).unwrap();
+    let postgres = PostgresServer::start(PostgresOptions::default()).unwrap();
+    tenure::blocking::wait(tenure::init(postgres.url())).unwrap();
+    for url in [format!("redis://{}", redis.address()), postgres.url()] {
+        calls_fail_after_the_shutdown(Tenure::builder().url(url).request_timeout(HANG));
+    }
+    for url in ["memory:".to_owned(), format!("sqlite:{}/locks", folder.path().display())] {
+        calls_fail_after_the_shutdown(Tenure::builder().url(url));
+    }
+}
+
+#[tokio::test]
+async fn the_typed_setters_replace_the_parameters_of_the_url() {
+    let server = RedisServer::start(RedisOptions::default()).unwrap();
+    let builder = Tenure::builder().url(format!("redis://{}?prefix=old/&timeout=1ms", server.address()));
+    let tenure = builder.clone().prefix("new &/").request_timeout(HANG).connect().await.unwrap();
+    assert_eq!(tenure.inspect("k").await.unwrap().physical[0], "new &/k");
+    for timeout in [Duration::ZERO, Duration::MAX] {
+        let builder = builder.clone().request_timeout(timeout);
+        assert_rejected(builder, ErrorKind::Invalid, "Builder::request_timeout is out of bounds").await;
+    }
+    let builder = Tenure::builder().url(format!("redis://{}?max_ttl=2.5s", server.address()));
+    assert_rejected(builder.parameter("ttl", "2s"), ErrorKind::Invalid, "max_ttl in the URL").await;
+    let builder = Tenure::builder().url("memory:").prefix("a");
+    assert_rejected(builder, ErrorKind::Invalid, "no parameter other than ttl").await;
 }
 
 #[tokio::test]

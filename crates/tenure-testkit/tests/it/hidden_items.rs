@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use tenure::engine::redis::redlock::protocol::{self, Bid, Held, Return, Says, Silent, Voter, Votes};
 use tenure::engine::redis::redlock::{self, Redlock};
+use tenure::engine::{Engine, Wake, etcd, mysql, postgres, redis, sqlite, zookeeper};
 use tenure::testing::Store;
 use tenure::{
-    Background, Begun, Clock, Error, ErrorKind, Key, Listing, Moment, Office, Policy, Promises, Result,
-    Retry, Tenure, Token,
+    Background, Begun, Clock, Ends, Error, ErrorKind, Key, LastRun, Listing, Moment, Office, Owner, Policy,
+    Promises, Result, Retry, Tenure, Token, View, Wakes,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -37,6 +38,44 @@ async fn use_redlock(options: redlock::Options, _: (Bid, Held, Return, Says, Sil
 #[allow(dead_code, reason = "it only has to compile")]
 async fn connect_from_env() -> Result<Tenure> {
     tenure::connect_from_env().await
+}
+
+#[allow(dead_code, reason = "it only has to compile")]
+async fn open_engines(url: &str, background: Background) -> Result<[Tenure; 8]> {
+    let _scripts: [String; 2] = [postgres::script(url)?, mysql::script(url)?];
+    let _schemas: [(); 2] = [postgres::init(url).await?, mysql::init(url).await?];
+    let engines: [Arc<dyn Engine>; 8] = [
+        etcd::open(url, &background).await?,
+        mysql::open(url, &background).await?,
+        postgres::open(url, &background).await?,
+        redis::open(url, &background).await?,
+        redis::cluster::open(url, &background).await?,
+        redlock::open(url, &background).await?,
+        sqlite::open(url, &background).await?,
+        zookeeper::open(url, &background).await?,
+    ];
+    Ok(engines.map(|engine| Tenure::with_background(engine, background.clone())))
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_hidden_details_of_leases_and_views_remain() -> Result<()> {
+    let tenure = Store::new().client();
+    let Promises { ends, wakes, .. } = *tenure.guarantees();
+    assert_eq!((ends, wakes), (Ends::Term, Wakes::Push));
+
+    let leases = tenure.lock_set([tenure.mutex("k")]).acquire().await?;
+    let lease = &leases.leases()[0];
+    let valid_until: Moment = lease.valid_until();
+    assert_eq!(leases.valid_until(), valid_until);
+    assert_eq!(lease.raw_token(), lease.token().raw());
+
+    let view = tenure.inspect("k").await?;
+    assert_eq!(LastRun::of(&view), None);
+    let View { holders, physical, wake, .. } = view;
+    let owner: Owner = lease.owner();
+    assert_eq!(holders[0].owner, Some(owner));
+    let _: (Vec<String>, Wake) = (physical, wake);
+    Ok(())
 }
 
 #[tokio::test]
@@ -93,6 +132,8 @@ fn the_hidden_constants_and_functions_keep_their_values() -> Result<()> {
     let error = Error::new(ErrorKind::Unavailable, "what").maybe().crowded().advice("advice");
     let error = error.operation("call").key(&Key::new("k")?).engine("store").source_error(std::fmt::Error);
     assert!(error.is_crowded());
+    assert_eq!((error.get_operation(), error.get_engine()), (Some("call"), Some("store")));
+    assert_eq!(error.get_key().map(Key::as_str), Some("k"));
     assert_eq!(error.to_string(), "call \"k\" on store: what; it may have taken effect; advice");
     Ok(())
 }

@@ -2,7 +2,9 @@
 
 use serde_json::json;
 use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
-use tenure::{ErrorKind, Tenure};
+use tenure::engine::redis::redlock::Redlock;
+use tenure::{Background, ErrorKind, Tenure};
+use tenure_testkit::patience::HANG;
 use tenure_testkit::proxy::{Opaque, Proxy};
 use tenure_testkit::server::{
     EtcdOptions, EtcdServer, MariadbOptions, MariadbServer, PostgresOptions, PostgresServer, RedisCluster,
@@ -10,10 +12,13 @@ use tenure_testkit::server::{
 };
 
 use self::checks::*;
+use self::runtime::calls_fail_after_the_shutdown;
 use crate::support::command;
 
 #[path = "../support/builder.rs"]
 mod checks;
+#[path = "../support/runtime.rs"]
+mod runtime;
 
 fn add_user(server: &RedisServer) {
     command(server, &["ACL", "SETUSER", "app", "on", &format!(">{PASSWORD}"), "~*", "&*", "+@all"]);
@@ -129,4 +134,52 @@ async fn all_choices_combine_on_zookeeper() {
     // The creator's access list needs a login.
     let store = Tenure::builder().url(format!("zk://app@{}/locks?acl=creator", proxy.address()));
     all_choices_combine(store, &server.certificate(), || proxy.cut()).await;
+}
+
+fn assert_calls_fail_after_the_shutdown(url: &str) {
+    let store = Tenure::builder().url(url).request_timeout(HANG);
+    tenure::blocking::wait(store.init()).unwrap();
+    calls_fail_after_the_shutdown(store);
+}
+
+#[test]
+fn calls_fail_after_the_runtime_has_shut_down_on_a_cluster() {
+    let cluster = RedisCluster::start(3).unwrap();
+    assert_calls_fail_after_the_shutdown(&cluster.url());
+}
+
+#[test]
+fn calls_fail_after_the_runtime_has_shut_down_on_redlock() {
+    let servers = [(); 3].map(|()| RedisServer::start(RedisOptions::default()).unwrap());
+    let hosts = servers.each_ref().map(|server| server.address().to_string()).join(",");
+    let url = format!("redlock://{hosts}");
+    tenure::blocking::wait(async {
+        let background = Background::threads().unwrap();
+        Redlock::options(&url).unwrap().connect(&background).await.unwrap().declare_new().await.unwrap();
+    });
+    assert_calls_fail_after_the_shutdown(&url);
+}
+
+#[test]
+fn calls_fail_after_the_runtime_has_shut_down_with_postgres_sessions() {
+    let server = PostgresServer::start(PostgresOptions::default()).unwrap();
+    assert_calls_fail_after_the_shutdown(&format!("{}?hold=session", server.url()));
+}
+
+#[test]
+fn calls_fail_after_the_runtime_has_shut_down_on_mysql() {
+    let server = MariadbServer::start(MariadbOptions::default()).unwrap();
+    assert_calls_fail_after_the_shutdown(&server.url());
+}
+
+#[test]
+fn calls_fail_after_the_runtime_has_shut_down_on_etcd() {
+    let server = EtcdServer::start(EtcdOptions::default()).unwrap();
+    assert_calls_fail_after_the_shutdown(&format!("etcd://{}", server.address()));
+}
+
+#[test]
+fn calls_fail_after_the_runtime_has_shut_down_on_zookeeper() {
+    let server = ZookeeperServer::start(ZookeeperOptions::default()).unwrap();
+    assert_calls_fail_after_the_shutdown(&format!("zk://{}/locks", server.address()));
 }

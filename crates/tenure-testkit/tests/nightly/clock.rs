@@ -26,7 +26,7 @@ async fn assert_lost(lease: &Lease) {
     assert!(!lease.is_held());
 }
 
-/// R1, R6: the hold ends at the server before its validity, as `Promises::exclusion` warns. The holder is notified at its next
+/// R1, R6: the hold ends at the server before its validity, as `Guarantees::exclusion` warns. The holder is notified at its next
 /// renewal, and a holder that enters meanwhile has a larger token.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r1_r6_a_clock_that_steps_forward_under_a_holder() {
@@ -86,7 +86,7 @@ async fn r7_a_clock_that_steps_forward_under_those_who_wait() {
 }
 
 /// `MIGRATE` carries a key's TTL as a duration. The deadlines of readers and permit holders, and the dates of run records, are
-/// times, so they move by the offset between the two clocks, as `Promises::exclusion` warns. No clock steps under a holder.
+/// times, so they move by the offset between the two clocks, as `Guarantees::exclusion` warns. No clock steps under a holder.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_slot_that_migrates_to_a_primary_whose_clock_is_ahead() {
     const HOUR: Duration = Duration::from_secs(3600);

@@ -198,7 +198,9 @@ fn the_program_of_the_readme_runs_from_a_package_and_from_git() {
             "src/main.rs",
             &block("```rust,no_run\n").replace("127.0.0.1:6379", &server.address().to_string()),
         );
-        assert!(package.cargo(&["run", "--quiet"]).starts_with("held with token "), "{source}");
+        package.cargo(&["run", "--quiet"]);
+        let written = std::fs::read_to_string(package.0.path().join("order-42.txt")).unwrap();
+        assert!(written.starts_with("paid with token "), "{source}");
     }
 }
 

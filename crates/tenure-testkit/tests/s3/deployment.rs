@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
-use tenure::Promises;
+use tenure::Guarantees;
 use tenure::engine::{Connect, known, s3};
 use tenure_testkit::harness::{CasDeployment, RawCell, RawHolder};
 use tenure_testkit::proxy::{Http1, Proxy};
@@ -52,7 +52,7 @@ impl CasDeployment for Minio {
         "s3"
     }
 
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         known().into_iter().map(|known| known.promises).find(|promises| promises.engine == "s3").unwrap()
     }
 

@@ -156,15 +156,20 @@ pub(crate) async fn all_choices_combine(store: Builder, certificate: &Path, log_
     until_it_works(&tenure).await;
 }
 
-/// Starts a lazy client during an outage, which ends before the database at `url` has Tenure's tables.
+/// Starts two lazy clients before the database at `url` has Tenure's tables: one during an outage, and one after it.
 pub(crate) async fn survives_missing_tables(url: &str) {
     let vault = Vault::default();
     vault.set(Behavior::Fails);
-    let builder = vault.serving(Tenure::builder().url(url).parameter("timeout", "60s")).lazy();
-    let tenure = builder.clone().connect().await.unwrap();
+    let builder = vault.serving(Tenure::builder().url(url).parameter("timeout", "60s"));
+    let early = builder.clone().lazy().connect().await.unwrap();
     vault.set(Behavior::Answers);
-    let error = in_time(tenure.election("leader").campaign("me")).await.unwrap_err();
-    assert!(error.kind() == ErrorKind::Unsupported && error.is_schema_missing(), "{error}");
+    let late = builder.clone().lazy().connect().await.unwrap();
+    assert!(builder.clone().connect().await.unwrap_err().is_schema_missing());
+    for tenure in [&early, &late] {
+        let error = in_time(tenure.election("leader").campaign("me")).await.unwrap_err();
+        assert!(error.kind() == ErrorKind::Unsupported && error.is_schema_missing(), "{error}");
+    }
     builder.init().await.unwrap();
-    until_it_works(&tenure).await;
+    until_it_works(&early).await;
+    until_it_works(&late).await;
 }

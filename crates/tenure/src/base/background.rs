@@ -34,6 +34,7 @@ use rand::{Rng, SeedableRng};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::oneshot;
 
+use super::shutdown::ShutdownWatch;
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Owner;
 use crate::time::{Moment, since_1970};
@@ -91,6 +92,8 @@ pub struct Background(Arc<Inner>);
 struct Inner {
     requests: Handle,
     renewals: Handle,
+    /// Set if the request runtime can shut down while renewals continue.
+    callers_runtime: Option<Arc<ShutdownWatch>>,
     clock: Arc<dyn Clock>,
     random: Mutex<SmallRng>,
     pending: Pending,
@@ -129,7 +132,7 @@ impl Background {
     /// dedicated thread.
     ///
     /// On a current-thread runtime, this saves two thread switches per request. In return, requests stall while that
-    /// runtime is blocked. When it shuts down, held locks expire with their TTL instead of being released.
+    /// runtime is blocked. After it has shut down, calls fail with `Closed`, and locks are no longer released.
     ///
     /// # Errors
     /// `Internal` outside a Tokio runtime, or if the thread cannot be started.
@@ -181,9 +184,12 @@ impl Background {
         random: SmallRng,
         threads: Vec<Thread>,
     ) -> Background {
+        let has_only_a_renewal_thread = threads.len() == 1;
+        let callers_runtime = has_only_a_renewal_thread.then(|| Arc::new(ShutdownWatch::new(&requests)));
         Background(Arc::new(Inner {
             requests,
             renewals,
+            callers_runtime,
             clock,
             random: Mutex::new(random),
             pending: Pending::default(),
@@ -218,6 +224,15 @@ impl Background {
     #[must_use]
     pub fn renewals(&self) -> &Handle {
         &self.0.renewals
+    }
+
+    /// Returns the watch of the request runtime, if that runtime can shut down while the client is in use.
+    pub(crate) fn callers_runtime(&self) -> Option<&Arc<ShutdownWatch>> {
+        self.0.callers_runtime.as_ref()
+    }
+
+    pub(crate) fn has_request_runtime_shut_down(&self) -> bool {
+        self.callers_runtime().is_some_and(|runtime| runtime.has_shut_down())
     }
 
     /// Returns a new random owner ID.

@@ -1,8 +1,8 @@
 //! The error type of this crate.
 
 use std::error::Error as StdError;
-use std::fmt;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use crate::key::{Key, quoted};
 
@@ -263,18 +263,21 @@ impl Error {
     }
 
     /// Returns the name of the function that failed, such as `acquire`, if it is known.
+    #[doc(hidden)]
     #[must_use]
     pub fn get_operation(&self) -> Option<&'static str> {
         self.0.context.operation
     }
 
     /// Returns the key, if the failure concerns one.
+    #[doc(hidden)]
     #[must_use]
     pub fn get_key(&self) -> Option<&Key> {
         self.0.context.key.as_ref()
     }
 
     /// Returns the name of the engine, such as `redis`, if it is known.
+    #[doc(hidden)]
     #[must_use]
     pub fn get_engine(&self) -> Option<&'static str> {
         self.0.context.engine
@@ -387,6 +390,25 @@ impl fmt::Debug for Error {
 impl StdError for Error {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
         self.0.source.as_ref().map(|source| &**source as &(dyn StdError + 'static))
+    }
+}
+
+/// Wraps the error, which [`io::Error::downcast`] returns again.
+impl From<Error> for io::Error {
+    fn from(error: Error) -> io::Error {
+        let kind = match error.kind() {
+            ErrorKind::Invalid => io::ErrorKind::InvalidInput,
+            ErrorKind::Unsupported => io::ErrorKind::Unsupported,
+            ErrorKind::NotALock => io::ErrorKind::InvalidData,
+            ErrorKind::Denied => io::ErrorKind::PermissionDenied,
+            ErrorKind::TimedOut => io::ErrorKind::TimedOut,
+            ErrorKind::Unavailable
+            | ErrorKind::Lost
+            | ErrorKind::Full
+            | ErrorKind::Closed
+            | ErrorKind::Internal => io::ErrorKind::Other,
+        };
+        io::Error::new(kind, error)
     }
 }
 

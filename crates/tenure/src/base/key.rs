@@ -31,6 +31,7 @@ pub const MAX_KEY_BYTES: usize = 1024;
 /// # drop(lease); tenure.close().await }
 /// ```
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(try_from = "String"))]
 pub struct Key(Arc<str>);
 
 impl Key {
@@ -64,6 +65,29 @@ impl FromStr for Key {
 
     fn from_str(name: &str) -> Result<Key> {
         Key::new(name)
+    }
+}
+
+impl TryFrom<String> for Key {
+    type Error = Error;
+
+    fn try_from(name: String) -> Result<Key> {
+        Key::new(name)
+    }
+}
+
+impl TryFrom<&str> for Key {
+    type Error = Error;
+
+    fn try_from(name: &str) -> Result<Key> {
+        Key::new(name)
+    }
+}
+
+#[cfg(feature = "serde")]
+impl serde::Serialize for Key {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.0)
     }
 }
 

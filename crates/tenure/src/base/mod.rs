@@ -16,4 +16,5 @@ pub(crate) mod promises;
 #[doc(hidden)]
 pub mod redact;
 pub(crate) mod saved;
+pub(crate) mod shutdown;
 pub(crate) mod time;

@@ -40,9 +40,9 @@ pub enum Ends {
 /// assert!(tenure.guarantees().fifo, "this service needs fair locks");
 /// # tenure.close().await }
 /// ```
-#[doc(alias("Guarantees", "Capabilities"))]
+#[doc(alias("Promises", "Capabilities"))]
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Promises {
+pub struct Guarantees {
     /// The engine's name, such as `redis`.
     pub engine: &'static str,
     /// Whether the engine supports shared (read) locks. Every engine supports exclusive locks.

@@ -5,7 +5,7 @@ use std::ops::{Add, Sub};
 use std::time::Duration;
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::promises::Promises;
+use crate::promises::Guarantees;
 
 /// The default TTL of a lock. [`Lock::ttl`](crate::Lock::ttl) and the `ttl` parameter of the URL override it.
 pub const DEFAULT_TTL: Duration = Duration::from_secs(30);
@@ -119,7 +119,7 @@ pub fn pushed_term(term: Duration) -> Duration {
 }
 
 /// Checks a TTL against the engine's bounds, and rounds it up to whole milliseconds.
-pub(crate) fn check_term(term: Duration, promises: &Promises) -> Result<Duration> {
+pub(crate) fn check_term(term: Duration, promises: &Guarantees) -> Result<Duration> {
     let shortest = promises.shortest_term;
     let longest = promises.longest_term;
     if term < shortest || term > longest {

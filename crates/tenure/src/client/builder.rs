@@ -1,5 +1,6 @@
 //! The builder, in which all choices for a client combine.
 
+use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 #[cfg(feature = "_tls")]
 use std::sync::Arc;
@@ -46,6 +47,8 @@ use crate::time::{check_term, read_span};
 pub struct Builder {
     store: Option<Store>,
     parameters: Vec<(String, String)>,
+    /// The name of each parameter, with the call that last set it.
+    setters: BTreeMap<String, String>,
     settings: Settings,
     retry: Option<Retry>,
     is_lazy: bool,
@@ -65,9 +68,16 @@ impl Tenure {
     /// Starts building a client, for choices that [`connect`](crate::connect()) and its URL cannot express. See
     /// [`Builder`] for an example.
     pub fn builder() -> Builder {
+        Builder::default()
+    }
+}
+
+impl Default for Builder {
+    fn default() -> Builder {
         Builder {
             store: None,
             parameters: Vec::new(),
+            setters: BTreeMap::new(),
             settings: Settings::default(),
             retry: None,
             is_lazy: false,
@@ -127,11 +137,33 @@ impl Builder {
         self
     }
 
-    /// Sets a parameter of the URL, such as `prefix`, `timeout` or `schema`, and replaces any value that the URL has for
-    /// it. Pass the value without percent-encoding. An unknown parameter is rejected when connecting.
-    #[doc(alias("prefix", "timeout", "schema"))]
-    pub fn parameter(mut self, name: impl Into<String>, value: impl Into<String>) -> Builder {
-        self.parameters.push((name.into(), value.into()));
+    /// Sets a parameter of the URL, such as `schema`, and replaces any value that the URL has for it. Pass the value
+    /// without percent-encoding. An unknown parameter is rejected when connecting.
+    #[doc(alias = "schema")]
+    pub fn parameter(self, name: impl Into<String>, value: impl Into<String>) -> Builder {
+        let name = name.into();
+        let setter = format!("Builder::parameter({name:?})");
+        self.set_parameter(setter, name, value.into())
+    }
+
+    /// Sets the text that precedes every key in the store, and replaces `prefix` in the URL. Clients with different
+    /// prefixes do not exclude each other. SQLite and the memory engine have no prefix, and reject it when connecting.
+    #[doc(alias = "namespace")]
+    pub fn prefix(self, prefix: impl Into<String>) -> Builder {
+        self.set_parameter("Builder::prefix".to_owned(), "prefix".to_owned(), prefix.into())
+    }
+
+    /// Sets the timeout of a request or a connection attempt, and replaces `timeout` in the URL. It must be from 10 ms to
+    /// 1 h, and is 2 s by default. SQLite and the memory engine have no server, and reject it when connecting.
+    #[doc(alias = "timeout")]
+    pub fn request_timeout(self, timeout: Duration) -> Builder {
+        let millis = timeout.as_nanos().div_ceil(1_000_000).min(u64::MAX.into());
+        self.set_parameter("Builder::request_timeout".to_owned(), "timeout".to_owned(), format!("{millis}ms"))
+    }
+
+    fn set_parameter(mut self, setter: String, name: String, value: String) -> Builder {
+        self.setters.insert(name.clone(), setter);
+        self.parameters.push((name, value));
         self
     }
 
@@ -150,7 +182,8 @@ impl Builder {
     }
 
     /// Returns a client even if the store is still unavailable after the last attempt, for a service that must start
-    /// while its store is down. A malformed URL or a rejected password still fails, because waiting cannot fix it.
+    /// while its store is down. The same goes for a database that [lacks Tenure's tables](Error::is_schema_missing). A
+    /// malformed URL or a rejected password still fails, because waiting cannot fix it.
     ///
     /// The client keeps connecting in the background. Until it succeeds, an acquire fails with the last error of
     /// connecting, or follows the lock's [policy](crate::Lock::policy). After such a start, [`Tenure::guarantees`]
@@ -164,10 +197,11 @@ impl Builder {
     /// Renewals keep their dedicated thread.
     ///
     /// On a current-thread runtime, this saves two thread switches per request. In return, requests stall while that
-    /// runtime is blocked. When it shuts down, held locks expire with their TTL instead of being released.
+    /// runtime is blocked or idle. After it has shut down, calls fail with `Closed`, and a lock expires with its TTL
+    /// instead of being released. Connecting in [`blocking::wait`](crate::blocking::wait) fails for the same reason.
     #[doc(alias("runtime", "connect_beside"))]
     pub fn current_runtime(mut self) -> Builder {
-        self.background = Background::beside_the_caller;
+        self.background = on_current_runtime;
         self
     }
 
@@ -230,7 +264,7 @@ impl Builder {
     ///   of bounds.
     /// - `Denied` if the store rejects the login, or a required permission is missing.
     /// - `Unsupported` if the engine cannot honor a choice, the store's version is too old, or a database lacks the
-    ///   tables that [`init`](Builder::init) creates.
+    ///   tables that [`init`](Builder::init) creates and the client is not lazy.
     /// - `Unavailable` if the store cannot be reached or the credentials provider fails, unless the client is
     ///   [`lazy`](Builder::lazy).
     ///
@@ -238,7 +272,7 @@ impl Builder {
     /// Connecting acquires nothing. Dropping the future closes any connections that it opened.
     #[doc(alias = "build")]
     pub async fn connect(self) -> Result<Tenure> {
-        self.start().await.map_err(|error| error.operation("connect"))
+        self.start().await.map_err(|error| self.naming_setters(error).operation("connect"))
     }
 
     /// Creates the SQL schema as [`init`](crate::init()) does, with this builder's store, parameters, TLS configuration
@@ -251,7 +285,17 @@ impl Builder {
     /// A request that was sent is executed as a whole or not at all.
     #[doc(alias("migrate", "create_schema"))]
     pub async fn init(&self) -> Result<Ready> {
-        self.create_schema().await.map_err(|error| error.operation("init"))
+        self.create_schema().await.map_err(|error| self.naming_setters(error).operation("init"))
+    }
+
+    /// Makes a message about a parameter name the call that set it, because the user's URL does not have that value.
+    fn naming_setters(&self, error: Error) -> Error {
+        self.setters.iter().fold(error, |error, (name, setter)| {
+            // The space keeps `ttl` from matching `max_ttl`.
+            let in_the_url = format!(" {name} in the URL");
+            let setter = format!(" {setter}");
+            error.reworded(|text| format!(" {text}").replace(&in_the_url, &setter).split_off(1))
+        })
     }
 
     async fn start(&self) -> Result<Tenure> {
@@ -259,7 +303,8 @@ impl Builder {
         let url_ttl = ttl_of(&url)?;
         let background = (self.background)()?;
         let engine = match self.retrying(&background, || registry::open(&url, &settings, &background)).await {
-            Err(error) if self.is_lazy && error.kind() == ErrorKind::Unavailable => {
+            Err(error) if self.is_lazy && (error.is_unavailable() || error.is_schema_missing()) => {
+                tracing::warn!(%error, "the client has started without its store, and keeps connecting");
                 Lazy::open(&url, settings.clone(), &background, error)?
             }
             opened => opened?,
@@ -329,6 +374,14 @@ impl fmt::Debug for Builder {
             .field("lazy", &self.is_lazy)
             .finish_non_exhaustive()
     }
+}
+
+fn on_current_runtime() -> Result<Background> {
+    if crate::blocking::is_inside_wait() {
+        let what = "the runtime that was given to `current_runtime` shuts down when `blocking::wait` returns";
+        return Err(Error::new(ErrorKind::Closed, what).advice("connect without `current_runtime`"));
+    }
+    Background::beside_the_caller()
 }
 
 /// Sets parameters in the query of a URL.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::client::Tenure;
 use crate::engine::{Holder, Released, Stake, View};
-use crate::error::{Error, ErrorKind, Result, closed};
+use crate::error::{Error, ErrorKind, Result};
 use crate::key::Key;
 
 /// The held keys that [`Tenure::list_held`] found.
@@ -62,8 +62,8 @@ impl Tenure {
     async fn inspect_as(&self, operation: &'static str, key: impl AsRef<str>) -> Result<View> {
         let with_context = |error: Error| self.with_context(operation, error);
         let key = Key::new(key).map_err(with_context)?;
-        self.check_open().map_err(with_context)?;
-        self.engine().look(&key).await.map_err(|error| with_context(error).key(&key))
+        self.core().check_open().map_err(with_context)?;
+        self.core().engine.look(&key).await.map_err(|error| with_context(error).key(&key))
     }
 
     /// Lists up to `limit` held keys that start with a prefix, with one request per page.
@@ -94,11 +94,11 @@ impl Tenure {
         limit: usize,
     ) -> Result<Listing> {
         let with_context = |error: Error| self.with_context(operation, error);
-        self.check_open().map_err(with_context)?;
+        self.core().check_open().map_err(with_context)?;
         let mut keys = BTreeSet::new();
         let mut after = None;
         loop {
-            let page = self.engine().list(starts_with, after).await.map_err(with_context)?;
+            let page = self.core().engine.list(starts_with, after).await.map_err(with_context)?;
             keys.extend(page.keys);
             after = page.next;
             if after.is_none() || keys.len() > limit {
@@ -140,14 +140,14 @@ impl Tenure {
         let with_context = |error: Error| self.with_context("force_release", error);
         let key = Key::new(key).map_err(with_context)?;
         let with_context = |error: Error| with_context(error).key(&key);
-        self.check_open().map_err(with_context)?;
+        self.core().check_open().map_err(with_context)?;
         let owners: Option<Vec<_>> = holders.iter().map(|holder| Some((holder, holder.owner?))).collect();
         let owners = owners.ok_or_else(|| with_context(foreign_holder_error()))?;
         let mut removed = Vec::new();
         for (holder, owner) in owners {
             let term = self.default_ttl();
             let stake = Stake { key: key.clone(), owner, mode: holder.mode, term, raw: holder.raw };
-            match self.engine().release(&stake).await.map_err(with_context)? {
+            match self.core().engine.release(&stake).await.map_err(with_context)? {
                 Released::Released => removed.push(holder.clone()),
                 Released::WasLost => {}
             }
@@ -181,8 +181,8 @@ impl Tenure {
         let mut pruned = Pruned::default();
         let mut after = None;
         loop {
-            self.check_open().map_err(with_context)?;
-            let page = self.engine().prune(idle, after).await.map_err(with_context)?;
+            self.core().check_open().map_err(with_context)?;
+            let page = self.core().engine.prune(idle, after).await.map_err(with_context)?;
             pruned.keys += page.keys;
             pruned.records += page.records;
             after = page.next;
@@ -190,10 +190,6 @@ impl Tenure {
                 return Ok(pruned);
             }
         }
-    }
-
-    fn check_open(&self) -> Result<()> {
-        if self.core().is_closed() { Err(closed()) } else { Ok(()) }
     }
 
     fn with_context(&self, operation: &'static str, error: Error) -> Error {

@@ -17,7 +17,7 @@ use crate::engine::{
 };
 use crate::error::{Error, Result};
 use crate::key::Key;
-use crate::promises::Promises;
+use crate::promises::Guarantees;
 use crate::time::check_term;
 
 /// The maximum delay between two attempts to connect. Jitter shortens it by up to half.
@@ -26,7 +26,7 @@ const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// An engine that forwards to the real one as soon as it is connected.
 #[derive(Debug)]
 pub(crate) struct Lazy {
-    promises: Promises,
+    promises: Guarantees,
     opened: watch::Receiver<Result<Arc<dyn Engine>>>,
     /// Passes the renewer's loss-hint callback to the connecting task.
     doubt: Mutex<Option<oneshot::Sender<Doubt>>>,
@@ -77,7 +77,7 @@ impl Lazy {
 
 #[async_trait]
 impl Engine for Lazy {
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         self.promises.clone()
     }
 

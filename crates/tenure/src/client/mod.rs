@@ -23,11 +23,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::background::Background;
+use crate::base::shutdown::runtime_shut_down;
 use crate::core::Core;
 use crate::engine::{Engine, Mode};
 use crate::error::{Error, ErrorKind, Result};
 use crate::primitives::lock::Lock;
-use crate::promises::Promises;
+use crate::promises::Guarantees;
 use crate::time::DEFAULT_TERM;
 
 /// How long dropping the last handle waits for releases in flight.
@@ -84,6 +85,7 @@ impl Tenure {
 
     /// Creates a client that runs its work on `background`. Pass the `Background` that the engine was opened with. It
     /// is shut down with the client.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_background(engine: Arc<dyn Engine>, background: Background) -> Tenure {
         Tenure::assemble(engine, background, None)
@@ -92,7 +94,7 @@ impl Tenure {
     /// Creates the client. Without a `configured_ttl`, the default TTL is `DEFAULT_TTL`, clamped to the engine's
     /// bounds.
     fn assemble(engine: Arc<dyn Engine>, background: Background, configured_ttl: Option<Duration>) -> Tenure {
-        let Promises { shortest_term, longest_term, .. } = engine.promises();
+        let Guarantees { shortest_term, longest_term, .. } = engine.promises();
         let default_term = configured_ttl.unwrap_or(DEFAULT_TERM.min(longest_term).max(shortest_term));
         Tenure(Arc::new(Handle(Core::new(engine, background, default_term))))
     }
@@ -108,6 +110,7 @@ impl Tenure {
 
     /// Creates an exclusive lock. No request is sent, and the key is not validated, until the lock is acquired. See
     /// [`Lock`] for an example.
+    #[must_use = "a lock holds nothing until it is acquired"]
     pub fn mutex(&self, key: impl AsRef<str>) -> Lock {
         Lock::new(self.clone(), key.as_ref(), Mode::Exclusive)
     }
@@ -130,20 +133,20 @@ impl Tenure {
     /// Returns the engine, for sending requests to it directly.
     #[must_use]
     pub fn engine(&self) -> &Arc<dyn Engine> {
-        &self.core().engine
+        &self.core().plain_engine
     }
 
     /// Returns the engine's guarantees and capabilities.
     #[doc(alias = "capabilities")]
     #[must_use]
-    pub fn guarantees(&self) -> &Promises {
+    pub fn guarantees(&self) -> &Guarantees {
         &self.core().promises
     }
 
     /// The earlier name of [`guarantees`](Tenure::guarantees).
     #[doc(hidden)]
     #[must_use]
-    pub fn promises(&self) -> &Promises {
+    pub fn promises(&self) -> &Guarantees {
         self.guarantees()
     }
 
@@ -158,14 +161,18 @@ impl Tenure {
     ///
     /// # Errors
     /// `Unavailable` if a lock could not be released within 5 s. That lock then expires with its TTL, or is released
-    /// when its work ends.
+    /// when its work ends. `Closed` if a lock was held although the client's
+    /// [runtime](crate::Builder::current_runtime) had shut down.
     ///
     /// # Cancel safety
     /// Releases that have started continue in the background.
     #[doc(alias("shutdown", "disconnect"))]
     pub async fn close(self) -> Result<()> {
         let core = self.core();
-        core.close();
+        if core.close() && core.background.has_request_runtime_shut_down() {
+            let error = runtime_shut_down().prefixed("a lock could not be released: ");
+            return Err(error.operation("close").engine(core.promises.engine));
+        }
         let mut deadline = core.background.now() + CLOSE_TIMEOUT;
         let mut released = core.release_limit.released_from_backlog();
         while !core.background.is_idle() {

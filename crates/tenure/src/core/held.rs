@@ -256,10 +256,18 @@ impl Hold {
         first
     }
 
-    /// Resolves when the hold is lost.
+    /// Returns why the hold is lost, if it is.
     ///
     /// The renewer reports a loss before the validity ends, unless the process is paused. After a pause, the caller may
     /// run before the renewer, so this method also checks the clock.
+    pub(crate) fn check_loss(&self) -> Option<LossCause> {
+        if self.background.now() >= self.valid_until() {
+            self.lose(LossCause::Expired);
+        }
+        self.loss()
+    }
+
+    /// Resolves when [`check_loss`](Hold::check_loss) reports a loss.
     pub(crate) async fn lost(&self) -> LossCause {
         let notified = self.lost.notified();
         tokio::pin!(notified);
@@ -267,10 +275,7 @@ impl Hold {
         notified.as_mut().enable();
         poll_fn(|cx| {
             let _ = notified.as_mut().poll(cx);
-            if self.background.now() >= self.valid_until() {
-                self.lose(LossCause::Expired);
-            }
-            self.loss().map_or(Poll::Pending, Poll::Ready)
+            self.check_loss().map_or(Poll::Pending, Poll::Ready)
         })
         .await
     }

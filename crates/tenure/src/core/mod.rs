@@ -9,7 +9,8 @@
 //! [`jobs`] completes requests whose caller has gone away, [`releases`] tracks the releases in flight, and [`undo`]
 //! retries those that failed. [`release_limit`] keeps a mass of releases from flooding the engine. [`queue_entry`]
 //! connects a waiting acquisition to the renewer. [`work`] keeps a lock until the work under it has ended, and
-//! [`store_events`] remembers failed connections and changes of server.
+//! [`store_events`] remembers failed connections and changes of server. [`runtime_bound`] ends the requests of a client
+//! whose runtime has shut down.
 //!
 //! # Terms
 //!
@@ -31,6 +32,7 @@ mod queue_entry;
 mod release_limit;
 mod releases;
 pub(crate) mod renewer;
+mod runtime_bound;
 mod store_events;
 mod undo;
 pub(crate) mod work;
@@ -49,10 +51,12 @@ use self::store_events::StoreEvents;
 use self::undo::ReleaseTime;
 use self::work::RunningWork;
 use crate::background::Background;
+use crate::base::shutdown::runtime_shut_down;
 use crate::engine::{Doubt, Engine};
+use crate::error::{Error, Result, closed};
 use crate::observe::{ClassMeters, DEFAULT_CLASS};
 use crate::policy::Gates;
-use crate::promises::Promises;
+use crate::promises::Guarantees;
 
 /// A map for the path of every acquire and release, where the default hasher took a tenth of all instructions. Each map
 /// has a random seed, and holds only the keys that are in use.
@@ -60,10 +64,13 @@ type FastMap<K, V> = HashMap<K, V, foldhash::fast::RandomState>;
 
 /// The state that all handles of a client share.
 pub(crate) struct Core {
+    /// The engine through which the client sends its requests.
     pub(crate) engine: Arc<dyn Engine>,
+    /// The same engine without any wrapper, so that programs can downcast it.
+    pub(crate) plain_engine: Arc<dyn Engine>,
     pub(crate) background: Background,
     pub(crate) renewer: Arc<Renewer>,
-    pub(crate) promises: Promises,
+    pub(crate) promises: Guarantees,
     /// The releases in flight. A single attempt waits for them before it sends its request.
     pub(crate) releases: Arc<Releases>,
     /// The releases that are retried in the background. The store may be down, so a single attempt waits for them only
@@ -93,7 +100,8 @@ impl Core {
             undos: Arc::default(),
             release_limit: Arc::new(ReleaseLimit::new(&background)),
             default_meters: Arc::new(ClassMeters::new(promises.engine, DEFAULT_CLASS)),
-            engine,
+            engine: runtime_bound::bind(engine.clone(), &background),
+            plain_engine: engine,
             background,
             promises,
             default_term,
@@ -109,20 +117,41 @@ impl Core {
         self.closed.load(Ordering::Acquire)
     }
 
+    /// Fails if the client has been closed, or its request runtime has shut down.
+    pub(crate) fn check_open(&self) -> Result<()> {
+        if self.is_closed() || self.background.has_request_runtime_shut_down() {
+            return Err(self.closed_error());
+        }
+        Ok(())
+    }
+
+    /// Returns the error for a call that the client can no longer serve, or whose job was dropped.
+    pub(crate) fn closed_error(&self) -> Error {
+        // A runtime drops its tasks in any order, so a job can end before the shutdown has been noticed.
+        if !self.is_closed() && self.background.callers_runtime().is_some() {
+            runtime_shut_down()
+        } else {
+            closed()
+        }
+    }
+
     /// Fails all waiting tasks with `Closed`, marks all holds as lost, and releases those that no
-    /// [running work](work) uses.
-    pub(crate) fn close(self: &Arc<Self>) {
+    /// [running work](work) uses. Returns whether there was a hold.
+    pub(crate) fn close(self: &Arc<Self>) -> bool {
         self.closed.store(true, Ordering::Release);
         let mut queues: Vec<_> = self.queues.lock().values().filter_map(Weak::upgrade).collect();
         // A fixed order keeps simulations deterministic.
         queues.sort_by(|one, other| one.id.cmp(&other.id));
+        let mut had_hold = false;
         for queue in queues {
             let Some(hold) = queue.close(self) else { continue };
+            had_hold = true;
             hold.lose(LossCause::Closed);
             if !self.running_work.defer_release(&queue, &hold) {
                 queue.hold_lost(self, &hold, ReleaseTime::Now);
             }
         }
+        had_hold
     }
 
     pub(crate) fn meters(&self, class: &'static str) -> Arc<ClassMeters> {

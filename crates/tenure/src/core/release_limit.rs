@@ -69,7 +69,7 @@ mod tests {
     use super::*;
     use crate::engine::memory::Memory;
     use crate::engine::{Answer, Claim, Cursor, Doubt, Engine, Page, Record, Renewed, Stake, View};
-    use crate::{Error, ErrorKind, Key, Lease, Promises, Tenure};
+    use crate::{Error, ErrorKind, Guarantees, Key, Lease, Tenure};
 
     const MAX_OUTSTANDING: usize = MAX_BACKGROUND_RELEASES + 100;
     /// Releasing these takes three rounds, which is longer than the timeout of `close`.
@@ -103,7 +103,7 @@ mod tests {
 
     #[async_trait]
     impl Engine for Narrow {
-        fn promises(&self) -> Promises {
+        fn promises(&self) -> Guarantees {
             self.store.promises()
         }
 

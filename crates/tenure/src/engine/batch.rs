@@ -57,7 +57,7 @@ use super::{
 use crate::background::Background;
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
-use crate::promises::Promises;
+use crate::promises::Guarantees;
 use crate::time::Moment;
 
 /// How long a client does not call the routine for updates after it has found it missing. A waiter that polls fetches the
@@ -165,7 +165,7 @@ pub(super) struct Capacity {
 #[async_trait]
 pub(super) trait Database: fmt::Debug + Send + Sync + 'static {
     /// Returns the engine's guarantees on this database.
-    fn promises(&self) -> Promises;
+    fn promises(&self) -> Guarantees;
 
     /// Returns the limits for batches.
     fn capacity(&self) -> Capacity;
@@ -209,7 +209,7 @@ pub(super) trait Database: fmt::Debug + Send + Sync + 'static {
 
 /// An engine that sends its requests to a database in batches. Use it through the [`Engine`](super::Engine) trait.
 pub struct Batched {
-    promises: Promises,
+    promises: Guarantees,
     batcher: Arc<Batcher>,
     refresher: Arc<Refresher>,
     /// Used only if the database sends notifications.
@@ -302,7 +302,7 @@ fn mismatched_reply() -> Error {
 }
 
 impl driver::Driver for Batched {
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         self.promises.clone()
     }
 

@@ -13,13 +13,13 @@ use super::{
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Key;
-use crate::promises::Promises;
+use crate::promises::Guarantees;
 use crate::time::check_term;
 
 /// The store-specific part of an [`Engine`], with the same contract. Every `Driver` is an `Engine`, and the blanket
 /// implementation adds the operation, the key and the engine's name to its errors.
 pub(super) trait Driver: Debug + Any + Send + Sync {
-    fn promises(&self) -> Promises;
+    fn promises(&self) -> Guarantees;
 
     /// Tries to acquire a key. The caller has already validated the TTL and the mode.
     fn claim(&self, claim: &Claim) -> impl Future<Output = Result<Answer>> + Send;
@@ -65,7 +65,7 @@ pub(super) trait Driver: Debug + Any + Send + Sync {
 #[doc(hidden)]
 #[async_trait]
 impl<D: Driver> Engine for D {
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         Driver::promises(self)
     }
 

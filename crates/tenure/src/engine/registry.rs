@@ -19,7 +19,7 @@ use super::Engine;
 use crate::background::Background;
 use crate::error::{Error, ErrorKind, Result};
 use crate::login::warn_about_fragment;
-use crate::promises::Promises;
+use crate::promises::Guarantees;
 use crate::redact::{self, Redactor};
 
 type Open = for<'a> fn(&'a str, &'a Settings, &'a Background) -> BoxFuture<'a, Result<Arc<dyn Engine>>>;
@@ -28,7 +28,7 @@ pub(crate) struct Row {
     /// The engine's URL forms, which also determine its schemes.
     urls: &'static [&'static str],
     /// The engine's guarantees, before anything is known about its server.
-    pub(crate) promises: fn() -> Promises,
+    pub(crate) promises: fn() -> Guarantees,
     open: Opener,
 }
 
@@ -113,7 +113,7 @@ pub struct Known {
     /// The forms of its URLs.
     pub urls: &'static [&'static str],
     /// The engine's guarantees, unless its URL or its server restricts them.
-    pub promises: Promises,
+    pub promises: Guarantees,
 }
 
 /// Lists the engines in this build, without connecting to any store.

@@ -24,6 +24,8 @@ const MAX_FACTOR: u32 = 16;
 /// | Cap | The interval to 1 hour |
 /// | Jitter | 0% to 100% |
 ///
+/// With the feature `serde`, it is a map with the fields `tries`, `interval`, `factor`, `cap` and `jitter`.
+///
 /// # Examples
 /// ```
 /// use std::time::Duration;
@@ -41,6 +43,7 @@ const MAX_FACTOR: u32 = 16;
 /// ```
 #[doc(alias = "Backoff")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(deny_unknown_fields))]
 #[must_use]
 pub struct Retry {
     tries: u32,

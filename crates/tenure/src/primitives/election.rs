@@ -30,7 +30,7 @@ const DEFAULT_POLICY: Policy = Policy::new().outage(Outage::Wait(Duration::from_
 /// single writer.
 ///
 /// A leader that cannot renew its lease is notified before another candidate is elected, within the engine's
-/// [guarantees](crate::Promises). After a forced release or a loss of data in the store, it finds out only with its
+/// [guarantees](crate::Guarantees). After a forced release or a loss of data in the store, it finds out only with its
 /// next renewal. Resources that check the [fencing token](Leadership::token) reject a former leader's late writes.
 ///
 /// # Examples
@@ -63,7 +63,7 @@ const DEFAULT_POLICY: Policy = Policy::new().outage(Outage::Wait(Duration::from_
 /// ```
 ///
 /// # Fairness
-/// Candidates are elected in order of arrival if the engine guarantees [`fifo`](crate::Promises::fifo).
+/// Candidates are elected in order of arrival if the engine guarantees [`fifo`](crate::Guarantees::fifo).
 #[doc(alias("LeaderElection", "LeaderLatch", "LeaderSelector"))]
 #[derive(Clone, Debug)]
 pub struct Election {
@@ -94,6 +94,7 @@ pub struct Leadership {
 impl Tenure {
     /// Creates an election among all candidates that campaign for `key`. The leader holds the [`mutex`](Tenure::mutex)
     /// of that key.
+    #[must_use = "an election does nothing until a candidate campaigns"]
     pub fn election(&self, key: impl AsRef<str>) -> Election {
         let lock = Lock::new(self.clone(), key.as_ref(), Mode::Exclusive).for_election();
         Election { lock: lock.policy(DEFAULT_POLICY) }
@@ -237,7 +238,7 @@ impl Election {
     }
 
     async fn read_leader(&self) -> Result<(Option<Leader>, NextRead)> {
-        let view = self.lock.tenure().look(self.lock.key()?).await?;
+        let view = self.lock.inspect("leader").await?;
         let holder = view.holders.into_iter().next();
         // The store sends no notification when a TTL expires.
         let expires_in = holder.as_ref().map_or(MAX_POLL_INTERVAL, |holder| holder.remaining + EXPIRY_MARGIN);

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::future::Future;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -15,6 +16,7 @@ use crate::core::work::WorkGuard;
 use crate::engine::{Mode, Record, Released};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner, Token};
+use crate::primitives::guarded;
 use crate::primitives::watch::{EndSignal, LeaseWatch};
 use crate::time::{Moment, check_term};
 
@@ -47,11 +49,21 @@ pub struct Lease {
     // The turn must be dropped first, because `tenure` may be the last handle, whose drop waits for the release.
     shared: Option<Arc<Shared>>,
     tenure: Tenure,
+    user: User,
+}
+
+/// On whose behalf a lease keeps the lock.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum User {
+    Caller,
+    BlockingWork,
 }
 
 /// What reentered leases have in common. The turn ends with the last of them.
 struct Shared {
     turn: Turn,
+    /// The number of leases that belong to a caller. Once it is zero, it stays zero.
+    callers: AtomicUsize,
     /// Created with the first watch, so that a lease without one pays nothing for it.
     end_signal: OnceLock<EndSignal>,
 }
@@ -59,7 +71,12 @@ struct Shared {
 impl Lease {
     pub(crate) fn new(tenure: Tenure, turn: Turn) -> Lease {
         turn.hold.settings.meters.holders.increment(1.0);
-        Lease { shared: Some(Arc::new(Shared { turn, end_signal: OnceLock::new() })), tenure }
+        let shared = Shared { turn, callers: AtomicUsize::new(1), end_signal: OnceLock::new() };
+        Lease { shared: Some(Arc::new(shared)), tenure, user: User::Caller }
+    }
+
+    pub(crate) fn tenure(&self) -> &Tenure {
+        &self.tenure
     }
 
     fn shared(&self) -> &Shared {
@@ -75,7 +92,11 @@ impl Lease {
     ///
     /// The watches are notified here, so none of them reports the lock as held once the next holder has it.
     fn take_turn(&mut self) -> Option<Turn> {
-        let Shared { turn, end_signal } = Arc::into_inner(self.shared.take()?)?;
+        let shared = self.shared.take()?;
+        if self.user == User::Caller {
+            shared.callers.fetch_sub(1, Ordering::Relaxed);
+        }
+        let Shared { turn, end_signal, .. } = Arc::into_inner(shared)?;
         let now = self.now();
         let meters = &turn.hold.settings.meters;
         meters.holders.decrement(1.0);
@@ -96,6 +117,7 @@ impl Lease {
 
     /// Returns the store's part of the fencing token. Leases that were handed off within one client share it, so fence
     /// with [`token`](Lease::token) instead.
+    #[doc(hidden)]
     #[must_use]
     pub fn raw_token(&self) -> u64 {
         self.turn().hold.raw
@@ -137,21 +159,21 @@ impl Lease {
         self.turn().hold.owner()
     }
 
-    /// Returns the moment until which the lease is known to be valid. Each renewal moves it forward.
-    ///
-    /// Validity starts just before the last confirmed request was sent, and lasts for the TTL minus a drift allowance
-    /// of 2% plus 2 ms. For a degraded lease, this returns the clock's origin.
-    #[doc(alias = "expires_at")]
+    /// Like [`deadline`](Lease::deadline), on the client's clock. For a degraded lease, this returns the clock's origin.
+    #[doc(hidden)]
     #[must_use]
     pub fn valid_until(&self) -> Moment {
         if self.is_degraded() { Moment::default() } else { self.turn().hold.valid_until() }
     }
 
-    /// Returns [`valid_until`](Lease::valid_until) as an `Instant`, for timeouts and `tokio::time::sleep_until`. If the
-    /// lease is lost, this returns the current time.
+    /// Returns the time until which the lease is known to be valid, or the current time if it is lost.
+    ///
+    /// Validity starts just before the last confirmed request was sent, and lasts for the TTL minus a drift allowance
+    /// of 2% plus 2 ms.
     ///
     /// Call it again after every wait, because renewal moves the deadline and `Instant` stops while the machine is
     /// suspended.
+    #[doc(alias("expires_at", "valid_until"))]
     #[must_use]
     pub fn deadline(&self) -> Instant {
         let until = if self.remaining().is_zero() { Moment::default() } else { self.valid_until() };
@@ -167,11 +189,28 @@ impl Lease {
         }
     }
 
-    /// Returns whether the lease is valid at this moment. It may be lost immediately afterwards.
+    /// Returns whether the lease is valid at this moment. It may be lost immediately afterwards. To decide whether
+    /// blocking work continues, call [`should_stop`](Lease::should_stop) instead.
     #[doc(alias("is_locked", "is_valid"))]
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.turn().hold.is_held()
+    }
+
+    /// Returns whether work that cannot be cancelled should end. Call it between the steps of such work.
+    ///
+    /// It returns `true` in two cases, and keeps doing so:
+    ///
+    /// - The lease is lost, which includes that the client was closed. A [degraded](Lease::is_degraded) lease is lost
+    ///   only when the time that its policy allows has passed.
+    /// - Only work from [`spawn_blocking`](Lease::spawn_blocking) still keeps the lock, because the caller has released
+    ///   it, has resigned or was cancelled.
+    ///
+    /// See [`spawn_blocking`](Lease::spawn_blocking) for an example.
+    #[doc(alias("is_cancelled", "should_continue"))]
+    #[must_use]
+    pub fn should_stop(&self) -> bool {
+        self.loss().is_some() || self.shared().callers.load(Ordering::Relaxed) == 0
     }
 
     /// Resolves when the lease is lost. The future borrows the lease, so use [`watch`](Lease::watch) in another task.
@@ -205,7 +244,7 @@ impl Lease {
     /// threads. See [`LeaseWatch`] for an example.
     #[doc(alias("subscribe", "cancellation_token", "handle_lost_token"))]
     pub fn watch(&self) -> LeaseWatch {
-        let Shared { turn, end_signal } = self.shared();
+        let Shared { turn, end_signal, .. } = self.shared();
         LeaseWatch::new(turn, end_signal.get_or_init(EndSignal::new), &self.tenure.core().background)
     }
 
@@ -217,28 +256,15 @@ impl Lease {
     /// [`Tenure::close`] cancels the work too, and releases the lock only after the work's future has been dropped.
     ///
     /// # Errors
-    /// `Lost` if the lease is lost before the work completes.
+    /// `Lost` if the client knows of a loss by the time that the work ends. Every form of `run` and `spawn_blocking` has
+    /// this rule. If the work has still run to its end, because its last step did not yield, **its result is discarded**
+    /// and a warning is logged. [`may_have_taken_effect`](Error::may_have_taken_effect) is `false` only if the work did
+    /// not start.
     ///
     /// # Cancel safety
     /// Dropping the future drops the work. The lease stays held.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        // The guard is declared first, so that it outlives the work and its destructors.
-        let _guard = self.guard_work();
-        tokio::select! {
-            biased;
-            cause = self.lost() => {
-                // The renewer logs the loss too, but outside the caller's span.
-                tracing::info!(target: LOG_TARGET, key = %self.key(), %cause, "the work was cancelled");
-                let what = match cause {
-                    LossCause::Expired if self.is_degraded() => "the time that the policy allows for running without the lock has passed",
-                    LossCause::Taken => "the lease was lost: the store no longer lists this holder",
-                    LossCause::Expired => "the lease was lost: it was not renewed in time",
-                    LossCause::Closed => "the lease was lost: the client was closed",
-                };
-                Err(self.with_context("run", Error::new(ErrorKind::Lost, what).advice("the work was stopped")))
-            }
-            result = work => Ok(result),
-        }
+        guarded::run(std::slice::from_ref(self), work).await
     }
 
     /// Keeps a closing client from releasing the lock until the guard is dropped. Check for a loss after this call.
@@ -301,17 +327,24 @@ impl Lease {
         if self.loss().is_some() {
             return Err(self.with_context("reenter", renewer::lost()));
         }
-        Ok(self.share())
+        Ok(self.share(self.user))
     }
 
-    /// Like [`reenter`](Lease::reenter), but also for a lease that is lost.
-    pub(crate) fn share(&self) -> Lease {
-        Lease { shared: self.shared.clone(), tenure: self.tenure.clone() }
+    /// Returns a lease that keeps the lock for blocking work, even if this one is lost.
+    pub(crate) fn share_with_work(&self) -> Lease {
+        self.share(User::BlockingWork)
+    }
+
+    fn share(&self, user: User) -> Lease {
+        if user == User::Caller {
+            self.shared().callers.fetch_add(1, Ordering::Relaxed);
+        }
+        Lease { shared: self.shared.clone(), tenure: self.tenure.clone(), user }
     }
 
     /// Returns why the lease is lost, if it is.
     pub(crate) fn loss(&self) -> Option<LossCause> {
-        loss_at(&self.turn().hold, self.now())
+        self.turn().hold.check_loss()
     }
 
     /// Converts a write lease into a read lease atomically, so that no other writer gets in between. Readers at the
@@ -380,7 +413,7 @@ impl Lease {
     ///
     /// # Errors
     /// `Unavailable` if the store did not reply. The client keeps retrying in the background. If it never succeeds, the
-    /// lock ends as the engine's [`Ends`](crate::Ends) describes, usually after its TTL.
+    /// lock ends as the engine's [`Ends`](crate::engine::Ends) describes, usually after its TTL.
     ///
     /// # Cancel safety
     /// The release continues in the background.
@@ -402,7 +435,7 @@ impl Lease {
 
     /// Stores a run record with the key, provided that this lease still holds the lock.
     pub(crate) async fn write_record(&self, record: &Record) -> Result<()> {
-        self.tenure.engine().note(&self.turn().hold.stake(), record).await
+        self.tenure.core().engine.note(&self.turn().hold.stake(), record).await
     }
 
     /// Returns the current TTL, which [`extend`](Lease::extend) changes.

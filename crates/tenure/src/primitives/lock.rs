@@ -10,14 +10,15 @@ use crate::client::Tenure;
 use crate::core::acquire::WaitMode;
 use crate::core::held::Settings;
 use crate::core::local_queue::LocalQueue;
-use crate::engine::{MAX_OFFICE_VALUE_BYTES, Mode, driver};
+use crate::engine::{MAX_OFFICE_VALUE_BYTES, Mode, View, driver};
 use crate::error::{Error, ErrorKind, Result, closed};
 use crate::key::Key;
 use crate::observe::{ClassMeters, DEFAULT_CLASS};
 use crate::policy::Policy;
 use crate::policy::Retry;
 use crate::primitives::lease::Lease;
-use crate::promises::Promises;
+use crate::primitives::nesting;
+use crate::promises::Guarantees;
 use crate::time::check_term;
 
 /// Users filter logs by target, so it does not follow the module path.
@@ -28,7 +29,7 @@ pub const MAX_VALUE_BYTES: usize = 4096;
 
 /// A distributed lock: a key, and the mode in which to hold it.
 ///
-/// | Created by | Concurrent holders, within the engine's [guarantees](crate::Promises) |
+/// | Created by | Concurrent holders, within the engine's [guarantees](crate::Guarantees) |
 /// | --- | --- |
 /// | [`Tenure::mutex`], [`RwLock::write_lock`](crate::RwLock::write_lock) | One |
 /// | [`RwLock::read_lock`](crate::RwLock::read_lock) | Any number, but none at the same time as a writer |
@@ -46,8 +47,8 @@ pub const MAX_VALUE_BYTES: usize = 4096;
 /// The futures of these methods do not borrow the lock, so `tokio::spawn(tenure.mutex("k").acquire())` works, and so do
 /// `select!` and `join_all`. They send nothing until they are polled.
 ///
-/// Locks are not reentrant: a task that acquires a lock that it already holds waits for itself. Use [`Lease::reenter`]
-/// for nested code.
+/// Locks are not reentrant: a task that acquires a lock that it already holds waits for itself. Inside a `run`, that
+/// logs a warning. Use [`Lease::reenter`] for nested code.
 ///
 /// The tasks of one client that want a key exclusively share one entry in the store, and hand the lock to each other
 /// without a request. Each reader and each holder of permits has its own entry.
@@ -117,6 +118,10 @@ impl Lock {
         self.with_settings(|lock| lock.for_election = true)
     }
 
+    pub(crate) fn with_mode(&self, mode: Mode) -> Lock {
+        self.clone().with_settings(|lock| lock.mode = mode)
+    }
+
     /// Returns an exclusive lock on another key, with the same settings but no policy.
     pub(crate) fn exclusive_for(&self, key: &str) -> Lock {
         self.clone().with_settings(|lock| {
@@ -154,7 +159,7 @@ impl Lock {
     /// [`Tenure::default_ttl`].
     ///
     /// A short TTL frees the key sooner after a crash, but the lease is also lost sooner when the store is unavailable.
-    /// Fractions of a millisecond are rounded up. If the TTL is outside the engine's [bounds](crate::Promises),
+    /// Fractions of a millisecond are rounded up. If the TTL is outside the engine's [bounds](crate::Guarantees),
     /// acquiring fails before any request is sent.
     #[doc(alias("lease_time", "expiry", "term"))]
     #[must_use]
@@ -195,6 +200,11 @@ impl Lock {
         self.policy.is_some_and(|policy| policy.degraded_limit().is_some())
     }
 
+    /// Returns how long the policy waits for an unavailable store, if it does.
+    pub(crate) fn outage_wait(&self) -> Option<Duration> {
+        self.policy?.outage_wait()
+    }
+
     /// Sets the value that other clients see when they inspect the holder. The value is empty by default. If it is
     /// longer than [`MAX_VALUE_BYTES`], acquiring fails.
     #[must_use]
@@ -221,13 +231,14 @@ impl Lock {
     ///
     /// # Fairness
     /// The tasks of one client acquire in FIFO order. Different clients do so if the engine guarantees
-    /// [`fifo`](crate::Promises::fifo). After 1,000 local handoffs or 50 ms, a client's tasks queue behind the other
+    /// [`fifo`](crate::Guarantees::fifo). After 1,000 local handoffs or 50 ms, a client's tasks queue behind the other
     /// clients.
     ///
     /// # Cancel safety
     /// Dropping the future gives up its position in the queue. A grant that arrives afterwards is released immediately,
-    /// so nothing remains in the store. This does not apply to a future that is kept but no longer polled: a lock that
-    /// is granted to it stays held for at least its TTL.
+    /// so nothing remains in the store. **A future that is kept but no longer polled keeps its position.** A lock that
+    /// is granted to it is renewed, and blocks all other callers, until the future is polled or dropped. Stream
+    /// combinators such as `buffered` keep futures in this way, so spawn each future there.
     ///
     /// # Errors
     /// - `Invalid` for an invalid key, TTL, value or policy.
@@ -241,7 +252,17 @@ impl Lock {
     #[doc(alias = "lock")]
     pub fn acquire(&self) -> impl Future<Output = Result<Lease>> + Send + use<> {
         let lock = self.prepared_clone();
-        async move { lock.observed("acquire", lock.join_queue(WaitMode::Wait, None)).await?.ok_or_else(closed) }
+        async move {
+            lock.warn_of_deadlock();
+            lock.observed("acquire", lock.join_queue(WaitMode::Wait, None)).await?.ok_or_else(closed)
+        }
+    }
+
+    /// Logs a warning if an unbounded wait for this lock would wait for the caller itself.
+    pub(crate) fn warn_of_deadlock(&self) {
+        if let Ok(key) = &self.key {
+            nesting::warn_of_deadlock(&self.tenure, key, self.mode);
+        }
     }
 
     /// Acquires the lock if it is free, with one request. Returns `None` if it is held.
@@ -380,6 +401,12 @@ impl Lock {
         result.map_err(|error| self.with_context(operation, error))
     }
 
+    /// Inspects the key on behalf of `operation`.
+    pub(crate) async fn inspect(&self, operation: &'static str) -> Result<View> {
+        let view = async { self.tenure.inspect(self.key()?).await };
+        view.await.map_err(|error| self.with_context(operation, error))
+    }
+
     /// Adds the operation, the engine and the key to an error.
     pub(crate) fn with_context(&self, operation: &'static str, error: Error) -> Error {
         let error = error.called(operation).engine(self.tenure.core().promises.engine);
@@ -387,6 +414,11 @@ impl Lock {
             Ok(key) => error.key(key),
             Err(_) => error,
         }
+    }
+
+    /// Fails if acquiring would reject the settings.
+    pub(crate) fn validate(&self) -> Result<()> {
+        self.prepare().map(drop)
     }
 
     /// Validates the settings on first use, and returns them with the lock's queues.
@@ -486,7 +518,7 @@ impl Lock {
 }
 
 /// Rejects a mode that the engine cannot provide soundly, or an invalid number of permits, before any request is sent.
-fn check_mode(mode: Mode, promises: &Promises) -> Result<()> {
+fn check_mode(mode: Mode, promises: &Guarantees) -> Result<()> {
     let missing = match mode {
         Mode::Shared if !promises.shared => "shared locks",
         Mode::Permits { .. } if !promises.permits => "permits",

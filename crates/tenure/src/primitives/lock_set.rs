@@ -6,14 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures_util::future::{join_all, select_all};
+use futures_util::future::join_all;
 
 use crate::client::Tenure;
 use crate::core::held::LossCause;
 use crate::engine::Released;
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Token};
-use crate::policy::Retry;
+use crate::policy::{Policy, Retry};
+use crate::primitives::guarded;
 use crate::primitives::lease::Lease;
 use crate::primitives::lock::Lock;
 use crate::primitives::slot;
@@ -68,6 +69,7 @@ impl Tenure {
     ///
     /// Acquiring fails if the set is empty, has a key in two modes, has a lock of another client, or has a lock whose
     /// policy is [`RunWithoutLock`](crate::Outage::RunWithoutLock).
+    #[must_use = "a lock set holds nothing until it is acquired"]
     pub fn lock_set(&self, locks: impl IntoIterator<Item = Lock>) -> LockSet {
         let locks = self.validate_and_sort(locks.into_iter().collect()).map(Arc::from);
         LockSet { locks, current_index: Arc::default(), numbered: false }
@@ -108,6 +110,27 @@ impl LockSet {
     /// Adds a slot to the set, or makes the set invalid if `validation` is an error.
     pub(crate) fn with_slot(self, validation: Result<()>) -> LockSet {
         LockSet { locks: validation.and(self.locks), numbered: true, ..self }
+    }
+
+    /// Sets the TTL of every lock in the set. See [`Lock::ttl`].
+    #[must_use]
+    pub fn ttl(self, ttl: Duration) -> LockSet {
+        self.with_each_lock(|lock| lock.ttl(ttl))
+    }
+
+    /// Sets the policy of every lock in the set. See [`Lock::policy`]. Acquiring fails with `Invalid` if the policy is
+    /// [`RunWithoutLock`](crate::Outage::RunWithoutLock).
+    #[must_use]
+    pub fn policy(self, policy: Policy) -> LockSet {
+        self.with_each_lock(|lock| lock.policy(policy))
+    }
+
+    fn with_each_lock(self, change: impl Fn(Lock) -> Lock) -> LockSet {
+        let locks = self.locks.and_then(|locks| {
+            let changed = locks.iter().cloned().map(change).collect();
+            locks[0].tenure().validate_and_sort(changed)
+        });
+        LockSet { locks: locks.map(Arc::from), current_index: Arc::default(), ..self }
     }
 
     /// Returns the lock that the set is waiting for, or that blocked its last unsuccessful attempt. Returns `None` if
@@ -269,9 +292,9 @@ impl LeaseSet {
         &self.leases
     }
 
-    /// Returns another set of leases on the same locks. See [`Lease::share`].
-    pub(crate) fn share(&self) -> LeaseSet {
-        LeaseSet { leases: self.leases.iter().map(Lease::share).collect(), numbered: self.numbered }
+    /// Returns another set of leases on the same locks. See [`Lease::share_with_work`].
+    pub(crate) fn share_with_work(&self) -> LeaseSet {
+        LeaseSet { leases: self.leases.iter().map(Lease::share_with_work).collect(), numbered: self.numbered }
     }
 
     /// Returns the fencing token of `key`, or `None` if the key is not in the set.
@@ -299,7 +322,14 @@ impl LeaseSet {
         self.leases.iter().all(Lease::is_held)
     }
 
+    /// Returns whether work that cannot be cancelled should end, because [one of the leases says so](Lease::should_stop).
+    #[must_use]
+    pub fn should_stop(&self) -> bool {
+        self.leases.iter().any(Lease::should_stop)
+    }
+
     /// Returns the moment until which all leases are known to be valid.
+    #[doc(hidden)]
     #[must_use]
     pub fn valid_until(&self) -> Moment {
         self.leases.iter().map(Lease::valid_until).min().unwrap_or_default()
@@ -310,30 +340,19 @@ impl LeaseSet {
     /// # Cancel safety
     /// This method only waits.
     pub async fn lost(&self) -> (&Key, LossCause) {
-        if self.leases.is_empty() {
-            return std::future::pending().await;
-        }
-        let losses = self.leases.iter().map(|lease| Box::pin(async { (lease.key(), lease.lost().await) }));
-        select_all(losses).await.0
+        let (lease, cause) = guarded::first_loss(&self.leases).await;
+        (lease.key(), cause)
     }
 
     /// Runs `work`, and cancels it if any of the leases is lost.
     ///
     /// # Errors
-    /// `Lost`, naming the key, if a lease is lost before the work ends.
+    /// As for [`Lease::run`]. The error names the key that was lost.
     ///
     /// # Cancel safety
     /// Dropping the future drops the work; the leases stay held.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        let _guards: Vec<_> = self.leases.iter().map(Lease::guard_work).collect();
-        tokio::select! {
-            biased;
-            (key, _) = self.lost() => {
-                let error = Error::new(ErrorKind::Lost, "one of the leases was lost").operation("run").key(key);
-                Err(error.advice("the work was stopped"))
-            }
-            result = work => Ok(result),
-        }
+        guarded::run(&self.leases, work).await
     }
 
     /// Releases all locks. Returns `WasLost` if one of them had already been lost.

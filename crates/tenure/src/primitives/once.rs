@@ -12,8 +12,9 @@ use std::time::Duration;
 pub use self::run::{Begun, JobOutcome, Run};
 use self::run::{Previous, write_with_retries};
 use crate::client::Tenure;
-use crate::engine::{Mode, View};
+use crate::engine::{Mode, View, Wake};
 use crate::error::{Error, ErrorKind, Result};
+use crate::policy::Policy;
 #[cfg(feature = "daily")]
 use crate::primitives::daily::Daily;
 use crate::primitives::lease::Lease;
@@ -26,6 +27,8 @@ const LOG_TARGET: &str = "tenure::once";
 
 /// How often to check whether a run in progress has ended.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay between two attempts to begin during an outage. Jitter shortens it by up to half.
+const OUTAGE_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The maximum number of times that a caller starts again because a write of its record may still arrive.
 const MAX_RESTARTS: u32 = 3;
 /// The maximum length of a tick's name, in bytes.
@@ -82,6 +85,21 @@ enum Schedule {
     Daily(Result<Daily>),
 }
 
+/// What a caller has found out before it writes anything.
+enum Finding {
+    Skip(LastRun),
+    /// Another client holds the lock. The wakeup says when to look again.
+    Busy(Wake),
+    Locked(Box<Locked>),
+}
+
+/// The job's lock, with the record that was read under it.
+struct Locked {
+    lease: Lease,
+    previous: Previous,
+    tick: String,
+}
+
 /// The outcome of one try to begin a run under the job's lock.
 enum Start {
     Decided(Begun),
@@ -92,6 +110,7 @@ enum Start {
 impl Tenure {
     /// Creates a job that runs once, however many callers start it. Set its schedule with [`every`](Once::every),
     /// [`tick`](Once::tick) or, with the feature `daily`, `daily_at`.
+    #[must_use = "a job does nothing until it is run"]
     pub fn once(&self, job: impl AsRef<str>) -> Once {
         let lock = Lock::new(self.clone(), job.as_ref(), Mode::Exclusive);
         Once {
@@ -200,6 +219,16 @@ impl Once {
         Once { lock: self.lock.ttl(term), ..self }
     }
 
+    /// Sets the behavior during an outage of the store. See [`Lock::policy`]. By default, beginning a run fails.
+    ///
+    /// With [`Outage::Wait`](crate::Outage::Wait), the caller keeps trying to read the run record and to acquire the
+    /// lock. [`RunWithoutLock`](crate::Outage::RunWithoutLock) is rejected, because every caller would run the job. A
+    /// circuit breaker and the limits apply only to acquiring.
+    #[must_use]
+    pub fn policy(self, policy: Policy) -> Once {
+        Once { lock: self.lock.policy(policy), ..self }
+    }
+
     /// Sets the class that labels the metrics. See [`Lock::class`].
     #[must_use]
     pub fn class(self, class: &'static str) -> Once {
@@ -214,27 +243,14 @@ impl Once {
     /// Dropping the future drops the job and releases the lock. A run that had begun counts as failed.
     ///
     /// # Errors
-    /// As for [`begin`](Once::begin), in which case the job has not started. `Lost` if the lease is lost before a
-    /// successful run is recorded, and `Unavailable` if it cannot be recorded within one TTL. The run may then count as
-    /// failed.
+    /// As for [`begin`](Once::begin), in which case the job has not started. `Lost` as for [`Lease::run`], and if the store
+    /// rejects the record of a success. `Unavailable` if a success cannot be recorded within one TTL. After either
+    /// error, the run may count as failed.
     pub async fn run<T, E>(&self, job: impl AsyncFnOnce(&Lease) -> Result<T, E>) -> Result<JobOutcome<T, E>> {
-        let run = match self.begin().await? {
-            Begun::Now(run) => run,
-            Begun::Already(last) => return Ok(JobOutcome::Skipped(last)),
-        };
-        let outcome = match run.run(async { job(run.lease()).await }).await? {
-            Ok(value) => {
-                run.record_success().await?;
-                JobOutcome::Succeeded(value)
-            }
-            Err(error) => {
-                // A run without a recorded end also counts as failed, so the job's own error matters more.
-                let _ = run.record_failure().await;
-                JobOutcome::Failed(error)
-            }
-        };
-        run.release_after_end().await;
-        Ok(outcome)
+        match self.begin().await? {
+            Begun::Now(run) => run.complete(job).await,
+            Begun::Already(last) => Ok(JobOutcome::Skipped(last)),
+        }
     }
 
     /// Begins a run, unless the job has already run. Use this instead of [`run`](Once::run) if the job is not a single
@@ -269,38 +285,83 @@ impl Once {
     async fn begin_before(&self, deadline: Option<Moment>) -> Result<Begun> {
         self.check()?;
         self.check_keep()?;
-        let tenure = self.lock.tenure();
-        let key = self.lock.key()?;
-        if tenure.promises().engine == "etcd" && !matches!(self.schedule, Schedule::Tick(_)) {
-            // etcd may have no clock, and reading its clock precisely takes too long to do under the lock.
-            tenure.engine().time(key).await?;
+        self.lock.validate()?;
+        if deadline.is_none() && self.retry_failed {
+            self.lock.warn_of_deadlock();
         }
         let mut restarts = 0;
         loop {
-            let view = tenure.look(key.as_str()).await?;
-            let tick = self.current_tick().await?;
-            if let Some(last) = self.skip_without_lock(&view, &tick)? {
-                return Ok(Begun::Already(last));
-            }
-            let Some(lease) = self.lock.try_acquire().await? else {
+            let locked = match self.find_through_outage(deadline).await? {
+                Finding::Skip(last) => return Ok(Begun::Already(last)),
+                Finding::Locked(locked) => locked,
                 // Another caller is running the job, or is about to record that it is.
-                let remaining =
-                    deadline.map_or(POLL_INTERVAL, |deadline| deadline.since(tenure.core().background.now()));
-                if remaining.is_zero() {
-                    return Err(Error::new(
-                        ErrorKind::TimedOut,
-                        "the job's lock was still held when the wait timed out",
-                    ));
+                Finding::Busy(wake) => {
+                    let remaining = deadline.map_or(POLL_INTERVAL, |deadline| deadline.since(self.now()));
+                    if remaining.is_zero() {
+                        let what = "the job's lock was still held when the wait timed out";
+                        return Err(Error::new(ErrorKind::TimedOut, what));
+                    }
+                    drop(tokio::time::timeout(remaining.min(POLL_INTERVAL), wake).await);
+                    continue;
                 }
-                drop(tokio::time::timeout(remaining.min(POLL_INTERVAL), view.wake).await);
-                continue;
             };
-            match self.begin_under(lease).await? {
+            match self.begin_under(*locked).await? {
                 Start::Decided(begun) => return Ok(begun),
                 Start::Restart(error) if restarts == MAX_RESTARTS => return Err(error),
                 Start::Restart(_) => restarts += 1,
             }
         }
+    }
+
+    fn now(&self) -> Moment {
+        self.lock.tenure().core().background.now()
+    }
+
+    /// Repeats [`find`](Once::find) for as long as the policy waits for an unavailable store.
+    ///
+    /// A failed write of the record is not repeated in this way. The next read could take that record for a failed run,
+    /// and report a job that never ran as skipped.
+    async fn find_through_outage(&self, deadline: Option<Moment>) -> Result<Finding> {
+        let mut outage_began = None;
+        loop {
+            let error = match self.find().await {
+                Err(error) if error.is_unavailable() => error,
+                finding => return finding,
+            };
+            let now = self.now();
+            let outage_deadline =
+                *outage_began.get_or_insert(now) + self.lock.outage_wait().unwrap_or_default();
+            let remaining =
+                deadline.map_or(outage_deadline, |deadline| deadline.min(outage_deadline)).since(now);
+            if remaining.is_zero() {
+                return Err(error);
+            }
+            let delay =
+                self.lock.tenure().core().background.jitter(OUTAGE_RETRY_DELAY / 2..OUTAGE_RETRY_DELAY);
+            tokio::time::sleep(delay.min(remaining)).await;
+        }
+    }
+
+    /// Reads the record. If the job may be due, tries its lock and reads the record again.
+    async fn find(&self) -> Result<Finding> {
+        let tenure = self.lock.tenure();
+        let key = self.lock.key()?;
+        if tenure.promises().engine == "etcd" && !matches!(self.schedule, Schedule::Tick(_)) {
+            // etcd may have no clock, and reading its clock precisely takes too long to do under the lock.
+            tenure.core().engine.time(key).await?;
+        }
+        let view = tenure.inspect(key).await?;
+        let tick = self.current_tick().await?;
+        if let Some(last) = self.skip_without_lock(&view, &tick)? {
+            return Ok(Finding::Skip(last));
+        }
+        let Some(lease) = self.lock.try_acquire().await? else { return Ok(Finding::Busy(view.wake)) };
+        // No other caller can write the record now.
+        let view = tenure.inspect(key).await?;
+        let read_at = lease.now();
+        let tick = self.current_tick().await?;
+        let previous = Previous { run: RunRecord::read(&view, JobLock::NoOtherHolder)?, read_at };
+        Ok(Finding::Locked(Box::new(Locked { lease, previous, tick })))
     }
 
     /// Returns the last run if the caller can skip the job without acquiring its lock.
@@ -310,22 +371,17 @@ impl Once {
         Ok(is_skipped.then(|| last.last_run()))
     }
 
-    /// Reads the record again, now that no other caller can write it, and begins a run if one is due.
-    async fn begin_under(&self, lease: Lease) -> Result<Start> {
-        let view = self.lock.tenure().look(lease.key().as_str()).await?;
-        let read_at = lease.now();
-        let tick = self.current_tick().await?;
-        let last = RunRecord::read(&view, JobLock::NoOtherHolder)?;
-        if let Some(last) = &last
+    /// Begins a run if one is due.
+    async fn begin_under(&self, Locked { lease, previous, tick }: Locked) -> Result<Start> {
+        if let Some(last) = &previous.run
             && self.is_duplicate(last, &tick)?
         {
             if let Some(moved) = self.in_new_zone(last) {
-                Previous { run: Some(moved), read_at }.restore(&lease).await?;
+                Previous { run: Some(moved), read_at: previous.read_at }.restore(&lease).await?;
             }
             let _ = lease.release().await?;
             return Ok(Start::Decided(Begun::Already(last.last_run())));
         }
-        let previous = Previous { run: last, read_at };
         let record = RunRecord::started(&tick, self.keep);
         let began = lease.now();
         // A late copy of this record would replace the record of the run's success, and the job would run again.
@@ -347,6 +403,9 @@ impl Once {
             let what = "this engine does not support run records, which a run-once job needs";
             return Err(Error::new(ErrorKind::Unsupported, what)
                 .advice("use Redis, PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes, S3 or SQLite"));
+        }
+        if self.lock.allows_degraded_lease() {
+            return invalid("a run-once job must not have the policy RunWithoutLock");
         }
         match &self.schedule {
             Schedule::Unset => invalid("the job has no schedule: set a period or a tick"),
@@ -392,7 +451,7 @@ impl Once {
             Schedule::Tick(name) => Ok(name.clone()),
             #[cfg(feature = "daily")]
             Schedule::Daily(Ok(day)) => {
-                day.tick_at(self.lock.tenure().engine().time(self.lock.key()?).await?, self.slack)
+                day.tick_at(self.lock.tenure().core().engine.time(self.lock.key()?).await?, self.slack)
             }
             _ => Ok(String::new()),
         }

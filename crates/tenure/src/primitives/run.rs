@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use futures_util::TryFutureExt as _;
+
 use crate::engine::Released;
 use crate::error::Result;
 use crate::key::Key;
@@ -23,20 +25,35 @@ impl Lock {
     /// This waits for the lock without a timeout. Use [`run_within`](Lock::run_within) to limit the wait, because a
     /// `timeout` around this call would also cancel the work.
     ///
-    /// Write the closure as `async |lease| { … }`. The form `|lease| async move { … }` does not compile if it uses the
-    /// lease, because such a future cannot borrow from the closure's argument.
-    ///
-    /// This returns the result of `work` even if the release fails or finds the lease lost. Both cases are logged. The
-    /// work has completed by then, and only a resource that checks the [fencing token](Lease::token) can reject its
-    /// effects.
+    /// Work that can fail gives two results: the outer one is Tenure's, and the inner one is the work's. A release that
+    /// fails, or that reveals a loss of which the client did not know, is only logged. The work has completed by then,
+    /// and only a resource that checks the [fencing token](Lease::token) can reject its effects.
     ///
     /// # Examples
     /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> tenure::Result<()> {
+    /// # async fn charge_card(token: tenure::Token) -> std::io::Result<u64> { Ok(7) }
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// let tenure = tenure::connect("memory:").await?;
-    /// let paid = tenure.mutex("orders/42").run(async |lease| format!("paid with token {}", lease.token())).await?;
-    /// assert!(paid.starts_with("paid"));
-    /// # tenure.close().await }
+    /// let lock = tenure.mutex("orders/42");
+    /// let receipt = lock.run(async |lease| charge_card(lease.token()).await).await??;
+    ///
+    /// // A closure that uses `?` must name its error type.
+    /// lock.run(async |lease| {
+    ///     let receipt = charge_card(lease.token()).await?;
+    ///     println!("receipt {receipt}");
+    ///     Ok::<_, std::io::Error>(())
+    /// })
+    /// .await??;
+    /// # Ok(tenure.close().await?) }
+    /// ```
+    ///
+    /// Write the closure as `async |lease| …`. A plain closure that returns an async block fails with "implementation of
+    /// `AsyncFnOnce` is not general enough", even if it does not use the lease:
+    ///
+    /// ```compile_fail
+    /// # async fn example(lock: tenure::Lock) -> tenure::Result<()> {
+    /// lock.run(|_| async {}).await
+    /// # }
     /// ```
     ///
     /// # Fairness
@@ -58,8 +75,7 @@ impl Lock {
     /// For a task or a thread of your own, move a lease from [`Lease::reenter`] into it.
     ///
     /// # Errors
-    /// As for [`acquire`](Lock::acquire), in which case the work has not started. `Lost` if the lease is lost before
-    /// the work completes.
+    /// As for [`acquire`](Lock::acquire), in which case the work has not started. `Lost` as for [`Lease::run`].
     #[doc(alias("with_lock", "critical_section"))]
     pub fn run<'work, T: 'work>(
         &self,
@@ -68,21 +84,26 @@ impl Lock {
         // `use<T, F>` would need a second type parameter, which would break callers that write `run::<T>`. The bound
         // `'work` also tells the compiler that the future does not borrow `self`.
         let acquiring = self.acquire();
-        async move { acquiring.await?.run_and_release(work).await }
+        called("run", async move { acquiring.await?.run_and_release(work).await })
     }
 
     /// Like [`run`](Lock::run) if the lock is free. Returns `None` without running `work` if it is held.
     ///
+    /// **Use the returned value.** The compiler does not look inside an `Option`, so the statement
+    /// `lock.try_run(…).await?;` discards the work's error without a warning. It also hides a missing `.await` in the
+    /// closure, in which case the work never runs. `transpose` brings the error out.
+    ///
     /// # Examples
     /// ```
-    /// # async fn refresh_cache() {}
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> tenure::Result<()> {
+    /// # async fn refresh_cache() -> std::io::Result<()> { Ok(()) }
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let tenure = tenure::connect("memory:").await?;
-    /// match tenure.mutex("cache/refresh").try_run(async |_| refresh_cache().await).await? {
+    /// let lock = tenure.mutex("cache/refresh");
+    /// match lock.try_run(async |_| refresh_cache().await).await?.transpose()? {
     ///     Some(()) => println!("refreshed"),
     ///     None => println!("another process is refreshing it"),
     /// }
-    /// # tenure.close().await }
+    /// # Ok(tenure.close().await?) }
     /// ```
     ///
     /// # Errors and cancel safety
@@ -93,10 +114,10 @@ impl Lock {
         F: AsyncFnOnce(&Lease) -> T,
     {
         let acquiring = self.try_acquire();
-        async move {
+        called("try_run", async move {
             let Some(lease) = acquiring.await? else { return Ok(None) };
             lease.run_and_release(work).await.map(Some)
-        }
+        })
     }
 
     /// Like [`run`](Lock::run), but waits at most `wait` for the lock. The work itself has no timeout.
@@ -121,14 +142,14 @@ impl Lock {
     /// As for [`run`](Lock::run).
     ///
     /// # Errors
-    /// As for [`acquire_within`](Lock::acquire_within), in which case the work has not started. `Lost` if the lease is
-    /// lost before the work completes.
+    /// As for [`acquire_within`](Lock::acquire_within), in which case the work has not started. `Lost` as for
+    /// [`Lease::run`].
     pub fn run_within<T, F>(&self, wait: Duration, work: F) -> impl Future<Output = Result<T>> + use<T, F>
     where
         F: AsyncFnOnce(&Lease) -> T,
     {
         let acquiring = self.acquire_within(wait);
-        async move { acquiring.await?.run_and_release(work).await }
+        called("run_within", async move { acquiring.await?.run_and_release(work).await })
     }
 }
 
@@ -142,10 +163,12 @@ impl Semaphore {
         F: AsyncFnOnce(&Lease) -> T,
     {
         let acquiring = self.acquire();
-        async move { acquiring.await?.run_and_release(work).await }
+        called("run", async move { acquiring.await?.run_and_release(work).await })
     }
 
     /// Like [`run`](Semaphore::run) if a permit is free. Returns `None` without running `work` otherwise.
+    ///
+    /// **Use the returned value**, or the work's error is lost. See [`Lock::try_run`].
     ///
     /// # Errors and cancel safety
     /// As for [`Lock::try_run`].
@@ -154,10 +177,10 @@ impl Semaphore {
         F: AsyncFnOnce(&Lease) -> T,
     {
         let acquiring = self.try_acquire();
-        async move {
+        called("try_run", async move {
             let Some(lease) = acquiring.await? else { return Ok(None) };
             lease.run_and_release(work).await.map(Some)
-        }
+        })
     }
 
     /// Like [`run`](Semaphore::run), but waits at most `wait` for a permit. The work itself has no timeout.
@@ -169,7 +192,7 @@ impl Semaphore {
         F: AsyncFnOnce(&Lease) -> T,
     {
         let acquiring = self.acquire_within(wait);
-        async move { acquiring.await?.run_and_release(work).await }
+        called("run_within", async move { acquiring.await?.run_and_release(work).await })
     }
 }
 
@@ -183,10 +206,12 @@ impl LockSet {
         F: AsyncFnOnce(&LeaseSet) -> T,
     {
         let acquiring = self.acquire();
-        async move { acquiring.await?.run_and_release(work).await }
+        called("run", async move { acquiring.await?.run_and_release(work).await })
     }
 
     /// Like [`run`](LockSet::run) if all locks are free. Returns `None` without running `work` otherwise.
+    ///
+    /// **Use the returned value**, or the work's error is lost. See [`Lock::try_run`].
     ///
     /// # Errors and cancel safety
     /// As for [`Lock::try_run`].
@@ -195,10 +220,10 @@ impl LockSet {
         F: AsyncFnOnce(&LeaseSet) -> T,
     {
         let acquiring = self.try_acquire();
-        async move {
+        called("try_run", async move {
             let Some(leases) = acquiring.await? else { return Ok(None) };
             leases.run_and_release(work).await.map(Some)
-        }
+        })
     }
 
     /// Like [`run`](LockSet::run), but waits at most `wait` in total for the locks. The work itself has no timeout.
@@ -210,7 +235,7 @@ impl LockSet {
         F: AsyncFnOnce(&LeaseSet) -> T,
     {
         let acquiring = self.acquire_within(wait);
-        async move { acquiring.await?.run_and_release(work).await }
+        called("run_within", async move { acquiring.await?.run_and_release(work).await })
     }
 }
 
@@ -225,10 +250,12 @@ impl Election {
         F: AsyncFnOnce(&Leadership) -> T,
     {
         let acquiring = self.campaign(value);
-        async move { acquiring.await?.run_and_release(work).await }
+        called("run", async move { acquiring.await?.run_and_release(work).await })
     }
 
     /// Like [`run`](Election::run) if there is no leader. Returns `None` without running `work` otherwise.
+    ///
+    /// **Use the returned value**, or the work's error is lost. See [`Lock::try_run`].
     ///
     /// # Errors and cancel safety
     /// As for [`try_campaign`](Election::try_campaign) and [`Lock::run`].
@@ -242,10 +269,10 @@ impl Election {
         F: AsyncFnOnce(&Leadership) -> T,
     {
         let acquiring = self.try_campaign(value);
-        async move {
+        called("try_run", async move {
             let Some(leadership) = acquiring.await? else { return Ok(None) };
             leadership.run_and_release(work).await.map(Some)
-        }
+        })
     }
 
     /// Like [`run`](Election::run), but waits at most `wait` to be elected. The work itself has no timeout.
@@ -263,8 +290,16 @@ impl Election {
         F: AsyncFnOnce(&Leadership) -> T,
     {
         let acquiring = self.campaign_within(value, wait);
-        async move { acquiring.await?.run_and_release(work).await }
+        called("run_within", async move { acquiring.await?.run_and_release(work).await })
     }
+}
+
+/// Makes the errors of `call` name the method that the user called.
+fn called<T, F>(operation: &'static str, call: F) -> impl Future<Output = Result<T>>
+where
+    F: Future<Output = Result<T>>,
+{
+    call.map_err(move |error| error.called(operation))
 }
 
 // A closure may do work before it returns its future, so these methods call it inside the future that `run` guards.

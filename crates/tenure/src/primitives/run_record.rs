@@ -1,5 +1,6 @@
 //! The run record of a job that runs once: its stored format, and what callers see of it.
 
+use std::fmt;
 use std::time::Duration;
 
 use crate::engine::{Record, View};
@@ -14,6 +15,7 @@ const BLANK_AGE: Duration = Duration::from_secs(1000 * 365 * 86_400);
 
 /// The state of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(rename_all = "lowercase"))]
 pub enum RunState {
     /// The run is in progress.
     Running,
@@ -23,8 +25,19 @@ pub enum RunState {
     Failed,
 }
 
+impl fmt::Display for RunState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            RunState::Running => "running",
+            RunState::Done => "done",
+            RunState::Failed => "failed",
+        })
+    }
+}
+
 /// The last run of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct LastRun {
     /// The state of the run.
     pub state: RunState,
@@ -37,11 +50,19 @@ pub struct LastRun {
 }
 
 impl LastRun {
-    /// Returns the last run of a job from the result of [`Tenure::inspect`](crate::Tenure::inspect), or `None` if it has
-    /// never run or its record has expired.
+    /// The earlier form of [`View::last_run`].
+    #[doc(hidden)]
     #[must_use]
     pub fn of(view: &View) -> Option<LastRun> {
-        Some(RunRecord::read(view, JobLock::of(view)).ok()??.last_run())
+        view.last_run()
+    }
+}
+
+impl View {
+    /// Returns the last run of the job with this key, or `None` if it has never run or its record has expired.
+    #[must_use]
+    pub fn last_run(&self) -> Option<LastRun> {
+        Some(RunRecord::read(self, JobLock::of(self)).ok()??.last_run())
     }
 }
 

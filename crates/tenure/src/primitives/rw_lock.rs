@@ -1,7 +1,10 @@
 //! A read-write lock: many readers, or one writer.
 
+use std::time::Duration;
+
 use crate::client::Tenure;
 use crate::engine::Mode;
+use crate::policy::Policy;
 use crate::primitives::lock::Lock;
 
 /// A distributed read-write lock, which admits many readers or one writer.
@@ -29,7 +32,7 @@ use crate::primitives::lock::Lock;
 /// ```
 ///
 /// # Fairness
-/// FIFO, if the engine guarantees [`fifo`](crate::Promises::fifo). Readers that arrive after a waiting writer queue
+/// FIFO, if the engine guarantees [`fifo`](crate::Guarantees::fifo). Readers that arrive after a waiting writer queue
 /// behind it, so a stream of readers cannot starve a writer.
 ///
 /// # Fencing tokens
@@ -38,31 +41,43 @@ use crate::primitives::lock::Lock;
 #[doc(alias("ReadWriteLock", "SharedLock"))]
 #[derive(Clone, Debug)]
 pub struct RwLock {
-    tenure: Tenure,
-    key: String,
+    write_lock: Lock,
 }
 
 impl Tenure {
     /// Creates a read-write lock. Its write lock is the same lock as the [`mutex`](Tenure::mutex) of `key`.
+    #[must_use = "a lock holds nothing until it is acquired"]
     pub fn rw_lock(&self, key: impl AsRef<str>) -> RwLock {
-        RwLock { tenure: self.clone(), key: key.as_ref().to_owned() }
+        RwLock { write_lock: self.mutex(key) }
     }
 }
 
 impl RwLock {
+    /// Sets the TTL of the read lock and the write lock. See [`Lock::ttl`].
+    #[must_use]
+    pub fn ttl(self, ttl: Duration) -> RwLock {
+        RwLock { write_lock: self.write_lock.ttl(ttl) }
+    }
+
+    /// Sets the policy of the read lock and the write lock. See [`Lock::policy`].
+    #[must_use]
+    pub fn policy(self, policy: Policy) -> RwLock {
+        RwLock { write_lock: self.write_lock.policy(policy) }
+    }
+
     /// Returns the read lock, which is shared with other readers. Each reader has its own TTL. Acquiring it fails with
-    /// `Unsupported` unless the engine supports [`shared`](crate::Promises::shared) locks.
+    /// `Unsupported` unless the engine supports [`shared`](crate::Guarantees::shared) locks.
     #[doc(alias("read", "shared"))]
     #[must_use]
     pub fn read_lock(&self) -> Lock {
-        Lock::new(self.tenure.clone(), &self.key, Mode::Shared)
+        self.write_lock.with_mode(Mode::Shared)
     }
 
     /// Returns the write lock, which is exclusive.
     #[doc(alias("write", "exclusive"))]
     #[must_use]
     pub fn write_lock(&self) -> Lock {
-        Lock::new(self.tenure.clone(), &self.key, Mode::Exclusive)
+        self.write_lock.clone()
     }
 
     /// The earlier name of [`read_lock`](RwLock::read_lock).

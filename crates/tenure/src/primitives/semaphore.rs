@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::client::Tenure;
 use crate::engine::Mode;
 use crate::error::Result;
-use crate::policy::Retry;
+use crate::policy::{Policy, Retry};
 use crate::primitives::lease::Lease;
 use crate::primitives::lock::Lock;
 
@@ -16,7 +16,7 @@ use crate::primitives::lock::Lock;
 /// number of free permits is computed from the current holders.
 ///
 /// A semaphore has the same methods for acquiring and running as a [`Lock`], and they take one permit. For more permits,
-/// or to set a TTL or a policy, use [`permits`](Semaphore::permits).
+/// use [`permits`](Semaphore::permits).
 ///
 /// # Examples
 /// ```
@@ -31,7 +31,7 @@ use crate::primitives::lock::Lock;
 /// ```
 ///
 /// # Fairness
-/// FIFO, if the engine guarantees [`fifo`](crate::Promises::fifo). Small requests do not overtake a large one, so
+/// FIFO, if the engine guarantees [`fifo`](crate::Guarantees::fifo). Small requests do not overtake a large one, so
 /// permits may stay idle until enough of them are free.
 ///
 /// # Fencing tokens
@@ -39,8 +39,8 @@ use crate::primitives::lock::Lock;
 /// several concurrent holders is stale. [Numbered](Lock::numbered) permits can be fenced.
 #[derive(Clone, Debug)]
 pub struct Semaphore {
-    tenure: Tenure,
-    key: String,
+    /// The key and the settings. Each request replaces the mode.
+    template: Lock,
     total: u32,
 }
 
@@ -49,20 +49,33 @@ impl Tenure {
     ///
     /// All clients of the key must use the same total. Acquiring fails while the key has holders or waiters that use a
     /// different total, or that use the key as a lock.
+    #[must_use = "a semaphore holds nothing until it is acquired"]
     pub fn semaphore(&self, key: impl AsRef<str>, total: u32) -> Semaphore {
-        Semaphore { tenure: self.clone(), key: key.as_ref().to_owned(), total }
+        Semaphore { template: self.mutex(key), total }
     }
 }
 
 impl Semaphore {
+    /// Sets the TTL of the permits. See [`Lock::ttl`].
+    #[must_use]
+    pub fn ttl(self, ttl: Duration) -> Semaphore {
+        Semaphore { template: self.template.ttl(ttl), ..self }
+    }
+
+    /// Sets the behavior during an outage of the store. See [`Lock::policy`].
+    #[must_use]
+    pub fn policy(self, policy: Policy) -> Semaphore {
+        Semaphore { template: self.template.policy(policy), ..self }
+    }
+
     /// Returns a lock on `take` permits, which are acquired and released together.
     ///
     /// Acquiring it fails with `Invalid` if `take` is zero or exceeds the total, and with `Unsupported` unless the
-    /// engine supports [`permits`](crate::Promises::permits).
+    /// engine supports [`permits`](crate::Guarantees::permits).
     #[doc(alias = "acquire_many")]
     #[must_use]
     pub fn permits(&self, take: u32) -> Lock {
-        Lock::new(self.tenure.clone(), &self.key, Mode::Permits { take, of: self.total })
+        self.template.with_mode(Mode::Permits { take, of: self.total })
     }
 
     /// Acquires one permit, waiting without a timeout.
@@ -108,7 +121,7 @@ impl Semaphore {
     /// This method only reads.
     #[doc(alias = "available_permits")]
     pub async fn available(&self) -> Result<u32> {
-        let view = self.tenure.look(&self.key).await?;
+        let view = self.template.inspect("available").await?;
         let taken = view.holders.iter().map(|holder| match holder.mode {
             Mode::Permits { take, .. } => take,
             // The key is used as a lock.

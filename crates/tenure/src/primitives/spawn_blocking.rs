@@ -8,6 +8,7 @@ use std::panic::resume_unwind;
 use crate::core::work::WorkGuard;
 use crate::error::{Error, ErrorKind, Result};
 use crate::primitives::election::Leadership;
+use crate::primitives::guarded;
 use crate::primitives::lease::Lease;
 use crate::primitives::lock_set::LeaseSet;
 use crate::primitives::once::Run;
@@ -20,14 +21,15 @@ impl Lease {
     /// Use it instead of `tokio::task::spawn_blocking`, whose work continues without the lock if its caller is
     /// cancelled. Like that function, it starts the work immediately.
     ///
-    /// | While the work runs | The lock | The caller | [`is_held`](Lease::is_held) in the work |
+    /// | While the work runs | The lock | The caller | [`should_stop`](Lease::should_stop) in the work |
     /// | --- | --- | --- | --- |
-    /// | This future, the lease or the enclosing [`Lock::run`](crate::Lock::run) is dropped | Stays held | | `true` |
+    /// | Only this future is dropped | Stays held | | `false` |
+    /// | The lease or the enclosing [`Lock::run`](crate::Lock::run) is dropped | Stays held | | `true` |
     /// | [`release`](Lease::release) is called, or the enclosing `Lock::run` ends | Stays held | Does not wait for the work | `true` |
-    /// | [`Tenure::close`](crate::Tenure::close) is called | Stays held | Waits for up to 5 s, and then fails | `false` |
-    /// | The lease is lost | **May have another holder** | An enclosing `run` fails with `Lost` immediately | `false` |
+    /// | [`Tenure::close`](crate::Tenure::close) is called | Stays held | Waits for up to 5 s, and then fails | `true` |
+    /// | The lease is lost | **May have another holder** | An enclosing `run` fails with `Lost` immediately | `true` |
     ///
-    /// Nothing can stop the thread after a loss. Check `is_held` between steps, and send the [fencing
+    /// Nothing can stop the thread from outside. Check `should_stop` between steps, and send the [fencing
     /// token](Lease::token) with each write. Without [renewal](crate::Lock::renewal), the lock still expires after its
     /// TTL.
     ///
@@ -38,7 +40,7 @@ impl Lease {
     /// # let tenure = tenure::connect("memory:").await?;
     /// let lease = tenure.mutex("reports/daily").acquire().await?;
     /// let rendering = lease.spawn_blocking(|lease| {
-    ///     for page in (0..100).take_while(|_| lease.is_held()) {
+    ///     for page in (0..100).take_while(|_| !lease.should_stop()) {
     ///         render_page(page, lease.token());
     ///     }
     /// });
@@ -48,9 +50,8 @@ impl Lease {
     /// ```
     ///
     /// # Errors
-    /// `Lost` if the lease is lost before the work returns. The future still waits for the work. If the lease is lost
-    /// before a thread is free, the work does not run, and [`may_have_taken_effect`](Error::may_have_taken_effect) is
-    /// `false`. `Closed` if the runtime shuts down before the work starts.
+    /// `Lost` as for [`run`](Lease::run), but the future still waits for the work. `Closed` if the runtime shuts down
+    /// before the work starts.
     ///
     /// # Cancel safety
     /// Dropping the future neither stops the work nor releases the lock.
@@ -63,7 +64,7 @@ impl Lease {
         T: Send + 'static,
         F: FnOnce(&Lease) -> T + Send + 'static,
     {
-        Kept::new(self.share(), std::slice::from_ref).spawn(work)
+        Kept::new(self.share_with_work(), std::slice::from_ref).spawn(work)
     }
 }
 
@@ -77,7 +78,7 @@ impl LeaseSet {
         T: Send + 'static,
         F: FnOnce(&LeaseSet) -> T + Send + 'static,
     {
-        Kept::new(self.share(), LeaseSet::leases).spawn(work)
+        Kept::new(self.share_with_work(), LeaseSet::leases).spawn(work)
     }
 }
 
@@ -144,21 +145,6 @@ impl<H: Send + 'static> Kept<H> {
     /// Runs the work. The leases are given up before the result is delivered, so that the caller's next release frees the
     /// lock.
     fn run<T>(self, work: impl FnOnce(&H) -> T) -> Result<T> {
-        self.check().map_err(|error| error.advice("the work was not started"))?;
-        let result = work(&self.held);
-        let advice = "the work ran to its end, and may have overlapped with another holder's";
-        self.check().map_err(|error| error.maybe().advice(advice))?;
-        Ok(result)
-    }
-
-    /// Fails if one of the leases is lost.
-    fn check(&self) -> Result<()> {
-        for lease in (self.leases_of)(&self.held) {
-            if let Some(cause) = lease.loss() {
-                let error = Error::new(ErrorKind::Lost, format!("the lease was lost: {cause}"));
-                return Err(lease.with_context(OPERATION, error));
-            }
-        }
-        Ok(())
+        guarded::run_blocking((self.leases_of)(&self.held), OPERATION, || work(&self.held))
     }
 }

@@ -1,8 +1,9 @@
-//! A log writer that blocks. The renewer has its own thread, so the subscriber must be the global one.
+//! The warnings of all tests, and a log writer that blocks. The renewer has its own thread, so the subscriber must be the
+//! global one.
 
 use std::fmt::Debug;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, Once};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
@@ -17,9 +18,32 @@ use crate::scripted::{Call, Fault, Scripted};
 const KEY: &str = "blocks-the-log";
 static WRITER: Mutex<()> = Mutex::new(());
 static HAS_WARNED: AtomicBool = AtomicBool::new(false);
+/// The values of each warning's fields.
+static WARNINGS: Mutex<Vec<Vec<String>>> = Mutex::new(Vec::new());
 
-/// Waits for [`WRITER`] on each warning about [`KEY`].
+/// Keeps every warning, and waits for [`WRITER`] on each one about [`KEY`].
 struct Blocking;
+
+/// The warnings about one key, which no other test may use.
+pub(crate) struct Warnings(String);
+
+pub(crate) fn warnings_about(key: &str) -> Warnings {
+    subscribe();
+    Warnings(key.to_owned())
+}
+
+impl Warnings {
+    pub(crate) fn count(&self, word: &str) -> usize {
+        let warnings = WARNINGS.lock().unwrap();
+        let about_key = warnings.iter().filter(|values| values.contains(&self.0));
+        about_key.filter(|values| values.iter().any(|value| value.contains(word))).count()
+    }
+}
+
+fn subscribe() {
+    static SUBSCRIBED: Once = Once::new();
+    SUBSCRIBED.call_once(|| tracing::subscriber::set_global_default(Blocking).unwrap());
+}
 
 impl Subscriber for Blocking {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
@@ -27,12 +51,13 @@ impl Subscriber for Blocking {
     }
 
     fn event(&self, event: &Event<'_>) {
-        event.record(&mut |_: &Field, value: &dyn Debug| {
-            if format!("{value:?}") == KEY {
-                HAS_WARNED.store(true, Ordering::SeqCst);
-                drop(WRITER.lock());
-            }
-        });
+        let mut values = Vec::new();
+        event.record(&mut |_: &Field, value: &dyn Debug| values.push(format!("{value:?}")));
+        if values.iter().any(|value| value == KEY) {
+            HAS_WARNED.store(true, Ordering::SeqCst);
+            drop(WRITER.lock());
+        }
+        WARNINGS.lock().unwrap().push(values);
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {
@@ -58,7 +83,7 @@ fn becomes_true(condition: impl Fn() -> bool) -> bool {
 
 #[test]
 fn a_blocked_log_writer_stops_no_renewal() {
-    tracing::subscriber::set_global_default(Blocking).unwrap();
+    subscribe();
     let background = Background::threads().unwrap();
     let engine = Scripted::new(Memory::new(&background));
     let tenure = Tenure::with_background(engine.clone(), background);

@@ -9,7 +9,7 @@ use tenure::engine::memory::Memory;
 use tenure::engine::{
     Answer, Busy, Claim, Cursor, Doubt, Engine, Page, Record, Released, Renewed, Stake, View, Wake, Woken,
 };
-use tenure::{Background, Error, ErrorKind, Key, Promises, Result, Tenure};
+use tenure::{Background, Error, ErrorKind, Guarantees, Key, Result, Tenure};
 use tokio::sync::oneshot;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -106,7 +106,7 @@ impl Scripted {
 
 #[async_trait]
 impl Engine for Scripted {
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         self.store.promises()
     }
 

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use metrics_util::debugging::{DebuggingRecorder, Snapshotter};
 use tenure::engine::memory::Memory;
 use tenure::engine::{Answer, Claim, Cursor, Doubt, Engine, Page, Record, Released, Renewed, Stake, View};
-use tenure::{Background, Error, ErrorKind, Key, Lease, Lock, Owner, Promises, Result, Tenure};
+use tenure::{Background, Error, ErrorKind, Guarantees, Key, Lease, Lock, Owner, Result, Tenure};
 use tokio::task::JoinHandle;
 
 pub(crate) fn ms(millis: u64) -> Duration {
@@ -162,7 +162,7 @@ impl Lossy {
 
 #[async_trait]
 impl Engine for Lossy {
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         self.store.promises()
     }
 

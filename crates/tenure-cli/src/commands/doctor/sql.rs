@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use sqlx::{AssertSqlSafe, MySqlConnection, PgConnection, Row};
 use tenure::engine::mysql::Installation;
 use tenure::engine::postgres::is_current_query;
-use tenure::{Promises, Wakes};
+use tenure::{Guarantees, Wakes};
 
 use super::clock::Reading;
 use super::finding::{Finding, Level};
@@ -43,7 +43,7 @@ const MIN_IDLE_TIMEOUT_SECONDS: f64 = 60.0;
 /// How long an acquire request may have to wait for a row lock.
 const MIN_STATEMENT_TIMEOUT_MS: f64 = 2000.0;
 
-pub(super) async fn examine(url: &str, promises: &Promises) -> Result<Vec<Finding>> {
+pub(super) async fn examine(url: &str, promises: &Guarantees) -> Result<Vec<Finding>> {
     let checking = async {
         let mut open = Database::from_url(url)?.open().await?;
         let found = check_database(&mut open, url, promises).await;
@@ -56,7 +56,7 @@ pub(super) async fn examine(url: &str, promises: &Promises) -> Result<Vec<Findin
 async fn check_database(
     open: &mut DatabaseConnection,
     url: &str,
-    promises: &Promises,
+    promises: &Guarantees,
 ) -> Result<Vec<Finding>> {
     let before = clock(open).await?;
     let mut findings = match open {
@@ -83,7 +83,7 @@ async fn clock(open: &mut DatabaseConnection) -> Result<Reading> {
     Ok(Reading::new(sent, Duration::from_micros(u64::try_from(micros).unwrap_or(0))))
 }
 
-async fn postgres(connection: &mut PgConnection, url: &str, promises: &Promises) -> Result<Vec<Finding>> {
+async fn postgres(connection: &mut PgConnection, url: &str, promises: &Guarantees) -> Result<Vec<Finding>> {
     // Only simple queries are used, because a pooler may send the second step of a prepared statement to another
     // session.
     let rows = sqlx::raw_sql(POSTGRES).fetch_all(&mut *connection).await?;

@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
-use tenure::Promises;
+use tenure::Guarantees;
 
 /// The workload of a key, or a combination of workloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// The kinds that are assigned to the keys in rotation. Empty if the engine does not support this kind.
-    pub(super) fn supported_by(self, promises: &Promises) -> Vec<Kind> {
+    pub(super) fn supported_by(self, promises: &Guarantees) -> Vec<Kind> {
         let mixed = [Kind::Mutex, Kind::Rw, Kind::Permits, Kind::Election];
         let mut kinds = match self {
             Kind::Mixed => mixed.to_vec(),

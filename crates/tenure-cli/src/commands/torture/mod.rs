@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use rand::Rng;
-use tenure::Promises;
+use tenure::Guarantees;
 use tenure_testkit::broken::Broken;
 use tenure_testkit::judge::Annotation;
 
@@ -226,7 +226,7 @@ async fn run_on(
 }
 
 /// The workers' job in a run without operations. All keys begin with `prefix`.
-fn job_of(args: &Torture, promises: &Promises, prefix: &str, ttl: Duration) -> Result<Job> {
+fn job_of(args: &Torture, promises: &Guarantees, prefix: &str, ttl: Duration) -> Result<Job> {
     let kinds = args.kind.supported_by(promises);
     let min_keys = if args.kind == Kind::All { kinds.len() } else { 1 };
     let keys = (0..usize::from(args.keys).max(min_keys)).map(|key| format!("{prefix}{key}")).collect();

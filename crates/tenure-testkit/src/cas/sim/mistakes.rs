@@ -14,7 +14,7 @@ use tenure::engine::cas::{CasEngine, CellStore, Options, Profile, Reading, Write
 use tenure::engine::{
     Answer, Claim, Cursor, Doubt, Engine, Grant, Page, Record, Released, Renewed, Stake, View,
 };
-use tenure::{Background, Key, Owner, Promises, Result};
+use tenure::{Background, Guarantees, Key, Owner, Result};
 use tokio::time::Instant;
 
 use super::link::Link;
@@ -243,7 +243,7 @@ impl BrokenEngine {
 
 #[async_trait]
 impl Engine for BrokenEngine {
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         self.inner.promises()
     }
 

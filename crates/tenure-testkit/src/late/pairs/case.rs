@@ -5,7 +5,7 @@ use std::fmt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use tenure::{Promises, Wakes};
+use tenure::{Guarantees, Wakes};
 
 use super::scene::Scene;
 
@@ -84,7 +84,7 @@ pub(super) struct Case {
 impl Case {
     /// All cases, in an order that depends only on the seed. The pairs of kinds take turns, because pushes are too rare
     /// for a uniform sample.
-    pub(super) fn shuffled(promises: &Promises, seed: u64) -> Vec<Case> {
+    pub(super) fn shuffled(promises: &Guarantees, seed: u64) -> Vec<Case> {
         let mut random = StdRng::seed_from_u64(seed);
         let mut ranked = Vec::new();
         for kinds in KINDS.into_iter().filter(|kinds| has_pushes(promises) || !kinds.contains(&Hold::Push)) {
@@ -96,7 +96,7 @@ impl Case {
         ranked.into_iter().map(|(_, case)| case).collect()
     }
 
-    fn of_kinds(kinds: [Hold; 2], promises: &Promises) -> Vec<Case> {
+    fn of_kinds(kinds: [Hold; 2], promises: &Guarantees) -> Vec<Case> {
         let targets = |position: usize| {
             let hold = kinds[position];
             let choices = if hold == Hold::Push { 1 } else { CHOICES[position] };
@@ -122,7 +122,7 @@ impl Case {
     }
 }
 
-pub(super) fn has_pushes(promises: &Promises) -> bool {
+pub(super) fn has_pushes(promises: &Guarantees) -> bool {
     matches!(promises.wakes, Wakes::Push | Wakes::Watch)
 }
 

@@ -45,6 +45,12 @@ impl JobSlot {
     fn poll(&self, core: &Core, queue: &LocalQueue, own_waiters: usize, cx: &mut Context<'_>) -> Poll<()> {
         let mut slot = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(job) = slot.as_mut() else { return Poll::Ready(()) };
+        // The timers of an acquisition belong to the request runtime, and panic once it has shut down. Dropping the job
+        // fails its waiters. A release has no timer, and must still stop the renewals.
+        if own_waiters > 0 && core.background.has_request_runtime_shut_down() {
+            *slot = None;
+            return Poll::Ready(());
+        }
         // The job may move to the request runtime later, so its timers and tasks must belong to that runtime.
         let _runtime = core.background.requests().enter();
         if job.as_mut().poll(cx).is_ready() {

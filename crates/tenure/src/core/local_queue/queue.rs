@@ -116,7 +116,8 @@ pub(crate) struct Waiting<'a> {
 impl Waiting<'_> {
     /// Waits for this task's turn.
     pub(crate) async fn turn(&mut self) -> Reply {
-        self.poller.wait_for(&mut self.reply).await.unwrap_or_else(|| Err(closed()))
+        let reply = self.poller.wait_for(&mut self.reply).await;
+        reply.unwrap_or_else(|| Err(self.poller.core.closed_error()))
     }
 
     /// Waits at most `timeout` for this task's turn.
@@ -197,9 +198,7 @@ impl LocalQueue {
         let (reply, answer) = oneshot::channel();
         let mut state = self.lock();
         // Checked under the lock that `close` takes, so that no task joins a closed queue.
-        if core.is_closed() {
-            return Err(closed());
-        }
+        core.check_open()?;
         let was_idle = matches!(state.phase, Phase::Idle);
         if wait_mode == WaitMode::TryOnce && state.is_known_to_be_held()? {
             return Ok(None);
@@ -541,12 +540,13 @@ impl LocalQueue {
 
     /// Makes the queue idle after its job was dropped, and fails the tasks that depended on the job.
     pub(super) fn job_was_dropped(&self) {
+        let error = self.core.upgrade().map_or_else(closed, |core| core.closed_error());
         let mut state = self.lock();
         if matches!(state.phase, Phase::Working) {
             state.phase = Phase::Idle;
             state.store_wait = None;
             state.cleanup = None;
-            self.dismiss(state, |_| true, || Err(closed()));
+            self.dismiss(state, |_| true, || Err(error.clone()));
         }
     }
 

@@ -13,7 +13,7 @@ use crate::core::jobs::pending_job;
 use crate::core::renewer;
 use crate::core::undo::{ReleaseTime, undo_hold};
 use crate::engine::{Mode, Released, Stake};
-use crate::error::{Error, Result, closed};
+use crate::error::{Error, Result};
 use crate::key::{Key, Token};
 use crate::time::Moment;
 
@@ -45,6 +45,9 @@ impl Turn {
     /// Renews the hold immediately with a new TTL.
     pub(crate) async fn extend(&self, term: Duration) -> Result<()> {
         let ticket = self.queue.ticket_of(&self.hold).ok_or_else(renewer::lost)?;
+        if self.core.background.has_request_runtime_shut_down() {
+            return Err(self.core.closed_error());
+        }
         self.hold.request_term(term);
         self.core.renewer.extend(ticket, term).await
     }
@@ -129,7 +132,7 @@ async fn run_detached<T: Send + 'static>(
         // If the receiver is gone, a returned turn is dropped here, which ends it.
         let _ = done.send(work.await);
     }));
-    answer.await.unwrap_or_else(|_| Err(closed()))
+    answer.await.unwrap_or_else(|_| Err(core.closed_error()))
 }
 
 /// Changes the mode and the value of a held lock, and returns the raw token that this yields.

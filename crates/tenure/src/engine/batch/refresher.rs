@@ -114,7 +114,7 @@ mod tests {
     use crate::engine::batch::{Blocker, Capacity, Reply, Request, Snapshot};
     use crate::engine::{Claim, Cursor, Doubt, Mode, Page, Record};
     use crate::key::{Key, Owner};
-    use crate::promises::Promises;
+    use crate::promises::Guarantees;
 
     const CALL_TIME: Duration = Duration::from_millis(5);
     /// A call with this owner is never answered.
@@ -143,7 +143,7 @@ mod tests {
 
         fn on_doubt(&self, _: Doubt) {}
 
-        fn promises(&self) -> Promises {
+        fn promises(&self) -> Guarantees {
             unreachable!()
         }
 

@@ -50,7 +50,7 @@ use crate::background::Background;
 use crate::engine::{Grant, update};
 use crate::error::{Error, ErrorKind, Result, closed};
 use crate::key::Key;
-use crate::promises::Promises;
+use crate::promises::Guarantees;
 
 /// An [`Engine`](super::Engine) on a [`CellStore`].
 pub struct CasEngine(Arc<Client>);
@@ -119,10 +119,10 @@ impl fmt::Debug for CasEngine {
 }
 
 impl driver::Driver for CasEngine {
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         let promises = self.0.profile.promises();
         let longest_term = promises.longest_term.min(self.0.options.max_ttl.unwrap_or(Duration::MAX));
-        Promises { longest_term, ..promises }
+        Guarantees { longest_term, ..promises }
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {

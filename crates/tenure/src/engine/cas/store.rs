@@ -9,7 +9,7 @@ use async_trait::async_trait;
 
 use crate::engine::Cursor;
 use crate::error::{Error, ErrorKind, Result};
-use crate::promises::{Ends, Promises, Wakes};
+use crate::promises::{Ends, Guarantees, Wakes};
 
 const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
@@ -90,8 +90,8 @@ impl Profile {
 
     /// Returns the guarantees of an engine on this store.
     #[must_use]
-    pub fn promises(&self) -> Promises {
-        Promises {
+    pub fn promises(&self) -> Guarantees {
+        Guarantees {
             engine: self.name,
             shared: false,
             permits: false,

@@ -43,7 +43,7 @@ use crate::background::Background;
 use crate::engine::Grant;
 use crate::error::{Error, Result};
 use crate::key::Key;
-use crate::promises::{Ends, Promises, Wakes};
+use crate::promises::{Ends, Guarantees, Wakes};
 
 const ENGINE: &str = "etcd";
 /// The shortest lease that a server with default settings grants. Each client asks its own server when it connects.
@@ -54,21 +54,18 @@ const MAX_WAITERS: usize = 512;
 /// The syntax of this engine's URLs.
 pub(super) const URLS: &[&str] = &["etcd://[user:password@]host[:port][,host[:port]]", "etcds://…"];
 
-/// Connects to the etcd cluster that `url` names.
-///
-/// The URL has the form `etcd://[user:password@]host[:port][,host[:port]…][?parameters]`, or `etcds://…` for TLS.
-/// Common parameters are `prefix=TEXT`, `max_ttl=DURATION` and, for a private certificate authority, `ca=PATH`.
+/// Opens the engine that a URL names.
 ///
 /// # Errors
-/// `Invalid` if the URL is malformed, `Denied` if authentication fails, and `Unavailable` if no member is reachable or
-/// the cluster has no leader.
+/// `Invalid` if the URL is malformed, and otherwise as for [`Options::connect`].
+#[doc(hidden)]
 pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
     Ok(Arc::new(Etcd::options(url)?.connect(background).await?))
 }
 
 /// The engine's default guarantees. A connected engine reports the TTL bounds of its server and of `max_ttl`.
-pub(super) fn promises() -> Promises {
-    Promises {
+pub(super) fn promises() -> Guarantees {
+    Guarantees {
         engine: ENGINE,
         shared: true,
         permits: true,
@@ -123,7 +120,7 @@ fn with_connect_context(error: Error) -> Error {
 
 #[async_trait]
 impl Engine for Etcd {
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         self.batched.promises()
     }
 

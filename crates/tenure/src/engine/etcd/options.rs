@@ -176,7 +176,7 @@ impl Options {
     }
 
     /// Connects to the cluster. Requests and renewals run on `background`, so pass the same value to
-    /// [`Tenure::with_background`](crate::Tenure::with_background).
+    /// `Tenure::with_background`.
     ///
     /// # Errors
     /// `Denied` if authentication fails, `Unavailable` if no member is reachable or the cluster has no leader, and

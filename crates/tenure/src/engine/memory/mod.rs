@@ -26,7 +26,7 @@ use crate::background::Background;
 use crate::engine::update;
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
-use crate::promises::{Ends, Promises, Wakes};
+use crate::promises::{Ends, Guarantees, Wakes};
 
 const NAME: &str = "memory";
 const MIN_TTL: Duration = Duration::from_millis(100);
@@ -143,8 +143,8 @@ pub(super) async fn open(url: &str, background: &Background) -> Result<Arc<dyn E
 }
 
 /// Returns the guarantees of this engine.
-pub(super) fn promises() -> Promises {
-    Promises {
+pub(super) fn promises() -> Guarantees {
+    Guarantees {
         engine: NAME,
         shared: true,
         permits: true,
@@ -162,7 +162,7 @@ pub(super) fn promises() -> Promises {
 }
 
 impl driver::Driver for Memory {
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         promises()
     }
 

@@ -3,7 +3,7 @@
 //! Holders and waiters are rows. Stored procedures execute each batch of requests in one call and one transaction. The
 //! server cannot send notifications, so waiters poll.
 //!
-//! Run `tenure init URL` or [`init`] once to create the tables and procedures. Most programs then pass a `mysql://` URL
+//! Run `tenure init URL` or [`init`](crate::init()) once to create the tables and procedures. Most programs then pass a `mysql://` URL
 //! to [`connect`](crate::connect), and need [`Options`] only for settings that a URL cannot express. The manual
 //! describes the engine in `docs/engines/mysql.md`.
 
@@ -38,21 +38,18 @@ use super::sql::options as common;
 use super::sql::pool::{self, Pools, Role, Sharing};
 use crate::background::Background;
 use crate::error::{Error, ErrorKind, Result};
-use crate::promises::{Promises, Wakes};
+use crate::promises::{Guarantees, Wakes};
 
 const ENGINE: &str = "mysql";
 
 /// The syntax of this engine's URLs.
 pub(super) const URLS: &[&str] = &["mysql://[user[:password]@]host[:port]/database"];
 
-/// Connects to the database at `url`.
+/// Opens the engine that a URL names.
 ///
 /// # Errors
-/// - `Invalid` if the URL is malformed.
-/// - `Denied` if the login is rejected or a permission is missing.
-/// - `Unsupported` if the server is too old, or if the tables are missing (`tenure init URL` creates them).
-/// - `Unavailable` if the server is unreachable or does not accept writes.
-#[doc(alias = "connect")]
+/// `Invalid` if the URL is malformed, and otherwise as for [`Options::connect`].
+#[doc(hidden)]
 pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
     let options = Options::from_url(url).map_err(with_context("connect"))?;
     Ok(Arc::new(options.connect(background).await?))
@@ -62,8 +59,8 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>>
 /// current.
 ///
 /// # Errors
-/// The same as for [`open`], and `Denied` if the user may not create tables and routines.
-#[doc(alias = "migrate")]
+/// As for [`Options::connect`], and `Denied` if the user may not create tables and routines.
+#[doc(hidden)]
 pub async fn init(url: &str) -> Result<()> {
     init_with(url, &Settings::default()).await
 }
@@ -89,7 +86,7 @@ pub(crate) async fn init_with(url: &str, settings: &Settings) -> Result<()> {
 ///
 /// # Errors
 /// `Invalid` if the URL is malformed.
-#[doc(alias = "ddl", alias = "migration")]
+#[doc(hidden)]
 pub fn script(url: &str) -> Result<String> {
     let _checked = Options::from_url(url).map_err(with_context("init"))?;
     Ok(schema::script())
@@ -113,10 +110,12 @@ impl Mysql {
 
 impl Options {
     /// Connects to the database. Requests and renewals run on `background`, so pass the same value to
-    /// [`Tenure::with_background`](crate::Tenure::with_background).
+    /// `Tenure::with_background`.
     ///
     /// # Errors
-    /// The same as for [`open`], except for URL errors.
+    /// - `Denied` if the login is rejected or a permission is missing.
+    /// - `Unsupported` if the server is too old, or if the tables are missing (`tenure init URL` creates them).
+    /// - `Unavailable` if the server is unreachable or does not accept writes.
     pub async fn connect(self, background: &Background) -> Result<Batched> {
         let is_revision_checked = Arc::new(AtomicBool::new(false));
         let server = Arc::default();
@@ -148,7 +147,7 @@ impl Options {
 }
 
 /// Returns the engine's guarantees, before `max_ttl` is applied.
-pub(super) fn promises() -> Promises {
+pub(super) fn promises() -> Guarantees {
     let exclusion = "a database clock that steps forward; the promotion of a replica or the restore of a backup \
                      that lacks the latest commits; a machine failure while innodb_flush_log_at_trx_commit is not 1; \
                      manual changes to the tables";

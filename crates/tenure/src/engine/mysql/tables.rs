@@ -18,7 +18,7 @@ use crate::engine::sql::prune::run_batch;
 use crate::engine::{Claim, Cursor, Doubt, Mode, Page, PrunePage, Record, Stake};
 use crate::error::Result;
 use crate::key::Key;
-use crate::promises::Promises;
+use crate::promises::Guarantees;
 
 /// The maximum number of batches in flight. Each occupies a connection.
 const MAX_CONCURRENT_BATCHES: usize = 4;
@@ -92,8 +92,8 @@ impl Tables {
 
 #[async_trait]
 impl Database for Tables {
-    fn promises(&self) -> Promises {
-        Promises { longest_term: self.longest_term, ..super::promises() }
+    fn promises(&self) -> Guarantees {
+        Guarantees { longest_term: self.longest_term, ..super::promises() }
     }
 
     fn capacity(&self) -> Capacity {

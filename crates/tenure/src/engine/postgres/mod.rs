@@ -5,7 +5,7 @@
 //! one commit. A release hands the lock to the first waiter and notifies it with `NOTIFY`. With `hold=session`, a lock
 //! lasts only as long as the connection that holds it (see [`Hold`]).
 //!
-//! Run `tenure init URL` or [`init`] once to create the schema. Most programs then pass a `postgres://` URL to
+//! Run `tenure init URL` or [`init`](crate::init()) once to create the schema. Most programs then pass a `postgres://` URL to
 //! [`connect`](crate::connect), and need [`Options`] only for settings that a URL cannot express. The manual describes
 //! the engine in `docs/engines/postgres.md`.
 
@@ -41,22 +41,18 @@ use super::sql::options as common;
 use super::sql::pool::{self, Pools, Role, Sharing};
 use crate::background::Background;
 use crate::error::{Error, ErrorKind, Result};
-use crate::promises::{Promises, Wakes};
+use crate::promises::{Guarantees, Wakes};
 
 const ENGINE: &str = "postgres";
 
 /// The syntax of this engine's URLs.
 pub(super) const URLS: &[&str] = &["postgres://[user[:password]@]host[:port]/database"];
 
-/// Connects to the database at `url`.
+/// Opens the engine that a URL names.
 ///
 /// # Errors
-/// - `Invalid` if the URL is malformed.
-/// - `Denied` if the login is rejected or a permission is missing.
-/// - `Unsupported` if the server is too old, if the schema is missing (`tenure init URL` creates it), or if a pooler
-///   makes `hold=session` unsafe.
-/// - `Unavailable` if the server is unreachable or does not accept writes.
-#[doc(alias = "connect")]
+/// `Invalid` if the URL is malformed, and otherwise as for [`Options::connect`].
+#[doc(hidden)]
 pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
     Postgres::options(url)?.connect(background).await
 }
@@ -64,8 +60,8 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>>
 /// Creates the schema that the engine needs, or updates its outdated functions. Sends no DDL if the schema is current.
 ///
 /// # Errors
-/// The same as for [`open`], and `Denied` if the user may not create a schema.
-#[doc(alias = "migrate")]
+/// As for [`Options::connect`], and `Denied` if the user may not create a schema.
+#[doc(hidden)]
 pub async fn init(url: &str) -> Result<()> {
     init_with(url, &Settings::default()).await
 }
@@ -88,7 +84,7 @@ pub(crate) async fn init_with(url: &str, settings: &Settings) -> Result<()> {
 ///
 /// # Errors
 /// `Invalid` if the URL is malformed.
-#[doc(alias = "ddl", alias = "migration")]
+#[doc(hidden)]
 pub fn script(url: &str) -> Result<String> {
     Ok(schema::script(&Options::from_url(url).map_err(with_context("init"))?.schema))
 }
@@ -119,10 +115,13 @@ impl Postgres {
 
 impl Options {
     /// Connects to the database. Requests and renewals run on `background`, so pass the same value to
-    /// [`Tenure::with_background`](crate::Tenure::with_background).
+    /// `Tenure::with_background`.
     ///
     /// # Errors
-    /// The same as for [`open`], except for URL errors.
+    /// - `Denied` if the login is rejected or a permission is missing.
+    /// - `Unsupported` if the server is too old, if the schema is missing (`tenure init URL` creates it), or if a pooler
+    ///   makes `hold=session` unsafe.
+    /// - `Unavailable` if the server is unreachable or does not accept writes.
     pub async fn connect(self, background: &Background) -> Result<Arc<dyn Engine>> {
         let redactor = self.redactor.clone();
         let opened = match self.hold {
@@ -202,7 +201,7 @@ impl FirstConnection {
 }
 
 /// Returns the engine's guarantees for a direct connection, before `max_ttl` is applied.
-pub(super) fn promises() -> Promises {
+pub(super) fn promises() -> Guarantees {
     let exclusion = "a database clock that steps forward; the promotion of a replica or the restore of a backup \
                      that lacks the latest commits; a machine failure while synchronous_commit or fsync is off; \
                      manual changes to the tables";

@@ -18,7 +18,7 @@ use crate::engine::sql::prune::run_batch;
 use crate::engine::{Claim, Cursor, Doubt, Mode, Page, PrunePage, Record, Stake};
 use crate::error::Result;
 use crate::key::Key;
-use crate::promises::{Promises, Wakes};
+use crate::promises::{Guarantees, Wakes};
 
 /// The maximum number of batches in flight. Each occupies a connection.
 const MAX_CONCURRENT_BATCHES: usize = 3;
@@ -52,9 +52,9 @@ impl Tables {
 
 #[async_trait]
 impl Database for Tables {
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         let wakes = if self.statements.channel.is_empty() { Wakes::Poll } else { Wakes::Push };
-        Promises { longest_term: self.statements.options.longest_term, wakes, ..super::promises() }
+        Guarantees { longest_term: self.statements.options.longest_term, wakes, ..super::promises() }
     }
 
     fn capacity(&self) -> Capacity {

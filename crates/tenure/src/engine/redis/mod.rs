@@ -67,7 +67,7 @@ use crate::engine::events::EventSender;
 use crate::engine::{driver, update};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
-use crate::promises::{Ends, Promises, Wakes};
+use crate::promises::{Ends, Guarantees, Wakes};
 use crate::time::drift;
 
 const ENGINE: &str = "redis";
@@ -87,22 +87,11 @@ enum ScriptForm {
     Source,
 }
 
-/// Connects to the Redis server that a URL names.
-///
-/// The URL has one of these forms. `rediss` and `rediss+sentinel` select TLS.
-///
-/// - `redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE]`
-/// - `redis+unix://[USER:PASSWORD@]/PATH[?db=DATABASE]`
-/// - `redis+sentinel://[USER:PASSWORD@]HOST[:PORT],HOST[:PORT]…?master=NAME`
-///
-/// Common parameters are `prefix`, `max_ttl`, `timeout` and, for a private certificate authority, `ca`. The `ttl`
-/// parameter sets a client's default TTL, so only [`connect`](crate::connect) applies it.
+/// Opens the engine that a URL names.
 ///
 /// # Errors
-/// - `Invalid` if the URL is malformed.
-/// - `Denied` if the password is wrong or a permission is missing. The error names the permission.
-/// - `Unsupported` if the server is older than Redis 6.0, or is Garnet.
-/// - `Unavailable` if the server cannot be reached, or is a replica.
+/// `Invalid` if the URL is malformed, and otherwise as for [`Options::connect`].
+#[doc(hidden)]
 pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
     Ok(Arc::new(Redis::options(url)?.connect(background).await?))
 }
@@ -137,7 +126,9 @@ impl Options {
     /// Connects to the server, and checks its version and the user's permissions.
     ///
     /// # Errors
-    /// The same as for [`open`].
+    /// - `Denied` if the password is wrong or a permission is missing. The error names the permission.
+    /// - `Unsupported` if the server is older than Redis 6.0, or is Garnet.
+    /// - `Unavailable` if the server cannot be reached, or is a replica.
     pub async fn connect(self, background: &Background) -> Result<Redis> {
         let redis = Redis::new(self, background.owner(), None, EventSender::default(), background);
         // The first connection checks the permissions, so its error takes precedence.
@@ -169,7 +160,7 @@ fn release_unwanted(commands: &Connection, prefix: &str, counter: &[u8]) -> mail
 }
 
 impl Redis {
-    /// Parses a URL into [`Options`], which can be adjusted before connecting. See [`open`] for the URL forms.
+    /// Parses a URL into [`Options`], which can be adjusted before connecting. [`connect`](crate::connect()) documents the syntax.
     ///
     /// # Errors
     /// `Invalid` if the URL is malformed.
@@ -419,8 +410,8 @@ pub(super) const URLS: &[&str] = &[
 ];
 
 /// The engine's guarantees. `max_ttl` may lower the maximum TTL.
-pub(super) fn promises() -> Promises {
-    Promises {
+pub(super) fn promises() -> Guarantees {
+    Guarantees {
         engine: ENGINE,
         shared: true,
         permits: true,
@@ -446,8 +437,8 @@ pub(super) fn promises() -> Promises {
 }
 
 impl driver::Driver for Redis {
-    fn promises(&self) -> Promises {
-        Promises { longest_term: self.options.longest_term, ..promises() }
+    fn promises(&self) -> Guarantees {
+        Guarantees { longest_term: self.options.longest_term, ..promises() }
     }
 
     /// With `min_replicas`, a grant counts only after the replicas have acknowledged it.

@@ -8,7 +8,7 @@ use super::{Opener, Row, scheme};
 use crate::background::Background;
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
-use crate::promises::Promises;
+use crate::promises::Guarantees;
 
 /// Connects to the store that a URL names.
 pub type Connect = for<'a> fn(&'a str, &'a Background) -> BoxFuture<'a, Result<Arc<dyn Engine>>>;
@@ -38,7 +38,7 @@ static REGISTERED: RwLock<Vec<&'static Row>> = RwLock::new(Vec::new());
 /// let tenure = tenure::connect("scratch:").await?;
 /// # tenure.close().await }
 /// ```
-pub fn register(urls: &'static [&'static str], promises: fn() -> Promises, connect: Connect) -> Result<()> {
+pub fn register(urls: &'static [&'static str], promises: fn() -> Guarantees, connect: Connect) -> Result<()> {
     let invalid = |what: String| Err(Error::new(ErrorKind::Invalid, what).operation("register"));
     if urls.is_empty() || urls.iter().any(|url| scheme(url).is_empty()) {
         return invalid(

@@ -47,7 +47,7 @@ use super::cas::{CasEngine, Profile};
 use super::registry::Settings;
 use crate::background::Background;
 use crate::error::{Error, Result};
-use crate::promises::Promises;
+use crate::promises::Guarantees;
 use crate::redact::Redactor;
 
 const ENGINE: &str = "s3";
@@ -57,7 +57,7 @@ const MIN_TTL: Duration = Duration::from_secs(10);
 const TICK: Duration = Duration::from_secs(1);
 const PROFILE: Profile = Profile::new(ENGINE, MIN_TTL, TICK);
 
-pub(super) fn promises() -> Promises {
+pub(super) fn promises() -> Guarantees {
     PROFILE.promises()
 }
 
@@ -65,6 +65,7 @@ pub(super) fn promises() -> Promises {
 ///
 /// # Errors
 /// As for [`S3Store::open`] and [`S3Store::check`].
+#[doc(hidden)]
 pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
     let engine = open_with(url, &Settings::default(), background).await;
     engine.map_err(|error| Redactor::new(url).error(error))

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::codec::MAX_QUEUE_LENGTH;
 use crate::engine::url::{Url, invalid};
 use crate::error::Result;
-use crate::promises::{Ends, Promises, Wakes};
+use crate::promises::{Ends, Guarantees, Wakes};
 
 /// The default timeout of a request.
 #[doc(alias = "DEFAULT_TIMEOUT")]
@@ -16,8 +16,8 @@ pub(in crate::engine) const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 36
 const MAX_CONNECTIONS: usize = 64;
 
 /// Returns the guarantees of row-based locks, before `max_ttl` is applied.
-pub(in crate::engine) fn promises(engine: &'static str, wakes: Wakes, exclusion: &'static str) -> Promises {
-    Promises {
+pub(in crate::engine) fn promises(engine: &'static str, wakes: Wakes, exclusion: &'static str) -> Guarantees {
+    Guarantees {
         engine,
         shared: true,
         permits: true,

@@ -48,7 +48,7 @@ use crate::engine::driver;
 use crate::engine::{Grant, update};
 use crate::error::{Error, ErrorKind, Result, closed};
 use crate::key::Key;
-use crate::promises::{Ends, Promises, Wakes};
+use crate::promises::{Ends, Guarantees, Wakes};
 use crate::time::since_1970;
 
 const ENGINE: &str = "sqlite";
@@ -63,18 +63,11 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long dropping a client waits for its worker thread.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Opens or creates the database at `url`.
-///
-/// The URL is `sqlite:PATH` or `sqlite:///PATH`, optionally followed by `?max_ttl=DURATION`. The path is
-/// percent-encoded, and [`url_of`] encodes one for you. The parameter `ttl` is accepted, but only
-/// [`connect`](crate::connect) applies it.
+/// Opens the engine that a URL names.
 ///
 /// # Errors
-/// - `Invalid` if the URL is malformed, or names a directory or another application's file.
-/// - `Denied` if the file or its directory is not writable.
-/// - `Unsupported` on a network file system, or if the file has a newer format.
-/// - `Unavailable` if the disk is full or failing.
-#[doc(alias = "connect")]
+/// `Invalid` if the URL is malformed, and otherwise as for [`Sqlite::at`].
+#[doc(hidden)]
 pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
     let options = Options::from_url(url).map_err(connect_error)?;
     Ok(Arc::new(Sqlite::connect(options, background).await?))
@@ -118,7 +111,10 @@ impl Sqlite {
     /// Opens the database at `path`, and creates it if it does not exist.
     ///
     /// # Errors
-    /// The same as for [`open`], except for URL errors.
+    /// - `Invalid` if the path names a directory or another application's file.
+    /// - `Denied` if the file or its directory is not writable.
+    /// - `Unsupported` on a network file system, or if the file has a newer format.
+    /// - `Unavailable` if the disk is full or failing.
     #[doc(alias = "open", alias = "from_path")]
     pub async fn at(path: impl AsRef<Path>, background: &Background) -> Result<Sqlite> {
         let options = Options { path: path.as_ref().to_owned(), longest_term: MAX_TTL };
@@ -267,8 +263,8 @@ fn connect_error(error: Error) -> Error {
 pub(super) const URLS: &[&str] = &["sqlite:PATH"];
 
 /// Returns the engine's guarantees, before `max_ttl` is applied.
-pub(super) fn promises() -> Promises {
-    Promises {
+pub(super) fn promises() -> Guarantees {
+    Guarantees {
         engine: ENGINE,
         shared: true,
         permits: true,
@@ -289,8 +285,8 @@ pub(super) fn promises() -> Promises {
 }
 
 impl driver::Driver for Sqlite {
-    fn promises(&self) -> Promises {
-        Promises { longest_term: self.longest_term, ..promises() }
+    fn promises(&self) -> Guarantees {
+        Guarantees { longest_term: self.longest_term, ..promises() }
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {

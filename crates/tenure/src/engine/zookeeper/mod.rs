@@ -35,7 +35,7 @@ use crate::background::Background;
 use crate::engine::{Grant, update};
 use crate::error::{Error, Result};
 use crate::key::Key;
-use crate::promises::{Ends, Promises, Wakes};
+use crate::promises::{Ends, Guarantees, Wakes};
 
 const ENGINE: &str = "zookeeper";
 /// The number of clients that may wait for one key. It is limited because waiters read the names of all entries.
@@ -50,20 +50,18 @@ pub(super) const URLS: &[&str] = &[
     "zks://[user:password@]host[:port][,host[:port]...][/path]",
 ];
 
-/// Connects to the ZooKeeper ensemble that `url` names.
-///
-/// The URL has the form `zk://[user:password@]host[:port][,host[:port]…][/path][?parameters]`, or `zks://…` for TLS.
+/// Opens the engine that a URL names.
 ///
 /// # Errors
-/// `Invalid` if the URL is malformed, `Denied` if authentication fails or a permission is missing, `Unsupported` if the
-/// server is too old, and `Unavailable` if no server with a quorum is reachable.
+/// `Invalid` if the URL is malformed, and otherwise as for [`Options::connect`].
+#[doc(hidden)]
 pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
     Ok(Arc::new(Zookeeper::options(url)?.connect(background).await?))
 }
 
 /// The engine's default guarantees. A connected engine reports the TTL bounds of its server and of `max_ttl`.
-pub(super) fn promises() -> Promises {
-    Promises {
+pub(super) fn promises() -> Guarantees {
+    Guarantees {
         engine: ENGINE,
         shared: true,
         permits: true,
@@ -109,7 +107,7 @@ impl Zookeeper {
 }
 
 impl Driver for Zookeeper {
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         self.0.promises()
     }
 

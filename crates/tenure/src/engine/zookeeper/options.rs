@@ -232,7 +232,7 @@ impl Options {
     }
 
     /// Connects to the ensemble. Requests and renewals run on `background`, so pass the same value to
-    /// [`Tenure::with_background`](crate::Tenure::with_background).
+    /// `Tenure::with_background`.
     ///
     /// # Errors
     /// `Denied` if authentication fails or a permission is missing, `Unsupported` if the server is too old, and

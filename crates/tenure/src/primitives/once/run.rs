@@ -14,7 +14,7 @@ use crate::time::Moment;
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The outcome of [`Once::run`](super::Once::run).
-#[derive(Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[must_use = "the job may have failed"]
 pub enum JobOutcome<T, E> {
@@ -105,7 +105,7 @@ impl Run {
     /// Runs the job, and cancels it if the lease is lost. See [`Lease::run`].
     ///
     /// # Errors
-    /// `Lost` if the lock is lost before the job ends.
+    /// As for [`Lease::run`].
     ///
     /// # Cancel safety
     /// Dropping the future drops the job. The run continues.
@@ -180,6 +180,7 @@ impl Run {
     ///
     /// # Errors
     /// As for [`run`](Run::run).
+    #[doc(hidden)]
     pub async fn work<T>(&self, job: impl Future<Output = T>) -> Result<T> {
         self.run(job).await
     }
@@ -188,6 +189,7 @@ impl Run {
     ///
     /// # Errors
     /// As for [`succeed`](Run::succeed).
+    #[doc(hidden)]
     pub async fn tell(&self, succeeded: bool) -> Result<()> {
         self.record(final_state(succeeded), "tell").await
     }
@@ -196,12 +198,48 @@ impl Run {
     ///
     /// # Errors
     /// As for [`succeed`](Run::succeed).
+    #[doc(hidden)]
     pub async fn end(self, succeeded: bool) -> Result<Released> {
         self.finish(final_state(succeeded), "end").await
     }
 
+    /// Runs `job`, records its outcome and releases the lock.
+    pub(super) async fn complete<T, E>(
+        self,
+        job: impl AsyncFnOnce(&Lease) -> Result<T, E>,
+    ) -> Result<JobOutcome<T, E>> {
+        let outcome = self.run_and_record(job).await?;
+        self.release_after_end().await;
+        Ok(outcome)
+    }
+
+    async fn run_and_record<T, E>(
+        &self,
+        job: impl AsyncFnOnce(&Lease) -> Result<T, E>,
+    ) -> Result<JobOutcome<T, E>> {
+        // A closing client must keep the lock until the outcome is recorded.
+        let _guard = self.lease.guard_work();
+        let mut ended_as = None;
+        let result = self.run(async {
+            let result = job(&self.lease).await;
+            ended_as = Some(final_state(result.is_ok()));
+            result
+        });
+        let result = result.await;
+        // The store may still have the lock of a lost lease. A success that it records is not repeated.
+        let recorded = match ended_as {
+            Some(state) => self.record(state, "run").await,
+            None => Ok(()),
+        };
+        match result? {
+            Ok(value) => recorded.map(|()| JobOutcome::Succeeded(value)).map_err(Error::maybe),
+            // A run without a recorded end also counts as failed, so the job's own error matters more.
+            Err(error) => Ok(JobOutcome::Failed(error)),
+        }
+    }
+
     /// Releases the lock of a run whose outcome is settled, so that a failure is only worth a warning.
-    pub(super) async fn release_after_end(self) {
+    async fn release_after_end(self) {
         let key = self.lease.key().clone();
         if let Err(error) = self.lease.release().await {
             tracing::warn!(target: LOG_TARGET, %key, %error, "the run has ended, but the release failed and is retried in the background");

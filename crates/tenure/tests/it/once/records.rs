@@ -7,8 +7,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tenure::engine::{Answer, Claim, Cursor, Doubt, Engine, Page, Record, Renewed, Stake, View};
 use tenure::{
-    Background, Error, ErrorKind, JobOutcome, Key, LastRun, Once, Promises, Released, Result, Run, RunState,
-    Tenure,
+    Background, Error, ErrorKind, Guarantees, JobOutcome, Key, LastRun, Once, Released, Result, Run,
+    RunState, Tenure,
 };
 use tokio::time::sleep;
 
@@ -152,7 +152,7 @@ struct LosesOneReply {
 
 #[async_trait]
 impl Engine for LosesOneReply {
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         self.store.promises()
     }
 

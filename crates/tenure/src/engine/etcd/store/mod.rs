@@ -78,7 +78,7 @@ use crate::engine::mailboxes::Mailboxes;
 use crate::engine::{Claim, Cursor, Doubt, Page, PrunePage, Record, Stake};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
-use crate::promises::Promises;
+use crate::promises::Guarantees;
 
 const LOG_TARGET: &str = "tenure::engine::etcd";
 /// No server grants a shorter lease, because TTLs are whole seconds.
@@ -94,7 +94,7 @@ pub(super) struct Store {
     prefix: String,
     /// The suffix of this client's entry names: `<pid>@<host>`.
     identity: String,
-    promises: Promises,
+    promises: Guarantees,
     requests: Arc<Connection>,
     /// Renewals have a dedicated connection, so that slow acquire requests cannot delay them.
     renewals: Arc<Connection>,
@@ -138,7 +138,7 @@ impl Store {
             background: background.clone(),
             prefix,
             identity: names::identity(),
-            promises: Promises { shortest_term: min_ttl, longest_term: max_ttl, ..super::promises() },
+            promises: Guarantees { shortest_term: min_ttl, longest_term: max_ttl, ..super::promises() },
             watches: Watches::new(&requests, background.requests()),
             requests,
             renewals,
@@ -205,7 +205,7 @@ async fn probe_min_ttl(connection: &Arc<Connection>) -> Result<Duration, Failure
 
 #[async_trait]
 impl Database for Store {
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         self.promises.clone()
     }
 

@@ -52,7 +52,7 @@ use crate::engine::{
 use crate::engine::{Grant, update};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
-use crate::promises::{Ends, Promises, Wakes};
+use crate::promises::{Ends, Guarantees, Wakes};
 
 pub(super) const NAME: &str = "postgres-session";
 /// The maximum TTL. It must stay below 24 days, which is the largest idle timeout that the server accepts.
@@ -63,8 +63,8 @@ pub(in crate::engine) const URLS: &[&str] =
     &["postgres://[user[:password]@]host[:port]/database?hold=session"];
 
 /// Returns the guarantees of session locks, before `max_ttl` is applied.
-pub(in crate::engine) fn promises() -> Promises {
-    Promises {
+pub(in crate::engine) fn promises() -> Guarantees {
+    Guarantees {
         engine: NAME,
         shared: false,
         permits: false,
@@ -92,7 +92,7 @@ pub(in crate::engine::postgres) struct Sessions {
     workers: Arc<Workers>,
     /// Whether each worker is stalled, which means that a reply is overdue in a session that it must keep open.
     stalls: Vec<watch::Receiver<bool>>,
-    promises: Promises,
+    promises: Guarantees,
 }
 
 /// Keeps the sessions open. After it is dropped, each worker ends as soon as it holds no lock, and the control session
@@ -115,7 +115,7 @@ impl fmt::Debug for Sessions {
 
 /// Opens the sessions of a client and starts their tasks.
 pub(super) async fn open(options: super::Options, background: &Background) -> Result<Arc<dyn Engine>> {
-    let promises = Promises { longest_term: MAX_TTL.min(options.longest_term), ..promises() };
+    let promises = Guarantees { longest_term: MAX_TTL.min(options.longest_term), ..promises() };
     let (abandoned, to_terminate) = mpsc::unbounded_channel();
     let shared = Arc::new(Shared::new(options, background, abandoned));
     // Renewals cannot have a separate connection, because only a lock's own session can prove that it is held.
@@ -271,7 +271,7 @@ fn worker_ended<T>(_: T) -> Error {
 }
 
 impl driver::Driver for Sessions {
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         self.promises.clone()
     }
 

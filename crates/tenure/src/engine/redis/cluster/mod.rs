@@ -32,7 +32,7 @@ use crate::engine::{
 };
 use crate::error::{Error, ErrorKind, Result, closed};
 use crate::key::Key;
-use crate::promises::Promises;
+use crate::promises::Guarantees;
 
 const ENGINE: &str = "cluster";
 /// How many times one call sends a renewal that keeps being redirected. The renewer retries later in any case.
@@ -42,22 +42,17 @@ const MAX_RENEWAL_ROUNDS: usize = 3;
 pub(in crate::engine) const URLS: &[&str] =
     &["redis+cluster://[USER:PASSWORD@]HOST[:PORT][,HOST[:PORT]…]", "rediss+cluster://… (over TLS)"];
 
-/// Connects to the Redis Cluster that a URL names. One reachable node is enough.
-///
-/// The URL has the form `redis+cluster://[USER:PASSWORD@]HOST[:PORT][,HOST[:PORT]…]`, or `rediss+cluster://…` for
-/// TLS. Common parameters are `prefix`, `max_ttl`, `timeout` and, for a private certificate authority, `ca`.
+/// Opens the engine that a URL names.
 ///
 /// # Errors
-/// - `Invalid` if the URL is malformed, or the server is not a cluster node.
-/// - `Denied` if the password is wrong or a permission is missing. The error names the permission.
-/// - `Unsupported` if the servers are older than Redis 7.0.
-/// - `Unavailable` if no node can be reached.
+/// `Invalid` if the URL is malformed, and otherwise as for [`Options::connect`].
+#[doc(hidden)]
 pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn crate::engine::Engine>> {
     Ok(Arc::new(Cluster::options(url)?.connect(background).await?))
 }
 
-pub(in crate::engine) fn promises() -> Promises {
-    Promises {
+pub(in crate::engine) fn promises() -> Guarantees {
+    Guarantees {
         engine: ENGINE,
         token: "one counter per slot and prefix, which moves with its slot. If a failover, a restart or FLUSHALL loses \
                 the counter or its last increments, tokens still increase as long as the clock of the node that issues \
@@ -179,7 +174,10 @@ impl Options {
     /// Connects to one of the nodes, discovers the others, and checks the user's permissions.
     ///
     /// # Errors
-    /// The same as for [`open`].
+    /// - `Invalid` if the server is not a cluster node.
+    /// - `Denied` if the password is wrong or a permission is missing. The error names the permission.
+    /// - `Unsupported` if the servers are older than Redis 7.0.
+    /// - `Unavailable` if no node can be reached.
     pub async fn connect(self, background: &Background) -> Result<Cluster> {
         let nodes = Nodes::new(self.seeds, self.node, background);
         let task_nodes = nodes.clone();
@@ -206,7 +204,7 @@ impl fmt::Debug for Cluster {
 }
 
 impl Cluster {
-    /// Parses a URL into [`Options`], which can be adjusted before connecting. See [`open`] for the URL's form.
+    /// Parses a URL into [`Options`], which can be adjusted before connecting. [`connect`](crate::connect()) documents the syntax.
     ///
     /// # Errors
     /// `Invalid` if the URL is malformed.
@@ -323,8 +321,8 @@ impl Cluster {
 }
 
 impl driver::Driver for Cluster {
-    fn promises(&self) -> Promises {
-        Promises { longest_term: self.nodes.options.longest_term, ..promises() }
+    fn promises(&self) -> Guarantees {
+        Guarantees { longest_term: self.nodes.options.longest_term, ..promises() }
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {

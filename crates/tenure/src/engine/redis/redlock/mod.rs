@@ -57,7 +57,7 @@ use crate::engine::{
 use crate::engine::{driver, update};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
-use crate::promises::{Ends, Promises, Wakes};
+use crate::promises::{Ends, Guarantees, Wakes};
 use crate::time::Moment;
 
 const ENGINE: &str = "redlock";
@@ -78,23 +78,17 @@ const REBID_DELAY: std::ops::Range<Duration> = Duration::from_millis(0)..Duratio
 pub(in crate::engine) const URLS: &[&str] =
     &["redlock://[user:password@]host[:port],host[:port],host[:port]", "redlocks://…"];
 
-/// Connects to the 3 to 9 independent servers that a URL names.
-///
-/// The URL has the form `redlock://[USER:PASSWORD@]HOST[:PORT],HOST[:PORT],HOST[:PORT]…[/DATABASE]`, or
-/// `redlocks://…` for TLS. Common parameters are `prefix`, `max_ttl`, `timeout` and, for a private certificate
-/// authority, `ca`.
+/// Opens the engine that a URL names.
 ///
 /// # Errors
-/// - `Invalid` if the URL is malformed, or two of its hosts are the same server.
-/// - `Denied` if the password is wrong or a permission is missing.
-/// - `Unsupported` if a server is older than Redis 6.2, or does not report its run id.
-/// - `Unavailable` if no majority can be reached.
+/// `Invalid` if the URL is malformed, and otherwise as for [`Options::connect`].
+#[doc(hidden)]
 pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
     Ok(Arc::new(Redlock::options(url)?.connect(background).await?))
 }
 
-pub(in crate::engine) fn promises() -> Promises {
-    Promises {
+pub(in crate::engine) fn promises() -> Guarantees {
+    Guarantees {
         engine: ENGINE,
         shared: false,
         converts: false,
@@ -164,7 +158,7 @@ impl fmt::Debug for Redlock {
 }
 
 impl Redlock {
-    /// Parses a URL into [`Options`], which can be adjusted before connecting. See [`open`] for the URL's form.
+    /// Parses a URL into [`Options`], which can be adjusted before connecting. [`connect`](crate::connect()) documents the syntax.
     ///
     /// # Errors
     /// `Invalid` if the URL is malformed.
@@ -503,10 +497,10 @@ fn silence_error(remaining: Duration) -> Error {
 }
 
 impl driver::Driver for Redlock {
-    fn promises(&self) -> Promises {
+    fn promises(&self) -> Guarantees {
         let announcing = self.voters.all.iter().filter(|voter| voter.announces()).count();
         let wakes = if announcing >= self.voters.majority() { Wakes::Push } else { Wakes::Poll };
-        Promises { longest_term: self.longest_term, wakes, ..promises() }
+        Guarantees { longest_term: self.longest_term, wakes, ..promises() }
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {

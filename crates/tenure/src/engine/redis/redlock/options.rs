@@ -132,7 +132,10 @@ impl Options {
     /// Connects to the servers, of which a majority must be reachable. The others are used once they become reachable.
     ///
     /// # Errors
-    /// The same as for [`open`](super::open).
+    /// - `Invalid` if two of the hosts are the same server.
+    /// - `Denied` if the password is wrong or a permission is missing.
+    /// - `Unsupported` if a server is older than Redis 6.2, or does not report its run id.
+    /// - `Unavailable` if no majority can be reached.
     pub async fn connect(self, background: &Background) -> Result<Redlock> {
         // A timeout below the default is enforced by each server's connection.
         let timeout = self.servers.iter().map(|server| server.timeout).fold(REQUEST_LIMIT, Duration::max);
@@ -143,7 +146,7 @@ impl Options {
     /// Connects, and returns the individual servers. Tests use this to check a voter's behavior without a vote.
     ///
     /// # Errors
-    /// The same as for [`open`](super::open).
+    /// As for [`connect`](Options::connect).
     #[doc(hidden)]
     pub async fn voters(self, background: &Background) -> Result<Vec<Arc<dyn Voter>>> {
         let (voters, _ballots) = Server::connect_all(self.servers, self.longest_term, background).await?;

@@ -69,7 +69,7 @@ use crate::background::Background;
 use crate::engine::Doubt;
 use crate::engine::ordered::Ordered;
 use crate::error::{Error, ErrorKind, Result};
-use crate::promises::Promises;
+use crate::promises::Guarantees;
 use crate::time::Moment;
 
 const LOG_TARGET: &str = module_path!();
@@ -117,8 +117,8 @@ impl Store {
         Ok(store)
     }
 
-    pub(super) fn promises(&self) -> Promises {
-        Promises {
+    pub(super) fn promises(&self) -> Guarantees {
+        Guarantees {
             shortest_term: self.sessions.min_ttl(),
             longest_term: self.sessions.max_ttl(),
             ..super::promises()

@@ -9,11 +9,13 @@ middle of any of its functions. The channel must lose and repeat no byte in eith
   therefore always find out whether it has the turn, and it gives the turn back both on success and in an exception handler.
   No other ``try`` may be nested in that one, because its first bytecode would be outside both.
 
-Both pipes are non-blocking, so a turn is short.
+Both pipes are non-blocking, so a turn is short. Only the holder of a turn touches the bytes of its buffer, because a
+``bytearray`` is not thread-safe without the GIL.
 """
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import json
 import os
@@ -59,9 +61,12 @@ class Channel:
         #: The process that owns the helper. A fork inherits this object, but must not use it.
         self.pid = os.getpid()
         self._descriptors: list[int] = []
-        #: The lines that have not been written yet. Append to it with ``extend``, which is atomic.
-        self.outbox = bytearray()
+        #: The lines that no writer has taken yet. Any thread may append to it.
+        self.outbox: collections.deque[bytes] = collections.deque()
+        self._unwritten = bytearray()
         self._inbox = bytearray()
+        #: Whether a reader has not finished. If it was interrupted, it has left events that the pipe no longer announces.
+        self.may_have_unhandled_events = False
         self._turns: dict[str, Ticket] = {}
         self.is_at_end = False
         environment = dict(os.environ)
@@ -119,7 +124,7 @@ class Channel:
             return
         ticket = [threading.get_ident()]
         try:
-            while self.outbox:
+            while self.outbox or self._unwritten:
                 writer = self._turns.setdefault("write", ticket)
                 if writer is not ticket and not self._may_overtake(writer, ticket):
                     return
@@ -134,15 +139,21 @@ class Channel:
             raise
 
     def _write(self) -> bool:
-        outbox = self.outbox
+        unwritten = self._unwritten
+        # This is a hot path, where contextlib.suppress would be measurable.
+        try:  # noqa: SIM105
+            # This moves each line in one step, until the outbox is empty.
+            any(map(unwritten.extend, iter(self.outbox.popleft, None)))
+        except IndexError:
+            pass
         try:
-            # This is `del outbox[: os.write(self.input, bytes(outbox))]` as one step.
-            any(map(outbox.__delitem__, map(slice, map(os.write, (self.input,), map(bytes, (outbox,))))))
+            # This is `del unwritten[: os.write(self.input, bytes(unwritten))]` as one step.
+            any(map(unwritten.__delitem__, map(slice, map(os.write, (self.input,), map(bytes, (unwritten,))))))
         except BlockingIOError:
             return False
         except BrokenPipeError:
             # The helper has exited, and the end of its output reports that.
-            outbox.clear()
+            unwritten.clear()
         return True
 
     def receive(self, handle: Callable[[list[Event]], None], ticket: Ticket) -> bool:
@@ -151,6 +162,7 @@ class Channel:
             reader = self._turns.setdefault("read", ticket)
             if reader is not ticket and not self._may_overtake(reader, ticket):
                 return False
+            self.may_have_unhandled_events = True
             self._read()
             inbox = self._inbox
             end = inbox.rfind(b"\n")
@@ -159,15 +171,12 @@ class Channel:
             # The interrupted caller may be about to remove the same bytes.
             if reader is ticket or reader[0] != ticket[0]:
                 del inbox[: end + 1]
+                self.may_have_unhandled_events = False
             self._end_turn("read", ticket)
         except BaseException:
             self._end_turn("read", ticket)
             raise
         return True
-
-    def has_unhandled_events(self) -> bool:
-        """Whether an interrupted caller has read events, which the pipe therefore no longer announces."""
-        return b"\n" in self._inbox
 
     def _read(self) -> None:
         inbox = self._inbox

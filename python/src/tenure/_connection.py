@@ -43,8 +43,8 @@ _EXPIRY_CHECK_INTERVAL = 0.25
 _CONFIRM_TIMEOUT = 1.0
 #: The pause of a reader that found another thread reading.
 _CONTENTION_DELAY = 0.0001
-#: Deferred lines are written once they fill this many bytes, so that the helper works while more are produced.
-_MAX_DEFERRED_BYTES = 400
+#: Deferred lines are written once there are more than this many, so that the helper works while more are produced.
+_MAX_DEFERRED_LINES = 6
 
 _encode = json.JSONEncoder(separators=(",", ":")).encode
 
@@ -104,10 +104,10 @@ class Connection:
 
     def send(self, line: bytes, loop: asyncio.AbstractEventLoop | None = None) -> None:
         """Writes a line soon, together with those of other callers. A caller that does not wait next must also flush."""
-        self._channel.outbox.extend(line)
+        self._channel.outbox.append(line)
         if loop is None:
             # Each write gives up the GIL, so threads that are about to run anyway share one. The last of them writes.
-            if not self._resuming or len(self._channel.outbox) > _MAX_DEFERRED_BYTES:
+            if not self._resuming or len(self._channel.outbox) > _MAX_DEFERRED_LINES:
                 self._channel.flush()
         elif self._flushing_loop is not loop:
             loop.call_soon(self._flush_for_loop)
@@ -302,7 +302,7 @@ class Connection:
             if self._is_attended and not self._parked:
                 self._is_attended = False
                 end_of_nap.acquire(timeout=_LISTENER_NAP)
-            elif not self._channel.has_unhandled_events():
+            elif not self._channel.may_have_unhandled_events:
                 wait_until_readable((self._channel.output,), _EXPIRY_CHECK_INTERVAL)
             self._receive([threading.get_ident()])
             now = boot_clock_ms()

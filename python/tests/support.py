@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import queue
 import socket
 import subprocess
 import sys
@@ -14,7 +15,7 @@ import unittest
 import uuid
 from concurrent.futures import Future
 from threading import Thread
-from typing import TYPE_CHECKING, Callable, TypeVar
+from typing import TYPE_CHECKING, Any, Callable, TypeVar
 
 import tenure
 
@@ -48,6 +49,29 @@ def on_a_thread(function: Callable[[], Result]) -> Future[Result]:
 
     Thread(target=run, daemon=True).start()
     return future
+
+
+class Worker:
+    """A thread that makes calls on request. Unlike the jobs of an executor, they all have the same caller."""
+
+    def __init__(self) -> None:
+        self._calls: queue.Queue[tuple[Callable[[], Any], Future[Any]] | None] = queue.Queue()
+        Thread(target=self._serve, daemon=True).start()
+
+    def _serve(self) -> None:
+        for function, future in iter(self._calls.get, None):
+            try:
+                future.set_result(function())
+            except BaseException as error:
+                future.set_exception(error)
+
+    def call(self, function: Callable[[], Result]) -> Result:
+        future: Future[Result] = Future()
+        self._calls.put((function, future))
+        return future.result(HANG)
+
+    def stop(self) -> None:
+        self._calls.put(None)
 
 
 @contextlib.contextmanager
@@ -102,6 +126,11 @@ class Case(unittest.TestCase):
 
     def is_locked(self) -> bool:
         return self.other.lock(self.key).locked()
+
+    def is_awaited(self) -> bool:
+        """Whether a caller of ``locks`` is waiting. The store does not list one that waits for a holder of the same client."""
+        holds = [request for request in self.locks._connect()[0].requests() if hasattr(request, "claim")]
+        return any(self.key in hold.claim.keys and not hold.stage for hold in holds)
 
     def run_program(self, text: str, prefix: Sequence[str] = (), before: str = "") -> subprocess.CompletedProcess[str]:
         """Runs a program to its end. It has the variables ``locks`` and ``key``."""

@@ -15,7 +15,7 @@ import warnings
 from functools import partial
 from typing import TYPE_CHECKING, Any, Callable
 
-from . import _nesting
+from . import _callers, _nesting, _stack
 from ._connection import boot_clock_ms
 from ._errors import Lost, log, quoted
 from ._inspection import waiting_of
@@ -25,9 +25,11 @@ if TYPE_CHECKING:
     import signal
     from contextvars import Token
 
+    from ._callers import Caller
     from ._channel import Event
     from ._claim import Claim
     from ._connection import Connection
+    from ._ledger import Ledger
 
 _EXPLANATIONS = {
     "closed": "its client was closed",
@@ -86,6 +88,9 @@ class Hold(Request):
         for entry in self.entries[:]:
             entry.lose(self.loss)
 
+    def is_inherited(self) -> bool:
+        return self.connection.pid != os.getpid()
+
     def describe_loss(self, cause: str) -> str:
         return f"{quoted(self.claim.keys[0])} was lost: {_EXPLANATIONS.get(cause, cause)}"
 
@@ -98,7 +103,7 @@ class Hold(Request):
         if self.grant is None or self.is_released:
             return
         # Closing is the usual way to end a lock without a block. Only a block of another caller is still working.
-        caller = _nesting.current_owner()
+        caller = _callers.current_caller()
         is_interrupted = any(entry.is_block and entry.owner is not caller for entry in self.entries)
         self.lose("closed")
         if is_interrupted:
@@ -151,23 +156,43 @@ class Entry:
     task: asyncio.Task[Any] | None = None
     #: The number of cancellations that the task had before the block, once the loss has cancelled it.
     earlier_cancellations: int | None = None
+    #: The serial number of the call of ``release`` that ends the entry.
+    release_serial = 0
     context_token: Token[tuple[int, ...]] | None = None
     #: A number that is greater than 0 once the caller has received its lease.
     serial = 0
 
-    def __init__(self, claim: Claim, registry: dict[Entry, None], is_block: bool) -> None:
+    def __init__(self, claim: Claim, registry: dict[Entry, None], ledger: Ledger, is_block: bool) -> None:
         self.claim = claim
-        #: The entries of the same lock object.
+        #: The entries of the same lock object, and the ledger that this object shares with its attempts.
         self.registry = registry
+        self.ledger = ledger
         self.is_block = is_block
-        self.thread = threading.current_thread()
-        self.owner: object = _nesting.current_task() or self.thread
+        self.requested = _nesting.new_serial()
+        task = self.set_owner()
         #: The caller whose ``release()`` ends this entry. It is the owner, unless the acquire runs in a task of its own.
-        self.caller: object = self.owner
+        self.caller: Caller = self.owner
+        #: The caller, or the task that awaits it if it is a job.
+        self.acquirer: Caller = self.owner
+        self.generator = _stack.holding_generator(None if task is None else getattr(task.get_coro(), "cr_frame", None))
         self.callbacks: list[Callable[[], object]] = []
 
+    def set_owner(self) -> asyncio.Task[Any] | None:
+        """Makes the running code the owner, and returns its task."""
+        task = _callers.current_task()
+        self.thread = threading.current_thread()
+        self.is_of_task = task is not None
+        self.owner: Caller = task or _callers.current_scope(self.thread)
+        return task
+
+    def belongs_to(self, caller: object) -> bool:
+        return caller is self.caller or caller is self.acquirer
+
+    def is_ending(self) -> bool:
+        return self.has_left or self.release_serial != 0
+
     def is_inherited(self) -> bool:
-        return self.hold is not None and self.hold.connection.pid != os.getpid()
+        return self.hold is not None and self.hold.is_inherited()
 
     def current_loss(self) -> str | None:
         """Returns the cause of the loss, or ``None`` if the entry has not lost its lock."""
@@ -217,20 +242,37 @@ class Entry:
             self.earlier_cancellations = task.cancelling() if hasattr(task, "cancelling") else 0
             task.cancel()
 
+    def join(self, outer: Entry) -> Hold | None:
+        """Enters the hold of another entry. Returns ``None`` if another thread has just released that entry."""
+        hold = self.hold = outer.hold
+        assert hold is not None
+        entries = hold.entries
+        entries.append(self)
+        if not outer.has_left:
+            return hold
+        entries.remove(self)
+        self.hold = None
+        # That thread may have seen this entry, and left the release to it.
+        outer.leave()
+        hold.connection.flush()
+        return None
+
     def leave(self, succeeded: bool = False, loop: asyncio.AbstractEventLoop | None = None) -> Hold | None:
         """Leaves the hold. Returns it if the caller should wait for the reply to its release."""
         had_left, self.has_left = self.has_left, True
         hold = self.hold
         if hold is None:
             return None
-        if hold.connection.pid != os.getpid():
+        if hold.is_inherited():
             self.loss = self.loss if had_left else "forked"
             return None
         entries = hold.entries
-        if len(entries) > 1 and not all(entry.has_left for entry in entries):
-            if self in entries:
+        if len(entries) > 1 and not all(entry.has_left for entry in entries[:]):
+            with contextlib.suppress(ValueError):
                 entries.remove(self)
             return None
+        # The owner may acquire again as soon as the release is sent, and must then be alone in updating the index.
+        _nesting.forget(self)
         hold.release(succeeded, loop)
         # At interpreter exit, the helper finishes the release, and the exit waits for that.
         if hold.loss is None and not sys.is_finalizing():
@@ -243,6 +285,7 @@ class Entry:
         self.task = None
         _nesting.forget(self)
         self.registry.pop(self, None)
+        self.ledger.granted.pop(self, None)
         self.guard = None
 
     def abandon(self, _guard: object = None) -> None:

@@ -7,8 +7,11 @@ from typing import TYPE_CHECKING, Any, Callable, NoReturn
 from . import _arguments
 from ._connection import boot_clock_ms, encode_fields
 from ._errors import Invalid, Lost, quoted
+from ._release import Release
 
 if TYPE_CHECKING:
+    from collections.abc import Coroutine
+
     from ._arguments import Duration
     from ._channel import Event
     from ._hold import Entry, Hold
@@ -116,6 +119,22 @@ class Lease:
         self._entry.callbacks.append(_arguments.callback("call", call))
         if self._entry.loss is not None:
             self._entry.run_callbacks()
+
+    def release(self) -> bool:
+        """Releases exactly this lease, from any thread or task, and waits for the result. A second call does nothing.
+
+        If the store does not reply, the lock expires after its TTL. For a block that another caller is running, this is a loss.
+
+        :return: False if the lease had been lost or released.
+        """
+        return self._new_release().run()
+
+    def release_async(self) -> Coroutine[Any, Any, bool]:
+        """Like :meth:`release`. The release continues if this is cancelled."""
+        return self._new_release().run_async()
+
+    def _new_release(self) -> Release:
+        return Release(lambda release: release.take_lease(self._entry), [self._entry])
 
     def extend(self, ttl: Duration) -> None:
         """Renews the lease now with a new TTL, which later renewals also use. Validity is never shortened."""

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import functools
 from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Optional, TypeVar, cast, overload
 
-from . import _arguments, _nesting
+from . import _arguments, _callers, _stack
 from ._claim import Terms
 from ._decorator import decorate
 from ._errors import Invalid
-from ._failures import Failures
-from ._hold import Entry, Hold
+from ._hold import Entry
 from ._lease import Lease
 from ._policy import policy_fields, retry_fields
-from ._request import FINISHED
-from ._section import Section, log_release
+from ._release import Release
+from ._section import Section
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -51,8 +49,6 @@ LeaseType = TypeVar("LeaseType", bound=Lease)
 
 #: Stands for the ``wait`` with which the lock was created.
 _OWN_WAIT: Any = object()
-#: Stands for an entry that has not been chosen yet.
-_UNDECIDED: Any = object()
 
 
 class LockArguments(NamedTuple):
@@ -143,7 +139,7 @@ class Acquirable(Section[LeaseType]):
         return cast("Decorated", decorate(function, lambda _args, _kwargs: self))
 
     def acquire(self, wait: Duration | None = _OWN_WAIT) -> LeaseType:
-        """Blocks until the lock is acquired, and returns its lease. Call :meth:`release` to release the lock.
+        """Blocks until the lock is acquired, and returns its lease. Call :meth:`Lease.release` to release the lock.
 
         :param wait: The timeout for this call, in place of the lock's own.
         """
@@ -155,160 +151,66 @@ class Acquirable(Section[LeaseType]):
 
     def acquire_async(self, wait: Duration | None = _OWN_WAIT) -> Coroutine[Any, Any, LeaseType]:
         """Like :meth:`acquire`. Cancelling it leaves the queue. Unlike ``async with``, a loss does not cancel the task."""
-        return cast("Coroutine[Any, Any, LeaseType]", self._acquire_unguarded_async(self._expect_failure(), wait, False))
+        return cast("Coroutine[Any, Any, LeaseType]", self._acquire_unguarded_async(self._begin_async(), wait, False))
 
     def try_acquire_async(self, wait: Duration | None = 0) -> Coroutine[Any, Any, LeaseType | None]:
         """Like :meth:`try_acquire`."""
-        return self._acquire_unguarded_async(self._expect_failure(), wait, True)
+        return self._acquire_unguarded_async(self._begin_async(), wait, True)
 
     def release(self) -> bool:
-        """Releases the lock and waits for the result. If the store does not reply, the lock expires after its TTL.
+        """Releases the caller's lease and waits for the result. Prefer :meth:`Lease.release`, which names the lease.
 
-        It releases the caller's own lease if there is one, and otherwise that of another thread or task. If the caller's last
-        acquire has failed, it releases nothing.
+        A caller that has never acquired this object releases the lease that another has handed over. If it is not certain which
+        lease is meant, nothing is released, and a warning says so.
 
-        :return: False if the lock had been lost, or if there was nothing to release.
+        :return: False if the lock had been lost, or if nothing was released.
         """
-        entry = _UNDECIDED
-        try:
-            caller = _nesting.current_owner()
-            entry = self._entry_to_release(caller)
-            hold = self._begin_release(caller, entry, None)
-            if hold is not None:
-                hold.connection.wait(hold, FINISHED)
-                log_release(hold)
-            return _was_held(entry)
-        except BaseException:
-            self._complete_release(_nesting.current_owner(), entry)
-            raise
+        return self._new_release().run()
 
     def release_async(self) -> Coroutine[Any, Any, bool]:
         """Like :meth:`release`. The release continues if this is cancelled."""
-        # The caller is determined now, because asyncio.shield and asyncio.wait_for run the coroutine in another task.
-        return self._release_async(_nesting.current_owner())
+        return self._new_release().run_async()
 
-    async def _release_async(self, caller: object) -> bool:
-        entry = _UNDECIDED
-        try:
-            entry = self._entry_to_release(caller)
-            hold = self._begin_release(caller, entry, asyncio.get_running_loop())
-            if hold is not None:
-                await hold.connection.wait_async(hold, FINISHED)
-                log_release(hold)
-            return _was_held(entry)
-        except BaseException:
-            self._complete_release(caller, entry)
-            raise
-
-    def _begin_release(self, caller: object, entry: Entry | None, loop: asyncio.AbstractEventLoop | None) -> Hold | None:
-        """Returns the entry's hold if the caller should wait for the reply."""
-        self._forget_failure(caller)
-        if entry is None:
-            return None
-        # A lease without a block may be meant for another thread to release. For a block, that is a loss.
-        if entry.is_block and not _nesting.is_called_by(entry, caller):
-            entry.lose("released")
-        hold = entry.leave(loop=loop)
-        # A block stays registered until its end, which reports the loss.
-        if not entry.is_block:
-            entry.close()
-        return hold
-
-    def _complete_release(self, caller: object, entry: Entry | None) -> None:
-        """Sends a release that an interrupt may have prevented."""
-        hold = self._begin_release(caller, self._entry_to_release(caller) if entry is _UNDECIDED else entry, None)
-        if hold is not None:
-            hold.connection.flush()
+    def _new_release(self) -> Release:
+        return Release(self._ledger.choose, list(self._ledger.granted), _stack.call_site())
 
     def _wait_of(self, wait: object) -> float | None:
         return self._wait if wait is _OWN_WAIT else _arguments.wait(wait)
 
     def _acquire_unguarded(self, wait: object, is_optional: bool) -> LeaseType | None:
-        entry = Entry(self._claim, self._entries, is_block=False)
+        entry = Entry(self._claim, self._entries, self._ledger, is_block=False)
         try:
-            self._failed.forget_finished_jobs()
-            self._waiting[entry] = None
-            return self._settle(entry, self._acquire(entry, self._wait_of(wait), is_optional))
-        except BaseException:
-            self._fail(entry)
+            self._ledger.begin(entry)
+            self._note_wait(entry)
+            return cast("LeaseType | None", self._acquire(entry, self._wait_of(wait), is_optional))
+        except BaseException as error:
+            self._fail(entry, error)
             raise
 
-    async def _acquire_unguarded_async(self, caller: object, wait: object, is_optional: bool) -> LeaseType | None:
-        entry = Entry(self._claim, self._entries, is_block=False)
-        entry.caller = caller
+    def _begin_async(self) -> Entry:
+        """Identifies the caller now. A timeout can run the acquire in another task, and cancel that before it has started."""
+        entry = Entry(self._claim, self._entries, self._ledger, is_block=False)
+        _callers.note_acquiring_task()
+        self._ledger.begin(entry)
+        return entry
+
+    async def _acquire_unguarded_async(self, entry: Entry, wait: object, is_optional: bool) -> LeaseType | None:
         try:
-            self._failed.forget_finished_jobs()
-            self._waiting[entry] = None
-            return self._settle(entry, await self._acquire_async(entry, self._wait_of(wait), is_optional))
-        except BaseException:
-            self._fail(entry)
+            entry.set_owner()
+            self._note_wait(entry)
+            return cast("LeaseType | None", await self._acquire_async(entry, self._wait_of(wait), is_optional))
+        except BaseException as error:
+            self._fail(entry, error)
             raise
 
-    # Most lock objects serve one block, so these two collections are created on first use.
+    def _note_wait(self, entry: Entry) -> None:
+        self._ledger.waiting[entry] = None
+        if self._ledger.undecided:
+            Release(self._ledger.settle, []).run_without_waiting()
 
-    @property
-    def _waiting(self) -> dict[Entry, None]:
-        """The calls of ``acquire`` that are in progress."""
-        return cast("dict[Entry, None]", vars(self).setdefault("_waiting_entries", {}))
-
-    @property
-    def _failed(self) -> Failures:
-        """The callers whose last acquire has failed, and whose next ``release`` therefore frees nothing."""
-        failed = vars(self).get("_failed_callers")
-        if failed is None:
-            failed = vars(self).setdefault("_failed_callers", Failures())
-        return cast("Failures", failed)
-
-    def _expect_failure(self) -> object:
-        """Returns the caller. A timeout can run the acquire in another task, and cancel that before it has started."""
-        caller = _nesting.current_owner()
-        _nesting.note_acquiring_task()
-        if not self._has_lease(caller):
-            self._failed.add(caller)
-        return caller
-
-    def _forget_failure(self, caller: object) -> None:
-        self._failed.discard(caller)
-        self._failed.discard(_nesting.delegating_task(caller))
-
-    def _has_lease(self, caller: object) -> bool:
-        return any(entry.caller is caller and not entry.has_left for entry in list(self._entries))
-
-    def _settle(self, entry: Entry, lease: Lease | None) -> LeaseType | None:
-        self._waiting.pop(entry, None)
-        if lease is not None:
-            self._forget_failure(entry.caller)
-        elif not self._has_lease(entry.caller):
-            self._failed.add(entry.caller)
-        return cast("LeaseType | None", lease)
-
-    def _fail(self, entry: Entry) -> None:
-        self._failed.add(entry.caller)
-        self._waiting.pop(entry, None)
+    def _fail(self, entry: Entry, error: BaseException) -> None:
+        self._ledger.fail(entry, error)
         entry.abandon()
-
-    def _entry_to_release(self, caller: object) -> Entry | None:
-        """Chooses the entry that a release ends. This changes nothing, so it can be repeated after an interrupt."""
-        task = _nesting.delegating_task(caller)
-        failed_at = self._failed.serial_of(caller)
-        # A task that has a lease may have handed it to this thread before it failed to acquire another.
-        if not failed_at and task is not None and not self._has_lease(task):
-            failed_at = self._failed.serial_of(task)
-        held = [entry for entry in list(self._entries) if not entry.has_left and not entry.is_inherited()]
-        for entry in reversed(held):
-            if entry.serial >= failed_at and _nesting.is_called_by(entry, caller):
-                return entry
-        if failed_at:
-            return None
-        if not held:
-            # Another thread can also end a wait.
-            return next((entry for entry in list(self._waiting) if entry.hold is not None and not entry.is_inherited()), None)
-        return min(held, key=lambda entry: entry.is_block)
-
-
-def _was_held(entry: Entry | None) -> bool:
-    hold = None if entry is None else entry.hold
-    return hold is not None and hold.grant is not None and hold.loss is None
 
 
 class Lock(Acquirable[Lease]):
@@ -320,12 +222,11 @@ class Lock(Acquirable[Lease]):
 
     def attempt(self, wait: Duration | None = 0) -> Attempt:
         """Returns a block or a decorator that does not raise :class:`Busy`. See :class:`Attempt`."""
-        return Attempt(self._claim, _arguments.wait(wait))
+        return Attempt(self._claim, _arguments.wait(wait), self._ledger)
 
     def owned(self) -> bool:
-        """Whether the calling thread or task holds this lock object. No request is sent."""
-        caller = _nesting.current_owner()
-        own = [entry for entry in list(self._entries) if _nesting.is_called_by(entry, caller) and not entry.has_left]
+        """Whether the caller holds this lock object. No request is sent."""
+        own = self._ledger.owned_by(_callers.current_caller())
         return any(entry.hold is not None and Lease(entry, entry.hold, self).is_held for entry in own)
 
     def locked(self) -> bool:

@@ -1,21 +1,24 @@
 """Detects an acquire that would wait for its own caller, and finds the lock that a reentrant acquire enters again.
 
-The *owner* of an entry is the task that acquired it, or the thread if no task was running. Under gevent, each greenlet counts
-as a thread. A nested acquire runs on the same thread as the enclosing one, so entries are indexed by key and thread.
+The *owner* of an entry is the task that acquired it, or else the job of a pool, or else the thread. A nested acquire runs on
+the same thread as the enclosing one, so entries are indexed by key and thread.
+
+Two kinds of entries enclose nothing, because they can end while their owner waits: permits that were taken without a block,
+and the entries of a suspended generator.
 """
 
 from __future__ import annotations
 
-import asyncio
 import itertools
-import threading
-import weakref
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from . import _callers, _stack
 from ._errors import AsyncDeadlock, Deadlock, log, quoted
 
 if TYPE_CHECKING:
+    import threading
+
     from ._claim import Claim
     from ._hold import Entry, Hold
 
@@ -27,30 +30,6 @@ _latest: ContextVar[tuple[int, ...]] = ContextVar("tenure_latest_entries", defau
 _MAX_EARLIER_SERIALS = 16
 _open_serials: set[int] = set()
 new_serial = itertools.count(1).__next__
-#: The last task that has begun an acquire in this context. ``asyncio.to_thread`` passes it on to a worker thread.
-_acquiring_task: ContextVar[weakref.ref[asyncio.Task[Any]] | None] = ContextVar("tenure_acquiring_task", default=None)
-
-
-def current_task() -> asyncio.Task[Any] | None:
-    loop = asyncio._get_running_loop()
-    return None if loop is None else asyncio.current_task(loop)
-
-
-def current_owner() -> object:
-    return current_task() or threading.current_thread()
-
-
-def note_acquiring_task() -> None:
-    task = current_task()
-    if task is not None:
-        _acquiring_task.set(weakref.ref(task))
-
-
-def delegating_task(caller: object) -> object:
-    """Returns the task for which a worker thread acts, if that is known."""
-    task = _acquiring_task.get()
-    is_worker = isinstance(caller, threading.Thread) and asyncio._get_running_loop() is None
-    return task() if task is not None and is_worker else None
 
 
 def remember(entry: Entry) -> None:
@@ -58,30 +37,40 @@ def remember(entry: Entry) -> None:
     _open_serials.add(entry.serial)
     earlier = filter(_open_serials.__contains__, _latest.get()[-_MAX_EARLIER_SERIALS:])
     entry.context_token = _latest.set((*earlier, entry.serial))
-    for key in entry.claim.keys:
+    for key in _indexed_keys(entry):
         _held.setdefault((key, entry.thread), {}).setdefault(entry.owner, []).append(entry)
 
 
 def forget(entry: Entry) -> None:
-    _open_serials.discard(entry.serial)
-    for key in entry.claim.keys:
+    if entry.serial not in _open_serials:
+        return
+    for key in _indexed_keys(entry):
         by_owner = _held.get((key, entry.thread))
         if by_owner is None:
             continue
-        others = [other for other in by_owner.get(entry.owner, ()) if not other.has_left]
+        others = [other for other in by_owner.get(entry.owner, ()) if not other.has_left and other is not entry]
         if others:
             by_owner[entry.owner] = others
         else:
             by_owner.pop(entry.owner, None)
         if not by_owner:
             _held.pop((key, entry.thread), None)
+    _open_serials.discard(entry.serial)
+
+
+def _indexed_keys(entry: Entry) -> tuple[str, ...]:
+    return () if _is_bare_permit(entry) else entry.claim.keys
+
+
+def _is_bare_permit(entry: Entry) -> bool:
+    return not entry.is_block and entry.claim.terms.mode == "permits"
 
 
 def is_called_by(entry: Entry, caller: object) -> bool:
-    """Whether the caller acquired the entry, or is a worker thread that the entry's task waits for."""
-    if entry.caller is caller or (not entry.is_block and entry.caller is delegating_task(caller)):
+    """Whether the caller acquired the entry, or runs outside any task in a context that it has from the entry's task."""
+    if entry.belongs_to(caller) or (not entry.is_block and entry.caller is _callers.task_of_context()):
         return True
-    return entry.owner is not entry.thread and current_task() is None and _latest.get()[-1:] == (entry.serial,)
+    return entry.is_of_task and _callers.current_task() is None and _latest.get()[-1:] == (entry.serial,)
 
 
 def may_be_nested(entry: Entry) -> bool:
@@ -91,14 +80,18 @@ def may_be_nested(entry: Entry) -> bool:
     return False
 
 
-def hold_to_reenter(entry: Entry) -> Hold | None:
-    """Returns a hold of the same owner that covers the entry's claim. Raises :class:`Lost` if that hold is lost."""
-    for outer in _own_entries(entry, entry.claim.keys[0]):
-        if outer.hold is not None and _covers(outer.hold, entry.claim):
-            loss = outer.current_loss()
-            if loss is not None:
-                raise outer.loss_error(loss)
-            return outer.hold
+def entry_to_reenter(entry: Entry) -> Entry | None:
+    """Returns an entry of the same owner that covers the entry's claim. Raises :class:`Lost` if its lock is lost."""
+    for outer in _enclosing(_own_entries(entry, entry.claim.keys[0])):
+        if outer.hold is None or not _covers(outer.hold, entry.claim):
+            continue
+        # Each permit without a block may go to a worker of its own, so two of them never share a hold.
+        if _is_bare_permit(entry) and any(_is_bare_permit(other) and not other.has_left for other in outer.hold.entries[:]):
+            continue
+        loss = outer.current_loss()
+        if loss is not None:
+            raise outer.loss_error(loss)
+        return outer
     return None
 
 
@@ -144,24 +137,31 @@ def check_queue(entry: Entry, holds: list[Hold]) -> None:
 
 
 def _is_certain(outer: Entry, entry: Entry, is_unbounded: bool) -> bool:
-    is_of_another_task = outer.owner is not entry.owner and outer.owner is not outer.thread
+    is_of_another_task = outer.owner is not entry.owner and outer.is_of_task
     return outer.is_block or outer.registry is entry.registry or (is_of_another_task and is_unbounded)
 
 
 def _own_entries(entry: Entry, key: str) -> list[Entry]:
     own = _on_the_same_store(entry, _held.get((key, entry.thread), {}).get(entry.owner, []))
-    return own if entry.owner is not entry.thread else [outer for outer in own if _is_in_this_context(outer)]
+    return own if entry.is_of_task else [outer for outer in own if _is_in_this_context(outer)]
+
+
+def _enclosing(entries: list[Entry]) -> list[Entry]:
+    """Omits the entries of suspended generators."""
+    running = _stack.running_generators() if any(outer.generator for outer in entries) else []
+    return [outer for outer in entries if outer.generator is None or outer.generator in running]
 
 
 def _stalled_entries(entry: Entry, key: str, blocks_thread: bool) -> list[Entry]:
     """Returns the entries for a key whose owners cannot continue while the entry waits."""
-    stalled = _own_entries(entry, key)
+    stalled = _enclosing(_own_entries(entry, key))
     by_owner = _held.get((key, entry.thread), {})
-    if entry.owner is not entry.thread:
-        # A block of the thread itself surrounds the event loop. A blocking call stops the loop's other tasks too.
-        owners = [owner for owner in list(by_owner) if owner is not entry.owner] if blocks_thread else [entry.thread]
-        for owner in owners:
-            stalled += _on_the_same_store(entry, by_owner.get(owner, []))
+    if entry.is_of_task:
+        # A block of the thread or the job surrounds the event loop. A blocking call stops the loop's other tasks too.
+        stalled += _enclosing(_on_the_same_store(entry, by_owner.get(_callers.current_scope(entry.thread), [])))
+        for owner in list(by_owner) if blocks_thread else ():
+            if owner is not entry.owner:
+                stalled += [outer for outer in _on_the_same_store(entry, by_owner.get(owner, [])) if outer.is_of_task]
     return stalled
 
 
@@ -171,10 +171,10 @@ def _on_the_same_store(entry: Entry, entries: list[Entry]) -> list[Entry]:
 
 
 def _is_in_this_context(outer: Entry) -> bool:
-    """Tells nested code from an unrelated job of a thread pool.
+    """Tells nested code from an unrelated job of a pool that this package does not know.
 
-    A framework may enter a block on a worker thread, and reuse that thread while the block is open. FastAPI does so with a
-    dependency that yields. Each of its jobs has its own context.
+    A framework may enter a block on a worker thread, and reuse that thread while the block is open. Each of its jobs then
+    usually has its own context.
     """
     latest = _latest.get()
     if outer.serial in latest or outer.context_token is None:
@@ -223,8 +223,8 @@ def _deadlock(key: str, entry: Entry, outer: Entry, blocks_thread: bool) -> Dead
         advice = (
             "this mode cannot be entered again" if entry.claim.terms.is_reentrant else "pass reentrant=True to enter it again"
         )
-        reason = f"is already held by this {'thread' if entry.owner is entry.thread else 'task'}"
-    elif outer.owner is outer.thread:
+        reason = f"is already held by this {'task' if entry.is_of_task else 'thread'}"
+    elif not outer.is_of_task:
         advice = "acquire it either outside the event loop or inside"
         reason = "is held by the code that runs this event loop"
     else:

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from . import _block, _nesting
+from . import _block, _callers, _nesting
 from ._errors import Busy, Deadlock, error_of, log, quoted
 from ._hold import Entry, Hold
 from ._inspection import last_run_of
 from ._lease import Lease
+from ._ledger import Ledger
+from ._release import log_release
 from ._request import ANSWERED, FINISHED
 
 if TYPE_CHECKING:
@@ -29,11 +32,12 @@ class Section(Generic[Entered]):
     #: Whether a block is entered with ``None`` if the lock is busy.
     _is_optional = False
 
-    def __init__(self, claim: Claim, wait: float | None) -> None:
+    def __init__(self, claim: Claim, wait: float | None, ledger: Ledger | None = None) -> None:
         self._claim = claim
         self._wait = wait
         #: The entries that were granted or skipped, and have not ended yet, oldest first.
         self._entries: dict[Entry, None] = {}
+        self._ledger = ledger or Ledger()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {', '.join(map(quoted, self._claim.keys))}>"
@@ -42,8 +46,9 @@ class Section(Generic[Entered]):
         return type(self), (self._claim, self._wait)
 
     def __enter__(self) -> Entered:
-        entry = Entry(self._claim, self._entries, is_block=True)
+        entry = Entry(self._claim, self._entries, self._ledger, is_block=True)
         try:
+            self._ledger.begin(entry)
             _block.guard(entry, self)
             return self._acquire(entry, self._wait, self._is_optional)  # type: ignore[return-value]
         except BaseException:
@@ -51,8 +56,9 @@ class Section(Generic[Entered]):
             raise
 
     async def __aenter__(self) -> Entered:
-        entry = Entry(self._claim, self._entries, is_block=True)
+        entry = Entry(self._claim, self._entries, self._ledger, is_block=True)
         try:
+            self._ledger.begin(entry)
             _block.guard(entry, self)
             lease = await self._acquire_async(entry, self._wait, self._is_optional)
             entry.task = asyncio.current_task()
@@ -80,11 +86,10 @@ class Section(Generic[Entered]):
             claim.check()
         error_if_busy = None
         if _nesting.may_be_nested(entry):
-            outer = _nesting.hold_to_reenter(entry) if claim.terms.is_reentrant else None
-            if outer is not None:
-                entry.hold = outer
-                outer.entries.append(entry)
-                return outer, None
+            outer = _nesting.entry_to_reenter(entry) if claim.terms.is_reentrant else None
+            joined = None if outer is None else entry.join(outer)
+            if joined is not None:
+                return joined, None
             if wait != 0:
                 error_if_busy = _nesting.check(entry, wait, blocks_thread=loop is None)
         connection, client_field = claim.client._connect()
@@ -96,14 +101,17 @@ class Section(Generic[Entered]):
         return hold, error_if_busy
 
     def _admit(self, entry: Entry, hold: Hold, is_optional: bool, error_if_busy: Deadlock | None) -> Lease | None:
-        if hold.grant is None or entry.has_left:
+        if hold.grant is None or entry.is_ending():
             self._explain_refusal(hold, is_optional, error_if_busy)
-            entry.has_left = True
             if entry.is_block:
                 self._entries[entry] = None
+            else:
+                self._ledger.fail(entry, None)
+            entry.has_left = True
             return None
         self._entries[entry] = None
         _nesting.remember(entry)
+        self._ledger.admit(entry)
         lease = self._lease_class(entry, hold, self)
         if self._claim.terms.loss_callback is not None:
             lease.on_lost(self._claim.terms.loss_callback)
@@ -132,7 +140,9 @@ class Section(Generic[Entered]):
             blocks = [entry for entry in list(self._entries) if entry.is_block]
             # A with statement ends its own entry.
             blocks = [entry for entry in blocks if not entry.has_statement] or blocks
-            own = [entry for entry in blocks if entry.owner is _nesting.current_owner()]
+            caller = _callers.current_caller()
+            own = [entry for entry in blocks if entry.owner is caller]
+            own = own or [entry for entry in blocks if entry.thread is threading.current_thread() and not entry.is_of_task]
             if not blocks:
                 return None
             entry = own[-1] if own else blocks[0]
@@ -186,13 +196,6 @@ def _end_block(entry: Entry, succeeded: bool, loop: asyncio.AbstractEventLoop | 
     except BaseException:
         entry.abandon()
         raise
-
-
-def log_release(hold: Hold) -> None:
-    if hold.final is not None and "error" in hold.final:
-        log.warning("%s; the lock may remain held until its TTL expires", hold.final["error"]["message"])
-    elif hold.loss is None and log.isEnabledFor(logging.DEBUG):
-        log.debug("released %s", quoted(hold.claim.keys[0]))
 
 
 async def _finish_async_block(

@@ -1,0 +1,182 @@
+"""Identifies the caller of an acquire or a release: a task, a job of a thread pool, or else a thread.
+
+Under gevent, each greenlet counts as a thread. No API returns the job that a pool thread is running, or the task that awaits
+it, so both are read from the internals of the pool. An unknown pool's thread is one caller, and an unknown task is ``None``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+import threading
+import time
+import weakref
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Callable, Union
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from types import FrameType
+
+#: The functions in which pools run their jobs. Each entry finds the job's future, or its number, among the local variables.
+_POOLS: dict[tuple[object, str], Callable[[Any], Any]] = {
+    ("concurrent.futures.thread", "run"): lambda variables: getattr(variables.get("self"), "future", None),
+    ("anyio._backends._asyncio", "run"): lambda variables: variables.get("future"),
+    ("multiprocessing.pool", "worker"): lambda variables: (variables.get("job"), variables.get("i")),
+}
+#: How long a job waits for the event loop that may have submitted it, in seconds. That loop may be blocked.
+_LOOP_TIMEOUT = 0.5
+
+#: The last task that has begun an acquire in this context. ``asyncio.to_thread`` passes it on to a worker thread.
+_acquiring_task: ContextVar[weakref.ref[asyncio.Task[Any]] | None] = ContextVar("tenure_acquiring_task", default=None)
+
+
+class Job:
+    """One job of a thread pool. It keeps neither its result nor its task alive."""
+
+    def __init__(self, identity: object) -> None:
+        self.identity = identity
+        self.is_superseded = False
+        self._task: Callable[[], asyncio.Task[Any] | None] | None = None
+
+    @property
+    def _future(self) -> Any:  # noqa: ANN401
+        return self.identity() if isinstance(self.identity, weakref.ref) else None
+
+    def is_running(self) -> bool | None:
+        """Returns ``None`` if the pool does not tell."""
+        if not isinstance(self.identity, weakref.ref):
+            return False if self.is_superseded else None
+        future = self._future
+        return future is not None and not future.done()
+
+    def is_given_up(self) -> bool:
+        """Whether the task that awaited the job has been cancelled, or has timed out."""
+        awaited = self._asyncio_future()
+        return awaited is not None and awaited.cancelled()
+
+    def has_live_task(self) -> bool:
+        task = None if self._task is None else self._task()
+        return task is not None and not task.done()
+
+    def awaiting_task(self, loops: Iterable[asyncio.AbstractEventLoop]) -> asyncio.Task[Any] | None:
+        """Returns the task that awaits the job. Only the job itself may ask first.
+
+        :param loops: Event loops that may have submitted the job.
+        """
+        if self._task is None:
+            task = self._find_task(loops)
+            self._task = (lambda: None) if task is None else weakref.ref(task)
+        return self._task()
+
+    def _find_task(self, loops: Iterable[asyncio.AbstractEventLoop]) -> asyncio.Task[Any] | None:
+        # A job can start before its loop has wrapped the future, and before its task has begun to await that.
+        if threading.current_thread().name.startswith("asyncio_"):
+            deadline = time.monotonic() + _LOOP_TIMEOUT
+            while self._asyncio_future() is None and time.monotonic() < deadline:
+                time.sleep(0.0005)
+        awaited = self._asyncio_future()
+        if _task_of(awaited) is None:
+            for loop in loops if awaited is None else (awaited.get_loop(),):
+                _await_current_step(loop)
+        return _task_of(self._asyncio_future())
+
+    def _asyncio_future(self) -> asyncio.Future[Any] | None:
+        future = self._future
+        if isinstance(future, asyncio.Future):
+            return future
+        for callback in list(getattr(future, "_done_callbacks", ())):
+            if getattr(callback, "__module__", None) == "asyncio.futures":
+                for cell in getattr(callback, "__closure__", None) or ():
+                    if isinstance(cell.cell_contents, asyncio.Future):
+                        return cell.cell_contents
+        return None
+
+
+Caller = Union["asyncio.Task[Any]", Job, threading.Thread]
+
+
+class _Latest(threading.local):
+    job: Job | None = None
+
+
+_latest = _Latest()
+
+
+def current_task() -> asyncio.Task[Any] | None:
+    loop = asyncio._get_running_loop()
+    return None if loop is None else asyncio.current_task(loop)
+
+
+def current_scope(thread: threading.Thread) -> Job | threading.Thread:
+    """Returns the job that the current thread is running, or else that thread."""
+    frame: FrameType | None = None if thread is threading.main_thread() else sys._getframe()
+    while frame is not None:
+        name = frame.f_code.co_name
+        find = _POOLS.get((frame.f_globals.get("__name__"), name)) if name in ("run", "worker") else None
+        found = None if find is None else _read_variables(frame, find)
+        if found is not None:
+            return _job_of(found if isinstance(found, tuple) else weakref.ref(found))
+        frame = frame.f_back
+    return thread
+
+
+def current_caller() -> Caller:
+    return current_task() or current_scope(threading.current_thread())
+
+
+def has_ended(caller: Caller) -> bool:
+    if isinstance(caller, Job):
+        return caller.is_running() is False
+    if isinstance(caller, threading.Thread):
+        # The object for a greenlet, or for a thread that Python has not started, does not know.
+        return type(caller).__name__ != "_DummyThread" and not caller.is_alive()
+    return caller.done()
+
+
+def note_acquiring_task() -> None:
+    task = current_task()
+    if task is not None:
+        _acquiring_task.set(weakref.ref(task))
+
+
+def task_of_context() -> asyncio.Task[Any] | None:
+    """Returns the task from whose context a worker thread was started, if that task had begun an acquire."""
+    task = _acquiring_task.get()
+    return task() if task is not None and asyncio._get_running_loop() is None else None
+
+
+def _read_variables(frame: FrameType, find: Callable[[Any], object]) -> object:
+    variables = frame.f_locals
+    found = find(variables)
+    # Before Python 3.13, this is a copy, which would keep the job's arguments alive. A tracer would write it back.
+    if type(variables) is dict and sys.gettrace() is None:
+        variables.clear()
+    return found
+
+
+def _job_of(identity: object) -> Job:
+    job = _latest.job
+    if job is None or job.identity != identity:
+        if job is not None:
+            job.is_superseded = True
+        job = _latest.job = Job(identity)
+    return job
+
+
+def _task_of(awaited: asyncio.Future[Any] | None) -> asyncio.Task[Any] | None:
+    for callback, _ in getattr(awaited, "_callbacks", None) or ():
+        task = getattr(callback, "__self__", None)
+        if isinstance(task, asyncio.Task):
+            return task
+    return None
+
+
+def _await_current_step(loop: asyncio.AbstractEventLoop) -> None:
+    if loop.is_running() and loop is not asyncio._get_running_loop():
+        has_ended = threading.Event()
+        # The loop may have been closed in the meantime.
+        with contextlib.suppress(RuntimeError):
+            loop.call_soon_threadsafe(has_ended.set)
+            has_ended.wait(_LOOP_TIMEOUT)

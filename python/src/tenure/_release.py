@@ -1,0 +1,123 @@
+"""One call of a ``release`` method, of a lock or of a lease."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import sys
+from typing import TYPE_CHECKING, Callable
+
+from . import _arguments, _callers, _nesting, _stack
+from ._errors import log, quoted
+from ._request import FINISHED
+
+if TYPE_CHECKING:
+    from ._hold import Entry, Hold
+
+
+class Release:
+    """Ends the entries that ``choose`` takes. After an interrupt, ``choose`` is called again.
+
+    The caller is determined when this is created, because ``asyncio.shield`` and ``asyncio.wait_for`` run a coroutine in
+    another task.
+    """
+
+    #: Whether the ledger has counted this call, which it must do only once.
+    is_counted = False
+    #: Whether the caller means another caller's lease, without knowing which.
+    is_hand_over = False
+    warning: str | None = None
+    #: The entry that the caller meant.
+    _meant: Entry | None = None
+
+    def __init__(self, choose: Callable[[Release], object], entries: list[Entry], site: _stack.CallSite = ()) -> None:
+        self._choose = choose
+        self.caller = _callers.current_caller()
+        self.generators = _stack.running_generators() if any(entry.generator for entry in entries) else []
+        self.site = site
+        #: The result of a run-once job. A release in a ``finally`` clause sees the exception.
+        self._has_succeeded = sys.exc_info()[0] is None
+        self._serial = _nesting.new_serial()
+        self._taken: dict[Entry, bool] = {}
+
+    def take(self, entry: Entry, is_loss: bool = False, is_meant: bool = True) -> bool:
+        """Makes this the call that ends an entry. Returns false if another call was first."""
+        if entry.has_left and entry not in self._taken:
+            return False
+        self._taken.setdefault(entry, is_loss)
+        if vars(entry).setdefault("release_serial", self._serial) != self._serial:
+            del self._taken[entry]
+            return False
+        if is_meant and self._meant is None:
+            self._meant = entry
+        return True
+
+    def has_taken(self) -> bool:
+        return bool(self._taken)
+
+    def take_lease(self, entry: Entry) -> None:
+        """Takes an entry that the caller has named. That is a loss only for a block that another caller is running."""
+        is_own = entry.generator in self.generators or _nesting.is_called_by(entry, self.caller)
+        self.take(entry, is_loss=entry.is_block and not is_own)
+        entry.ledger.settle(self)
+
+    def run(self) -> bool:
+        try:
+            self._choose(self)
+            for hold in self._send(None):
+                hold.connection.wait(hold, FINISHED)
+                log_release(hold)
+            return self._report()
+        except BaseException:
+            self.run_without_waiting()
+            raise
+
+    async def run_async(self) -> bool:
+        try:
+            self._choose(self)
+            for hold in self._send(asyncio.get_running_loop()):
+                await hold.connection.wait_async(hold, FINISHED)
+                log_release(hold)
+            return self._report()
+        except BaseException:
+            self.run_without_waiting()
+            raise
+
+    def _send(self, loop: asyncio.AbstractEventLoop | None) -> list[Hold]:
+        """Returns the holds for whose replies the caller should wait."""
+        holds = []
+        for entry, is_loss in self._taken.items():
+            if is_loss:
+                entry.lose("released")
+            hold = entry.leave(self._has_succeeded and entry.loss is None, loop)
+            # A block stays registered until its end, which reports a loss.
+            if not entry.is_block:
+                entry.close()
+            if hold is not None:
+                holds.append(hold)
+        return holds
+
+    def run_without_waiting(self) -> None:
+        """This also completes a call that was interrupted."""
+        if not self._taken and not self.is_counted:
+            self._choose(self)
+        for hold in self._send(None):
+            hold.connection.flush()
+
+    def _report(self) -> bool:
+        if self.warning is not None:
+            # The logger is silent by default, and a lock that stays held must not go unnoticed.
+            log.warning("%s", self.warning)
+            # A release never raises, even if warnings are errors.
+            with contextlib.suppress(RuntimeWarning):
+                _arguments.warn(self.warning)
+        hold = None if self._meant is None else self._meant.hold
+        return hold is not None and hold.grant is not None and hold.loss is None and not hold.is_inherited()
+
+
+def log_release(hold: Hold) -> None:
+    if hold.final is not None and "error" in hold.final:
+        log.warning("%s; the lock may remain held until its TTL expires", hold.final["error"]["message"])
+    elif hold.loss is None and log.isEnabledFor(logging.DEBUG):
+        log.debug("released %s", quoted(hold.claim.keys[0]))

@@ -1,0 +1,310 @@
+"""Which lease a release frees."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import queue
+import threading
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+
+from support import HANG, HOUR, Case, Worker, on_a_thread, until
+
+import tenure
+
+
+class ReleaseCase(Case):
+    def setUp(self) -> None:
+        super().setUp()
+        self.lock = self.locks.lock(self.key, ttl=HOUR)
+
+    def worker(self) -> Worker:
+        worker = Worker()
+        self.addCleanup(worker.stop)
+        return worker
+
+
+class OfALease(ReleaseCase):
+    def test_it_frees_that_lease_from_any_thread_and_only_once(self) -> None:
+        for acquire in (
+            self.lock.acquire,
+            self.locks.lock(self.key, self.key + "/second").acquire,
+            self.locks.rw_lock(self.key).read.acquire,
+            self.locks.semaphore(self.key, 4).permits(4).acquire,
+            self.locks.election(self.key).campaign().acquire,
+        ):
+            first = acquire()
+            self.assertIs(on_a_thread(first.release).result(HANG), True)
+            second = acquire()
+            self.assertIs(first.release(), False)
+            self.assertIs(asyncio.run(first.release_async()), False)
+            self.assertTrue(second.is_held and self.is_locked())
+            self.assertIs(asyncio.run(second.release_async()), True)
+            self.assertFalse(self.is_locked())
+
+    def test_of_concurrent_calls_one_succeeds(self) -> None:
+        lease = self.lock.acquire()
+        calls = [on_a_thread(lease.release) for _ in range(8)]
+        self.assertEqual(sum(call.result(HANG) for call in calls), 1)
+
+    def test_it_ends_one_level_of_a_reentrant_lock(self) -> None:
+        lock = self.locks.lock(self.key, reentrant=True)
+        outer, inner = lock.acquire(), lock.acquire()
+        self.assertEqual((outer.release(), outer.release(), inner.is_held, self.is_locked()), (True, False, True, True))
+        self.assertTrue(inner.release())
+        self.assertFalse(self.is_locked())
+
+    def test_it_reports_a_loss(self) -> None:
+        lease = self.lock.acquire()
+        self.other.force_release(self.key)
+        self.assertIs(lease.release(), False)
+
+    def test_it_is_a_loss_only_for_the_block_of_another_caller(self) -> None:
+        with self.lock as lease:
+            self.assertTrue(lease.release())
+            later = self.other.lock(self.key).acquire()
+        self.assertTrue(later.release())
+        with self.assertRaises(tenure.Lost), self.lock as lease:
+            on_a_thread(lease.release).result(HANG)
+
+        async def main() -> None:
+            async with self.lock as lease:
+                self.assertTrue(await asyncio.shield(lease.release_async()))
+            async with self.lock as lease:
+                self.assertTrue(await asyncio.to_thread(lease.release))
+
+        asyncio.run(main())
+
+    def test_it_ends_a_run_with_its_outcome(self) -> None:
+        job = self.locks.once(self.key, every=HOUR, retry_failed=True)
+        with self.assertRaises(KeyError), job.attempt() as lease:
+            try:
+                raise KeyError
+            finally:
+                lease.release()
+        self.assertEqual(job.last_run().state, "failed")
+        with job.attempt() as lease:
+            lease.release()
+        self.assertEqual(job.last_run().state, "done")
+
+    def test_a_forked_child_frees_nothing(self) -> None:
+        text = """
+            lease = locks.lock(key).acquire()
+            if os.fork() == 0:
+                os._exit(lease.release())
+            assert os.wait()[1] == 0 and locks.lock(key).locked() and lease.release()
+        """
+        self.assert_program_passes(text, before="import warnings; warnings.simplefilter('ignore', DeprecationWarning)")
+
+    def test_an_attempt_belongs_to_its_lock_object(self) -> None:
+        with self.lock.attempt():
+            self.assertTrue(self.lock.owned() and self.lock.release())
+            self.assertFalse(self.is_locked())
+
+
+class Repeated(ReleaseCase):
+    def assert_frees_nothing(self, release) -> None:
+        worker = self.worker()
+        lease = worker.call(self.lock.acquire)
+        with self.assertWarnsRegex(RuntimeWarning, r"Lease\.release\(\)"), self.assertLogs("tenure", "WARNING"):
+            self.assertIs(release(), False)
+        self.assertTrue(lease.is_held and worker.call(self.lock.release))
+
+    def test_after_a_release_a_block_or_a_release_of_the_lease(self) -> None:
+        def block() -> None:
+            with self.lock:
+                pass
+
+        for use in (lambda: self.lock.acquire() and self.lock.release(), block, lambda: self.lock.acquire().release()):
+            caller = self.worker()
+            caller.call(use)
+            self.assert_frees_nothing(lambda caller=caller: caller.call(self.lock.release))
+
+    def test_it_ends_no_wait(self) -> None:
+        self.lock.acquire()
+        self.lock.release()
+        with self.other.lock(self.key):
+            waiter = on_a_thread(self.lock.acquire)
+            until(self.is_awaited)
+            self.assertFalse(self.lock.release())
+        self.assertTrue(waiter.result(HANG).is_held)
+
+    def test_it_does_not_raise_if_warnings_are_errors(self) -> None:
+        self.lock.acquire()
+        self.lock.release()
+        lease = on_a_thread(self.lock.acquire).result(HANG)
+        with warnings.catch_warnings():
+            warnings.simplefilter("error")
+            self.assertEqual((self.lock.release(), lease.is_held), (False, True))
+
+    def test_a_caller_whose_lease_another_has_released_is_told(self) -> None:
+        told = threading.Event()
+        self.lock.acquire().on_lost(told.set)
+        self.assertTrue(on_a_thread(self.lock.release).result(HANG))
+        self.assert_frees_nothing(self.lock.release)
+        self.assertTrue(told.wait(HANG))
+
+    def test_after_a_hand_over(self) -> None:
+        consumer = self.worker()
+        self.lock.acquire()
+        self.assertTrue(consumer.call(self.lock.release))
+        self.assert_frees_nothing(lambda: consumer.call(self.lock.release))
+
+    def test_a_worker_frees_one_permit_of_its_producer(self) -> None:
+        semaphore = self.locks.semaphore(self.key, 2)
+
+        def work() -> tuple[bool, bool]:
+            early = semaphore.release()
+            return early, semaphore.release()
+
+        semaphore.acquire()
+        semaphore.acquire()
+        self.assertEqual((on_a_thread(work).result(HANG), semaphore.available()), ((True, False), 1))
+
+    def test_through_a_pool(self) -> None:
+        async def main() -> None:
+            await asyncio.to_thread(self.lock.acquire)
+            self.assertTrue(await asyncio.to_thread(self.lock.release))
+            lease = await asyncio.create_task(asyncio.to_thread(self.lock.acquire))
+            self.assertEqual((await asyncio.to_thread(self.lock.release), self.lock.release()), (False, False))
+            self.assertTrue(lease.is_held)
+
+        asyncio.run(main())
+
+
+class HandOver(ReleaseCase):
+    def consume(self, lock: tenure.Lock) -> queue.Queue[bool]:
+        items: queue.Queue[bool] = queue.Queue()
+
+        def loop() -> None:
+            while items.get():
+                lock.release()
+
+        on_a_thread(loop)
+        self.addCleanup(items.put, False)
+        return items
+
+    def test_a_consumer_releases_for_its_producer_in_a_loop(self) -> None:
+        items = self.consume(self.lock)
+        for _ in range(3):
+            self.lock.acquire()
+            items.put(True)
+            until(lambda: not self.is_locked())
+
+    def test_a_loop_releases_what_its_jobs_have_acquired(self) -> None:
+        with ThreadPoolExecutor(2) as pool:
+            for _ in range(3):
+                pool.submit(self.lock.acquire).result(HANG)
+                self.assertTrue(self.lock.release())
+
+    def test_a_consumer_releases_the_permits_of_several_producers(self) -> None:
+        semaphore = self.locks.semaphore(self.key, 3, wait=HANG)
+        items = self.consume(semaphore)
+        producers = [self.worker() for _ in range(3)]
+        for number in range(12):
+            producers[number % 3].call(semaphore.acquire)
+            if number >= 2:
+                items.put(True)
+        items.put(True)
+        items.put(True)
+        until(lambda: semaphore.available() == 3)
+
+    def test_it_takes_effect_once_the_lease_is_certain(self) -> None:
+        for lock in (self.locks.semaphore(self.key, 2), self.locks.rw_lock(self.key).read):
+            own = lock.acquire()
+            handed_over = self.worker().call(lock.acquire)
+            with self.assertWarnsRegex(RuntimeWarning, r"Lease\.release\(\)"):
+                on_a_thread(lock.release).result(HANG)
+            self.assertTrue(own.is_held and handed_over.is_held and lock.release())
+            self.assertFalse(handed_over.is_held or self.is_locked())
+
+    def test_no_slot_is_freed_on_a_guess(self) -> None:
+        semaphore = self.locks.semaphore(self.key, 2, slot=True)
+        leases = [semaphore.acquire(), semaphore.acquire()]
+        on_a_thread(semaphore.release).result(HANG)
+        self.assertTrue(all(lease.is_held for lease in leases))
+        on_a_thread(semaphore.release).result(HANG)
+        self.assertEqual(semaphore.available(), 2)
+
+
+class AfterAFailure(ReleaseCase):
+    def test_a_holder_frees_its_own_lease(self) -> None:
+        for wait in (0, "soon"):
+            self.lock.acquire()
+            self.assertRaises((tenure.Busy, TypeError), self.lock.acquire, wait)
+            self.assertTrue(self.lock.release())
+
+        async def main() -> None:
+            semaphore = self.locks.semaphore(self.key, 1)
+            await semaphore.acquire_async()
+            with self.assertRaises(asyncio.TimeoutError):
+                await asyncio.wait_for(semaphore.acquire_async(), 0.01)
+            self.assertTrue(await semaphore.release_async())
+
+        asyncio.run(main())
+
+    def test_each_deadlock_has_its_own_empty_release(self) -> None:
+        self.lock.acquire()
+        for _ in range(2):
+            self.assertRaises(tenure.Deadlock, self.lock.acquire)
+        self.assertEqual([self.lock.release() for _ in range(3)], [False, False, True])
+        with self.lock:
+            self.assertRaises(tenure.Deadlock, self.lock.acquire)
+        self.lock.acquire()
+        self.assertTrue(self.lock.release())
+
+    def test_no_later_release_frees_the_lease_of_another(self) -> None:
+        lease = on_a_thread(self.lock.acquire).result(HANG)
+        with self.lock.attempt() as nothing:
+            self.assertIsNone(nothing)
+        self.assertEqual((self.lock.release(), self.lock.release(), lease.is_held), (False, False, True))
+
+    def test_tasks_that_acquire_and_release_through_a_pool(self) -> None:
+        async def fail(run) -> bool:
+            with self.assertRaises(tenure.Busy):
+                await run(lambda: self.lock.acquire(0))
+            return await run(self.lock.release)
+
+        async def main(run) -> None:
+            lease = await run(self.lock.acquire)
+            self.assertEqual(await asyncio.gather(*(fail(run) for _ in range(6))), [False] * 6)
+            self.assertTrue(lease.is_held and await run(self.lock.release))
+
+        with ThreadPoolExecutor(8) as pool:
+            for run in (
+                asyncio.to_thread,
+                lambda call: asyncio.get_running_loop().run_in_executor(pool, call),
+                # Each call has a task of its own, which hides the caller.
+                lambda call: asyncio.create_task(asyncio.to_thread(call)),
+            ):
+                self.lock = self.locks.lock(self.key)
+                asyncio.run(main(run))
+
+    def test_a_task_frees_its_lease_although_others_have_failed_and_not_released(self) -> None:
+        async def main() -> None:
+            await asyncio.to_thread(self.lock.acquire)
+            self.assertIsNone(await asyncio.create_task(asyncio.to_thread(self.lock.try_acquire)))
+            self.assertTrue(await asyncio.to_thread(self.lock.release))
+
+        asyncio.run(main())
+
+    def test_a_task_that_has_given_up_its_job_ends_only_that_wait(self) -> None:
+        async def give_up() -> bool:
+            acquiring = asyncio.create_task(asyncio.to_thread(self.lock.acquire))
+            await asyncio.to_thread(until, self.is_awaited)
+            acquiring.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await acquiring
+            return await asyncio.to_thread(self.lock.release)
+
+        lease = self.worker().call(self.lock.acquire)
+        self.assertEqual((asyncio.run(give_up()), lease.is_held), (False, True))
+
+    def test_the_last_release_frees_the_lease_if_no_caller_is_known(self) -> None:
+        with ThreadPoolExecutor(1) as acquiring, ThreadPoolExecutor(1) as releasing:
+            lease = self.lock.acquire()
+            self.assertIsNone(acquiring.submit(self.lock.try_acquire).result(HANG))
+            with self.assertWarnsRegex(RuntimeWarning, r"Lease\.release\(\)"):
+                self.assertFalse(releasing.submit(self.lock.release).result(HANG))
+            self.assertTrue(lease.is_held and releasing.submit(self.lock.release).result(HANG))

@@ -16,7 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Callable
 
 if TYPE_CHECKING:
-    from ._hold import Entry
+    from ._entry import Entry
 
 
 class _Upcoming(threading.local):

@@ -39,6 +39,8 @@ Ticket = list[int]
 
 _READ_BYTES = (65536,)
 _FULL_PIPE_DELAY = 0.001
+#: A writer gives up after this many delays in a row, because the helper may be stalled. The listener tries again later.
+_FULL_PIPE_ATTEMPTS = 20
 
 _decode = json.JSONDecoder().raw_decode
 
@@ -123,13 +125,15 @@ class Channel:
         if self.pid != os.getpid():
             return
         ticket = [threading.get_ident()]
+        attempts = _FULL_PIPE_ATTEMPTS
         try:
-            while self.outbox or self._unwritten:
+            while (self.outbox or self._unwritten) and (attempts or sys.is_finalizing()):
                 writer = self._turns.setdefault("write", ticket)
                 if writer is not ticket and not self._may_overtake(writer, ticket):
                     return
                 is_full = not self._write()
                 self._end_turn("write", ticket)
+                attempts = attempts - 1 if is_full else _FULL_PIPE_ATTEMPTS
                 if is_full:
                     time.sleep(_FULL_PIPE_DELAY)
         except BaseException:
@@ -177,6 +181,10 @@ class Channel:
             self._end_turn("read", ticket)
             raise
         return True
+
+    def has_unread_events(self) -> bool:
+        """Whether events are waiting, because the thread whose turn it is to read has been interrupted."""
+        return self.may_have_unhandled_events or bool(wait_until_readable((self.output,), 0))
 
     def _read(self) -> None:
         inbox = self._inbox

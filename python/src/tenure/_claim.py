@@ -45,6 +45,7 @@ class Terms:
     loss_callback: Callable[[], object] | None = None
     wait_callback: Callable[[Waiting], object] | None = None
     grace: float | None = None
+    max_hold: float | None = None
     fields = b""
     problem: str | None = None
 
@@ -57,11 +58,15 @@ class Terms:
         except Invalid as error:
             self.problem = str(error)
 
-    def describe_lease(self, operation: str, ttl: object, on_lost: object, grace: object) -> dict[str, Any]:
+    def describe_lease(self, operation: str, ttl: object, on_lost: object, grace: object, max_hold: object) -> dict[str, Any]:
         """Converts the arguments that all primitives have."""
         fields: dict[str, Any] = {"op": operation}
         if ttl is not None:
             fields["ttl_ms"] = _arguments.milliseconds("ttl", ttl)
+        if max_hold is not None:
+            self.max_hold = _arguments.milliseconds("max_hold", max_hold)
+            if not self.max_hold:
+                raise Invalid("max_hold must be greater than zero")
         if callable(on_lost):
             self.loss_callback = _arguments.callback("on_lost", on_lost)
         elif on_lost is not None:

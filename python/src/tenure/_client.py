@@ -8,16 +8,17 @@ import threading
 import weakref
 from typing import TYPE_CHECKING, Any, Callable, ClassVar, cast
 
-from . import _arguments
+from . import _arguments, _closing, _supervision
 from ._claim import Claim, Terms
 from ._connection import Connection, encode_fields
 from ._decorator import decorate, key_of_call
 from ._election import Election
 from ._errors import Full, Invalid
+from ._hold import Hold
 from ._inspection import Holder, KeyState, Pruned, holder_of, pruned_of, state_of
 from ._lock import Decorated, Lock, ReadWriteLock, Semaphore, cached_lock_terms, lock_terms
 from ._once import Once, describe_job
-from ._request import FINISHED
+from ._request import FINISHED, Request
 
 if TYPE_CHECKING:
     import datetime
@@ -87,6 +88,7 @@ class Client:
         retry: Retry | None = None,
         policy: Policy | None = None,
         on_wait: Callable[[Waiting], object] | None = None,
+        max_hold: Duration | None = None,
     ) -> Lock:
         """Returns a lock that is not yet acquired. Durations are seconds or a ``timedelta``.
 
@@ -103,13 +105,30 @@ class Client:
             process releases the lock within ``grace`` of the signal, it is killed before its lease expires. This works even
             while the interpreter is blocked. After a forced release or data loss, the signal follows the next renewal.
         :param grace: The time between that signal and SIGKILL. The default is 2 s, or a third of the TTL if that is less.
-        :param reentrant: If this thread or task already holds the key, enter it again with the same token.
+        :param reentrant: If this thread, task or pool job already holds the key, enter it again with the same token.
         :param renew: With ``False``, the lock expires after one TTL unless :meth:`Lease.extend` is called.
         :param retry: Poll the lock instead of joining its queue.
         :param policy: What to do while the store is unavailable.
         :param on_wait: A function that is called on another thread during a long wait, whenever the holder changes.
+        :param max_hold: The lock is lost when it has been held for this long. By default, there is no limit.
         """
-        options = (wait, ttl, shared, permits, of, slot, value, on_lost, grace, reentrant, renew, retry, policy, on_wait)
+        options = (
+            wait,
+            ttl,
+            shared,
+            permits,
+            of,
+            slot,
+            value,
+            on_lost,
+            grace,
+            reentrant,
+            renew,
+            retry,
+            policy,
+            on_wait,
+            max_hold,
+        )
         try:
             # A cache must not keep callbacks alive, and a value tends to differ each time.
             terms = lock_terms(*options) if on_lost or on_wait or value else cached_lock_terms(*options)
@@ -153,9 +172,11 @@ class Client:
         on_lost: OnLost | None = None,
         grace: Duration | None = None,
         policy: Policy | None = None,
+        max_hold: Duration | None = None,
     ) -> Election:
         """Returns a leader election. The TTL is how long there is no leader after the leader's machine has failed."""
-        return Election(self, _arguments.key("key", key), {"ttl": ttl, "on_lost": on_lost, "grace": grace, "policy": policy})
+        options = {"ttl": ttl, "on_lost": on_lost, "grace": grace, "policy": policy, "max_hold": max_hold}
+        return Election(self, _arguments.key("key", key), options)
 
     def once(
         self,
@@ -174,6 +195,7 @@ class Client:
         ttl: Duration | None = None,
         on_lost: OnLost | None = None,
         grace: Duration | None = None,
+        max_hold: Duration | None = None,
     ) -> Once:
         """Returns a job that only the first of its callers runs. It is not a scheduler: something must still call it.
 
@@ -202,6 +224,7 @@ class Client:
             "ttl": ttl,
             "on_lost": on_lost,
             "grace": grace,
+            "max_hold": max_hold,
         }
         claim = Claim(self, Terms(describe_job, options), key)
         claim.check()
@@ -250,17 +273,25 @@ class Client:
     def close(self) -> None:
         """Releases all locks and waits for the helper process to exit. The next use reconnects.
 
-        For a block that is still running, this is a loss.
+        For a block that is still running, this is a loss. Its lock is kept for up to 5 s, so that it can end first.
         """
-        connection = self._disconnect()
-        if connection is not None:
-            connection.wait(connection.end(), FINISHED)
+        connection, holds = self._disconnect()
+        try:
+            _closing.stop_blocks(holds)
+        finally:
+            ending = self._end(connection, holds)
+        for owner, request in ending:
+            owner.wait(request, FINISHED)
 
     async def close_async(self) -> None:
         """Like :meth:`close`."""
-        connection = self._disconnect()
-        if connection is not None:
-            await connection.wait_async(connection.end(), FINISHED)
+        connection, holds = self._disconnect()
+        try:
+            await _closing.stop_blocks_async(holds)
+        finally:
+            ending = self._end(connection, holds)
+        for owner, request in ending:
+            await owner.wait_async(request, FINISHED)
 
     def __enter__(self) -> Client:
         return self
@@ -305,12 +336,24 @@ class Client:
         weakref.finalize(self, _end_if_open, weakref.ref(connection)).atexit = False
         return connection
 
-    def _disconnect(self) -> Connection | None:
-        store = self._test_store()
-        if store is not None:
-            store._close_client(self)
+    def _disconnect(self) -> tuple[Connection | None, list[Hold]]:
+        """Returns the client's own connection, and its holds, including those in a test store."""
+        _supervision.excuse(self)
         connection, self._connection = self._connection, None
-        return connection if connection is not None and connection.pid == os.getpid() else None
+        store = self._test_store()
+        requests = [*([] if connection is None else connection.requests()), *([] if store is None else store._holds())]
+        holds = [hold for hold in requests if isinstance(hold, Hold) and hold.claim.client is self and not hold.is_inherited()]
+        return (connection if connection is not None and connection.pid == os.getpid() else None), holds
+
+    @staticmethod
+    def _end(connection: Connection | None, holds: list[Hold]) -> list[tuple[Connection, Request]]:
+        """Releases everything, and returns the requests to wait for. The helper of a test store continues."""
+        ending: list[tuple[Connection, Request]] = [] if connection is None else [(connection, connection.end())]
+        for hold in holds:
+            if hold.connection is not connection:
+                hold.give_back()
+                ending.append((hold.connection, hold))
+        return ending
 
     def _call(self, fields: dict[str, Any]) -> Event:
         connection, client_field = self._connect()

@@ -7,6 +7,8 @@ Whoever is best placed reads the helper's events, and handles those of all reque
 * The listener thread serves the remaining threads, which *park* on a lock. It also receives renewals and losses while nobody
   waits. While a leader or a loop is active, it only looks every few milliseconds, so that it is not woken by each reply.
 
+The listener also watches the deadlines that must hold even if the helper is stalled.
+
 No caller depends on a leader, because a signal handler can keep the leader busy for any length of time. User callbacks and
 logging run on other threads, because they may block or acquire locks.
 """
@@ -37,8 +39,10 @@ if TYPE_CHECKING:
 _FINAL_EVENTS = frozenset(("released", "cancelled", "lost", "skipped", "done", "failed"))
 #: How often the listener looks for events while a leader or a loop is active, in seconds.
 _LISTENER_NAP = 0.01
-#: How often the listener looks for leases that the helper has stopped renewing.
-_EXPIRY_CHECK_INTERVAL = 0.25
+#: The longest time between two checks of the requests' deadlines, in milliseconds.
+_WATCH_INTERVAL = 250
+#: How much longer the helper may be silent while it starts, in milliseconds.
+_START_ALLOWANCE = 3000
 #: How long the helper may be silent when it is asked about leases that appear to have expired.
 _CONFIRM_TIMEOUT = 1.0
 #: The pause of a reader that found another thread reading.
@@ -86,6 +90,10 @@ class Connection:
         self._flushing_loop: asyncio.AbstractEventLoop | None = None
         #: Whether a leader or a loop has been active since the listener last looked.
         self._is_attended = False
+        #: Whether an event has arrived since the last watch, and for how many milliseconds a ping has been ignored.
+        self._has_heard = False
+        self._silence: float | None = None
+        self._is_confirming = False
         self._start_listener()
 
     def _start_listener(self) -> None:
@@ -93,7 +101,7 @@ class Connection:
         #: Each listener has its own, and ends when it has been replaced.
         end_of_nap = self._end_of_nap = threading.Lock()
         # Unlike threading.Thread, this does not wait for the thread to start, and leaves nothing for a fork to clean up.
-        self._listener = None if sys.is_finalizing() else _start_thread(partial(self._listen, end_of_nap))
+        self._listener = None if sys.is_finalizing() else start_thread(partial(self._listen, end_of_nap))
 
     def open(self, request: Request, fields: bytes, loop: asyncio.AbstractEventLoop | None = None) -> None:
         """Sends a request without waiting for its events."""
@@ -125,6 +133,7 @@ class Connection:
         self.send(b'{"id":%d,"op":"release"}\n' % request.id)
         self.flush()
         self._requests.pop(request.id, None)
+        request.finish({"event": "cancelled"})
 
     def call(self, fields: bytes) -> Event:
         """Sends a request, and returns its final event or raises its failure."""
@@ -146,7 +155,7 @@ class Connection:
         """Runs a function on another thread, after those that were deferred before."""
         self._chores.append(chore)
         if len(self._chores) == 1 and not sys.is_finalizing():
-            _start_thread(self._do_chores)
+            start_thread(self._do_chores)
 
     def _do_chores(self) -> None:
         with contextlib.suppress(IndexError):
@@ -296,24 +305,59 @@ class Connection:
                 request.expire()
 
     def _listen(self, end_of_nap: threading.Lock) -> None:
-        next_expiry_check = 0.0
+        next_watch = 0.0
+        interval = 0.0
         # Under gevent, this function is a greenlet, which continues in a forked child.
         while self._exit.stage < FINISHED and self.pid == os.getpid() and self._end_of_nap is end_of_nap:
             if self._is_attended and not self._parked:
                 self._is_attended = False
                 end_of_nap.acquire(timeout=_LISTENER_NAP)
             elif not self._channel.may_have_unhandled_events:
-                wait_until_readable((self._channel.output,), _EXPIRY_CHECK_INTERVAL)
+                wait_until_readable((self._channel.output,), max(0, next_watch - boot_clock_ms()) / 1000)
             self._receive([threading.get_ident()])
             now = boot_clock_ms()
-            if now >= next_expiry_check and self.pid == os.getpid():
-                next_expiry_check = now + _EXPIRY_CHECK_INTERVAL * 1000
+            if now >= next_watch and self.pid == os.getpid():
                 # A loop or a thread may have stopped before it wrote the lines that were left to it.
                 self._flush_for_loop()
                 # Two callers that defer at the same time each leave the start of the thread to the other.
                 if self._chores:
-                    _start_thread(self._do_chores)
-                self.confirm([request for request in self.requests() if request.is_overdue(now)])
+                    start_thread(self._do_chores)
+                interval = self._watch(now, interval)
+                next_watch = now + interval
+
+    def _watch(self, now: float, elapsed: float) -> float:
+        """Lets the requests enforce their deadlines, and returns the time until the next call.
+
+        :param elapsed: The planned time since the last call. If this process has stalled, that is not the helper's silence.
+        """
+        has_heard, self._has_heard = self._has_heard, False
+        if has_heard:
+            self._silence = None
+        elif self._silence is not None and not self._channel.has_unread_events():
+            self._silence += elapsed
+        silence = (self._silence or 0) - (0 if self._was_ready else _START_ALLOWANCE)
+        requests = self.requests()
+        is_due = False
+        for request in requests:
+            is_due |= request.watch(now, silence)
+            if request.stage == FINISHED:
+                self._requests.pop(request.id, None)
+        if is_due and self._silence is None:
+            self._silence = 0
+            self.send(b'{"id":%d,"op":"ping"}\n' % self.new_id())
+            self.flush()
+        overdue = [request for request in requests if request.is_overdue(now)]
+        # A confirmation waits for the helper, which must not delay the deadlines of other requests.
+        if overdue and not self._is_confirming:
+            self._is_confirming = True
+            if start_thread(partial(self._confirm_in_background, overdue)) is None:
+                self._confirm_in_background(overdue)
+        return max(1, min([_WATCH_INTERVAL, *(request.watch_interval(now) for request in requests)]))
+
+    def _confirm_in_background(self, overdue: Sequence[Request]) -> None:
+        if self.pid == os.getpid():
+            self.confirm(overdue)
+        self._is_confirming = False
 
     def _receive(self, ticket: Ticket) -> None:
         if self.pid != os.getpid():
@@ -326,6 +370,8 @@ class Connection:
             self._fail("the command tenure wrote something other than JSON; check TENURE_COMMAND")
 
     def _handle(self, events: list[Event]) -> None:
+        if events:
+            self._has_heard = True
         for event in events:
             request = self._requests.get(event.get("id", 0))
             if request is None:
@@ -362,7 +408,7 @@ class Connection:
         self._exit.finish(self._failure)
 
 
-def _start_thread(function: Callable[[], None]) -> int | None:
+def start_thread(function: Callable[[], None]) -> int | None:
     """Returns the new thread's identifier, or ``None`` if the interpreter is about to exit and starts no more threads."""
     try:
         return _thread.start_new_thread(function, ())

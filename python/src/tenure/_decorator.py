@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import inspect
@@ -11,12 +12,13 @@ import types
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Callable
 
-from . import _arguments
+from . import _arguments, _stack
 from ._errors import Invalid
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Generator
+    from collections.abc import AsyncIterator, Awaitable, Generator
 
+    from ._entry import Entry
     from ._lease import Lease
     from ._section import Section
 
@@ -104,7 +106,10 @@ def _wrap_coroutine(function: Function, section_of: SectionOfCall) -> Function:
 def _wrap_generator(function: Function, section_of: SectionOfCall) -> Function:
     def call(*args: object, **kwargs: object) -> Generator[object, object, object]:
         with section_of(args, kwargs) as lease:
-            return None if lease is None else (yield from function(*args, **kwargs))
+            if lease is None:
+                return None
+            generator = function(*args, **kwargs)
+            return (yield from _CheckedSteps(generator, lease._entry) if _is_stepped(lease._entry) else generator)
 
     return call
 
@@ -114,23 +119,73 @@ def _wrap_async_generator(function: Function, section_of: SectionOfCall) -> Func
         async with section_of(args, kwargs) as lease:
             if lease is None:
                 return
+            is_stepped = _is_stepped(lease._entry)
             # There is no `yield from` for asynchronous generators, so values and exceptions are passed on by hand.
             generator = function(*args, **kwargs)
-            step = generator.asend(None)
-            while True:
-                try:
-                    item = await step
-                except StopAsyncIteration:
-                    return
-                try:
-                    step = generator.asend((yield item))
-                except GeneratorExit:
-                    await generator.aclose()
-                    raise
-                except BaseException as error:
-                    step = generator.athrow(error)
+            step = functools.partial(generator.asend, None)
+            try:
+                while True:
+                    try:
+                        item = await (_checked_step(step, lease._entry) if is_stepped else step())
+                    except StopAsyncIteration:
+                        return
+                    try:
+                        step = functools.partial(generator.asend, (yield item))
+                    except GeneratorExit:
+                        raise
+                    except BaseException as error:
+                        step = functools.partial(generator.athrow, error)
+            finally:
+                await generator.aclose()
 
     return call
+
+
+def _is_stepped(entry: Entry) -> bool:
+    """Whether the calling generator has a consumer. If it implements a context manager, it is a block like any other."""
+    return entry.generator == _stack.running_generators()[0]
+
+
+class _CheckedSteps:
+    """Stands for a generator in ``yield from``, and closes it instead of resuming it after a loss."""
+
+    def __init__(self, generator: Generator[object, object, object], entry: Entry) -> None:
+        self._generator = generator
+        self._entry = entry
+        self.close = generator.close
+
+    def __iter__(self) -> _CheckedSteps:
+        return self
+
+    def __next__(self) -> object:
+        return self.send(None)
+
+    def send(self, value: object) -> object:
+        return self._resumable().send(value)
+
+    def throw(self, kind: Any, error: object = None, _trace: object = None) -> object:  # noqa: ANN401
+        return self._resumable().throw(error if isinstance(error, BaseException) else kind)
+
+    def _resumable(self) -> Generator[object, object, object]:
+        if self._entry.current_loss() is not None:
+            self.close()
+            self._entry.raise_if_lost()
+        return self._generator
+
+
+async def _checked_step(step: Callable[[], Awaitable[object]], entry: Entry) -> object:
+    """Takes one step of a generator. A loss cancels the task that takes it, and no task between two steps."""
+    entry.loop = asyncio.get_running_loop()
+    entry.task = asyncio.current_task()
+    try:
+        entry.raise_if_lost()
+        item = await step()
+    finally:
+        entry.task = None
+    # The generator may have suppressed the cancellation, which must be taken back in this task.
+    if entry.cancelled_task is not None:
+        entry.raise_if_lost()
+    return item
 
 
 def key_of_call(template: str, function: Function) -> Callable[[tuple[Any, ...], dict[str, Any]], str]:

@@ -65,7 +65,7 @@ class Election:
 
     def _describe(self, terms: Terms, value: object, wait: object) -> dict[str, Any]:
         options = self._options
-        fields = terms.describe_lease("campaign", options["ttl"], options["on_lost"], options["grace"])
+        fields = terms.describe_lease("campaign", options["ttl"], options["on_lost"], options["grace"], options["max_hold"])
         terms.wait = _arguments.wait(wait)
         if options["policy"] is not None:
             fields["policy"] = policy_fields(options["policy"])
@@ -130,6 +130,9 @@ class _Observation(Request):
         if event["event"] in ("leader", "unknown"):
             self._latest = event
             self.advance(ANSWERED)
+
+    def watch(self, now_ms: float, silence_ms: float) -> bool:
+        return False
 
     def take_change(self) -> list[Leader | None]:
         """Returns the leader if it has changed. Raises the failure that has ended the observation, if any."""

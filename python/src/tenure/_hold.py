@@ -1,4 +1,4 @@
-"""A hold, which is a request that acquires a key, and its entries, which are the callers that use it.
+"""A hold, which is a request that acquires a key. Its entries are the callers that use it.
 
 A hold has one entry, and one more for each reentrant acquire. It is released when the last entry leaves. A loss is final: it is
 never reversed by a renewal that arrives late. All methods are idempotent, because an interrupted call is repeated.
@@ -7,29 +7,25 @@ never reversed by a renewal that arrives late. All methods are idempotent, becau
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import math
 import os
-import sys
 import threading
-import warnings
 from functools import partial
-from typing import TYPE_CHECKING, Any, Callable
+from typing import TYPE_CHECKING
 
-from . import _callers, _nesting, _stack
+from . import _callers, _supervision
 from ._connection import boot_clock_ms
-from ._errors import Lost, log, quoted
+from ._entry import Entry, call_on_a_thread
+from ._errors import log, quoted
 from ._inspection import waiting_of
-from ._request import ANSWERED, Request
+from ._request import ANSWERED, STALL_TIMEOUT, STALLED, Request
 
 if TYPE_CHECKING:
     import signal
-    from contextvars import Token
 
-    from ._callers import Caller
     from ._channel import Event
     from ._claim import Claim
     from ._connection import Connection
-    from ._ledger import Ledger
 
 _EXPLANATIONS = {
     "closed": "its client was closed",
@@ -37,17 +33,25 @@ _EXPLANATIONS = {
     "expired": "it was not renewed in time",
     "forked": "it is held by the process that this one was forked from",
     "helper_exited": "the helper process has exited",
+    "loop_closed": "its event loop was closed",
+    "max_hold": "it was held for as long as max_hold allows",
     "released": "it was released by another thread or task",
     "taken": "the store no longer lists this holder",
 }
+_CLOSED: Event = {"event": "failed", "kind": "closed", "message": "the client was closed before the lock was acquired"}
+#: The helper's default grace period in milliseconds, unless a third of the TTL is less.
+_DEFAULT_GRACE = 2000
 
 
 class Hold(Request):
     """The state of an ``acquire``, ``campaign`` or ``once`` request."""
 
-    __slots__ = ("claim", "connection", "entries", "grant", "is_released", "loss", "loss_signal", "valid_until")
+    #: The failure that this package has decided on. The caller raises it and sends the release, even if a grant arrives.
+    refusal: Event | None = None
+    #: The time at which ``max_hold`` has passed, on the boot clock.
+    held_until = math.inf
 
-    def __init__(self, connection: Connection, claim: Claim) -> None:
+    def __init__(self, connection: Connection, claim: Claim, wait: float | None) -> None:
         Request.__init__(self, connection.new_id())
         self.connection = connection
         #: The claim refers to the client, which keeps the helper alive while the lock is held.
@@ -57,7 +61,20 @@ class Hold(Request):
         self.valid_until = 0.0
         self.loss: str | None = None
         self.is_released = False
+        #: The signal after a loss. It is ``None`` once the program has released the lock.
         self.loss_signal: signal.Signals | None = claim.terms.loss_signal
+        #: The time from which the reply to the acquire, or later to the release, is due.
+        self.reply_due = math.inf if wait is None else boot_clock_ms() + wait
+
+    @property
+    def ttl(self) -> float:
+        assert self.grant is not None
+        return float(self.grant["ttl_ms"])
+
+    @property
+    def grace(self) -> float:
+        grace = self.claim.terms.grace
+        return min(_DEFAULT_GRACE, self.ttl / 3) if grace is None else grace
 
     def update(self, event: Event) -> None:
         name = event["event"]
@@ -65,19 +82,21 @@ class Hold(Request):
             self.valid_until = event["valid_until_boot_ms"]
         if name == "granted":
             if self.grant is None:
+                if self.claim.terms.max_hold is not None:
+                    self.held_until = boot_clock_ms() + self.claim.terms.max_hold
                 self.grant = event
             self.advance(ANSWERED)
         elif name == "waiting" and self.claim.terms.wait_callback is not None:
-            self.connection.defer(partial(_call_on_a_thread, self.claim.terms.wait_callback, waiting_of(event)))
+            self.connection.defer(partial(call_on_a_thread, self.claim.terms.wait_callback, waiting_of(event)))
 
     def finish(self, event: Event) -> None:
         if self.grant is not None:
             if event["event"] == "lost":
                 self.lose(event["cause"])
+                # The helper may die during the grace period.
+                _supervision.demand_release(self, is_signalled=True)
             elif event["event"] == "failed" and not self.is_released:
-                self.lose("helper_exited")
-                # The helper can no longer send the signal.
-                self._signal_this_process()
+                self.revoke("helper_exited")
         Request.finish(self, event)
         self.entries = []
 
@@ -94,21 +113,63 @@ class Hold(Request):
     def describe_loss(self, cause: str) -> str:
         return f"{quoted(self.claim.keys[0])} was lost: {_EXPLANATIONS.get(cause, cause)}"
 
-    def _signal_this_process(self) -> None:
-        loss_signal, self.loss_signal = self.loss_signal, None
-        if loss_signal is not None:
-            os.kill(os.getpid(), loss_signal)
+    def revoke(self, cause: str) -> None:
+        """Reports a loss that the helper has not decided, and for which it therefore sends no signal."""
+        self.lose(cause)
+        _supervision.demand_release(self, is_signalled=False)
+
+    def refuse(self, failure: Event) -> None:
+        self.refusal = self.refusal or failure
+        self.advance(ANSWERED)
 
     def client_is_closing(self) -> None:
+        self.refuse(_CLOSED)
         if self.grant is None or self.is_released:
             return
         # Closing is the usual way to end a lock without a block. Only a block of another caller is still working.
-        caller = _callers.current_caller()
-        is_interrupted = any(entry.is_block and entry.owner is not caller for entry in self.entries)
-        self.lose("closed")
-        if is_interrupted:
-            self._signal_this_process()
-        self.loss_signal = None
+        caller = _callers.current_task() or threading.current_thread()
+        if not any(
+            entry.is_block and (entry.owner if entry.is_of_task else entry.thread) is not caller for entry in self.entries
+        ):
+            self.loss_signal = None
+        self.revoke("closed")
+
+    def watch(self, now_ms: float, silence_ms: float) -> bool:
+        for entry in self.entries[:]:
+            if entry.loop is not None and entry.loop.is_closed():
+                entry.end_with_loop()
+        if self.grant is None or self.is_released:
+            if now_ms >= self.reply_due and silence_ms >= STALL_TIMEOUT:
+                self._stop_waiting()
+            return now_ms >= self.reply_due
+        if now_ms >= self.held_until:
+            self._end_at_max_hold(now_ms)
+        if self.loss_signal is None:
+            return False
+        # A helper that answers sends the signal itself. The ping begins early enough to know that when the signal is due.
+        remaining = self.valid_until - now_ms
+        if remaining <= max(self.grace, self.ttl / 10) and silence_ms >= min(STALL_TIMEOUT, self.ttl / 8):
+            self.expire()
+        return remaining <= self.ttl / 2
+
+    def watch_interval(self, now_ms: float) -> float:
+        interval = self.held_until - now_ms if self.loss is None else math.inf
+        return interval if self.loss_signal is None or self.grant is None else min(interval, self.ttl / 50)
+
+    def _stop_waiting(self) -> None:
+        if not self.is_released:
+            self.refuse(STALLED)
+            return
+        if self.grant is not None and "degraded" not in self.grant and self.reply_due >= self.valid_until:
+            self.lose("expired")
+        self.finish({"event": "released", "error": STALLED})
+
+    def _end_at_max_hold(self, now_ms: float) -> None:
+        self.revoke("max_hold")
+        # Code that can be stopped keeps the lock until it has stopped. A task has the grace period for that.
+        is_cancelled = any(entry.task or entry.cancelled_task for entry in self.entries[:])
+        if self.loss_signal is None and not (is_cancelled and now_ms < self.held_until + self.grace):
+            self.give_back()
 
     def abandon(self) -> None:
         for entry in self.entries[:]:
@@ -120,13 +181,24 @@ class Hold(Request):
         return self.loss is None and not self.is_released and "degraded" not in self.grant
 
     def expire(self) -> None:
-        self.lose("expired")
+        self.revoke("expired")
 
     def release(self, succeeded: bool, loop: asyncio.AbstractEventLoop | None) -> None:
         """Sends the release without waiting for the reply."""
         self.loss_signal = None
+        self._send_release(succeeded, loop)
+
+    def give_back(self) -> None:
+        """Releases a lock that the program has lost. The program must still release it too, to escape SIGKILL."""
+        self._send_release(False, None)
+        self.connection.flush()
+
+    def _send_release(self, succeeded: bool, loop: asyncio.AbstractEventLoop | None) -> None:
         if self.is_released:
             return
+        self.reply_due = boot_clock_ms()
+        if self.reply_due >= self.held_until:
+            self.lose("max_hold")
         # This is sent even after a loss, because the helper does not kill a process that releases within the grace period.
         if self.claim.terms.is_job:
             self.connection.send(b'{"id":%d,"op":"release","result":"%b"}\n' % (self.id, self._result(succeeded)), loop)
@@ -138,180 +210,4 @@ class Hold(Request):
         # A caller that was cancelled before it received the grant must not use up the job's period.
         if not any(entry.serial for entry in self.entries):
             return b"not_started"
-        return b"succeeded" if succeeded else b"failed"
-
-
-class Entry:
-    """One acquire by one caller, from the call until the release."""
-
-    hold: Hold | None = None
-    #: Whether the entry has left its hold.
-    has_left = False
-    loss: str | None = None
-    #: For a block, the weak reference whose callback abandons the entry.
-    guard: object = None
-    #: Whether the block belongs to a ``with`` statement, as opposed to an ``ExitStack`` or a call of the enter method.
-    has_statement = False
-    #: The task to cancel after a loss, while it is inside an ``async with`` block.
-    task: asyncio.Task[Any] | None = None
-    #: The number of cancellations that the task had before the block, once the loss has cancelled it.
-    earlier_cancellations: int | None = None
-    #: The serial number of the call of ``release`` that ends the entry.
-    release_serial = 0
-    context_token: Token[tuple[int, ...]] | None = None
-    #: A number that is greater than 0 once the caller has received its lease.
-    serial = 0
-
-    def __init__(self, claim: Claim, registry: dict[Entry, None], ledger: Ledger, is_block: bool) -> None:
-        self.claim = claim
-        #: The entries of the same lock object, and the ledger that this object shares with its attempts.
-        self.registry = registry
-        self.ledger = ledger
-        self.is_block = is_block
-        self.requested = _nesting.new_serial()
-        task = self.set_owner()
-        #: The caller whose ``release()`` ends this entry. It is the owner, unless the acquire runs in a task of its own.
-        self.caller: Caller = self.owner
-        #: The caller, or the task that awaits it if it is a job.
-        self.acquirer: Caller = self.owner
-        self.generator = _stack.holding_generator(None if task is None else getattr(task.get_coro(), "cr_frame", None))
-        self.callbacks: list[Callable[[], object]] = []
-
-    def set_owner(self) -> asyncio.Task[Any] | None:
-        """Makes the running code the owner, and returns its task."""
-        task = _callers.current_task()
-        self.thread = threading.current_thread()
-        self.is_of_task = task is not None
-        self.owner: Caller = task or _callers.current_scope(self.thread)
-        return task
-
-    def belongs_to(self, caller: object) -> bool:
-        return caller is self.caller or caller is self.acquirer
-
-    def is_ending(self) -> bool:
-        return self.has_left or self.release_serial != 0
-
-    def is_inherited(self) -> bool:
-        return self.hold is not None and self.hold.is_inherited()
-
-    def current_loss(self) -> str | None:
-        """Returns the cause of the loss, or ``None`` if the entry has not lost its lock."""
-        hold = self.hold
-        if self.loss is None and not self.has_left and hold is not None:
-            if self.is_inherited():
-                return "forked"
-            if hold.is_overdue(boot_clock_ms()):
-                hold.connection.confirm([hold])
-            return hold.loss
-        return self.loss
-
-    def loss_error(self, cause: str) -> Lost:
-        assert self.hold is not None
-        error = Lost(self.hold.describe_loss(cause))
-        error.key = self.claim.keys[0]
-        error.cause = cause
-        return error
-
-    def lose(self, cause: str) -> None:
-        if self.loss is None:
-            self.loss = cause
-        task = self.task
-        if task is not None:
-            loop = task.get_loop()
-            if asyncio._get_running_loop() is loop and asyncio.current_task(loop) is not task:
-                self._cancel_task()
-            else:
-                # A closed loop has no task left to cancel.
-                with contextlib.suppress(RuntimeError):
-                    loop.call_soon_threadsafe(self._cancel_task)
-        self.run_callbacks()
-
-    def run_callbacks(self) -> None:
-        if self.callbacks and self.hold is not None:
-            self.hold.connection.defer(self._start_callbacks)
-
-    def _start_callbacks(self) -> None:
-        # Another thread may take the last callback first.
-        with contextlib.suppress(IndexError):
-            while True:
-                _call_on_a_thread(self.callbacks.pop(0))
-
-    def _cancel_task(self) -> None:
-        task, self.task = self.task, None
-        if task is not None:
-            self.earlier_cancellations = task.cancelling() if hasattr(task, "cancelling") else 0
-            task.cancel()
-
-    def join(self, outer: Entry) -> Hold | None:
-        """Enters the hold of another entry. Returns ``None`` if another thread has just released that entry."""
-        hold = self.hold = outer.hold
-        assert hold is not None
-        entries = hold.entries
-        entries.append(self)
-        if not outer.has_left:
-            return hold
-        entries.remove(self)
-        self.hold = None
-        # That thread may have seen this entry, and left the release to it.
-        outer.leave()
-        hold.connection.flush()
-        return None
-
-    def leave(self, succeeded: bool = False, loop: asyncio.AbstractEventLoop | None = None) -> Hold | None:
-        """Leaves the hold. Returns it if the caller should wait for the reply to its release."""
-        had_left, self.has_left = self.has_left, True
-        hold = self.hold
-        if hold is None:
-            return None
-        if hold.is_inherited():
-            self.loss = self.loss if had_left else "forked"
-            return None
-        entries = hold.entries
-        if len(entries) > 1 and not all(entry.has_left for entry in entries[:]):
-            with contextlib.suppress(ValueError):
-                entries.remove(self)
-            return None
-        # The owner may acquire again as soon as the release is sent, and must then be alone in updating the index.
-        _nesting.forget(self)
-        hold.release(succeeded, loop)
-        # At interpreter exit, the helper finishes the release, and the exit waits for that.
-        if hold.loss is None and not sys.is_finalizing():
-            return hold
-        hold.connection.flush()
-        return None
-
-    def close(self) -> None:
-        """Ends the life of an entry that has left."""
-        self.task = None
-        _nesting.forget(self)
-        self.registry.pop(self, None)
-        self.ledger.granted.pop(self, None)
-        self.guard = None
-
-    def abandon(self, _guard: object = None) -> None:
-        """Leaves without waiting, because the caller has failed or is gone."""
-        hold = self.leave()
-        if hold is not None and hold.grant is None and hold.final is None:
-            # The request may never have been sent, in which case no final event would remove it.
-            hold.connection.cancel(hold)
-        elif hold is not None:
-            hold.connection.flush()
-        self.close()
-
-    def abandon_with_warning(self, _guard: object) -> None:
-        """Abandons a block that was entered by hand. Its program may believe that it still holds the lock."""
-        hold = self.hold
-        was_held = self.serial and not self.has_left and hold is not None and hold.loss is None and not self.is_inherited()
-        self.abandon()
-        if was_held and not sys.is_finalizing():
-            warnings.warn(
-                f"{quoted(self.claim.keys[0])} was released, because its lock object was garbage-collected inside a block; "
-                "keep a reference to it, or use acquire()",
-                RuntimeWarning,
-                stacklevel=2,
-            )
-
-
-def _call_on_a_thread(callback: Callable[..., object], *arguments: object) -> None:
-    # A callback may wait for another lock or for another callback, so each gets its own thread.
-    threading.Thread(target=callback, args=arguments, name="tenure-callback", daemon=True).start()
+        return b"succeeded" if succeeded and self.loss is None else b"failed"

@@ -14,7 +14,8 @@ if TYPE_CHECKING:
 
     from ._arguments import Duration
     from ._channel import Event
-    from ._hold import Entry, Hold
+    from ._entry import Entry
+    from ._hold import Hold
 
 
 class Lease:
@@ -92,7 +93,7 @@ class Lease:
     def valid_for(self) -> float:
         """The remaining validity in seconds. The lock cannot expire sooner, even if the store stops replying."""
         while self._entry.current_loss() is None and not self._entry.has_left and not self.is_degraded:
-            remaining = self._hold.valid_until - boot_clock_ms()
+            remaining = min(self._hold.valid_until, self._hold.held_until) - boot_clock_ms()
             # Otherwise the lease has just become overdue, and the next round decides whether it is lost.
             if remaining > 0 or not self._hold.is_overdue(boot_clock_ms()):
                 return max(0.0, remaining / 1000)
@@ -105,9 +106,7 @@ class Lease:
 
     def check(self) -> None:
         """Raises :class:`Lost` if the lease was lost or released."""
-        loss = self._entry.current_loss()
-        if loss is not None:
-            raise self._entry.loss_error(loss)
+        self._entry.raise_if_lost()
         if self._entry.has_left:
             error = Lost(f"{quoted(self.key)} has been released")
             error.key = self.key

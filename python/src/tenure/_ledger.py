@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     import asyncio
 
     from ._callers import Caller
-    from ._hold import Entry
+    from ._entry import Entry
     from ._release import Release
     from ._stack import CallSite
 

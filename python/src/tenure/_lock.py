@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Optional, TypeVar, 
 from . import _arguments, _callers, _stack
 from ._claim import Terms
 from ._decorator import decorate
+from ._entry import Entry
 from ._errors import Invalid
-from ._hold import Entry
 from ._lease import Lease
 from ._policy import policy_fields, retry_fields
 from ._release import Release
@@ -41,6 +41,7 @@ if TYPE_CHECKING:
         retry: Retry | None
         policy: Policy | None
         on_wait: Callable[[Waiting], object] | None
+        max_hold: Duration | None
 
 
 Result = TypeVar("Result")
@@ -68,6 +69,7 @@ class LockArguments(NamedTuple):
     retry: object
     policy: object
     on_wait: object
+    max_hold: object
 
 
 def lock_terms(*arguments: object) -> Terms:
@@ -81,7 +83,7 @@ cached_lock_terms = functools.lru_cache(maxsize=256, typed=True)(lock_terms)
 
 def _describe_lock(terms: Terms, options: LockArguments) -> dict[str, Any]:
     terms.is_lock = True
-    fields = terms.describe_lease("acquire", options.ttl, options.on_lost, options.grace)
+    fields = terms.describe_lease("acquire", options.ttl, options.on_lost, options.grace, options.max_hold)
     terms.wait = _arguments.wait(options.wait)
     terms.is_reentrant = bool(options.reentrant)
     if options.shared:

@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     import threading
 
     from ._claim import Claim
-    from ._hold import Entry, Hold
+    from ._entry import Entry
+    from ._hold import Hold
 
 #: The entries that hold a lock: by key and thread, and then by owner.
 _held: dict[tuple[str, threading.Thread], dict[object, list[Entry]]] = {}
@@ -88,9 +89,7 @@ def entry_to_reenter(entry: Entry) -> Entry | None:
         # Each permit without a block may go to a worker of its own, so two of them never share a hold.
         if _is_bare_permit(entry) and any(_is_bare_permit(other) and not other.has_left for other in outer.hold.entries[:]):
             continue
-        loss = outer.current_loss()
-        if loss is not None:
-            raise outer.loss_error(loss)
+        outer.raise_if_lost()
         return outer
     return None
 

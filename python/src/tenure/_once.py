@@ -25,7 +25,7 @@ Result = TypeVar("Result")
 def describe_job(terms: Terms, options: dict[str, Any]) -> dict[str, Any]:
     """Converts the arguments of :meth:`Client.once`."""
     terms.is_job = True
-    fields = terms.describe_lease("once", options["ttl"], options["on_lost"], options["grace"])
+    fields = terms.describe_lease("once", options["ttl"], options["on_lost"], options["grace"], options["max_hold"])
     terms.wait = _arguments.wait(options["wait"])
     if sum(options[name] is not None for name in ("every", "daily_at", "tick")) != 1:
         raise Invalid("a job needs exactly one schedule: every, daily_at or tick")

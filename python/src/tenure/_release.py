@@ -13,7 +13,8 @@ from ._errors import log, quoted
 from ._request import FINISHED
 
 if TYPE_CHECKING:
-    from ._hold import Entry, Hold
+    from ._entry import Entry
+    from ._hold import Hold
 
 
 class Release:

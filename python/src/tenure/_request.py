@@ -5,6 +5,7 @@ The connection may deliver an event twice, after an interrupt. Every handler is 
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Callable
 
 from ._errors import error_of
@@ -16,6 +17,15 @@ if TYPE_CHECKING:
 PENDING = 0
 ANSWERED = 1
 FINISHED = 2
+
+#: How long the helper may ignore a ping before a request that is due fails, in milliseconds.
+STALL_TIMEOUT = 2000
+STALLED: Event = {
+    "event": "failed",
+    "kind": "unavailable",
+    "message": "the helper process does not respond",
+    "may_have_taken_effect": True,
+}
 
 
 class Request:
@@ -55,6 +65,19 @@ class Request:
 
     def client_is_closing(self) -> None:
         """Called before the client releases all of its locks."""
+
+    def watch(self, now_ms: float, silence_ms: float) -> bool:
+        """Enforces the deadlines for which the helper cannot be relied on. Returns whether it should show that it is alive.
+
+        :param silence_ms: For how long the helper has ignored a ping.
+        """
+        if silence_ms >= STALL_TIMEOUT:
+            self.finish(STALLED)
+        return True
+
+    def watch_interval(self, now_ms: float) -> float:
+        """The longest time until the next call of :meth:`watch`, in milliseconds."""
+        return math.inf
 
     def abandon(self) -> None:
         """Called when the task that waits for this request can never run again."""

@@ -8,8 +8,9 @@ import threading
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from . import _block, _callers, _nesting
+from ._entry import Entry
 from ._errors import Busy, Deadlock, error_of, log, quoted
-from ._hold import Entry, Hold
+from ._hold import Hold
 from ._inspection import last_run_of
 from ._lease import Lease
 from ._ledger import Ledger
@@ -75,8 +76,11 @@ class Section(Generic[Entered]):
         return self._admit(entry, hold, is_optional, error_if_busy)
 
     async def _acquire_async(self, entry: Entry, wait: float | None, is_optional: bool) -> Lease | None:
-        hold, error_if_busy = self._request(entry, wait, asyncio.get_running_loop())
+        entry.loop = asyncio.get_running_loop()
+        hold, error_if_busy = self._request(entry, wait, entry.loop)
         await hold.connection.wait_async(hold, ANSWERED)
+        if not entry.is_block:
+            entry.loop = None
         return self._admit(entry, hold, is_optional, error_if_busy)
 
     def _request(self, entry: Entry, wait: float | None, loop: asyncio.AbstractEventLoop | None) -> tuple[Hold, Deadlock | None]:
@@ -95,13 +99,13 @@ class Section(Generic[Entered]):
         connection, client_field = claim.client._connect()
         if loop is None and wait != 0 and asyncio._get_running_loop() is not None:
             _nesting.check_queue(entry, [request for request in connection.requests() if isinstance(request, Hold)])
-        hold = entry.hold = Hold(connection, claim)
+        hold = entry.hold = Hold(connection, claim, wait)
         hold.entries.append(entry)
         connection.open(hold, claim.request_fields(0 if error_if_busy else wait) + client_field, loop)
         return hold, error_if_busy
 
     def _admit(self, entry: Entry, hold: Hold, is_optional: bool, error_if_busy: Deadlock | None) -> Lease | None:
-        if hold.grant is None or entry.is_ending():
+        if hold.grant is None or hold.refusal is not None or entry.is_ending():
             self._explain_refusal(hold, is_optional, error_if_busy)
             if entry.is_block:
                 self._entries[entry] = None
@@ -122,7 +126,7 @@ class Section(Generic[Entered]):
     def _explain_refusal(self, hold: Hold, is_optional: bool, error_if_busy: Deadlock | None) -> None:
         """Raises the reason why a request was not granted, unless the caller expects that outcome."""
         key = quoted(self._claim.keys[0])
-        final = hold.final or {"event": "cancelled"}
+        final = hold.refusal or hold.final or {"event": "cancelled"}
         if final["event"] == "skipped":
             log.info("skipped %s, which has already run: %s", key, last_run_of(final["last_run"]))
         elif final["event"] != "failed":
@@ -204,12 +208,12 @@ async def _finish_async_block(
     if entry is None:
         return
     is_own_cancellation = False
-    if entry.earlier_cancellations is not None:
+    if entry.cancelled_task is not None:
         # A cancellation that came from elsewhere must continue to propagate.
-        uncancel = getattr(entry.owner, "uncancel", None)
+        uncancel = getattr(entry.cancelled_task, "uncancel", None)
         is_own_cancellation = uncancel is None or uncancel() <= entry.earlier_cancellations
     # A coroutine that is closed outside its loop cannot wait.
-    if hold is not None and asyncio._get_running_loop() is not None:
+    if hold is not None and asyncio._get_running_loop() is not None and entry.loss != "loop_closed":
         await hold.connection.wait_async(hold, FINISHED)
         log_release(hold)
     if entry.loss is not None and (kind is None or (is_own_cancellation and kind is asyncio.CancelledError)):

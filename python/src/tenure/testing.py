@@ -14,7 +14,7 @@ import os
 import threading
 from typing import TYPE_CHECKING
 
-from . import _arguments
+from . import _arguments, _supervision
 from ._client import Client
 from ._connection import Connection, encode_fields
 from ._hold import Hold
@@ -88,6 +88,7 @@ class Store:
         """Discards the store's content. Locks that are still held are lost."""
         connection, self._connection = self._connection, None
         if connection is not None and connection.pid == os.getpid():
+            _supervision.excuse(connection)
             if connection.is_open:
                 # Releases would otherwise be retried until their timeouts.
                 connection.call(b'"op":"set_available","available":true')
@@ -108,12 +109,3 @@ class Store:
     def _holds(self) -> list[Hold]:
         requests = [] if self._connection is None else self._connection.requests()
         return [request for request in requests if isinstance(request, Hold)]
-
-    def _close_client(self, client: Client) -> None:
-        """Ends the locks of one client. The helper continues, because it is also the store."""
-        holds = [hold for hold in self._holds() if hold.claim.client is client and hold.connection.pid == os.getpid()]
-        for hold in holds:
-            hold.client_is_closing()
-            hold.release(succeeded=False, loop=None)
-        for hold in holds:
-            hold.connection.wait(hold, FINISHED)

@@ -1,0 +1,287 @@
+"""A loss reaches the code that runs under the lock, whatever has become of the helper or the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import os
+import signal
+import threading
+import unittest
+from collections.abc import Iterator
+
+from support import HANG, HOUR, Case, helper_pid, on_a_thread, until
+
+import tenure
+import tenure.testing
+
+#: The start of a program whose handler does not exit.
+STUBBORN = """
+            import signal, threading, time
+            signal.signal(signal.SIGTERM, lambda *_: os.write(1, b"TERM"))
+            locks.inspect(key)
+            helper = locks._connect()[0]._channel.process.pid
+"""
+
+
+@contextlib.contextmanager
+def stalled(client: tenure.Client) -> Iterator[None]:
+    client.inspect("k")
+    pid = helper_pid(client)
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        os.waitid(os.P_PID, pid, os.WSTOPPED)
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+class Signals(Case):
+    def assert_is_killed(self, disturbance: str, options: str = "ttl=3600, grace=0.3") -> None:
+        ended = self.run_program(f"""{STUBBORN}
+            with locks.lock(key, on_lost="TERM", {options}):
+                {disturbance}
+                time.sleep(20)
+        """)
+        self.assertEqual(ended.returncode, -signal.SIGKILL, ended.stderr)
+
+    def test_the_process_is_killed_after_the_death_of_the_helper(self) -> None:
+        self.assert_is_killed("os.kill(helper, signal.SIGKILL)")
+
+    def test_the_process_is_killed_after_another_thread_has_closed_the_client(self) -> None:
+        self.assert_is_killed("threading.Thread(target=locks.close).start()")
+
+    def test_the_process_is_killed_after_max_hold(self) -> None:
+        self.assert_is_killed("pass", "ttl=3600, grace=0.3, max_hold=0.1")
+
+    def test_the_process_is_killed_while_the_helper_is_stalled(self) -> None:
+        # The shell resumes the helper when the program has died, so that the helper exits.
+        resume = "os.popen(f'cat; kill -CONT {helper}', 'w')"
+        self.assert_is_killed(f"shell = {resume}; os.kill(helper, signal.SIGSTOP)", "ttl=2")
+
+    def test_a_release_or_a_close_after_the_signal_saves_the_process(self) -> None:
+        for remedy in ("lease.release()", "locks.close()"):
+            text = f"""{STUBBORN}
+            signal.signal(signal.SIGTERM, lambda *_: {remedy} or os.write(1, b"TERM"))
+            lease = locks.lock(key + "{remedy}", on_lost="TERM", ttl=3600, grace=600).acquire()
+            os.kill(helper, signal.SIGKILL)
+            while lease._hold.loss_signal or tenure._supervision._deadlines:
+                time.sleep(0.01)
+            """
+            self.assertEqual(self.assert_program_passes(text), "TERM")
+
+
+class StalledHelper(unittest.TestCase):
+    def test_calls_with_a_bound_end_and_the_client_recovers(self) -> None:
+        with tenure.Client("memory:") as client:
+            lease = client.lock("held", ttl=HOUR).acquire()
+            with stalled(client):
+                patient = on_a_thread(client.lock("patient").acquire)
+                failing = [
+                    on_a_thread(client.lock("k", ttl=HOUR, wait=0.1).acquire),
+                    on_a_thread(client.lock("k", ttl=HOUR).try_acquire),
+                    on_a_thread(lambda: asyncio.run(client.election("e").campaign(wait=0.1).acquire_async())),
+                    on_a_thread(lambda: client.inspect("k")),
+                    # These fill the pipe.
+                    *(on_a_thread(client.lock("k", ttl=HOUR, value="v" * 4000).try_acquire) for _ in range(20)),
+                ]
+                releasing = on_a_thread(lease.release)
+                for call in failing:
+                    self.assertIsInstance(call.exception(HANG), tenure.Unavailable)
+                self.assertTrue(releasing.result(HANG) and not patient.done())
+            self.assertTrue(patient.result(HANG).is_held)
+            until(lambda: client.held_keys() == ["patient"])
+
+
+class OnATestStore(unittest.TestCase):
+    def setUp(self) -> None:
+        self.store = tenure.testing.Store()
+        self.addCleanup(self.store.close)
+        self.locks = self.store.client()
+        self.events: list[object] = []
+
+
+class Generators(OnATestStore):
+    def test_a_generator_is_closed_at_the_step_after_a_loss(self) -> None:
+        @self.locks.lock("k")
+        def rows():
+            try:
+                self.events.append((yield 1))
+                with contextlib.suppress(KeyError):
+                    yield 2
+                yield 3
+                self.events.append("resumed")
+            finally:
+                self.events.append("closed")
+
+        steps = rows()
+        self.assertEqual((next(steps), steps.send("sent"), steps.throw(KeyError)), (1, 2, 3))
+        self.store.take_away("k")
+        self.assertRaises(tenure.Lost, next, steps)
+        self.assertEqual(self.events, ["sent", "closed"])
+
+    def test_a_loss_between_two_steps_does_not_cancel_the_consumer(self) -> None:
+        @self.locks.lock("k")
+        async def rows():
+            try:
+                yield
+                self.events.append("resumed")
+            finally:
+                self.events.append("closed")
+
+        async def main() -> None:
+            with self.assertRaises(tenure.Lost):
+                async for _ in rows():
+                    self.store.take_away("k")
+                    await asyncio.sleep(0.01)
+                    self.events.append("consumed")
+
+        asyncio.run(main())
+        self.assertEqual(self.events, ["consumed", "closed"])
+
+    def test_a_loss_cancels_the_task_that_is_inside(self) -> None:
+        @self.locks.lock("k")
+        async def rows(*suppressed: type[BaseException]):
+            yield
+            self.store.take_away("k")
+            with contextlib.suppress(*suppressed):
+                await asyncio.sleep(HANG)
+                self.events.append("slept")
+            yield
+
+        async def step(steps) -> None:
+            with self.assertRaises(tenure.Lost):
+                await steps.__anext__()
+            self.assertFalse(getattr(asyncio.current_task(), "cancelling", int)())
+
+        async def main() -> None:
+            for steps in (rows(), rows(asyncio.CancelledError)):
+                await steps.__anext__()
+                await asyncio.create_task(step(steps))
+
+        asyncio.run(main())
+        self.assertEqual(self.events, [])
+
+    def test_a_loss_cancels_the_block_of_a_decorated_context_manager(self) -> None:
+        @contextlib.asynccontextmanager
+        @self.locks.lock("k")
+        async def locked():
+            yield
+
+        async def main() -> None:
+            with self.assertRaises(tenure.Lost):
+                async with locked():
+                    self.store.take_away("k")
+                    await asyncio.sleep(HANG)
+                    self.events.append("slept")
+
+        asyncio.run(main())
+        self.assertEqual(self.events, [])
+
+
+class ClosedLoop(OnATestStore):
+    def test_its_blocks_and_waits_end_and_other_locks_remain(self) -> None:
+        async def block() -> None:
+            async with self.locks.lock("block"), self.locks.semaphore("permit", 2), self.locks.election("leader").campaign():
+                await asyncio.sleep(HOUR)
+
+        async def stack() -> None:
+            async with contextlib.AsyncExitStack() as stack:
+                await stack.enter_async_context(by_stack)
+                await asyncio.sleep(HOUR)
+
+        async def main() -> None:
+            self.events.append(await self.locks.lock("acquired").acquire_async())
+            self.events.append(await by_hand.__aenter__())
+            self.events += map(asyncio.ensure_future, (block(), stack(), self.locks.lock("acquired").acquire_async()))
+            while not self.store.holders("leader") or not self.store.holders("stack"):
+                await asyncio.sleep(0.001)
+
+        by_hand, by_stack = self.locks.lock("by hand"), self.locks.lock("stack")
+        with contextlib.closing(asyncio.new_event_loop()) as loop:
+            loop.set_exception_handler(lambda *_: None)
+            loop.run_until_complete(main())
+        until(lambda: self.locks.held_keys() == ["acquired", "by hand"])
+        self.assertTrue(self.events[0].release() and self.events[1].release())
+        until(lambda: not self.locks.held_keys())
+        self.events.clear()
+        gc.collect()
+
+
+class MaxHold(OnATestStore):
+    def test_it_ends_every_kind_of_lock_as_a_loss(self) -> None:
+        for section in (
+            self.locks.lock("k", "second", max_hold=0.05),
+            self.locks.rw_lock("k", max_hold=0.05).read,
+            self.locks.semaphore("k", 3, max_hold=0.05).permits(2),
+            self.locks.election("k", max_hold=0.05).campaign(),
+            self.locks.once("k", every=HOUR, max_hold=0.05).attempt(),
+        ):
+            told = threading.Event()
+            with self.assertRaisesRegex(tenure.Lost, "max_hold") as raised, section as lease:
+                lease.on_lost(told.set)
+                self.assertLessEqual(lease.valid_for, 0.05)
+                until(lambda: not self.locks.held_keys())
+            self.assertTrue(raised.exception.cause == "expired" and told.wait(HANG))
+        self.assertEqual(self.locks.once("k", every=HOUR).last_run().state, "failed")
+        self.assertRaisesRegex(tenure.Invalid, "max_hold", self.locks.lock("k", max_hold=0).acquire)
+
+    def test_it_frees_the_lock_of_a_generator_that_nobody_closes(self) -> None:
+        steps = self.locks.synchronized("k", max_hold=0.5)(lambda: (yield from range(3)))()
+        with self.assertRaises(tenure.Lost):
+            next(steps)
+            self.assertTrue(self.store.client().lock("k").acquire(HANG))
+            next(steps)
+
+    def test_it_cancels_a_task(self) -> None:
+        async def main() -> None:
+            with self.assertRaises(tenure.Lost):
+                async with self.locks.lock("k", max_hold=0.05):
+                    await asyncio.sleep(HANG)
+                    self.events.append("slept")
+
+        asyncio.run(main())
+        self.assertEqual(self.events, [])
+        self.assertTrue(self.locks.lock("k", max_hold=HOUR).acquire().release())
+
+
+class Closing(Case):
+    def test_a_running_block_keeps_its_lock_until_it_ends(self) -> None:
+        self.addCleanup(setattr, tenure._closing, "_TIMEOUT", tenure._closing._TIMEOUT)
+        tenure._closing._TIMEOUT = HANG
+        client = tenure.Client()
+        with self.assertRaises(tenure.Lost), client.lock(self.key) as lease:
+            closing = on_a_thread(client.close)
+            until(lambda: not lease.is_held)
+            self.assertIsNone(self.other.lock(self.key).try_acquire(0.1))
+        closing.result(HANG)
+        self.assertFalse(self.is_locked())
+
+    def test_a_block_that_waits_for_the_close_does_not_hang(self) -> None:
+        self.addCleanup(setattr, tenure._closing, "_TIMEOUT", tenure._closing._TIMEOUT)
+        tenure._closing._TIMEOUT = 0.05
+        client = tenure.Client()
+        with self.assertRaises(tenure.Lost), client.lock(self.key):
+            on_a_thread(client.close).result(HANG)
+            self.assertFalse(self.is_locked())
+
+    def test_a_cancelled_task_cleans_up_under_its_lock(self) -> None:
+        async def work(entered: asyncio.Event) -> None:
+            async with client.lock(self.key):
+                entered.set()
+                try:
+                    await asyncio.sleep(HANG)
+                finally:
+                    self.assertIsNone(await self.other.lock(self.key).try_acquire_async(0.1))
+
+        async def main() -> None:
+            entered = asyncio.Event()
+            holder = asyncio.create_task(work(entered))
+            await entered.wait()
+            await client.close_async()
+            with self.assertRaises(tenure.Lost):
+                await holder
+
+        client = tenure.Client()
+        asyncio.run(main())

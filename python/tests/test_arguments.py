@@ -8,6 +8,7 @@ import math
 import os
 import pickle
 import signal
+import tempfile
 import uuid
 from datetime import datetime, timedelta
 from pathlib import PurePosixPath
@@ -101,6 +102,35 @@ class Arguments(Case):
                 copy.acquire(wait=0)
             self.assertEqual(pickle.loads(pickle.dumps(raised.exception)).key, self.key)
             self.assertRaisesRegex(TypeError, "lease.token", pickle.dumps, lease)
+
+    def test_true_as_a_timeout_warns(self) -> None:
+        with self.assertWarnsRegex(RuntimeWarning, "1 s"):
+            self.locks.lock(self.key).acquire(True).release()
+
+    def test_a_relative_path_refers_to_the_directory_in_which_the_client_was_created(self) -> None:
+        with tempfile.TemporaryDirectory() as first, tempfile.TemporaryDirectory() as second:
+            self.assert_program_passes(f"""
+                import pickle
+                os.environ["TENURE_COMMAND"] = os.path.abspath(tenure._command.command())
+                os.chdir({first!r})
+                holder, late = tenure.Client("sqlite:locks.db"), tenure.Client("sqlite:locks.db")
+                with holder, late, holder.lock(key):
+                    os.chdir({second!r})
+                    with pickle.loads(pickle.dumps(holder)) as copy, tenure.Client("sqlite:locks.db") as elsewhere:
+                        assert late.lock(key).locked() and copy.lock(key).locked()
+                        with elsewhere.lock(key, reentrant=True):
+                            assert elsewhere.lock(key).locked()
+                os.mkdir("gone")
+                os.chdir("gone")
+                relative, absolute = tenure.Client("sqlite:locks.db"), tenure.Client()
+                os.chdir("..")
+                os.rmdir("gone")
+                assert not absolute.lock(key).locked()
+                try:
+                    sys.exit(f"another file was used: {{relative.inspect(key)}}")
+                except tenure.Error:
+                    pass
+            """)
 
     def test_a_closed_client_leaves_no_descriptor_and_no_warning(self) -> None:
         text = """

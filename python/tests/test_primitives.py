@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import datetime
+import inspect
+import io
+import pickle
 import queue
 from typing import TYPE_CHECKING
 
@@ -54,6 +57,53 @@ class Decorators(Case):
         self.assertEqual(report(datetime.date(2026, 1, 1)), self.key + "/2026/{main}")
         self.assertEqual(self.locks.synchronized(lambda end: self.key + end)(lambda _: self.is_locked())(""), True)
         self.assertRaisesRegex(tenure.Invalid, "order", self.locks.synchronized("{order}"), lambda: None)
+
+    def test_a_key_must_not_contain_an_address(self) -> None:
+        class Named:
+            def __str__(self) -> str:
+                return "named"
+
+        def key_of(field: str, order: object) -> str:
+            return self.locks.synchronized(self.key + field)(lambda order: tenure.current_lease().key)(order)
+
+        for field, order in (
+            ("{order}", object()),
+            ("{order}", [object()]),
+            ("{order!r}", Named()),
+            ("{order.__str__}", Named()),
+        ):
+            self.assertRaisesRegex(TypeError, "address", key_of, field, order)
+        for field, order in (("{order}", Named()), ("{order:03}", 7), ("{order!r}", "<a at 0x1>"), ("{order[0]}", [1.5])):
+            self.assertEqual(key_of(field, order), self.key + field.format(order=order))
+
+    def test_a_result_must_not_run_after_the_release(self) -> None:
+        def rows() -> Iterator[None]:
+            yield
+
+        async def async_rows() -> AsyncIterator[None]:
+            yield
+
+        async def awaited(make) -> object:
+            return make()
+
+        lock = self.locks.lock(self.key)
+        for make in (rows, async_rows, contextlib.contextmanager(rows), contextlib.asynccontextmanager(async_rows)):
+            self.assertRaisesRegex(TypeError, "generator", lock(lambda make=make: make()))
+            self.assertRaisesRegex(TypeError, "generator", asyncio.run, lock(awaited)(make))
+        self.assertEqual(lock(lambda: io.StringIO("a file"))().read(), "a file")
+
+    def test_a_wrapper_names_only_globals_that_cloudpickle_can_import(self) -> None:
+        async def coroutine() -> None:
+            pass
+
+        async def async_generator() -> AsyncIterator[None]:
+            yield
+
+        for function in (lambda: None, lambda: (yield), coroutine, async_generator):
+            wrapper = self.locks.lock(self.key)(function)
+            for value in inspect.getclosurevars(wrapper).globals.values():
+                if not inspect.ismodule(value):
+                    pickle.dumps(value)
 
     def test_an_attempt_skips_a_busy_lock(self) -> None:
         attempt = self.locks.lock(self.key).attempt()

@@ -91,6 +91,8 @@ def wait(given: object) -> float | None:
     """Converts a timeout. ``None`` and infinity both mean no limit."""
     if given is None:
         return None
+    if given is True:
+        warn("wait is a number of seconds, so True waits for 1 s; pass None to wait without a limit")
     millis = _any_milliseconds("wait", given)
     return None if millis == math.inf else millis
 

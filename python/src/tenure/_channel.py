@@ -56,10 +56,26 @@ def wait_until_readable(descriptors: Sequence[int], timeout: float | None) -> li
     return [descriptor for descriptor, _ in poll.poll(None if timeout is None else timeout * 1000)]
 
 
+def working_directory() -> str | None:
+    """Returns ``None`` if the directory has been deleted."""
+    try:
+        return os.getcwd()
+    except OSError:
+        return None
+
+
+def _directory_for_helper(directory: str | None) -> str | None:
+    # A process that has dropped its privileges can pass on a directory that it could not enter again.
+    if directory is None or directory == working_directory():
+        return None
+    # No file can be created in /proc, so a relative path fails there instead of naming another store.
+    return directory if os.access(directory, os.X_OK) else "/proc"
+
+
 class Channel:
     """Starts the helper, writes lines to it, and passes its events to ``handle``."""
 
-    def __init__(self, url: str | None, options: Sequence[str]) -> None:
+    def __init__(self, url: str | None, options: Sequence[str], directory: str | None) -> None:
         #: The process that owns the helper. A fork inherits this object, but must not use it.
         self.pid = os.getpid()
         self._descriptors: list[int] = []
@@ -81,7 +97,12 @@ class Channel:
         try:
             # The helper runs in a new session, so that Ctrl-C does not release the locks before this process has exited.
             self.process = subprocess.Popen(
-                [command(), *line], stdin=helper_input, stdout=helper_output, env=environment, start_new_session=True
+                [command(), *line],
+                stdin=helper_input,
+                stdout=helper_output,
+                env=environment,
+                cwd=_directory_for_helper(directory),
+                start_new_session=True,
             )
         except OSError as error:
             raise Unavailable(f"the command tenure could not be started: {error}") from error

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 import threading
 import weakref
 from typing import TYPE_CHECKING, Any, Callable, ClassVar, cast
 
 from . import _arguments, _closing, _supervision
+from ._channel import working_directory
 from ._claim import Claim, Terms
 from ._connection import Connection, encode_fields
-from ._decorator import decorate, key_of_call
+from ._decorator import decorate
 from ._election import Election
 from ._errors import Full, Invalid
 from ._hold import Hold
@@ -19,6 +21,7 @@ from ._inspection import Holder, KeyState, Pruned, holder_of, pruned_of, state_o
 from ._lock import Decorated, Lock, ReadWriteLock, Semaphore, cached_lock_terms, lock_terms
 from ._once import Once, describe_job
 from ._request import FINISHED, Request
+from ._template import key_of_call
 
 if TYPE_CHECKING:
     import datetime
@@ -36,13 +39,14 @@ if TYPE_CHECKING:
 
 #: Stands for a URL that was not passed at all, as opposed to ``None``.
 _FROM_ENVIRONMENT: Any = object()
+_RELATIVE_SQLITE = re.compile(r"\s*(jdbc:)?sqlite3?:(?!/)")
 _new_number = itertools.count(1).__next__
 
 
 class Client:
     """A client for one store. Threads and tasks can share it, and a forked child can use it to acquire its own locks.
 
-    The client connects when it is first used. It is pickled as its URL.
+    The client connects when it is first used. It is pickled as its URL and the directory in which it was created.
 
     :param url: The store's URL, in the format of ``tenure run --engine``. By default, the client reads ``TENURE_URL`` or
         ``TENURE_URL_FILE``. If neither is set, it uses a local SQLite file, which does not exclude other machines.
@@ -60,6 +64,8 @@ class Client:
                 "other machines; pass a URL, or call Client() without an argument"
             )
         self._url = None if url is None or url is _FROM_ENVIRONMENT else _url_of(url)
+        #: Relative paths must name the same files for each helper that this client starts.
+        self._directory = working_directory()
         self._number = _new_number()
         self._connection: Connection | None = None
         # Each process has its own mutex, because another thread may have held the parent's at the time of a fork.
@@ -68,7 +74,7 @@ class Client:
     def __reduce__(self) -> tuple[Any, ...]:
         if self._own_store is not None:
             raise TypeError("the client of a test store cannot be pickled, because other processes cannot reach that store")
-        return type(self), (() if self._url is None else (self._url,))
+        return type(self), (() if self._url is None else (self._url,)), {"_directory": self._directory}
 
     def lock(
         self,
@@ -312,7 +318,9 @@ class Client:
         """Returns a value that is equal for clients which are known to use the same store."""
         url = self._url or os.environ.get("TENURE_URL", "")
         # Each in-memory store is separate, and each client of a test store stands for another process.
-        return self._number if url.startswith("memory:") or self._test_store() is not None else url
+        if url.startswith("memory:") or self._test_store() is not None:
+            return self._number
+        return (url, self._directory) if _RELATIVE_SQLITE.match(url) else url
 
     def _connect(self) -> tuple[Connection, bytes]:
         """Returns the connection of this process, and the fields that identify this client in a request."""
@@ -331,7 +339,7 @@ class Client:
     def _start_helper(self) -> Connection:
         if self._url is not None and (not self._url.strip() or "\0" in self._url):
             raise Invalid("url must not be empty or contain a NUL; call Client() without an argument to use TENURE_URL")
-        connection = self._connection = Connection(self._url)
+        connection = self._connection = Connection(self._url, directory=self._directory)
         # The helper exits when its client is garbage-collected.
         weakref.finalize(self, _end_if_open, weakref.ref(connection)).atexit = False
         return connection

@@ -15,7 +15,8 @@ def command() -> str:
     """Finds the ``tenure`` command. Tries ``TENURE_COMMAND``, then the copy installed with this package, then ``PATH``."""
     named = os.environ.get("TENURE_COMMAND")
     if named:
-        return named
+        # The helper may start in another directory.
+        return os.path.abspath(named) if os.sep in named else named
     # Prefer the bundled command to any other version. pip's location for it differs between --target and a virtual
     # environment or --user.
     own = [folder / "bin" for folder in list(Path(__file__).parents)[1:5:3]]
@@ -26,4 +27,4 @@ def command() -> str:
     found = shutil.which("tenure")
     if found is None:
         raise Unavailable("the command tenure was not found; install it, or set TENURE_COMMAND to its path")
-    return found
+    return os.path.abspath(found)

@@ -65,8 +65,8 @@ def boot_clock_ms() -> float:
 class Connection:
     """A helper process. It releases all of its locks when this process exits for any reason."""
 
-    def __init__(self, url: str | None, options: Sequence[str] = ()) -> None:
-        self._channel = Channel(url, options)
+    def __init__(self, url: str | None, options: Sequence[str] = (), directory: str | None = None) -> None:
+        self._channel = Channel(url, options, directory)
         self.pid = self._channel.pid
         self.new_id = itertools.count(1).__next__
         #: Whether the helper accepts new requests.

@@ -6,14 +6,11 @@ import asyncio
 import contextlib
 import functools
 import inspect
-import re
-import string
 import types
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Callable
 
 from . import _arguments, _stack
-from ._errors import Invalid
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Generator
@@ -26,8 +23,10 @@ Function = Callable[..., Any]
 #: Returns the section for a call, given its positional and keyword arguments.
 SectionOfCall = Callable[[tuple[Any, ...], dict[str, Any]], "Section[Any]"]
 
+#: Results whose code has not run yet. Other context managers, such as an open file, are finished results.
+_GENERATOR_TYPES = (types.GeneratorType, types.AsyncGeneratorType, contextlib._GeneratorContextManagerBase)
 #: What another decorator returns if it has not run the generator that it wraps.
-_LAZY_TYPES = (types.GeneratorType, types.AsyncGeneratorType, contextlib.ContextDecorator, contextlib.AbstractAsyncContextManager)
+_WRAPPED_GENERATOR_TYPES = (*_GENERATOR_TYPES, contextlib.ContextDecorator, contextlib.AbstractAsyncContextManager)
 
 _current: ContextVar[Lease] = ContextVar("tenure_current_lease")
 
@@ -60,47 +59,58 @@ def decorate(function: Function, section_of: SectionOfCall) -> Any:  # noqa: ANN
     return functools.wraps(function)(wrap(function, section_of))
 
 
+# cloudpickle copies a wrapper together with the globals that it names. These must be importable, which a ContextVar is not.
+
+
 def _wrap_function(function: Function, section_of: SectionOfCall) -> Function:
     innermost = inspect.unwrap(function)
     wraps_generator = inspect.isgeneratorfunction(innermost) or inspect.isasyncgenfunction(innermost)
 
     def call(*args: object, **kwargs: object) -> object:
         with section_of(args, kwargs) as lease:
-            if lease is None:
-                return None
-            token = _current.set(lease)
-            try:
-                result = function(*args, **kwargs)
-            finally:
-                _current.reset(token)
-            if inspect.iscoroutine(result):
-                result.close()
-                raise TypeError(
-                    "the decorated function returned a coroutine, which would run after the lock is released; "
-                    "decorate the `async def` itself"
-                )
-            if wraps_generator and isinstance(result, _LAZY_TYPES):
-                raise TypeError(
-                    "the decorated function wraps a generator, which would run after the lock is released; "
-                    "put the lock's decorator directly above the generator's `def`"
-                )
-            return result
+            return None if lease is None else _run(functools.partial(function, *args, **kwargs), lease, wraps_generator)
 
     return call
+
+
+def _run(call: Callable[[], object], lease: Lease, wraps_generator: bool) -> object:
+    token = _current.set(lease)
+    try:
+        result = call()
+    finally:
+        _current.reset(token)
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError(
+            "the decorated function returned a coroutine, which would run after the lock is released; "
+            "decorate the `async def` itself"
+        )
+    return _unless_lazy(result, _WRAPPED_GENERATOR_TYPES if wraps_generator else _GENERATOR_TYPES)
 
 
 def _wrap_coroutine(function: Function, section_of: SectionOfCall) -> Function:
     async def call(*args: object, **kwargs: object) -> object:
         async with section_of(args, kwargs) as lease:
-            if lease is None:
-                return None
-            token = _current.set(lease)
-            try:
-                return await function(*args, **kwargs)
-            finally:
-                _current.reset(token)
+            return None if lease is None else await _run_async(functools.partial(function, *args, **kwargs), lease)
 
     return call
+
+
+async def _run_async(call: Callable[[], Awaitable[object]], lease: Lease) -> object:
+    token = _current.set(lease)
+    try:
+        return _unless_lazy(await call(), _GENERATOR_TYPES)
+    finally:
+        _current.reset(token)
+
+
+def _unless_lazy(result: object, lazy_types: tuple[type, ...]) -> object:
+    if isinstance(result, lazy_types):
+        raise TypeError(
+            "the decorated function returned a generator, or a context manager made of one, which would run after the lock is "
+            "released; put the lock's decorator directly above the generator's `def`, or return a list"
+        )
+    return result
 
 
 def _wrap_generator(function: Function, section_of: SectionOfCall) -> Function:
@@ -186,19 +196,3 @@ async def _checked_step(step: Callable[[], Awaitable[object]], entry: Entry) -> 
     if entry.cancelled_task is not None:
         entry.raise_if_lost()
     return item
-
-
-def key_of_call(template: str, function: Function) -> Callable[[tuple[Any, ...], dict[str, Any]], str]:
-    """Returns a function that fills a template such as ``"orders/{order.id}"`` with the arguments of a call."""
-    signature = inspect.signature(getattr(function, "__func__", function))
-    for _, field, _, _ in string.Formatter().parse(template):
-        name = None if field is None else re.split(r"[.\[]", field)[0]
-        if name is not None and name not in signature.parameters:
-            raise Invalid(f"the key refers to {{{name}}}, but the decorated function has no parameter of that name")
-
-    def fill(args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
-        bound = signature.bind(*args, **kwargs)
-        bound.apply_defaults()
-        return template.format_map(bound.arguments)
-
-    return fill

@@ -1,0 +1,48 @@
+"""Key templates, such as ``"orders/{order.id}"``."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import string
+from typing import Any, Callable
+
+from ._errors import Invalid, WrongType
+
+#: The end of the default text of an object, a function or a generator.
+_ADDRESS = re.compile(r" at 0x[0-9a-f]+>")
+
+
+def key_of_call(template: str, function: Callable[..., Any]) -> Callable[[tuple[Any, ...], dict[str, Any]], str]:
+    """Returns a function that fills a template such as ``"orders/{order.id}"`` with the arguments of a call."""
+    signature = inspect.signature(getattr(function, "__func__", function))
+    for _, field, _, _ in string.Formatter().parse(template):
+        name = None if field is None else re.split(r"[.\[]", field)[0]
+        if name is not None and name not in signature.parameters:
+            raise Invalid(f"the key refers to {{{name}}}, but the decorated function has no parameter of that name")
+
+    def fill(args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        bound = signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        return _KeyFormatter().vformat(template, (), bound.arguments)
+
+    return fill
+
+
+class _KeyFormatter(string.Formatter):
+    """Rejects a field that contains an address. Two objects for the same thing would get different locks."""
+
+    def convert_field(self, value: object, conversion: str | None) -> object:
+        return value if conversion is None else _without_address(value, super().convert_field(value, conversion))
+
+    def format_field(self, value: object, format_spec: str) -> str:
+        return _without_address(value, format(value, format_spec))
+
+
+def _without_address(value: object, text: str) -> str:
+    if not isinstance(value, (str, bytes)) and _ADDRESS.search(text):
+        raise WrongType(
+            f"the key would contain the memory address of an object of type {type(value).__name__}; "
+            "name one of its attributes in the template, as in {order.id}"
+        )
+    return text

@@ -104,11 +104,19 @@ class OfALease(ReleaseCase):
 
 
 class Repeated(ReleaseCase):
+    def release(self) -> tuple[bool, list[str]]:
+        """Returns the result and the warnings, which free-threaded Python catches only on the thread that has asked."""
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            return self.lock.release(), [str(warning.message) for warning in caught if warning.category is RuntimeWarning]
+
     def assert_frees_nothing(self, release) -> None:
         worker = self.worker()
         lease = worker.call(self.lock.acquire)
-        with self.assertWarnsRegex(RuntimeWarning, r"Lease\.release\(\)"), self.assertLogs("tenure", "WARNING"):
-            self.assertIs(release(), False)
+        with self.assertLogs("tenure", "WARNING"):
+            was_held, [warning] = release()
+        self.assertIs(was_held, False)
+        self.assertIn("Lease.release()", warning)
         self.assertTrue(lease.is_held and worker.call(self.lock.release))
 
     def test_after_a_release_a_block_or_a_release_of_the_lease(self) -> None:
@@ -119,7 +127,7 @@ class Repeated(ReleaseCase):
         for use in (lambda: self.lock.acquire() and self.lock.release(), block, lambda: self.lock.acquire().release()):
             caller = self.worker()
             caller.call(use)
-            self.assert_frees_nothing(lambda caller=caller: caller.call(self.lock.release))
+            self.assert_frees_nothing(lambda caller=caller: caller.call(self.release))
 
     def test_it_ends_no_wait(self) -> None:
         self.lock.acquire()
@@ -142,14 +150,14 @@ class Repeated(ReleaseCase):
         told = threading.Event()
         self.lock.acquire().on_lost(told.set)
         self.assertTrue(on_a_thread(self.lock.release).result(HANG))
-        self.assert_frees_nothing(self.lock.release)
+        self.assert_frees_nothing(self.release)
         self.assertTrue(told.wait(HANG))
 
     def test_after_a_hand_over(self) -> None:
         consumer = self.worker()
         self.lock.acquire()
-        self.assertTrue(consumer.call(self.lock.release))
-        self.assert_frees_nothing(lambda: consumer.call(self.lock.release))
+        self.assertEqual(consumer.call(self.release), (True, []))
+        self.assert_frees_nothing(lambda: consumer.call(self.release))
 
     def test_a_worker_frees_one_permit_of_its_producer(self) -> None:
         semaphore = self.locks.semaphore(self.key, 2)

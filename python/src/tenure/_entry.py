@@ -56,6 +56,8 @@ class Entry:
         self.ledger = ledger
         self.is_block = is_block
         self.requested = _nesting.new_serial()
+        #: Identifies the exception that was already being handled at the acquire, without keeping its frames alive.
+        self.exception_id = id(sys.exc_info()[1])
         task = self.set_owner()
         #: The caller whose ``release()`` ends this entry. It is the owner, unless the acquire runs in a task of its own.
         self.caller: Caller = self.owner

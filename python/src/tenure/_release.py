@@ -37,8 +37,7 @@ class Release:
         self.caller = _callers.current_caller()
         self.generators = _stack.running_generators() if any(entry.generator for entry in entries) else []
         self.site = site
-        #: The result of a run-once job. A release in a ``finally`` clause sees the exception.
-        self._has_succeeded = sys.exc_info()[0] is None
+        self._exception_id = id(sys.exc_info()[1])
         self._serial = _nesting.new_serial()
         self._taken: dict[Entry, bool] = {}
 
@@ -91,7 +90,8 @@ class Release:
         for entry, is_loss in self._taken.items():
             if is_loss:
                 entry.lose("released")
-            hold = entry.leave(self._has_succeeded and entry.loss is None, loop)
+            # This is the result of a run-once job. A release in a finally clause sees the job's exception.
+            hold = entry.leave(self._exception_id in (id(None), entry.exception_id) and entry.loss is None, loop)
             # A block stays registered until its end, which reports a loss.
             if not entry.is_block:
                 entry.close()

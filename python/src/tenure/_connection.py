@@ -284,7 +284,9 @@ class Connection:
             _resolve(woken)
             return
         try:
-            loop.call_soon_threadsafe(_resolve, woken)
+            # An interrupt of the loop's thread can strike inside the callback, and nothing else would wake the task.
+            for _ in range(2):
+                loop.call_soon_threadsafe(_resolve, woken)
         except RuntimeError:
             # The loop was closed without cancelling the task.
             request.abandon()

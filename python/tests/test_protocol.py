@@ -10,6 +10,7 @@ import select
 import signal
 import socket
 import subprocess
+import tempfile
 import time
 import unittest
 from typing import Any
@@ -194,7 +195,7 @@ class Protocol(Case):
             ours.sendall(b'{"id":1,"op":"ping"}\n')
             self.assertEqual([json.loads(events.readline())["event"] for _ in range(2)], ["ready", "done"])
             ours.shutdown(socket.SHUT_WR)
-        with contextlib.closing(open(os.memfd_create("requests"), "w+b", buffering=0)) as file:
+        with tempfile.TemporaryFile(buffering=0) as file:
             file.write(b'{"id":1,"op":"ping"}\n')
             file.seek(0)
             self.assertIn(b'"id":1,"event":"done"', subprocess.check_output(line, stdin=file, timeout=HANG))

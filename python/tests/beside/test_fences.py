@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import signal
@@ -15,6 +16,7 @@ from pathlib import Path
 import psycopg
 import psycopg2
 import redis
+import redis.asyncio
 import resources
 import sqlalchemy
 from django.db import connections
@@ -145,3 +147,28 @@ class Fences(unittest.TestCase):
         self.assertGreater(self.redis.ttl("tenure:fence:{a}:{a}:hash"), 0)
         self.assertRaisesRegex(tenure.Invalid, "hash slot", fence.run, "", ["a", "b"], [], stamp)
         self.assertRaises(TypeError, RedisFence, self.redis.pipeline())
+
+    def test_the_error_of_a_script_is_raised(self):
+        stamp = Stamp("redis", "k", 7)
+        scripts = {
+            "return redis.error_reply('ERR insufficient funds')": "insufficient funds",
+            "return {err = 'FUNDS too low'}": "FUNDS too low",
+            "return redis.pcall('INCRBY', KEYS[1], 'five')": "not an integer",
+            "return redis.call('INCRBY', KEYS[1], 'five')": "not an integer",
+        }
+
+        def run_sync(script, protocol):
+            with redis.Redis.from_url(URLS["redis"], protocol=protocol) as client:
+                return RedisFence(client).run(script, ["failing"], [], stamp)
+
+        async def run_async(script, protocol):
+            async with redis.asyncio.Redis.from_url(URLS["redis"], protocol=protocol, decode_responses=True) as client:
+                return await RedisFence(client).run_async(script, ["failing"], [], stamp)
+
+        for protocol in (2, 3):
+            for run_script in (run_sync, lambda *arguments: asyncio.run(run_async(*arguments))):
+                for script, message in scripts.items():
+                    with self.subTest(script, protocol=protocol):
+                        self.assertRaisesRegex(redis.ResponseError, message, run_script, script, protocol)
+                # As with redis-py's eval, an error inside a table is a part of the result.
+                self.assertIsInstance(run_script("return {1, {err = 'ERR one of two'}}", protocol)[1], redis.ResponseError)

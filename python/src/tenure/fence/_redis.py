@@ -59,7 +59,10 @@ class RedisFence:
         return bool(self.run(_HSET, [key], [field, value], lease))
 
     def run(self, script: str, keys: Sequence[str], args: Sequence[object], lease: Lease | Stamp) -> Any:  # noqa: ANN401
-        """Runs a Lua script if the holder is admitted to the first key, and returns its result. The keys must share a slot."""
+        """Runs a Lua script if the holder is admitted to the first key, and returns its result. The keys must share a slot.
+
+        An error that the script raises or returns is raised as an exception of redis-py. The script's earlier writes remain.
+        """
         if self._is_async():
             raise WrongType("the client is from redis.asyncio, so call the method that ends in _async")
         stamp = fenceable(lease)
@@ -108,7 +111,11 @@ class RedisFence:
     def _result(self, reply: Sequence[Any], key: str, stamp: Stamp) -> Any:  # noqa: ANN401
         status = _text(reply[0])
         if status == "ok":
-            return reply[1] if len(reply) > 1 else None
+            result = reply[1] if len(reply) > 1 else None
+            # The fence nests the script's reply, and redis-py raises only an error that is the whole reply.
+            if isinstance(result, Exception):
+                raise result
+            return result
         if status == "stale":
             raise stale(key, max(int(reply[1]), int(reply[2])), stamp.token)
         if status == "mismatch":

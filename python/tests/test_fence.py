@@ -80,6 +80,15 @@ class Fence(Case):
         self.database.isolation_level = "DEFERRED"
         self.assertTrue(self.is_admitted("exclusive", 1))
 
+    def test_it_ignores_the_row_factory_and_leaves_it_in_place(self) -> None:
+        factories = [sqlite3.Row, lambda _, row: row[0], lambda _, row: row[::-1], lambda _, row: object()]
+        for token, factory in enumerate(factories, 10):
+            with self.subTest(token):
+                self.database.row_factory = factory
+                self.assertTrue(self.is_admitted("exclusive", token))
+                self.assertFalse(self.is_admitted("exclusive", token - 1))
+                self.assertIs(self.database.row_factory, factory)
+
     def test_wrong_arguments_are_named(self) -> None:
         stamp = Stamp("redis", "k", 5)
         self.assertRaisesRegex(TypeError, "^connection", FENCE.enter, "shop.db", "r", stamp)

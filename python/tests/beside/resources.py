@@ -12,6 +12,7 @@ import sqlite3
 import sys
 from urllib.parse import urlsplit
 
+import asyncpg
 import django
 import psycopg
 import psycopg.rows
@@ -90,6 +91,18 @@ async def write_with_async_alchemy(name, lease):
         await session.execute(sqlalchemy.text(insert(name, lease)))
 
 
+async def write_with_asyncpg(name, lease):
+    async with asyncpg.create_pool(URLS["postgres"], min_size=1) as pool, pool.acquire() as connection, connection.transaction():
+        await FENCE.enter_async(connection, name, lease)
+        await connection.execute(insert(name, lease))
+
+
+async def write_with_async_psycopg(name, lease):
+    async with await psycopg.AsyncConnection.connect(URLS["postgres"]) as connection:
+        await FENCE.enter_async(connection, name, lease)
+        await connection.execute(insert(name, lease))
+
+
 def write_with_django(name, lease):
     alias = name.split("/")[1]
     with transaction.atomic(using=alias):
@@ -113,6 +126,8 @@ RESOURCES = {
     **{f"alchemy/{store}": (store, write_with_alchemy) for store in ALCHEMY},
     **{f"django/{store}": (store, write_with_django) for store in ("postgres", "sqlite")},
     "alchemy-async": ("postgres", lambda *arguments: asyncio.run(write_with_async_alchemy(*arguments))),
+    "asyncpg": ("postgres", lambda *arguments: asyncio.run(write_with_asyncpg(*arguments))),
+    "psycopg-async": ("postgres", lambda *arguments: asyncio.run(write_with_async_psycopg(*arguments))),
     "redis": ("redis", write_with_redis),
     "redis-async": ("redis", lambda *arguments: asyncio.run(write_with_async_redis(*arguments))),
 }

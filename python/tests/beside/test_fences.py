@@ -15,6 +15,7 @@ from pathlib import Path
 
 import psycopg
 import psycopg2
+import pymysql
 import redis
 import redis.asyncio
 import resources
@@ -172,3 +173,12 @@ class Fences(unittest.TestCase):
                         self.assertRaisesRegex(redis.ResponseError, message, run_script, script, protocol)
                 # As with redis-py's eval, an error inside a table is a part of the result.
                 self.assertIsInstance(run_script("return {1, {err = 'ERR one of two'}}", protocol)[1], redis.ResponseError)
+
+    def test_a_timeout_ends_the_transaction_of_a_paused_holder(self):
+        settings = {"postgres": "idle_in_transaction_session_timeout = '3s'", "mysql": "session wait_timeout = 3"}
+        for store, setting in settings.items():
+            with self.subTest(store), contextlib.closing(DATABASES[store]()) as paused:
+                FENCE.enter(paused, "idle", Stamp("redis", "k", 1))
+                paused.cursor().execute(f"set {setting}")
+                self.enter(store, "idle", Stamp("redis", "k", 2))
+                self.assertRaises((psycopg2.Error, pymysql.Error), paused.commit)

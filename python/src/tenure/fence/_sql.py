@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
+import contextlib
+from typing import Any, Callable
 
-from .._errors import Error, Invalid, WrongType, quoted
+from .._errors import Error, Invalid, quoted
 from .._lease import Lease
-from ._connections import PARAMETER, Connection, Dialect, connection_of
+from ._connections import PARAMETER, Connection, Dialect, async_connection_of, connection_of, unscoped
 from ._errors import mismatch, stale
 from ._stamp import MAX_KEY_BYTES, MAX_NAME_BYTES, Stamp, check_text, fenceable
 
@@ -32,19 +33,33 @@ class SqlFence:
         Call this before you read the data that your write depends on, and roll back if it raises. It raises ``Stale`` if a newer
         holder has entered, ``Mismatch`` if the mark belongs to another lock, and ``Invalid`` outside a transaction.
         """
+        # A synchronous connection never suspends the coroutine, so its first step is also its last.
+        with contextlib.suppress(StopIteration):
+            self._enter(connection_of, connection, name, lease).send(None)
+            raise AssertionError("a synchronous connection has suspended the fence")
+
+    async def enter_async(self, connection: Any, name: str, lease: Lease | Stamp) -> None:  # noqa: ANN401
+        """Like ``enter``, for asyncpg, and for the asynchronous connections, cursors and sessions of psycopg and SQLAlchemy."""
+        connection = unscoped(connection)
+        if hasattr(connection, "run_sync"):
+            await connection.run_sync(self.enter, name, lease)
+        else:
+            await self._enter(async_connection_of, connection, name, lease)
+
+    async def _enter(self, adapt: Callable[[Any], Connection], connection: object, name: str, lease: Lease | Stamp) -> None:
         stamp = fenceable(lease)
         check_text("name", name, MAX_KEY_BYTES)
-        database = connection_of(connection)
+        database = adapt(connection)
         table = self._table(database.dialect)
-        if not _is_in_transaction(database, table):
+        if not await _is_in_transaction(database, table):
             raise Invalid(
                 f"fence {quoted(name)}: there is no open transaction, so the high-water mark would be committed before the "
                 "write; start a transaction, and write in that transaction"
             )
         lock = (stamp.engine, self._realm, stamp.key)
-        database.execute(*_raise_mark(database.dialect, table, name, lock, stamp))
+        await database.execute(*_raise_mark(database.dialect, table, name, lock, stamp))
         # Drivers disagree about the row count of an upsert, so the row decides. This transaction has locked it.
-        row = database.execute(*_read_mark(database.dialect, table, name))
+        row = await database.execute(*_read_mark(database.dialect, table, name))
         if row is None:
             raise _unconfirmed(name)
         bound = (_text(row[0]), _text(row[1]), _text(row[2]))
@@ -57,21 +72,13 @@ class SqlFence:
         if (writers if is_writer else readers) < stamp.token:
             raise _unconfirmed(name)
 
-    async def enter_async(self, connection: Any, name: str, lease: Lease | Stamp) -> None:  # noqa: ANN401
-        """Like ``enter``, for SQLAlchemy's ``AsyncSession`` and ``AsyncConnection``."""
-        # An async_scoped_session returns its current session when it is called.
-        session = connection() if hasattr(connection, "session_factory") else connection
-        if not hasattr(session, "run_sync"):
-            raise WrongType(f"connection must be an AsyncSession or an AsyncConnection, but is a {type(connection).__name__}")
-        await session.run_sync(self.enter, name, lease)
-
     def _table(self, dialect: Dialect) -> str:
         names = [self._schema or "tenure", "marks"] if dialect is Dialect.POSTGRES else [self._schema, "tenure_marks"]
         quote = "`" if dialect is Dialect.MYSQL else '"'
         return ".".join(quote + name.replace(quote, quote * 2) + quote for name in names if name is not None)
 
 
-def _is_in_transaction(database: Connection, table: str) -> bool:
+async def _is_in_transaction(database: Connection, table: str) -> bool:
     known = database.is_in_transaction()
     if known is not None:
         return known
@@ -82,7 +89,7 @@ def _is_in_transaction(database: Connection, table: str) -> bool:
         statements = ["SAVEPOINT tenure_fence", "RELEASE SAVEPOINT tenure_fence"]
     try:
         for statement in statements:
-            database.execute(statement)
+            await database.execute(statement)
     except Exception as error:
         if _error_code(error) in _NO_TRANSACTION:
             return False

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Lints the Node example with ESLint's recommended rules. The tools are installed in target/node-tools.
+# Lints the Node example and its tests with ESLint's recommended rules. The tools are installed in target/node-tools.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 tools=target/node-tools
@@ -11,4 +11,5 @@ import js from "@eslint/js";
 const globals = { AbortController: "readonly", console: "readonly", process: "readonly" };
 export default [js.configs.recommended, { languageOptions: { globals } }];
 END
-"$tools/node_modules/.bin/eslint" --config "$tools/eslint.config.mjs" --max-warnings 0 crates/tenure-cli/examples/hold/locks.mjs
+"$tools/node_modules/.bin/eslint" --config "$tools/eslint.config.mjs" --max-warnings 0 \
+    crates/tenure-cli/examples/hold/locks.mjs crates/tenure-cli/tests/nightly/languages/locks.test.mjs

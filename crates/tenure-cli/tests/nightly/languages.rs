@@ -8,6 +8,7 @@ use std::sync::OnceLock;
 use libtest_mimic::{Arguments, Trial};
 use rustix::process::Signal;
 use tempfile::TempDir;
+use tenure_testkit::patience::HANG;
 
 #[path = "../support/mod.rs"]
 mod support;
@@ -37,12 +38,15 @@ const CASES: [Case; 4] = [
     ("fails_without_an_engine", fails_without_an_engine),
 ];
 
+const NODE_CASES: [Case; 1] = [("works_as_a_library", works_as_a_library)];
+
 fn main() -> ExitCode {
     let require_all = std::env::var_os("TENURE_REQUIRE_ALL").is_some_and(|value| value != "0");
     let mut trials = Vec::new();
     for language in &LANGUAGES {
         let missing = missing(language.program);
-        for (name, case) in CASES {
+        let own_cases: &[Case] = if language.name == "node" { &NODE_CASES } else { &[] };
+        for &(name, case) in CASES.iter().chain(own_cases) {
             let reason = missing.clone();
             let run = move || reason.map_or(Ok(()), |reason| Err(reason.into())).map(|()| case(language));
             let trial = Trial::test(format!("{}::{name}", language.name), run);
@@ -88,12 +92,17 @@ fn built(folder: &Path) -> PathBuf {
 /// The example, which finds this `tenure` and this engine, as `example KEY SECONDS`.
 fn example(language: &Language, url: &str, key: &str, seconds: &str) -> Command {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/hold");
-    let mut command = (language.command)(&folder);
+    let mut command = with_tenure((language.command)(&folder), url);
+    command.args([key, seconds]);
+    command
+}
+
+fn with_tenure(mut command: Command, url: &str) -> Command {
     let tenure = Path::new(env!("CARGO_BIN_EXE_tenure")).parent().unwrap();
     let path = std::env::var_os("PATH").unwrap_or_default();
     let path = std::iter::once(tenure.to_owned()).chain(std::env::split_paths(&path));
     command.env("PATH", std::env::join_paths(path).unwrap());
-    command.args([key, seconds]).env("TENURE_URL", url).env_remove("TENURE_URL_FILE");
+    command.env("TENURE_URL", url).env_remove("TENURE_URL_FILE");
     command
 }
 
@@ -130,4 +139,12 @@ fn releases_when_it_is_killed(language: &Language) {
 
 fn fails_without_an_engine(language: &Language) {
     example(language, "nosuch:", "k", "60").exits(1).says("not acquired").says("no engine is known");
+}
+
+/// The Node example is also a client for other programs. Its validity timer and its exit are tested in JavaScript.
+fn works_as_a_library(language: &Language) {
+    let bench = Bench::new();
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/nightly/languages");
+    let mut tests = with_tenure(script(language.program, &folder, "locks.test.mjs"), &bench.url());
+    tests.launch().end_within(HANG * 10).exits(0).shows("a program exits without close");
 }

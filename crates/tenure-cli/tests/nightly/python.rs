@@ -78,3 +78,15 @@ PYTHONPATH=$root/python/src:$root/python/tests TENURE_URL=$1 \
     let bench = Bench::new();
     passes(&bench, script, &[bench.url()]);
 }
+
+/// Importing an extension module can enable the GIL, unless `PYTHON_GIL` is 0. The tests' own programs inherit that variable.
+#[test]
+fn its_tests_pass_on_free_threaded_python() {
+    let script = r#"
+python=$("$root/scripts/servers-python.sh")
+export PYTHON_GIL=0 PYTHONPATH=$root/python/src TENURE_URL=$1
+"$python" -c 'import sys, tenure; assert not sys._is_gil_enabled(), "the GIL is enabled"'
+"$python" -W error -m unittest discover -s "$root/python/tests""#;
+    let bench = Bench::new();
+    passes(&bench, script, &[bench.url()]);
+}

@@ -102,6 +102,23 @@ class OnATestStore(unittest.TestCase):
         self.events: list[object] = []
 
 
+class Blocks(OnATestStore):
+    def test_a_block_that_has_run_may_have_taken_effect(self) -> None:
+        with self.assertRaises(tenure.Lost) as raised, self.locks.lock("k"):
+            self.store.take_away("k")
+        self.assertTrue(raised.exception.may_have_taken_effect)
+
+    def test_a_cancelled_block_may_have_taken_effect(self) -> None:
+        async def main() -> None:
+            async with self.locks.lock("k"):
+                self.store.take_away("k")
+                await asyncio.sleep(HANG)
+
+        with self.assertRaises(tenure.Lost) as raised:
+            asyncio.run(main())
+        self.assertTrue(raised.exception.may_have_taken_effect)
+
+
 class Generators(OnATestStore):
     def test_a_generator_is_closed_at_the_step_after_a_loss(self) -> None:
         @self.locks.lock("k")

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from types import TracebackType
 
     from ._claim import Claim
+    from ._errors import Lost
 
 Entered = TypeVar("Entered")
 
@@ -167,7 +168,7 @@ class Section(Generic[Entered]):
             hold.connection.wait(hold, FINISHED)
             log_release(hold)
         if entry.loss is not None and kind is None:
-            raise entry.loss_error(entry.loss)
+            raise _loss_of_block(entry, entry.loss)
 
     def _exit_async(
         self, statement: list[Entry], kind: type[BaseException] | None, error: BaseException | None, _: object
@@ -217,4 +218,11 @@ async def _finish_async_block(
         await hold.connection.wait_async(hold, FINISHED)
         log_release(hold)
     if entry.loss is not None and (kind is None or (is_own_cancellation and kind is asyncio.CancelledError)):
-        raise entry.loss_error(entry.loss) from error
+        raise _loss_of_block(entry, entry.loss) from error
+
+
+def _loss_of_block(entry: Entry, cause: str) -> Lost:
+    """Returns the error for a block that has run, in whole or in part. Repeating it could repeat its effects."""
+    error = entry.loss_error(cause)
+    error.may_have_taken_effect = True
+    return error

@@ -197,11 +197,11 @@ impl Builder {
     /// Renewals keep their dedicated thread.
     ///
     /// On a current-thread runtime, this saves two thread switches per request. In return, requests stall while that
-    /// runtime is blocked or idle. After it has shut down, calls fail with `Closed`, and a lock expires with its TTL
-    /// instead of being released. Connecting in [`blocking::wait`](crate::blocking::wait) fails for the same reason.
+    /// runtime is blocked or idle. After it has shut down, calls fail with `Closed`, and a lock expires one TTL after
+    /// its lease was dropped. The runtime of [`blocking::wait`](crate::blocking::wait) cannot connect to a server.
     #[doc(alias("runtime", "connect_beside"))]
     pub fn current_runtime(mut self) -> Builder {
-        self.background = on_current_runtime;
+        self.background = Background::beside_the_caller;
         self
     }
 
@@ -302,6 +302,7 @@ impl Builder {
         let (url, settings) = self.resolve()?;
         let url_ttl = ttl_of(&url)?;
         let background = (self.background)()?;
+        check_runtime(&url, &background)?;
         let engine = match self.retrying(&background, || registry::open(&url, &settings, &background)).await {
             Err(error) if self.is_lazy && (error.is_unavailable() || error.is_schema_missing()) => {
                 tracing::warn!(%error, "the client has started without its store, and keeps connecting");
@@ -376,12 +377,14 @@ impl fmt::Debug for Builder {
     }
 }
 
-fn on_current_runtime() -> Result<Background> {
-    if crate::blocking::is_inside_wait() {
+/// Rejects the runtime of `blocking::wait` for an engine with a server. That runtime has no I/O, and ends with the call.
+fn check_runtime(url: &str, background: &Background) -> Result<()> {
+    let has_server = !["memory:", "sqlite:"].iter().any(|scheme| url.starts_with(scheme));
+    if has_server && background.callers_runtime().is_some() && crate::blocking::is_inside_wait() {
         let what = "the runtime that was given to `current_runtime` shuts down when `blocking::wait` returns";
         return Err(Error::new(ErrorKind::Closed, what).advice("connect without `current_runtime`"));
     }
-    Background::beside_the_caller()
+    Ok(())
 }
 
 /// Sets parameters in the query of a URL.

@@ -169,10 +169,7 @@ impl Tenure {
     #[doc(alias("shutdown", "disconnect"))]
     pub async fn close(self) -> Result<()> {
         let core = self.core();
-        if core.close() && core.background.has_request_runtime_shut_down() {
-            let error = runtime_shut_down().prefixed("a lock could not be released: ");
-            return Err(error.operation("close").engine(core.promises.engine));
-        }
+        let is_lock_left = core.close() && core.background.has_request_runtime_shut_down();
         let mut deadline = core.background.now() + CLOSE_TIMEOUT;
         let mut released = core.release_limit.released_from_backlog();
         while !core.background.is_idle() {
@@ -191,6 +188,10 @@ impl Tenure {
                 return Err(error.operation("close").engine(core.promises.engine));
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        if is_lock_left {
+            let error = runtime_shut_down().prefixed("a lock may not have been released: ");
+            return Err(error.operation("close").engine(core.promises.engine));
         }
         Ok(())
     }

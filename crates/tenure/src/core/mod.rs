@@ -136,22 +136,22 @@ impl Core {
     }
 
     /// Fails all waiting tasks with `Closed`, marks all holds as lost, and releases those that no
-    /// [running work](work) uses. Returns whether there was a hold.
+    /// [running work](work) uses. Returns whether a lock was held.
     pub(crate) fn close(self: &Arc<Self>) -> bool {
         self.closed.store(true, Ordering::Release);
         let mut queues: Vec<_> = self.queues.lock().values().filter_map(Weak::upgrade).collect();
         // A fixed order keeps simulations deterministic.
         queues.sort_by(|one, other| one.id.cmp(&other.id));
-        let mut had_hold = false;
+        let mut had_lock = false;
         for queue in queues {
             let Some(hold) = queue.close(self) else { continue };
-            had_hold = true;
+            had_lock |= !hold.degraded;
             hold.lose(LossCause::Closed);
             if !self.running_work.defer_release(&queue, &hold) {
                 queue.hold_lost(self, &hold, ReleaseTime::Now);
             }
         }
-        had_hold
+        had_lock
     }
 
     pub(crate) fn meters(&self, class: &'static str) -> Arc<ClassMeters> {

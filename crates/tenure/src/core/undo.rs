@@ -42,6 +42,18 @@ pub(crate) fn undo_lost_hold(core: &Arc<Core>, hold: &Hold, time: ReleaseTime, p
         ReleaseTime::AfterValidity => hold.valid_until(),
     };
     let background = core.background.clone();
+    if background.has_request_runtime_shut_down() {
+        // That runtime would drop the task, and retries cannot help any more.
+        let engine = core.engine.clone();
+        let stake = hold.stake();
+        let owed = background.owe();
+        core.background.renewals().spawn(async move {
+            background.sleep_until(release_at).await;
+            let _ = engine.release(&stake).await;
+            drop((pending, owed));
+        });
+        return;
+    }
     let release = release_hold(core, hold, Some(pending));
     core.background.spawn(async move {
         background.sleep_until(release_at).await;

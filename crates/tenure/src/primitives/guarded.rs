@@ -65,7 +65,13 @@ fn check_after_work(leases: &[Lease], operation: &'static str) -> Result<()> {
     let Some((lease, cause)) = known_loss(leases) else { return Ok(()) };
     // The result may be an error that the caller will never see.
     tracing::warn!(target: LOG_TARGET, key = %lease.key(), %cause, "the work ended after its lease was lost, so its result is discarded");
-    let advice = "the work ran to its end, and may have overlapped with another holder's";
+    let advice = match cause {
+        // A closing client keeps the lock for its work.
+        LossCause::Closed => "the work ran to its end",
+        LossCause::Taken | LossCause::Expired => {
+            "the work ran to its end, and may have overlapped with another holder's"
+        }
+    };
     Err(lost(lease, cause, operation).maybe().advice(advice))
 }
 

@@ -263,8 +263,9 @@ impl Lease {
     ///
     /// # Cancel safety
     /// Dropping the future drops the work. The lease stays held.
-    pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        guarded::run(std::slice::from_ref(self), work).await
+    pub fn run<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = Result<T>> {
+        // An async function would store `work` once more.
+        guarded::run(std::slice::from_ref(self), work)
     }
 
     /// Keeps a closing client from releasing the lock until the guard is dropped. Check for a loss after this call.

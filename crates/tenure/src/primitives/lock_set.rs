@@ -329,7 +329,6 @@ impl LeaseSet {
     }
 
     /// Returns the moment until which all leases are known to be valid.
-    #[doc(hidden)]
     #[must_use]
     pub fn valid_until(&self) -> Moment {
         self.leases.iter().map(Lease::valid_until).min().unwrap_or_default()
@@ -351,8 +350,8 @@ impl LeaseSet {
     ///
     /// # Cancel safety
     /// Dropping the future drops the work; the leases stay held.
-    pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        guarded::run(&self.leases, work).await
+    pub fn run<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = Result<T>> {
+        guarded::run(&self.leases, work)
     }
 
     /// Releases all locks. Returns `WasLost` if one of them had already been lost.

@@ -247,7 +247,7 @@ impl Once {
     /// rejects the record of a success. `Unavailable` if a success cannot be recorded within one TTL. After either
     /// error, the run may count as failed.
     pub async fn run<T, E>(&self, job: impl AsyncFnOnce(&Lease) -> Result<T, E>) -> Result<JobOutcome<T, E>> {
-        match self.begin().await? {
+        match self.begin().await.map_err(|error| error.called("run"))? {
             Begun::Now(run) => run.complete(job).await,
             Begun::Already(last) => Ok(JobOutcome::Skipped(last)),
         }

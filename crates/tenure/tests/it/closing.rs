@@ -5,9 +5,9 @@ use std::pin::pin;
 
 use futures_util::future::poll_immediate;
 use tenure::engine::memory::Memory;
-use tenure::{Result, Tenure};
+use tenure::{Background, ErrorKind, Result, Tenure};
 
-use crate::support::{client, holders, ms, settle};
+use crate::support::{client, client_on, holders, ms, settle};
 
 /// Closes the client while `run` is not polled, like work that is inside a synchronous step.
 async fn lock_outlasts<T>(tenure: Tenure, memory: &Memory, run: impl Future<Output = Result<T>>) {
@@ -56,4 +56,22 @@ async fn close_fails_if_the_work_does_not_end_and_the_lock_is_released_with_it()
     drop(run);
     settle().await;
     assert_eq!(holders(&memory, "k").await, 0);
+}
+
+#[test]
+fn close_waits_for_the_work_and_releases_after_the_runtime_has_shut_down() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (tenure, memory) = runtime.block_on(async { client_on(Background::beside_the_caller().unwrap()) });
+    let lease = runtime.block_on(tenure.mutex("k").ttl(ms(3_600_000)).acquire()).unwrap();
+    drop(runtime);
+    tenure::blocking::wait(async {
+        let mut run = Box::pin(lease.run(pending::<()>()));
+        assert!(poll_immediate(&mut run).await.is_none());
+        let mut closing = pin!(tenure.close());
+        assert!(poll_immediate(&mut closing).await.is_none());
+        assert_eq!(holders(&memory, "k").await, 1);
+        drop(run);
+        assert_eq!(closing.await.unwrap_err().kind(), ErrorKind::Closed);
+        assert_eq!(holders(&memory, "k").await, 0);
+    });
 }

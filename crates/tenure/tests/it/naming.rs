@@ -34,6 +34,7 @@ async fn each_form_of_run_names_itself() {
     assert_named(election.try_run("me", async |_| ()).await.err(), "try_run");
     assert_named(election.run_within("me", wait, async |_| ()).await.err(), "run_within");
     assert_named(election.leader().await.err(), "leader");
+    assert_named(tenure.once("").tick("1").run(async |_| Ok::<_, ()>(())).await.err(), "run");
 }
 
 #[test]
@@ -55,7 +56,9 @@ async fn an_invalid_parameter_is_blamed_on_where_it_was_set() {
 
 #[test]
 fn the_runtime_of_a_blocking_call_cannot_serve_a_client() {
-    let builder = Tenure::builder().url("memory:").current_runtime();
-    let error = tenure::blocking::wait(builder.connect()).unwrap_err();
+    let connect = |url| tenure::blocking::wait(Tenure::builder().url(url).current_runtime().connect());
+    let error = connect("redis://127.0.0.1:1").unwrap_err();
     assert_error(&error, ErrorKind::Closed, "`current_runtime` shuts down when `blocking::wait` returns");
+    let error = connect("memory:").unwrap().mutex("k").blocking_acquire().unwrap_err();
+    assert_error(&error, ErrorKind::Closed, "`current_runtime` has shut down");
 }

@@ -41,16 +41,15 @@ impl JobSlot {
         }
     }
 
+    fn discard(&self) {
+        let job = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        drop(job);
+    }
+
     /// Polls the job. Returns `Ready` when the job has ended or has moved to the request runtime.
     fn poll(&self, core: &Core, queue: &LocalQueue, own_waiters: usize, cx: &mut Context<'_>) -> Poll<()> {
         let mut slot = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(job) = slot.as_mut() else { return Poll::Ready(()) };
-        // The timers of an acquisition belong to the request runtime, and panic once it has shut down. Dropping the job
-        // fails its waiters. A release has no timer, and must still stop the renewals.
-        if own_waiters > 0 && core.background.has_request_runtime_shut_down() {
-            *slot = None;
-            return Poll::Ready(());
-        }
         // The job may move to the request runtime later, so its timers and tasks must belong to that runtime.
         let _runtime = core.background.requests().enter();
         if job.as_mut().poll(cx).is_ready() {
@@ -80,9 +79,19 @@ pub(super) struct JobPoller<'a> {
 }
 
 impl JobPoller<'_> {
+    /// Drops this task's acquisition if the request runtime has shut down, because polling its timers would panic. That
+    /// fails its waiters. A release has no timer, and must still stop the renewals.
+    fn discard_job_after_shutdown(&mut self) {
+        if self.owns_job && self.own_waiters > 0 && self.core.background.has_request_runtime_shut_down() {
+            self.queue.slot.discard();
+            self.owns_job = false;
+        }
+    }
+
     /// Waits for `reply`. Returns `None` if its sender was dropped.
     pub(super) async fn wait_for<T>(&mut self, reply: &mut oneshot::Receiver<T>) -> Option<T> {
         poll_fn(|cx| {
+            self.discard_job_after_shutdown();
             if self.owns_job {
                 // The job usually sends the reply, which must not wake this running task: the runtime would poll it
                 // again for nothing, and might wake another thread for that. The poll below restores the task's waker.
@@ -100,6 +109,7 @@ impl JobPoller<'_> {
 
 impl Drop for JobPoller<'_> {
     fn drop(&mut self) {
+        self.discard_job_after_shutdown();
         if self.owns_job {
             self.queue.slot.move_to_background(self.core);
         }

@@ -8,6 +8,7 @@ import queue
 import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
+from multiprocessing.pool import ThreadPool
 
 from support import HANG, HOUR, Case, Worker, on_a_thread, until
 
@@ -170,6 +171,23 @@ class Repeated(ReleaseCase):
         semaphore.acquire()
         self.assertEqual((on_a_thread(work).result(HANG), semaphore.available()), ((True, False), 1))
 
+    def test_through_wrappers(self) -> None:
+        semaphore = self.locks.semaphore(self.key, 2)
+
+        def unlock() -> bool:
+            return semaphore.release()
+
+        def close() -> bool:
+            return unlock()
+
+        def work() -> tuple[bool, bool]:
+            early = close()
+            return early, close()
+
+        semaphore.acquire()
+        semaphore.acquire()
+        self.assertEqual((on_a_thread(work).result(HANG), semaphore.available()), ((True, False), 1))
+
     def test_through_a_pool(self) -> None:
         async def main() -> None:
             await asyncio.to_thread(self.lock.acquire)
@@ -199,6 +217,18 @@ class HandOver(ReleaseCase):
             self.lock.acquire()
             items.put(True)
             until(lambda: not self.is_locked())
+
+    def test_a_callback_releases_after_a_result_and_after_an_error(self) -> None:
+        results: queue.Queue[bool] = queue.Queue()
+
+        def done(_: object) -> None:
+            results.put(self.lock.release())
+
+        with ThreadPool(1) as pool:
+            for text in ("1", "not a number", "2"):
+                self.lock.acquire()
+                pool.apply_async(int, (text,), callback=done, error_callback=done)
+                self.assertTrue(results.get(timeout=HANG))
 
     def test_a_loop_releases_what_its_jobs_have_acquired(self) -> None:
         with ThreadPoolExecutor(2) as pool:

@@ -16,6 +16,8 @@ CallSite = tuple[tuple[CodeType, int], ...]
 _GENERATOR_FLAGS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 #: These generators only pass a lock on to their consumers.
 _TRANSPARENT = ("<genexpr>", "__await__")
+#: These modules call a function once for each event, from lines that depend on the event.
+_DISPATCHERS = ("asyncio.events", "concurrent.futures._base", "multiprocessing.pool")
 
 
 def holding_generator(outermost: FrameType | None) -> GeneratorId | None:
@@ -49,10 +51,10 @@ def running_generators() -> list[GeneratorId]:
 
 
 def call_site() -> CallSite:
-    """Returns the line that has called this package, and the line that has called that one, which may be a wrapper."""
+    """Returns the lines that have led to this package, innermost first. Only a loop or a dispatcher repeats all of them."""
     lines: list[tuple[CodeType, int]] = []
     frame: FrameType | None = sys._getframe(1)
-    while frame is not None and len(lines) < 2:
+    while frame is not None and frame.f_globals.get("__name__") not in _DISPATCHERS:
         if frame.f_globals.get("__package__") != __package__:
             lines.append((frame.f_code, frame.f_lineno))
         frame = frame.f_back

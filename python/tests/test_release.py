@@ -188,6 +188,18 @@ class Repeated(ReleaseCase):
         semaphore.acquire()
         self.assertEqual((on_a_thread(work).result(HANG), semaphore.available()), ((True, False), 1))
 
+    def test_in_a_generator(self) -> None:
+        def steps():
+            yield self.lock.acquire()
+            yield self.lock.release()
+            yield self.lock.release()
+
+        first, second = steps(), steps()
+        self.assertTrue(next(first) and next(first))
+        lease = next(second)
+        with self.assertWarnsRegex(RuntimeWarning, r"Lease\.release\(\)"):
+            self.assertEqual((next(first), lease.is_held), (False, True))
+
     def test_through_a_pool(self) -> None:
         async def main() -> None:
             await asyncio.to_thread(self.lock.acquire)
@@ -229,6 +241,17 @@ class HandOver(ReleaseCase):
                 self.lock.acquire()
                 pool.apply_async(int, (text,), callback=done, error_callback=done)
                 self.assertTrue(results.get(timeout=HANG))
+
+    def test_a_generator_releases_what_an_earlier_stage_has_acquired(self) -> None:
+        def source():
+            for _ in range(3):
+                yield self.lock.acquire()
+
+        def sink(leases):
+            for _ in leases:
+                yield self.lock.release()
+
+        self.assertEqual(list(sink(source())), [True] * 3)
 
     def test_a_loop_releases_what_its_jobs_have_acquired(self) -> None:
         with ThreadPoolExecutor(2) as pool:

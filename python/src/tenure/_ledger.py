@@ -22,6 +22,7 @@ from ._errors import Deadlock, quoted
 
 if TYPE_CHECKING:
     import asyncio
+    from types import CodeType
 
     from ._callers import Caller
     from ._entry import Entry
@@ -61,6 +62,8 @@ class Ledger:
     _suspects: tuple[Entry, ...] = ()
     #: The event loop that has last used this object through a pool.
     _loops: tuple[asyncio.AbstractEventLoop, ...] = ()
+    #: The code of the generators that have called an acquire. Any other generator releases for the caller that runs it.
+    _acquiring_code: frozenset[CodeType] = frozenset()
 
     def __init__(self) -> None:
         #: The entries whose callers have received their leases, oldest first.
@@ -83,6 +86,9 @@ class Ledger:
         """Notes an acquire. It counts as failed until it is admitted, because a task can be cancelled before it starts."""
         if isinstance(entry.caller, Job) and not entry.is_block:
             entry.acquirer = self._awaiting_task(entry.caller) or entry.caller
+        if entry.generator is not None and entry.generator[1] not in self._acquiring_code:
+            with _mutex():
+                self._acquiring_code |= {entry.generator[1]}
         for caller in {entry.caller, entry.acquirer}:
             record = self._record(caller)
             record.has_acquired = record.has_failed = True
@@ -149,7 +155,7 @@ class Ledger:
         if not own:
             own = [entry for entry in held if entry.belongs_to(caller)]
             # The lease of a suspended generator is not the one that a failed acquire or another generator means.
-            if record.has_failed or release.generators:
+            if record.has_failed or any(code in self._acquiring_code for _, code in release.generators):
                 own = [entry for entry in own if entry.generator is None]
         if not own and not record.has_acquired:
             return False

@@ -342,6 +342,24 @@ class AfterAFailure(ReleaseCase):
                 self.lock = self.locks.lock(self.key)
                 asyncio.run(main(run))
 
+    def test_a_shielded_cleanup_frees_only_the_lease_of_its_task(self) -> None:
+        async def clean_up() -> bool:
+            return await self.lock.release_async()
+
+        async def fail() -> bool:
+            self.assertIsNone(await self.lock.try_acquire_async())
+            return await asyncio.shield(clean_up())
+
+        async def main() -> None:
+            lease = await self.lock.acquire_async()
+            self.assertEqual((await asyncio.create_task(fail()), lease.is_held), (False, True))
+            self.assertTrue(await asyncio.shield(clean_up()))
+            lease = await asyncio.to_thread(self.worker().call, self.lock.acquire)
+            with self.assertWarnsRegex(RuntimeWarning, r"Lease\.release\(\)"):
+                self.assertEqual((await asyncio.shield(clean_up()), lease.is_held), (False, True))
+
+        asyncio.run(main())
+
     def test_a_task_frees_its_lease_although_others_have_failed_and_not_released(self) -> None:
         async def main() -> None:
             await asyncio.to_thread(self.lock.acquire)

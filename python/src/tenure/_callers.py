@@ -28,8 +28,9 @@ _POOLS: dict[tuple[object, str], Callable[[Any], Any]] = {
 #: How long a job waits for the event loop that may have submitted it, in seconds. That loop may be blocked.
 _LOOP_TIMEOUT = 0.5
 
-#: The last task that has begun an acquire in this context. ``asyncio.to_thread`` passes it on to a worker thread.
-_acquiring_task: ContextVar[weakref.ref[asyncio.Task[Any]] | None] = ContextVar("tenure_acquiring_task", default=None)
+#: The last acquire that a task has begun in this context: the task, and the serial number of the request. A new task inherits
+#: it, and ``asyncio.to_thread`` passes it on to a worker thread.
+_last_acquire: ContextVar[tuple[weakref.ref[asyncio.Task[Any]], int] | None] = ContextVar("tenure_last_acquire", default=None)
 
 
 class Job:
@@ -135,16 +136,20 @@ def has_ended(caller: Caller) -> bool:
     return caller.done()
 
 
-def note_acquiring_task() -> None:
+def note_acquiring_task(requested: int) -> None:
     task = current_task()
     if task is not None:
-        _acquiring_task.set(weakref.ref(task))
+        _last_acquire.set((weakref.ref(task), requested))
+
+
+def acquire_of_context() -> tuple[asyncio.Task[Any] | None, int]:
+    last = _last_acquire.get()
+    return (None, 0) if last is None else (last[0](), last[1])
 
 
 def task_of_context() -> asyncio.Task[Any] | None:
     """Returns the task from whose context a worker thread was started, if that task had begun an acquire."""
-    task = _acquiring_task.get()
-    return task() if task is not None and asyncio._get_running_loop() is None else None
+    return acquire_of_context()[0] if asyncio._get_running_loop() is None else None
 
 
 def _read_variables(frame: FrameType, find: Callable[[Any], object]) -> object:

@@ -41,6 +41,8 @@ class _Record:
     has_acquired = False
     #: Whether the last acquire has not succeeded. A release that frees nothing is then expected.
     has_failed = False
+    #: The serial number of the last acquire's request.
+    requested = 0
     #: The serial numbers of the acquires that have raised ``Deadlock``, and have not had their releases.
     deadlocks: tuple[int, ...] = ()
     #: Where the caller has released a lease that was handed over, and who had acquired the leases that it could have meant.
@@ -92,6 +94,7 @@ class Ledger:
         for caller in {entry.caller, entry.acquirer}:
             record = self._record(caller)
             record.has_acquired = record.has_failed = True
+            record.requested = entry.requested
             if record.deadlocks and not any(other.belongs_to(caller) for other in self.held()):
                 record.deadlocks = ()
             self._failed_jobs.pop(record, None)
@@ -180,6 +183,8 @@ class Ledger:
             record.site = record.site or release.site
             _refuse(release, held, "it may belong to an acquire that has failed in another job of the pool")
             return
+        if record.site is None and self._is_for_an_empty_parent(release, held):
+            return
         if record.site is not None:
             # A consumer repeats its release in a loop. For a mutex, it must also be the same producer that hands over.
             leases = [entry for entry in leases if not entry.is_block and record.site == release.site]
@@ -228,6 +233,20 @@ class Ledger:
             record, _ = min(failed, key=lambda item: item[1].job.has_live_task())
             self._failed_jobs.pop(record, None)
         return bool(failed)
+
+    def _is_for_an_empty_parent(self, release: Release, held: list[Entry]) -> bool:
+        """Applies the second rule to a task that another has started after its last acquire, as ``asyncio.shield`` does."""
+        parent, requested = _callers.acquire_of_context()
+        record = None if parent is None or _callers.current_task() is None else self._records.get(parent)
+        if record is None or record.requested != requested or any(entry.belongs_to(parent) for entry in held):
+            return False
+        if record.has_failed:
+            return True
+        # Another hand-over may have freed the parent's permit or read lock in place of its own.
+        if any(entry.claim.terms.mode != "exclusive" for entry in held):
+            return False
+        _refuse(release, held, "the lease of the task that has started this one has already been released")
+        return True
 
     def _take_by_context(self, release: Release, held: list[Entry], leases: list[Entry]) -> bool:
         """Applies the first two rules to the task whose context a worker thread has copied."""

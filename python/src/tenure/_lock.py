@@ -192,7 +192,7 @@ class Acquirable(Section[LeaseType]):
     def _begin_async(self) -> Entry:
         """Identifies the caller now. A timeout can run the acquire in another task, and cancel that before it has started."""
         entry = Entry(self._claim, self._entries, self._ledger, is_block=False)
-        _callers.note_acquiring_task()
+        _callers.note_acquiring_task(entry.requested)
         self._ledger.begin(entry)
         return entry
 

@@ -230,6 +230,15 @@ class HandOver(ReleaseCase):
             items.put(True)
             until(lambda: not self.is_locked())
 
+    def test_a_consumer_releases_for_several_producers_that_run_the_same_code(self) -> None:
+        def produce() -> tenure.Lease:
+            return self.lock.acquire()
+
+        consumer = self.worker()
+        for producer in [self.worker() for _ in range(3)] * 2:
+            producer.call(produce)
+            self.assertTrue(consumer.call(self.lock.release))
+
     def test_a_callback_releases_after_a_result_and_after_an_error(self) -> None:
         results: queue.Queue[bool] = queue.Queue()
 

@@ -48,6 +48,8 @@ class Entry:
     context_token: Token[tuple[int, ...]] | None = None
     #: A number that is greater than 0 once the caller has received its lease.
     serial = 0
+    #: The line that has called ``acquire``. A block has none.
+    site: _stack.CallSite = ()
 
     def __init__(self, claim: Claim, registry: dict[Entry, None], ledger: Ledger, is_block: bool) -> None:
         self.claim = claim

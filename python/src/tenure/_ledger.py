@@ -16,7 +16,7 @@ import threading
 import weakref
 from typing import TYPE_CHECKING, NamedTuple
 
-from . import _callers, _nesting
+from . import _callers, _nesting, _stack
 from ._callers import Job
 from ._errors import Deadlock, quoted
 
@@ -45,9 +45,10 @@ class _Record:
     requested = 0
     #: The serial numbers of the acquires that have raised ``Deadlock``, and have not had their releases.
     deadlocks: tuple[int, ...] = ()
-    #: Where the caller has released a lease that was handed over, and who had acquired the leases that it could have meant.
+    #: Where the caller has released a lease that was handed over, and who had acquired the possible leases, and where.
     site: CallSite | None = None
     producers: frozenset[_Record] = frozenset()
+    producer_sites: frozenset[CallSite] = frozenset()
     has_served_orphan = False
 
 
@@ -88,6 +89,8 @@ class Ledger:
         """Notes an acquire. It counts as failed until it is admitted, because a task can be cancelled before it starts."""
         if isinstance(entry.caller, Job) and not entry.is_block:
             entry.acquirer = self._awaiting_task(entry.caller) or entry.caller
+        if not entry.is_block:
+            entry.site = _stack.call_site(max_lines=1)
         if entry.generator is not None and entry.generator[1] not in self._acquiring_code:
             with _mutex():
                 self._acquiring_code |= {entry.generator[1]}
@@ -186,7 +189,7 @@ class Ledger:
         if record.site is None and self._is_for_an_empty_parent(release, held):
             return
         if record.site is not None:
-            # A consumer repeats its release in a loop. For a mutex, it must also be the same producer that hands over.
+            # A consumer repeats its release in a loop. For a mutex, it must also be a known producer that hands over.
             leases = [entry for entry in leases if not entry.is_block and record.site == release.site]
             leases = [entry for entry in leases if entry.claim.terms.mode == "permits" or self._has_served(record, entry)]
             if not leases:
@@ -196,6 +199,7 @@ class Ledger:
         if leases or self._waits():
             record.site = release.site
             record.producers = frozenset(self._record(entry.acquirer) for entry in leases)
+            record.producer_sites |= {entry.site for entry in leases if entry.site}
             record.has_served_orphan = any(map(_is_orphan, leases))
         if self._take_by_context(release, held if is_first else leases, leases):
             return
@@ -214,7 +218,9 @@ class Ledger:
             _refuse(release, held, "several blocks hold it")
 
     def _has_served(self, record: _Record, entry: Entry) -> bool:
-        """Whether a consumer has released for an entry's acquirer before. Those that have ended count as one acquirer."""
+        """Whether a consumer has released for an entry's acquirer or line before. Acquirers that have ended count as one."""
+        if entry.site in record.producer_sites:
+            return True
         return self._record(entry.acquirer) in record.producers or (record.has_served_orphan and _is_orphan(entry))
 
     def _is_for_a_failed_job(self, release: Release, leases: list[Entry]) -> bool:

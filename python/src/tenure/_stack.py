@@ -7,6 +7,7 @@ A generator is identified without a reference to its frame, which would keep the
 from __future__ import annotations
 
 import inspect
+import math
 import sys
 from types import CodeType, FrameType
 
@@ -50,11 +51,11 @@ def running_generators() -> list[GeneratorId]:
     return running
 
 
-def call_site() -> CallSite:
+def call_site(max_lines: float = math.inf) -> CallSite:
     """Returns the lines that have led to this package, innermost first. Only a loop or a dispatcher repeats all of them."""
     lines: list[tuple[CodeType, int]] = []
     frame: FrameType | None = sys._getframe(1)
-    while frame is not None and frame.f_globals.get("__name__") not in _DISPATCHERS:
+    while frame is not None and len(lines) < max_lines and frame.f_globals.get("__name__") not in _DISPATCHERS:
         if frame.f_globals.get("__package__") != __package__:
             lines.append((frame.f_code, frame.f_lineno))
         frame = frame.f_back

@@ -239,6 +239,17 @@ class HandOver(ReleaseCase):
             producer.call(produce)
             self.assertTrue(consumer.call(self.lock.release))
 
+    def test_a_task_releases_for_a_producer_although_its_parent_has_used_the_lock(self) -> None:
+        async def consume() -> bool:
+            return await self.lock.release_async()
+
+        async def main() -> None:
+            await (await self.lock.acquire_async()).release_async()
+            self.worker().call(self.lock.acquire)
+            self.assertTrue(await asyncio.create_task(consume()))
+
+        asyncio.run(main())
+
     def test_a_callback_releases_after_a_result_and_after_an_error(self) -> None:
         results: queue.Queue[bool] = queue.Queue()
 

@@ -147,6 +147,12 @@ def acquire_of_context() -> tuple[asyncio.Task[Any] | None, int]:
     return (None, 0) if last is None else (last[0](), last[1])
 
 
+def is_shielded() -> bool:
+    """Whether ``asyncio.shield`` is waiting for the current task."""
+    callbacks = getattr(current_task(), "_callbacks", None) or ()
+    return any(getattr(callback, "__qualname__", "").startswith("shield.") for callback, _ in callbacks)
+
+
 def task_of_context() -> asyncio.Task[Any] | None:
     """Returns the task from whose context a worker thread was started, if that task had begun an acquire."""
     return acquire_of_context()[0] if asyncio._get_running_loop() is None else None

@@ -248,8 +248,8 @@ class Ledger:
             return False
         if record.has_failed:
             return True
-        # Another hand-over may have freed the parent's permit or read lock in place of its own.
-        if any(entry.claim.terms.mode != "exclusive" for entry in held):
+        # Any other task may be a consumer. Another hand-over may have freed the parent's permit or read lock in place of its own.
+        if not _callers.is_shielded() or any(entry.claim.terms.mode != "exclusive" for entry in held):
             return False
         _refuse(release, held, "the lease of the task that has started this one has already been released")
         return True

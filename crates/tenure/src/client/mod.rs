@@ -132,6 +132,10 @@ impl Tenure {
 
     /// Returns the engine, for sending requests to it directly.
     #[must_use]
+    #[expect(
+        clippy::misnamed_getters,
+        reason = "programs may downcast the engine, so it must not be wrapped"
+    )]
     pub fn engine(&self) -> &Arc<dyn Engine> {
         &self.core().plain_engine
     }

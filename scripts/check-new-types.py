@@ -12,7 +12,7 @@ from typing import Any
 
 Item = dict[str, Any]
 
-# Released types that have a new name. Their earlier names remain as hidden aliases.
+# Released types that have a new name. Their earlier names remain as aliases.
 RENAMED = {"Promises": "Guarantees"}
 
 

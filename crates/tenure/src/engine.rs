@@ -226,7 +226,7 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// request.
     ///
     /// The default calls `renew`. Only an engine whose renewals outlast the TTL
-    /// ([`Ends::Process`](crate::engine::Ends::Process)) needs to override it.
+    /// ([`Ends::Process`]) needs to override it.
     async fn renew_once(&self, stakes: &[Stake]) -> Vec<Renewed> {
         self.renew(stakes).await
     }

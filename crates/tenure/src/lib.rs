@@ -86,7 +86,7 @@
 //! # Behavior on every engine
 //!
 //! - **Time.** Durations are rounded up to milliseconds, and the default TTL is 30 s. The client measures time with a
-//!   monotonic clock ([`Moment`](engine::Moment)). Its wall clock decides nothing.
+//!   monotonic clock ([`engine::Moment`]). Its wall clock decides nothing.
 //! - **Validity.** A lease is valid from just before the request that granted or renewed it, for the TTL minus a
 //!   [drift allowance](engine::drift).
 //! - **Fairness.** The tasks of one client acquire in FIFO order. Different clients do so where [`Guarantees::fifo`] is
@@ -156,6 +156,10 @@ pub use primitives::watch::{LeaseEnd, LeaseSetWatch, LeaseWatch};
 pub use promises::Guarantees;
 pub use time::DEFAULT_TTL;
 
+// The earlier name stays visible, because semver checks take a trait for sealed if it returns a type with a hidden path.
+#[doc(no_inline)]
+pub use self::Guarantees as Promises;
+
 /// The crates whose types appear in this API, in the versions that Tenure uses.
 pub mod reexports {
     #[cfg(feature = "fence-redis")]
@@ -184,7 +188,7 @@ pub use {
     key::Owner,
     login::check_login,
     primitives::election::Leadership as Office,
-    promises::{Ends, Guarantees as Promises, Wakes},
+    promises::{Ends, Wakes},
     time::{DEFAULT_TERM, Moment, drift, pushed_term, refresh_interval},
 };
 

@@ -101,7 +101,8 @@ fn two_shops_with_one_lock_store_both_expire_their_orders() {
         wait_until("the order expires", || {
             database.value("select state from seckill_orders").unwrap() == "expired"
         });
-        assert_eq!(node.buy_until_decided("bob").0, 201);
+        // The unit returns to the cache only after the database has committed the expiry.
+        wait_until("the unit is sold again", || node.buy("bob").unwrap().0 == 201);
         (node, database, log)
     });
     assert_eq!(shops.each_ref().map(|(_, _, log)| log.text().contains("separate election")), [false, true]);

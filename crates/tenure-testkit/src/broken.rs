@@ -272,6 +272,10 @@ impl Engine for Flawed {
         self.inner.prune(idle, after).await
     }
 
+    fn renewal_group(&self, stake: &Stake) -> u64 {
+        self.inner.renewal_group(stake)
+    }
+
     fn takeover_delay(&self) -> Option<Duration> {
         self.inner.takeover_delay()
     }

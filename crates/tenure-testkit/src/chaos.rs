@@ -374,6 +374,10 @@ impl Engine for Chaos {
         self.inner.prune(idle, after).await
     }
 
+    fn renewal_group(&self, stake: &Stake) -> u64 {
+        self.inner.renewal_group(stake)
+    }
+
     fn takeover_delay(&self) -> Option<Duration> {
         self.inner.takeover_delay()
     }

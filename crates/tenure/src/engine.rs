@@ -52,6 +52,7 @@ pub(crate) mod driver;
 pub mod etcd;
 pub(crate) mod events;
 mod hand_over;
+pub(crate) mod interest;
 #[cfg(any(feature = "etcd", feature = "mysql", feature = "postgres", feature = "redis-plain"))]
 mod mailboxes;
 pub mod memory;
@@ -64,6 +65,9 @@ pub mod postgres;
 #[cfg(feature = "redis-plain")]
 pub mod redis;
 pub(crate) mod registry;
+#[cfg(any(feature = "etcd", feature = "redis-plain"))]
+mod renewal_connections;
+pub(crate) mod request_slots;
 #[cfg(feature = "s3")]
 pub mod s3;
 #[cfg(any(feature = "postgres", feature = "redis-plain"))]
@@ -229,6 +233,14 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// ([`Ends::Process`]) needs to override it.
     async fn renew_once(&self, stakes: &[Stake]) -> Vec<Renewed> {
         self.renew(stakes).await
+    }
+
+    /// Returns the same number for all stakes whose renewals are answered together. Tenure renews each group in a
+    /// separate call, so that a slow reply delays no other group.
+    #[doc(hidden)]
+    fn renewal_group(&self, stake: &Stake) -> u64 {
+        let _ = stake;
+        0
     }
 
     /// Releases the owner's lock, or removes its queue entry. It is idempotent, and safe even if the outcome of the

@@ -56,6 +56,8 @@ macro_rules! cases {
 
 pub mod access;
 pub mod admission;
+#[doc(hidden)]
+pub mod bursts;
 pub mod cancel;
 pub mod claims;
 pub mod elections;
@@ -74,6 +76,8 @@ pub mod readers;
 pub mod redis;
 pub mod renewals;
 pub mod sets;
+#[doc(hidden)]
+pub mod slow_stores;
 pub mod sweeps;
 pub mod views;
 pub mod waiters;
@@ -90,6 +94,8 @@ const GROUPS: &[&[Case]] = &[
     leases::CASES,
     cancel::CASES,
     faults::CASES,
+    slow_stores::CASES,
+    bursts::CASES,
     outages::CASES,
     owners::CASES,
     waiters::CASES,
@@ -137,6 +143,8 @@ enum Mark {
     Timed,
     /// The case pauses or restarts its server.
     Disruptive,
+    /// The case waits for too long to be among the quick tests.
+    Nightly,
 }
 
 tokio::task_local! {
@@ -155,6 +163,13 @@ impl Case {
     #[must_use]
     pub fn path(&self) -> String {
         format!("{}::{}", self.group, self.name)
+    }
+
+    /// Returns whether the case runs only in the nightly tests, on every engine.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_large(&self) -> bool {
+        self.needs.contains(&Need::Processors) || self.marks.contains(&Mark::Nightly)
     }
 
     /// Runs the case; panics if the engine fails it.
@@ -210,7 +225,7 @@ impl When {
     fn of(case: &Case, guise: Guise, quick: &[&str]) -> When {
         let path = case.path();
         let is_quick = quick.iter().any(|start| path.starts_with(start));
-        match is_quick && guise == Guise::Mutex && !case.needs.contains(&Need::Processors) {
+        match is_quick && guise == Guise::Mutex && !case.is_large() {
             true => When::Quick,
             false => When::Nightly,
         }

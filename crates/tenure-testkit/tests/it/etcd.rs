@@ -3,6 +3,7 @@
 mod front;
 mod full_or_shared;
 mod late_requests;
+mod logins;
 mod relay;
 mod run_once;
 mod uncontended;

@@ -5,7 +5,6 @@ use std::path::Path;
 
 use libtest_mimic::Trial;
 use tenure_testkit::guise::Guise;
-use tenure_testkit::harness::Need;
 use tenure_testkit::suite::{self, Contender, When};
 
 use crate::contenders::{self, CONTENDERS, PERMITS};
@@ -31,14 +30,14 @@ fn every_engine_meets_every_case() {
     }
 }
 
-/// A case that is nightly on one engine is quick on another, unless it needs many processors.
+/// A case that is nightly on one engine is quick on another, unless it is too large for the quick tests.
 #[test]
 fn every_quick_case_runs_each_time_on_an_engine_that_can() {
     let trials = suite::schedule(CONTENDERS, contenders::quick, true);
     let quick = trials.iter().filter(|(when, _)| *when == When::Quick).map(|(_, trial)| trial.name());
     let quick: BTreeSet<String> =
         quick.filter_map(|name| Some(name.split_once("::")?.1.to_owned())).collect();
-    for case in suite::all().iter().filter(|case| !case.needs.contains(&Need::Processors)) {
+    for case in suite::all().iter().filter(|case| !case.is_large()) {
         assert!(quick.contains(&case.path()), "{}", case.path());
     }
 }
@@ -47,7 +46,7 @@ fn every_quick_case_runs_each_time_on_an_engine_that_can() {
 fn every_engine_of_the_library_is_a_contender() {
     let mut engines = names_in("../tenure/src/engine");
     for shared in
-        "admission batch credentials dial driver events hand_over mailboxes ordered registry simulated_network sql tls update url".split(' ')
+        "admission batch credentials dial driver events hand_over interest mailboxes ordered registry renewal_connections request_slots simulated_network sql tls update url".split(' ')
     {
         assert!(engines.remove(shared), "{shared} is not there");
     }
@@ -81,7 +80,7 @@ fn every_file_of_the_suite_is_registered() {
 fn every_rule_has_a_case() {
     let names: Vec<&str> = suite::all().iter().map(|case| case.name).collect();
     // Not here: R11, which is the cases `*_or_refused`; R13 and R17, which no engine decides.
-    for rule in [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 12, 14, 15, 16] {
+    for rule in [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 12, 14, 15, 16, 22, 23] {
         let prefix = format!("r{rule}_");
         assert!(names.iter().any(|name| name.starts_with(&prefix)), "R{rule} has no case");
     }

@@ -130,14 +130,23 @@ impl<'a> Scene<'a> {
             refreshes.caught().into_iter().filter(|caught| caught.connection != push.connection).nth(index)
         };
         let kept = self.execute(self.wait(|| overtaking(0)).await?).await?;
-        let next = self.wait(|| overtaking(1)).await?;
         until("the lock expires", HANG, async || self.stage.harness.truth(&self.key).await.is_empty()).await;
-        let lost = self.execute(next).await?;
 
-        let token = self.trap_reply(commands);
+        // In SQL, the next refresh needs the connection of this one. It must still precede the request for the token.
+        let name = self.key.to_string();
+        let token_request = trap_one(&self.stage.proxy, move |kind, message| {
+            kind == Kind::Request && message.connection == commands && message.holds(&name)
+        });
         kept.deliver().await;
         let first_reply = self.wait(|| self.replies(owner).into_iter().next()).await?;
         (first_reply == What::Granted { owner }).then_some(())?;
+        let lost = self.execute(self.wait(|| overtaking(1)).await?).await?;
+
+        let token = self.trap_reply(commands);
+        token_request.stop();
+        if let Some(request) = token_request.first() {
+            request.deliver().await;
+        }
         if push.connection != commands {
             self.wait(|| token.first()).await?;
         }

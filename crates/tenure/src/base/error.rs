@@ -154,7 +154,13 @@ impl Error {
     }
 
     /// Marks that the store replied but was busy with other clients of the same key, which is not an outage.
-    #[cfg(any(feature = "cas", feature = "etcd", feature = "mysql", feature = "postgres"))]
+    #[cfg(any(
+        feature = "cas",
+        feature = "etcd",
+        feature = "mysql",
+        feature = "postgres",
+        feature = "zookeeper"
+    ))]
     pub(crate) fn contended(self) -> Error {
         self.with(|inner| inner.contended = true)
     }
@@ -202,6 +208,11 @@ impl Error {
     /// Inserts `words` before the description.
     pub(crate) fn prefixed(self, words: &str) -> Error {
         self.with(|inner| inner.what.insert_str(0, words))
+    }
+
+    /// Adds words to the end of the cause.
+    pub(crate) fn suffixed(self, words: &str) -> Error {
+        self.with(|inner| inner.what.push_str(words))
     }
 
     /// Applies `change` to the description and to the advice.

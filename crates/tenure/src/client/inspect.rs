@@ -98,7 +98,8 @@ impl Tenure {
         let mut keys = BTreeSet::new();
         let mut after = None;
         loop {
-            let page = self.core().engine.list(starts_with, after).await.map_err(with_context)?;
+            let request = self.core().engine.list(starts_with, after);
+            let page = self.core().listings.run(request).await.map_err(with_context)?;
             keys.extend(page.keys);
             after = page.next;
             if after.is_none() || keys.len() > limit {
@@ -182,7 +183,8 @@ impl Tenure {
         let mut after = None;
         loop {
             self.core().check_open().map_err(with_context)?;
-            let page = self.core().engine.prune(idle, after).await.map_err(with_context)?;
+            let request = self.core().engine.prune(idle, after);
+            let page = self.core().pruning.run(request).await.map_err(with_context)?;
             pruned.keys += page.keys;
             pruned.records += page.records;
             after = page.next;

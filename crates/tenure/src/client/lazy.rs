@@ -106,6 +106,10 @@ impl Engine for Lazy {
         }
     }
 
+    fn renewal_group(&self, stake: &Stake) -> u64 {
+        self.engine().map_or(0, |engine| engine.renewal_group(stake))
+    }
+
     async fn release(&self, stake: &Stake) -> Result<Released> {
         self.engine()?.release(stake).await
     }

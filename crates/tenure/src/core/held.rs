@@ -9,8 +9,8 @@
 //! | Lost | A [`LossCause`] is set | None |
 //!
 //! The renewer's thread extends the validity and normally declares the loss. A caller's task declares it when it
-//! notices the expiry first, when an update does not confirm the lock, or when it closes the client. Everything that
-//! changes is an atomic value, so a hold has no mutex.
+//! notices the expiry first, when an update does not confirm the lock, or when it closes the client. All of this state is
+//! atomic. Only the last renewal error has a mutex, under which no other lock is taken.
 //!
 //! # Invariants
 //!
@@ -22,7 +22,7 @@
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -30,6 +30,7 @@ use tokio::sync::Notify;
 
 use crate::background::Background;
 use crate::engine::{Mode, Stake};
+use crate::error::Error;
 use crate::key::Owner;
 use crate::observe::ClassMeters;
 use crate::policy::Gate;
@@ -99,6 +100,8 @@ pub(crate) struct Hold {
     valid_until: AtomicU64,
     loss: OnceLock<LossCause>,
     lost: Notify,
+    /// Why the hold has not been renewed since its last confirmation.
+    renewal_error: Mutex<Option<Error>>,
 }
 
 impl Hold {
@@ -126,6 +129,7 @@ impl Hold {
             valid_until: AtomicU64::new(validity(since, granted).as_nanos()),
             loss: OnceLock::new(),
             lost: Notify::new(),
+            renewal_error: Mutex::default(),
         }
     }
 
@@ -211,6 +215,31 @@ impl Hold {
         self.valid_until.fetch_max(validity(sent, granted).as_nanos(), Ordering::AcqRel);
         self.confirmed_at.fetch_max(sent.as_nanos(), Ordering::AcqRel);
         self.needs_early_renewal.store(false, Ordering::Release);
+    }
+
+    fn lock_renewal_error(&self) -> MutexGuard<'_, Option<Error>> {
+        self.renewal_error.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn set_renewal_error(&self, error: Option<&Error>) {
+        *self.lock_renewal_error() = error.cloned();
+    }
+
+    /// Records an error unless there is one already, which is probably more specific. Returns whether it did.
+    pub(crate) fn record_first_renewal_error(&self, error: &Error) -> bool {
+        let mut recorded = self.lock_renewal_error();
+        let is_first = recorded.is_none();
+        recorded.get_or_insert_with(|| error.clone());
+        is_first
+    }
+
+    /// Describes why the renewals since the last confirmation have failed, with the remedy if there is one.
+    pub(crate) fn renewal_error(&self) -> Option<String> {
+        let error = self.lock_renewal_error().clone()?;
+        Some(match error.get_advice() {
+            Some(advice) => format!("{}; {advice}", error.what()),
+            None => error.what().to_owned(),
+        })
     }
 
     /// Returns when the holder must be notified of expiry unless the hold is renewed first. This is shortly before its

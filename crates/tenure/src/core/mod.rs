@@ -52,6 +52,7 @@ use self::undo::ReleaseTime;
 use self::work::RunningWork;
 use crate::background::Background;
 use crate::base::shutdown::runtime_shut_down;
+use crate::engine::request_slots::RequestSlots;
 use crate::engine::{Doubt, Engine};
 use crate::error::{Error, Result, closed};
 use crate::observe::{ClassMeters, DEFAULT_CLASS};
@@ -61,6 +62,9 @@ use crate::promises::Guarantees;
 /// A map for the path of every acquire and release, where the default hasher took a tenth of all instructions. Each map
 /// has a random seed, and holds only the keys that are in use.
 type FastMap<K, V> = HashMap<K, V, foldhash::fast::RandomState>;
+
+/// How many pages of listings a client reads concurrently. Each page may scan much of the store.
+const MAX_CONCURRENT_LISTINGS: usize = 2;
 
 /// The state that all handles of a client share.
 pub(crate) struct Core {
@@ -77,6 +81,9 @@ pub(crate) struct Core {
     /// if it finds the key busy.
     undos: Arc<Releases>,
     pub(crate) release_limit: Arc<ReleaseLimit>,
+    pub(crate) listings: RequestSlots,
+    /// A client prunes one batch at a time, because concurrent batches would compete for the same rows.
+    pub(crate) pruning: RequestSlots,
     pub(crate) default_term: Duration,
     queues: LocalQueues,
     pub(crate) gates: Gates,
@@ -99,6 +106,8 @@ impl Core {
             releases: Arc::default(),
             undos: Arc::default(),
             release_limit: Arc::new(ReleaseLimit::new(&background)),
+            listings: RequestSlots::new(MAX_CONCURRENT_LISTINGS, &background),
+            pruning: RequestSlots::new(1, &background),
             default_meters: Arc::new(ClassMeters::new(promises.engine, DEFAULT_CLASS)),
             engine: runtime_bound::bind(engine.clone(), &background),
             plain_engine: engine,

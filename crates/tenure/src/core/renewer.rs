@@ -5,7 +5,7 @@
 //!
 //! | Entry | Event | Result |
 //! | --- | --- | --- |
-//! | Any | Its send time arrives | A request is sent, and a retry is scheduled in case no reply arrives. |
+//! | Any | Its send time arrives | A request is sent, and [another attempt](attempts) is scheduled in case no reply arrives. |
 //! | Any | A loss hint or a wakeup arrives | The request is sent immediately. |
 //! | Any | [`forget`](Renewer::forget) | The entry is removed, and replies in flight are ignored. |
 //! | Hold | Reply `Kept` | Validity is extended. With automatic renewal, the next one is due after a third of the TTL. |
@@ -20,7 +20,7 @@
 //! # Threads and lock order
 //!
 //! The loop and the batches run on the renewal runtime. Entries are added, removed and rescheduled from any thread. The
-//! schedule's mutex is taken before the mutex of a queue entry. Loss callbacks lock a local queue and call
+//! schedule's mutex is taken before the mutex of a queue entry or a hold. Loss callbacks lock a local queue and call
 //! back into the renewer, so they are called and dropped only while the schedule is unlocked. A log writer may block,
 //! so warnings are written on the request runtime.
 //!
@@ -36,26 +36,29 @@
 //! Dropping the future of [`extend`](Renewer::extend) does not withdraw the extension. Closing the renewer drops all
 //! entries without calling their loss callbacks.
 
-use std::collections::BTreeSet;
+mod attempts;
+mod replies;
+mod schedule;
+
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
 
-use super::FastMap;
+use self::attempts::Attempts;
+use self::replies::{HoldStatus, apply_to_hold, apply_to_queue_entry, extension_result};
+use self::schedule::{Due, Entry, Extension, Request, Schedule, Subject};
 use super::held::{Hold, LossCause, Settings};
-use super::queue_entry::{EntryEvent, QueueEntry};
+use super::queue_entry::QueueEntry;
 use super::undo::ReleaseTime;
 use crate::background::Background;
-use crate::engine::{Engine, MOST_RENEWED, REQUEST_LIMIT, Renewed, Stake};
+use crate::engine::interest::{AttemptKind, Interest};
+use crate::engine::{Engine, MOST_RENEWED, Renewed, Stake};
 use crate::error::{Error, ErrorKind, Result};
-use crate::key::Owner;
+use crate::key::{Key, Owner};
 use crate::observe::RenewalMeters;
-use crate::policy::QUEUE_OUTAGE_TIMEOUT;
 use crate::time::{Moment, refresh_interval};
-
-/// The maximum retry interval of a renewal that found the store at its connection limit or the key contended.
-const CONTENDED_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Called when a hold is lost, after the hold itself was marked.
 type OnLoss = Box<dyn Fn(ReleaseTime) + Send + Sync>;
@@ -65,7 +68,7 @@ type OnLoss = Box<dyn Fn(ReleaseTime) + Send + Sync>;
 pub(crate) struct Ticket(u64);
 
 /// Which request renews a lock, or refreshes the queue entry that may already have become the lock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Renewal {
     /// The lock is renewed for as long as it is held, so the store may grant more than the TTL.
     Repeated,
@@ -106,68 +109,6 @@ impl Drop for Wakeup<'_> {
     }
 }
 
-#[derive(Default)]
-struct Schedule {
-    last_ticket: u64,
-    entries: FastMap<Ticket, Entry>,
-    by_owner: FastMap<Owner, Ticket>,
-    by_time: BTreeSet<(Moment, Ticket)>,
-    /// When the loop wakes next. `None` while it is running.
-    sleeps_until: Option<Moment>,
-    /// When the latest loss hint arrived for an owner that was not in the schedule. The hint may have overtaken that
-    /// owner's grant, so every hold that was being acquired at that time is checked when it is added.
-    unmatched_loss_hint: Option<Moment>,
-    closed: bool,
-}
-
-struct Entry {
-    subject: Subject,
-    /// The entry's key in `by_time`.
-    due: Moment,
-    /// When to send the next request, if ever.
-    send_at: Option<Moment>,
-    extension: Option<Extension>,
-    /// How many hints have said that the lock entry may have changed.
-    hints: u64,
-}
-
-/// What an entry of the schedule keeps alive.
-enum Subject {
-    Hold { hold: Arc<Hold>, on_loss: OnLoss },
-    QueueEntry { queued: Arc<QueueEntry>, last_reply_at: Moment, renewal: Renewal },
-}
-
-impl Subject {
-    fn owner(&self) -> Owner {
-        match self {
-            Subject::Hold { hold, .. } => hold.owner(),
-            Subject::QueueEntry { queued, .. } => queued.stake.owner,
-        }
-    }
-
-    fn renewal(&self) -> Renewal {
-        match self {
-            Subject::Hold { hold, .. } => Renewal::of(&hold.settings),
-            Subject::QueueEntry { renewal, .. } => *renewal,
-        }
-    }
-}
-
-/// A pending call of [`Renewer::extend`].
-struct Extension {
-    term: Duration,
-    done: oneshot::Sender<Result<()>>,
-}
-
-struct Request {
-    ticket: Ticket,
-    stake: Stake,
-    renewal: Renewal,
-    extension: Option<Extension>,
-    /// The number of hints that this request settles.
-    hints: u64,
-}
-
 impl Renewer {
     pub(crate) fn start(engine: Arc<dyn Engine>, background: &Background) -> Arc<Renewer> {
         let renewer = Arc::new(Renewer {
@@ -198,7 +139,7 @@ impl Renewer {
     /// Starts renewing a hold and watching for its expiry, once the returned wakeup has been dropped.
     pub(crate) fn add_hold(&self, hold: Arc<Hold>, now: Moment, on_loss: OnLoss) -> (Ticket, Wakeup<'_>) {
         let send_at = hold.first_renewal_at(now);
-        self.add(Subject::Hold { hold, on_loss }, send_at)
+        self.add(Subject::Hold { hold, attempts: Attempts::default(), on_loss }, send_at)
     }
 
     /// Starts refreshing a queue entry.
@@ -223,8 +164,7 @@ impl Renewer {
         schedule.last_ticket += 1;
         let ticket = Ticket(schedule.last_ticket);
         schedule.by_owner.insert(subject.owner(), ticket);
-        let entry = Entry { subject, due: Moment::default(), send_at, extension: None, hints: 0 };
-        schedule.entries.insert(ticket, entry);
+        schedule.entries.insert(ticket, Entry::new(subject, send_at));
         (ticket, self.reschedule(schedule, ticket))
     }
 
@@ -305,11 +245,11 @@ impl Renewer {
                 // An expiry is reported shortly before the validity ends.
                 on_loss(ReleaseTime::AfterValidity);
             }
+            for (key, error) in due.overdue {
+                self.warn(key, error, "a lease renewal is overdue");
+            }
             if !due.requests.is_empty() {
-                let (repeated, single) =
-                    due.requests.into_iter().partition(|request| request.renewal == Renewal::Repeated);
-                self.start_batch(Renewal::Repeated, repeated);
-                self.start_batch(Renewal::Single, single);
+                self.start_batches(due.requests);
                 // There may be more than one batch.
                 continue;
             }
@@ -348,9 +288,15 @@ impl Renewer {
         due
     }
 
-    fn start_batch(self: &Arc<Self>, renewal: Renewal, requests: Vec<Request>) {
-        if !requests.is_empty() {
-            self.background.renewals().spawn(self.clone().renew(renewal, requests));
+    /// Divides requests into batches, so that none waits for a reply that may take much longer than its own.
+    fn start_batches(self: &Arc<Self>, requests: Vec<Request>) {
+        let mut batches = BTreeMap::<_, Vec<Request>>::new();
+        for request in requests {
+            let group = self.engine.renewal_group(&request.stake);
+            batches.entry((request.renewal, request.interest.kind(), group)).or_default().push(request);
+        }
+        for ((renewal, ..), batch) in batches {
+            self.background.renewals().spawn(self.clone().renew(renewal, batch));
         }
     }
 
@@ -358,7 +304,12 @@ impl Renewer {
     async fn renew(self: Arc<Self>, renewal: Renewal, requests: Vec<Request>) {
         let sent = self.background.now();
         let stakes: Vec<Stake> = requests.iter().map(|request| request.stake.clone()).collect();
-        let answers = renewal.send(&*self.engine, &stakes).await;
+        let interest = Interest::union(requests.iter().map(|request| &request.interest));
+        let is_first_attempt = interest.kind() == Some(AttemptKind::First);
+        let answers = interest.scope(renewal.send(&*self.engine, &stakes)).await;
+        if is_first_attempt && answers.iter().any(|answer| matches!(answer, Renewed::Kept(_))) {
+            self.lock().latency = self.background.now().since(sent);
+        }
         debug_assert_eq!(answers.len(), requests.len());
         for (request, answer) in requests.into_iter().zip(answers) {
             self.apply(request, answer, sent);
@@ -381,16 +332,16 @@ impl Renewer {
         let mut extended = None;
         let mut failure = None;
         match &mut entry.subject {
-            Subject::Hold { hold, .. } => {
-                let status = apply_to_hold(hold, &request, &answer, sent, now);
-                // An extension that arrived in the meantime has already made the entry due.
-                if entry.extension.is_none()
-                    && let HoldStatus::Alive { renew_at } = status
-                {
-                    entry.send_at = renew_at;
-                }
-                if let Renewed::Unknown(error) = &answer {
-                    failure = Some(error.clone());
+            Subject::Hold { hold, attempts, .. } => {
+                let status = apply_to_hold(hold, attempts, &request, &answer, sent, now);
+                if let HoldStatus::Alive { renew_at } = status {
+                    // An extension that arrived in the meantime has already made the entry due.
+                    if entry.extension.is_none() {
+                        entry.send_at = renew_at;
+                    }
+                    if let Renewed::Unknown(error) = &answer {
+                        failure = Some(error.clone());
+                    }
                 }
                 extended = request
                     .extension
@@ -422,174 +373,12 @@ impl Renewer {
             let _ = done.send(result);
         }
         if let Some(error) = failure {
-            let key = request.stake.key;
-            self.background.spawn(async move { tracing::warn!(%key, %error, "lease renewal failed") });
-        }
-    }
-}
-
-/// The work that one pass over the schedule found.
-#[derive(Default)]
-struct Due {
-    requests: Vec<Request>,
-    lost: Vec<OnLoss>,
-}
-
-impl Schedule {
-    fn reschedule(&mut self, ticket: Ticket) -> Option<Moment> {
-        let entry = self.entries.get_mut(&ticket)?;
-        self.by_time.remove(&(entry.due, ticket));
-        let notify_at = match &entry.subject {
-            Subject::Hold { hold, .. } => Some(hold.notify_at()),
-            Subject::QueueEntry { .. } => None,
-        };
-        let due = [notify_at, entry.send_at].into_iter().flatten().min()?;
-        entry.due = due;
-        self.by_time.insert((due, ticket));
-        Some(due)
-    }
-
-    fn remove(&mut self, ticket: Ticket) -> Option<Entry> {
-        let entry = self.entries.remove(&ticket)?;
-        self.by_time.remove(&(entry.due, ticket));
-        let owner = entry.subject.owner();
-        // If a queue entry has become a hold, the owner already maps to the hold's newer ticket.
-        if self.by_owner.get(&owner) == Some(&ticket) {
-            self.by_owner.remove(&owner);
-        }
-        Some(entry)
-    }
-
-    /// Marks a hold as lost and removes it. The caller must unlock the schedule before it calls the returned callback.
-    fn lose(&mut self, ticket: Ticket, cause: LossCause) -> Option<OnLoss> {
-        match self.remove(ticket)?.subject {
-            Subject::Hold { hold, on_loss } => {
-                // The holder may already have detected the loss by the clock, but the queue has not, so always notify it.
-                hold.lose(cause);
-                Some(on_loss)
-            }
-            Subject::QueueEntry { .. } => None,
+            self.warn(request.stake.key, error, "lease renewal failed");
         }
     }
 
-    fn process_due_entry(&mut self, ticket: Ticket, now: Moment, due: &mut Due) {
-        let Some(entry) = self.entries.get_mut(&ticket) else { return };
-        let (stake, retry_after) = match &entry.subject {
-            Subject::Hold { hold, .. } if hold.notify_at() <= now => {
-                due.lost.extend(self.lose(ticket, LossCause::Expired));
-                return;
-            }
-            Subject::Hold { hold, .. } if !hold.may_be_renewed() => {
-                entry.send_at = None;
-                entry.extension = None;
-                self.reschedule(ticket);
-                return;
-            }
-            Subject::Hold { hold, .. } => (hold.stake(), retry_interval(hold.term())),
-            // There can be many waiters. If each retried as often as a holder does, a slow store would reply to none.
-            Subject::QueueEntry { queued, .. } => (queued.stake.clone(), refresh_interval(queued.stake.term)),
-        };
-        if entry.send_at.is_some_and(|at| at <= now) {
-            let extension = entry.extension.take();
-            let stake = match &extension {
-                Some(extension) => Stake { term: extension.term, ..stake },
-                None => stake,
-            };
-            let renewal = entry.subject.renewal();
-            due.requests.push(Request { ticket, stake, renewal, extension, hints: entry.hints });
-            // Schedule the retry now, so that a lost reply does not cost the lease.
-            entry.send_at = Some(now + retry_after);
-        }
-        self.reschedule(ticket);
-    }
-}
-
-/// The state of a hold after a reply to its renewal.
-#[derive(Clone, Copy)]
-enum HoldStatus {
-    /// The hold is not known to be lost. `renew_at` is `None` if no further renewal is wanted.
-    Alive {
-        renew_at: Option<Moment>,
-    },
-    Lost,
-}
-
-fn apply_to_hold(hold: &Hold, request: &Request, answer: &Renewed, sent: Moment, now: Moment) -> HoldStatus {
-    match answer {
-        // Nobody uses this lock any more, so a longer validity would only delay its release.
-        Renewed::Kept(_) if !hold.may_be_renewed() => HoldStatus::Alive { renew_at: None },
-        Renewed::Kept(granted) => {
-            hold.extend_validity(sent, *granted);
-            if let Some(extension) = &request.extension {
-                hold.set_term(extension.term);
-            }
-            let renew_at = hold.settings.renewal.then(|| sent + hold.term().min(*granted) / 3);
-            HoldStatus::Alive { renew_at }
-        }
-        // An owner that is back in the queue no longer holds the key.
-        Renewed::Lost | Renewed::Waiting(_) => HoldStatus::Lost,
-        Renewed::Unknown(error) => {
-            let should_retry = request.extension.is_none() || hold.settings.renewal;
-            let mut delay = retry_interval(hold.term());
-            // Connections and rows can become free at any moment, and other clients compete for them.
-            if error.is_crowded() || error.is_contended() {
-                delay = delay.min(CONTENDED_RETRY_INTERVAL);
-            }
-            HoldStatus::Alive { renew_at: should_retry.then(|| now + delay) }
-        }
-    }
-}
-
-/// Applies the reply for a queue entry. Returns when to refresh next, or `None` if the wait is over.
-fn apply_to_queue_entry(
-    queued: &QueueEntry,
-    last_reply_at: &mut Moment,
-    answer: Renewed,
-    sent: Moment,
-    now: Moment,
-) -> Option<Moment> {
-    let interval = refresh_interval(queued.stake.term);
-    match answer {
-        Renewed::Waiting(busy) => {
-            *last_reply_at = now;
-            let send_at = now + busy.ask_within.min(interval);
-            queued.still_waiting(sent, busy);
-            Some(send_at)
-        }
-        Renewed::Kept(granted) => {
-            queued.notify(EntryEvent::Granted { sent, granted });
-            None
-        }
-        Renewed::Lost => {
-            queued.notify(EntryEvent::Gone);
-            None
-        }
-        Renewed::Unknown(error) if error.is_contended() => {
-            *last_reply_at = now;
-            // All other waiters wait for the head of the queue, so the head retries sooner.
-            let is_near_head = queued.blocker().ahead.is_some_and(|ahead| ahead < 2);
-            Some(now + if is_near_head { retry_interval(interval) } else { interval / 2 })
-        }
-        Renewed::Unknown(error) => {
-            let silence = now.since(*last_reply_at);
-            // One broken connection is not an outage.
-            if silence >= interval + REQUEST_LIMIT / 2 {
-                queued.record_outage(&error);
-            }
-            if silence < QUEUE_OUTAGE_TIMEOUT.max(interval * 3) {
-                return Some(now + retry_interval(interval));
-            }
-            queued.notify(EntryEvent::Failed(error));
-            None
-        }
-    }
-}
-
-fn extension_result(hold: &Hold, answer: Renewed) -> Result<()> {
-    match answer {
-        Renewed::Kept(_) if hold.may_be_renewed() => Ok(()),
-        Renewed::Kept(_) | Renewed::Lost | Renewed::Waiting(_) => Err(lost()),
-        Renewed::Unknown(error) => Err(error),
+    fn warn(&self, key: Key, error: Error, message: &'static str) {
+        self.background.spawn(async move { tracing::warn!(%key, %error, "{message}") });
     }
 }
 
@@ -599,7 +388,7 @@ pub(crate) fn lost() -> Error {
         .advice("stop the work, because another client may now hold the lock")
 }
 
-/// Returns the retry interval for an unanswered request: a tenth of the TTL, between 20 ms and 1 s.
+/// Returns the retry interval for a failed request: a tenth of the TTL, between 20 ms and 1 s.
 fn retry_interval(term: Duration) -> Duration {
     (term / 10).clamp(Duration::from_millis(20), Duration::from_secs(1))
 }

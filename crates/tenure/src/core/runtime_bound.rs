@@ -119,6 +119,10 @@ impl Engine for RuntimeBound {
         self.write(self.engine.prune(idle, after)).await
     }
 
+    fn renewal_group(&self, stake: &Stake) -> u64 {
+        self.engine.renewal_group(stake)
+    }
+
     fn takeover_delay(&self) -> Option<Duration> {
         self.engine.takeover_delay()
     }

@@ -49,7 +49,9 @@ use async_trait::async_trait;
 use self::batcher::Batcher;
 use self::refresher::Refresher;
 use self::retry_schedule::RetrySchedule;
+use super::interest::{AttemptKind, Interest};
 use super::mailboxes::{Mailboxes, Registration};
+use super::request_slots::RequestSlots;
 use super::{
     Answer, Busy, Claim, Cursor, Doubt, Grant, Holder, Page, PrunePage, Record, Released, Renewed, Stake,
     View, Wake, driver, update,
@@ -149,6 +151,10 @@ pub(super) struct Capacity {
     pub(super) limit: Duration,
     /// The maximum number of batches in flight, which is the number of connections available for them.
     pub(super) batches: usize,
+    /// The maximum number of concurrent calls that are not batched: updates, run records and reads.
+    pub(super) queries: usize,
+    /// Whether one connection carries concurrent renewals. Otherwise those that wait for it are merged.
+    pub(super) is_pipelined: bool,
     /// The maximum number of requests in one batch.
     pub(super) requests: usize,
     /// The maximum number of requests for one key in one batch. It may exceed 1 only if the database executes them in
@@ -211,7 +217,12 @@ pub(super) trait Database: fmt::Debug + Send + Sync + 'static {
 pub struct Batched {
     promises: Guarantees,
     batcher: Arc<Batcher>,
-    refresher: Arc<Refresher>,
+    // Each kind of renewal has its own timeout, so the kinds are merged separately.
+    refreshes: Arc<Refresher>,
+    extensions: Arc<Refresher>,
+    first_attempts: Arc<Refresher>,
+    second_attempts: Arc<Refresher>,
+    queries: RequestSlots,
     /// Used only if the database sends notifications.
     mailboxes: Arc<Mailboxes>,
     schedule: RetrySchedule,
@@ -229,11 +240,22 @@ impl Batched {
     /// Creates an engine for a connected database. Keys in the database's notifications start with `prefix`.
     pub(super) fn new(database: Arc<dyn Database>, prefix: &str, background: &Background) -> Batched {
         let promises = database.promises();
-        let refresher = Arc::new(Refresher::new(database.clone(), background));
-        let batcher = Arc::new(Batcher::new(database, background));
+        let refresher = || Arc::new(Refresher::new(database.clone(), background));
+        let batcher = Arc::new(Batcher::new(database.clone(), background));
         let mailboxes = Arc::new(Mailboxes::new(prefix, release_unwanted(&batcher)));
         let schedule = RetrySchedule::new(promises.wakes, background);
-        Batched { promises, batcher, refresher, mailboxes, schedule, update_routine_from: Mutex::default() }
+        Batched {
+            promises,
+            batcher,
+            refreshes: refresher(),
+            extensions: refresher(),
+            first_attempts: refresher(),
+            second_attempts: refresher(),
+            queries: RequestSlots::new(database.capacity().queries, background),
+            mailboxes,
+            schedule,
+            update_routine_from: Mutex::default(),
+        }
     }
 
     /// Returns the mailboxes to which the database must deliver its notifications.
@@ -249,7 +271,7 @@ impl Batched {
         if now < *callable_from() {
             return Ok(None);
         }
-        let reply = self.batcher.database.update_lock(claim).await?;
+        let reply = self.queries.run(self.batcher.database.update_lock(claim)).await?;
         if reply.is_none() {
             *callable_from() = now + MISSING_ROUTINE_DELAY;
         }
@@ -353,11 +375,17 @@ impl driver::Driver for Batched {
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
         let sent = self.batcher.background.now();
-        // Only a queue entry has no token. The renewal of a lease never waits for another call.
-        let replies = if stakes.iter().all(|stake| stake.raw.is_none()) {
-            self.refresher.refresh(stakes).await?
-        } else {
-            self.batcher.database.renew(stakes).await?
+        let refresher = match Interest::current().kind() {
+            // Only a queue entry has no token.
+            None if stakes.iter().all(|stake| stake.raw.is_none()) => Some(&self.refreshes),
+            _ if self.batcher.database.capacity().is_pipelined => None,
+            None => Some(&self.extensions),
+            Some(AttemptKind::First) => Some(&self.first_attempts),
+            Some(AttemptKind::Second) => Some(&self.second_attempts),
+        };
+        let replies = match refresher {
+            Some(refresher) => refresher.refresh(stakes).await?,
+            None => self.batcher.database.renew(stakes).await?,
         };
         Ok(stakes.iter().zip(replies).map(|(stake, reply)| self.renewed(stake, reply, sent)).collect())
     }
@@ -376,17 +404,17 @@ impl driver::Driver for Batched {
     }
 
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        let is_stored = self.batcher.database.note(stake, record).await?;
+        let is_stored = self.queries.run(self.batcher.database.note(stake, record)).await?;
         if is_stored { Ok(()) } else { Err(driver::not_held()) }
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        let snapshot = self.batcher.database.look(key).await?;
+        let snapshot = self.queries.run(self.batcher.database.look(key)).await?;
         Ok(snapshot.view(super::look_again(&self.batcher.background)))
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        self.batcher.database.list(starts_with, after.as_ref()).await
+        self.queries.run(self.batcher.database.list(starts_with, after.as_ref())).await
     }
 
     async fn prune(&self, idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
@@ -394,7 +422,7 @@ impl driver::Driver for Batched {
     }
 
     async fn time(&self, _key: &Key) -> Result<Duration> {
-        self.batcher.database.time().await
+        self.queries.run(self.batcher.database.time()).await
     }
 
     fn on_doubt(&self, doubt: Doubt) {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
+use super::interest::Interest;
 use super::{
     Answer, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, Released, Renewed, Stake,
     View,
@@ -32,6 +33,10 @@ pub(super) trait Driver: Debug + Any + Send + Sync {
 
     fn renew_once(&self, stakes: &[Stake]) -> impl Future<Output = Result<Vec<Renewed>>> + Send {
         Driver::renew(self, stakes)
+    }
+
+    fn renewal_group(&self, _stake: &Stake) -> u64 {
+        0
     }
 
     fn release(&self, stake: &Stake) -> impl Future<Output = Result<Released>> + Send;
@@ -86,14 +91,18 @@ impl<D: Driver> Engine for D {
         if stakes.is_empty() {
             return Vec::new();
         }
-        one_reply_each(self, stakes, Driver::renew(self, stakes).await)
+        one_reply_each(self, stakes, interest_in(self, stakes).scope(Driver::renew(self, stakes)).await)
     }
 
     async fn renew_once(&self, stakes: &[Stake]) -> Vec<Renewed> {
         if stakes.is_empty() {
             return Vec::new();
         }
-        one_reply_each(self, stakes, Driver::renew_once(self, stakes).await)
+        one_reply_each(self, stakes, interest_in(self, stakes).scope(Driver::renew_once(self, stakes)).await)
+    }
+
+    fn renewal_group(&self, stake: &Stake) -> u64 {
+        Driver::renewal_group(self, stake)
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {
@@ -129,6 +138,22 @@ impl<D: Driver> Engine for D {
     fn on_doubt(&self, doubt: Doubt) {
         Driver::on_doubt(self, doubt);
     }
+}
+
+/// Returns the interest that applies to a batch of renewals.
+///
+/// A batch has several groups if a wrapper does not forward `renewal_group`. It then gets the ordinary timeout, because
+/// one unanswered group would otherwise withhold the replies of all others.
+fn interest_in(driver: &impl Driver, stakes: &[Stake]) -> Interest {
+    let mut groups = stakes.iter().map(|stake| driver.renewal_group(stake));
+    let first = groups.next();
+    if groups.all(|group| Some(group) == first) { Interest::current() } else { Interest::default() }
+}
+
+/// Returns the renewal group for a server or a key. It is the same in every run, so that a simulation can be replayed.
+#[cfg(any(feature = "cas", feature = "redis-plain"))]
+pub(super) fn group_of(subject: impl std::hash::Hash) -> u64 {
+    std::hash::BuildHasher::hash_one(&foldhash::quality::FixedState::default(), subject)
 }
 
 /// Returns one reply per stake. An error of the whole batch is copied to each stake, and every error gets its context.

@@ -343,6 +343,13 @@ impl Lease {
         Lease { shared: self.shared.clone(), tenure: self.tenure.clone(), user }
     }
 
+    /// Describes why the latest renewal failed, unless one has succeeded since. The command adds this to its messages.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn renewal_error(&self) -> Option<String> {
+        self.turn().hold.renewal_error()
+    }
+
     /// Returns why the lease is lost, if it is.
     pub(crate) fn loss(&self) -> Option<LossCause> {
         self.turn().hold.check_loss()
@@ -454,7 +461,12 @@ impl Lease {
         tracing::debug_span!(target: LOG_TARGET, "tenure", operation, key = key.as_str(), engine)
     }
 
-    pub(crate) fn with_context(&self, operation: &'static str, error: Error) -> Error {
+    pub(crate) fn with_context(&self, operation: &'static str, mut error: Error) -> Error {
+        if error.is_lost()
+            && let Some(cause) = self.renewal_error()
+        {
+            error = error.suffixed(&format!(" (last renewal error: {cause})"));
+        }
         error.called(operation).key(self.key()).engine(self.tenure.core().promises.engine)
     }
 }

@@ -285,6 +285,10 @@ impl Engine for BrokenEngine {
         self.inner.time(key).await
     }
 
+    fn renewal_group(&self, stake: &Stake) -> u64 {
+        self.inner.renewal_group(stake)
+    }
+
     fn takeover_delay(&self) -> Option<Duration> {
         self.inner.takeover_delay()
     }

@@ -36,7 +36,6 @@ async fn a_renewal_is_one_write() {
     assert!(lease.is_held());
 }
 
-/// The renewer repeats an unanswered renewal every second.
 #[tokio::test(start_paused = true)]
 async fn a_slow_renewal_is_still_one_write() {
     let fixture = Fixture::new();
@@ -47,7 +46,7 @@ async fn a_slow_renewal_is_still_one_write() {
     client.script.writes([WriteFault::Slow(seconds(5)); 8]);
     sleep(seconds(16)).await;
     assert_eq!(requests(&fixture), (0, 1));
-    // The repetitions were sent later than the write, but must not extend the lease beyond it.
+    // The validity counts from before the write.
     assert_eq!(lease.valid_until(), valid_until + TTL / 3);
 }
 

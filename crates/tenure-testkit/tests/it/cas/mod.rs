@@ -10,6 +10,7 @@ mod pruning;
 mod public_reports;
 mod script;
 mod sim;
+mod slow_stores;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

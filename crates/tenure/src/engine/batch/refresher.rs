@@ -1,13 +1,16 @@
-//! Merges the queue refreshes of one client.
+//! Merges the renewals and queue refreshes of one client that become due while a call is in flight.
 //!
 //! In SQL, a refresh locks its key's row until it commits. On etcd, it reads the key's whole queue. Each of a client's
 //! permit requests and election candidates has a queue entry, and their refreshes are due at different times. With a
 //! call for each, hundreds of them would keep the row locked, and no release would get through.
 //!
-//! Refreshes that become due while a call is in flight therefore share the next call. They wait for at most a quarter of
-//! the queue refresh interval, so that an unanswered call costs no waiter its position.
+//! Refreshes therefore share the next call. They wait for at most a quarter of the queue refresh interval, so that an
+//! unanswered call costs no waiter its position.
 //!
-//! The mutex is never held across an `await`. A refresh that has been queued is sent even if its future is dropped.
+//! In SQL, the renewals of leases are merged too, because a connection serves one call at a time. The slower the store
+//! is, the fewer calls it then gets. They wait for as long as their leases do, which send second attempts meanwhile.
+//!
+//! The mutex is never held across an `await`. Dropping a future does not withdraw what it has queued.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,11 +21,12 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::{Database, RenewReply};
 use crate::background::Background;
+use crate::engine::interest::{Interest, not_needed};
 use crate::engine::{MOST_RENEWED, Stake};
 use crate::error::{Result, closed};
-use crate::time::refresh_interval;
+use crate::time::{Moment, refresh_interval};
 
-/// Sends the refreshes of queue entries to a database.
+/// Sends one kind of renewal to a database.
 pub(super) struct Refresher {
     database: Arc<dyn Database>,
     background: Background,
@@ -36,6 +40,8 @@ pub(super) struct Refresher {
 struct Pending {
     number: u64,
     stakes: Vec<Stake>,
+    interest: Interest,
+    queued: Moment,
     reply_to: oneshot::Sender<Result<Vec<RenewReply>>>,
 }
 
@@ -55,31 +61,53 @@ impl Refresher {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Refreshes queue entries. Returns one reply per stake, in order.
+    /// Renews locks or refreshes queue entries. Returns one reply per stake, in order.
     pub(super) async fn refresh(self: &Arc<Self>, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
         if let Ok(_turn) = self.turn.try_acquire() {
             return self.database.renew(stakes).await;
         }
         let (reply_to, replies) = oneshot::channel();
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-        self.lock().push_back(Pending { number, stakes: stakes.to_vec(), reply_to });
+        let interest = Interest::current();
+        self.lock().push_back(Pending {
+            number,
+            stakes: stakes.to_vec(),
+            interest: interest.clone(),
+            queued: self.background.now(),
+            reply_to,
+        });
         let max_wait = stakes.iter().map(|stake| refresh_interval(stake.term) / 4).min().unwrap_or_default();
-        self.background.renewals().spawn(self.clone().send(number, max_wait));
+        self.background.renewals().spawn(self.clone().send(number, max_wait, interest));
         replies.await.unwrap_or_else(|_| Err(closed().maybe()))
     }
 
     /// Sends the refreshes with this number along with others, unless an earlier call has taken them.
-    async fn send(self: Arc<Self>, number: u64, max_wait: Duration) {
-        let _turn = tokio::time::timeout(max_wait, self.turn.acquire()).await;
+    async fn send(self: Arc<Self>, number: u64, max_wait: Duration, interest: Interest) {
+        let _turn = interest.timeout(max_wait, self.turn.acquire()).await;
+        if interest.is_withdrawn() {
+            // The leases have been renewed by another attempt, or have ended.
+            if let Some(pending) = take(&mut self.lock(), number) {
+                let _ = pending.reply_to.send(Err(not_needed()));
+            }
+            return;
+        }
         let batch = self.take_batch(number);
         if batch.is_empty() {
             return;
         }
         let stakes: Vec<Stake> = batch.iter().flat_map(|pending| pending.stakes.iter().cloned()).collect();
-        let mut replies = self.database.renew(&stakes).await.map(Vec::into_iter);
-        for Pending { stakes, reply_to, .. } in batch {
+        let interest = Interest::union(batch.iter().map(|pending| &pending.interest));
+        let sent = self.background.now();
+        let mut replies = interest.scope(self.database.renew(&stakes)).await.map(Vec::into_iter);
+        for Pending { stakes, interest, queued, reply_to, .. } in batch {
+            // The renewer counts a TTL from before the wait for this call, but the store cannot have started it earlier.
+            let waited = if interest.kind().is_some() { sent.since(queued) } else { Duration::ZERO };
+            let add_wait = |reply| match reply {
+                RenewReply::Holds(ttl) => RenewReply::Holds(ttl + waited),
+                reply => reply,
+            };
             let own = match &mut replies {
-                Ok(replies) => Ok(replies.take(stakes.len()).collect()),
+                Ok(replies) => Ok(replies.take(stakes.len()).map(add_wait).collect()),
                 Err(error) => Err(error.clone()),
             };
             // The caller may have been cancelled.
@@ -91,8 +119,7 @@ impl Refresher {
     /// An owner may appear in a call only once.
     fn take_batch(&self, number: u64) -> Vec<Pending> {
         let mut waiting = self.lock();
-        let index = waiting.iter().position(|pending| pending.number == number);
-        let Some(first) = index.and_then(|index| waiting.remove(index)) else { return Vec::new() };
+        let Some(first) = take(&mut waiting, number) else { return Vec::new() };
         let mut owners: HashSet<_> = first.stakes.iter().map(|stake| stake.owner).collect();
         let mut batch = vec![first];
         while let Some(next) = waiting.front()
@@ -103,6 +130,10 @@ impl Refresher {
         }
         batch
     }
+}
+
+fn take(waiting: &mut VecDeque<Pending>, number: u64) -> Option<Pending> {
+    waiting.remove(waiting.iter().position(|pending| pending.number == number)?)
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
 //! The cells that a client has used recently, each with what the client knows about it.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use super::knowledge::Knowledge;
-use super::renewals::Renewal;
 use crate::time::Moment;
 
 /// The number of cells below which none is evicted.
@@ -16,8 +16,8 @@ pub(super) struct KnownCell {
     knowledge: Mutex<Knowledge>,
     /// Keeps the client's own writes from conflicting with each other. Safety does not depend on it.
     pub(super) write_turn: tokio::sync::Mutex<()>,
-    /// The latest renewal, for as long as it can be shared.
-    pub(super) renewal: Mutex<Weak<Renewal>>,
+    /// How long the latest first attempt of a renewal waited for its slot. It is locked during that wait.
+    pub(super) renewal_queue_time: tokio::sync::Mutex<Duration>,
 }
 
 impl KnownCell {
@@ -45,7 +45,7 @@ impl KnownCells {
                 name: name.clone(),
                 knowledge: Mutex::default(),
                 write_turn,
-                renewal: Mutex::default(),
+                renewal_queue_time: tokio::sync::Mutex::default(),
             })
         };
         self.by_name.entry(name).or_insert_with_key(new).clone()

@@ -4,7 +4,6 @@
 //!
 //! - A call succeeds only through one of its own writes: the store has answered `Done`, or a read shows that write.
 //!   The write of an earlier call does not count, because the caller measures validity from the start of this one.
-//!   Only [a repeated renewal](super::renewals) shares a write, and it is granted less time in return.
 //! - Any other reply needs a read during the call.
 //! - A decision and the registration of its write happen under one lock of the cell's knowledge. A release therefore
 //!   either sees that an acquire request may land, or prevents it.
@@ -16,21 +15,22 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
-
 use super::body::{Body, WriteId};
 use super::cells::{KnownCell, KnownCells};
 use super::clock::ClockReading;
 use super::knowledge::{Knowledge, Snapshot, Standing};
 use super::names::cell_name;
 use super::options::Options;
+use super::renewals::RenewalSlots;
 use super::rules::{Rules, Step};
 use super::store::{CellStore, NativeHolder, Profile, Shown, Write, Written};
 use crate::background::Background;
+use crate::engine::interest::{AttemptKind, Interest, not_needed};
+use crate::engine::request_slots::RequestSlots;
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
 
-/// The maximum number of concurrent requests in each [`Lane`].
+/// The maximum number of concurrent requests in [`Lane::Others`].
 const MAX_CONCURRENT_REQUESTS: usize = 64;
 /// How long a write waits for the client's previous write of the cell, which may be stuck on a dead connection.
 const MAX_TURN_WAIT: Duration = Duration::from_secs(1);
@@ -39,7 +39,7 @@ const JITTER_STEP: Duration = Duration::from_millis(20);
 /// The number of writes that a call may send even after its timeout. The first may have named an outdated version.
 const MIN_WRITES: usize = 2;
 
-/// Renewals have their own limit on concurrent requests, so that they never queue behind other calls.
+/// Which limit on concurrency applies to a request. A renewal already has one of the [`RenewalSlots`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lane {
     Renewals,
@@ -87,8 +87,8 @@ pub(super) struct Client {
     pub(super) options: Options,
     pub(super) background: Background,
     cells: Mutex<KnownCells>,
-    renewal_slots: Semaphore,
-    other_slots: Semaphore,
+    pub(super) renewal_slots: RenewalSlots,
+    other_slots: RequestSlots,
 }
 
 impl Client {
@@ -99,8 +99,8 @@ impl Client {
             options,
             background: background.clone(),
             cells: Mutex::default(),
-            renewal_slots: Semaphore::new(MAX_CONCURRENT_REQUESTS),
-            other_slots: Semaphore::new(MAX_CONCURRENT_REQUESTS),
+            renewal_slots: RenewalSlots::new(background),
+            other_slots: RequestSlots::new(MAX_CONCURRENT_REQUESTS, background),
         }
     }
 
@@ -125,18 +125,15 @@ impl Client {
         on_timeout: fn(Error) -> Error,
     ) -> Result<T> {
         let timeout = self.options.timeout;
-        let slots = match lane {
-            Lane::Renewals => &self.renewal_slots,
-            Lane::Others => &self.other_slots,
+        let interest = Interest::current();
+        let request = async {
+            interest.timeout(timeout, request).await.unwrap_or_else(|| Err(on_timeout(no_reply(timeout))))
         };
-        let Ok(_slot) = tokio::time::timeout(timeout, slots.acquire()).await else {
-            let what = format!(
-                "the request waited {timeout:?} behind {MAX_CONCURRENT_REQUESTS} others, and was not sent"
-            );
-            return Err(Error::new(ErrorKind::Unavailable, what)
-                .advice("use fewer keys at a time, or raise timeout in the URL"));
-        };
-        tokio::time::timeout(timeout, request).await.unwrap_or_else(|_| Err(on_timeout(no_reply(timeout))))
+        match lane {
+            Lane::Renewals if interest.is_withdrawn() => Err(not_needed()),
+            Lane::Renewals => request.await,
+            Lane::Others => self.other_slots.run(request).await,
+        }
     }
 
     /// Reads a cell into the client's knowledge.
@@ -203,6 +200,11 @@ impl Client {
         let began = self.background.now();
         let clock = call.cell.knowledge().clock();
         let mut must_read = clock.is_none_or(|clock| began.since(clock.sent) >= call.max_clock_age);
+        // An unanswered write has probably changed the version, and a rejected write costs the store more than a read.
+        must_read |= call.lane == Lane::Renewals && call.cell.knowledge().has_unanswered_write;
+        // The write ahead of a second attempt is overdue already.
+        let is_second_attempt = Interest::current().kind() == Some(AttemptKind::Second);
+        let max_turn_wait = if is_second_attempt { Duration::ZERO } else { MAX_TURN_WAIT };
         let mut has_read = false;
         loop {
             if must_read {
@@ -210,7 +212,7 @@ impl Client {
                 has_read = true;
             }
             must_read = true;
-            let turn = tokio::time::timeout(MAX_TURN_WAIT, call.cell.write_turn.lock()).await;
+            let turn = tokio::time::timeout(max_turn_wait, call.cell.write_turn.lock()).await;
             let is_late = self.background.now().since(began) >= self.options.timeout;
             let proposal = match self.next(call, &rule, rejected, has_read, is_late)? {
                 Next::Reply(reply) => return Ok(reply),
@@ -285,9 +287,11 @@ impl Client {
     ) -> Result<(T, Option<Duration>)> {
         let Proposal { write, body, native_holder, reply } = proposal;
         let sent = self.background.now();
+        call.cell.knowledge().has_unanswered_write = true;
         let written = self.request(call.lane, self.store.write(&write), Error::maybe).await;
         let received = self.background.now();
         let mut knowledge = call.cell.knowledge();
+        knowledge.has_unanswered_write = written.as_ref().is_err_and(Error::may_have_taken_effect);
         match written {
             Ok(Written::Done { version, time }) => {
                 let snapshot = Snapshot { version: Some(version), body: Some(*body), native_holder };

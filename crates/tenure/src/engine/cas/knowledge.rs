@@ -80,6 +80,8 @@ pub(super) struct Knowledge {
     generation: Generation,
     /// Whether the store has rejected a write over the known version.
     was_rejected: bool,
+    /// Whether a write has had no reply, and no read has followed it. This only saves requests.
+    pub(super) has_unanswered_write: bool,
     /// Since when every read has shown an earlier body.
     behind_since: Option<Moment>,
     /// How many deletions and rollbacks the client has believed.
@@ -120,6 +122,7 @@ impl Knowledge {
     /// Takes note of a read that was sent in `generation`.
     pub(super) fn on_read(&mut self, read: Snapshot, clock: ClockReading, generation: Generation) {
         self.clock = Some(clock);
+        self.has_unanswered_write = false;
         let relation = self.relation(&read);
         if generation != self.generation && relation != Relation::Later {
             return;

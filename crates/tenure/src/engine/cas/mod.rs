@@ -47,6 +47,7 @@ pub use self::store::{Cell, CellStore, NativeHolder, Profile, Reading, Shown, Ve
 use super::url::{checked_prefix, invalid, request_limit};
 use super::{Answer, Claim, Cursor, Mode, Page, PrunePage, Record, Released, Renewed, Stake, View, driver};
 use crate::background::Background;
+use crate::engine::interest::Interest;
 use crate::engine::{Grant, update};
 use crate::error::{Error, ErrorKind, Result, closed};
 use crate::key::Key;
@@ -149,7 +150,12 @@ impl driver::Driver for CasEngine {
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
         let stakes = stakes.to_vec();
-        self.spawn(|client| async move { client.renew_batch(&stakes).await }).await
+        let interest = Interest::current();
+        self.spawn(|client| async move { client.renew_batch(stakes, interest).await }).await
+    }
+
+    fn renewal_group(&self, stake: &Stake) -> u64 {
+        driver::group_of(stake.key.as_str())
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {

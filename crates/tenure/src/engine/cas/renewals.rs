@@ -1,98 +1,120 @@
-//! Renews the locks of a batch concurrently, and lets a repeated renewal share the one that is in progress.
+//! Renews the locks of a batch concurrently, each with its own write.
 //!
-//! The renewer repeats a renewal after a second at most, for as long as its batch is unanswered. If each repetition
-//! were a write, a slow store would get several times the load, and would become slower still.
-//!
-//! A repetition is answered with what remains of the TTL that the shared renewal obtained. Its caller therefore relies
-//! on the lock for no longer than the first caller does.
+//! Second attempts have only a few slots, so that they add little to the load of a store that is merely slow. A renewal
+//! that no lease waits for any more is not sent.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
-use futures_util::future::{Shared, join_all};
-use tokio::sync::oneshot;
+use futures_util::future::join_all;
+use tokio::sync::Semaphore;
 
-use super::client::{Client, no_reply};
-use crate::engine::{Renewed, Stake};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::Owner;
-use crate::time::{Moment, drift};
+use super::cells::KnownCell;
+use super::client::{Client, Lane, no_reply};
+use crate::background::Background;
+use crate::engine::interest::{AttemptKind, Interest, not_needed};
+use crate::engine::request_slots::RequestSlots;
+use crate::engine::{REQUEST_LIMIT, Renewed, Stake};
+use crate::error::Result;
 
-/// The granted TTL, or `None` if the lock is lost.
-type Outcome = Result<Option<Duration>>;
+const MAX_CONCURRENT_RENEWALS: usize = 64;
+const MAX_CONCURRENT_SECOND_ATTEMPTS: usize = 8;
+const MAX_CONCURRENT_EXTENSIONS: usize = 64;
+/// How long a second attempt waits for its first read, unless the request timeout is shorter.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The time that a `CellStore` gets to replace its connections after an abandoned request.
+const REPLACEMENT_TIME: Duration = Duration::from_millis(100);
 
-/// A renewal that can be shared. Its task keeps it alive, and so does each batch that has not been answered.
+/// The limits on concurrent renewals. They are separate from that of the other calls, which must not delay a renewal.
 #[derive(Debug)]
-pub(super) struct Renewal {
-    owner: Owner,
-    ttl: Duration,
-    began: Moment,
-    /// A watch channel would wake its receivers in a random order, and a simulation could not be replayed.
-    outcome: Shared<oneshot::Receiver<Outcome>>,
+pub(super) struct RenewalSlots {
+    first_attempts: Semaphore,
+    second_attempts: Semaphore,
+    extensions: RequestSlots,
 }
 
-impl Renewal {
-    /// After a quarter of the TTL, a repetition sends its own write, because the first may be stuck on a dead connection.
-    fn can_serve(&self, stake: &Stake, now: Moment) -> bool {
-        let has_failed = matches!(self.outcome.clone().now_or_never(), Some(Ok(Err(_)) | Err(_)));
-        self.owner == stake.owner
-            && self.ttl == stake.term
-            && now.since(self.began) < self.ttl / 4
-            && !has_failed
-    }
-
-    async fn reply_within(&self, timeout: Duration, asked_at: Moment) -> Renewed {
-        match tokio::time::timeout(timeout, self.outcome_for(asked_at)).await {
-            Ok(Ok(Some(ttl))) => Renewed::Kept(ttl),
-            Ok(Ok(None)) => Renewed::Lost,
-            Ok(Err(error)) => Renewed::Unknown(error),
-            Err(_) => Renewed::Unknown(no_reply(timeout).maybe()),
+impl RenewalSlots {
+    pub(super) fn new(background: &Background) -> RenewalSlots {
+        RenewalSlots {
+            first_attempts: Semaphore::new(MAX_CONCURRENT_RENEWALS),
+            second_attempts: Semaphore::new(MAX_CONCURRENT_SECOND_ATTEMPTS),
+            extensions: RequestSlots::new(MAX_CONCURRENT_EXTENSIONS, background),
         }
-    }
-
-    /// Returns the outcome for a caller that measures validity from `asked_at`.
-    async fn outcome_for(&self, asked_at: Moment) -> Outcome {
-        let outcome = self.outcome.clone().await.unwrap_or_else(|_| {
-            Err(Error::new(ErrorKind::Internal, "the store's implementation panicked").maybe())
-        });
-        // The caller deducts an allowance for drift only from what remains, so the rest is deducted here.
-        let age = asked_at.since(self.began);
-        let used = if age.is_zero() { age } else { age + drift(age) * 2 };
-        Ok(outcome?.map(|ttl| ttl.saturating_sub(used)))
     }
 }
 
 impl Client {
-    pub(super) async fn renew_batch(self: &Arc<Self>, stakes: &[Stake]) -> Vec<Renewed> {
-        let now = self.background.now();
-        let renewals: Vec<_> = stakes.iter().map(|stake| self.renewal_for(stake, now)).collect();
-        // A slow key must not delay the replies for the others. Its renewal goes on, and a repetition may share it.
+    pub(super) async fn renew_batch(
+        self: &Arc<Self>,
+        stakes: Vec<Stake>,
+        interest: Interest,
+    ) -> Vec<Renewed> {
+        // In a batch of several keys, a slow one must not delay the replies for the others. Its renewal continues.
         let shortest_ttl = stakes.iter().map(|stake| stake.term).min().filter(|_| stakes.len() > 1);
-        let timeout = shortest_ttl.map_or(Duration::MAX, |ttl| ttl / 3).min(self.options.timeout);
-        let replies: Vec<_> = renewals.iter().map(|renewal| renewal.reply_within(timeout, now)).collect();
+        let timeout = shortest_ttl.map_or(Duration::MAX, |ttl| (ttl / 3).min(self.options.timeout));
+        let replies = stakes.into_iter().map(|stake| {
+            let client = self.clone();
+            let renewal = interest.clone().scope(async move { client.renew_in_turn(&stake).await });
+            let task = super::join(self.background.renewals().spawn(renewal));
+            async move {
+                let outcome = tokio::time::timeout(timeout, task).await;
+                match outcome.unwrap_or_else(|_| Err(no_reply(timeout).maybe())).flatten() {
+                    Ok(Some(ttl)) => Renewed::Kept(ttl),
+                    Ok(None) => Renewed::Lost,
+                    Err(error) => Renewed::Unknown(error),
+                }
+            }
+        });
         join_all(replies).await
     }
 
-    /// Returns the renewal that is in progress for a lock, or starts one.
-    fn renewal_for(self: &Arc<Self>, stake: &Stake, now: Moment) -> Arc<Renewal> {
-        let cell = self.cell_of(&stake.key);
-        let mut latest = cell.renewal.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(renewal) = latest.upgrade().filter(|renewal| renewal.can_serve(stake, now)) {
-            return renewal;
+    /// Returns the granted TTL, or `None` if the lock is lost.
+    async fn renew_in_turn(&self, stake: &Stake) -> Result<Option<Duration>> {
+        match Interest::current().kind() {
+            Some(AttemptKind::First) => self.first_attempt(stake).await,
+            Some(AttemptKind::Second) => self.second_attempt(stake).await,
+            None => self.renewal_slots.extensions.run(self.renew(stake)).await,
         }
-        let (sender, outcome) = oneshot::channel();
-        let outcome = outcome.shared();
-        let renewal = Arc::new(Renewal { owner: stake.owner, ttl: stake.term, began: now, outcome });
-        *latest = Arc::downgrade(&renewal);
-        let (client, stake, in_progress) = (self.clone(), stake.clone(), renewal.clone());
-        self.background.renewals().spawn(async move {
-            let outcome = client.renew(&stake).await;
-            // This comes first, so that a renewal that starts after the batch's reply never shares this one.
-            drop(in_progress);
-            // Every batch may have stopped waiting.
-            let _ = sender.send(outcome);
-        });
-        renewal
     }
+
+    async fn first_attempt(&self, stake: &Stake) -> Result<Option<Duration>> {
+        let cell = self.cell_of(&stake.key);
+        let mut queue_time = cell.renewal_queue_time.lock().await;
+        let began = self.background.now();
+        let _slot = while_needed(self.renewal_slots.first_attempts.acquire()).await?;
+        *queue_time = self.background.now().since(began);
+        drop(queue_time);
+        // With a long request timeout, a hung request would otherwise keep its slot long after it was replaced.
+        let timeout = self.options.timeout.min(REQUEST_LIMIT);
+        let outcome = Interest::current().timeout(timeout, self.renew(stake)).await;
+        outcome.unwrap_or_else(|| Err(no_reply(timeout).maybe()))
+    }
+
+    async fn second_attempt(&self, stake: &Stake) -> Result<Option<Duration>> {
+        let cell = self.cell_of(&stake.key);
+        let began = self.background.now();
+        let turn = async {
+            // The time for which the first attempt has waited for its slot says nothing about its connection.
+            let queue_time = *cell.renewal_queue_time.lock().await;
+            self.background.sleep_until(began + queue_time).await;
+            self.renewal_slots.second_attempts.acquire().await
+        };
+        let _slot = while_needed(turn).await?;
+        self.probe(&cell).await;
+        self.renew(stake).await
+    }
+
+    /// Reads a cell with a short timeout. The idle connections may be hung like that of the first attempt, and
+    /// an abandoned request makes the `CellStore` close them.
+    async fn probe(&self, cell: &KnownCell) {
+        let timeout = PROBE_TIMEOUT.min(self.options.timeout);
+        if tokio::time::timeout(timeout, self.read(cell, Lane::Renewals)).await.is_err() {
+            tokio::time::sleep(REPLACEMENT_TIME).await;
+        }
+    }
+}
+
+/// Waits for `turn`, but only as long as a lease waits for the current renewal.
+async fn while_needed<T>(turn: impl Future<Output = T>) -> Result<T> {
+    Interest::current().timeout(Duration::ZERO, turn).await.ok_or_else(not_needed)
 }

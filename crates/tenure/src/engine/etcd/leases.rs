@@ -11,8 +11,8 @@
 //! | retired | no; its entries move to another lease at their next renewal | it may carry an entry that must expire |
 //! | gone | no; its entries are lost | a keep-alive finds that the server no longer has it |
 //!
-//! A lease never returns to an earlier state. Leases are shared between the request and renewal threads, and all their
-//! mutable fields are atomics.
+//! A lease never returns to an earlier state. Leases are shared between the request and renewal threads, and their
+//! state is atomic.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use super::client::proto::{GrantRequest, KeepAliveRequest};
 use super::client::{Connection, Failure};
+use crate::engine::interest::{AttemptKind, Interest};
 use crate::time::Moment;
 
 /// An etcd lease.
@@ -32,6 +33,8 @@ pub(super) struct Lease {
     valid_until: AtomicU64,
     retired: AtomicBool,
     gone: AtomicBool,
+    /// The latest [turn](Lease::keep_alive_turn), and when it began.
+    turn: Mutex<(Moment, Arc<tokio::sync::Mutex<()>>)>,
 }
 
 impl Lease {
@@ -47,6 +50,7 @@ impl Lease {
             valid_until: AtomicU64::default(),
             retired: AtomicBool::default(),
             gone: AtomicBool::default(),
+            turn: Mutex::default(),
         };
         lease.extend_validity(sent, reply.ttl);
         Ok(lease)
@@ -84,20 +88,29 @@ impl Lease {
         self.retired.store(true, Ordering::Release);
     }
 
-    /// Whether the lease was renewed so recently that another keep-alive would gain almost nothing.
-    fn is_fresh(&self, now: Moment) -> bool {
-        let max_age = (self.ttl / 30).min(Duration::from_secs(1));
-        self.valid_until() > now + (self.ttl - max_age)
+    /// The age up to which a keep-alive is so recent that another would gain almost nothing.
+    fn max_keep_alive_age(&self) -> Duration {
+        (self.ttl / 30).min(Duration::from_secs(1))
     }
 
-    /// Sends a keep-alive unless the lease is fresh. Returns whether the lease still exists.
+    /// Sends a keep-alive unless a recent one has succeeded. Returns whether the lease still exists.
     ///
-    /// Concurrent callers each send their own keep-alive, because another caller's connection may be unresponsive.
+    /// First attempts of renewals share a recent keep-alive that is in flight, because a slow cluster would otherwise get
+    /// one for each entry. Other callers send their own, because that one's connection may be hung.
     pub(super) async fn keep_alive(&self, connection: &Arc<Connection>) -> Result<bool, Failure> {
-        let sent = connection.background.now();
-        if self.is_gone() || self.is_fresh(sent) {
+        let asked = connection.background.now();
+        let is_settled =
+            || self.is_gone() || self.valid_until() > asked + (self.ttl - self.max_keep_alive_age());
+        if is_settled() {
             return Ok(!self.is_gone());
         }
+        let is_first_attempt = Interest::current().kind() == Some(AttemptKind::First);
+        let turn = if is_first_attempt { self.keep_alive_turn(asked) } else { Arc::default() };
+        let _turn = turn.lock().await;
+        if is_settled() {
+            return Ok(!self.is_gone());
+        }
+        let sent = connection.background.now();
         match connection.send(&KeepAliveRequest { id: self.id }).await?.ttl {
             seconds @ 1.. => {
                 self.extend_validity(sent, seconds);
@@ -105,6 +118,16 @@ impl Lease {
             }
             _ => Ok(false),
         }
+    }
+
+    /// Returns a mutex that is shared by the renewals that one keep-alive can serve.
+    fn keep_alive_turn(&self, now: Moment) -> Arc<tokio::sync::Mutex<()>> {
+        let (since, turn) = &mut *self.turn.lock().unwrap_or_else(PoisonError::into_inner);
+        if now.since(*since) >= self.max_keep_alive_age() {
+            *since = now;
+            *turn = Arc::default();
+        }
+        turn.clone()
     }
 }
 

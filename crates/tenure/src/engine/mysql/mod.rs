@@ -128,7 +128,11 @@ impl Options {
                 server: Arc::clone(&server),
             }
         };
-        let sharing = if self.has_one_connection { Sharing::OneConnection } else { Sharing::Separate };
+        let sharing = if self.has_one_connection {
+            Sharing::OneConnection
+        } else {
+            Sharing::Separate(tables::REQUEST_CONNECTIONS)
+        };
         let Pools { requests, renewals } = Pools::new(sharing, driver, self.limit, background);
         let tables = Tables {
             requests,

@@ -20,8 +20,8 @@ use crate::error::Result;
 use crate::key::Key;
 use crate::promises::Guarantees;
 
-/// The maximum number of batches in flight. Each occupies a connection.
-const MAX_CONCURRENT_BATCHES: usize = 4;
+/// The maximum number of connections for requests. Each batch in flight occupies one.
+pub(super) const REQUEST_CONNECTIONS: usize = 4;
 /// The maximum number of requests for one key in a batch. The key's row stays locked until the commit, and a renewal
 /// waits for it only briefly.
 const MAX_REQUESTS_PER_KEY: usize = 8;
@@ -100,7 +100,9 @@ impl Database for Tables {
         let limit = self.requests.limit;
         Capacity {
             limit,
-            batches: MAX_CONCURRENT_BATCHES,
+            batches: REQUEST_CONNECTIONS,
+            queries: REQUEST_CONNECTIONS,
+            is_pipelined: false,
             requests: MAX_BATCH_REQUESTS,
             of_a_key: MAX_REQUESTS_PER_KEY,
             ends_with_a_claim: false,

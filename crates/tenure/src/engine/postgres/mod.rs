@@ -161,7 +161,11 @@ impl Options {
                 server: Arc::clone(&server),
             }
         };
-        let sharing = if self.connections == 1 { Sharing::OneConnection } else { Sharing::Separate };
+        let sharing = if self.connections == 1 {
+            Sharing::OneConnection
+        } else {
+            Sharing::Separate(tables::REQUEST_CONNECTIONS)
+        };
         let Pools { requests, renewals } = Pools::new(sharing, driver, self.limit, background);
         let tables = Arc::new(Tables { requests, renewals, statements });
         // Connect before the first renewal is due, because connecting to a distant server can outlast a short TTL.

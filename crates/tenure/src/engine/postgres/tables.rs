@@ -20,8 +20,8 @@ use crate::error::Result;
 use crate::key::Key;
 use crate::promises::{Guarantees, Wakes};
 
-/// The maximum number of batches in flight. Each occupies a connection.
-const MAX_CONCURRENT_BATCHES: usize = 3;
+/// The maximum number of connections for requests. Each batch in flight occupies one.
+pub(super) const REQUEST_CONNECTIONS: usize = 3;
 /// The maximum number of requests in one batch.
 const MAX_BATCH_REQUESTS: usize = 128;
 
@@ -61,7 +61,9 @@ impl Database for Tables {
         let limit = self.requests.limit;
         Capacity {
             limit,
-            batches: MAX_CONCURRENT_BATCHES,
+            batches: REQUEST_CONNECTIONS,
+            queries: REQUEST_CONNECTIONS,
+            is_pipelined: false,
             requests: MAX_BATCH_REQUESTS,
             of_a_key: 1,
             ends_with_a_claim: false,

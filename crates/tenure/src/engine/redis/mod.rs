@@ -10,7 +10,7 @@
 
 // A client has two connections. One carries acquire requests, releases and wakeups, so that they arrive in the
 // server's order. The other carries renewals, so that a stalled acquire request cannot delay them. With
-// `min_replicas`, a third runs WAIT.
+// `min_replicas`, a third runs WAIT. A spare for renewals is open only while one of them is overdue.
 //
 // `lock` encodes requests and parses replies, `connection` sends them, and `handshake` prepares each new socket.
 
@@ -25,6 +25,7 @@ mod lock;
 mod options;
 mod prune;
 pub mod redlock;
+mod renew;
 mod replicas;
 mod resp;
 mod sentinel;
@@ -41,23 +42,22 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use self::connection::{Connection, ConnectionGroup, Request, Subscriber};
-use self::identity::Check;
 use self::lock::counter::Counter;
 use self::lock::names::{self, Names};
 use self::lock::replies::{
     self, Blocker, FOREIGN_POLL, FastPath, Reply, parse_fast_path, parse_reply, parse_view,
 };
 use self::lock::requests::{self, ClaimKind, Entry};
-use self::lock::scripts::RENEW;
 use self::lock::value;
 use self::options::Deployment;
 pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
 use self::replicas::Acks;
-use self::resp::{Encoder, Value};
-use self::server_error::{is_no_script, is_out_of_memory, server_error, unexpected};
+use self::resp::Value;
+use self::server_error::{is_out_of_memory, server_error, unexpected};
 pub use super::Credentials;
 use super::admission;
 use super::mailboxes::{self, Mailboxes};
+use super::renewal_connections::RenewalConnections;
 use super::{
     Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, Released, Renewed,
     Stake, View, Wake,
@@ -73,19 +73,8 @@ use crate::time::drift;
 const ENGINE: &str = "redis";
 /// The maximum number of clients that wait for one key. The scripts use the same limit.
 const MAX_WAITERS: usize = 4096;
-/// The maximum number of renewals in one request.
-const MAX_RENEWALS_PER_REQUEST: usize = 256;
-const MAX_RENEWAL_REQUESTS_IN_FLIGHT: usize = 16;
 /// How often the acquire script is run before a token that stays too small becomes an error.
 const MAX_TOKEN_ATTEMPTS: usize = 3;
-
-/// How a request names its script.
-#[derive(Clone, Copy)]
-enum ScriptForm {
-    Hash,
-    /// The first call carries the source, which also caches the script for the calls after it.
-    Source,
-}
 
 /// Opens the engine that a URL names.
 ///
@@ -108,7 +97,7 @@ pub struct Redis {
     process: String,
     /// Carries acquire requests, releases and wakeups.
     commands: Connection,
-    renewals: Connection,
+    renewals: RenewalConnections<Connection>,
     group: Arc<ConnectionGroup>,
     mailboxes: Arc<Mailboxes>,
     /// Set if replicas must acknowledge grants.
@@ -190,7 +179,7 @@ impl Redis {
             counter,
             process: value::process_label(),
             commands,
-            renewals: Connection::for_renewals(&options, &group, background.renewals()),
+            renewals: Connection::for_renewals(&options, &group, background),
             mailboxes,
             // Renewals also wait for acknowledgments, and the application may block the runtime of the requests.
             acks: (options.min_replicas > 0).then(|| Acks::new(&options, &group, background.renewals())),
@@ -201,7 +190,9 @@ impl Redis {
     }
 
     fn connections(&self) -> impl Iterator<Item = &Connection> {
-        [&self.commands, &self.renewals].into_iter().chain(self.acks.as_ref().map(|acks| &acks.connection))
+        [&self.commands, &self.renewals.main]
+            .into_iter()
+            .chain(self.acks.as_ref().map(|acks| &acks.connection))
     }
 
     /// Whether the server is a cluster node, which has a counter and a channel for each slot.
@@ -323,76 +314,6 @@ impl Redis {
         let ask_within = blocker.ask_within(term, || self.background.jitter(FOREIGN_POLL));
         Busy { ahead: blocker.ahead, wake, ask_within, holder: blocker.holder }
     }
-
-    /// Sends a batch of renewals as one request.
-    fn send_renewals(
-        &self,
-        stakes: &[(&Stake, Names<'_>)],
-        script: ScriptForm,
-    ) -> impl Future<Output = Result<Value>> + use<> {
-        let mut out = Encoder::with_capacity(stakes.len() * 400);
-        let mut repl_id = None;
-        for (stake, names) in stakes {
-            let counter = self.counter(names, &self.renewals);
-            repl_id = counter.repl_id;
-            requests::renew(&mut out, *names, stake, &counter);
-        }
-        let bytes = match script {
-            ScriptForm::Hash => out.into_bytes(),
-            ScriptForm::Source => RENEW.with_source(&out.into_bytes()),
-        };
-        self.renewals.request(Request {
-            repl_id,
-            check: Check::Required,
-            ..Request::several(bytes, stakes.len())
-        })
-    }
-
-    fn renewed(&self, stake: &Stake, answer: Result<Reply>) -> Renewed {
-        match answer {
-            Ok(Reply::Kept(term)) => Renewed::Kept(term),
-            Ok(Reply::Busy(blocker)) => {
-                let wake = self.mailboxes.listen_again(stake.owner);
-                Renewed::Waiting(self.busy(blocker, stake.term, wake))
-            }
-            Ok(Reply::Lost) => {
-                self.mailboxes.entry_lost(stake.owner);
-                Renewed::Lost
-            }
-            Ok(Reply::Granted(_) | Reply::ModeConflict(_)) => Renewed::Unknown(unexpected(&[])),
-            Err(error) => Renewed::Unknown(error),
-        }
-    }
-
-    /// Renews locks and refreshes queue entries on the server, without waiting for replicas.
-    async fn renew_on_server(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        let valid: Vec<_> =
-            stakes.iter().filter_map(|stake| Some((stake, self.names(&stake.key).ok()?))).collect();
-        let mut answers = Vec::with_capacity(valid.len());
-        for round in valid.chunks(MAX_RENEWALS_PER_REQUEST * MAX_RENEWAL_REQUESTS_IN_FLIGHT) {
-            let chunks = round.chunks(MAX_RENEWALS_PER_REQUEST);
-            let batches: Vec<_> =
-                chunks.map(|batch| (batch, self.send_renewals(batch, ScriptForm::Hash))).collect();
-            for (batch, pending) in batches {
-                let mut replies = pending.await;
-                if matches!(&replies, Ok(Value::List(replies)) if replies.iter().any(is_no_script)) {
-                    // If this cannot be sent, the request after it reports why.
-                    let _ = self.renewals.send(Request::one(RENEW.load()));
-                    // Renewal is idempotent, so the whole batch is sent again.
-                    replies = self.send_renewals(batch, ScriptForm::Source).await;
-                }
-                match replies.as_ref().map_err(Error::clone).and_then(Value::list) {
-                    Ok(replies) => answers.extend(replies.iter().map(parse_reply)),
-                    Err(error) => answers.extend(batch.iter().map(|_| Err(error.clone()))),
-                }
-            }
-        }
-        // A key without valid names was not sent, so it has no answer and reports its own error.
-        let mut answers = answers.into_iter();
-        let mut answer =
-            |key| self.names(key).and_then(|_| answers.next().unwrap_or_else(|| Err(unexpected(&[]))));
-        stakes.iter().map(|stake| self.renewed(stake, answer(&stake.key))).collect()
-    }
 }
 
 /// Parses the reply of a script that returns 0 if the owner did not have the key.
@@ -464,19 +385,7 @@ impl driver::Driver for Redis {
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
-        let server_changes = self.group.server_changes();
-        let mut renewed = self.renew_on_server(stakes).await;
-        let is_kept = |renewed: &Renewed| matches!(renewed, Renewed::Kept(_));
-        // If replicas do not acknowledge a renewal in time, its outcome is unknown, and the lease is not extended.
-        let kept = renewed.iter().position(is_kept);
-        if let Some(at) = kept
-            && let Err(error) = self.await_replicas(server_changes, &stakes[at].key).await
-        {
-            for kept in renewed.iter_mut().filter(|renewed| is_kept(renewed)) {
-                *kept = Renewed::Unknown(error.clone());
-            }
-        }
-        Ok(renewed)
+        self.renewals.send(|connection| self.renew_on(connection, stakes)).await
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {

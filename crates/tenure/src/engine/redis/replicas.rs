@@ -29,6 +29,7 @@ use super::lock::requests;
 use super::options::Options;
 use super::resp::{Encoder, Value};
 use super::server_error::{RetryHint, server_error, unexpected};
+use crate::engine::interest::Interest;
 use crate::engine::{Claim, Engine, Grant};
 use crate::error::{Error, ErrorKind, Result, closed};
 use crate::key::Key;
@@ -53,7 +54,7 @@ impl Acks {
         let replicas = options.min_replicas;
         let within = options.ack_timeout.min(options.timeout);
         // The reply to WAIT may take the whole acknowledgment timeout, plus a round trip.
-        let options = Options { timeout: within + options.timeout / 4, ..options.clone() };
+        let options = Options { timeout: within + round_trip_allowance(options), ..options.clone() };
         let connection = Connection::new(options, group, runtime);
         let (waiters, mut incoming) = mpsc::channel(MAX_OUTSTANDING_REQUESTS);
         let shared = Arc::clone(&connection);
@@ -71,11 +72,16 @@ impl Acks {
     }
 }
 
+fn round_trip_allowance(options: &Options) -> Duration {
+    options.timeout / 4
+}
+
 async fn run_round(connection: &Shared, write: &[u8], replicas: u32, within: Duration) -> Result<()> {
     let mut out = Encoder::default();
     out.raw(write);
     out.command(3).word(b"WAIT").number(replicas.into()).number(millis(within));
-    match connection.request(Request::several(out.into_bytes(), 2)).await?.list()? {
+    let request = Request { interest: Interest::current(), ..Request::several(out.into_bytes(), 2) };
+    match connection.request(request).await?.list()? {
         [Value::Int(_), Value::Int(acknowledged)] if *acknowledged >= replicas.into() => Ok(()),
         [Value::Int(_), Value::Int(acknowledged)] => {
             let what = format!(
@@ -103,7 +109,30 @@ impl Redis {
         let (result, received) = oneshot::channel();
         acks.waiters.send(Waiter { write, result }).await.map_err(|_| closed())?;
         received.await.unwrap_or_else(|_| Err(closed()))?;
-        // Acknowledgments from the replicas of a different server prove nothing about the earlier writes.
+        self.check_same_server(server_changes)
+    }
+
+    /// Like [`await_replicas`](Redis::await_replicas), for a renewal whose reply took `latency`. If the server is so
+    /// slow that a shared round would time out, the renewal runs its own round on its own connection.
+    pub(super) async fn confirm_renewal(
+        &self,
+        connection: &Connection,
+        latency: Duration,
+        server_changes: u64,
+        key: &Key,
+    ) -> Result<()> {
+        let options = &self.options;
+        if self.acks.is_none() || latency < round_trip_allowance(options) || !Interest::current().is_active()
+        {
+            return self.await_replicas(server_changes, key).await;
+        }
+        let write = requests::touch_counter(&self.counter(&self.names(key)?, connection));
+        run_round(connection, &write, options.min_replicas, options.ack_timeout.min(options.timeout)).await?;
+        self.check_same_server(server_changes)
+    }
+
+    /// Acknowledgments from the replicas of a different server prove nothing about the earlier writes.
+    fn check_same_server(&self, server_changes: u64) -> Result<()> {
         if self.group.server_changes() != server_changes {
             let what = "another server became the primary before replicas had acknowledged the write";
             return Err(Error::new(ErrorKind::Unavailable, what));

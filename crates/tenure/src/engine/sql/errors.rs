@@ -44,6 +44,11 @@ pub(in crate::engine) fn connect_timed_out(limit: Duration) -> Error {
     unavailable(format!("no connection within {limit:?}")).advice("check that the server is reachable")
 }
 
+pub(in crate::engine) fn all_in_use(limit: Duration) -> Error {
+    unavailable(format!("the request was queued for more than {limit:?}, because no connection became free"))
+        .advice("check that the server responds, and that no other session has locked Tenure's tables")
+}
+
 pub(in crate::engine) fn request_timed_out(limit: Duration) -> Error {
     unavailable(format!("no reply within {limit:?}"))
         .advice("check that the server responds, and that no other session has locked Tenure's tables")

@@ -8,18 +8,19 @@
 //! | State | Owner | Next state |
 //! | --- | --- | --- |
 //! | Connecting | The task of a request | In use, or closed if the login fails or times out |
-//! | In use | The task of a request | Idle after the reply, overdue after the timeout, or closed if the driver cannot reuse it |
-//! | Overdue | A separate task | Idle if the reply arrives within [`LATE_REPLY_FACTOR`] timeouts, and otherwise closed |
+//! | In use | The task of a request | Idle after the reply, overdue after the timeout and the [`Interest`] have ended, or closed if the driver cannot reuse it |
+//! | Overdue | A separate task | Idle if the reply arrives within [`LATE_REPLY_FACTOR`] timeouts. It is closed otherwise, or if too many are overdue. |
 //! | Idle | [`Pool::idle`] | In use, or closed if it fails a ping, is surplus or is suspected to be dead |
 //!
 //! # Threads and locks
 //!
 //! Each call runs as a task on the client's request runtime or renewal runtime, depending on the pool's role. A task
-//! takes `permits`, `connect_lock` and `idle` in that order. The first two are asynchronous. The mutex `idle` is never
+//! takes a permit, `connect_lock` and `idle` in that order. The first two are asynchronous. The mutex `idle` is never
 //! held across an `await`, and connections are closed only after it has been released.
 //!
 //! # Invariants
 //!
+//! - Only a call that has a permit and finds no idle connection opens one, so the number of connections is bounded.
 //! - A call is repeated only after a lock conflict, which is known to have changed nothing.
 //! - A failure to get a connection is definite, because the call was not sent. A timeout after sending is reported as
 //!   possibly having taken effect.
@@ -29,20 +30,24 @@
 //!
 //! # Cancellation
 //!
-//! Dropping the future of a call only discards its reply. The task continues until the call completes or times out.
+//! Dropping the future withdraws a call that still waits for a permit. Any other continues until it completes or times out.
 
 use std::fmt;
 use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::FutureExt as _;
+use futures_util::future::FusedFuture as _;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
-use super::errors::{connect_timed_out, request_timed_out};
+use super::errors::{all_in_use, connect_timed_out, request_timed_out};
 use crate::background::Background;
 use crate::engine::Stake;
+use crate::engine::interest::{AttemptKind, Interest};
 use crate::error::{Error, Result, closed};
 use crate::time::Moment;
 
@@ -52,8 +57,6 @@ const EXCLUSIVE_CONNECT_TIME: Duration = Duration::from_millis(400);
 /// costs the server much more than a request. If every late reply caused a reconnect, a loaded server would do nothing
 /// else.
 const LATE_REPLY_FACTOR: u32 = 5;
-/// The maximum number of idle connections.
-const MAX_IDLE_CONNECTIONS: usize = 8;
 /// The maximum number of tries for a call that conflicts with another transaction.
 const MAX_TRIES: usize = 3;
 /// How long a connection may be idle before it is pinged, whatever the pool's role. A firewall may have dropped it by
@@ -120,7 +123,8 @@ pub(in crate::engine) enum OnConflict {
 /// Whether requests and renewals use separate connections.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::engine) enum Sharing {
-    Separate,
+    /// Requests have this many connections, and renewals have another.
+    Separate(usize),
     OneConnection,
 }
 
@@ -138,11 +142,13 @@ impl<D: Driver> Pools<D> {
         limit: Duration,
         background: &Background,
     ) -> Pools<D> {
-        let mut pool = |role| Arc::new(Pool::new(driver(role), role, limit, background));
+        let mut pool = |role, size| Arc::new(Pool::new(driver(role), role, size, limit, background));
         match sharing {
-            Sharing::Separate => Pools { requests: pool(Role::Requests), renewals: pool(Role::Renewals) },
+            Sharing::Separate(size) => {
+                Pools { requests: pool(Role::Requests, size), renewals: pool(Role::Renewals, 1) }
+            }
             Sharing::OneConnection => {
-                let both = pool(Role::Both);
+                let both = pool(Role::Both, 1);
                 Pools { requests: both.clone(), renewals: both }
             }
         }
@@ -163,15 +169,31 @@ pub(in crate::engine) enum Role {
     Both,
 }
 
+/// How long the caller of a call waits.
+struct Caller {
+    /// The time after which the call accepts the spare permit.
+    max_wait: Duration,
+    interest: Interest,
+    /// Closes when the caller's future is dropped.
+    presence: oneshot::Sender<()>,
+}
+
 /// Reusable connections for calls that share one timeout.
 pub(in crate::engine) struct Pool<D: Driver> {
     pub(in crate::engine) driver: D,
     role: Role,
     /// The timeout of a call, and separately of getting a connection.
     pub(in crate::engine) limit: Duration,
-    /// Limits the concurrent calls to one for [`Role::Both`]. A call that has waited too long proceeds without a
-    /// permit.
+    /// The number of connections that the pool uses while the server answers in time.
+    size: usize,
+    /// A call needs one of these `size` permits, or the spare one, before it takes or opens a connection.
     permits: Semaphore,
+    /// Lets a call overtake one that is stuck. A pool that serves no renewals has no such permit.
+    spare_permit: Semaphore,
+    /// Limits the overdue connections to `size`.
+    overdue_permits: Semaphore,
+    /// How many calls the server has answered in time.
+    replies: AtomicU64,
     pub(in crate::engine) background: Background,
     /// The idle connections and the time at which each was last used, with the most recent one last.
     idle: Mutex<Vec<(D::Connection, Moment)>>,
@@ -186,12 +208,16 @@ impl<D: Driver> fmt::Debug for Pool<D> {
 }
 
 impl<D: Driver> Pool<D> {
-    fn new(driver: D, role: Role, limit: Duration, background: &Background) -> Pool<D> {
+    fn new(driver: D, role: Role, size: usize, limit: Duration, background: &Background) -> Pool<D> {
         Pool {
             driver,
             role,
             limit,
-            permits: Semaphore::new(if role == Role::Both { 1 } else { Semaphore::MAX_PERMITS }),
+            size,
+            permits: Semaphore::new(size),
+            spare_permit: Semaphore::new(usize::from(role != Role::Requests)),
+            overdue_permits: Semaphore::new(size),
+            replies: AtomicU64::new(0),
             background: background.clone(),
             idle: Mutex::default(),
             connect_lock: tokio::sync::Mutex::default(),
@@ -211,30 +237,33 @@ impl<D: Driver> Pool<D> {
         run_on(self.runtime(), open).await
     }
 
-    /// Executes a call. Dropping the future does not cancel it.
+    /// Executes a call.
     pub(in crate::engine) async fn call(self: &Arc<Self>, call: D::Call, on_conflict: OnConflict) -> Rows<D> {
         self.spawn(call, on_conflict, self.limit).await
     }
 
-    /// Executes the renewal of `stakes`. It waits for a shared connection for at most a tenth of their shortest TTL.
+    /// Executes the renewal of `stakes`, which does not time out while the current [`Interest`] is active.
     pub(in crate::engine) async fn renew(self: &Arc<Self>, call: D::Call, stakes: &[Stake]) -> Rows<D> {
         let max_wait = stakes.iter().map(|stake| stake.term / 10).min().unwrap_or_default();
         self.spawn(call, OnConflict::Fail, max_wait).await
     }
 
     async fn spawn(self: &Arc<Self>, call: D::Call, on_conflict: OnConflict, max_wait: Duration) -> Rows<D> {
-        let task = self.runtime().spawn(self.clone().run(call, on_conflict, max_wait.min(self.limit / 2)));
+        let (presence, _present) = oneshot::channel();
+        let caller =
+            Caller { max_wait: max_wait.min(self.limit / 2), interest: Interest::current(), presence };
+        let task = self.runtime().spawn(self.clone().run(call, on_conflict, caller));
         task.await.unwrap_or_else(|_| Err(CallError::Failed(closed().maybe())))
     }
 
-    async fn run(self: Arc<Self>, call: D::Call, on_conflict: OnConflict, max_wait: Duration) -> Rows<D> {
+    async fn run(self: Arc<Self>, call: D::Call, on_conflict: OnConflict, mut caller: Caller) -> Rows<D> {
         let limit = self.limit;
         let call = Arc::new(call);
         let started = self.background.now();
-        let (_permit, connected) = self.wait_for_connection(max_wait).await;
+        let connected = self.wait_for_connection(&mut caller).await;
         // The call has not been sent yet, so it cannot have taken effect.
-        let mut connection = connected.map_err(|error| CallError::Failed(error.surely()))?;
-        let mut timeout = pin!(tokio::time::sleep(limit));
+        let (_permit, mut connection) = connected.map_err(|error| CallError::Failed(error.surely()))?;
+        let mut timeout = pin!(caller.interest.outlast(tokio::time::sleep(limit)));
         let mut tries = 0;
         let (connection, reply) = loop {
             tries += 1;
@@ -246,13 +275,7 @@ impl<D: Driver> Pool<D> {
                 finished = &mut running => finished,
                 () = &mut timeout => {
                     self.discard_unused_since(started);
-                    // The connection is unusable until its reply has been read, but it can be reused afterwards.
-                    let pool = self.clone();
-                    tokio::spawn(async move {
-                        if let Ok((Some(reusable), _)) = tokio::time::timeout(limit * LATE_REPLY_FACTOR, running).await {
-                            pool.put_idle(reusable);
-                        }
-                    });
+                    tokio::spawn(self.clone().await_late_reply(async { running.await.0 }));
                     return Err(CallError::Failed(request_timed_out(limit).maybe()));
                 }
             };
@@ -265,32 +288,67 @@ impl<D: Driver> Pool<D> {
             }
         };
         match connection {
-            Some(connection) => self.put_idle(connection),
+            Some(connection) => {
+                self.replies.fetch_add(1, Ordering::Relaxed);
+                self.put_idle(connection);
+            }
             // After a switchover, every other connection to the old primary would otherwise fail one more request.
             None => self.discard_unused_since(started),
         }
         reply
     }
 
+    /// Returns the connection of a call that has timed out to the pool, once its reply has been read.
+    async fn await_late_reply(self: Arc<Self>, reply: impl Future<Output = Option<D::Connection>>) {
+        let Ok(_permit) = self.overdue_permits.try_acquire() else { return };
+        if let Ok(Some(reusable)) = tokio::time::timeout(self.limit * LATE_REPLY_FACTOR, reply).await {
+            self.put_idle(reusable);
+        }
+    }
+
     /// Waits for a permit, and then gets a connection.
     ///
-    /// The call that holds the permit may be waiting for a row or for a dead server. After `max_wait`, this call
-    /// therefore proceeds without a permit, on another connection. If the server is at its connection limit, the call
-    /// resumes waiting, and it has kept its position in the queue.
-    async fn wait_for_connection(
-        &self,
-        max_wait: Duration,
-    ) -> (Option<SemaphorePermit<'_>>, Result<D::Connection>) {
-        // The future is boxed so that the second timeout drops it. If it stayed queued, it would take a permit that
-        // nobody uses.
+    /// The calls that have the permits may be waiting for a row or for a dead server. After `max_wait`, this call
+    /// therefore also accepts the spare permit. If the server is at its connection limit, the call resumes waiting, and
+    /// it has kept its position in the queue.
+    async fn wait_for_connection(&self, caller: &mut Caller) -> Result<(SemaphorePermit<'_>, D::Connection)> {
+        let Caller { max_wait, interest, presence } = caller;
+        let earlier_replies = self.replies.load(Ordering::Relaxed);
+        // The future is boxed so that it can be dropped early. If it stayed queued, it would take a permit that nobody
+        // uses.
         let mut queued = Box::pin(self.permits.acquire());
-        let permit = tokio::time::timeout(max_wait, &mut queued).await.ok().and_then(|permit| permit.ok());
-        let connected = self.with_timeout(self.connection()).await;
-        if permit.is_some() || !connected.as_ref().is_err_and(Error::is_crowded) {
-            return (permit, connected);
+        let spare = async {
+            match interest.kind() {
+                // The spare stays free for the second attempt.
+                Some(AttemptKind::First) => std::future::pending().await,
+                Some(AttemptKind::Second) => {}
+                None => tokio::time::sleep(*max_wait).await,
+            }
+            self.spare_permit.acquire().await
+        };
+        let either = async {
+            tokio::select! {
+                biased;
+                permit = &mut queued => (permit.ok(), false),
+                permit = spare => (permit.ok(), true),
+                () = presence.closed() => (None, false),
+            }
+        };
+        let timed_out = || {
+            // If the server has answered other calls meanwhile, it is not unavailable.
+            let has_replied = self.replies.load(Ordering::Relaxed) > earlier_replies;
+            if has_replied { all_in_use(self.limit).inconclusive() } else { all_in_use(self.limit) }
+        };
+        let (permit, is_spare) = interest.timeout(self.limit, either).await.ok_or_else(timed_out)?;
+        let permit = permit.ok_or_else(closed)?;
+        match self.connection(interest).await {
+            Err(error) if is_spare && error.is_crowded() => {
+                drop(permit);
+                let permit = interest.timeout(self.limit, queued).await.and_then(Result::ok).ok_or(error)?;
+                Ok((permit, self.connection(interest).await?))
+            }
+            connected => Ok((permit, connected?)),
         }
-        let permit = tokio::time::timeout(self.limit, queued).await.ok().and_then(|permit| permit.ok());
-        (permit, self.with_timeout(self.connection()).await)
     }
 
     /// Applies the timeout to `work`, which gets a connection.
@@ -306,10 +364,9 @@ impl<D: Driver> Pool<D> {
     /// Returns a connection to the pool, and closes the oldest idle connection if there are too many.
     fn put_idle(&self, connection: D::Connection) {
         let now = self.background.now();
-        let max_idle = if self.role == Role::Both { 1 } else { MAX_IDLE_CONNECTIONS };
         let mut idle = self.idle();
         idle.push((connection, now));
-        let surplus = (idle.len() > max_idle).then(|| idle.remove(0));
+        let surplus = (idle.len() > self.size).then(|| idle.remove(0));
         drop(idle);
         drop(surplus);
     }
@@ -324,19 +381,33 @@ impl<D: Driver> Pool<D> {
     }
 
     /// Returns a live idle connection, or opens a new one.
-    async fn connection(&self) -> Result<D::Connection> {
+    async fn connection(&self, interest: &Interest) -> Result<D::Connection> {
         let started = self.background.now();
-        let mut reused = pin!(self.take_idle());
-        match tokio::time::timeout(self.limit / 4, &mut reused).await {
-            Ok(Some(connection)) => return Ok(connection),
-            Ok(None) => return self.connect_or_reuse().await,
-            Err(_) => self.discard_unused_since(started),
-        }
-        // The ping is late, so the connection is dead or the server is loaded. Race it against a new connection.
-        tokio::select! {
-            biased;
-            Some(connection) = &mut reused => Ok(connection),
-            connected = self.connect_or_reuse() => connected,
+        let mut reused = pin!(self.take_idle().fuse());
+        let connected = self.with_timeout(async {
+            match tokio::time::timeout(self.limit / 4, &mut reused).await {
+                Ok(Some(connection)) => return Ok(connection),
+                Ok(None) => return self.connect_or_reuse().await,
+                Err(_) => self.discard_unused_since(started),
+            }
+            // The ping is late, so the connection is dead or the server is loaded. Race it against a new connection.
+            tokio::select! {
+                biased;
+                Some(connection) = &mut reused => Ok(connection),
+                connected = self.connect_or_reuse() => connected,
+            }
+        });
+        match connected.await {
+            // A slow server may answer on an open connection although it accepts no new one in time.
+            Err(error) if interest.is_active() => {
+                let late = if reused.is_terminated() {
+                    interest.timeout(Duration::ZERO, self.take_idle()).await
+                } else {
+                    interest.timeout(Duration::ZERO, reused).await
+                };
+                late.flatten().ok_or(error)
+            }
+            connected => connected,
         }
     }
 
@@ -378,7 +449,7 @@ pub(in crate::engine) async fn run_on<T: Send + 'static>(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::atomic::AtomicUsize;
 
     use super::*;
 
@@ -423,7 +494,7 @@ mod tests {
     async fn one_dead_connection_discards_the_other_idle_ones() {
         let background = Background::on_this_runtime(1);
         let limit = Duration::from_secs(2);
-        let pools = Pools::new(Sharing::Separate, |_| Cut(AtomicUsize::new(0)), limit, &background);
+        let pools = Pools::new(Sharing::Separate(BEFORE), |_| Cut(AtomicUsize::new(0)), limit, &background);
         for (pool, pings_first) in [(pools.requests, true), (pools.renewals, false)] {
             for _ in 0..BEFORE {
                 pool.open().await.unwrap();
@@ -439,7 +510,7 @@ mod tests {
         let background = Background::on_this_runtime(1);
         let limit = Duration::from_secs(2);
         let pools = |sharing| Pools::new(sharing, |_| Cut(AtomicUsize::new(0)), limit, &background);
-        let separate = pools(Sharing::Separate);
+        let separate = pools(Sharing::Separate(BEFORE));
         let shared = pools(Sharing::OneConnection);
         for pool in [separate.requests, separate.renewals, shared.requests] {
             for _ in 0..BEFORE {

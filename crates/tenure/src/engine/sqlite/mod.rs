@@ -45,6 +45,7 @@ use super::{
 };
 use crate::background::Background;
 use crate::engine::driver;
+use crate::engine::interest::Interest;
 use crate::engine::{Grant, update};
 use crate::error::{Error, ErrorKind, Result, closed};
 use crate::key::Key;
@@ -58,7 +59,7 @@ const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 const MAX_QUEUE_LENGTH: usize = 4096;
 /// How long a request waits for the database. Only other writers can delay it.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a renewal waits for the database. It is short because a renewal can be retried at any time.
+/// How long an extension or a queue refresh waits for the database. It is short because both can be retried at any time.
 const RENEWAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long dropping a client waits for its worker thread.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -214,6 +215,7 @@ impl Sqlite {
             Priority::Normal => (self.background.requests(), REQUEST_TIMEOUT),
         };
         let (taken, answer) = self.shared.queue.submit(priority, work)?;
+        let interest = Interest::current();
         tokio::select! {
             biased;
             answer = answer => answer.unwrap_or_else(|_| {
@@ -223,7 +225,7 @@ impl Sqlite {
                     Err(closed())
                 }
             }),
-            () = sleep_on(runtime, limit) => {
+            () = interest.outlast(sleep_on(runtime, limit)) => {
                 let what = format!("{} could not be written within {limit:?}", self.path.display());
                 let error = Error::new(ErrorKind::Unavailable, what)
                     .advice("look for a slow disk, or for a process that was stopped in the middle of a write");

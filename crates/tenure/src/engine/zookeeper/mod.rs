@@ -127,6 +127,10 @@ impl Driver for Zookeeper {
         Ok(self.0.renew(stakes).await)
     }
 
+    fn renewal_group(&self, stake: &Stake) -> u64 {
+        self.0.session_of(stake).unwrap_or_default().cast_unsigned()
+    }
+
     async fn release(&self, stake: &Stake) -> Result<Released> {
         run_detached(self.0.background(), self.0.clone().release(stake.clone())).await
     }

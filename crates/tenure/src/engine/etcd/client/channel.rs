@@ -9,6 +9,7 @@ use h2::{Ping, PingPong, RecvStream, SendStream};
 use http::{HeaderMap, Request};
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::task::AbortHandle;
 
 use super::LOG_TARGET;
 use super::failure::{Failure, UNKNOWN};
@@ -29,6 +30,9 @@ pub(super) struct Channel {
     /// When the server last responded or was pinged, in the nanoseconds of a [`Moment`].
     last_activity: AtomicU64,
     pings: tokio::sync::Mutex<PingPong>,
+    /// The task that drives the connection.
+    task: AbortHandle,
+    is_closed: AtomicBool,
 }
 
 /// What happens to the client's half of a call after the first message.
@@ -64,12 +68,29 @@ impl Channel {
                 pong.map_err(failed)?;
             }
         }
-        tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(target: LOG_TARGET, %error, "a connection to etcd failed");
             }
         });
-        Ok(Channel { sender, origin, last_activity: AtomicU64::new(now.as_nanos()), pings: pings.into() })
+        Ok(Channel {
+            sender,
+            origin,
+            last_activity: AtomicU64::new(now.as_nanos()),
+            pings: pings.into(),
+            task: task.abort_handle(),
+            is_closed: AtomicBool::new(false),
+        })
+    }
+
+    /// Closes the connection, which fails the calls in flight.
+    pub(super) fn close(&self) {
+        self.is_closed.store(true, Ordering::Release);
+        self.task.abort();
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        !self.is_closed.load(Ordering::Acquire) && !self.task.is_finished()
     }
 
     /// Whether the channel appears to be alive. An idle channel is pinged first, because a request that is lost on a

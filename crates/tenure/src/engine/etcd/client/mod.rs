@@ -10,13 +10,14 @@
 //! A [`Connection`] has at most one current [`Channel`], which is an HTTP/2 connection to one member. The channel is
 //! discarded when it fails, when a request times out, or when the member cannot serve requests. The next request then
 //! connects to the next member. The auth token is independent of the channel. It is discarded when the server rejects
-//! it or a request times out.
+//! it or a request that used it times out. On the main connection for renewals, [`RenewalConnections`] decides in place
+//! of the timeouts.
 //!
 //! # Threads and lock order
 //!
-//! Unary calls run as tasks on the runtime that was passed to [`Connection::new`]. A streaming call runs in its
+//! Unary calls run as tasks on the runtime that belongs to the connection's [`Role`]. A streaming call runs in its
 //! caller's task. `Connection::current` is held while the channel is pinged or replaced, so it is taken before the
-//! channel's ping lock. `Connection::token` is held only to read or replace the token.
+//! channel's ping lock. The other mutexes are held only to read or replace their values.
 //!
 //! # Cancellation
 //!
@@ -26,10 +27,11 @@
 mod channel;
 mod failure;
 pub(super) mod framing;
+mod login;
 pub(super) mod proto;
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -42,35 +44,52 @@ pub(super) use self::channel::Stream;
 use self::channel::{Channel, RequestStream};
 pub(super) use self::failure::Failure;
 use self::framing::{decode, encode};
-use self::proto::{AuthenticateRequest, AuthenticateResponse, RangeRequest, Rpc};
+use self::login::{Login, Token};
+use self::proto::{RangeRequest, Rpc};
 use super::options::{Member, Options};
 use crate::background::Background;
 use crate::base::callback::catch_tls_panic;
-use crate::engine::credentials::Credentials;
 use crate::engine::dial::{dial, speaks_tls};
+use crate::engine::interest::Interest;
+use crate::engine::renewal_connections::{Reconnecting, RenewalConnections};
 use crate::engine::tls;
 
 const LOG_TARGET: &str = module_path!();
 /// The connect timeout is divided among the members, but each member gets at least this long.
 const MIN_CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long the main connection for renewals waits for the reply to a login.
+const MAIN_LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A connection to a cluster, which fails over between the members.
 pub(super) struct Connection {
     options: Options,
+    role: Role,
     /// The timeout of a request. The timeout of connecting is in `options`.
     pub(super) request_timeout: Duration,
     runtime: Handle,
     pub(super) background: Background,
     current: tokio::sync::Mutex<CurrentChannel>,
-    /// The auth token. It is `None` before the login, and empty if no login is needed.
-    token: Mutex<Option<Arc<str>>>,
+    /// Lets a channel be closed without waiting for `current`.
+    latest_channel: Mutex<Weak<Channel>>,
+    /// Counts the attempts to connect, which go to the members in turn.
+    next_member: Arc<AtomicUsize>,
+    login: Login,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Requests,
+    /// It keeps a silent channel until it has another, because a slow cluster may not accept a new one in time.
+    MainRenewals,
+    SpareRenewals,
 }
 
 /// How far a request had progressed when it timed out.
 #[derive(Default)]
 struct Progress {
     /// The generation of the request's channel, or 0 if it had no channel yet.
-    generation: AtomicU64,
+    generation: u64,
+    token: Option<Token>,
     may_be_sent: AtomicBool,
 }
 
@@ -79,51 +98,75 @@ struct CurrentChannel {
     channel: Option<Arc<Channel>>,
     /// Counts the channels, so that a late failure of an old channel does not discard its replacement.
     generation: u64,
-    /// The index of the member to connect to next.
-    next_member: usize,
 }
 
 impl Connection {
-    /// Creates a connection whose requests run on `runtime`. It connects on first use.
-    pub(super) fn new(
-        options: Options,
-        request_timeout: Duration,
-        runtime: &Handle,
+    /// Creates the connection for requests. It connects on first use.
+    pub(super) fn for_requests(options: &Options, background: &Background) -> Arc<Connection> {
+        Connection::new(options, Role::Requests, Arc::default(), background)
+    }
+
+    /// Creates the connections for renewals. They take turns with the members, so that the spare starts with another.
+    pub(super) fn for_renewals(
+        options: &Options,
+        background: &Background,
+    ) -> RenewalConnections<Arc<Connection>> {
+        let next_member = Arc::<AtomicUsize>::default();
+        let main = Connection::new(options, Role::MainRenewals, next_member.clone(), background);
+        let spare = Connection::new(options, Role::SpareRenewals, next_member, background);
+        RenewalConnections::new(main, spare, options.timeout / 2, background)
+    }
+
+    fn new(
+        options: &Options,
+        role: Role,
+        next_member: Arc<AtomicUsize>,
         background: &Background,
     ) -> Arc<Connection> {
+        let (request_timeout, runtime) = match role {
+            Role::Requests => (options.timeout, background.requests()),
+            // A renewal can be repeated at any time, so it fails sooner.
+            Role::MainRenewals | Role::SpareRenewals => (options.timeout / 2, background.renewals()),
+        };
         Arc::new(Connection {
-            options,
+            options: options.clone(),
+            role,
             request_timeout,
             runtime: runtime.clone(),
             background: background.clone(),
             current: tokio::sync::Mutex::default(),
-            token: Mutex::default(),
+            latest_channel: Mutex::default(),
+            next_member,
+            login: Login::default(),
         })
     }
 
-    /// Sends a request and waits for its response, for at most the request timeout.
+    /// Sends a request and waits for its response, until both the request timeout and the current [`Interest`] end.
     pub(super) async fn send<R: Rpc>(self: &Arc<Self>, request: &R) -> Result<R::Response, Failure> {
         let this = self.clone();
         let message = encode(request);
-        let task = self.runtime.spawn(async move { this.send_with_timeout(R::METHOD, message).await });
+        let sending = async move { this.send_with_timeout(R::METHOD, message).await };
+        let task = self.runtime.spawn(Interest::current().scope(sending));
         let reply = task.await.unwrap_or_else(|_| Err(Failure::unanswered("the client was closed")))?;
         decode(reply)
     }
 
     async fn send_with_timeout(&self, method: &'static str, message: Bytes) -> Result<Bytes, Failure> {
-        let progress = Progress::default();
-        match timeout(self.request_timeout, self.send_with_retry(method, message, &progress)).await {
-            Ok(reply) => reply,
-            Err(_) => {
-                // The connection or the member is unresponsive, so the next request goes to another member.
-                self.discard_channel(progress.generation.load(Ordering::Acquire)).await;
-                // A recreated cluster also stays silent when it receives an auth token of the old cluster.
-                self.forget_login();
-                let what = format!("the server did not answer within {:?}", self.request_timeout);
-                let may_be_sent = progress.may_be_sent.load(Ordering::Acquire);
-                Err(if may_be_sent { Failure::unanswered(what) } else { Failure::unsent(what) })
+        let mut progress = Progress::default();
+        let sending = self.send_with_retry(method, message, &mut progress);
+        if let Some(reply) = Interest::current().timeout(self.request_timeout, sending).await {
+            return reply;
+        }
+        if self.role != Role::MainRenewals {
+            // The connection or the member is unresponsive, so the next request goes to another member.
+            self.discard_channel(progress.generation).await;
+            // A recreated cluster also stays silent when it receives an auth token of the old cluster.
+            if let Some(token) = &progress.token {
+                self.login.discard(token);
             }
         }
+        let what = format!("the server did not answer within {:?}", self.request_timeout);
+        Err(if progress.may_be_sent.into_inner() { Failure::unanswered(what) } else { Failure::unsent(what) })
     }
 
     /// Retries once if the first attempt certainly had no effect, and a new channel or a new login may help.
@@ -131,13 +174,18 @@ impl Connection {
         &self,
         method: &str,
         message: Bytes,
-        progress: &Progress,
+        progress: &mut Progress,
     ) -> Result<Bytes, Failure> {
         let mut is_retry = false;
         loop {
-            let (channel, generation) = self.channel().await?;
-            progress.generation.store(generation, Ordering::Release);
-            let token = self.token(&channel, self.request_timeout).await?;
+            // Only a reply is worth a longer wait. Requests that all need a channel would try one after another.
+            let timeout_error =
+                |_| Failure::unsent(format!("the server did not answer within {:?}", self.options.timeout));
+            let (channel, generation) =
+                timeout(self.options.timeout, self.channel()).await.map_err(timeout_error)??;
+            progress.generation = generation;
+            let token = self.token(&channel, generation, self.request_timeout).await?;
+            progress.token = Some(token.clone());
             let failure = match channel.send(method, message.clone(), &token, &progress.may_be_sent).await {
                 Ok(reply) => {
                     channel.record_activity(self.background.now());
@@ -154,10 +202,28 @@ impl Connection {
         }
     }
 
+    /// Returns the auth token. If the login fails because of the member, the next request goes to another one.
+    async fn token(
+        &self,
+        channel: &Arc<Channel>,
+        generation: u64,
+        within: Duration,
+    ) -> Result<Token, Failure> {
+        // A lease may come to wait for a login that another request has started.
+        let reply_timeout =
+            if self.role == Role::MainRenewals { within.max(MAIN_LOGIN_TIMEOUT) } else { within };
+        let log_in = || login::start(self.options.clone(), channel.clone(), within, reply_timeout);
+        let token = self.login.token(generation, log_in).await;
+        if token.as_ref().is_err_and(Failure::is_member_failure) {
+            self.discard_channel(generation).await;
+        }
+        token
+    }
+
     /// Discards the auth token or the channel if it caused `failure`. Returns whether one of them was the cause.
-    async fn discard_cause_of(&self, failure: &Failure, generation: u64, token: &Arc<str>) -> bool {
+    async fn discard_cause_of(&self, failure: &Failure, generation: u64, token: &Token) -> bool {
         if failure.is_stale_login() {
-            self.lock_token().take_if(|current| current == token);
+            self.login.discard(token);
             return true;
         }
         if failure.is_member_failure() {
@@ -170,7 +236,7 @@ impl Connection {
     /// Opens a streaming call and sends its first message.
     pub(super) async fn open_stream<R: Rpc>(&self, first: &R) -> Result<Stream, Failure> {
         let (channel, generation) = self.channel().await?;
-        let token = self.token(&channel, self.request_timeout).await?;
+        let token = self.token(&channel, generation, self.request_timeout).await?;
         let may_be_sent = AtomicBool::new(false);
         let opening = channel.open(R::METHOD, encode(first), RequestStream::StaysOpen, &token, &may_be_sent);
         let opened = timeout(self.request_timeout, opening).await;
@@ -183,7 +249,7 @@ impl Connection {
 
     /// Makes the next request log in again.
     pub(super) fn forget_login(&self) {
-        *self.lock_token() = None;
+        self.login.discard_current();
     }
 
     /// Connects and logs in, unless that has already happened.
@@ -193,8 +259,8 @@ impl Connection {
         let connecting = self.runtime.spawn(async move {
             let connect_timeout = this.options.timeout;
             let connect_and_log_in = async {
-                let (channel, _) = this.channel().await?;
-                this.token(&channel, connect_timeout).await.map(drop)
+                let (channel, generation) = this.channel().await?;
+                this.token(&channel, generation, connect_timeout).await.map(drop)
             };
             timeout(connect_timeout, connect_and_log_in).await.unwrap_or_else(|_| {
                 Err(Failure::unsent(format!("connecting timed out after {connect_timeout:?}")))
@@ -214,23 +280,28 @@ impl Connection {
     /// Returns the current channel and its generation. If there is no live channel, tries each member once.
     async fn channel(&self) -> Result<(Arc<Channel>, u64), Failure> {
         let mut current = self.current.lock().await;
+        current.channel.take_if(|channel| !channel.is_open());
         if let Some(channel) = current.channel.clone() {
-            if channel.is_alive(self.request_timeout / 4, self.background.now()).await {
+            // An automatic renewal needs no ping, because a second attempt covers a dead connection.
+            let is_automatic = self.role == Role::MainRenewals && Interest::current().kind().is_some();
+            if is_automatic || channel.is_alive(self.request_timeout / 4, self.background.now()).await {
                 return Ok((channel, current.generation));
             }
-            current.channel = None;
+            current.channel.take_if(|_| self.role != Role::MainRenewals);
         }
         let members = &self.options.members;
         let member_count = u32::try_from(members.len()).unwrap_or(1);
         let member_timeout = (self.options.timeout / member_count).max(MIN_CONNECT_TIMEOUT);
         let mut last_failure = Failure::unsent("the URL must list at least one member");
         for _ in members {
-            let member = &members[current.next_member % members.len()];
-            current.next_member = (current.next_member + 1) % members.len();
+            let member = &members[self.next_member.fetch_add(1, Ordering::Relaxed) % members.len()];
             last_failure = match timeout(member_timeout, self.connect_to(member)).await {
                 Ok(Ok(channel)) => {
                     current.generation += 1;
-                    return Ok((current.channel.insert(Arc::new(channel)).clone(), current.generation));
+                    let channel = current.channel.insert(Arc::new(channel)).clone();
+                    *self.latest_channel.lock().unwrap_or_else(PoisonError::into_inner) =
+                        Arc::downgrade(&channel);
+                    return Ok((channel, current.generation));
                 }
                 Ok(Err(failure)) => failure.with_context(member),
                 Err(_) => Failure::unsent(format!("{member} did not answer within {member_timeout:?}")),
@@ -277,32 +348,14 @@ impl Connection {
             current.channel = None;
         }
     }
+}
 
-    /// Returns the auth token, and logs in first if there is none. The caller's attempt may take `within`.
-    async fn token(&self, channel: &Channel, within: Duration) -> Result<Arc<str>, Failure> {
-        let cached = self.lock_token().clone();
-        if let Some(token) = cached {
-            return Ok(token);
+impl Reconnecting for Arc<Connection> {
+    fn close_socket(&self) {
+        if let Some(channel) = self.latest_channel.lock().unwrap_or_else(PoisonError::into_inner).upgrade() {
+            channel.close();
         }
-        let credentials = self.options.credentials.get(within).await.map_err(Failure::no_credentials)?;
-        let token: Arc<str> = match credentials {
-            None => "".into(),
-            Some(Credentials { user, password }) => {
-                let request = AuthenticateRequest { name: user.unwrap_or_default(), password };
-                let may_be_sent = AtomicBool::new(false);
-                match channel.send(AuthenticateRequest::METHOD, encode(&request), "", &may_be_sent).await {
-                    Ok(reply) => decode::<AuthenticateResponse>(reply)?.token.into(),
-                    Err(failure) if failure.needs_no_login() => "".into(),
-                    // Only the login failed. The caller's request has not been sent.
-                    Err(failure) => return Err(failure.without_effect()),
-                }
-            }
-        };
-        *self.lock_token() = Some(token.clone());
-        Ok(token)
-    }
-
-    fn lock_token(&self) -> MutexGuard<'_, Option<Arc<str>>> {
-        self.token.lock().unwrap_or_else(PoisonError::into_inner)
+        // A recreated cluster stays silent when it receives an auth token of the old cluster.
+        self.login.discard_current();
     }
 }

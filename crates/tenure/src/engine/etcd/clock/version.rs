@@ -146,9 +146,7 @@ impl<'a> VersionClient<'a> {
         let mut options = self.options.clone();
         options.members = vec![self.member.clone()];
         options.timeout = self.timeout();
-        let connection =
-            Connection::new(options, self.timeout(), self.background.requests(), self.background);
-        connection.connect().await.is_ok()
+        Connection::for_requests(&options, self.background).connect().await.is_ok()
     }
 }
 

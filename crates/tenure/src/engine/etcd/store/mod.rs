@@ -75,6 +75,7 @@ use super::{Options, names};
 use crate::background::Background;
 use crate::engine::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use crate::engine::mailboxes::Mailboxes;
+use crate::engine::renewal_connections::RenewalConnections;
 use crate::engine::{Claim, Cursor, Doubt, Page, PrunePage, Record, Stake};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{Key, Owner};
@@ -86,6 +87,7 @@ const MIN_LEASE_TTL: Duration = Duration::from_secs(1);
 /// The number of entries that a limited read of a queue returns. It covers the holder and the next few waiters.
 const QUEUE_READ_LIMIT: i64 = 12;
 const MAX_BATCHES_IN_FLIGHT: usize = 4;
+const MAX_QUERIES_IN_FLIGHT: usize = 64;
 /// By default the server accepts 128 operations in a transaction, and nested operations count toward that limit.
 const MAX_BATCH_REQUESTS: usize = 120;
 
@@ -96,8 +98,8 @@ pub(super) struct Store {
     identity: String,
     promises: Guarantees,
     requests: Arc<Connection>,
-    /// Renewals have a dedicated connection, so that slow acquire requests cannot delay them.
-    renewals: Arc<Connection>,
+    /// Renewals have dedicated connections, so that slow acquire requests cannot delay them.
+    renewals: RenewalConnections<Arc<Connection>>,
     clock: Arc<Clock>,
     leases: Leases,
     entries: OwnEntries,
@@ -118,17 +120,14 @@ impl fmt::Debug for Store {
 impl Store {
     pub(super) async fn connect(options: Options, background: &Background) -> Result<Arc<Store>> {
         let prefix = options.prefix.clone();
-        let timeout = options.timeout;
         let max_ttl = options.max_ttl;
         let clock = Clock::new(options.clone(), background);
-        // Renewals are idempotent, so they abandon an unresponsive connection sooner, while there is still time to
-        // retry. Half of the timeout still lets a slow server respond.
-        let renewals = Connection::new(options.clone(), timeout / 2, background.renewals(), background);
-        let requests = Connection::new(options, timeout, background.requests(), background);
+        let renewals = Connection::for_renewals(&options, background);
+        let requests = Connection::for_requests(&options, background);
         requests.connect().await?;
         requests.check_login().await?;
         // Connect before the first renewal, because connecting to a distant server can take longer than a short TTL.
-        renewals.connect().await?;
+        renewals.main.connect().await?;
         let min_ttl = probe_min_ttl(&requests).await?;
         if max_ttl < min_ttl {
             let what = format!("max_ttl in the URL must be at least {min_ttl:?}, the server's minimum TTL");
@@ -213,6 +212,8 @@ impl Database for Store {
         Capacity {
             limit: self.requests.request_timeout,
             batches: MAX_BATCHES_IN_FLIGHT,
+            queries: MAX_QUERIES_IN_FLIGHT,
+            is_pipelined: true,
             requests: MAX_BATCH_REQUESTS,
             of_a_key: MAX_BATCH_REQUESTS,
             // Two acquire requests for one key in one transaction would both succeed, with the same create revision.
@@ -233,9 +234,10 @@ impl Database for Store {
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
-        match self.renew_all(stakes, Moves::Allowed).await {
+        let renew = |moves| self.renewals.send(move |connection| self.renew_all(stakes, moves, connection));
+        match renew(Moves::Allowed).await {
             // Moving an entry is a write, which a full store rejects.
-            Err(failure) if failure.is_full() => Ok(self.renew_all(stakes, Moves::Forbidden).await?),
+            Err(failure) if failure.is_full() => Ok(renew(Moves::Forbidden).await?),
             replies => Ok(replies?),
         }
     }

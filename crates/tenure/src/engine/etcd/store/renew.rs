@@ -39,14 +39,19 @@ struct Renewal {
 
 impl Store {
     /// Returns one reply for each stake, in order.
-    pub(super) async fn renew_all(&self, stakes: &[Stake], moves: Moves) -> Result<Vec<RenewReply>, Failure> {
+    pub(super) async fn renew_all(
+        &self,
+        stakes: &[Stake],
+        moves: Moves,
+        connection: &Arc<Connection>,
+    ) -> Result<Vec<RenewReply>, Failure> {
         let now = self.background.now();
         let mut renewals = Vec::new();
         let mut entry_ops = Vec::new();
         let mut leases = BTreeMap::new();
         let mut awaited_keys = BTreeSet::new();
         for stake in stakes {
-            let renewal = self.prepare_renewal(stake, now, moves).await?;
+            let renewal = self.prepare_renewal(stake, now, moves, connection).await?;
             if let Some(Renewal { own, moves_to }) = &renewal {
                 // The lease that an entry is leaving comes first, and needs no keep-alive.
                 let needed = own.leases().skip(usize::from(moves_to.is_some()));
@@ -67,9 +72,9 @@ impl Store {
         // One read of a queue serves all of this client's waiters in it.
         let queue_ops = awaited_keys.iter().map(|key| self.read_queue_op(key)).collect();
         let ((), entry_results, queue_results) = tokio::try_join!(
-            self.keep_alive(&leases, &self.renewals),
-            execute_in_chunks(entry_ops, &self.renewals),
-            execute_in_chunks(queue_ops, &self.renewals),
+            self.keep_alive(&leases, connection),
+            execute_in_chunks(entry_ops, connection),
+            execute_in_chunks(queue_ops, connection),
         )?;
         let mut entry_results = entry_results.into_iter();
         let mut queue_results = queue_results.into_iter();
@@ -122,6 +127,7 @@ impl Store {
         stake: &Stake,
         now: Moment,
         moves: Moves,
+        connection: &Arc<Connection>,
     ) -> Result<Option<Renewal>, Failure> {
         // Postpone the expiry first, so that the client cannot delete the entry within the validity that it will report.
         let own = self.entries.update(stake.owner, |own| {
@@ -131,7 +137,7 @@ impl Store {
         });
         let Some(own) = own else { return Ok(None) };
         let target = match moves {
-            Moves::Allowed => self.choose_lease(stake, &own).await?,
+            Moves::Allowed => self.choose_lease(stake, &own, connection).await?,
             Moves::Forbidden => own.lease.clone(),
         };
         Ok(self.entries.update(stake.owner, |own| {
@@ -149,7 +155,12 @@ impl Store {
     ///
     /// A holder needs a lease with the stake's TTL, and never moves to a shorter one. A waiter gets a short lease, so
     /// that the entry of a dead client delays the waiters behind it only briefly.
-    async fn choose_lease(&self, stake: &Stake, own: &OwnEntry) -> Result<Arc<Lease>, Failure> {
+    async fn choose_lease(
+        &self,
+        stake: &Stake,
+        own: &OwnEntry,
+        connection: &Arc<Connection>,
+    ) -> Result<Arc<Lease>, Failure> {
         let waiter_ttl = pushed_term(stake.term);
         let is_suitable = if own.holds {
             own.lease.ttl >= stake.term
@@ -160,13 +171,13 @@ impl Store {
             return Ok(own.lease.clone());
         }
         let ttl = if own.holds { stake.term.max(own.lease.ttl) } else { waiter_ttl };
-        let lease = self.leases.for_ttl(ttl, &self.renewals).await?;
+        let lease = self.leases.for_ttl(ttl, connection).await?;
         if lease.id == own.lease.id || own.may_move_to(&lease) {
             return Ok(lease);
         }
         // The entry must not return to this lease, so replace it with a new one.
         lease.retire();
-        self.leases.for_ttl(ttl, &self.renewals).await
+        self.leases.for_ttl(ttl, connection).await
     }
 
     /// Records what a renewal found under the entry's name. Returns whether it found this entry, and not a newer one.

@@ -41,6 +41,7 @@ use super::connection::dial;
 use super::{revision, schema};
 use crate::background::Background;
 use crate::engine::driver;
+use crate::engine::interest::Interest;
 use crate::engine::sql::codec::{self, Listing, MAX_QUEUE_LENGTH, owner_bytes};
 use crate::engine::sql::errors::unavailable;
 use crate::engine::sql::options::MIN_TTL;
@@ -292,16 +293,22 @@ impl driver::Driver for Sessions {
         let until = self.shared.background.now() + self.shared.options.limit / 2;
         let send =
             |stake: &Stake| self.send(&stake.key, stake.owner, |done| Request::Renew(stake.term, done));
+        let interest = Interest::current();
         let mut renewed = Vec::with_capacity(stakes.len());
         // Send all requests before waiting for any reply, so that each worker can batch them.
         for reply in stakes.iter().map(send).collect::<Vec<_>>() {
-            renewed.push(match self.shared.with_deadline(until, reply).await {
+            renewed.push(tokio::select! {
+                biased;
                 // The channel closes if the worker has ended, in which case its session has ended too.
-                Some(reply) => reply.unwrap_or(Renewed::Lost),
-                None => Renewed::Unknown(reply_overdue()),
+                reply = reply => reply.unwrap_or(Renewed::Lost),
+                () = interest.outlast(self.shared.background.sleep_until(until)) => Renewed::Unknown(reply_overdue()),
             });
         }
         Ok(renewed)
+    }
+
+    fn renewal_group(&self, stake: &Stake) -> u64 {
+        worker_index(names::lock(&self.shared.options, &stake.key), self.stalls.len()) as u64
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {

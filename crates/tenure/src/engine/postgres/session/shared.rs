@@ -12,10 +12,14 @@ use crate::background::Background;
 use crate::engine::Doubt;
 use crate::engine::postgres::Options;
 use crate::engine::postgres::failure::{failure, is_read_only};
+use crate::engine::request_slots::RequestSlots;
 use crate::engine::sql::errors::unavailable;
 use crate::error::{Error, Result};
 use crate::key::Owner;
 use crate::time::Moment;
+
+/// How many queries the control session pipelines. The server executes them in turn, within one timeout.
+const MAX_CONCURRENT_QUERIES: usize = 16;
 
 /// What all sessions of one client have in common.
 pub(super) struct Shared {
@@ -30,6 +34,7 @@ pub(super) struct Shared {
     pub(super) doubt: OnceLock<Doubt>,
     /// The connection of the control session, or `None` while that session is being replaced.
     pub(super) client: watch::Sender<Option<Arc<Client>>>,
+    queries: RequestSlots,
     /// Why the last attempt to replace the control session failed, until one succeeds.
     reopen_error: Mutex<Option<Error>>,
     /// Asks the control session to check that it is alive and that its server still accepts writes.
@@ -52,6 +57,7 @@ impl Shared {
             liveness_lock: AtomicI64::new(0),
             doubt: OnceLock::new(),
             client: watch::Sender::new(None),
+            queries: RequestSlots::new(MAX_CONCURRENT_QUERIES, background),
             reopen_error: Mutex::default(),
             health_check: Notify::new(),
             abandoned,
@@ -95,6 +101,10 @@ impl Shared {
     }
 
     pub(super) async fn query_verbatim(&self, sql: &str, values: &[Value<'_>]) -> Result<Vec<Row>> {
+        self.queries.run(self.send_query(sql, values)).await
+    }
+
+    async fn send_query(&self, sql: &str, values: &[Value<'_>]) -> Result<Vec<Row>> {
         let running = async {
             let client = self.client.subscribe().wait_for(Option::is_some).await.ok()?.clone()?;
             Some(client.query_typed(sql, values).await.map_err(failure))

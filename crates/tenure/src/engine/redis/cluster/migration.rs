@@ -15,7 +15,6 @@ use futures_util::stream::FuturesUnordered;
 use super::node::Node;
 use super::nodes::Nodes;
 use crate::engine::redis::connection::Request;
-use crate::engine::redis::identity::Check;
 use crate::engine::redis::lock::replies::{Reply, parse_reply};
 use crate::engine::redis::lock::requests;
 use crate::engine::redis::resp::command;
@@ -61,7 +60,7 @@ async fn renew(nodes: &Nodes, stake: &Stake) -> Result<Option<Duration>> {
     let source = nodes.of_slot(nodes.slot(&stake.key)?)?;
     let call = requests::renew_migrating(source.redis.names(&stake.key)?, stake);
     let server_changes = source.redis.group.server_changes();
-    let error = match send(&source, Request::several(call.clone(), 1)).await {
+    let error = match send(&source, &call, 1).await {
         Ok(None) => return Ok(None),
         Ok(kept) => return source.redis.await_replicas(server_changes, &stake.key).await.map(|()| kept),
         Err(error) => error,
@@ -71,15 +70,16 @@ async fn renew(nodes: &Nodes, stake: &Stake) -> Result<Option<Duration>> {
         // counter has moved. With `min_replicas`, the target is therefore not asked.
         Some(RetryHint::Ask { host, port }) if nodes.options.min_replicas == 0 => {
             let target = nodes.importing(&source.address.named_by(host, *port));
-            send(&target, Request::several([command(&[b"ASKING"]), call].concat(), 2)).await
+            send(&target, &[command(&[b"ASKING"]), call].concat(), 2).await
         }
         _ => Err(error),
     }
 }
 
 /// Sends commands of which the last is the renewal.
-async fn send(node: &Node, request: Request) -> Result<Option<Duration>> {
-    let replies = node.redis.renewals.request(Request { check: Check::Required, ..request }).await?;
+async fn send(node: &Node, commands: &[u8], count: usize) -> Result<Option<Duration>> {
+    let request = || Request::several(commands.to_vec(), count).into_renewal();
+    let replies = node.redis.renewals.send(|connection| connection.request(request())).await?;
     let reply = replies.list()?.last().ok_or_else(|| unexpected(&[]))?;
     Ok(if let Reply::Kept(remaining) = parse_reply(reply)? { Some(remaining) } else { None })
 }

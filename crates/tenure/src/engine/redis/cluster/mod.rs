@@ -26,6 +26,7 @@ use super::options::{Deployment, Options as ServerOptions, invalid};
 use super::server_error::RetryHint;
 use crate::background::Background;
 use crate::engine::driver;
+use crate::engine::interest::{AttemptKind, Interest};
 use crate::engine::registry::Settings;
 use crate::engine::{
     Answer, Claim, Credentials, Cursor, Doubt, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
@@ -233,12 +234,13 @@ impl Cluster {
         let background = &self.nodes.background;
         let deadline =
             background.now() + if is_single_node { self.nodes.options.timeout } else { shortest / 3 };
+        let interest = &if is_single_node { Interest::current() } else { Interest::default() };
         let renewing = groups.into_iter().map(|(node, group)| async move {
             let node_stakes: Vec<Stake> = group.iter().map(|index| stakes[*index].clone()).collect();
             let renewed = tokio::select! {
                 biased;
                 renewed = node.renew(&node_stakes) => renewed,
-                () = background.sleep_until(deadline) => {
+                () = interest.outlast(background.sleep_until(deadline)) => {
                     node_stakes.iter().map(|_| Renewed::Unknown(no_reply(&node.address))).collect()
                 }
             };
@@ -344,6 +346,10 @@ impl driver::Driver for Cluster {
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
+        if Interest::current().kind() == Some(AttemptKind::Second) {
+            // The node that has not replied may have been replaced.
+            self.nodes.refresh_map_in_background();
+        }
         let missing = Error::new(ErrorKind::Internal, "no result was recorded for the renewal");
         let mut answers: Vec<Renewed> = stakes.iter().map(|_| Renewed::Unknown(missing.clone())).collect();
         let mut pending: Vec<usize> = (0..stakes.len()).collect();
@@ -363,6 +369,11 @@ impl driver::Driver for Cluster {
             }
         }
         Ok(answers)
+    }
+
+    fn renewal_group(&self, stake: &Stake) -> u64 {
+        let node = self.nodes.slot(&stake.key).and_then(|slot| self.nodes.of_slot(slot));
+        node.map_or(0, |node| driver::group_of(&node.address))
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {

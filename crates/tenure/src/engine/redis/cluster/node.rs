@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 
 use super::slot_map::{Address, SlotMap};
 use crate::engine::redis::Redis;
-use crate::engine::redis::connection::{Connection, Request};
+use crate::engine::redis::connection::Request;
 use crate::engine::redis::resp::command;
 use crate::engine::{Engine as _, Renewed, Stake};
 use crate::error::{Error, Result};
@@ -21,7 +21,8 @@ impl Node {
     /// Closes the node because another has replaced it. Its pending requests fail with a hint to retry.
     pub(super) fn close(&self) {
         self.redis.commands.close_as_replaced();
-        self.redis.renewals.close_as_replaced();
+        self.redis.renewals.main.close_as_replaced();
+        self.redis.renewals.spare.close_as_replaced();
     }
 
     /// Whether a waiter may be expecting a wakeup from this node.
@@ -38,22 +39,19 @@ impl Node {
 
     /// Prepares for an acquire request or a release, which need an open socket and its replication id.
     pub(super) async fn ready(&self) -> Result<()> {
-        let is_new = self.redis.renewals.lock().repl_id.is_none();
+        let is_new = self.redis.renewals.main.lock().repl_id.is_none();
         if is_new {
             // This opens the renewal socket before the first renewal is due.
-            self.redis.renewals.send(Request::command(&[b"PING"]))?;
+            self.redis.renewals.main.send(Request::command(&[b"PING"]))?;
         }
         // The request itself has not been sent yet.
-        ensure_repl_id(&self.redis.commands).await.map_err(Error::surely)
+        self.redis.commands.ensure_repl_id().await.map_err(Error::surely)
     }
 
     /// Renews locks and refreshes queue entries.
     pub(super) async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
         self.subscribe_for_waiters(stakes).await;
-        match ensure_repl_id(&self.redis.renewals).await {
-            Ok(()) => self.redis.renew(stakes).await,
-            Err(error) => stakes.iter().map(|_| Renewed::Unknown(error.clone())).collect(),
-        }
+        self.redis.renew(stakes).await
     }
 
     /// Subscribes to the waiters' channels before their entries are refreshed, because the slot may have come from
@@ -74,12 +72,4 @@ impl Node {
             () = background.sleep_until(deadline) => {}
         }
     }
-}
-
-/// Opens a socket if there is none. The handshake provides the replication id.
-async fn ensure_repl_id(connection: &Connection) -> Result<()> {
-    if connection.lock().repl_id.is_some() {
-        return Ok(());
-    }
-    connection.request(Request::command(&[b"PING"])).await.map(drop)
 }

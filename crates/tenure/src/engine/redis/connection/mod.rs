@@ -67,7 +67,9 @@ use super::ENGINE;
 use super::handshake::{Established, establish};
 use super::options::Options;
 use super::server_error::RetryHint;
+use crate::background::Background;
 use crate::engine::mailboxes::Mailboxes;
+use crate::engine::renewal_connections::{Reconnecting, RenewalConnections};
 use crate::error::{Error, Result, closed};
 
 /// The tracing target of all events in this module tree. Users filter logs by it, so it does not follow the module
@@ -76,6 +78,10 @@ const LOG_TARGET: &str = "tenure::engine::redis::client";
 
 /// The delay between attempts to connect to a server that is loading its data.
 const LOADING_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// How long the main connection for renewals keeps a socket whose overdue reply no lease waits for. A hung socket is
+/// normally closed much sooner, when the spare connection overtakes it.
+const MAIN_RENEWAL_GRACE: Duration = Duration::from_secs(60);
 
 /// Where a connection delivers the pub/sub messages that it receives.
 #[derive(Clone)]
@@ -111,6 +117,16 @@ impl Drop for Connection {
     }
 }
 
+impl Reconnecting for Connection {
+    fn close_socket(&self) {
+        let mut pipeline = self.lock();
+        pipeline.broken = Some(std::io::Error::other("it was replaced, because it had stopped responding"));
+        pipeline.repl_id = None;
+        drop(pipeline);
+        self.task_waker.wake();
+    }
+}
+
 impl Connection {
     /// Creates a connection without a socket. It accepts requests immediately, and sends them after
     /// [`start`](Connection::start) or [`connect`](Connection::connect).
@@ -129,21 +145,40 @@ impl Connection {
         }
     }
 
-    /// Creates a connection that uses half the request timeout and abandons its socket at the first timeout.
-    ///
-    /// A renewal is idempotent, so it is better to replace an unresponsive socket early than to wait until leases are
-    /// lost. Half the timeout still leaves a slow server time to reply.
+    /// Creates the connections for renewals, and starts the spare. Both use half the request timeout, because a renewal
+    /// can be repeated at any time.
     pub(super) fn for_renewals(
         options: &Options,
         group: &Arc<ConnectionGroup>,
-        runtime: &Handle,
-    ) -> Connection {
-        let mut connection =
-            Connection::new(Options { timeout: options.timeout / 2, ..options.clone() }, group, runtime);
-        connection.lock().grace = Duration::ZERO;
-        // No lease can be lost before the first socket is open, so the full timeout applies.
-        connection.loading_timeout = options.timeout;
-        connection
+        background: &Background,
+    ) -> RenewalConnections<Connection> {
+        let [main, spare] = [MAIN_RENEWAL_GRACE, Duration::ZERO].map(|grace| {
+            let halved = Options { timeout: options.timeout / 2, ..options.clone() };
+            let mut connection = Connection::new(halved, group, background.renewals());
+            connection.lock().grace = grace;
+            // No lease can be lost before the first socket is open, so the full timeout applies.
+            connection.loading_timeout = options.timeout;
+            connection
+        });
+        spare.start(None);
+        RenewalConnections::new(main, spare, options.timeout / 2, background)
+    }
+
+    /// Pings an idle socket, so that it is replaced before a request needs it. Call this when another socket to the same
+    /// server has hung.
+    pub(super) fn check_socket(&self) {
+        if self.lock().is_empty() {
+            // An error means that the connection is closed.
+            let _ = self.send(Request::command(&[b"PING"]));
+        }
+    }
+
+    /// On a cluster, opens a socket if there is none. The handshake provides the replication id.
+    pub(super) async fn ensure_repl_id(&self) -> Result<()> {
+        if self.lock().repl_id.is_some() {
+            return Ok(());
+        }
+        self.request(Request::command(&[b"PING"])).await.map(drop)
     }
 
     /// Opens the first socket and returns the server's run id. Retries while the server is loading its data. The task

@@ -10,7 +10,7 @@
 //! | in flight | Its last reply arrives. | It completes. |
 //! | in flight | The reply is `NOSCRIPT`, and it is still wanted. | queued, with the script's source |
 //! | in flight | Its [merged form](Merger) had no effect on it, and it is still wanted. | queued, to be sent alone |
-//! | in flight | Its deadline passes. | timed out; it fails and may have taken effect |
+//! | in flight | Its deadline has passed, and no lease waits for it. | timed out; it fails and may have taken effect |
 //! | in flight | The socket breaks before its first byte is written. | queued |
 //! | in flight | The socket breaks later. | It fails and may have taken effect. |
 //! | timed out | Its reply arrives, or the socket breaks. | It is discarded. |
@@ -25,6 +25,8 @@
 //! - Requests in merged form are adjacent in `in_flight` and share one offset, so all of them count as written or none.
 //! - An error says that a request had no effect only if the server cannot have executed it.
 //! - A request that timed out is never sent again, because its caller may already have undone it.
+//! - A renewal that times out behind one for which a lease still waits is exempt from that rule, and joins the prefix
+//!   later. Nothing undoes a renewal.
 //! - No write starts while `broken` is set, and no request is added to a batch after a failed identity check.
 //! - A writer is put back only into the `generation` from which it was taken.
 //! - At most [`MAX_OUTSTANDING_REQUESTS`] requests are accepted.
@@ -259,7 +261,12 @@ impl Pipeline {
             return None;
         }
         let check = Request::several(identity.start_check(now), Identity::REPLIES);
-        Some(Request { check: Check::Itself, deadline: request.deadline, ..check })
+        Some(Request {
+            check: Check::Itself,
+            deadline: request.deadline,
+            interest: request.interest.clone(),
+            ..check
+        })
     }
 
     fn has_server_changed(&self) -> bool {
@@ -352,6 +359,9 @@ impl Pipeline {
         {
             tracing::debug!(target: LOG_TARGET, script = script.name, "resending an uncached script");
             request.bytes = script.with_source(&request.bytes);
+            if request.interest.is_active() {
+                request.deadline = Some(now + self.timeout);
+            }
             self.queued.push_back(Request { deadline: request.deadline, ..Request::one(script.load()) });
             self.queued.push_back(Request { script: None, mergeable: None, ..request });
             return None;
@@ -362,16 +372,23 @@ impl Pipeline {
     /// Fails the requests that have reached their deadline, and decides whether the socket is dead.
     pub(super) fn check_timeouts(&mut self, now: Instant) -> Timeouts {
         let mut expired = self.expire_queued(now, None);
-        while let Some(request) = self.in_flight.get_mut(self.timed_out)
-            && request.deadline.is_some_and(|deadline| deadline <= now)
-        {
-            self.timed_out += 1;
+        for (position, request) in self.in_flight.iter_mut().enumerate().skip(self.timed_out) {
+            if request.deadline.is_none_or(|deadline| deadline > now) {
+                break;
+            }
+            if request.interest.is_active() {
+                continue;
+            }
+            if position == self.timed_out {
+                self.timed_out += 1;
+            }
             if let Some(reply_to) = request.reply_to.take() {
                 let what = format!("the server did not reply within {:?}", self.timeout);
                 expired.push((reply_to, Err(Error::new(ErrorKind::Unavailable, what).maybe())));
             }
         }
-        let oldest = self.in_flight.front().and_then(|request| request.deadline);
+        let oldest =
+            self.in_flight.front().filter(|_| self.timed_out > 0).and_then(|request| request.deadline);
         // A new socket gets one full timeout, even if the requests on it are older.
         let is_new = self.installed_at.is_some_and(|installed_at| installed_at + self.timeout > now);
         let socket_is_dead = !is_new && oldest.is_some_and(|deadline| deadline + self.grace <= now);
@@ -458,7 +475,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_new_socket_is_not_abandoned_for_a_request_that_is_older() {
         let options = Redis::options("redis://never.invalid").unwrap();
-        let shared = Connection::for_renewals(&options, &Arc::default(), &tokio::runtime::Handle::current());
+        let background = crate::Background::on_this_runtime(1);
+        let shared = Connection::for_renewals(&options, &Arc::default(), &background).spare;
         shared.lock().enqueue(Request::command(&[b"PING"])).unwrap();
         tokio::time::advance(DEFAULT_REQUEST_LIMIT * 2).await;
         let (_reader, writer) = halves(tokio::io::empty(), tokio::io::sink(), WriteAccess::TaskOnly);

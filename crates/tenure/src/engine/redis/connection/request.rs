@@ -3,6 +3,7 @@
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::engine::interest::Interest;
 use crate::engine::redis::identity::Check;
 use crate::engine::redis::lock::merge::{Mergeable, Merged};
 use crate::engine::redis::lock::scripts::Script;
@@ -32,6 +33,8 @@ pub(crate) struct Request {
     pub(crate) reply_to: Option<oneshot::Sender<Result<Value>>>,
     /// When the request times out. Unless it is preset, it is set when the request is enqueued.
     pub(crate) deadline: Option<Instant>,
+    /// While this is active, a request in flight outlasts its deadline.
+    pub(crate) interest: Interest,
     /// The request's offset in the socket's byte stream, once it is in flight.
     pub(crate) offset: u64,
 }
@@ -54,6 +57,11 @@ impl Request {
     /// Returns whether the request should still be sent.
     pub(super) fn is_wanted(&self) -> bool {
         self.must_send || self.reply_to.as_ref().is_none_or(|reply_to| !reply_to.is_closed())
+    }
+
+    /// Marks the request as a renewal of the current task.
+    pub(crate) fn into_renewal(self) -> Request {
+        Request { check: Check::Required, interest: Interest::current(), ..self }
     }
 
     /// Creates a request from one call of a script by hash.

@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 
 use crate::background::Background;
+use crate::engine::interest::Interest;
 use crate::error::{Error, ErrorKind, Result};
 use crate::time::Moment;
 
@@ -27,10 +28,19 @@ pub(super) struct Answers<T: Send + 'static> {
 impl<T: Send + 'static> Answers<T> {
     /// Returns the next reply, or `None` if all voters have replied or the deadline has passed.
     pub(super) async fn next(&mut self, deadline: Moment) -> Option<(usize, Result<T>)> {
+        self.next_with_interest(deadline, &Interest::default()).await
+    }
+
+    /// Like [`next`](Answers::next), but waits beyond the deadline while `interest` is active.
+    pub(super) async fn next_with_interest(
+        &mut self,
+        deadline: Moment,
+        interest: &Interest,
+    ) -> Option<(usize, Result<T>)> {
         tokio::select! {
             biased;
             answer = self.pending.next() => answer,
-            () = self.background.sleep_until(deadline) => None,
+            () = interest.outlast(self.background.sleep_until(deadline)) => None,
         }
     }
 

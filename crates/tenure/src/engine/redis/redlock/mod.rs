@@ -50,6 +50,7 @@ use self::voters::{VoteLimits, Voters};
 use self::waiters::{POLL_INTERVAL, Waiters, Waiting};
 use super::lock::value;
 use crate::background::Background;
+use crate::engine::interest::Interest;
 use crate::engine::{
     Answer, Busy, Claim, Cursor, Engine, Grant, Mode, Page, REQUEST_LIMIT, Record, Released, Renewed, Stake,
     View, Wake,
@@ -437,14 +438,18 @@ impl Redlock {
     /// Runs one round of renewals. A lock is kept if a majority of all voters has extended it in this round.
     async fn renew_round(&self, holds: Arc<[Held]>) -> Vec<Renewed> {
         let shortest = holds.iter().map(|held| held.term).min().unwrap_or_default();
-        let deadline = self.background.now() + (shortest / 2).min(self.voters.timeout / 2);
+        let timeout = (shortest / 2).min(self.voters.timeout / 2);
+        let mut deadline = self.background.now() + timeout;
+        let mut interest = Interest::current();
         let mut tallies = vec![RenewalTally::default(); holds.len()];
         let mut last_error = None;
         let mut answers =
             self.voters.broadcast(holds.clone(), |voter, holds| async move { voter.renew(&holds).await });
         let majority = self.voters.majority();
         let minority = self.voters.minority();
-        while let Some((_, answer)) = answers.next(deadline).await {
+        let is_decided = |tally: &RenewalTally| tally.remaining.len() >= majority || tally.missing > minority;
+        let mut failures = 0;
+        while let Some((_, answer)) = answers.next_with_interest(deadline, &interest).await {
             match answer {
                 Ok(replies) => {
                     for (tally, reply) in tallies.iter_mut().zip(replies) {
@@ -454,10 +459,18 @@ impl Redlock {
                         }
                     }
                 }
-                Err(error) => last_error = Some(error),
+                Err(error) => {
+                    failures += 1;
+                    last_error = Some(error);
+                }
             }
-            if tallies.iter().all(|tally| tally.remaining.len() >= majority || tally.missing > minority) {
+            if tallies.iter().all(is_decided) || failures > minority {
                 break;
+            }
+            // A lock that needs a slow voter must not withhold the replies for the others.
+            if interest.is_active() && tallies.iter().any(is_decided) {
+                interest = Interest::default();
+                deadline = self.background.now() + timeout;
             }
         }
         let decide = |RenewalTally { mut remaining, missing }| {

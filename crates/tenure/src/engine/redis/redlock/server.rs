@@ -26,6 +26,7 @@ use crate::engine::redis::lock::value::{self, describe, holder_of};
 use crate::engine::redis::options::{Deployment, Options};
 use crate::engine::redis::resp::{Encoder, Value, command, decimal, field};
 use crate::engine::redis::server_error::unexpected;
+use crate::engine::renewal_connections::RenewalConnections;
 use crate::engine::{Holder, Page};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Key;
@@ -42,8 +43,8 @@ pub(super) struct Server {
     /// How long the server does not vote after it has lost its data.
     silence: Duration,
     commands: Connection,
-    /// A dedicated connection, so that a stalled bid cannot delay renewals.
-    renewals: Connection,
+    /// Dedicated connections, so that a stalled bid cannot delay renewals.
+    renewals: RenewalConnections<Connection>,
     subscriber: Subscriber,
 }
 
@@ -63,7 +64,7 @@ impl Server {
             process: value::process_label(),
             silence,
             subscriber: Subscriber::new(options.clone(), background),
-            renewals: Connection::for_renewals(&options, &group, background.renewals()),
+            renewals: Connection::for_renewals(&options, &group, background),
             commands: Connection::new(options, &group, background.requests()),
         }
     }
@@ -77,7 +78,7 @@ impl Server {
         let new = |options| Server::new(options, silence(longest_term), background);
         let servers: Vec<Server> = servers.into_iter().map(new).collect();
         let connecting = servers.iter().map(|server| async move {
-            let (run_id, _) = join(server.commands.connect(), server.renewals.connect()).await;
+            let (run_id, _) = join(server.commands.connect(), server.renewals.main.connect()).await;
             let at = background.now();
             if run_id.is_ok() {
                 server.check_hint_permissions().await;
@@ -197,6 +198,35 @@ impl Server {
         })
     }
 
+    async fn renew_on(&self, connection: &Connection, holds: &[Held]) -> Result<Vec<Option<Duration>>> {
+        let mut batches = Vec::new();
+        for batch_holds in holds.chunks(MAX_RENEWALS_PER_REQUEST) {
+            let mut out = Encoder::with_capacity(batch_holds.len() * 160);
+            VOTE_RENEW
+                .call(&mut out, batch_holds.len() + 1, batch_holds.len() * 3)
+                .word(&names::voter(&self.prefix));
+            for held in batch_holds {
+                out.parts(&self.names(&held.key)?.lock());
+            }
+            for held in batch_holds {
+                out.word(&value::owner_prefix(held.owner));
+                out.number(held.ballot.unwrap_or(0)).number(millis(held.term));
+            }
+            batches.push(connection.request(Request::script(&VOTE_RENEW, out).into_renewal()));
+        }
+        let mut found = Vec::with_capacity(holds.len());
+        for batch in join_all(batches).await {
+            for reply in batch?.list()? {
+                let remaining = parse_millis(reply);
+                found.push(if remaining.is_zero() { None } else { Some(remaining) });
+            }
+        }
+        if self.renewals.is_spare(connection) {
+            self.commands.check_socket();
+        }
+        Ok(found)
+    }
+
     async fn release_batch(&self, releases: &[Return]) -> Result<Vec<Option<Removal>>> {
         let mut out = Encoder::with_capacity(releases.len() * 320);
         VOTE_RELEASE
@@ -313,29 +343,7 @@ impl Voter for Server {
     }
 
     async fn renew(&self, holds: &[Held]) -> Result<Vec<Option<Duration>>> {
-        let mut batches = Vec::new();
-        for batch_holds in holds.chunks(MAX_RENEWALS_PER_REQUEST) {
-            let mut out = Encoder::with_capacity(batch_holds.len() * 160);
-            VOTE_RENEW
-                .call(&mut out, batch_holds.len() + 1, batch_holds.len() * 3)
-                .word(&names::voter(&self.prefix));
-            for held in batch_holds {
-                out.parts(&self.names(&held.key)?.lock());
-            }
-            for held in batch_holds {
-                out.word(&value::owner_prefix(held.owner));
-                out.number(held.ballot.unwrap_or(0)).number(millis(held.term));
-            }
-            let request = Request { check: Check::Required, ..Request::script(&VOTE_RENEW, out) };
-            batches.push(self.renewals.request(request));
-        }
-        let mut found = Vec::with_capacity(holds.len());
-        for batch in join_all(batches).await {
-            for reply in batch?.list()? {
-                let remaining = parse_millis(reply);
-                found.push(if remaining.is_zero() { None } else { Some(remaining) });
-            }
-        }
+        let found = self.renewals.send(|connection| self.renew_on(connection, holds)).await?;
         // A silent voter does not return one reply per lock.
         if found.len() != holds.len() {
             let what = format!("{} is not voting yet, because it may have lost locks", self.address);

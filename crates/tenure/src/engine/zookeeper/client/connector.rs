@@ -77,7 +77,7 @@ impl Connector {
         self.connect_to(last, params, self.options.timeout).await
     }
 
-    /// How long a session waits for a reply before it abandons its connection. This is shorter than the request timeout
+    /// How long a session waits for a reply before it looks for another server. This is shorter than the request timeout
     /// if the session would otherwise expire before it could reconnect.
     pub(crate) fn reply_timeout(&self, params: &SessionParams) -> Duration {
         let request_timeout = self.options.timeout;

@@ -102,3 +102,7 @@ pub(crate) fn connection_lost(cause: &str) -> Error {
     let what = format!("the connection failed before the reply arrived: {cause}");
     Error::new(ErrorKind::Unavailable, what).maybe().advice(TRY_AGAIN)
 }
+
+pub(crate) fn no_reply() -> Error {
+    Error::new(ErrorKind::Unavailable, "the server did not answer in time").advice(TRY_AGAIN)
+}

@@ -9,6 +9,7 @@
 //! | this one | [`Sessions`], the pool that chooses and opens sessions |
 //! | [`session`] | [`Session`], the handle through which requests are sent |
 //! | [`task`] | the task behind each session, with the session's states |
+//! | [`probe`] | whether a silent connection is worth replacing |
 //! | [`clock`] | the token offset and the server's clock |
 //! | [`attempts`] | how concurrent requests share one attempt, such as opening a session |
 //!
@@ -28,6 +29,7 @@
 
 mod attempts;
 mod clock;
+mod probe;
 mod session;
 mod task;
 

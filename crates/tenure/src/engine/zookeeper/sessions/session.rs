@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use tokio::sync::{mpsc, oneshot};
 
 use super::task::{OnEnd, Request, SessionTask};
+use crate::engine::interest::Interest;
 use crate::engine::zookeeper::client::failure::{Failure, malformed_reply};
 use crate::engine::zookeeper::client::proto::{
     CreateMode, Read, ReadResult, SessionParams, Write, WriteResult, code,
@@ -108,7 +109,13 @@ impl Session {
     async fn request(&self, step: Step, watcher: Option<oneshot::Sender<()>>) -> Outcome<StepResult> {
         let (reply_to, reply) = oneshot::channel();
         // If the task has ended, the request is dropped, which closes the reply channel.
-        let _ = self.requests.send(Request { step, watcher, result: StepResult::default(), reply_to });
+        let _ = self.requests.send(Request {
+            step,
+            watcher,
+            result: StepResult::default(),
+            reply_to,
+            interest: Interest::current(),
+        });
         reply.await.unwrap_or(Err(Failure::SessionEnded))
     }
 

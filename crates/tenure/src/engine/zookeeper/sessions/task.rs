@@ -5,7 +5,7 @@
 //!
 //! | state | new requests | event | next state |
 //! | --- | --- | --- | --- |
-//! | connected | are sent | the connection fails, or a reply is overdue | reconnecting |
+//! | connected | are sent | the connection fails, or a [probe](super::probe) overtakes its overdue reply | reconnecting |
 //! | | | the handle is dropped, or the server denies access | ended |
 //! | reconnecting | are queued until they time out | the session is resumed | connected |
 //! | | | the session has nodes, and is resumed with a shorter timeout | abandoned |
@@ -35,11 +35,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+use futures_util::future::{Fuse, FusedFuture as _};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot};
 
+use super::probe::find_responsive_host;
 use super::{Dispatch, LOG_TARGET, Outcome, Step, StepResult};
-use crate::engine::zookeeper::client::failure::{Failure, connection_lost, malformed_reply, rejection};
+use crate::engine::interest::Interest;
+use crate::engine::zookeeper::client::failure::{
+    Failure, connection_lost, malformed_reply, no_reply, rejection,
+};
 use crate::engine::zookeeper::client::proto::{
     Decoder, Encoder, PING_XID, Read, ReadResult, ReplyHeader, SessionParams, WATCH_EVENT_XID, Write,
     WriteResult, code, failed_operation,
@@ -59,6 +65,8 @@ const MAX_OUTPUT_BYTES: usize = 1 << 20;
 const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(10);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_millis(200);
 const MIN_ABANDONED_PING_INTERVAL: Duration = Duration::from_millis(10);
+/// How often timeouts are checked while a reply is overdue.
+const OVERDUE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the task tries to send the request that closes the session.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -80,6 +88,8 @@ pub(super) struct Request {
     /// The results that have arrived so far.
     pub(super) result: StepResult,
     pub(super) reply_to: oneshot::Sender<Outcome<StepResult>>,
+    /// While this is active, the request does not time out in flight.
+    pub(super) interest: Interest,
 }
 
 impl Request {
@@ -138,6 +148,10 @@ pub(super) struct SessionTask {
     output: Encoder,
     in_flight: VecDeque<InFlight>,
     last_sent: Moment,
+    last_received: Moment,
+    last_timer: Moment,
+    /// The host to try first when the connection has failed.
+    next_host: usize,
     last_xid: i32,
     batches_in_flight: usize,
     /// The watchers of each path.
@@ -154,6 +168,9 @@ impl SessionTask {
     ) -> SessionTask {
         SessionTask {
             last_sent: connector.background.now(),
+            last_received: Moment::default(),
+            last_timer: Moment::default(),
+            next_host: 0,
             connector,
             reserved_bytes,
             params,
@@ -173,7 +190,7 @@ impl SessionTask {
         let mut final_failure = Failure::SessionEnded;
         // This is the new connection, if the session was resumed with a shorter timeout.
         let mut shortened = loop {
-            let host = connection.host;
+            self.next_host = connection.host + 1;
             let Err(error) = self.serve(connection).await else { break None };
             tracing::debug!(target: LOG_TARGET, session = self.params.id, %error, "a connection to ZooKeeper failed");
             self.fail_in_flight(&error);
@@ -181,7 +198,7 @@ impl SessionTask {
                 final_failure = Failure::Broken(error);
                 break None;
             }
-            match self.reconnect(host, error).await {
+            match self.reconnect(error).await {
                 Some((resumed, params)) if params.timeout() >= self.params.timeout() => connection = resumed,
                 shortened_or_ended => break shortened_or_ended,
             }
@@ -230,7 +247,7 @@ impl SessionTask {
 
     /// Uses a connection until it fails. Returns `Ok` if the session's handle was dropped instead.
     async fn serve(&mut self, connection: Connection) -> Result<()> {
-        let Connection { mut reader, mut writer, .. } = connection;
+        let Connection { mut reader, mut writer, host } = connection;
         let background = self.connector.background.clone();
         // TLS may buffer writes until it is flushed.
         let uses_tls = self.connector.options.tls.is_some();
@@ -242,6 +259,7 @@ impl SessionTask {
         self.output.sync(xid);
         self.expect_reply(xid, Expected::Nothing, Vec::new());
         self.send_queued();
+        let mut probe = Fuse::terminated();
         loop {
             let io_error = |error: std::io::Error| connection_lost(&error.to_string());
             let next_timer = self.next_timer();
@@ -251,6 +269,8 @@ impl SessionTask {
                     if read.map_err(io_error)? == 0 {
                         return Err(connection_lost("the server closed it"));
                     }
+                    self.last_received = background.now();
+                    probe = Fuse::terminated();
                     framing::drain(&mut received, |message| self.handle_message(message)).map_err(as_connection_failure)?;
                     self.send_queued();
                 }
@@ -278,7 +298,17 @@ impl SessionTask {
                     }
                     self.send_queued();
                 }
-                () = background.sleep_until(next_timer) => self.handle_timer()?,
+                () = background.sleep_until(next_timer) => {
+                    self.handle_timer()?;
+                    let reply_timeout = self.connector.reply_timeout(&self.params);
+                    if probe.is_terminated() && self.silence() >= reply_timeout {
+                        probe = find_responsive_host(self.connector.clone(), host, reply_timeout).boxed().fuse();
+                    }
+                }
+                responsive_host = &mut probe => {
+                    self.next_host = responsive_host;
+                    return Err(no_reply().maybe());
+                }
             }
         }
     }
@@ -307,20 +337,48 @@ impl SessionTask {
         if self.has_nodes() { self.tick.min(interval) } else { interval }
     }
 
-    /// When the connection is abandoned, unless the oldest message in flight gets its reply.
-    fn reply_deadline(&self) -> Option<Moment> {
-        self.in_flight.front().map(|oldest| oldest.sent + self.connector.reply_timeout(&self.params))
+    /// Returns for how long the connection has owed a reply and sent nothing.
+    fn silence(&self) -> Duration {
+        let since = self.in_flight.front().map(|oldest| oldest.sent.max(self.last_received));
+        since.map_or(Duration::ZERO, |since| self.connector.background.now().since(since))
+    }
+
+    /// Whether further requests are held back, so that they fail without effect if the connection stays silent.
+    fn is_stalled(&self) -> bool {
+        self.silence() >= self.connector.options.timeout
     }
 
     fn next_timer(&self) -> Moment {
         let next_ping = self.last_sent + self.ping_interval();
-        self.reply_deadline().map_or(next_ping, |deadline| deadline.min(next_ping))
+        let Some(oldest) = self.in_flight.front() else { return next_ping };
+        let overdue_at = oldest.sent + self.connector.reply_timeout(&self.params);
+        overdue_at.max(self.last_timer + OVERDUE_CHECK_INTERVAL).min(next_ping)
+    }
+
+    /// Fails the requests that have timed out. Their messages stay in flight, so that later replies still match.
+    fn expire_requests(&mut self, now: Moment) {
+        let timeout = self.connector.options.timeout;
+        let overdue = self.in_flight.iter_mut().take_while(|message| message.sent + timeout <= now);
+        for request in overdue.flat_map(|message| &mut message.requests) {
+            if !request.interest.is_active() && !request.reply_to.is_closed() {
+                // A request whose channel is closed is never sent again.
+                let reply_to = std::mem::replace(&mut request.reply_to, oneshot::channel().0);
+                let _ = reply_to.send(Err(Failure::Broken(no_reply().maybe())));
+            }
+        }
+        if self.is_stalled() {
+            let count = self.queue.iter().take_while(|queued| queued.since + timeout <= now).count();
+            fail(self.queue.drain(..count).map(|queued| queued.request), &Failure::Broken(no_reply()));
+        }
     }
 
     fn handle_timer(&mut self) -> Result<()> {
         let now = self.connector.background.now();
-        if self.reply_deadline().is_some_and(|deadline| deadline <= now) {
-            return Err(connection_lost("the server did not answer in time"));
+        self.last_timer = now;
+        self.expire_requests(now);
+        // By now, no reply on this connection could save a lease.
+        if self.is_stalled() && self.silence() >= self.params.timeout() {
+            return Err(no_reply().maybe());
         }
         if self.last_sent + self.ping_interval() <= now {
             self.output.ping();
@@ -330,17 +388,18 @@ impl SessionTask {
     }
 
     fn accept(&mut self, request: Request) {
-        match request.step.dispatch {
-            Dispatch::Immediate => self.send(vec![request], BatchLimit::Exempt),
-            Dispatch::Batched | Dispatch::Alone => {
-                self.queue.push_back(Queued { since: self.connector.background.now(), request });
-            }
+        if request.step.dispatch == Dispatch::Immediate
+            && (request.interest.is_active() || !self.is_stalled())
+        {
+            self.send(vec![request], BatchLimit::Exempt);
+        } else {
+            self.queue.push_back(Queued { since: self.connector.background.now(), request });
         }
     }
 
     /// Sends as many queued requests as the limits allow, in order.
     fn send_queued(&mut self) {
-        while self.output.0.len() < MAX_OUTPUT_BYTES && !self.queue.is_empty() {
+        while self.output.0.len() < MAX_OUTPUT_BYTES && !self.queue.is_empty() && !self.is_stalled() {
             let (count, limit) = match self.queue[0].request.step.dispatch {
                 Dispatch::Batched if self.batches_in_flight >= MAX_BATCHES_IN_FLIGHT => return,
                 Dispatch::Batched => self.next_batch(),
@@ -502,18 +561,15 @@ impl SessionTask {
         fail(self.in_flight.drain(..).flat_map(|message| message.requests), &Failure::Broken(error.clone()));
     }
 
-    /// Resumes the session, trying each host in turn after the one that has failed. Returns `None` if the session has
+    /// Resumes the session, trying each host in turn. Returns `None` if the session has
     /// expired or its handle was dropped.
-    async fn reconnect(
-        &mut self,
-        mut host: usize,
-        mut last_error: Error,
-    ) -> Option<(Connection, SessionParams)> {
+    async fn reconnect(&mut self, mut last_error: Error) -> Option<(Connection, SessionParams)> {
         let connector = self.connector.clone();
         let background = &connector.background;
         let mut delay = Duration::ZERO;
         loop {
-            host = (host + 1) % connector.options.hosts.len();
+            let host = self.next_host;
+            self.next_host += 1;
             let params = self.params.clone();
             // Jitter keeps the clients of a restarted server from all reconnecting together.
             let earliest = background.now() + delay / 2;

@@ -118,7 +118,8 @@ fn recreated_data(data: &[u8], stat: Stat, raw_token: u64, ttl: Duration) -> Vec
     content.encode(Layout::Lock)
 }
 
-/// The error of a renewal that cannot be decided until the creation or move of its entry has completed.
+/// The error of a renewal that cannot be decided until the creation or move of its entry has completed. It
+/// is no sign of an outage, so a waiter keeps waiting.
 pub(super) fn request_in_progress() -> Error {
-    Error::new(ErrorKind::Unavailable, "another request for this lock entry is still in progress")
+    Error::new(ErrorKind::Unavailable, "another request for this lock entry is still in progress").contended()
 }

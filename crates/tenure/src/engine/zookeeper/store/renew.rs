@@ -50,6 +50,11 @@ impl Batch<'_> {
 }
 
 impl Store {
+    /// Returns the ID of the session on which a stake is renewed.
+    pub(in crate::engine::zookeeper) fn session_of(&self, stake: &Stake) -> Option<i64> {
+        self.nodes.get(stake.owner)?.update(|state| state.session.as_ref().map(|session| session.id))
+    }
+
     /// Returns one answer for each stake, in order.
     pub(in crate::engine::zookeeper) async fn renew(self: &Arc<Self>, stakes: &[Stake]) -> Vec<Renewed> {
         let sent = self.now();

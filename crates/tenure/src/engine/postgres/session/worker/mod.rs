@@ -200,7 +200,7 @@ impl Worker {
         self.is_stalled.send_if_modified(|state| std::mem::replace(state, is_stalled) != is_stalled);
     }
 
-    /// Returns why the session cannot acquire or renew locks, if it is retired or stalled.
+    /// Returns why the session cannot acquire locks or refresh queue entries, if it is retired or stalled.
     fn unusable_reason(&self) -> Option<Error> {
         self.retired.clone().or_else(|| self.is_stalled().then(reply_overdue))
     }

@@ -43,13 +43,15 @@ impl Worker {
     pub(super) fn flush_renewals(&mut self) {
         let holds = std::mem::take(&mut self.renewals);
         let entries = std::mem::take(&mut self.refreshes);
-        if let Some(error) = self.unusable_reason() {
-            return answer_all(holds.into_iter().chain(entries), |_| Renewed::Unknown(unusable(&error)));
-        }
-        if !holds.is_empty() {
+        // A stalled session may only be slow, and no other session can renew its locks.
+        if let Some(error) = &self.retired {
+            answer_all(holds, |_| Renewed::Unknown(unusable(error)));
+        } else if !holds.is_empty() {
             self.send_renewal(holds, Expiry::Publish);
         }
-        if !entries.is_empty() {
+        if let Some(error) = self.unusable_reason() {
+            answer_all(entries, |_| Renewed::Unknown(unusable(&error)));
+        } else if !entries.is_empty() {
             self.send_refresh(entries);
         }
     }

@@ -50,6 +50,8 @@ class Hold(Request):
     refusal: Event | None = None
     #: The time at which ``max_hold`` has passed, on the boot clock.
     held_until = math.inf
+    #: Why the last renewal failed, if the helper has reported that with the loss.
+    renewal_error: str | None = None
 
     def __init__(self, connection: Connection, claim: Claim, wait: float | None) -> None:
         Request.__init__(self, connection.new_id())
@@ -92,6 +94,7 @@ class Hold(Request):
     def finish(self, event: Event) -> None:
         if self.grant is not None:
             if event["event"] == "lost":
+                self.renewal_error = event.get("renewal_error")
                 self.lose(event["cause"])
                 # The helper may die during the grace period.
                 _supervision.demand_release(self, is_signalled=True)
@@ -111,7 +114,8 @@ class Hold(Request):
         return self.connection.pid != os.getpid()
 
     def describe_loss(self, cause: str) -> str:
-        return f"{quoted(self.claim.keys[0])} was lost: {_EXPLANATIONS.get(cause, cause)}"
+        detail = "" if self.renewal_error is None else f" (last renewal error: {self.renewal_error})"
+        return f"{quoted(self.claim.keys[0])} was lost: {_EXPLANATIONS.get(cause, cause)}{detail}"
 
     def revoke(self, cause: str) -> None:
         """Reports a loss that the helper has not decided, and for which it therefore sends no signal."""

@@ -65,6 +65,19 @@ impl Held {
         self.leases().iter().map(Lease::remaining).min().unwrap_or_default()
     }
 
+    /// Why the latest renewal of a lease failed, if it did.
+    pub(crate) fn renewal_error(&self) -> Option<String> {
+        self.leases().iter().find_map(Lease::renewal_error)
+    }
+
+    /// Adds the last renewal error to the reason for a loss.
+    pub(crate) fn explain_loss(&self, reason: &str) -> String {
+        match self.renewal_error() {
+            Some(error) => format!("{reason} (last renewal error: {error})"),
+            None => reason.to_owned(),
+        }
+    }
+
     /// Completes when the first lease is lost, with its key and the cause.
     pub(crate) async fn lost(&self) -> (&Key, LossCause) {
         match self {

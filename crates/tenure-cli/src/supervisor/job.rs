@@ -170,7 +170,7 @@ impl<'a> Job<'a> {
         let renewing = held.prepare_for_command(self.ttl, session.tenure.promises().ends);
         let renewed = session.signals.interrupt(renewing).await.map_err(Abort::Signal)?;
         if let Err((key, cause)) = renewed {
-            report_loss_before_start(key, cause);
+            report_loss_before_start(held, key, cause);
             return Err(Abort::Lost);
         }
         if self.args.verbose {
@@ -190,7 +190,7 @@ impl<'a> Job<'a> {
         }
         if is_lost {
             let (key, cause) = held.lost().await;
-            report_loss_before_start(key, cause);
+            report_loss_before_start(held, key, cause);
         }
         // The `before` hook may have taken effect, so the `after` hook must get the chance to undo it.
         let signal_after = self.run_after_hook(held, session).await;
@@ -291,7 +291,7 @@ impl<'a> Job<'a> {
                 () = std::future::ready(()), if was_lost => {}
                 (key, cause) = held.lost() => {
                     let key = quoted(key.as_str());
-                    let reason = describe_loss(cause);
+                    let reason = held.explain_loss(describe_loss(cause));
                     return log::explain(exit, &format!("lost {key} after the command had exited: {reason}"));
                 }
                 _ = session.signals.next_terminating() => {}
@@ -394,9 +394,12 @@ fn liveness_file(tenure: &Tenure) -> Option<BorrowedFd<'_>> {
     engine.downcast_ref::<Sqlite>().map(Sqlite::liveness)
 }
 
-fn report_loss_before_start(key: &Key, cause: LossCause) {
+fn report_loss_before_start(held: &Held, key: &Key, cause: LossCause) {
     let key = quoted(key.as_str());
-    log::message(&format!("lost {key}: {}; the command was not run", describe_loss(cause)));
+    log::message(&format!(
+        "lost {key}: {}; the command was not run",
+        held.explain_loss(describe_loss(cause))
+    ));
 }
 
 pub(super) fn describe_loss(cause: LossCause) -> &'static str {

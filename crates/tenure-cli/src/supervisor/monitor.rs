@@ -256,6 +256,7 @@ impl<'a> Monitor<'a> {
             self.take_over_at = Some(self.last_take_over());
             "stopping the command"
         };
+        let reason = self.held.explain_loss(reason);
         log::message(&format!("lost {}: {reason}; {consequence}", quoted(key)));
     }
 

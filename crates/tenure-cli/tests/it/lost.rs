@@ -73,3 +73,12 @@ fn a_loss_that_shows_at_the_release_is_76_too() {
     bench.write("go", "");
     run.exits(76).says("was lost while the command ran");
 }
+
+#[test]
+fn the_message_of_a_loss_names_the_last_renewal_error() {
+    let bench = Bench::new();
+    let run = bench.sh(&["--ttl", "6s", "--grace", "200ms", "k"], "echo $$ > pid; exec sleep 600");
+    bench.until_written("pid");
+    bench.redis(&["ACL", "SETUSER", "default", "-evalsha", "-eval"]);
+    run.exits(76).says("last renewal error: ").says("evalsha");
+}

@@ -70,6 +70,8 @@ pub(super) enum Event {
         header: EventHeader,
         token: String,
         cause: &'static str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        renewal_error: Option<String>,
     },
     Released {
         #[serde(flatten)]
@@ -159,7 +161,7 @@ mod tests {
                 r#","token":"9","valid_ms":5,"valid_until_boot_ms":6}"#,
             ),
             (
-                Event::Lost { header: header(), token: token(), cause: "taken" },
+                Event::Lost { header: header(), token: token(), cause: "taken", renewal_error: None },
                 "lost",
                 r#","token":"9","cause":"taken"}"#,
             ),

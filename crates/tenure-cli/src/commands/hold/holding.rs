@@ -92,7 +92,7 @@ impl Holding<'_> {
         match announcement {
             Announcement::Written => self.keep(held, ttl, program, end).await,
             Announcement::OutputFailed(output_failure) => self.release(held, output_failure.report()).await,
-            Announcement::Lost(cause) => Ok(self.lost(self.token(&held), cause).await),
+            Announcement::Lost(cause) => Ok(self.lost(self.token(&held), cause, held.renewal_error()).await),
         }
     }
 
@@ -136,7 +136,7 @@ impl Holding<'_> {
                     };
                     // Both run concurrently: a stalled program may not read its pipe, and the blocked event must not
                     // delay the kill.
-                    let ((), exit) = tokio::join!(stopping, self.lost(self.token(&held), cause));
+                    let ((), exit) = tokio::join!(stopping, self.lost(self.token(&held), cause, held.renewal_error()));
                     return Ok(exit);
                 }
                 exit = &mut end => return self.release(held, exit).await,
@@ -230,13 +230,13 @@ impl Holding<'_> {
         exit
     }
 
-    async fn lost(&self, token: String, cause: LossCause) -> Exit {
+    async fn lost(&self, token: String, cause: LossCause, renewal_error: Option<String>) -> Exit {
         let cause = match cause {
             LossCause::Taken => "taken",
             LossCause::Expired => "expired",
             _ => "closed",
         };
-        self.emit_last(Event::Lost { header: self.header(), token, cause }).await;
+        self.emit_last(Event::Lost { header: self.header(), token, cause, renewal_error }).await;
         Exit::Lost
     }
 
@@ -244,12 +244,13 @@ impl Holding<'_> {
     async fn release(&self, held: Held, exit: Exit) -> Result<Exit, Failure> {
         let token = self.token(&held);
         let cause = if held.remaining().is_zero() { LossCause::Expired } else { LossCause::Taken };
+        let renewal_error = held.renewal_error();
         match held.release(RunResult::Succeeded).await {
             Ok(Released::Released) => {
                 self.emit_last(Event::Released { header: self.header(), token: Some(token) }).await;
                 Ok(exit)
             }
-            Ok(Released::WasLost) => Ok(self.lost(token, cause).await),
+            Ok(Released::WasLost) => Ok(self.lost(token, cause, renewal_error).await),
             Err(error) => {
                 let error = errors::describe(&error);
                 Err(exit.because(format!("{error}; the lock may remain held until its TTL expires")))

@@ -40,6 +40,8 @@ pub(super) enum Event<'a> {
     Cancelled,
     Lost {
         cause: &'static str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        renewal_error: Option<String>,
     },
     Skipped {
         last_run: RunSummary,

@@ -57,6 +57,10 @@ impl Grant {
         }
     }
 
+    pub(super) fn renewal_error(&self) -> Option<String> {
+        self.leases().iter().find_map(Lease::renewal_error)
+    }
+
     pub(super) async fn lost(&self) -> LossCause {
         match self {
             Grant::Set(leases) => leases.lost().await.1,

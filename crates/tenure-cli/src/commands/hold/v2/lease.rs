@@ -44,14 +44,20 @@ impl Holding<'_> {
         loop {
             match self.keep(&grant).await {
                 End::Release { result } => return self.release(grant, result).await,
-                End::Lost { cause, valid_until } => return self.lost(cause, valid_until).await,
+                End::Lost { cause, valid_until } => {
+                    return self.lost(cause, grant.renewal_error(), valid_until).await;
+                }
                 End::InputEnded => {
-                    self.reply.finish(&Event::Lost { cause: "closed" });
+                    self.reply.finish(&Event::Lost { cause: "closed", renewal_error: None });
                     return drop(Box::pin(grant.release(JobResult::Failed)).await);
                 }
                 End::Downgrade(reply) => match Box::pin(self.downgrade(grant, reply)).await {
                     Some(downgraded) => grant = downgraded,
-                    None => return self.reply.finish(&Event::Lost { cause: "downgrade_failed" }),
+                    None => {
+                        return self
+                            .reply
+                            .finish(&Event::Lost { cause: "downgrade_failed", renewal_error: None });
+                    }
                 },
             }
         }
@@ -138,12 +144,13 @@ impl Holding<'_> {
     async fn release(self, grant: Grant, result: JobResult) {
         let is_degraded = grant.is_degraded();
         let has_expired = grant.remaining().is_zero();
+        let renewal_error = grant.renewal_error();
         let event = match grant.release(result).await {
             // A degraded lease holds nothing, so it has ended as the client asked.
             _ if is_degraded => Event::Released { error: None },
             Ok(Released::Released) => Event::Released { error: None },
-            _ if has_expired => Event::Lost { cause: "expired" },
-            Ok(Released::WasLost) => Event::Lost { cause: "taken" },
+            _ if has_expired => Event::Lost { cause: "expired", renewal_error },
+            Ok(Released::WasLost) => Event::Lost { cause: "taken", renewal_error },
             Err(error) => Event::Released { error: Some(error.into()) },
         };
         self.reply.finish(&event);
@@ -151,13 +158,13 @@ impl Holding<'_> {
 
     /// Reports a loss. Dropping the grant releases whatever the store still has, so this returns only when the client no
     /// longer relies on the lock.
-    async fn lost(mut self, cause: LossCause, valid_until: Moment) {
+    async fn lost(mut self, cause: LossCause, renewal_error: Option<String>, valid_until: Moment) {
         let name = match cause {
             LossCause::Taken => "taken",
             LossCause::Expired => "expired",
             _ => "closed",
         };
-        self.reply.finish_but_keep_id(&Event::Lost { cause: name });
+        self.reply.finish_but_keep_id(&Event::Lost { cause: name, renewal_error });
         // An expiry normally leaves no time. If the store has not confirmed a proclamation, most of the validity remains.
         let remaining = valid_until.since(Moment::now());
         let time_to_stop = remaining.saturating_sub(self.ttl / 50);

@@ -162,3 +162,33 @@ async fn a_new_cell_has_the_same_first_token_whatever_skew_is() {
         assert_eq!(Duration::from_micros(lease.raw_token() - 1), EPOCH + seconds(11));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_acquire_that_mistakes_a_stale_read_for_a_deletion_leaves_nothing() {
+    let fixture = Fixture::new();
+    let earlier = fixture.client().acquire().await;
+    let held = fixture.cell();
+    release(earlier).await;
+    let client = fixture.client();
+    client.script.writes([WriteFault::Retried(Duration::ZERO)]);
+    client.script.reads([
+        ReadFault::Slow(Duration::ZERO),
+        ReadFault::Stale(None),
+        ReadFault::Stale(Some(held)),
+    ]);
+    drop(client.lock().try_acquire().await);
+    sleep(seconds(10)).await;
+    assert_eq!(fixture.entries(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repeated_release_does_not_believe_the_deletion_either() {
+    let fixture = Fixture::new();
+    let client = fixture.client();
+    let lease = client.acquire().await;
+    client.script.writes([WriteFault::Rejected(Duration::ZERO), WriteFault::Held]);
+    client.script.reads(vec![ReadFault::Stale(None); 3]);
+    lease.release().await.unwrap_err();
+    sleep(seconds(10)).await;
+    assert_eq!(fixture.entries(), 0);
+}

@@ -55,6 +55,9 @@ struct Acquisition {
     standing: Standing,
     /// Whether it has sent a write over the known version that the store may still execute.
     may_land: bool,
+    /// Whether its entry has seemed to vanish, and no write has confirmed that. A throttled write and a stale read look
+    /// like a deletion, and an entry that is not released blocks the key for its whole TTL.
+    needs_proof: bool,
     keep_until: Moment,
 }
 
@@ -140,6 +143,9 @@ impl Knowledge {
             for acquisition in &mut self.acquisitions {
                 if acquisition.standing == Standing::Holding {
                     acquisition.standing = Standing::Lost;
+                } else {
+                    let entry = self.snapshot.body.as_ref().and_then(|body| body.entry(acquisition.owner));
+                    acquisition.needs_proof |= acquisition.may_land || entry.is_some();
                 }
             }
             self.data_losses += 1;
@@ -154,6 +160,9 @@ impl Knowledge {
         let has_same_body = self.snapshot.body.is_some() && self.relation(&written) == Relation::Level;
         if !has_same_body && self.relation(&written) != Relation::Earlier {
             self.replace(written, received);
+            for acquisition in &mut self.acquisitions {
+                acquisition.needs_proof = false;
+            }
         }
     }
 
@@ -212,8 +221,9 @@ impl Knowledge {
         self.acquisition(owner).map(|acquisition| acquisition.standing)
     }
 
+    /// Returns whether an owner may have an entry that the known state does not show, now or later.
     pub(super) fn may_land(&self, owner: Owner) -> bool {
-        self.acquisition(owner).is_some_and(|acquisition| acquisition.may_land)
+        self.acquisition(owner).is_some_and(|acquisition| acquisition.may_land || acquisition.needs_proof)
     }
 
     fn acquisition(&self, owner: Owner) -> Option<&Acquisition> {
@@ -232,7 +242,13 @@ impl Knowledge {
         self.acquisitions.retain(|acquisition| acquisition.keep_until > now);
         if self.acquisition(owner).is_none() {
             let standing = Standing::Acquiring;
-            self.acquisitions.push(Acquisition { owner, standing, may_land: false, keep_until: now });
+            self.acquisitions.push(Acquisition {
+                owner,
+                standing,
+                may_land: false,
+                needs_proof: false,
+                keep_until: now,
+            });
         }
         self.change_standing(owner, Standing::Abandoned, Standing::Acquiring);
         self.keep(owner, now + keep_for);
@@ -247,6 +263,11 @@ impl Knowledge {
 
     pub(super) fn set_may_land(&mut self, owner: Owner, may_land: bool) {
         self.update(owner, |acquisition| acquisition.may_land = may_land);
+    }
+
+    /// Lets only a write end this owner's release.
+    pub(super) fn require_proof(&mut self, owner: Owner) {
+        self.update(owner, |acquisition| acquisition.needs_proof = true);
     }
 
     pub(super) fn change_standing(&mut self, owner: Owner, from: Standing, to: Standing) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::cells::KnownCell;
 use super::client::{Call, Client, Lane};
-use super::knowledge::Standing;
+use super::knowledge::{Knowledge, Standing};
 use super::rules::{Acquired, Rules};
 use crate::engine::{Answer, Busy, Claim, Grant, Record, Released, Stake, Wake, host};
 use crate::error::{Error, ErrorKind, Result};
@@ -105,16 +105,20 @@ impl Client {
         };
         // A throttled write and a stale read look like a deletion. If the release took their word for it, the entry
         // would block the key for its whole TTL, so only a write may end it then.
-        let rule = |rules: &Rules<'_>| {
-            Ok(rules.release(stake.owner, had_entry && rules.knowledge.data_losses() != data_losses))
-        };
+        let needs_proof = |knowledge: &Knowledge| had_entry && knowledge.data_losses() != data_losses;
+        let rule = |rules: &Rules<'_>| Ok(rules.release(stake.owner, needs_proof(rules.knowledge)));
         let released = match self.run(&call, rule).await {
             Err(error) if error.kind() == ErrorKind::NotALock => Ok(Released::WasLost),
             released => released,
         };
-        match released {
-            Ok(_) => cell.knowledge().forget(stake.owner),
-            Err(_) => cell.knowledge().change_standing(stake.owner, Standing::Holding, Standing::Abandoned),
+        let mut knowledge = cell.knowledge();
+        if released.is_ok() {
+            knowledge.forget(stake.owner);
+        } else {
+            knowledge.change_standing(stake.owner, Standing::Holding, Standing::Abandoned);
+            if needs_proof(&knowledge) {
+                knowledge.require_proof(stake.owner);
+            }
         }
         released
     }

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
@@ -242,6 +243,10 @@ impl CellStore for FaultyStore {
 
     fn locate(&self, name: &str) -> String {
         self.inner.locate(name)
+    }
+
+    fn renewal_check<'a>(&'a self, name: &'a str) -> Option<BoxFuture<'a, Result<()>>> {
+        self.inner.renewal_check(name)
     }
 
     async fn read(&self, name: &str) -> Result<Reading> {

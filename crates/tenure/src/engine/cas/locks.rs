@@ -33,7 +33,10 @@ impl Client {
             acquirer: Some(owner),
         };
         let host = host();
-        let acquired = self.run(&call, |rules| rules.acquire(claim, &host)).await;
+        let acquired = match self.check_renewals(cell).await {
+            Ok(()) => self.run(&call, |rules| rules.acquire(claim, &host)).await,
+            Err(error) => Err(error),
+        };
         let mut knowledge = cell.knowledge();
         let (holder, remaining) = match acquired {
             Ok(Acquired::Created(_, at)) if self.background.now().since(at) > MAX_CREATION_TIME => {
@@ -66,6 +69,13 @@ impl Client {
         let takeover = remaining.saturating_add(self.background.jitter(Duration::ZERO..MAX_TAKEOVER_JITTER));
         let ask_within = self.poll_interval().min(takeover);
         Ok(Answer::Busy(Busy { ahead: None, wake: Wake::never(), ask_within, holder }))
+    }
+
+    /// Keeps work from starting under a lock that would be lost at its first renewal. The check precedes the read, so
+    /// that a waiter also fails now, and not when it should take over.
+    async fn check_renewals(&self, cell: &KnownCell) -> Result<()> {
+        let Some(check) = self.store.renewal_check(&cell.name) else { return Ok(()) };
+        self.request(Lane::Others, check, |error| error).await.map_err(Error::surely)
     }
 
     /// Returns the holder's new grant, or `None` if the lock is lost.

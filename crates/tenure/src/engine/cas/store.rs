@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::fmt;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -56,6 +57,19 @@ pub trait CellStore: fmt::Debug + Any + Send + Sync {
     async fn remove(&self, name: &str, version: &Version) -> Result<bool> {
         let _ = (name, version);
         Err(Error::new(ErrorKind::Unsupported, "this store cannot delete conditionally"))
+    }
+
+    /// Returns a check that this client could renew a lock in a cell, or `None` if there is nothing left to check.
+    ///
+    /// The engine asks before every acquire request, so a store remembers a check that has passed. The check counts as
+    /// one request, and must not change the cell. If it fails, so does the acquire request.
+    #[doc(hidden)]
+    fn renewal_check<'a>(
+        &'a self,
+        name: &'a str,
+    ) -> Option<Pin<Box<dyn Future<Output = Result<()>> + Send + 'a>>> {
+        let _ = name;
+        None
     }
 }
 

@@ -31,7 +31,9 @@ pub(crate) fn profile() -> Profile {
     profile.can_remove = true;
     profile.exclusion = "a Lease is deleted, edited or restored from a backup while it is held; the clocks of the \
                          API servers, or of a proxy in front of them, differ or step by more than `skew`; a former \
-                         client-go leader clears its successor's Lease, and another client-go candidate takes it";
+                         client-go leader clears its successor's Lease, and another client-go candidate \
+                         takes it; another program on the same Lease waits for its own, shorter duration instead of the \
+                         holder's, as client-go before 0.27 does";
     profile
 }
 

@@ -262,7 +262,8 @@ fn optional_engines() -> [Known; 2] {
     kubernetes.exclusion = "a Lease is deleted, edited or restored from a backup while it is held; the clocks of the \
                             API servers, or of a proxy in front of them, differ or step by more than `skew`; a \
                             former client-go leader clears its successor's Lease, and another client-go candidate \
-                            takes it";
+                            takes it; another program on the same Lease waits for its own, shorter duration instead of the \
+                            holder's, as client-go before 0.27 does";
     let s3 = Profile::new("s3", seconds(10), seconds(1));
     [
         Known { urls: &["kubernetes:", "kubernetes://NAMESPACE"], promises: kubernetes.promises() },

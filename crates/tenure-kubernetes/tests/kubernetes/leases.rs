@@ -118,6 +118,16 @@ async fn a_deleted_lease_is_lost_and_not_created_again_by_its_holder() {
 }
 
 #[tokio::test]
+async fn a_release_that_discovers_a_deletion_leaves_a_free_lease() {
+    let site = Site::new().await;
+    let tenure = site.client().await;
+    let lease = acquire(&tenure, "key", HOUR).await;
+    site.delete("key");
+    assert_eq!(lease.release().await.unwrap(), Released::WasLost);
+    assert_eq!(site.holder("key"), "");
+}
+
+#[tokio::test]
 async fn the_holder_of_a_deleted_lease_cannot_touch_its_replacement() {
     let site = Site::new().await;
     let (first, second) = (site.client().await, site.client().await);

@@ -5,13 +5,11 @@ use tenure::{ErrorKind, JobOutcome};
 use tenure_testkit::patience::{HANG, until};
 
 use crate::process::Holder;
-use crate::site::{HOUR, Site, assert_error, connect};
+use crate::site::{HOUR, Site, acquire, assert_error, connect};
 
 const PAGE: &str = include_str!("../../../../docs/engines/kubernetes.md");
 
-/// Replaces the namespace's account and its permissions with those of the page.
 fn apply_manifests(site: &Site) {
-    site.kubectl(&["delete", "serviceaccounts,roles,rolebindings", "--all"]);
     let blocks = PAGE.split("```yaml\n").skip(1).map(|rest| rest.split_once("```").unwrap().0);
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, blocks.collect::<Vec<_>>().join("---\n")).unwrap();
@@ -30,6 +28,7 @@ fn workload(site: &Site, kind: &str, pod: &str) -> (String, String) {
 #[tokio::test]
 async fn the_manifests_apply_and_their_role_is_enough() {
     let site = Site::new().await;
+    site.kubectl(&["delete", "serviceaccounts,roles,rolebindings", "--all"]);
     apply_manifests(&site);
     let (account, url) = workload(&site, "deployments", "/spec/template/spec");
     assert_eq!(
@@ -58,4 +57,15 @@ async fn the_manifests_apply_and_their_role_is_enough() {
     // The Role has nothing that the workloads do not need.
     assert_error(&tenure.list_held("", 10).await.unwrap_err(), ErrorKind::Denied, &["list"]);
     assert!(!server.is_allowed(site.namespace(), &user, "delete", ""));
+}
+
+#[tokio::test]
+async fn applying_the_lease_again_keeps_its_holder() {
+    let site = Site::new().await;
+    apply_manifests(&site);
+    assert_eq!(site.holder("scheduler"), "");
+    let tenure = site.client().await;
+    let lease = acquire(&tenure, "scheduler", HOUR).await;
+    apply_manifests(&site);
+    lease.extend(HOUR).await.unwrap();
 }

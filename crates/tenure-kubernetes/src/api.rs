@@ -7,6 +7,7 @@ use http::{HeaderMap, Method, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use kube::Config;
 use kube::client::Body;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use tenure::{Error, ErrorKind, Result};
 
@@ -19,7 +20,8 @@ const JSON: &str = "application/json";
 const MAX_REPLY_BYTES: usize = 64 * 1024 * 1024;
 /// The number of characters of the server's message that an error repeats.
 const MAX_MESSAGE_CHARS: usize = 500;
-const DEFAULT_RETRY_AFTER: Duration = Duration::from_secs(1);
+/// The characters that are escaped in a path, a query or a header's name.
+pub(crate) const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.');
 
 /// One namespace of an API server.
 pub(crate) struct Api {
@@ -49,6 +51,10 @@ impl Api {
     /// Returns the path of the namespace's Leases.
     pub(crate) fn leases(&self) -> String {
         format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases", self.namespace)
+    }
+
+    pub(crate) fn path_of(&self, name: &str) -> String {
+        format!("{}/{}", self.leases(), utf8_percent_encode(name, ESCAPED))
     }
 
     /// Sends a request about Leases.
@@ -191,9 +197,13 @@ impl Reply {
         date.duration_since(SystemTime::UNIX_EPOCH).ok()
     }
 
-    pub(crate) fn retry_after(&self) -> Duration {
-        let seconds = self.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
-        seconds.map_or(DEFAULT_RETRY_AFTER, Duration::from_secs)
+    pub(crate) fn retry_after(&self) -> Option<Duration> {
+        self.headers.get(RETRY_AFTER)?.to_str().ok()?.parse().ok().map(Duration::from_secs)
+    }
+
+    /// Returns whether the same request may succeed a moment later.
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(self.status.as_u16(), 408 | 429 | 500..)
     }
 
     /// Returns whether the API server itself reports that an object of this resource does not exist. A 404 from a

@@ -33,6 +33,7 @@ mod config;
 mod credentials;
 mod failure;
 mod lease;
+mod permission;
 mod plugin;
 mod preflight;
 mod store;

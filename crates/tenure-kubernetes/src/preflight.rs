@@ -11,6 +11,9 @@ use crate::api::{Api, Reply};
 /// The name of the Lease that is read. It need not exist.
 const PROBE: &str = "tenure-probe";
 const RULES_REVIEWS: &str = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews";
+const ACCESS_REVIEWS: &str = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
+/// The delay before each retry of a request, unless the server names one.
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(250)];
 
 /// Checks that the server replies with its time, accepts the credentials, and lets them read Leases in a namespace that
 /// exists. Writing is not checked, because a client that only inspects locks does not need it.
@@ -19,12 +22,12 @@ const RULES_REVIEWS: &str = "/apis/authorization.k8s.io/v1/selfsubjectrulesrevie
 /// cluster's audit log.
 pub(crate) async fn check(api: &Api, is_own_namespace: bool, timeout: Duration) -> Result<()> {
     let path = format!("{}/{PROBE}", api.leases());
-    let probe = within(timeout, api, api.send(Method::GET, &path, None)).await?;
+    let probe = ask(timeout, api, || api.send(Method::GET, &path, None)).await?;
     if probe.status == StatusCode::FORBIDDEN && !probe.is_anonymous() {
         // The Role may be limited to certain names.
         let review = json!({"spec": {"namespace": api.namespace}});
         let rules =
-            within(timeout, api, api.send_logged_in(&Method::POST, RULES_REVIEWS, Some(&review))).await?;
+            ask(timeout, api, || api.send_logged_in(&Method::POST, RULES_REVIEWS, Some(&review))).await?;
         if rules_out_reading(&rules) {
             return Err(api.rejection("get", &probe));
         }
@@ -34,7 +37,7 @@ pub(crate) async fn check(api: &Api, is_own_namespace: bool, timeout: Duration) 
     api.time_of(&probe)?;
     if probe.is_missing("leases") && !is_own_namespace {
         let path = format!("/api/v1/namespaces/{}", api.namespace);
-        let namespace = within(timeout, api, api.send_logged_in(&Method::GET, &path, None)).await?;
+        let namespace = ask(timeout, api, || api.send_logged_in(&Method::GET, &path, None)).await?;
         if namespace.is_missing("namespaces") {
             return Err(api.rejection("get", &namespace));
         }
@@ -42,10 +45,34 @@ pub(crate) async fn check(api: &Api, is_own_namespace: bool, timeout: Duration) 
     Ok(())
 }
 
-async fn within(timeout: Duration, api: &Api, request: impl Future<Output = Result<Reply>>) -> Result<Reply> {
-    tokio::time::timeout(timeout, request).await.unwrap_or_else(|_| {
-        Err(Error::new(ErrorKind::Unavailable, format!("{} did not reply within {timeout:?}", api.server)))
-    })
+/// Returns whether the server confirms that this user may update every Lease of the namespace. Any other outcome leaves
+/// the question to [`UpdatePermission`](crate::permission::UpdatePermission), so it is not an error.
+pub(crate) async fn may_update_all(api: &Api, timeout: Duration) -> bool {
+    let review = json!({"spec": {"resourceAttributes": {
+        "namespace": api.namespace, "verb": "update", "group": "coordination.k8s.io", "resource": "leases",
+    }}});
+    let reply = ask(timeout, api, || api.send_logged_in(&Method::POST, ACCESS_REVIEWS, Some(&review))).await;
+    reply.is_ok_and(|reply| reply.body["status"]["allowed"] == true)
+}
+
+/// Sends a request, and repeats it after a transient failure. As for an acquire request, a timeout is final, because
+/// another request would add to the load of a server that is still working on the first.
+async fn ask<F>(timeout: Duration, api: &Api, request: impl Fn() -> F) -> Result<Reply>
+where
+    F: Future<Output = Result<Reply>>,
+{
+    let no_reply =
+        |_| Error::new(ErrorKind::Unavailable, format!("{} did not reply within {timeout:?}", api.server));
+    let mut delays = RETRY_DELAYS.into_iter();
+    loop {
+        let outcome = tokio::time::timeout(timeout, request()).await.map_err(no_reply)?;
+        let delay = match (outcome, delays.next()) {
+            (Ok(reply), Some(delay)) if reply.is_transient() => reply.retry_after().unwrap_or(delay),
+            (Err(error), Some(delay)) if error.kind() == ErrorKind::Unavailable => delay,
+            (outcome, _) => return outcome,
+        };
+        tokio::time::sleep(delay.min(timeout)).await;
+    }
 }
 
 /// Returns whether a complete list of the user's rules has none that reads a Lease. The list is incomplete if the

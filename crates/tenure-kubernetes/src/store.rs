@@ -1,29 +1,31 @@
 //! The Leases of one namespace as a store of cells.
 
 use std::fmt;
+use std::pin::Pin;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use http::{Method, StatusCode};
 use kube::Config;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::utf8_percent_encode;
 use tenure::engine::Cursor;
 use tenure::engine::cas::{CellStore, Profile, Reading, Version, Write, Written};
 use tenure::{Error, ErrorKind, Result};
 
-use crate::api::{Api, Reply};
+use crate::api::{Api, ESCAPED, Reply};
 use crate::client::on_own_thread;
 use crate::config::{Selected, Selection, parse_url};
 use crate::failure::without_effect;
 use crate::lease::{ANNOTATION, Lease};
+use crate::permission::UpdatePermission;
 use crate::{NAME, preflight};
 
 const MIN_TTL: Duration = Duration::from_secs(5);
 /// The `Date` header has whole seconds.
 const TICK: Duration = Duration::from_secs(1);
 const PAGE_SIZE: usize = 100;
-/// The characters that are escaped in a path or a query.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.');
+const DEFAULT_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 pub(crate) fn profile() -> Profile {
     let mut profile = Profile::new(NAME, MIN_TTL, TICK);
@@ -43,6 +45,7 @@ pub(crate) fn profile() -> Profile {
 /// examine the store. Its connections run on the Tokio runtime on which it was created, which needs I/O and time.
 pub struct LeaseStore {
     api: Api,
+    updates: UpdatePermission,
     verifies_server: bool,
 }
 
@@ -80,7 +83,12 @@ impl LeaseStore {
         let mut api = Api::new(config).await?;
         preflight::check(&api, is_own_namespace, timeout).await.map_err(without_effect)?;
         api.is_confirmed = true;
-        Ok(LeaseStore { api, verifies_server })
+        let updates = if preflight::may_update_all(&api, timeout).await {
+            UpdatePermission::All
+        } else {
+            UpdatePermission::Names(Mutex::default())
+        };
+        Ok(LeaseStore { api, updates, verifies_server })
     }
 
     /// Returns the URL of the API server, without any login.
@@ -99,10 +107,6 @@ impl LeaseStore {
     #[must_use]
     pub fn verifies_server(&self) -> bool {
         self.verifies_server
-    }
-
-    fn path_of(&self, name: &str) -> String {
-        format!("{}/{}", self.api.leases(), utf8_percent_encode(name, ESCAPED))
     }
 
     fn lease_in(&self, reply: &mut Reply) -> Result<Lease> {
@@ -137,7 +141,7 @@ impl CellStore for LeaseStore {
     }
 
     async fn read(&self, name: &str) -> Result<Reading> {
-        let mut reply = self.api.send(Method::GET, &self.path_of(name), None).await?;
+        let mut reply = self.api.send(Method::GET, &self.api.path_of(name), None).await?;
         let cell = match reply.status {
             StatusCode::OK => Some(self.lease_in(&mut reply)?.into_cell()?),
             _ if reply.is_missing("leases") => None,
@@ -149,7 +153,7 @@ impl CellStore for LeaseStore {
     async fn write(&self, write: &Write) -> Result<Written> {
         let sent = Lease::for_write(write)?;
         let (verb, method, path) = match write.expected {
-            Some(_) => ("update", Method::PUT, self.path_of(&write.name)),
+            Some(_) => ("update", Method::PUT, self.api.path_of(&write.name)),
             None => ("create", Method::POST, self.api.leases()),
         };
         let mut reply = self.api.send(method, &path, Some(sent.as_json())).await?;
@@ -159,7 +163,9 @@ impl CellStore for LeaseStore {
             StatusCode::OK | StatusCode::CREATED => {}
             StatusCode::CONFLICT => return Ok(Written::Rejected { pause: Duration::ZERO }),
             StatusCode::NOT_FOUND if is_deleted => return Ok(Written::Rejected { pause: Duration::ZERO }),
-            StatusCode::TOO_MANY_REQUESTS => return Ok(Written::Rejected { pause: reply.retry_after() }),
+            StatusCode::TOO_MANY_REQUESTS => {
+                return Ok(Written::Rejected { pause: reply.retry_after().unwrap_or(DEFAULT_RETRY_AFTER) });
+            }
             _ => return Err(self.api.rejection(verb, &reply)),
         }
         let stored = self.lease_in(&mut reply)?;
@@ -194,12 +200,23 @@ impl CellStore for LeaseStore {
         if !lease.is_created_by_tenure() || lease.has_finalizer() {
             return Ok(false);
         }
-        let reply = self.api.send(Method::DELETE, &self.path_of(name), Some(&lease.delete_options())).await?;
+        let reply =
+            self.api.send(Method::DELETE, &self.api.path_of(name), Some(&lease.delete_options())).await?;
         match reply.status {
             StatusCode::OK | StatusCode::ACCEPTED if reply.body["kind"].is_string() => Ok(true),
             StatusCode::CONFLICT => Ok(false),
             _ if reply.is_missing("leases") => Ok(false),
             _ => Err(self.api.rejection("delete", &reply)),
         }
+    }
+
+    fn renewal_check<'a>(
+        &'a self,
+        name: &'a str,
+    ) -> Option<Pin<Box<dyn Future<Output = Result<()>> + Send + 'a>>> {
+        if self.updates.covers(name) {
+            return None;
+        }
+        Some(Box::pin(self.updates.check(&self.api, name)))
     }
 }

@@ -20,12 +20,13 @@ async fn each_missing_verb_is_named() {
     let anonymous = connect(&site.url_as(&json!({}))).await.unwrap_err();
     assert_error(&anonymous, ErrorKind::Denied, &["add credentials"]);
 
-    let reader = connect(&url_with(&site, "reader", &["get"])).await.unwrap();
-    let error = reader.mutex("key").try_acquire().await.unwrap_err();
+    let updater = connect(&url_with(&site, "updater", &["get", "update"])).await.unwrap();
+    let error = updater.mutex("key").try_acquire().await.unwrap_err();
     assert_error(&error, ErrorKind::Denied, &["cannot create", advice[0]]);
     assert!(!error.may_have_taken_effect());
 
     site.create_lease("key", json!({}));
+    let reader = connect(&url_with(&site, "reader", &["get"])).await.unwrap();
     assert!(reader.inspect("key").await.unwrap().holders.is_empty());
     let error = reader.mutex("key").try_acquire().await.unwrap_err();
     assert_error(&error, ErrorKind::Denied, &["cannot update", advice[0]]);
@@ -42,6 +43,56 @@ async fn a_role_may_be_limited_to_one_existing_lease() {
     let tenure = connect(&url).await.unwrap();
     assert!(acquire(&tenure, "mine", HOUR).await.is_held());
     assert_error(&tenure.mutex("other").try_acquire().await.unwrap_err(), ErrorKind::Denied, &["other"]);
+}
+
+#[tokio::test]
+async fn no_lock_is_granted_that_could_not_be_renewed() {
+    let site = Site::new().await;
+    let url = url_with(&site, "limited", &["get", "create", "patch"]);
+    let early = connect(&url).await.unwrap();
+    let error = early.mutex("mine").try_acquire().await.unwrap_err();
+    assert_error(&error, ErrorKind::Denied, &["cannot update", "get, create and update"]);
+    assert!(!error.may_have_taken_effect() && site.list().is_empty());
+
+    // A corrected Role needs no new client, and the permission for one name says nothing about another.
+    let user = format!("system:serviceaccount:{}:limited", site.namespace());
+    site.server().allow(site.namespace(), &user, &["update"], &["mine"]).unwrap();
+    for tenure in [early, connect(&url).await.unwrap()] {
+        acquire(&tenure, "mine", HOUR).await.release().await.unwrap();
+        let error = tenure.mutex("other").try_acquire().await.unwrap_err();
+        assert_error(&error, ErrorKind::Denied, &["cannot update"]);
+    }
+    assert_eq!(site.list(), ["mine"]);
+}
+
+#[tokio::test]
+async fn a_standby_that_could_not_take_over_is_told_but_can_observe() {
+    let site = Site::new().await;
+    let leader = site.client().await;
+    let _leadership = leader.election("key").ttl(HOUR).campaign("first").await.unwrap();
+    let standby = connect(&url_with(&site, "standby", &["get"])).await.unwrap();
+    let election = standby.election("key");
+    assert_eq!(election.leader().await.unwrap().unwrap().value, b"first");
+    assert!(site.requests_of("standby").iter().all(|request| request.verb == "get"));
+    let campaign = tokio::time::timeout(HANG, election.campaign("second")).await;
+    assert_error(&campaign.unwrap().unwrap_err(), ErrorKind::Denied, &["cannot update"]);
+}
+
+#[tokio::test]
+async fn the_permission_for_a_name_is_checked_once_and_without_a_change() {
+    let site = Site::new().await;
+    let holder = site.client().await;
+    let _lease = acquire(&holder, "key", HOUR).await;
+    let before = site.lease("key");
+    let url = url_with(&site, "limited", &[]);
+    let user = format!("system:serviceaccount:{}:limited", site.namespace());
+    site.server().allow(site.namespace(), &user, &["get", "update"], &["key"]).unwrap();
+    let waiter = connect(&url).await.unwrap();
+    for _ in 0..3 {
+        assert!(is_busy(&waiter, "key").await);
+    }
+    assert_eq!(site.requests_of("limited").iter().filter(|request| request.verb != "get").count(), 1);
+    assert_eq!(site.lease("key"), before);
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! The namespace of one test.
 
 use std::ops::Deref;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -85,6 +86,21 @@ impl Site {
         KubernetesServer::url_of(
             &self.server().kubeconfig_for(self.address(), self.namespace(), user).unwrap(),
         )
+    }
+
+    /// Writes a kubeconfig with these `cluster` and `user` sections. The default server is the real one.
+    pub(crate) fn kubeconfig(&self, cluster: &Value, user: &Value) -> PathBuf {
+        let path = self.server().kubeconfig_for(self.address(), self.namespace(), user).unwrap();
+        let mut config: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+        let mut cluster = cluster.as_object().unwrap().clone();
+        cluster.entry("server").or_insert(json!(format!("https://{}", self.address())));
+        config["clusters"][0]["cluster"] = cluster.into();
+        std::fs::write(&path, config.to_string()).unwrap();
+        path
+    }
+
+    pub(crate) async fn connect_with(&self, cluster: &Value, user: &Value) -> tenure::Result<Tenure> {
+        connect(&KubernetesServer::url_of(&self.kubeconfig(cluster, user))).await
     }
 
     /// Creates a service account with these verbs, and returns its token.

@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::credentials::{Resolved, resolve};
-use crate::failure::of_setup;
+use crate::transport::create_client;
 
 /// The minimum time between two replacements by the same task.
 const MIN_REPLACEMENT_INTERVAL: Duration = Duration::from_secs(1);
@@ -145,7 +145,7 @@ async fn replace_connections(shared: Arc<Shared>) {
             let state = shared.state.borrow();
             (state.config.clone(), state.refreshes)
         };
-        if let Ok(client) = on_own_thread(|| create_client(config)).await {
+        if let Ok(client) = on_own_thread(move || create_client(&config)).await {
             shared.state.send_modify(|state| {
                 // A refresh in the meantime has installed a client with newer credentials.
                 if state.refreshes == refreshes {
@@ -160,14 +160,10 @@ async fn replace_connections(shared: Arc<Shared>) {
 async fn log_in(source: Config) -> Result<(Resolved, kube::Client)> {
     on_own_thread(move || {
         let resolved = resolve(&source)?;
-        let client = create_client(resolved.config.clone())?;
+        let client = create_client(&resolved.config)?;
         Ok((resolved, client))
     })
     .await
-}
-
-fn create_client(config: Config) -> Result<kube::Client> {
-    kube::Client::try_from(config).map_err(|error| of_setup(&error))
 }
 
 /// Runs blocking work that may spawn tasks on the current runtime. Unlike a task of the blocking pool, it does not delay

@@ -28,8 +28,6 @@ pub(crate) struct Resolved {
 /// Reads the token file or runs the plugin of a configuration, so it blocks.
 pub(crate) fn resolve(source: &Config) -> Result<Resolved> {
     let mut config = source.clone();
-    // A hidden retry would outlast the engine's timeout, and could conflict with its own first attempt.
-    config.default_retry = false;
     let auth = &mut config.auth_info;
     let mut refresh_in = auth.client_certificate.is_some().then_some(FILE_REFRESH_INTERVAL);
     let exec = auth.exec.take();

@@ -51,10 +51,6 @@ pub(crate) fn of_setup(error: &kube::Error) -> Error {
     match error {
         kube::Error::Auth(cause) => of_auth_provider(cause),
         kube::Error::InferKubeconfig(cause) => of_kubeconfig(cause, None),
-        kube::Error::ProxyProtocolUnsupported { .. } | kube::Error::ProxyProtocolDisabled { .. } => {
-            Error::new(ErrorKind::Unsupported, "the proxy's URL has an unsupported scheme")
-                .advice("name an http:// or https:// proxy in proxy-url or HTTPS_PROXY")
-        }
         kube::Error::RustlsTls(kube::client::RustlsTlsError::InvalidIdentityPem(_)) => {
             invalid("the client certificate or its key is not valid PEM").advice(COMPARE_WITH_KUBECTL)
         }

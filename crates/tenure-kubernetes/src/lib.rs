@@ -37,6 +37,8 @@ mod permission;
 mod plugin;
 mod preflight;
 mod store;
+mod tls;
+mod transport;
 
 use std::sync::Arc;
 
@@ -71,7 +73,8 @@ pub fn promises() -> Guarantees {
 /// Connects with the program's own configuration. The Leases are in its `default_namespace`.
 ///
 /// This takes a configuration and not a [`kube::Client`], because a client depends on the runtime that created it.
-/// Tenure renews its locks on a dedicated thread, so that a blocked runtime cannot make them expire.
+/// Tenure renews its locks on a dedicated thread, so that a blocked runtime cannot make them expire. The engine has
+/// its own timeouts and retries, so it ignores `read_timeout`, `write_timeout` and `default_retry`.
 ///
 /// # Errors
 /// As for [`LeaseStore::connect`], or `Invalid` if an option is out of bounds.

@@ -10,3 +10,4 @@ mod process;
 mod public_reports;
 mod site;
 mod the_page;
+mod transport;

@@ -58,9 +58,9 @@ pub(crate) struct Attempt<'a> {
 
 impl RenewingClient {
     /// Fetches the first credentials. The client's tasks and connections run on the current runtime.
-    pub(crate) async fn start(source: Config) -> Result<RenewingClient> {
+    pub(crate) async fn start(mut source: Config) -> Result<RenewingClient> {
         install_crypto_provider()?;
-        let (Resolved { config, refresh_in }, client) = log_in(source.clone()).await?;
+        let (Resolved { config, refresh_in, .. }, client) = log_in(&mut source).await?;
         let shared = Arc::new(Shared {
             state: watch::Sender::new(State { config, client, refreshes: 0, failure: None }),
             needs_credentials: Notify::new(),
@@ -110,10 +110,10 @@ impl Drop for Attempt<'_> {
     }
 }
 
-async fn refresh_credentials(shared: Arc<Shared>, source: Config, mut refresh_in: Option<Duration>) {
+async fn refresh_credentials(shared: Arc<Shared>, mut source: Config, mut refresh_in: Option<Duration>) {
     loop {
         let _ = timeout(refresh_in.unwrap_or(Duration::MAX), shared.needs_credentials.notified()).await;
-        let logged_in = log_in(source.clone()).await;
+        let logged_in = log_in(&mut source).await;
         refresh_in = match &logged_in {
             Ok((resolved, _)) => resolved.refresh_in,
             Err(error) => {
@@ -157,13 +157,19 @@ async fn replace_connections(shared: Arc<Shared>) {
     }
 }
 
-async fn log_in(source: Config) -> Result<(Resolved, kube::Client)> {
-    on_own_thread(move || {
-        let resolved = resolve(&source)?;
+async fn log_in(source: &mut Config) -> Result<(Resolved, kube::Client)> {
+    let current = source.clone();
+    let (resolved, client) = on_own_thread(move || {
+        let resolved = resolve(&current)?;
         let client = create_client(&resolved.config)?;
         Ok((resolved, client))
     })
-    .await
+    .await?;
+    if resolved.has_read_token_file {
+        // If the file becomes unreadable, its last token is more recent than the one in the configuration.
+        source.auth_info.token.clone_from(&resolved.config.auth_info.token);
+    }
+    Ok((resolved, client))
 }
 
 /// Runs blocking work that may spawn tasks on the current runtime. Unlike a task of the blocking pool, it does not delay

@@ -5,7 +5,7 @@
 
 use std::env;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use http::Uri;
 use hyper_util::client::proxy::matcher::Matcher;
@@ -15,6 +15,7 @@ use tenure::engine::cas::{Options, StoreUrl};
 use tenure::{Error, Result};
 
 use crate::failure::{invalid, of_kubeconfig};
+use crate::kubeconfig::read;
 
 const PARAMETERS: [&str; 3] = ["namespace", "context", "kubeconfig"];
 const MAX_NAMESPACE_BYTES: usize = 63;
@@ -109,10 +110,6 @@ impl Selection {
     }
 }
 
-fn read(path: &Path) -> Result<Kubeconfig> {
-    Kubeconfig::read_from(path).map_err(|error| of_kubeconfig(&error, Some(path)))
-}
-
 /// Merges the files of `KUBECONFIG`. As for `kubectl`, some of them may be missing.
 fn merge(paths: &[PathBuf]) -> Result<Kubeconfig> {
     let existing: Vec<_> = paths.iter().filter(|path| !matches!(path.try_exists(), Ok(false))).collect();
@@ -126,7 +123,7 @@ fn merge(paths: &[PathBuf]) -> Result<Kubeconfig> {
 }
 
 fn from_kubeconfig(mut kubeconfig: Kubeconfig, context: Option<String>) -> Result<Config> {
-    let name = context.or(kubeconfig.current_context.take()).filter(|name| !name.is_empty());
+    let name = context.or(kubeconfig.current_context.take());
     let Some(name) = name else {
         return Err(no_context("the kubeconfig has no current context".to_owned(), &kubeconfig));
     };
@@ -135,10 +132,10 @@ fn from_kubeconfig(mut kubeconfig: Kubeconfig, context: Option<String>) -> Resul
         return Err(no_context(format!("the kubeconfig has no context {name:?}"), &kubeconfig));
     };
     let cluster = kubeconfig.clusters.iter().find(|named| named.name == context.cluster);
-    let own_proxy = cluster.and_then(|named| named.cluster.as_ref()?.proxy_url.as_deref());
-    let has_own_proxy = own_proxy.is_some_and(|proxy| !proxy.is_empty());
+    let has_own_proxy = cluster.and_then(|named| named.cluster.as_ref()?.proxy_url.as_ref()).is_some();
     kubeconfig.current_context = Some(name);
     let mut config = Config::try_from(kubeconfig).map_err(|error| of_kubeconfig(&error, None))?;
+    check_tls_settings(&config)?;
     if !has_own_proxy && bypasses_proxy(&config.cluster_url) {
         config.proxy_url = None;
     }
@@ -146,6 +143,27 @@ fn from_kubeconfig(mut kubeconfig: Kubeconfig, context: Option<String>) -> Resul
         config.default_namespace = "default".to_owned();
     }
     Ok(config)
+}
+
+/// Rejects a request for security that another setting would silently override.
+fn check_tls_settings(config: &Config) -> Result<()> {
+    if config.accept_invalid_certs && config.root_cert.is_some() {
+        return Err(invalid("the kubeconfig has both certificate-authority and insecure-skip-tls-verify")
+            .advice("remove insecure-skip-tls-verify, so that the server's certificate is verified"));
+    }
+    let user = &config.auth_info;
+    let settings = [
+        ("certificate-authority", config.root_cert.is_some()),
+        ("tls-server-name", config.tls_server_name.is_some()),
+        ("client-certificate", user.client_certificate.is_some() || user.client_certificate_data.is_some()),
+    ];
+    if config.cluster_url.scheme_str() == Some("http")
+        && let Some((setting, _)) = settings.iter().find(|(_, is_set)| *is_set)
+    {
+        return Err(invalid(format!("the kubeconfig has {setting}, but its server does not use TLS"))
+            .advice(format!("write the server as https://HOST:PORT, or remove {setting}")));
+    }
+    Ok(())
 }
 
 fn no_context(what: String, kubeconfig: &Kubeconfig) -> Error {

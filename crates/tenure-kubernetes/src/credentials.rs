@@ -4,11 +4,13 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use http::HeaderValue;
+use http::{HeaderName, HeaderValue};
 use kube::Config;
 use kube::config::AuthInfo;
+use percent_encoding::utf8_percent_encode;
 use tenure::Result;
 
+use crate::api::ESCAPED;
 use crate::failure::invalid;
 use crate::plugin;
 
@@ -23,6 +25,7 @@ pub(crate) struct Resolved {
     pub(crate) config: Config,
     /// When to fetch the credentials again, even if the server still accepts them.
     pub(crate) refresh_in: Option<Duration>,
+    pub(crate) has_read_token_file: bool,
 }
 
 /// Reads the token file or runs the plugin of a configuration, so it blocks.
@@ -31,12 +34,9 @@ pub(crate) fn resolve(source: &Config) -> Result<Resolved> {
     let auth = &mut config.auth_info;
     let mut refresh_in = auth.client_certificate.is_some().then_some(FILE_REFRESH_INTERVAL);
     let exec = auth.exec.take();
+    let mut has_read_token_file = false;
     if let Some(path) = auth.token_file.take() {
-        let token = std::fs::read_to_string(&path).map_err(|error| {
-            invalid(format!("the token file {path:?} cannot be read: {error}"))
-                .advice("check that it exists and that this user may read it")
-        })?;
-        auth.token = Some(token.trim().into());
+        has_read_token_file = read_token_file(&path, auth)?;
         refresh_in = Some(FILE_REFRESH_INTERVAL);
     } else if let Some(exec) = exec.filter(|_| auth.token.is_none() && auth.password.is_none()) {
         let issued = plugin::run(&exec)?;
@@ -48,7 +48,41 @@ pub(crate) fn resolve(source: &Config) -> Result<Resolved> {
         refresh_in = issued.expires_at.map(half_of_lifetime).or(refresh_in);
     }
     check_token(auth)?;
-    Ok(Resolved { config, refresh_in })
+    config.headers.extend(take_impersonation_headers(auth)?);
+    Ok(Resolved { config, refresh_in, has_read_token_file })
+}
+
+/// As for `kubectl`, the file wins, and `token` stands in for one that is unreadable or empty. Returns whether the
+/// file had a token.
+fn read_token_file(path: &str, auth: &mut AuthInfo) -> Result<bool> {
+    match std::fs::read_to_string(path) {
+        Ok(token) if !token.trim().is_empty() => auth.token = Some(token.trim().into()),
+        Err(error) if auth.token.is_none() => {
+            return Err(invalid(format!("the token file {path:?} cannot be read: {error}"))
+                .advice("check that it exists and that this user may read it"));
+        }
+        _ => return Ok(false),
+    }
+    Ok(true)
+}
+
+/// Turns `as-uid` and `as-user-extra` into headers. `kube` ignores both, although they can restrict what a user may do.
+fn take_impersonation_headers(auth: &mut AuthInfo) -> Result<Vec<(HeaderName, HeaderValue)>> {
+    let header = |name: &str, value: &str| {
+        let header = name.parse().ok().zip(value.parse().ok());
+        header.ok_or_else(|| invalid("as-uid and as-user-extra must not contain control characters"))
+    };
+    let mut headers = Vec::new();
+    if let Some(uid) = auth.impersonate_uid.take() {
+        headers.push(header("impersonate-uid", &uid)?);
+    }
+    for (key, values) in auth.impersonate_user_extra.take().unwrap_or_default() {
+        let name = format!("impersonate-extra-{}", utf8_percent_encode(&key, ESCAPED));
+        for value in values {
+            headers.push(header(&name, &value)?);
+        }
+    }
+    Ok(headers)
 }
 
 /// The wall clock only schedules the refresh. If it is wrong, the server's rejection triggers one.

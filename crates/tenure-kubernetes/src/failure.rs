@@ -30,9 +30,6 @@ pub(crate) fn without_effect(error: Error) -> Error {
 pub(crate) fn of_kubeconfig(error: &KubeconfigError, path: Option<&Path>) -> Error {
     let file = path.map_or_else(|| "the kubeconfig".to_owned(), |path| format!("the file {path:?}"));
     let what = match error {
-        KubeconfigError::ReadConfig(cause, _) => {
-            return invalid(format!("{file} cannot be read: {cause}")).advice("name a readable kubeconfig");
-        }
         KubeconfigError::Parse(cause) => {
             let line = cause.location().map(|location| format!(" (line {})", location.line()));
             format!("{file} is not a valid kubeconfig{}", line.unwrap_or_default())
@@ -54,10 +51,31 @@ pub(crate) fn of_setup(error: &kube::Error) -> Error {
         kube::Error::RustlsTls(kube::client::RustlsTlsError::InvalidIdentityPem(_)) => {
             invalid("the client certificate or its key is not valid PEM").advice(COMPARE_WITH_KUBECTL)
         }
+        kube::Error::RustlsTls(kube::client::RustlsTlsError::InvalidPrivateKey(cause)) => of_identity(cause),
         kube::Error::RustlsTls(cause) => {
             invalid(format!("the TLS settings cannot be used: {cause}")).advice(COMPARE_WITH_KUBECTL)
         }
         _ => invalid("no client can be created from the configuration").advice(COMPARE_WITH_KUBECTL),
+    }
+}
+
+/// Describes a client certificate or key that rustls rejects. `kubectl` accepts more, so comparing would not help.
+fn of_identity(error: &rustls::Error) -> Error {
+    match error {
+        // rustls does not export the type of this cause.
+        rustls::Error::InvalidCertificate(cause) if format!("{cause:?}").contains("UnsupportedCertVersion") => {
+            invalid("the client certificate has X.509 version 1, which is not supported").advice(
+                "use a token, or issue it again as version 3, with an extension such as extendedKeyUsage=clientAuth",
+            )
+        }
+        rustls::Error::InvalidCertificate(cause) => {
+            invalid(format!("the client certificate cannot be used: {cause}")).advice("use a token, or issue it again")
+        }
+        rustls::Error::InconsistentKeys(_) => invalid("the client key does not belong to the client certificate")
+            .advice("correct client-key or client-certificate in the kubeconfig"),
+        _ => invalid("the client key is damaged or of an unsupported type, such as P-521").advice(
+            "use a token, or a certificate for a key of type P-256, P-384, Ed25519, or RSA with 2048 to 4096 bits",
+        ),
     }
 }
 

@@ -32,6 +32,7 @@ mod client;
 mod config;
 mod credentials;
 mod failure;
+mod kubeconfig;
 mod lease;
 mod permission;
 mod plugin;

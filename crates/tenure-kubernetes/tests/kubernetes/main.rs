@@ -4,6 +4,7 @@ mod client_go;
 mod credentials;
 mod errors;
 mod gateway;
+mod kubeconfigs;
 mod leases;
 mod load;
 mod process;

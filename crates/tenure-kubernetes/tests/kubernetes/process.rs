@@ -180,3 +180,13 @@ async fn outside_a_pod_the_kubeconfig_is_found_as_kubectl_finds_it() {
     drop(listed.holding().await);
     assert_eq!(proxy.connections(), 0);
 }
+
+#[tokio::test]
+async fn an_empty_current_context_yields_to_that_of_the_next_file() {
+    let site = Site::new().await;
+    let second = site.server().kubeconfig(site.address(), site.namespace(), site.token()).unwrap();
+    let holder = Holder::new("kubernetes:");
+    holder.write("first", "current-context: ''");
+    let files = std::env::join_paths([holder.home.path().join("first"), second]).unwrap();
+    drop(holder.env("KUBECONFIG", files).holding().await);
+}

@@ -12,7 +12,8 @@ use super::errors::request_timed_out;
 use crate::engine::{Cursor, PrunePage};
 use crate::error::{Result, closed};
 
-/// The maximum number of rows that one transaction deletes from a table.
+/// The maximum number of rows that one batch deletes from a table. MySQL deletes them one by one, so its procedures
+/// divide a batch into several transactions.
 pub(in crate::engine) const BATCH_ROWS: i32 = 5_000;
 /// The timeout of one batch, including its connection.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,7 +35,7 @@ pub(in crate::engine) fn idle_micros(idle: Duration) -> i64 {
 
 /// Describes a batch. Each batch searches from the start, so the cursor only says that more rows may be left.
 ///
-/// Held keys can fill a part of a batch, so a batch need not be full. However, a small batch must be the last, because
+/// Locked rows can fill a part of a batch, so a batch need not be full. However, a small batch must be the last, because
 /// a busy application keeps adding keys.
 pub(in crate::engine) fn page(keys: i64, records: i64) -> PrunePage {
     let has_more = keys.max(records) >= i64::from(BATCH_ROWS) / 10;

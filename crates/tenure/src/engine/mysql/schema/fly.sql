@@ -144,8 +144,8 @@ begin
             elseif v_kind = 2 then
                 set v_verdict = 5;
             else
-                -- A prune locks this row exclusively: no name is inserted while it runs, and later ones start from the minimum
-                -- that it left.
+                -- A prune locks this row exclusively while it commits, so a name starts from the minimum that every earlier
+                -- deletion has left.
                 select max(floor_raw) into v_floor from tenure_meta where one = 1 lock in share mode;
                 insert into tenure_keys (name, raw, used_us) values (v_name, v_floor, v_now);
                 set v_last = v_floor, v_crowd = 0, v_held = null, v_until = 0;

@@ -82,37 +82,3 @@ begin
     select v_stored as `stored`, cast(@@global.read_only as char) as read_only;
 end
 //
-create procedure tenure_prune(in p_idle bigint, in p_most int)
-sql security invoker
-begin
-    declare v_pruned bigint;
-    declare exit handler for sqlexception
-    begin
-        rollback;
-        resignal;
-    end;
-    set transaction isolation level read committed;
-    start transaction;
-    call tenure_prune_rows(p_idle, p_most, v_pruned);
-    call tenure_check_writable();
-    commit;
-    select v_pruned as pruned;
-end
-//
-create procedure tenure_prune_notes(in p_most int)
-sql security invoker
-begin
-    declare v_pruned bigint;
-    declare exit handler for sqlexception
-    begin
-        rollback;
-        resignal;
-    end;
-    set transaction isolation level read committed;
-    start transaction;
-    call tenure_prune_notes_rows(p_most, v_pruned);
-    call tenure_check_writable();
-    commit;
-    select v_pruned as pruned;
-end
-//

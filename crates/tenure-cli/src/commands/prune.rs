@@ -28,7 +28,7 @@ token above theirs, so no token sequence restarts.
 Kubernetes keeps a Lease for every key, and prune deletes the unused ones. S3 keeps an object for every key, but \
 cannot be pruned; use a lifecycle rule there. The other engines keep nothing about unused keys.
 
-Pruning does not affect held locks. While a batch of rows is being removed, no client can lock a new key.
+Pruning does not affect held locks. A request for a new or an idle key may wait briefly while rows are deleted.
 
 Exit statuses:
   0      success, even if there was nothing to prune

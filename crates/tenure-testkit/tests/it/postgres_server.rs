@@ -1,5 +1,6 @@
 //! PostgreSQL servers do what their methods say.
 
+mod commits;
 mod demotion;
 mod sessions;
 

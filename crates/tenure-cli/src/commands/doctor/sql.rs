@@ -137,7 +137,8 @@ fn postgres_commits(settings: &Settings) -> Finding {
         "off" => Level::Warning.finding(
             "commits",
             "synchronous_commit is off",
-            LOST_COMMITS,
+            "Current functions override it. With outdated ones, the crash of any server process can lose the latest \
+             acquisitions, so that two clients hold a lock.",
             "Set synchronous_commit on.",
         ),
         other => Finding::ok("commits", format!("synchronous_commit {other}")),

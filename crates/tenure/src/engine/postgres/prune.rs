@@ -21,7 +21,7 @@ const RECORD_TABLES: [(&str, &str); 2] = [
     ),
     (
         "session_notes",
-        "exists (select from @.session_holds h where h.key = n.key and @.session_backend(h.lock) is not null)",
+        "n.key in (select * from @.session_list('', '', null))",
     ),
 ];
 
@@ -36,17 +36,26 @@ pub(super) async fn prune(options: Options, idle: Duration) -> Result<PrunePage>
 
 async fn delete_batch(client: &Client, options: &Options, idle: Duration) -> Result<PrunePage> {
     let arguments = format!("{}::bigint * interval '1 microsecond', {BATCH_ROWS}", idle_micros(idle));
-    let sql = format!("select @.prune({arguments}) + @.session_prune({arguments})");
-    let keys = count(client, &options.sql(&sql)).await?;
+    let mut keys = 0;
+    // Each function has its own transaction, so that the locks of one are not kept during the search of the other.
+    for function in ["prune", "session_prune"] {
+        keys += count(client, &options.sql(&format!("select @.{function}({arguments})"))).await?;
+    }
     let mut records = 0;
     for (table, is_held) in RECORD_TABLES {
-        // `for update` checks the conditions again on a record that was replaced in the meantime.
+        // A job waits for its record's row, so the aggregates end the search before any row is locked. A record that was
+        // replaced since then has another time.
         let sql = format!(
-            "with deleted as (
-                delete from @.{table} where key in (
-                    select n.key from @.{table} n
+            "with expired as materialized (
+                select array_agg(key) as keys, array_agg(stored) as times from (
+                    select n.key, n.stored from @.{table} n
                     where n.stored + 1000 * {KEEP_MILLIS} <= (select @.clock()) and not ({is_held})
-                    limit {BATCH_ROWS} for update of n skip locked)
+                    limit {BATCH_ROWS}) found
+            ), deleted as (
+                delete from @.{table} where key = any(array(
+                    select unchanged.key from expired, unnest(keys, times) e(key, stored), lateral (
+                        select n.key from @.{table} n where n.key = e.key and n.stored = e.stored
+                        for update skip locked) unchanged))
                 returning 1)
             select count(*) from deleted"
         );
@@ -56,9 +65,9 @@ async fn delete_batch(client: &Client, options: &Options, idle: Duration) -> Res
 }
 
 /// Runs a query that returns one number, in its own transaction. One message carries all of it, so it also works
-/// through a pooler.
+/// through a pooler. Compiling a query would take longer than running it, partly while rows are locked.
 async fn count(client: &Client, query: &str) -> Result<i64> {
-    let sql = format!("set transaction isolation level read committed; {query}");
+    let sql = format!("set transaction isolation level read committed; set local jit = off; {query}");
     let messages = client.simple_query(&sql).await.map_err(failure)?;
     let number = messages.iter().find_map(|message| match message {
         SimpleQueryMessage::Row(row) => row.try_get(0).ok()??.parse().ok(),

@@ -41,6 +41,10 @@ begin
             current_setting('transaction_isolation') using errcode = '0A000',
             hint = 'set default_transaction_isolation of this user or database to ''read committed''';
     end if;
+    -- An application's role or URL may have turned this off. The crash of any server process could then lose a grant.
+    if current_setting('synchronous_commit') = 'off' then
+        perform set_config('synchronous_commit', 'on', true);
+    end if;
     if alone then
         perform set_config('lock_timeout', '1500ms', true);
         perform from @SCHEMA@.keys k where k.key = keys[1] for update;

@@ -33,6 +33,10 @@ begin
             current_setting('transaction_isolation') using errcode = '0A000',
             hint = 'set default_transaction_isolation of this user or database to ''read committed''';
     end if;
+    -- As in `fly`, the commit must be durable.
+    if current_setting('synchronous_commit') = 'off' then
+        perform set_config('synchronous_commit', 'on', true);
+    end if;
     for tries in 1..8 loop
         now := @SCHEMA@.clock();
         with l as materialized (

@@ -358,14 +358,27 @@ $$;
 
 -- Removes the rows of locks that have not been held for this long. A release leaves the row as it is, so a lock counts as held
 -- until its TTL would have ended, or until now.
+--
+-- An acquire waits for a locked row, and so do the renewals of its session. The search therefore ends before any row is locked.
+-- A lock that was acquired since then has another number.
 create or replace function @SCHEMA@.session_prune(p_idle interval, p_most integer) returns bigint
-language sql volatile as $$
-  with gone as (
-    delete from @SCHEMA@.session_holds h where h.lock in (
-      select i.lock from @SCHEMA@.session_holds i
-        where (p_idle <= interval '0' or i.until < @SCHEMA@.session_now() - (extract(epoch from p_idle) * 1000000)::bigint)
-          and @SCHEMA@.session_backend(i.lock) is null
-        limit p_most for update skip locked)
+language sql volatile
+set enable_seqscan = off
+set jit = off
+as $$
+  with idle as materialized (
+    select array_agg(i.lock) as locks, array_agg(i.raw) as raws from (
+      select h.lock, h.raw from @SCHEMA@.session_holds h
+        where (p_idle <= interval '0'
+            or h.until < (select @SCHEMA@.session_now() - (extract(epoch from p_idle) * 1000000)::bigint))
+          and h.lock not in (select (l.classid::bigint << 32) | l.objid::bigint from pg_locks l
+            where l.locktype = 'advisory' and l.granted and l.objsubid = 1
+              and l.database = (select d.oid from pg_database d where d.datname = current_database()))
+        limit p_most) i
+  ), gone as (
+    delete from @SCHEMA@.session_holds where lock = any(array(
+      select unchanged.lock from idle, unnest(idle.locks, idle.raws) i(lock, raw), lateral (
+        select h.lock from @SCHEMA@.session_holds h where h.lock = i.lock and h.raw = i.raw for update skip locked) unchanged))
     returning 1)
   select count(*) from gone
 $$;

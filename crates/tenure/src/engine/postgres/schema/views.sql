@@ -5,6 +5,10 @@ language plpgsql as $$
 declare
     now bigint;
 begin
+    -- As in `fly`, the commit must be durable.
+    if current_setting('synchronous_commit') = 'off' then
+        perform set_config('synchronous_commit', 'on', true);
+    end if;
     perform set_config('lock_timeout', '1500ms', true);
     perform from @SCHEMA@.keys k where k.key = note.key for update;
     now := @SCHEMA@.clock();
@@ -72,9 +76,13 @@ end
 $$;
 
 -- Removes names without holders or waiters that were not used for so long, at most so many. The minimum (`floor`) rises first, so
--- that a name that comes again gets a larger number than it had.
+-- that a name that comes again gets a larger number than it had. The settings keep the statements that run under locks on
+-- the indexes.
 create or replace function @SCHEMA@.prune(idle interval, most int) returns bigint
-language plpgsql as $$
+language plpgsql
+set enable_seqscan = off
+set jit = off
+as $$
 #variable_conflict use_column
 declare
     now bigint;
@@ -82,28 +90,34 @@ declare
     dead text[];
     highest bigint;
 begin
-    -- No name is inserted while this runs, and later ones start from the minimum that it leaves.
     perform set_config('lock_timeout', '10s', true);
-    perform pg_advisory_xact_lock(7310586371929040742);
     now := @SCHEMA@.clock();
     before := now - greatest((extract(epoch from idle) * 1000000)::bigint, 0);
+    -- The search may read the whole table, so it locks nothing.
     select array_agg(d.key) into dead from (
         select k.key from @SCHEMA@.keys k
         where (k.owner is null or k.until <= now) and k.until <= before
             and not exists (select from @SCHEMA@.holds h where h.key = k.key and h.until > before)
             and not exists (select from @SCHEMA@.places p where p.key = k.key and p.deadline > before)
-        order by k.key limit most for update of k skip locked
+        order by k.key limit most
     ) d;
+    dead := array(select k.key from @SCHEMA@.keys k
+        where k.key = any(dead) and k.until <= before for update skip locked);
     -- Check again with the rows locked: a claim may have come before the lock.
     select array_agg(k.key), max(k.raw) into dead, highest from @SCHEMA@.keys k
         where k.key = any(dead) and (k.owner is null or k.until <= now) and k.until <= before
             and not exists (select from @SCHEMA@.holds h where h.key = k.key and h.until > before)
             and not exists (select from @SCHEMA@.places p where p.key = k.key and p.deadline > before);
-    update @SCHEMA@.meta m set floor = greatest(m.floor, highest) where highest is not null;
+    if dead is null then
+        return 0;
+    end if;
     delete from @SCHEMA@.holds h where h.key = any(dead);
     delete from @SCHEMA@.places p where p.key = any(dead);
+    -- No name is inserted from here until the commit, and later ones start from the minimum that this leaves.
+    perform pg_advisory_xact_lock(7310586371929040742);
+    update @SCHEMA@.meta m set floor = greatest(m.floor, highest);
     delete from @SCHEMA@.keys k where k.key = any(dead);
-    return coalesce(cardinality(dead), 0);
+    return cardinality(dead);
 end
 $$;
 

@@ -21,8 +21,11 @@ use crate::key::{Key, Owner};
 /// Sequential scans are disabled because plans are cached while queues grow, so a plan made for an empty table must
 /// still use its indexes. That makes queries without an index look expensive. JIT is therefore disabled too, since
 /// compiling them would take longer than running them.
+///
+/// With an inherited `synchronous_commit = off`, a crash could lose run records and the latest fencing tokens.
 const SETUP: &str = "set default_transaction_isolation = 'read committed'; set statement_timeout = 1500; \
-    set lock_timeout = 1000; set idle_in_transaction_session_timeout = 0; set enable_seqscan = off; set jit = off";
+    set lock_timeout = 1000; set idle_in_transaction_session_timeout = 0; set enable_seqscan = off; set jit = off; \
+    select set_config('synchronous_commit', 'on', false) where current_setting('synchronous_commit') = 'off'";
 
 /// A session and its connection, which makes progress only while `messages` is polled.
 pub(super) struct SessionConnection {

@@ -27,7 +27,7 @@ pub(super) async fn by_claim(engine: &(impl Engine + ?Sized), stake: &Stake, val
             let _ = engine.release(&Stake { raw: Some(grant.raw), ..stake.clone() }).await;
             Err(not_held())
         }
-        // Contention inside the store makes a key look busy too, so the owner may still have the lock.
+        // Another crate's engine may report contention as a busy key, so the owner may still have the lock.
         Ok(Answer::Busy(busy)) if busy.holder.is_none() => Err(unconfirmed("the key is busy")),
         Ok(answer) => grant_of(answer),
         // If the request has created a lock, every later renewal would succeed and hide the loss of the old one.

@@ -1,5 +1,6 @@
 //! The compare-and-swap engine on the memory store and a paused clock, with faults that a script injects.
 
+mod contention;
 mod costs;
 mod expiry;
 mod late_writes;

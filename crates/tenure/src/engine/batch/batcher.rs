@@ -41,6 +41,8 @@ struct State {
     /// Whether a task has been spawned to form the next batch.
     scheduled: bool,
     expected: Option<ExpectedBatch>,
+    /// When the store last replied that another transaction has blocked a request.
+    last_conflict: Option<Moment>,
 }
 
 /// The prediction for the next batch, which is made when the previous one completes.
@@ -190,11 +192,12 @@ impl Batcher {
         let (late, batch): (Vec<_>, Vec<_>) =
             batch.into_iter().partition(|pending| started.since(pending.queued) > self.capacity.limit);
         for pending in late {
-            self.complete(pending, Err(queue_timed_out(self.capacity.limit)));
+            let error = self.queue_timeout_error(&pending);
+            self.complete(pending, Err(error));
         }
         if !batch.is_empty() {
             let requests: Vec<Request> = batch.iter().map(|pending| pending.request.clone()).collect();
-            let mut replies = self.database.execute(&requests, false).await.map(Vec::into_iter);
+            let mut replies = self.execute(&requests, false).await.map(Vec::into_iter);
             let mut alone = BTreeMap::<Key, Vec<Pending>>::new();
             for pending in batch {
                 match replies.as_mut().map(Iterator::next) {
@@ -246,17 +249,33 @@ impl Batcher {
     async fn execute_alone(&self, pending: &Pending) -> Result<Reply> {
         let permit = self.solo_permits.acquire().await;
         if self.background.now().since(pending.queued) > self.capacity.limit {
-            return Err(queue_timed_out(self.capacity.limit));
+            return Err(self.queue_timeout_error(pending));
         }
-        let reply = self.database.execute(std::slice::from_ref(&pending.request), true).await;
+        let reply = self.execute(std::slice::from_ref(&pending.request), true).await;
         drop(permit);
         match reply?.pop() {
-            Some(Reply::Alone) => match &pending.request {
-                Request::Claim(claim) if !claim.join => Ok(Reply::Busy(Blocker::default())),
-                _ => Err(row_locked()),
-            },
+            Some(Reply::Alone) => Err(row_locked()),
             Some(reply) => Ok(reply),
             None => Err(mismatched_reply()),
+        }
+    }
+
+    /// Calls the database, and remembers a conflict.
+    async fn execute(&self, requests: &[Request], alone: bool) -> Result<Vec<Reply>> {
+        let replies = self.database.execute(requests, alone).await?;
+        if replies.iter().any(|reply| matches!(reply, Reply::Alone)) {
+            self.lock().last_conflict = Some(self.background.now());
+        }
+        Ok(replies)
+    }
+
+    /// Returns the error for a request that has been queued for too long. A queue behind blocked requests is no outage.
+    fn queue_timeout_error(&self, pending: &Pending) -> Error {
+        let error = queue_timed_out(self.capacity.limit);
+        if self.lock().last_conflict.is_some_and(|conflict| conflict >= pending.queued) {
+            error.advice("other transactions have blocked earlier requests; try again").contended()
+        } else {
+            error
         }
     }
 
@@ -268,6 +287,15 @@ impl Batcher {
                 count.remove();
             }
         }
+        let reply = match (&pending.request, reply) {
+            // A waiter asks again. Only a single attempt would take this reply for a fact about the key.
+            (Request::Claim(claim), Err(error))
+                if claim.join && error.is_contended() && !error.may_have_taken_effect() =>
+            {
+                Ok(Reply::Busy(Blocker::default()))
+            }
+            (_, reply) => reply,
+        };
         // The caller may have been cancelled.
         let _ = pending.reply_to.send(reply);
     }
@@ -284,9 +312,12 @@ impl State {
 }
 
 pub(super) fn row_locked() -> Error {
-    Error::new(ErrorKind::Unavailable, "another transaction has locked the key's row")
-        .advice("the lock was not acquired, and nothing was changed; look for open transactions")
-        .inconclusive()
+    Error::new(
+        ErrorKind::Unavailable,
+        "another transaction has locked the key's row or one of Tenure's tables",
+    )
+    .advice("nothing was changed; try again, and look for open transactions")
+    .contended()
 }
 
 fn cancelled() -> Error {

@@ -58,8 +58,8 @@ impl Client {
                 knowledge.change_standing(owner, Standing::Acquiring, Standing::Abandoned);
                 return Err(error);
             }
-            // A key that other clients keep taking is busy, and the store is not unavailable (R16).
-            Err(error) if error.is_contended() => (None, Duration::ZERO),
+            // A waiter asks again. Only a single attempt would take this reply for a fact about the key.
+            Err(error) if claim.join && error.is_contended() => (None, Duration::ZERO),
             Err(error) => {
                 knowledge.forget_unless_granted(owner);
                 return Err(error);

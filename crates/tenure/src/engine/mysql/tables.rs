@@ -113,7 +113,7 @@ impl Database for Tables {
         let on_conflict = if alone { OnConflict::Retry } else { OnConflict::Fail };
         match self.requests.call(self.batch(requests, alone), on_conflict).await {
             Ok(rows) => codec::replies(&lines(&rows)?, requests, mode_in_use),
-            Err(error) => codec::failed_batch(error, requests, alone),
+            Err(error) => codec::failed_batch(error, requests),
         }
     }
 

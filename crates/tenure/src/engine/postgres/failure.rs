@@ -20,6 +20,9 @@ const INIT_ADVICE: &str = "run: tenure init URL";
 /// The codes for a missing schema, table, function or column.
 const MISSING_OBJECT: [&str; 4] = ["3F000", "42P01", "42883", "42703"];
 
+/// The codes for a serialization failure, a deadlock and a lock timeout.
+pub(super) const CONFLICT: [&str; 3] = ["40001", "40P01", "55P03"];
+
 /// Converts an error of the driver.
 ///
 /// If the server rejected a request, its transaction was rolled back and nothing took effect. A closed connection is
@@ -86,6 +89,9 @@ fn server_error(db_error: &DbError) -> Error {
     if *code == SqlState::TOO_MANY_CONNECTIONS {
         error = error.crowded();
     }
+    if CONFLICT.contains(&code.code()) {
+        error = error.inconclusive();
+    }
     if MISSING_OBJECT.contains(&code.code()) {
         error = error.schema_missing();
     }
@@ -143,7 +149,7 @@ fn diagnose(code: &SqlState) -> Diagnosis {
         "42501" => definite(Denied, GRANT_ADVICE),
         "3D000" => definite(Unsupported, "create the database, or use another one"),
         code if MISSING_OBJECT.contains(&code) => definite(Unsupported, INIT_ADVICE),
-        "40001" | "40P01" | "55P03" => {
+        code if CONFLICT.contains(&code) => {
             definite(Unavailable, "the lock was not acquired, and nothing was changed")
         }
         "25006" => definite(Unavailable, "this server does not accept writes: connect to the primary"),

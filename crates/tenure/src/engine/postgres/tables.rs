@@ -74,7 +74,7 @@ impl Database for Tables {
         let on_conflict = if alone { OnConflict::Retry } else { OnConflict::Fail };
         match self.requests.call(self.statements.batch(requests, alone), on_conflict).await {
             Ok(rows) => codec::replies(&rows, requests, mode_in_use),
-            Err(error) => codec::failed_batch(error, requests, alone),
+            Err(error) => codec::failed_batch(error, requests),
         }
     }
 

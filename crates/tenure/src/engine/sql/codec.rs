@@ -130,6 +130,8 @@ pub(in crate::engine) fn replies<R: Columns>(
             }
             Some(verdict::BUSY) => Reply::Busy(row.blocker(4, 3, 5)?),
             Some(verdict::RELEASED) => Reply::Released(true),
+            // PostgreSQL gives this verdict for any row that it has skipped and that a prune has deleted since.
+            Some(verdict::NOTHING_TO_RELEASE) if matches!(requests[index], Request::Claim(_)) => Reply::Alone,
             Some(verdict::NOTHING_TO_RELEASE) => Reply::Released(false),
             Some(verdict::RETRY_ALONE) => Reply::Alone,
             Some(verdict::MODE_CONFLICT) => Reply::Refused(mode_conflict(in_use(row)?, &requests[index])),
@@ -286,15 +288,11 @@ pub(in crate::engine) fn duration(micros: i64) -> Duration {
     Duration::from_micros(u64::try_from(micros).unwrap_or(0))
 }
 
-/// Converts the failure of a call into the result of its batch. A lock conflict changed nothing, so an acquire request
-/// that was sent alone is reported as busy.
-pub(in crate::engine) fn failed_batch(
-    error: CallError,
-    requests: &[Request],
-    alone: bool,
-) -> Result<Vec<Reply>> {
-    match (error, requests) {
-        (CallError::Conflict(_), [Request::Claim(_)]) if alone => Ok(vec![Reply::Busy(Blocker::default())]),
-        (error, _) => Err(error.into()),
+/// Converts the failure of a call into the result of its batch. A lock conflict changed nothing, and says nothing about
+/// the holders of any key.
+pub(in crate::engine) fn failed_batch(error: CallError, requests: &[Request]) -> Result<Vec<Reply>> {
+    match error {
+        CallError::Conflict(_) => Ok(requests.iter().map(|_| Reply::Alone).collect()),
+        error => Err(error.into()),
     }
 }

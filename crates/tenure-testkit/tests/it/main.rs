@@ -31,6 +31,8 @@ mod requests;
 mod servers;
 mod sim;
 mod simulator;
+mod sql_contention;
+mod sql_pruning;
 mod sqlite;
 mod stale_handoff;
 #[path = "../support/mod.rs"]

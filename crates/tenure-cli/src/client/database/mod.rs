@@ -83,7 +83,7 @@ impl Database {
                     DatabaseConnection::Postgres(servers.primary().await?, schema, fence)
                 }
                 Database::Mysql(options) => {
-                    DatabaseConnection::Mysql(options.log_in().await?, Fence::mysql())
+                    DatabaseConnection::Mysql(mysql::open_session(options).await?, Fence::mysql())
                 }
                 Database::Sqlite(options) => DatabaseConnection::Sqlite(
                     options.connect().await.map_err(connect_error)?,

@@ -53,3 +53,20 @@ fn doctor_finds_an_asynchronous_replica() {
     let levels = crate::examined::levels(&report, "replicas");
     assert!(levels == ["warning"] || levels == ["note"], "{report:#}");
 }
+
+#[test]
+fn commands_commit_whatever_the_servers_defaults_are() {
+    let server = MariadbServer::start(MariadbOptions::default()).unwrap();
+    server.spoil();
+    let url = &patient(&server.url());
+    init(url);
+    for defaults in ["autocommit = 0", "completion_type = 1", "completion_type = 2"] {
+        server.sql("insert into tenure_marks values ('account', 'redis', '', 'k', 1024, 0)");
+        server.sql("insert into tenure_notes values ('job', 'run1 done 0 1@host;keep=1', 0)");
+        server.sql(&format!("set global {defaults}"));
+        tenure(&["fence", "reset", url, "account", "--force"]).exits(0);
+        assert_eq!(tenure(&["prune", url, "--json"]).exits(0).json()["removed_records"], 1, "{defaults}");
+        server.sql("set global autocommit = 1, global completion_type = 0");
+        assert!(server.sql("select 1 from tenure_marks").is_empty(), "{defaults}");
+    }
+}

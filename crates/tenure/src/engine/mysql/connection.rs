@@ -19,12 +19,38 @@ use crate::engine::sql::codec;
 use crate::engine::sql::errors::{single_line, unavailable, warn_of_outdated_routines};
 use crate::engine::sql::identity::CurrentServer;
 use crate::engine::sql::pool::{CallError, Driver, Rows};
+use crate::engine::sql::timeouts::lock_timeout;
 use crate::error::{Error, ErrorKind, Result};
 
-/// The settings of every session. A wait for a row must end before the request times out. The SQL mode is set because
-/// the server's default could turn empty arguments into nulls.
-const SESSION_SETTINGS: &str = "set session innodb_lock_wait_timeout = 1, lock_wait_timeout = 1, autocommit = 1, \
-                       completion_type = 0, sql_mode = 'STRICT_ALL_TABLES'";
+/// The settings of every session. With the server's defaults, a write might never commit, and a commit might begin the next
+/// transaction or close the connection.
+const COMMIT_SETTINGS: &str = "set session autocommit = 1, completion_type = 0";
+
+/// Returns the settings of a session for requests and renewals.
+///
+/// The wait for a row is always the server's minimum, because the transaction may have locked the rows of other keys. The
+/// SQL mode is set because the server's default could turn empty arguments into nulls.
+fn request_settings(timeout: Duration) -> String {
+    let table_wait = lock_timeout(timeout).as_secs().max(1);
+    format!(
+        "{COMMIT_SETTINGS}, innodb_lock_wait_timeout = 1, lock_wait_timeout = {table_wait}, \
+         sql_mode = 'STRICT_ALL_TABLES'"
+    )
+}
+
+/// Opens a connection for administrative statements, which commit whatever the server's defaults are.
+///
+/// # Errors
+/// As for [`Options::log_in`].
+#[doc(hidden)]
+pub async fn open_session(options: &Options) -> Result<MySqlConnection> {
+    let mut connection = options.log_in().await?;
+    connection
+        .execute(COMMIT_SETTINGS)
+        .await
+        .map_err(|error| options.add_address(failure(&error).surely()))?;
+    Ok(connection)
+}
 
 /// One parameter of a call.
 pub(super) enum Value {
@@ -52,7 +78,8 @@ pub(super) struct MysqlDriver {
 impl MysqlDriver {
     /// Sets up a session. Rejects a server that is too old, does not accept writes or lacks the schema.
     async fn set_up(&self, connection: &mut MySqlConnection) -> Result<()> {
-        connection.execute(SESSION_SETTINGS).await.map_err(|error| failure(&error))?;
+        let settings = sqlx::raw_sql(AssertSqlSafe(request_settings(self.options.limit)));
+        connection.execute(settings).await.map_err(|error| failure(&error))?;
         self.server.connected_to(&check_server(connection).await?.id);
         let mut retry = MissingProcedureRetry::new(self.options.limit);
         let version = loop {

@@ -5,8 +5,8 @@ use std::time::Duration;
 use sqlx::mysql::MySqlConnection;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, Row as _};
 
-use super::connection::{check_server, check_version};
-use super::failure::{NO_SUCH_ROUTINE, failure, number};
+use super::connection::{check_server, check_version, open_session};
+use super::failure::{NO_SUCH_ROUTINE, failure, is_conflict, number};
 use super::options::{DEFAULT_REQUEST_LIMIT, Options};
 use super::retry::MissingProcedureRetry;
 use super::revision::Installation;
@@ -20,11 +20,14 @@ use crate::error::{Error, ErrorKind, Result};
 /// The minimum timeout of `init`. Creating tables takes longer than the default request timeout allows.
 const MIN_INIT_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How often a prune is repeated after a deadlock. A request can cause one by inserting a name that is being deleted.
+const MAX_PRUNE_CONFLICTS: u8 = 3;
+
 /// Creates or updates the schema on a dedicated connection. Sends no DDL if the schema is current.
 pub(super) async fn init(options: Options) -> Result<()> {
     let timeout = options.limit.max(MIN_INIT_TIMEOUT);
     let installing = async {
-        let mut connection = options.log_in().await?;
+        let mut connection = open_session(&options).await?;
         install(&mut connection, timeout).await.map_err(|error| options.add_address(error))?;
         // The server releases the user-level locks when the connection ends, even if the close fails.
         let _ = connection.close().await;
@@ -97,7 +100,7 @@ async fn reject_foreign_objects(connection: &mut MySqlConnection) -> Result<()> 
 
 /// Deletes one batch of unused keys and expired run records on a dedicated connection.
 pub(super) async fn prune_batch(options: Options, idle: Duration) -> Result<PrunePage> {
-    let mut connection = options.log_in().await?;
+    let mut connection = open_session(&options).await?;
     let keys = prune(&mut connection, idle_micros(idle), BATCH_ROWS).await?;
     let records = prune_records(&mut connection).await?;
     let _ = connection.close().await;
@@ -125,11 +128,13 @@ async fn prune_records(connection: &mut MySqlConnection) -> Result<i64> {
 #[doc(hidden)]
 pub async fn prune(connection: &mut MySqlConnection, idle_micros: i64, max_keys: i32) -> Result<i64> {
     let mut retry = MissingProcedureRetry::new(DEFAULT_REQUEST_LIMIT);
+    let mut conflicts = 0;
     loop {
         check_writable(connection).await?;
         let call = sqlx::query_scalar("call tenure_prune(?, ?)").bind(idle_micros).bind(max_keys);
         match call.fetch_one(&mut *connection).await {
             Ok(removed) => return Ok(removed),
+            Err(error) if is_conflict(&error) && conflicts < MAX_PRUNE_CONFLICTS => conflicts += 1,
             Err(error) => retry.wait(connection, &error).await?,
         }
     }

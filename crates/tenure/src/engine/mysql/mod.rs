@@ -23,6 +23,8 @@ use std::sync::atomic::AtomicBool;
 
 use self::connection::MysqlDriver;
 #[doc(hidden)]
+pub use self::connection::open_session;
+#[doc(hidden)]
 pub use self::maintenance::prune;
 pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
 #[doc(hidden)]

@@ -12,22 +12,36 @@ use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Row, SimpleQueryMessage, Statement};
 
 use super::connection::{Connection, dial, drive, drive_while};
-use super::failure::failure;
+use super::failure::{CONFLICT, failure};
 use super::options::Options;
 use super::statements::Call;
 use super::subscription::{Listener, Subscription};
 use crate::engine::sql::identity::CurrentServer;
-use crate::engine::sql::pool::{CallError, Driver, Rows};
+use crate::engine::sql::pool::{CallError, Driver, Role, Rows};
+use crate::engine::sql::timeouts::lock_timeout;
 use crate::error::Result;
 
-/// The settings of every direct connection. The statement timeout ends requests that the client has abandoned.
-/// The last statement identifies the server process, which differs after a restart and after a failover.
-const SETUP: &str = "set default_transaction_isolation = 'read committed'; set statement_timeout = '3s'; \
-                     select extract(epoch from pg_postmaster_start_time())";
+/// Returns the setup of a direct connection. Its last statement identifies the server process, which differs after a
+/// restart and after a failover.
+fn setup(role: Role, timeout: Duration) -> String {
+    // The statement timeout ends requests that the client has abandoned. A slow renewal is useful for as long as its lease
+    // is valid, so only its waits for locks are limited.
+    let statement_timeout = match role {
+        Role::Requests => timeout * 3 / 2,
+        Role::Renewals | Role::Both => Duration::ZERO,
+    };
+    format!(
+        "set default_transaction_isolation = 'read committed'; set statement_timeout = {}; set lock_timeout = {}; \
+         select extract(epoch from pg_postmaster_start_time())",
+        statement_timeout.as_millis(),
+        lock_timeout(timeout).as_millis(),
+    )
+}
 
 /// Executes calls to the schema's functions.
 pub(super) struct PostgresDriver {
     pub(super) options: Options,
+    pub(super) role: Role,
     /// The most frequent call, which is prepared on each new connection. It is `None` behind a pooler, where the
     /// session may pass to another client and is therefore not set up at all.
     pub(super) prepared: Option<Call>,
@@ -62,7 +76,8 @@ impl Driver for PostgresDriver {
         let mut prepared = None;
         if let Some(call) = &self.prepared {
             let listen = listener.as_ref().and_then(|listener| listener.subscribe());
-            let setup = listen.map_or_else(|| SETUP.to_owned(), |listen| format!("{SETUP}; {listen}"));
+            let settings = setup(self.role, self.options.limit);
+            let setup = listen.map_or_else(|| settings.clone(), |listen| format!("{settings}; {listen}"));
             let types = call.types();
             // Pipelining saves a round trip to a distant server.
             let both = join(client.simple_query(&setup), client.prepare_typed(&call.sql, &types));
@@ -105,8 +120,7 @@ impl Driver for PostgresDriver {
         let code = reply.as_ref().err().and_then(tokio_postgres::Error::code).map(SqlState::code);
         // A demoted server rejects writes, and only a new connection can reach the new primary.
         let is_demoted = code == Some(SqlState::READ_ONLY_SQL_TRANSACTION.code());
-        // These codes mean a serialization failure, a deadlock and a lock timeout.
-        let is_conflict = matches!(code, Some("40001" | "40P01" | "55P03"));
+        let is_conflict = code.is_some_and(|code| CONFLICT.contains(&code));
         let call_error = if is_conflict { CallError::Conflict } else { CallError::Failed };
         let reply = reply.map_err(|error| call_error(failure(error)));
         let is_reusable = !is_demoted && !pooled.client.is_closed();

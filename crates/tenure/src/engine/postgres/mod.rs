@@ -151,6 +151,7 @@ impl Options {
             let listens = role != Role::Requests;
             PostgresDriver {
                 options: self.clone(),
+                role,
                 // Behind a transaction pooler, the next request may run in a session that lacks the prepared statement.
                 prepared: is_notified.then(|| match role {
                     Role::Renewals => statements.renew(&[]),
@@ -207,7 +208,7 @@ impl FirstConnection {
 /// Returns the engine's guarantees for a direct connection, before `max_ttl` is applied.
 pub(super) fn promises() -> Guarantees {
     let exclusion = "a database clock that steps forward; the promotion of a replica or the restore of a backup \
-                     that lacks the latest commits; a machine failure while synchronous_commit or fsync is off; \
+                     that lacks the latest commits; a machine failure while fsync is off; \
                      manual changes to the tables";
     common::promises(ENGINE, Wakes::Push, exclusion)
 }

@@ -6,3 +6,4 @@ pub(super) mod identity;
 pub(super) mod options;
 pub(super) mod pool;
 pub(super) mod prune;
+pub(super) mod timeouts;

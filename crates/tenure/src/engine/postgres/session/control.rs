@@ -21,6 +21,7 @@ use super::backend::{Backend, backend_of, pooler_detected};
 use super::worker::{Command, Request};
 use super::{Shared, Value, dispatch};
 use crate::engine::postgres::connection::{Connection, check_server, dial, drive, drive_while};
+use crate::engine::sql::timeouts::lock_timeout;
 use crate::error::Result;
 
 /// How long the control session has to reply before it is considered dead.
@@ -53,9 +54,12 @@ impl Control {
         }
         // The lock's ID is a random 62-bit number, so it is unique to this session.
         let liveness_lock = i64::try_from(shared.background.owner().id() >> 66).unwrap_or_default();
+        // Queries share this session, so one that is stuck must end before those behind it time out.
+        let statement_timeout = lock_timeout(shared.options.limit).as_millis();
+        let lock_wait = (shared.options.limit / 2).as_millis();
         let setup = format!(
             "set tcp_keepalives_idle = 10; set tcp_keepalives_interval = 1; set tcp_keepalives_count = 3; \
-             set statement_timeout = 1500; set lock_timeout = 1000; \
+             set statement_timeout = {statement_timeout}; set lock_timeout = {lock_wait}; \
              set default_transaction_isolation = 'read committed'; \
              select pg_advisory_lock(({liveness_lock}::bigint >> 31)::int, ({liveness_lock}::bigint & 2147483647)::int)"
         );

@@ -8,6 +8,8 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
+
 use super::inspect::{continues_after, cursor_at, name_of, next_name};
 use super::{LOG_TARGET, Store};
 use crate::engine::etcd::client::Failure;
@@ -24,8 +26,11 @@ use crate::key::Key;
 const NO_LEASE: i64 = 0;
 /// The longest TTL that etcd grants, in seconds.
 const MAX_LEASE_SECONDS: u64 = 9_000_000_000;
-/// The number of records that one call of [`Store::prune_page`] examines.
-const RECORDS_PER_PAGE: i64 = 100;
+/// The number of records that one call of [`Store::prune_page`] examines. The server counts all remaining records for
+/// each page, so small pages would keep it busy.
+const RECORDS_PER_PAGE: i64 = 1000;
+/// The number of records that are pruned concurrently, so that their deletions share the server's disk writes.
+const CONCURRENT_DELETIONS: usize = 16;
 
 impl Store {
     pub(super) fn record_name(&self, key: &Key) -> String {
@@ -150,14 +155,16 @@ impl Store {
         let page = self.requests.send(&range).await.map_err(|failure| self.record_error(failure))?;
         let next = continues_after(&page).map(|last| cursor_at(&next_name(last)));
         let mut records = 0;
-        for stored in page.kvs {
-            records += u64::from(self.prune_record(stored).await?);
+        for chunk in page.kvs.chunks(CONCURRENT_DELETIONS) {
+            for is_deleted in join_all(chunk.iter().map(|stored| self.prune_record(stored))).await {
+                records += u64::from(is_deleted?);
+            }
         }
         Ok(PrunePage { records, next, ..PrunePage::default() })
     }
 
     /// Deletes a record if it has expired and its job is not running. Returns whether it did.
-    async fn prune_record(&self, stored: KeyValue) -> Result<bool, Failure> {
+    async fn prune_record(&self, stored: &KeyValue) -> Result<bool, Failure> {
         let key = record::key_of(&self.prefix, &stored.key);
         let (Some(key), Some(dated)) = (key, DatedRecord::decode(&stored.value)) else { return Ok(false) };
         if !dated.record.is_expired(dated.age(self.clock.approximate().await)) {

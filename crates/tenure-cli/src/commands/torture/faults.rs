@@ -62,7 +62,9 @@ pub(crate) enum Fault {
     ForeignWrite,
     /// The workers cannot write to the SQLite file.
     DiskFull,
-    /// All operations that the store of --local has, from failover to disk-full.
+    /// `tenure prune --idle 0s` runs repeatedly.
+    Prune,
+    /// All operations that the store of --local has, from failover to prune.
     Operations,
 }
 

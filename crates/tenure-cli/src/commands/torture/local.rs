@@ -66,21 +66,22 @@ impl Local {
     pub(super) fn operations(self) -> &'static [Fault] {
         use Fault::{
             Backup, DiskFull, Failover, ForeignWrite, Init, LaggingFollower, LeaderChange, MemoryFull,
-            PausedNode, Quota, RollingRestart, SlotMigration, Switchover,
+            PausedNode, Prune, Quota, RollingRestart, SlotMigration, Switchover,
         };
         match self {
-            Local::Redis => &[MemoryFull],
-            Local::RedisReplica | Local::Sentinel => &[Failover, MemoryFull],
-            Local::Cluster => &[Failover, SlotMigration, MemoryFull],
+            Local::Redis => &[MemoryFull, Prune],
+            Local::RedisReplica | Local::Sentinel => &[Failover, MemoryFull, Prune],
+            Local::Cluster => &[Failover, SlotMigration, MemoryFull, Prune],
             Local::Redlock => &[RollingRestart, PausedNode],
-            Local::Etcd => &[Quota],
-            Local::Etcd3 => &[LeaderChange, PausedNode, LaggingFollower, RollingRestart, Quota],
-            Local::Zookeeper => &[],
-            Local::Zookeeper3 => &[LaggingFollower, PausedNode, LeaderChange, RollingRestart],
-            Local::Postgres | Local::Mariadb => &[Init, Backup],
-            Local::PostgresReplica | Local::MariadbReplica => &[Switchover, Init, Backup],
-            Local::Sqlite => &[ForeignWrite, DiskFull],
-            Local::Kubernetes | Local::S3 => &[RollingRestart],
+            Local::Etcd => &[Quota, Prune],
+            Local::Etcd3 => &[LeaderChange, PausedNode, LaggingFollower, RollingRestart, Quota, Prune],
+            Local::Zookeeper => &[Prune],
+            Local::Zookeeper3 => &[LaggingFollower, PausedNode, LeaderChange, RollingRestart, Prune],
+            Local::Postgres | Local::Mariadb => &[Init, Backup, Prune],
+            Local::PostgresReplica | Local::MariadbReplica => &[Switchover, Init, Backup, Prune],
+            Local::Sqlite => &[ForeignWrite, DiskFull, Prune],
+            Local::Kubernetes => &[RollingRestart, Prune],
+            Local::S3 => &[RollingRestart],
         }
     }
 

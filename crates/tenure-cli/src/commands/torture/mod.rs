@@ -15,6 +15,7 @@ mod local;
 mod operator;
 mod phases;
 mod pool;
+mod prune;
 mod report;
 mod selection;
 mod simulated;

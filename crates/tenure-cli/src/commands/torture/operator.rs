@@ -15,6 +15,7 @@ use tenure_testkit::server::OperationError;
 
 use super::deployment::Deployment;
 use super::faults::Fault;
+use super::prune;
 
 /// How long an interrupted run waits for the current operation. After that, the servers' watchdogs clean up.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -108,7 +109,12 @@ impl Schedule {
                 break;
             }
             note(format!("store: {operation} begins"));
-            let outcome = self.deployment.perform(*operation, &workload);
+            let outcome = match operation {
+                Fault::Prune => {
+                    prune::repeatedly(&self.deployment.url(), &workload).map_err(OperationError::from)
+                }
+                other => self.deployment.perform(*other, &workload),
+            };
             note(format!("store: {operation} ends"));
             let _ = report.send(Ok(*operation));
             match outcome {

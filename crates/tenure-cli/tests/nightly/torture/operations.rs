@@ -50,15 +50,15 @@ macro_rules! deployments {
 }
 
 deployments! {
-    redis_replica: "redis-replica", "failover memory-full";
-    redis_sentinel: "sentinel", "failover memory-full";
-    cluster: "cluster", "failover slot-migration memory-full";
+    redis_replica: "redis-replica", "failover memory-full prune";
+    redis_sentinel: "sentinel", "failover memory-full prune";
+    cluster: "cluster", "failover slot-migration memory-full prune";
     redlock: "redlock", "rolling-restart paused-node";
-    etcd: "etcd3", "leader-change paused-node lagging-follower rolling-restart quota";
-    zookeeper: "zookeeper3", "leader-change paused-node lagging-follower rolling-restart";
-    postgres: "postgres-replica", "switchover init backup";
-    mysql_mariadb: "mariadb-replica", "switchover init backup";
-    sqlite: "sqlite", "foreign-write disk-full";
+    etcd: "etcd3", "leader-change paused-node lagging-follower rolling-restart quota prune";
+    zookeeper: "zookeeper3", "leader-change paused-node lagging-follower rolling-restart prune";
+    postgres: "postgres-replica", "switchover init backup prune";
+    mysql_mariadb: "mariadb-replica", "switchover init backup prune";
+    sqlite: "sqlite", "foreign-write disk-full prune";
 }
 
 /// With one key, waiters send nothing, so they stay subscribed to the old primary.

@@ -113,15 +113,32 @@ impl<S: Read + Write> Zk<S> {
     /// # Errors
     /// If the server does not reply, or rejects the request.
     pub fn create(&mut self, path: &str, data: &[u8], lives: Lives) -> io::Result<String> {
-        let flags: i32 = match lives {
-            Lives::On => 0,
-            Lives::WithSession => 1,
-            Lives::WithSessionNumbered => 3,
-        };
-        let open_acl = [1_i32.to_be_bytes(), 31_i32.to_be_bytes()].concat();
-        let rest = [bytes(data), open_acl, text("world"), text("anyone"), flags.to_be_bytes().to_vec()];
-        let made = self.request(1, path, &rest.concat())?.ok_or_else(|| rejected(path, NO_NODE))?;
+        let made = self.request(1, path, &creation(data, lives))?.ok_or_else(|| rejected(path, NO_NODE))?;
         String::from_utf8(made[4..].to_vec()).map_err(io::Error::other)
+    }
+
+    /// Creates persistent nodes from their paths and data, in one transaction.
+    ///
+    /// # Errors
+    /// If the server does not reply, or rejects the request.
+    #[doc(hidden)]
+    pub fn create_all<'a>(&mut self, nodes: impl Iterator<Item = (String, &'a [u8])>) -> io::Result<()> {
+        const CREATE: i32 = 1;
+        const MULTI: i32 = 14;
+        const END: i32 = -1;
+        let header =
+            |step: i32| [&step.to_be_bytes()[..], &[u8::from(step == END)], &END.to_be_bytes()].concat();
+        self.xid += 1;
+        let mut message = [self.xid.to_be_bytes(), MULTI.to_be_bytes()].concat();
+        for (path, data) in nodes {
+            message.extend([header(CREATE), text(&path), creation(data, Lives::On)].concat());
+        }
+        message.extend(header(END));
+        // If any step has failed, the first result is an error too.
+        match int(&self.exchange(&message)?, 16)? {
+            CREATE => Ok(()),
+            _ => Err(io::Error::other("the server rejected the creation of a node")),
+        }
     }
 
     /// Gives every client exactly these permissions on a node, as letters of `rwcda`.
@@ -177,6 +194,17 @@ impl<S: Read + Write> Zk<S> {
         names.sort_unstable();
         Ok(names)
     }
+}
+
+/// Encodes what follows the path in a request to create a node that every client may use.
+fn creation(data: &[u8], lives: Lives) -> Vec<u8> {
+    let flags: i32 = match lives {
+        Lives::On => 0,
+        Lives::WithSession => 1,
+        Lives::WithSessionNumbered => 3,
+    };
+    let open_acl = [1_i32.to_be_bytes(), 31_i32.to_be_bytes()].concat();
+    [bytes(data), open_acl, text("world"), text("anyone"), flags.to_be_bytes().to_vec()].concat()
 }
 
 /// Sends a four-letter command and returns the reply.

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use tenure::engine::Engine;
 use tenure::{Guarantees, Key, Lock, Tenure};
 
-use crate::harness::{Faults, Harness, Need, RedisHarness};
+use crate::harness::{Faults, Harness, Need, OldJob, RedisHarness};
 
 /// The groups of cases that run with every lock variant.
 pub const GROUPS: [&str; 4] = ["locks", "leases", "cancel", "waiters"];
@@ -122,6 +122,10 @@ impl Harness for Disguised {
 
     async fn usurp(&self, key: &Key, term: Duration) {
         self.inner.usurp(key, term).await;
+    }
+
+    fn store_in_bulk(&self, jobs: &[OldJob]) -> bool {
+        self.inner.store_in_bulk(jobs)
     }
 
     async fn leftovers(&self) -> Vec<String> {

@@ -74,6 +74,12 @@ pub trait Harness: Send + Sync {
     /// Replaces the current lock with a foreign one that has the given TTL.
     async fn usurp(&self, key: &Key, term: Duration);
 
+    /// Writes what these jobs would have left in the store, without the engine. Returns `false` if the harness cannot.
+    #[doc(hidden)]
+    fn store_in_bulk(&self, _jobs: &[OldJob]) -> bool {
+        false
+    }
+
     /// Lists everything in the store except the token counters, which are meant to stay.
     async fn leftovers(&self) -> Vec<String>;
 
@@ -154,6 +160,29 @@ pub struct LoneClient {
     pub line: Proxy,
     /// The client.
     pub tenure: Tenure,
+}
+
+/// A job that has left a run record, and an idle key if the store keeps those.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct OldJob {
+    /// The key, which no store needs to escape.
+    pub key: String,
+    /// Whether the record has expired. Otherwise it has no expiry.
+    pub is_expired: bool,
+}
+
+impl OldJob {
+    pub(crate) fn record(&self) -> &'static str {
+        if self.is_expired { "run1 done 0 1@host;keep=1 tick" } else { "run1 done 0 1@host tick" }
+    }
+
+    /// Returns the rows for a table of run records, as the list that follows `values` in SQL.
+    fn rows(jobs: &[OldJob], prefix: &str) -> String {
+        let rows = jobs.iter().map(|job| format!("('{prefix}{}', '{}', 1)", job.key, job.record()));
+        rows.collect::<Vec<_>>().join(",")
+    }
 }
 
 /// A requirement of a case that not every harness meets.

@@ -8,6 +8,7 @@ mod examined;
 mod examples;
 mod frameworks;
 mod history;
+mod maintenance;
 mod many;
 mod mixed_fleet;
 mod python;

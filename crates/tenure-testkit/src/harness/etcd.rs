@@ -1,6 +1,7 @@
 //! One etcd server behind a proxy. The harness reads the ground truth directly from the server.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -9,7 +10,9 @@ use serde_json::{Value, json};
 use tenure::engine::{Engine, etcd};
 use tenure::{Guarantees, Key, Tenure};
 
-use super::{Faults, Harness, LoneClient, alone_on, background, connected, patient, percent, promises};
+use super::{
+    Faults, Harness, LoneClient, OldJob, alone_on, background, connected, patient, percent, promises,
+};
 use crate::proxy::{Opaque, Proxy};
 use crate::server::etcd::{bytes, end_of, number, text};
 use crate::server::pool::Pool;
@@ -26,6 +29,8 @@ pub struct EtcdHarness {
     proxy: Proxy,
     /// `Some` until the harness is dropped.
     server: Option<EtcdServer>,
+    /// Whether the server has so much data that a new one is cheaper than emptying it.
+    is_filled: AtomicBool,
     options: EtcdOptions,
 }
 
@@ -35,6 +40,9 @@ impl Drop for EtcdHarness {
         // From here on no client gets through.
         self.proxy.refuse(true);
         self.proxy.cut();
+        if *self.is_filled.get_mut() {
+            return;
+        }
         if let Some(server) = self.server.take().filter(|server| !server.has_tls() && server.empty().is_ok())
         {
             POOL.give(server);
@@ -73,7 +81,7 @@ impl EtcdHarness {
             .take(|_| !options.tls)
             .unwrap_or_else(|| EtcdServer::start(options.clone()).unwrap_or_else(|error| panic!("{error}")));
         let proxy = proxy_to(&server);
-        EtcdHarness { name, proxy, server: Some(server), options }
+        EtcdHarness { name, proxy, server: Some(server), is_filled: AtomicBool::new(false), options }
     }
 
     /// The server.
@@ -192,6 +200,19 @@ impl Harness for EtcdHarness {
             .ask("/v3/lease/grant", &json!({"ID": lease.to_string(), "TTL": term.as_secs().to_string()}));
         let name = format!("{}{lease:x}", self.physical(key));
         self.server().ask("/v3/kv/put", &json!({"key": bytes(&name), "lease": lease.to_string()}));
+    }
+
+    fn store_in_bulk(&self, jobs: &[OldJob]) -> bool {
+        const MAX_TXN_OPERATIONS: usize = 128;
+        let put = |job: &OldJob| {
+            let name = format!("{}tenure.run.{}", self.options.prefix, job.key);
+            json!({"request_put": {"key": bytes(&name), "value": bytes(&format!("1\n{}", job.record()))}})
+        };
+        self.is_filled.store(jobs.len() > MAX_TXN_OPERATIONS, Ordering::Relaxed);
+        for jobs in jobs.chunks(MAX_TXN_OPERATIONS) {
+            self.server().ask("/v3/kv/txn", &json!({"success": jobs.iter().map(put).collect::<Vec<_>>()}));
+        }
+        true
     }
 
     async fn leftovers(&self) -> Vec<String> {

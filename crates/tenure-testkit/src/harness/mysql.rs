@@ -9,7 +9,9 @@ use rand::Rng;
 use tenure::engine::{Engine, mysql};
 use tenure::{Guarantees, Key, Tenure};
 
-use super::{Faults, Harness, LoneClient, alone_on, background, connected, patient, percent, promises};
+use super::{
+    Faults, Harness, LoneClient, OldJob, alone_on, background, connected, patient, percent, promises,
+};
 use crate::proxy::{Opaque, Proxy};
 use crate::server::{Data, MariadbOptions, MariadbServer};
 
@@ -143,6 +145,14 @@ impl Harness for MysqlHarness {
             "insert into tenure_holds values
                 ({name}, x'{owner:032x}', 1, 0, 0, 1, {NOW} + {micros}, 'somebody-else', 0, '')"
         ));
+    }
+
+    fn store_in_bulk(&self, jobs: &[OldJob]) -> bool {
+        for jobs in jobs.chunks(10_000) {
+            self.server.sql(&format!("insert into tenure_notes values {}", OldJob::rows(jobs, self.prefix)));
+        }
+        self.server.sql("insert into tenure_keys (name, raw, used_us) select name, 1, 1 from tenure_notes");
+        true
     }
 
     async fn leftovers(&self) -> Vec<String> {

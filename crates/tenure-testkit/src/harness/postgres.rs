@@ -9,7 +9,9 @@ use sqlx::Connection as _;
 use tenure::engine::{Engine, postgres};
 use tenure::{Guarantees, Key, Tenure};
 
-use super::{Faults, Harness, LoneClient, alone_on, background, connected, patient, percent, promises};
+use super::{
+    Faults, Harness, LoneClient, OldJob, alone_on, background, connected, patient, percent, promises,
+};
 use crate::proxy::{Opaque, Pg, Proxy};
 use crate::server::{Data, PgBouncer, PostgresOptions, PostgresServer};
 
@@ -185,6 +187,12 @@ impl Harness for PostgresHarness {
              delete from @.holds where key = {key};
              commit"
         ));
+    }
+
+    fn store_in_bulk(&self, jobs: &[OldJob]) -> bool {
+        self.sql(&format!("insert into @.notes values {}", OldJob::rows(jobs, self.prefix)));
+        self.sql("insert into @.keys (key, raw) select key, 1 from @.notes");
+        true
     }
 
     async fn leftovers(&self) -> Vec<String> {

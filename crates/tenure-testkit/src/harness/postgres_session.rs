@@ -11,7 +11,7 @@ use tenure::{Guarantees, Key, Tenure};
 use tokio::sync::Mutex;
 
 use super::postgres::{proxy_to, script};
-use super::{Faults, Harness, LoneClient, alone_on, background, connected, patient, promises};
+use super::{Faults, Harness, LoneClient, OldJob, alone_on, background, connected, patient, promises};
 use crate::patience::HANG;
 use crate::proxy::Proxy;
 use crate::server::{Data, PostgresOptions, PostgresServer};
@@ -68,10 +68,13 @@ impl PostgresSessionHarness {
 
 /// The number of a key's lock, computed by the server itself.
 fn lock_of(key: &Key) -> String {
-    let key = key.as_str().replace('\'', "''");
+    lock_of_expression(&format!("'{}'", key.as_str().replace('\'', "''")))
+}
+
+fn lock_of_expression(key: &str) -> String {
     format!(
         "('x' || encode(substr(sha256('tenure/postgres/session/1'::bytea || '\\x00' || 'tenure'::bytea || '\\x00'
-          || '\\x00' || convert_to('{key}', 'UTF8')), 1, 8), 'hex'))::bit(64)::bigint"
+          || '\\x00' || convert_to({key}, 'UTF8')), 1, 8), 'hex'))::bit(64)::bigint"
     )
 }
 
@@ -123,6 +126,15 @@ impl Harness for PostgresSessionHarness {
         let take = format!("select pg_advisory_lock({})", lock_of(key));
         usurper.execute(sqlx::raw_sql(AssertSqlSafe(take))).await.expect("taken");
         self.usurpers.lock().await.push(usurper);
+    }
+
+    fn store_in_bulk(&self, jobs: &[OldJob]) -> bool {
+        self.server.sql(&format!("insert into tenure.session_notes values {}", OldJob::rows(jobs, "")));
+        let lock = lock_of_expression("key");
+        self.server.sql(&format!(
+"insert into tenure.session_holds select {lock}, key, 0, '', '', 1, 1, 1, '', '' from tenure.session_notes"
+));
+        true
     }
 
     async fn leftovers(&self) -> Vec<String> {

@@ -7,7 +7,9 @@ use async_trait::async_trait;
 use tenure::engine::{Engine, redis};
 use tenure::{Guarantees, Key, Tenure};
 
-use super::{Faults, Harness, LoneClient, alone_on, background, connected, patient, percent, promises};
+use super::{
+    Faults, Harness, LoneClient, OldJob, alone_on, background, connected, patient, percent, promises,
+};
 use crate::proxy::{Opaque, Proxy, Resp};
 use crate::raw::{Raw, Value};
 use crate::server::{Data, Member, RedisOptions, RedisServer};
@@ -206,6 +208,20 @@ impl Harness for RedisHarness {
     async fn usurp(&self, key: &Key, term: Duration) {
         let term = term.as_millis().to_string();
         self.command(&["SET", &self.physical(key), "somebody-else", "PX", &term]);
+    }
+
+    fn store_in_bulk(&self, jobs: &[OldJob]) -> bool {
+        // Unlike `MSET`, a script may write to several slots of a cluster's node.
+        const SET_ALL: &str = "for i = 1, #ARGV, 2 do redis.call('SET', ARGV[i], '1:' .. ARGV[i + 1]) end";
+        let prefix = self.prefix;
+        for jobs in jobs.chunks(5_000) {
+            let names: Vec<_> =
+                jobs.iter().map(|job| format!("{prefix}tenure:{{{prefix}{}}}:note", job.key)).collect();
+            let mut words = vec!["EVAL", SET_ALL, "0"];
+            words.extend(names.iter().zip(jobs).flat_map(|(name, job)| [name.as_str(), job.record()]));
+            self.command(&words);
+        }
+        true
     }
 
     async fn leftovers(&self) -> Vec<String> {

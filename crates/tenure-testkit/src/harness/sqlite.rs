@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use tenure::engine::{Engine, sqlite};
 use tenure::{Guarantees, Key, Moment, Tenure};
 
-use super::{Harness, background, connected, promises};
+use super::{Harness, OldJob, background, connected, promises};
 
 /// A file of its own.
 #[derive(Debug)]
@@ -138,6 +138,13 @@ impl Harness for SqliteHarness {
             whole.execute(usurper, (key.as_str(), owner, client, until))?;
             whole.commit()
         });
+    }
+
+    fn store_in_bulk(&self, jobs: &[OldJob]) -> bool {
+        let rows = OldJob::rows(jobs, "");
+        let insert =
+            format!("INSERT INTO notes SELECT column1, CAST(column2 AS BLOB), column3 FROM (VALUES {rows})");
+        self.ask(|raw| raw.execute_batch(&insert)).is_some()
     }
 
     async fn leftovers(&self) -> Vec<String> {

@@ -1,6 +1,7 @@
 //! A ZooKeeper server behind a proxy.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -10,7 +11,9 @@ use tenure::engine::Engine;
 use tenure::engine::zookeeper::{self, Zookeeper};
 use tenure::{Guarantees, Key, Tenure};
 
-use super::{Faults, Harness, LoneClient, alone_on, background, connected, patient, percent, promises};
+use super::{
+    Faults, Harness, LoneClient, OldJob, alone_on, background, connected, patient, percent, promises,
+};
 use crate::proxy::{Jute, Opaque, Proxy};
 use crate::raw::zookeeper::{Lives, Zk};
 use crate::server::pool::Pool;
@@ -35,6 +38,8 @@ pub struct ZookeeperHarness {
     sessions: Mutex<HashMap<i64, Duration>>,
     /// `Some` until the harness is dropped.
     server: Option<ZookeeperServer>,
+    /// Whether the server has so much data that a new one is cheaper than emptying it.
+    is_filled: AtomicBool,
 }
 
 /// Empties the server and returns it to the pool, if it still answers.
@@ -43,6 +48,9 @@ impl Drop for ZookeeperHarness {
         // From here on no client gets through.
         self.proxy.refuse(true);
         self.proxy.cut();
+        if *self.is_filled.get_mut() {
+            return;
+        }
         let Some(server) = self.server.take() else { return };
         if server.raw().is_ok_and(|mut raw| empty(&mut raw, "").is_ok()) {
             POOL.give(server);
@@ -84,7 +92,7 @@ impl ZookeeperHarness {
         });
         let proxy = proxy_to(&server);
         let (raw, sessions) = (Mutex::default(), Mutex::default());
-        ZookeeperHarness { proxy, raw, sessions, server: Some(server) }
+        ZookeeperHarness { proxy, raw, sessions, server: Some(server), is_filled: AtomicBool::new(false) }
     }
 
     /// The URL by which clients connect through the proxy.
@@ -246,6 +254,22 @@ impl Harness for ZookeeperHarness {
     }
 
     /// All ephemeral nodes.
+    fn store_in_bulk(&self, jobs: &[OldJob]) -> bool {
+        const DIRECTORY: &str = "/locks/_tenure/notes";
+        const NODES_PER_REQUEST: usize = 1_000;
+        self.is_filled.store(jobs.len() > NODES_PER_REQUEST, Ordering::Relaxed);
+        for path in ["/locks", "/locks/_tenure", DIRECTORY] {
+            if self.ask(|raw| raw.node(path)).is_none() {
+                self.ask(|raw| raw.create(path, &[], Lives::On));
+            }
+        }
+        for jobs in jobs.chunks(NODES_PER_REQUEST) {
+            let node = |job: &OldJob| (format!("{DIRECTORY}/{}", job.key), job.record().as_bytes());
+            self.ask(|raw| raw.create_all(jobs.iter().map(node)));
+        }
+        true
+    }
+
     async fn leftovers(&self) -> Vec<String> {
         let reply = self.server().word("dump").expect("the server answers");
         let after = reply.split_once("Sessions with Ephemerals").map_or("", |(_, after)| after);

@@ -64,6 +64,8 @@ pub mod elections;
 pub mod faults;
 pub mod leases;
 pub mod locks;
+#[doc(hidden)]
+pub mod maintenance;
 pub mod model;
 pub mod once;
 pub mod operators;
@@ -90,6 +92,7 @@ const GROUPS: &[&[Case]] = &[
     renewals::CASES,
     views::CASES,
     operators::CASES,
+    maintenance::CASES,
     locks::CASES,
     leases::CASES,
     cancel::CASES,

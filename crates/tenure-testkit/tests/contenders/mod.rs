@@ -25,6 +25,7 @@ const ENGINE_SPECIFIC: &[&str] = &[
     "cancel",
     "claims",
     "faults",
+    "maintenance",
     "once",
     "operators",
     "owners",

@@ -1,0 +1,77 @@
+//! `prune`, `who` and `doctor` run beside a short lease and new keys, on a store with 100,000 old jobs.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tenure_testkit::harness::{
+    EtcdHarness, Harness, MysqlHarness, PostgresHarness, PostgresSessionHarness, RedisHarness, SqliteHarness,
+    ZookeeperHarness,
+};
+use tenure_testkit::suite::maintenance::{LEADER, MANY_JOBS, fill, hold_during};
+
+use crate::examined::{examined, levels};
+use crate::support::{Launch, patient, tenure};
+
+/// Detects a hang.
+const TIMEOUT: Duration = Duration::from_secs(600);
+
+fn holders_are_not_disturbed<H: Harness>(start: fn() -> H, url_of: fn(&H) -> String) {
+    // Each test keeps all cores busy.
+    static PROCESSORS: Mutex<()> = Mutex::new(());
+    let _one_at_a_time = PROCESSORS.lock();
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let harness = start();
+        let url = url_of(&harness);
+        let expired = fill(&harness, MANY_JOBS).await.iter().filter(|job| job.is_expired).count();
+        let holder = tenure::connect(&url).await.unwrap();
+        let commands = async { tokio::task::spawn_blocking(move || maintain(&url, expired)).await.unwrap() };
+        hold_during(&harness, &holder, commands).await;
+    });
+}
+
+fn maintain(url: &str, expired: usize) {
+    let prune = tenure(&["prune", url, "--idle", "0s", "--json"]).launch();
+    tenure(&["who", "--engine", url]).exits(0).shows(LEADER);
+    let (report, _) = examined(&[url]);
+    assert!(!levels(&report, "term").is_empty(), "{report:#}");
+    let pruned = prune.end_within(TIMEOUT).exits(0).json();
+    // The key of one record is held from time to time.
+    assert!([expired - 1, expired].iter().any(|count| pruned["removed_records"] == *count), "{pruned}");
+}
+
+#[test]
+fn sqlite() {
+    holders_are_not_disturbed(SqliteHarness::default, SqliteHarness::url);
+}
+
+#[test]
+fn redis() {
+    holders_are_not_disturbed(RedisHarness::plain, |harness| patient(&harness.url()));
+}
+
+#[test]
+fn postgres() {
+    holders_are_not_disturbed(PostgresHarness::plain, |harness| patient(&harness.url()));
+}
+
+#[test]
+fn postgres_sessions() {
+    holders_are_not_disturbed(PostgresSessionHarness::plain, |harness| {
+        patient(&harness.server().url()) + "&hold=session"
+    });
+}
+
+#[test]
+fn mysql_mariadb() {
+    holders_are_not_disturbed(MysqlHarness::plain, |harness| patient(&harness.url()));
+}
+
+#[test]
+fn etcd() {
+    holders_are_not_disturbed(EtcdHarness::plain, |harness| patient(&harness.url()));
+}
+
+#[test]
+fn zookeeper() {
+    holders_are_not_disturbed(ZookeeperHarness::plain, |harness| patient(&harness.url()));
+}

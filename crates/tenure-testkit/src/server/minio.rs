@@ -11,15 +11,15 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use self::signed::Request;
+pub(super) use self::signed::Request;
 pub use self::signed::S3Reply;
 use super::Data;
 use super::process::{Server, Store, is_installed};
 use crate::harness::percent;
 
-const ACCESS_KEY_ID: &str = "tenure-test-key";
-const SECRET_ACCESS_KEY: &str = "tenure-test-secret";
-const DEFAULT_REGION: &str = "us-east-1";
+pub(super) const ACCESS_KEY_ID: &str = "tenure-test-key";
+pub(super) const SECRET_ACCESS_KEY: &str = "tenure-test-secret";
+pub(super) const DEFAULT_REGION: &str = "us-east-1";
 /// The variable that marks a process whose environment is already isolated.
 const ISOLATED: &str = "TENURE_S3_ISOLATED";
 
@@ -31,6 +31,12 @@ pub struct MinioOptions {
     pub tls: bool,
     /// The only region that the server accepts. By default, it accepts any.
     pub region: Option<String>,
+    /// The number of server pools, each with four drives. By default, the server has a single drive.
+    #[doc(hidden)]
+    pub pools: Option<usize>,
+    /// The name of a key with which the server can encrypt objects.
+    #[doc(hidden)]
+    pub kms_key: Option<String>,
 }
 
 /// The store-specific part of a [`MinioServer`].
@@ -53,8 +59,6 @@ impl Store for Minio {
 
     fn command(server: &MinioServer) -> io::Result<Command> {
         let data = server.folder().join(Minio::DATA);
-        // A folder is a bucket, so the bucket exists from the first request on, even after the data was dropped.
-        std::fs::create_dir_all(data.join(MinioServer::BUCKET))?;
         let certificates = server.folder().join("certs");
         std::fs::create_dir_all(&certificates)?;
         if server.has_tls() {
@@ -69,15 +73,34 @@ impl Store for Minio {
         command.envs([("MINIO_ROOT_USER", ACCESS_KEY_ID), ("MINIO_ROOT_PASSWORD", SECRET_ACCESS_KEY)]);
         command.envs([("MINIO_BROWSER", "off"), ("MINIO_UPDATE", "off"), ("MINIO_CALLHOME_ENABLE", "off")]);
         command.envs(server.store.0.region.as_ref().map(|region| ("MINIO_SITE_REGION", region)));
+        if let Some(name) = &server.store.0.kms_key {
+            // The key consists of 32 zero bytes, in Base64.
+            command.env("MINIO_KMS_SECRET_KEY", format!("{name}:{}=", "A".repeat(43)));
+        }
         command.args(["server", "--address", &server.address().to_string(), "--certs-dir"]);
-        command.arg(certificates).arg(data);
+        command.arg(certificates);
+        if let Some(pools) = server.store.0.pools {
+            // MinIO otherwise rejects drives that are on the root file system.
+            command.env("MINIO_CI_CD", "on");
+            command.args((0..pools).map(|pool| data.join(format!("pool-{pool}-drive-{{1...4}}"))));
+        } else {
+            // A folder is a bucket, so the bucket exists from the first request on, even after the data was dropped.
+            std::fs::create_dir_all(data.join(MinioServer::BUCKET))?;
+            command.arg(data);
+        }
         Ok(command)
     }
 
     fn serves(server: &MinioServer) -> bool {
         let listing = format!("/{}?list-type=2&max-keys=1", MinioServer::BUCKET);
-        server.log().contains("API: ")
-            && server.request("GET", &listing, &[], b"").is_ok_and(|reply| reply.status == 200)
+        if !server.log().contains("API: ") {
+            return false;
+        }
+        if server.store.0.pools.is_some() {
+            // The listing shows whether the bucket exists.
+            let _ = server.create_bucket(MinioServer::BUCKET);
+        }
+        server.request("GET", &listing, &[], b"").is_ok_and(|reply| reply.status == 200)
     }
 }
 
@@ -175,6 +198,19 @@ impl MinioServer {
         let region = self.store.0.region.as_deref().unwrap_or(DEFAULT_REGION);
         let ca = self.has_tls().then(|| self.certificate());
         Request { method, target, headers, body }.send(self.address(), region, ca.as_deref())
+    }
+
+    /// Asks the server's STS for an access key ID, its secret and a session token. An IAM policy may restrict them.
+    ///
+    /// # Errors
+    /// If the server rejects that.
+    #[doc(hidden)]
+    pub fn issue_keys(&self, policy: Option<&str>) -> io::Result<[String; 3]> {
+        let policy = policy.map(|policy| format!("&Policy={}", percent(policy))).unwrap_or_default();
+        let form = format!("Action=AssumeRole&Version=2011-06-15&DurationSeconds=3600{policy}");
+        let headers = [("Content-Type", "application/x-www-form-urlencoded")];
+        let reply = successful(self.request("POST", "/", &headers, form.as_bytes())?)?;
+        Ok(["AccessKeyId", "SecretAccessKey", "SessionToken"].map(|name| reply.elements(name).concat()))
     }
 
     /// Creates another bucket.

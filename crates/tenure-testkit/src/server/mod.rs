@@ -18,6 +18,7 @@ mod process;
 mod redis;
 mod replicated_mariadb;
 mod replicated_postgres;
+mod seaweedfs;
 mod sql;
 mod sqlite;
 mod zookeeper;
@@ -39,6 +40,8 @@ pub use redis::{
 };
 pub use replicated_mariadb::ReplicatedMariadb;
 pub use replicated_postgres::ReplicatedPostgres;
+#[doc(hidden)]
+pub use seaweedfs::SeaweedfsServer;
 pub use sql::{Database, Rows};
 pub use sqlite::ForeignWrite;
 pub use zookeeper::{ZookeeperEnsemble, ZookeeperOptions, ZookeeperServer};

@@ -23,13 +23,8 @@ pub(crate) struct Keys {
 impl Keys {
     /// Asks MinIO's own STS for keys, which an IAM policy may restrict.
     pub(crate) fn issue(server: &MinioServer, policy: Option<&str>) -> Keys {
-        let encode = |text: &str| text.bytes().map(|byte| format!("%{byte:02X}")).collect::<String>();
-        let policy = policy.map(|policy| format!("&Policy={}", encode(policy))).unwrap_or_default();
-        let form = format!("Action=AssumeRole&Version=2011-06-15&DurationSeconds=3600{policy}");
-        let headers = [("Content-Type", "application/x-www-form-urlencoded")];
-        let reply = server.request("POST", "/", &headers, form.as_bytes()).unwrap();
-        let field = |name| reply.elements(name).pop().unwrap_or_else(|| panic!("{reply:?}"));
-        Keys { id: field("AccessKeyId"), secret: field("SecretAccessKey"), token: field("SessionToken") }
+        let [id, secret, token] = server.issue_keys(policy).unwrap();
+        Keys { id, secret, token }
     }
 
     /// Returns the lines of a profile with these keys.

@@ -13,12 +13,12 @@ use crate::raw::dial;
 use crate::raw::tls::secure;
 
 /// A request, which is signed with the server's root keys.
-pub(super) struct Request<'a> {
-    pub(super) method: &'a str,
+pub(crate) struct Request<'a> {
+    pub(crate) method: &'a str,
     /// The path and the query. Both must be percent-encoded, and the parameters must be sorted.
-    pub(super) target: &'a str,
-    pub(super) headers: &'a [(&'a str, &'a str)],
-    pub(super) body: &'a [u8],
+    pub(crate) target: &'a str,
+    pub(crate) headers: &'a [(&'a str, &'a str)],
+    pub(crate) body: &'a [u8],
 }
 
 /// A reply of the server.
@@ -56,7 +56,7 @@ impl S3Reply {
 
 impl Request<'_> {
     /// Sends the request on a new connection, which uses TLS if there is a certificate to trust.
-    pub(super) fn send(&self, address: SocketAddr, region: &str, ca: Option<&Path>) -> io::Result<S3Reply> {
+    pub(crate) fn send(&self, address: SocketAddr, region: &str, ca: Option<&Path>) -> io::Result<S3Reply> {
         let message = [self.head(address, region).as_bytes(), self.body].concat();
         let stream = dial(address, HANG)?;
         let reply = match ca {

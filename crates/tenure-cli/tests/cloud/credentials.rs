@@ -3,11 +3,12 @@
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
+use rustix::process::Signal;
 use serde_json::json;
-use tenure_testkit::server::KubernetesServer;
+use tenure_testkit::server::{KubernetesServer, MinioServer};
 
 use crate::site::{KUBERNETES, Site};
-use crate::support::{Running, until};
+use crate::support::{Launch, Running, runs, until};
 
 /// Writes a script that reads all of its input, counts its runs, and prints `credentials`. In that text, `EXPIRY`
 /// stands for a time so soon that the script must run again.
@@ -56,4 +57,25 @@ fn an_s3_credential_process_does_not_disturb_the_command() {
     std::fs::write(site.file("config"), config).unwrap();
     run.env_remove("AWS_ACCESS_KEY_ID").env_remove("AWS_SECRET_ACCESS_KEY");
     assert_undisturbed(&site, run.env("AWS_CONFIG_FILE", site.file("config")));
+}
+
+#[test]
+fn a_hung_s3_credential_process_ends_at_the_timeout_and_with_tenure() {
+    let site = Site::s3();
+    let root = MinioServer::credentials();
+    let keys = json!({"Version": 1, "AccessKeyId": root.user, "SecretAccessKey": root.password, "Expiration": "EXPIRY"});
+    // Every run but the first hangs in a child process, and ignores SIGTERM.
+    let hang = "trap '' TERM; sleep 200 & echo $$ $! >>hung; wait";
+    let script = format!("if [ -e runs ]; then {hang}; else sh {}; fi", write_plugin(&site, &keys));
+    std::fs::write(site.file("hanging"), script).unwrap();
+    std::fs::write(site.file("config"), "[profile plugin]\ncredential_process = sh hanging\n").unwrap();
+    let mut run = site.tenure_with("profile=plugin", "run --ttl 5m k -- sleep 200");
+    let mut run = run.env("AWS_CONFIG_FILE", site.file("config")).launch();
+
+    let first = site.until_written("hung");
+    until("the first process has ended", || !first.split_whitespace().any(runs));
+    until("the second process hangs", || site.read("hung").lines().count() > 1);
+    assert!(run.is_running());
+    run.end_by(Signal::KILL);
+    until("no process is left", || !site.read("hung").split_whitespace().any(runs));
 }

@@ -7,18 +7,18 @@ use aws_config::imds::credentials::ImdsCredentialsProvider;
 use aws_config::imds::region::ImdsRegionProvider;
 use aws_config::meta::credentials::CredentialsProviderChain;
 use aws_config::meta::region::ProvideRegion;
-use aws_config::profile::{ProfileFileCredentialsProvider, ProfileSet};
+use aws_config::profile::ProfileFileCredentialsProvider;
 use aws_config::provider_config::ProviderConfig;
 use aws_config::web_identity_token::WebIdentityTokenCredentialsProvider;
 use aws_config::{BehaviorVersion, Region};
 use aws_credential_types::Credentials;
 use aws_credential_types::provider::ProvideCredentials;
 use aws_credential_types::provider::error::CredentialsError;
-use aws_runtime::env_config::file::{EnvConfigFileKind, EnvConfigFiles};
 
 use super::config::{is_region, load_profiles};
 use super::connector::{Connector, describe};
 use super::endpoint::Variant;
+use super::process::with_supervised_processes;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The sources of credentials, in the order of the AWS SDKs.
@@ -46,7 +46,7 @@ impl Chain {
         let profile = ProfileFileCredentialsProvider::builder()
             .configure(&config)
             .profile_name(&self.profile)
-            .profile_files(with_detached_processes(&load_profiles(&self.profile).await?))
+            .profile_files(with_supervised_processes(&load_profiles(&self.profile).await?))
             .build();
         let chain = if self.is_profile_only {
             CredentialsProviderChain::first_try("Profile", profile)
@@ -104,21 +104,4 @@ fn provider_config(connector: &Connector) -> ProviderConfig {
     ProviderConfig::without_region()
         .with_http_client(connector.clone())
         .with_behavior_version(Some(BehaviorVersion::latest()))
-}
-
-/// Returns the usual files, followed by one that redirects the input of each `credential_process`. `aws-config` lets
-/// that process inherit the program's standard input, where it could consume data that is meant for the program.
-fn with_detached_processes(profiles: &ProfileSet) -> EnvConfigFiles {
-    let section = |name: &str| {
-        let command = profiles.get_profile(name)?.get("credential_process")?.replace('\n', "\n ");
-        Some(format!("[{name}]\ncredential_process = exec </dev/null && {command}\n"))
-    };
-    EnvConfigFiles::builder()
-        .include_default_config_file(true)
-        .include_default_credentials_file(true)
-        .with_contents(
-            EnvConfigFileKind::Credentials,
-            profiles.profiles().filter_map(section).collect::<String>(),
-        )
-        .build()
 }

@@ -32,6 +32,7 @@ mod credentials;
 mod endpoint;
 mod pool;
 mod probe;
+mod process;
 mod reply;
 mod store;
 mod tls;

@@ -1,7 +1,9 @@
 //! The checks that a client makes when it connects.
 
-use std::sync::Arc;
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use tenure::ErrorKind;
@@ -13,10 +15,14 @@ use crate::front::{Front, Request, reply, s3_error};
 use crate::{HOUR, assert_explains, connect, rejection};
 
 /// Executes a write without its condition if it has the header `ignored`, as a store does that does not know it.
-fn ignoring(server: &MinioServer, request: &Request, ignored: &str) -> Option<String> {
+pub(crate) fn ignoring(server: &MinioServer, request: &Request, ignored: &str) -> Option<String> {
     request.header(ignored)?;
     let stored = server.request("PUT", request.target(), &[], request.body().as_bytes()).unwrap();
     Some(reply(200, &format!("ETag: {}\r\n", stored.etag), ""))
+}
+
+fn deny_random_probes(request: &Request) -> Option<String> {
+    request.target().contains(&format!("{PROBE}-")).then(|| s3_error(403, "AccessDenied"))
 }
 
 tests! {
@@ -25,9 +31,12 @@ tests! {
             let minio = Minio::shared();
             let server = minio.server.clone();
             let front = Front::before(&minio, move |request| ignoring(&server, request, header));
-            // The first client creates the probe, and the second finds it.
-            for _ in 0..2 {
-                let error = rejection(&minio.url(front.address)).await;
+            let shared_only = Front::serve(move |request| {
+                deny_random_probes(request).unwrap_or_else(|| request.forward(front.address))
+            });
+            // The second client creates the shared probe, and the third finds it.
+            for address in [front.address, shared_only.address, shared_only.address] {
+                let error = rejection(&minio.url(address)).await;
                 assert_explains(&error, ErrorKind::Unsupported, &format!("ignores {header},"));
             }
         }
@@ -55,7 +64,7 @@ tests! {
         let leases = join_all(clients.iter().map(|tenure| tenure.mutex("key").ttl(HOUR).try_acquire())).await;
         let leases: Vec<_> = leases.into_iter().filter_map(Result::unwrap).collect();
         assert_eq!(leases.len(), 1);
-        assert_eq!(minio.server.list(&minio.object("")).unwrap(), [minio.object(PROBE), minio.object("key")]);
+        assert_eq!(minio.list(), ["key"]);
     }
 
     async fn conflicts_and_throttling_prove_nothing() {
@@ -63,13 +72,80 @@ tests! {
         let count = AtomicUsize::new(0);
         let front = Front::before(&minio, move |_| match count.fetch_add(1, Ordering::Relaxed) {
             0 | 3 => Some(s3_error(409, "ConditionalRequestConflict")),
-            1 | 5 => Some(s3_error(503, "SlowDown")),
+            1 | 6 => Some(s3_error(503, "SlowDown")),
             _ => None,
         });
         connect(&minio.url(front.address)).await;
-        assert_eq!(front.requests().len(), 7);
+        assert_eq!(front.requests().len(), 9);
         let front = Front::before(&minio, |_| Some(s3_error(409, "ConditionalRequestConflict")));
         assert_explains(&rejection(&minio.url(front.address)).await, ErrorKind::Unavailable, "conditional writes");
+    }
+
+    async fn one_transient_error_is_survived_at_every_request() {
+        for fault in [String::new(), s3_error(500, "InternalError"), s3_error(503, "SlowDown"), reply(502, "", "")] {
+            for (position, is_executed) in (0..5).flat_map(|position| [(position, false), (position, true)]) {
+                let minio = Minio::shared();
+                let (server, fault, count) = (minio.address(), fault.clone(), AtomicUsize::new(0));
+                let front = Front::before(&minio, move |request| {
+                    let is_hit = count.fetch_add(1, Ordering::Relaxed) == position;
+                    if is_hit && is_executed {
+                        request.forward(server);
+                    }
+                    is_hit.then(|| fault.clone())
+                });
+                connect(&minio.url(front.address)).await;
+            }
+        }
+    }
+
+    async fn a_reader_survives_a_transient_error_and_can_inspect_a_full_store() {
+        for rejected in [s3_error(403, "AccessDenied"), s3_error(507, "XMinioStorageFull")] {
+            let minio = Minio::shared();
+            let is_first = AtomicBool::new(true);
+            let front = Front::before(&minio, move |request| match request.method() {
+                "PUT" => Some(rejected.clone()),
+                _ => is_first.swap(false, Ordering::Relaxed).then(String::new),
+            });
+            connect(&minio.url(front.address)).await.inspect("key").await.unwrap();
+        }
+    }
+
+    async fn many_clients_can_start_with_one_write_per_second_and_object() {
+        let minio = Minio::shared();
+        let last_writes = Mutex::new(HashMap::<String, Instant>::new());
+        let front = Front::before(&minio, move |request| {
+            if request.method() != "PUT" {
+                return None;
+            }
+            let mut last_writes = last_writes.lock().unwrap();
+            if last_writes.get(request.target()).is_some_and(|last| last.elapsed() < Duration::from_secs(1)) {
+                return Some(s3_error(429, "TooManyRequests"));
+            }
+            last_writes.insert(request.target().to_owned(), Instant::now());
+            None
+        });
+        let url = minio.url(front.address);
+        join_all((0..16).map(|_| connect(&url))).await;
+    }
+
+    async fn a_policy_may_name_only_the_shared_probe() {
+        let minio = Minio::shared();
+        let front = Front::before(&minio, deny_random_probes);
+        crate::assert_keeps_a_lock(&minio.url(front.address)).await;
+    }
+
+    /// A store may evaluate the condition first, so that only a true one reveals the denial.
+    async fn a_bucket_that_denies_overwrites_grants_no_lock() {
+        let minio = Minio::shared();
+        let server = minio.server.clone();
+        let front = Front::before(&minio, move |request| {
+            let is_true = request.header("If-Match")? == server.request("GET", request.target(), &[], b"").unwrap().etag;
+            is_true.then(|| s3_error(403, "AccessDenied"))
+        });
+        let tenure = connect(&minio.url(front.address)).await;
+        tenure.inspect("key").await.unwrap();
+        assert_explains(&tenure.mutex("key").try_acquire().await.unwrap_err(), ErrorKind::Denied, "renew");
+        assert!(!front.requests().iter().any(Request::writes_lock));
     }
 
     async fn a_client_that_could_only_read_checks_before_its_first_write() {

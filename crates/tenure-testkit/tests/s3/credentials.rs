@@ -107,6 +107,16 @@ tests! {
         outlives_its_keys(web_identity, |number| (number == 1).then(|| reply(403, "", ""))).await;
     }
 
+    async fn a_transient_error_of_the_first_fetch_is_survived() {
+        let minio = Minio::shared();
+        for source in [web_identity as Source, container, instance_role, assumed_role, single_sign_on] {
+            let issuer = Issuer::start(&minio, HOUR, |number| (number == 0).then(|| reply(500, "", "")));
+            let mut machine = Machine::new(&minio);
+            source(&mut machine, &issuer.front.endpoint());
+            machine.assert_locks(&minio.url(minio.address()));
+        }
+    }
+
     async fn renewals_continue_while_a_refresh_hangs() {
         let minio = Minio::shared();
         let issuer = Issuer::start(&minio, Duration::from_secs(2), |number| {

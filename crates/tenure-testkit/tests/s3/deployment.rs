@@ -10,7 +10,7 @@ use tenure_testkit::harness::{CasDeployment, RawCell, RawHolder};
 use tenure_testkit::proxy::{Http1, Proxy};
 use tenure_testkit::server::{Data, MinioOptions, MinioServer};
 
-/// The object with which clients check the store's conditions.
+/// The beginning of the names of the objects with which clients check the store's conditions.
 pub(crate) const PROBE: &str = "_tenure-probe";
 
 pub(crate) struct Minio {
@@ -84,7 +84,11 @@ impl CasDeployment for Minio {
     fn list(&self) -> Vec<String> {
         let prefix = self.object("");
         let objects = self.server.list(&prefix).unwrap();
-        objects.iter().map(|object| object[prefix.len()..].to_owned()).filter(|name| name != PROBE).collect()
+        objects
+            .iter()
+            .map(|object| object[prefix.len()..].to_owned())
+            .filter(|name| !name.starts_with(PROBE))
+            .collect()
     }
 
     fn pause(&self) {

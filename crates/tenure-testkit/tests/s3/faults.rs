@@ -79,7 +79,7 @@ tests! {
 
     async fn a_throttled_read_is_an_outage_and_not_a_busy_lock() {
         let minio = Minio::shared();
-        let front = Front::before(&minio, |request| (request.method() == "GET").then(|| s3_error(503, "SlowDown")));
+        let front = Front::before(&minio, |request| request.reads_lock().then(|| s3_error(503, "SlowDown")));
         let error = connect(&minio.url(front.address)).await.mutex("key").try_acquire().await.unwrap_err();
         assert_explains(&error, ErrorKind::Unavailable, "throttling");
     }

@@ -40,7 +40,11 @@ impl Request {
     }
 
     pub(crate) fn writes_lock(&self) -> bool {
-        self.method() == "PUT" && !self.target().ends_with(PROBE)
+        self.method() == "PUT" && !self.target().contains(PROBE)
+    }
+
+    pub(crate) fn reads_lock(&self) -> bool {
+        self.method() == "GET" && !self.target().contains(PROBE)
     }
 
     pub(crate) fn edited(&self, old: &str, new: &str) -> Request {

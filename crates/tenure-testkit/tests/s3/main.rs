@@ -17,6 +17,8 @@ mod child;
 mod connecting;
 mod credentials;
 mod deployment;
+mod dialects;
+mod encryption;
 mod faults;
 mod front;
 mod issuer;
@@ -31,7 +33,7 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use libtest_mimic::{Arguments, Failed, Trial};
-use tenure::{Error, ErrorKind, Tenure};
+use tenure::{Error, ErrorKind, Released, Tenure};
 use tenure_testkit::server::MinioServer;
 
 /// A test's path and its function.
@@ -54,6 +56,8 @@ fn main() -> ExitCode {
     let light = [
         connecting::TESTS,
         credentials::TESTS,
+        dialects::TESTS,
+        encryption::TESTS,
         faults::TESTS,
         objects::TESTS,
         requests::TESTS,
@@ -87,6 +91,16 @@ fn patient(url: &str) -> String {
 
 async fn connect(url: &str) -> Tenure {
     tenure::connect(patient(url)).await.unwrap()
+}
+
+/// Checks that a new client can create a lock, renew it and release it, and that it excludes another client meanwhile.
+async fn assert_keeps_a_lock(url: &str) {
+    let (holder, rival) = (connect(url).await, connect(url).await);
+    let lease = holder.mutex("key").ttl(HOUR).try_acquire().await.unwrap().unwrap();
+    lease.extend(HOUR * 2).await.unwrap();
+    assert!(rival.mutex("key").try_acquire().await.unwrap().is_none());
+    assert_eq!(lease.release().await.unwrap(), Released::Released);
+    rival.mutex("key").try_acquire().await.unwrap().unwrap().release().await.unwrap();
 }
 
 /// Returns the error with which connecting fails.

@@ -60,7 +60,7 @@ tests! {
         let chunks = format!("10000\r\n{}\r\n", "x".repeat(0x10000)).repeat(5);
         let chunked = reply(200, "ETag: \"1\"\r\n", "").replace("Content-Length: 0", "Transfer-Encoding: chunked");
         for endless in [announced, chunked + &chunks] {
-            let front = Front::before(&minio, move |request| (request.method() == "GET").then(|| endless.clone()));
+            let front = Front::before(&minio, move |request| request.reads_lock().then(|| endless.clone()));
             let error = connect(&minio.url(front.address)).await.mutex("huge").try_acquire().await.unwrap_err();
             assert_explains(&error, ErrorKind::NotALock, "is not a lock");
             assert!(!front.requests().iter().any(Request::writes_lock));

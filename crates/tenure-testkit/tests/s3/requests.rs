@@ -1,5 +1,6 @@
 //! What each operation costs, as the engine's page states it.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use tenure::ErrorKind;
@@ -14,10 +15,12 @@ tests! {
     async fn connecting_acquiring_and_releasing_have_a_fixed_cost() {
         let minio = Minio::shared();
         let front = Front::before(&minio, |_| None);
-        // Only the first client creates the probe.
-        for connecting in [3, 2] {
+        let mut probes = HashSet::new();
+        for _ in 0..2 {
             let tenure = connect(&minio.url(front.address)).await;
-            assert_eq!(front.take_methods(), vec!["PUT"; connecting]);
+            // Only the first client that chooses a probe creates it.
+            let creates = if probes.insert(front.requests()[0].target().to_owned()) { 2 } else { 1 };
+            assert_eq!(front.take_methods(), [vec!["PUT"; creates], vec!["GET", "PUT", "PUT"]].concat());
             let lease = tenure.mutex("key").ttl(HOUR).acquire().await.unwrap();
             assert_eq!(front.take_methods(), ["GET", "PUT"]);
             lease.release().await.unwrap();
@@ -51,7 +54,7 @@ tests! {
 
     async fn the_library_repeats_no_request() {
         let minio = Minio::shared();
-        let front = Front::before(&minio, |request| (request.method() == "GET").then(|| s3_error(500, "InternalError")));
+        let front = Front::before(&minio, |request| request.reads_lock().then(|| s3_error(500, "InternalError")));
         let background = tenure::Background::threads().unwrap();
         let engine = minio.open()(&crate::patient(&minio.url(front.address)), &background).await.unwrap();
         front.take_methods();

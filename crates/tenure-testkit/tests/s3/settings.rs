@@ -142,7 +142,7 @@ tests! {
     /// Amazon hides whether an object exists from a client that may not list the bucket.
     async fn a_missing_permission_to_list_is_explained() {
         let minio = Minio::shared();
-        let front = Front::before(&minio, |request| (request.method() == "GET").then(|| s3_error(403, "AccessDenied")));
+        let front = Front::before(&minio, |request| request.reads_lock().then(|| s3_error(403, "AccessDenied")));
         let error = connect(&minio.url(front.address)).await.mutex("new").try_acquire().await.unwrap_err();
         assert_explains(&error, ErrorKind::Denied, "without s3:ListBucket");
         assert!(!error.may_have_taken_effect());

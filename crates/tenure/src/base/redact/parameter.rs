@@ -6,6 +6,7 @@ use super::parts::{Parameter, decoded};
 const FAMILIAR: &str = "\
     ack_timeout acl ca cert connections db hold key layout master max_ttl min_replicas prefix schema sentinel_password \
     sentinel_user socket sslmode timeout ttl verify addressing context endpoint kubeconfig namespace profile region skew \
+    sse sse_kms_key_id \
     allowPublicKeyRetrieval application_name authSource autoReconnect cache channel_binding characterEncoding charset \
     client_encoding collation connect_timeout connection_limit currentSchema database dbname decode_responses encoding \
     gssencmode health_check_interval host hostaddr immutable keepalives keepalives_count keepalives_idle \

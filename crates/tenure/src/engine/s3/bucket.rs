@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::Extensions;
-use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
 use object_store::{
@@ -34,11 +34,20 @@ pub(super) enum Put {
         time: Option<Duration>,
     },
     /// The object exists, or has another version.
-    ConditionFailed(Reply),
+    ConditionFailed,
     /// The object is missing, another write interfered, or the store is throttling.
     Undecided {
         pause: Duration,
     },
+}
+
+/// How the writes for a store differ from those for Amazon, which are the default.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Dialect {
+    /// Ceph RGW sends an ETag with quotes, but some releases match it only without them.
+    pub(super) unquotes_etag: bool,
+    /// Amazon demands a checksum in a bucket with Object Lock, but another store may reject the header.
+    pub(super) omits_checksum: bool,
 }
 
 pub(super) struct Bucket {
@@ -48,6 +57,8 @@ pub(super) struct Bucket {
     pub(super) background: Background,
     region: String,
     client: AmazonS3,
+    client_without_checksum: AmazonS3,
+    requests_encryption: bool,
     credentials: Arc<CredentialCache>,
 }
 
@@ -62,7 +73,7 @@ impl Bucket {
         background: &Background,
     ) -> Result<Bucket> {
         let credentials = Arc::new(credentials);
-        let client = AmazonS3Builder::new()
+        let mut builder = AmazonS3Builder::new()
             .with_bucket_name(&url.bucket)
             .with_region(&region)
             .with_endpoint(bucket_url)
@@ -73,11 +84,21 @@ impl Bucket {
             .with_client_options(ClientOptions::new().with_default_content_type("application/json"))
             // A retry of a write that has succeeded would be rejected, and would hide that success.
             .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
-            .with_disable_bulk_delete(true)
-            .build()
-            .map_err(|error| internal(&error))?;
-        let (name, prefix) = (url.bucket.clone(), url.prefix.clone());
-        Ok(Bucket { name, prefix, background: background.clone(), region, client, credentials })
+            .with_disable_bulk_delete(true);
+        if let Some(encryption) = &url.encryption {
+            builder = encryption.configure(builder).map_err(|error| internal(&error))?;
+        }
+        let build = |builder: AmazonS3Builder| builder.build().map_err(|error| internal(&error));
+        Ok(Bucket {
+            name: url.bucket.clone(),
+            prefix: url.prefix.clone(),
+            background: background.clone(),
+            region,
+            client: build(builder.clone().with_checksum_algorithm(Checksum::SHA256))?,
+            client_without_checksum: build(builder)?,
+            requests_encryption: url.encryption.is_some(),
+            credentials,
+        })
     }
 
     pub(super) async fn get(&self, name: &str) -> Result<Reading> {
@@ -109,18 +130,32 @@ impl Bucket {
     }
 
     /// Replaces an object if it has the `expected` version, or creates it if none is expected and it does not exist.
-    pub(super) async fn put(&self, name: &str, expected: Option<&Version>, body: &str) -> Result<Put> {
+    pub(super) async fn put(
+        &self,
+        name: &str,
+        expected: Option<&Version>,
+        body: &str,
+        dialect: Dialect,
+    ) -> Result<Put> {
         let path = self.path(name)?;
         let mode = match expected {
             None => PutMode::Create,
-            Some(version) => PutMode::Update(UpdateVersion { e_tag: Some(etag(version)?), version: None }),
+            Some(version) => {
+                PutMode::Update(UpdateVersion { e_tag: Some(etag(version, dialect)?), version: None })
+            }
         };
+        let client = if dialect.omits_checksum { &self.client_without_checksum } else { &self.client };
         let upload = |extensions| {
             let options = PutOptions { mode, extensions, ..PutOptions::default() };
-            self.client.put_opts(&path, body.to_owned().into(), options)
+            client.put_opts(&path, body.to_owned().into(), options)
         };
         let (result, reply) = send(upload).await?;
         let error = match result {
+            Ok(_) if self.requests_encryption && !reply.is_encrypted => {
+                let what = "the store did not confirm the encryption that sse in the URL requests";
+                let advice = "enable server-side encryption in the store, or remove that parameter";
+                return Err(Error::new(ErrorKind::Unsupported, what).advice(advice).maybe());
+            }
             Ok(stored) => {
                 return Ok(Put::Stored {
                     version: version(stored.e_tag).map_err(Error::maybe)?,
@@ -130,7 +165,7 @@ impl Bucket {
             Err(error) => error,
         };
         let pause = match reply.status.as_u16() {
-            304 | 412 => return Ok(Put::ConditionFailed(reply)),
+            304 | 412 => return Ok(Put::ConditionFailed),
             404 if expected.is_some() && reply.code != "NoSuchBucket" => Duration::ZERO,
             409 => CONFLICT_PAUSE,
             _ if reply.is_throttled() => reply.retry_after.unwrap_or_default().max(THROTTLE_PAUSE),
@@ -218,10 +253,11 @@ fn version(etag: Option<String>) -> Result<Version> {
     })
 }
 
-fn etag(version: &Version) -> Result<String> {
+fn etag(version: &Version, dialect: Dialect) -> Result<String> {
     let header = http::HeaderValue::from_bytes(version.as_bytes()).ok();
     let etag = header.and_then(|header| header.to_str().ok().map(str::to_owned));
-    etag.ok_or_else(|| invalid("the expected version is not an ETag"))
+    let etag = etag.ok_or_else(|| invalid("the expected version is not an ETag"))?;
+    Ok(if dialect.unquotes_etag { etag.trim_matches('"').to_owned() } else { etag })
 }
 
 fn internal(error: &object_store::Error) -> Error {

@@ -10,6 +10,7 @@
 //! | `region` | The bucket's region |
 //! | `profile` | The profile of the AWS configuration files |
 //! | `addressing` | Whether the bucket is part of the `path`, or of the host name (`virtual`) |
+//! | `sse`, `sse_kms_key_id` | The server-side encryption that each write requests |
 //! | `ca`, `cert`, `key`, `verify`, `sslmode` | The TLS settings |
 //! | `prefix`, `ttl`, `max_ttl`, `timeout`, `skew` | The [options](super::cas::Options) of all such engines |
 //!
@@ -29,6 +30,7 @@ mod chain;
 mod config;
 mod connector;
 mod credentials;
+mod encryption;
 mod endpoint;
 mod pool;
 mod probe;
@@ -56,7 +58,11 @@ pub(super) const URLS: &[&str] = &["s3://BUCKET[/PREFIX]"];
 const MIN_TTL: Duration = Duration::from_secs(10);
 /// The store's clock is the `Date` header, which counts whole seconds.
 const TICK: Duration = Duration::from_secs(1);
-const PROFILE: Profile = Profile::new(ENGINE, MIN_TTL, TICK);
+const PROFILE: Profile = Profile { exclusion: EXCLUSION, ..Profile::new(ENGINE, MIN_TTL, TICK) };
+const EXCLUSION: &str = "a lock's record is deleted, edited or rolled back while it is held; the clocks of the \
+                         store, or of a proxy in front of it, differ or step by more than `skew`; two copies of \
+                         the store both accept writes; the store accepts two concurrent creates of one object, \
+                         as MinIO does with several server pools";
 
 pub(super) fn promises() -> Guarantees {
     PROFILE.promises()

@@ -27,6 +27,8 @@ pub(super) struct Reply {
     pub(super) retry_after: Option<Duration>,
     /// Whether the body was too large to be read.
     pub(super) is_too_large: bool,
+    /// Whether the store confirms that it has encrypted the object.
+    pub(super) is_encrypted: bool,
     /// The S3 error code. It is empty after a success, and if the server does not speak S3.
     pub(super) code: String,
     message: String,
@@ -67,6 +69,7 @@ impl Reply {
             date: date.and_then(|date| date.duration_since(UNIX_EPOCH).ok()),
             retry_after: header("retry-after").and_then(|text| text.parse().ok()).map(Duration::from_secs),
             is_too_large: response.body().is_none(),
+            is_encrypted: header("x-amz-server-side-encryption").is_some(),
             code: element(&document, "Code").unwrap_or_default(),
             message: element(&document, "Message").unwrap_or_default(),
             region: region.filter(|region| is_region(region)),
@@ -123,7 +126,7 @@ impl Reply {
             (300..=399, _) => Error::new(ErrorKind::Invalid, self.summary())
                 .advice("redirects are not followed, so set the bucket's own region or endpoint in the URL"),
             (501, _) if attempt.action == Action::Write => Error::new(ErrorKind::Unsupported, self.summary())
-                .advice("the store must support conditional writes with If-Match and If-None-Match"),
+                .advice("the store must support conditional writes with If-Match and If-None-Match, and sse if the URL has it"),
             (507, _) | (_, "XMinioAdminBucketQuotaExceeded" | "QuotaExceeded") => {
                 Error::new(ErrorKind::Full, self.summary()).advice("free some space in the store")
             }
@@ -162,7 +165,10 @@ impl Reply {
                 "allow s3:GetObject on {bucket}/{object} and s3:ListBucket on {bucket}; without s3:ListBucket, S3 \
                  answers 403 for an object that does not exist yet"
             ),
-            Action::Write => format!("allow s3:PutObject and s3:GetObject on {bucket}/{object}"),
+            Action::Write => format!(
+                "allow s3:PutObject and s3:GetObject on {bucket}/{object}; if the bucket's policy demands an \
+                 encryption header, set sse in the URL"
+            ),
             Action::List => format!("allow s3:ListBucket on {bucket}"),
         };
         Error::new(ErrorKind::Denied, self.summary()).advice(advice)

@@ -6,13 +6,13 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::sync::OnceCell;
 
-use super::bucket::{Bucket, Put};
+use super::bucket::{Bucket, Dialect, Put};
 use super::chain::{Chain, instance_region};
 use super::config::AwsConfig;
 use super::connector::Connector;
 use super::credentials::{CredentialCache, Origin};
 use super::endpoint::{Endpoint, Variant};
-use super::probe::{PROBE, check_conditions, within};
+use super::probe::Probe;
 use super::url::S3Url;
 use super::{PROFILE, tls, with_connect_context};
 use crate::background::Background;
@@ -31,8 +31,8 @@ pub struct S3Store {
     bucket: Bucket,
     endpoint: Endpoint,
     timeout: Duration,
-    /// It is set once the store is known to enforce conditions. No lock is written before then.
-    enforces_conditions: OnceCell<()>,
+    /// It is set once the store has passed the check of its writes. No lock is written before then.
+    dialect: OnceCell<Dialect>,
 }
 
 impl S3Store {
@@ -81,8 +81,7 @@ impl S3Store {
         let credentials = CredentialCache::start(origin, background).await?;
         Ok(S3Store {
             bucket: Bucket::new(url, bucket_url, region, connector, credentials, background)?,
-            // Amazon documents both conditions.
-            enforces_conditions: OnceCell::new_with((!endpoint.is_custom).then_some(())),
+            dialect: OnceCell::new(),
             endpoint,
             timeout,
         })
@@ -91,28 +90,41 @@ impl S3Store {
     /// Checks the bucket, the credentials and the store's clock, as connecting does. With a custom endpoint, it also
     /// checks that the store enforces the conditions of a write.
     ///
-    /// Credentials that may only read pass this check. The conditions are then checked before the first write.
+    /// A client that may only read, or that may not renew a lock, passes this check. It repeats the check before its
+    /// first write, which then fails.
     ///
     /// # Errors
     /// - `Invalid` if the bucket does not exist, or is in another region.
     /// - `Denied` if the store rejects the credentials, or they may not read.
-    /// - `Unsupported` if the store ignores a condition, or does not report its time.
+    /// - `Unsupported` if the store ignores a false condition, rejects a true one, or does not report its time.
     /// - `Unavailable` if the store cannot be reached.
     pub async fn check(&self) -> Result<()> {
-        if self.endpoint.is_custom {
-            match self.ensure_conditions().await {
-                Err(error) if error.kind() == ErrorKind::Denied => {}
-                checked => return checked,
-            }
+        let probe = Probe::shared(&self.bucket, self.timeout);
+        if !self.endpoint.is_custom {
+            probe.read().await?;
+            // Inspection must not depend on writes. After a failure, the first write repeats the check and reports it.
+            let _ = self.check_writes().await;
+            return Ok(());
         }
-        within(self.timeout, self.bucket.get(PROBE)).await.map(drop)
+        match self.check_writes().await {
+            Err(error) if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Full) => {
+                probe.read().await.map(drop)
+            }
+            checked => checked.map(drop),
+        }
     }
 
-    async fn ensure_conditions(&self) -> Result<()> {
-        self.enforces_conditions
-            .get_or_try_init(|| check_conditions(&self.bucket, self.timeout))
-            .await
-            .copied()
+    async fn check_writes(&self) -> Result<Dialect> {
+        let check = || async {
+            let probe = Probe::shared(&self.bucket, self.timeout);
+            // The box keeps the check's state out of the future of every write.
+            if self.endpoint.is_custom {
+                Box::pin(probe.check_compatible()).await
+            } else {
+                Box::pin(probe.check_amazon()).await
+            }
+        };
+        self.dialect.get_or_try_init(check).await.copied()
     }
 
     /// Describes the endpoint, the bucket and the prefix. The text contains no secret.
@@ -159,10 +171,10 @@ impl CellStore for S3Store {
     }
 
     async fn write(&self, write: &Write) -> Result<Written> {
-        self.ensure_conditions().await?;
-        Ok(match self.bucket.put(&write.name, write.expected.as_ref(), &write.body).await? {
+        let dialect = self.check_writes().await?;
+        Ok(match self.bucket.put(&write.name, write.expected.as_ref(), &write.body, dialect).await? {
             Put::Stored { version, time } => Written::Done { version, time },
-            Put::ConditionFailed(_) => Written::Rejected { pause: Duration::ZERO },
+            Put::ConditionFailed => Written::Rejected { pause: Duration::ZERO },
             Put::Undecided { pause } => Written::Rejected { pause },
         })
     }

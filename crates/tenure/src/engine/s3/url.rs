@@ -2,12 +2,13 @@
 
 use object_store::path::Path;
 
+use super::encryption::Encryption;
 use super::tls::TLS_PARAMETERS;
 use crate::engine::cas::{Options, StoreUrl};
 use crate::engine::url::{Url, invalid};
 use crate::error::{Error, ErrorKind, Result};
 
-const OWN_PARAMETERS: [&str; 4] = ["endpoint", "region", "profile", "addressing"];
+const OWN_PARAMETERS: [&str; 6] = ["endpoint", "region", "profile", "addressing", "sse", "sse_kms_key_id"];
 /// The words by which other tools name the parameters that carry credentials.
 const CREDENTIAL_WORDS: [&str; 4] = ["access", "secret", "token", "password"];
 /// An object's name may have 1,024 bytes, of which a cell's name takes up to 253.
@@ -28,6 +29,7 @@ pub(super) struct S3Url {
     /// The beginning of every object's name. It is empty, or ends with a slash.
     pub(super) prefix: String,
     pub(super) addressing: Option<Addressing>,
+    pub(super) encryption: Option<Encryption>,
     pub(super) options: Options,
     parameters: StoreUrl,
     /// The same URL, in the form from which all engines read their TLS settings.
@@ -55,6 +57,7 @@ impl S3Url {
             bucket: checked_bucket(bucket)?,
             prefix: checked_prefix(prefix)?,
             addressing,
+            encryption: Encryption::of(&parameters)?,
             options: parameters.options()?,
             generic: Url::read(text)?,
             parameters,

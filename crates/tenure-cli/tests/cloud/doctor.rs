@@ -1,19 +1,21 @@
 //! `tenure doctor`.
 
+use std::time::Duration;
+
 use serde_json::Value;
 use tenure_testkit::server::KubernetesServer;
 
 use crate::examined::assert_levels;
-use crate::site::{KUBERNETES, Site};
-use crate::support::Launch;
+use crate::site::{KUBERNETES, MINIO, Site};
+use crate::support::{Launch, until_within};
 
 on_both!(the_offset_of_the_clock_is_reported);
 
 /// The TTL is so long that the latency of a busy machine is no finding.
-const DOCTOR: &str = "doctor --json --ttl 1h";
+pub(crate) const DOCTOR: &str = "doctor --json --ttl 1h";
 const PASSED: [&str; 7] = ["store", "line", "listing", "clock", "race", "term", "cleanup"];
 
-fn found<'a>(report: &'a Value, check: &str) -> &'a str {
+pub(crate) fn found<'a>(report: &'a Value, check: &str) -> &'a str {
     let mut findings = report["findings"].as_array().unwrap().iter();
     findings.find(|finding| finding["check"] == check).unwrap()["found"].as_str().unwrap()
 }
@@ -50,8 +52,33 @@ fn optional_kubernetes_permissions_cause_notes_and_required_ones_an_error() {
 }
 
 #[test]
+fn prune_removes_what_doctor_leaves_on_kubernetes() {
+    let site = Site::with_role(&["get", "create", "update"]);
+    let token = KUBERNETES
+        .create_account(&site.name, "pruner", &["get", "create", "update", "list", "delete"])
+        .unwrap();
+    let url = KUBERNETES.url(site.server, &site.name, &token).unwrap() + "&timeout=60s&prefix=Team%2F";
+    site.tenure_with("prefix=Team%2F", DOCTOR).exits(0);
+    assert!(lease_count(&site) > 1);
+    // Prune keeps every Lease for more than a minute.
+    until_within(Duration::from_secs(180), "every Lease is pruned", || {
+        std::thread::sleep(Duration::from_secs(5));
+        site.tenure("prune --idle 0").env("TENURE_URL", &url).exits(0);
+        lease_count(&site) == 0
+    });
+}
+
+#[test]
+fn an_unfinished_race_on_kubernetes_is_a_warning() {
+    let report = Site::with_role(&["get", "create"]).tenure(DOCTOR).exits(1).json();
+    assert_levels(&report, &[("race", "warning")]);
+}
+
+#[test]
 fn minio_is_reported_for_replacing_a_deleted_s3_object() {
-    let report = Site::s3().tenure(&format!("{DOCTOR} --fail-on warning")).exits(1).json();
+    let site = Site::s3();
+    let report = site.tenure(&format!("{DOCTOR} --fail-on warning")).exits(1).json();
+    assert_eq!(MINIO.list(&format!("{}/tenure-doctor", site.name)).unwrap(), [""; 0]);
     assert_levels(&report, &PASSED.map(|check| (check, "ok")));
     assert_levels(&report, &[("deleted", "warning")]);
 }

@@ -1,4 +1,4 @@
-//! The command on a real Kubernetes API server and on MinIO. `cargo xtask nightly` runs these tests.
+//! The command on a real Kubernetes API server, MinIO and SeaweedFS. `cargo xtask nightly` runs these tests.
 //!
 //! The nightly run selects them by engine, so the full name of each test must contain `kubernetes` or `s3`.
 //!
@@ -30,6 +30,7 @@ mod mixed_fleet;
 mod operators;
 mod python;
 mod released;
+mod s3_stores;
 mod site;
 #[path = "../support/mod.rs"]
 mod support;

@@ -45,10 +45,15 @@ impl Site {
     }
 
     pub(crate) fn s3() -> Site {
+        Site::s3_at(MINIO.address())
+    }
+
+    /// A prefix on a server that has the same bucket and keys as the shared MinIO.
+    pub(crate) fn s3_at(server: SocketAddr) -> Site {
         let name = unique_name();
-        let url = MINIO.url(&name) + "&timeout=60s";
+        let url = MINIO.url_through(server, &name) + "&timeout=60s";
         let min_ttl = Duration::from_secs(10);
-        Site { engine: "s3", name, url, server: MINIO.address(), min_ttl, folder: TempDir::new().unwrap() }
+        Site { engine: "s3", name, url, server, min_ttl, folder: TempDir::new().unwrap() }
     }
 
     /// `tenure` with this site's URL. `line` has the arguments, separated by spaces.

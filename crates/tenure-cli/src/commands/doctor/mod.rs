@@ -44,7 +44,7 @@ Examples:
   tenure doctor --ttl 5s --fail-on warning --json etcd://10.0.0.1,10.0.0.2,10.0.0.3
 
 The doctor reads the store's settings, and changes none of them. To measure latency, it acquires and releases a \
-dedicated lock for two seconds. On Kubernetes and S3, it also lets concurrent writes compete for a dedicated record.
+dedicated lock for two seconds. On Kubernetes and S3, it also lets concurrent writes compete for dedicated records.
 
 Exit statuses:
   0      no finding is at or above the level of --fail-on

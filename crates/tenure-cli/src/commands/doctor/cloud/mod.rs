@@ -1,18 +1,24 @@
 //! Checks Kubernetes and S3, whose locks are records with compare-and-swap.
 //!
-//! Neither store has settings that a client can read, so the checks observe how it treats a dedicated record.
+//! Neither store has settings that a client can read, so the checks observe how it treats dedicated records.
 
 mod clock;
 mod race;
 mod records;
+mod scratch;
 
-use rand::Rng;
-use tenure::engine::cas::{CellStore, Write, Written, cell_name};
+use futures_util::future::join_all;
+use tenure::engine::cas::{CellStore, Options, Written, cell_name};
 use tenure::{ErrorKind, Result, Tenure};
 
 use self::records::Records;
+use self::scratch::Scratch;
 use super::finding::{Finding, Level};
+use crate::args::duration;
 use crate::client::cloud;
+
+/// How many of the records that remain a finding names.
+const MAX_NAMED_RECORDS: usize = 6;
 
 /// Checks the store, and then deletes the records of the checks and of the lock `measured_key`.
 pub(super) async fn examine(
@@ -21,20 +27,25 @@ pub(super) async fn examine(
     store: &dyn CellStore,
     measured_key: &str,
 ) -> Vec<Finding> {
-    let records = Records { store };
-    let name = format!("tenure-doctor-{:08x}", rand::rng().random::<u32>());
+    let timeout = cloud::parameter(url, "timeout").and_then(|text| duration::positive(&text).ok());
+    let records = Records { store, timeout: timeout.unwrap_or(Options::default().timeout) };
+    let prefix = cloud::parameter(url, "prefix").unwrap_or_default();
+    let measured = cell_name(&format!("{prefix}{measured_key}"));
     // The delay is the URL's `skew`, and a tick for each of two readings.
     let skew = tenure.engine().takeover_delay().map(|delay| delay.saturating_sub(store.profile().tick * 2));
     let mut findings = Vec::from_iter(store.location().map(|location| Finding::ok("store", location)));
     findings.extend(check_encryption(&records));
     findings.push(check_listing(&records).await);
-    findings.push(clock::check(&records, &name, skew).await.unwrap_or_else(not_checked("clock")));
-    findings.push(race::check(&records, &name).await.unwrap_or_else(not_checked("race")));
-    findings.extend(
-        check_deleted(&records, &name).await.unwrap_or_else(|error| Some(not_checked("deleted")(error))),
-    );
-    let prefix = cloud::parameter(url, "prefix").unwrap_or_default();
-    findings.push(clean_up(&records, [name, cell_name(&format!("{prefix}{measured_key}"))]).await);
+    findings.push(clock::check(&records, &measured, skew).await.unwrap_or_else(not_checked("clock")));
+    let mut written = Vec::new();
+    findings.push(race::check(&records, &prefix, &mut written).await);
+    if let Some(record) = written.first() {
+        let deleted = check_deleted(&records, record).await;
+        findings.extend(deleted.unwrap_or_else(|error| Some(not_checked("deleted")(error))));
+    }
+    let mut names = vec![measured];
+    names.extend(written.into_iter().map(|record| record.name));
+    findings.push(clean_up(&records, &names).await);
     findings
 }
 
@@ -89,11 +100,13 @@ async fn check_listing(records: &Records<'_>) -> Finding {
 }
 
 /// Replaces a record that has been deleted. Returns `None` if there is no record, or if it cannot be deleted.
-async fn check_deleted(records: &Records<'_>, name: &str) -> Result<Option<Finding>> {
-    let Some(cell) = records.read(name).await?.cell else { return Ok(None) };
-    records.delete(name).await?;
-    let write = Write::new(name.to_owned(), Some(cell.version), r#"{"doctor":"deleted"}"#.to_owned());
-    Ok(Some(match records.write(&write).await? {
+async fn check_deleted(records: &Records<'_>, record: &Scratch) -> Result<Option<Finding>> {
+    let reading = records.read(&record.name).await?;
+    if reading.cell.is_none() {
+        return Ok(None);
+    }
+    records.delete(&record.name).await?;
+    Ok(Some(match records.write(&record.write_over(&reading)).await? {
         Written::Done { .. } => Level::Warning.finding(
             "deleted",
             "the store accepts a conditional replace of a deleted record",
@@ -105,20 +118,25 @@ async fn check_deleted(records: &Records<'_>, name: &str) -> Result<Option<Findi
     }))
 }
 
-async fn clean_up(records: &Records<'_>, names: [String; 2]) -> Finding {
+async fn clean_up(records: &Records<'_>, names: &[String]) -> Finding {
     let mut remaining = Vec::new();
     let mut last_error = None;
-    for name in names {
-        if let Err(error) = records.delete(&name).await {
-            remaining.push(records.store.locate(&name));
+    let results = join_all(names.iter().map(|name| records.delete(name))).await;
+    for (name, result) in names.iter().zip(results) {
+        if let Err(error) = result {
+            remaining.push(records.store.locate(name));
             last_error = Some(error);
         }
     }
     let Some(error) = last_error else { return Finding::ok("cleanup", "doctor has left no record behind") };
+    if remaining.len() > MAX_NAMED_RECORDS {
+        let others = remaining.split_off(2).len();
+        remaining.push(format!("and {others} more whose names begin with tenure-doctor-"));
+    }
     Level::Note.finding(
         "cleanup",
-        format!("doctor could not delete {}: {error}", remaining.join(" and ")),
+        format!("doctor could not delete {}: {error}", remaining.join(", ")),
         "Locks need no permission to delete, and these records are harmless.",
-        "Delete them as a user who may.",
+        "Delete them as a user who may, or leave them to `tenure prune` on Kubernetes or to a lifecycle rule on S3.",
     )
 }

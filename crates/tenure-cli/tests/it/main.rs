@@ -26,6 +26,7 @@ mod readme;
 mod recipes;
 mod release;
 mod secrets;
+mod security;
 mod signals;
 mod size_limits;
 mod stopping;

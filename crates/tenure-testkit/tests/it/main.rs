@@ -9,6 +9,7 @@ mod chaos;
 #[path = "../contenders/mod.rs"]
 mod contenders;
 mod conversions;
+mod driver_security;
 mod etcd;
 mod fence_sql;
 mod hidden_items;

@@ -32,8 +32,8 @@ pub(in crate::engine) struct Certificates {
     pub(in crate::engine) key: Option<File>,
     /// Whether any certificate is accepted (`verify=no`).
     pub(in crate::engine) unchecked: bool,
-    /// Whether a trusted certificate is accepted for any host name (`sslmode=verify-ca`).
-    pub(in crate::engine) any_name: bool,
+    /// Whether the mode is `verify-ca`. See [`accepts_any_name`](Certificates::accepts_any_name) for its effect.
+    pub(in crate::engine) is_verify_ca: bool,
 }
 
 /// A file that a URL parameter names. Messages show its path only if that cannot be part of a secret.
@@ -54,6 +54,19 @@ impl File {
             path.to_owned()
         };
         Some(File { path: path.into(), label, inline: None })
+    }
+
+    /// Finds the authority that libpq trusts if a URL names none.
+    fn libpq_authority() -> Option<File> {
+        let (path, label) = match std::env::var_os("PGSSLROOTCERT").filter(|path| !path.is_empty()) {
+            Some(path) if path == "system" => return None,
+            Some(path) => (path.into(), "the file that PGSSLROOTCERT names"),
+            None => {
+                let path = std::env::home_dir()?.join(".postgresql/root.crt");
+                (path.exists().then_some(path)?, "~/.postgresql/root.crt")
+            }
+        };
+        Some(File { path, label: label.to_owned(), inline: None })
     }
 
     /// Describes a file that is named outside the URL. Messages refer to it by the `setting` that names it.
@@ -128,13 +141,19 @@ impl Certificates {
 
     /// Reads the settings of a URL, whether or not it asks for TLS.
     pub(in crate::engine) fn named_by(url: &Url) -> Result<Certificates> {
-        let certificates = Certificates {
+        let mut certificates = Certificates {
             ca: File::of(url, "ca"),
             cert: File::of(url, "cert"),
             key: File::of(url, "key"),
             unchecked: url.one_of("verify", &[("yes", false), ("no", true)])?,
-            any_name: url.parameter("sslmode") == Some("verify-ca"),
+            is_verify_ca: url.parameter("sslmode") == Some("verify-ca"),
         };
+        // The other modes are safe with the system's authorities, and libpq's file may belong to another server.
+        let needs_authority =
+            certificates.is_verify_ca && !certificates.unchecked && url.parameter("ca").is_none();
+        if needs_authority && url.scheme.starts_with("postgres") {
+            certificates.ca = File::libpq_authority();
+        }
         if certificates.key.is_some() && certificates.cert.is_none() {
             return Err(invalid("the URL names a key without a certificate").advice("add cert=PATH"));
         }
@@ -145,6 +164,12 @@ impl Certificates {
             });
         }
         Ok(certificates)
+    }
+
+    /// Whether a trusted certificate is accepted for any host name. That is never so with the system's authorities,
+    /// because anybody can get their certificate for some name.
+    pub(in crate::engine) fn accepts_any_name(&self) -> bool {
+        self.is_verify_ca && self.ca.is_some()
     }
 
     /// Loads the client's certificate chain and private key, which may be in the same file.
@@ -200,7 +225,13 @@ impl Certificates {
         }
         let webpki =
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build().ok();
-        Ok(Verifier { webpki, pinned, unchecked: self.unchecked, any_name: self.any_name, provider })
+        Ok(Verifier {
+            webpki,
+            pinned,
+            unchecked: self.unchecked,
+            any_name: self.accepts_any_name(),
+            provider,
+        })
     }
 }
 

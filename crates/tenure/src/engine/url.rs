@@ -173,6 +173,15 @@ impl Url {
         self.parameters.expects_certificate && matches!(self.is_secure(), Ok(false))
     }
 
+    /// Checks only the requests for security, for a program that passes the URL to another driver.
+    ///
+    /// # Errors
+    /// `Invalid` if those requests contradict each other, or cannot be honored.
+    #[doc(hidden)]
+    pub fn check_security(&self) -> Result<()> {
+        self.parameters.security_rejection.clone().map_or(Ok(()), Err)
+    }
+
     /// Rejects another driver's way to turn certificate verification off. An application's URL often has one that
     /// nobody remembers, so the choice must be repeated as `verify=no`.
     fn check_verification(&self) -> Result<()> {
@@ -237,7 +246,9 @@ impl Url {
     pub fn is_secure(&self) -> Result<bool> {
         let family = self.scheme.split('+').next().unwrap_or_default();
         let by_scheme = ["rediss", "redlocks", "etcds", "zks"].contains(&family);
-        let has_file = |name: &&str| self.parameter(name).is_some_and(|file| file != "system");
+        // `ca=system` asks for TLS too, but only as a default that `sslmode` overrides.
+        let has_mode = self.parameter("sslmode").is_some();
+        let has_file = |name: &&str| self.parameter(name).is_some_and(|file| file != "system" || !has_mode);
         let has_certificates =
             ["ca", "cert", "key"].iter().any(has_file) || self.parameter("verify") == Some("no");
         match self.parameter("sslmode") {

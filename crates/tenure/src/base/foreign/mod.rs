@@ -13,7 +13,7 @@ mod coordination;
 mod mysql;
 mod postgres;
 mod redis;
-mod sqlite;
+pub(crate) mod sqlite;
 mod tls;
 
 use crate::error::{Error, ErrorKind};
@@ -40,8 +40,6 @@ pub(crate) enum Rule {
 pub(crate) enum TlsRule {
     /// The value is a mode, such as `verify-ca`, or a boolean.
     Mode,
-    /// Like `Mode`, but `sslmode=disable` cannot override it.
-    StrictMode,
     /// True requires TLS, and false requires nothing.
     Require,
     /// True requires a verified certificate, and false turns verification off.
@@ -73,6 +71,14 @@ pub(crate) fn rule(scheme: &str, name: &str) -> Option<Rule> {
     matching.next().map(|(rule, _)| *rule)
 }
 
+/// Whether a parameter concerns encryption, or the authentication of the server.
+pub(crate) fn concerns_security(name: &str) -> bool {
+    const OF_ONE_STORE: &str = "gssencmode require_auth requirepeer sslcertmode verifyPeer startTls
+                                serverRSAPublicKeyFile serverPubKey server_public_key restrictedAuth";
+    let lists = tls::TABLE.iter().map(|(_, names)| *names).chain([OF_ONE_STORE]);
+    lists.flat_map(str::split_whitespace).any(|known| is_same(known, name))
+}
+
 /// Returns the tables for a scheme. The first one that has a name decides.
 fn tables(scheme: &str) -> &'static [Table] {
     match scheme {
@@ -87,7 +93,8 @@ fn tables(scheme: &str) -> &'static [Table] {
     }
 }
 
-fn is_same(one: &str, other: &str) -> bool {
+/// Whether two spellings name the same parameter.
+pub(crate) fn is_same(one: &str, other: &str) -> bool {
     letters(one).eq(letters(other))
 }
 

@@ -18,8 +18,7 @@ pub(super) const TABLE: Table = &[
     (Rename("ca"), "sslrootcert ssl_ca ssl_ca_certs ssl_ca_file cafile cacert serverSslCert tls_ca_file"),
     (Rename("cert"), "sslcert ssl_certfile tls_cert_file"),
     (Rename("key"), "sslkey ssl_keyfile tls_key_file"),
-    (Tls(TlsRule::Mode), "sslmode ssl useSSL sslaccept"),
-    (Tls(TlsRule::StrictMode), "tls"),
+    (Tls(TlsRule::Mode), "sslmode ssl useSSL sslaccept tls"),
     (Tls(TlsRule::Require), "requireSSL"),
     (
         Tls(TlsRule::Verify),

@@ -17,7 +17,7 @@ use crate::background::Background;
 use crate::engine::Engine;
 use crate::engine::credentials::{Credentials, Source};
 use crate::engine::dial::{any_address, connect};
-use crate::engine::registry::Settings;
+use crate::engine::registry::{Pool, Settings};
 use crate::engine::sql::errors::connect_timed_out;
 pub use crate::engine::sql::options::DEFAULT_REQUEST_LIMIT;
 use crate::engine::sql::options::{self, MAX_TTL, MIN_TTL};
@@ -164,9 +164,13 @@ impl Options {
         })
     }
 
-    /// Creates options from sqlx's connection settings, including their TLS settings.
+    /// Creates options from sqlx's connection settings, including their TLS settings. Without a root certificate,
+    /// `VerifyCa` also verifies the host name.
     #[doc(alias = "from_config")]
-    pub fn from_login(login: MySqlConnectOptions) -> Options {
+    pub fn from_login(mut login: MySqlConnectOptions) -> Options {
+        if matches!(login.get_ssl_mode(), MySqlSslMode::VerifyCa) && !names_authority(&login) {
+            login = login.ssl_mode(MySqlSslMode::VerifyIdentity);
+        }
         Options {
             address: format!("{}:{}", login.get_host(), login.get_port()),
             host_name: None,
@@ -326,6 +330,10 @@ impl Options {
     }
 }
 
+fn names_authority(login: &MySqlConnectOptions) -> bool {
+    Pool::mysql(login).tls.is_some_and(|tls| tls.certificates.ca.is_some())
+}
+
 /// Enables TLS in the driver's settings, and passes it the certificates.
 fn with_tls(login: MySqlConnectOptions, certificates: &Certificates) -> Result<MySqlConnectOptions> {
     if cfg!(not(any(feature = "tls-ring", feature = "tls-aws-lc-rs"))) {
@@ -334,7 +342,7 @@ fn with_tls(login: MySqlConnectOptions, certificates: &Certificates) -> Result<M
     }
     let ssl_mode = if certificates.unchecked {
         MySqlSslMode::Required
-    } else if certificates.any_name {
+    } else if certificates.accepts_any_name() {
         MySqlSslMode::VerifyCa
     } else {
         MySqlSslMode::VerifyIdentity

@@ -12,6 +12,9 @@ use crate::engine::tls::Certificates;
 impl Options {
     /// Returns sqlx options for the same servers, one per host, for example to run a fence in their transactions. This
     /// method needs the feature `sqlx-postgres`.
+    ///
+    /// sqlx trusts the system's authorities in addition to the one in `ca=`, so do not use these options with
+    /// `sslmode=verify-ca`.
     #[must_use]
     pub fn for_sqlx(&self) -> Vec<PgConnectOptions> {
         self.for_sqlx_with_password_sources().into_iter().map(|(login, _)| login).collect()
@@ -45,11 +48,11 @@ impl Options {
     }
 
     fn with_certificates(&self, login: PgConnectOptions) -> PgConnectOptions {
-        let Certificates { ca, cert, key, unchecked, any_name } = &self.certificates;
+        let Certificates { ca, cert, key, unchecked, .. } = &self.certificates;
         let mut login = login.ssl_mode(match self.tls {
             None => PgSslMode::Disable,
             _ if *unchecked => PgSslMode::Require,
-            _ if *any_name => PgSslMode::VerifyCa,
+            _ if self.certificates.accepts_any_name() => PgSslMode::VerifyCa,
             _ => PgSslMode::VerifyFull,
         });
         if let Some(ca) = ca {

@@ -147,6 +147,7 @@ impl Options {
     }
 
     /// Creates options from a tokio-postgres configuration. TLS is disabled until you call [`tls`](Options::tls).
+    /// If the configuration requires TLS, connecting fails without that call.
     pub fn from_config(mut config: Config) -> Options {
         config.keepalives(true).keepalives_idle(KEEPALIVE).keepalives_interval(KEEPALIVE / 3);
         config.tcp_user_timeout(Duration::from_millis(TCP_USER_TIMEOUT_MS.into()));
@@ -260,6 +261,10 @@ impl Options {
     /// Returns the configuration for an attempt to connect. Unlike [`config`](Options::config), it survives a failure
     /// of the credentials provider.
     pub(super) async fn next_config(&self) -> Result<Config> {
+        if self.tls.is_none() && self.config.get_ssl_mode() == SslMode::Require {
+            return Err(invalid("the configuration requires TLS, but the options have no TLS configuration")
+                .advice("call Options::tls"));
+        }
         Ok(self.config_with(self.credentials.get(self.limit).await?))
     }
 

@@ -98,7 +98,7 @@ impl Pool {
             cert,
             key,
             unchecked: matches!(mode, TlsMode::Preferred | TlsMode::Required),
-            any_name: mode == TlsMode::VerifyCa,
+            is_verify_ca: mode == TlsMode::VerifyCa,
         };
         Pool { tls: Some(PoolTls { certificates, is_optional: mode == TlsMode::Preferred }), ..pool }
     }

@@ -12,6 +12,7 @@ use super::clients::{ClientId, LocalClient};
 use super::clock::{Boot, wall_micros};
 use super::failure::{Step, explain, explain_io, is_busy};
 use super::filesystem::{check_write_access, reject_network_file_system};
+use super::options::IfMissing;
 use crate::error::{Error, ErrorKind, Result};
 use crate::time::Moment;
 
@@ -46,6 +47,7 @@ pub(super) struct Database {
     pub(super) connection: Connection,
     /// The canonical path, which is the same for all clients whatever name they use.
     pub(super) path: PathBuf,
+    pub(super) if_missing: IfMissing,
     /// The device and inode of the open file.
     identity: (u64, u64),
     /// The boot to which the times in the file belong, identified by the boot ID of its first client.
@@ -54,7 +56,7 @@ pub(super) struct Database {
 
 impl Database {
     /// Opens or creates the file. Call [`initialize`](Database::initialize) next.
-    pub(super) fn open(path: &Path, boot: &Boot) -> Result<Database> {
+    pub(super) fn open(path: &Path, if_missing: IfMissing, boot: &Boot) -> Result<Database> {
         let given = std::path::absolute(path).map_err(|error| explain_io(error, "cannot access", path))?;
         let folder = given.parent().unwrap_or(Path::new("/"));
         let folder = std::fs::canonicalize(folder)
@@ -65,12 +67,17 @@ impl Database {
         }
         reject_network_file_system(&folder)?;
         check_write_access(&given)?;
-        // Create the file first, because SQLite would make it writable only by its owner, whatever the umask. `mknodat`
-        // opens no descriptor. Closing one would release every POSIX lock that this process has on the file.
-        let _ = mknodat(CWD, &given, FileType::RegularFile, Mode::from_raw_mode(0o666), 0);
-        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
-            | OpenFlags::SQLITE_OPEN_CREATE
-            | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+        let mut flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+        if if_missing == IfMissing::Create {
+            // Create the file first, because SQLite would make it writable only by its owner, whatever the umask.
+            // `mknodat` opens no descriptor. Closing one would release every POSIX lock that this process has on the file.
+            let _ = mknodat(CWD, &given, FileType::RegularFile, Mode::from_raw_mode(0o666), 0);
+            flags |= OpenFlags::SQLITE_OPEN_CREATE;
+        } else if !given.exists() {
+            let what =
+                format!("{} does not exist, and mode=rw in the URL forbids creating it", given.display());
+            return Err(Error::new(ErrorKind::Invalid, what).advice("check the path, or remove mode=rw"));
+        }
         let connection =
             Connection::open_with_flags(&given, flags).map_err(|error| explain(error, &given))?;
         let path =
@@ -86,7 +93,7 @@ impl Database {
                 .advice("remove all but one, because each name would get a separate write-ahead log"));
         }
         let identity = (metadata.dev(), metadata.ino());
-        let database = Database { connection, path, identity, boot: boot.clone() };
+        let database = Database { connection, path, if_missing, identity, boot: boot.clone() };
         database.prepare().map_err(|failure| failure.explain(&database.path))?;
         Ok(database)
     }

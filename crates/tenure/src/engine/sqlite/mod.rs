@@ -118,7 +118,7 @@ impl Sqlite {
     /// - `Unavailable` if the disk is full or failing.
     #[doc(alias = "open", alias = "from_path")]
     pub async fn at(path: impl AsRef<Path>, background: &Background) -> Result<Sqlite> {
-        let options = Options { path: path.as_ref().to_owned(), longest_term: MAX_TTL };
+        let options = Options::at(path.as_ref().to_owned());
         Sqlite::connect(options, background).await
     }
 
@@ -131,14 +131,14 @@ impl Sqlite {
     /// Starts the worker thread and waits until it has opened the database. Tests pass their own `boot` to simulate a
     /// reboot.
     async fn start(boot: Boot, options: Options, background: &Background) -> Result<Sqlite> {
-        let Options { path, longest_term } = options;
+        let Options { path, longest_term, if_missing } = options;
         let (opened, answer) = oneshot::channel();
         let (end_signal, ended) = mpsc::channel::<()>();
         let worker_background = background.clone();
         let work = move || {
             // Dropped when the thread ends, which disconnects `ended`.
             let _end_signal = end_signal;
-            match Worker::open(&path, &boot, worker_background) {
+            match Worker::open(&path, if_missing, &boot, worker_background) {
                 Ok((worker, liveness)) => {
                     let ready = (worker.database.path.clone(), worker.shared.clone(), liveness);
                     if opened.send(Ok(ready)).is_ok() {

@@ -16,9 +16,23 @@ use crate::time::read_longest_term;
 pub(super) struct Options {
     pub(super) path: PathBuf,
     pub(super) longest_term: Duration,
+    pub(super) if_missing: IfMissing,
+}
+
+/// What to do if the file does not exist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum IfMissing {
+    Create,
+    /// The URL has `mode=rw`.
+    Fail,
 }
 
 impl Options {
+    /// Returns the default settings for a file.
+    pub(super) fn at(path: PathBuf) -> Options {
+        Options { path, longest_term: MAX_TTL, if_missing: IfMissing::Create }
+    }
+
     /// Parses `sqlite:PATH` or `sqlite:///PATH`, with the optional parameters `ttl` and `max_ttl`.
     pub(super) fn from_url(url: &str) -> Result<Options> {
         let rest = url.strip_prefix("sqlite:").ok_or_else(|| invalid("the URL must start with sqlite:"))?;
@@ -37,7 +51,7 @@ impl Options {
                 invalid("the URL names no file").advice("write sqlite:PATH, such as sqlite:locks.sqlite")
             );
         }
-        let mut options = Options { path, longest_term: MAX_TTL };
+        let mut options = Options::at(path);
         for (index, part) in query.split('&').filter(|part| !part.is_empty()).enumerate() {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
             match name {
@@ -50,10 +64,24 @@ impl Options {
                             .advice("the known parameters are ttl and max_ttl; write a ? in a path as %3F")
                     })?;
                     rule.check(name, value)?;
+                    options.apply_foreign(name, value)?;
                 }
             }
         }
         Ok(options)
+    }
+
+    /// Applies those parameters of other drivers whose effect depends on their value.
+    fn apply_foreign(&mut self, name: &str, value: &str) -> Result<()> {
+        if foreign::is_same(name, "mode") {
+            self.if_missing =
+                if value.eq_ignore_ascii_case("rw") { IfMissing::Fail } else { IfMissing::Create };
+        }
+        if foreign::is_same(name, "pragma") {
+            let decoded = unescape(value).unwrap_or_else(|_| value.into());
+            foreign::sqlite::check_pragma(&decoded.to_string_lossy())?;
+        }
+        Ok(())
     }
 }
 

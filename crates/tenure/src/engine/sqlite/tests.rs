@@ -79,7 +79,7 @@ impl Fixture {
     }
 
     async fn open_in(&self, boot: &str) -> Sqlite {
-        let options = Options { path: self.path(), longest_term: MAX_TTL };
+        let options = Options::at(self.path());
         Sqlite::start(Boot(boot.into()), options, &self.background).await.unwrap()
     }
 
@@ -131,7 +131,7 @@ async fn r1_terms_run_on_while_the_machine_is_suspended() {
 #[tokio::test(start_paused = true)]
 async fn max_ttl_bounds_claims_but_not_what_was_renewed() {
     let fixture = Fixture::without_time_limits();
-    let options = Options { path: fixture.path(), longest_term: LONG };
+    let options = Options { longest_term: LONG, ..Options::at(fixture.path()) };
     let engine = Sqlite::connect(options, &fixture.background).await.unwrap();
     let held = fixture.claim();
     let error = engine.claim(&Claim { term: LONG * 2, ..fixture.claim() }).await.unwrap_err();

@@ -49,6 +49,7 @@ use super::clients::{ClientDirectory, LocalClient, WriteTurn};
 use super::clock::{Boot, StoreClock};
 use super::database::Database;
 use super::failure::{Failure, Step, explain_io, is_busy};
+use super::options::IfMissing;
 use super::queue::Task;
 use super::shared::{Shared, notify};
 use super::transaction::{Effects, Handoff, SweepCursor, Transaction};
@@ -70,8 +71,13 @@ pub(super) struct Worker {
 
 impl Worker {
     /// Opens the database and the client's files. Also returns the file whose lock shows that the client is alive.
-    pub(super) fn open(path: &Path, boot: &Boot, background: Background) -> Result<(Worker, OwnedFd)> {
-        let mut database = Database::open(path, boot)?;
+    pub(super) fn open(
+        path: &Path,
+        if_missing: IfMissing,
+        boot: &Boot,
+        background: Background,
+    ) -> Result<(Worker, OwnedFd)> {
+        let mut database = Database::open(path, if_missing, boot)?;
         let files_error = |error| explain_io(error, "cannot create the client files next to", &database.path);
         let (folder, turnstile) = ClientDirectory::open(&database.path).map_err(files_error)?;
         let (id, liveness) = folder.register(&background).map_err(files_error)?;
@@ -201,7 +207,8 @@ impl Worker {
             file = %self.database.path.display(),
             "the database was deleted or replaced, so the locks that were held in it are lost"
         );
-        let mut database = Database::open(&self.database.path, &self.database.boot)?;
+        let mut database =
+            Database::open(&self.database.path, self.database.if_missing, &self.database.boot)?;
         database.initialize(&self.shared.me)?;
         self.database = database;
         Ok(())

@@ -66,6 +66,10 @@ fn no_request_for_tls_is_lost() {
         "ssl_verify_identity=True",
         "ssl=%7B%22rejectUnauthorized%22:true%7D",
         "tls=skip-verify&verify=no",
+        "ssl=true&sslmode=verify-ca",
+        "sslmode=require&sslaccept=strict",
+        "sslmode=prefer&ssl=true",
+        "sslmode=verify-full&ssl-mode=preferred&useSSL=false",
     ] {
         for scheme in ["mysql", "postgres", "redis"] {
             assert_eq!(meaning(&format!("{scheme}://localhost?{query}")), ":@localhost:1 tls", "{query}");

@@ -1,7 +1,7 @@
 //! Combines the TLS parameters of other drivers into one `sslmode`, so that no request for security is lost.
 
 use super::invalid;
-use super::translate::Parameters;
+use super::translate::{Parameters, disagreement};
 use crate::base::foreign::{FALSE, TRUE, TlsRule};
 use crate::error::Result;
 
@@ -13,10 +13,33 @@ enum Level {
     VerifiedName,
 }
 
-/// What the TLS parameters of a URL ask for. The strings beside `mode` are names of parameters, for messages.
+/// The last mode that a URL sets under one name.
+struct Mode {
+    name: String,
+    /// The mode as Tenure's `sslmode` spells it.
+    value: String,
+    /// Whether the parameter only turns TLS on, like `ssl=true`. Drivers combine that with any way to verify.
+    is_switch: bool,
+}
+
+impl Mode {
+    fn lets_server_choose(&self) -> bool {
+        ["prefer", "preferred", "allow"].contains(&self.value.as_str())
+    }
+
+    /// Whether this mode leaves open what `other` decides, or means the same.
+    fn permits(&self, other: &Mode) -> bool {
+        self.value == other.value
+            || self.lets_server_choose()
+            || (self.is_switch && other.value != "disable")
+            || (self.value == "require" && other.value == "verify-full")
+    }
+}
+
+/// What the TLS parameters of a URL ask for. The strings are names of parameters, for messages.
 #[derive(Default)]
 pub(super) struct Security {
-    mode: Option<String>,
+    modes: Vec<Mode>,
     required: Option<(Level, String)>,
     /// Whether a boolean such as `ssl=false` turns TLS off.
     is_switched_off: bool,
@@ -37,7 +60,7 @@ impl Security {
             _ => Err(invalid(format!("{name} in the URL must be true or false"))),
         };
         match rule {
-            TlsRule::Mode | TlsRule::StrictMode => self.add_mode(rule, name, &word),
+            TlsRule::Mode => self.add_mode(name, &word),
             TlsRule::Require if is_true()? => self.require(Level::Encrypted, name),
             TlsRule::Verify if is_true()? => self.require(Level::VerifiedCertificate, name),
             TlsRule::VerifyName if is_true()? => self.require(Level::VerifiedName, name),
@@ -53,15 +76,16 @@ impl Security {
         Ok(())
     }
 
-    fn add_mode(&mut self, rule: TlsRule, name: &str, word: &str) {
+    fn add_mode(&mut self, name: &str, word: &str) {
+        let mut is_switch = TRUE.contains(&word);
         let mode = match word {
             // A switch that is off yields to every parameter that requires TLS, wherever that stands.
             word if FALSE.contains(&word) => {
                 self.is_switched_off = true;
-                self.mode.take_if(|mode| ["prefer", "preferred", "allow"].contains(&mode.as_str()));
+                self.modes.retain(|mode| !mode.lets_server_choose());
                 return;
             }
-            word if TRUE.contains(&word) => "verify-full",
+            _ if is_switch => "verify-full",
             "disabled" => "disable",
             "required" | "verify-identity" | "strict" | r#"{"rejectunauthorized":true}"# => "verify-full",
             "no-verify"
@@ -70,14 +94,28 @@ impl Security {
             | "accept-invalid-certs"
             | r#"{"rejectunauthorized":false}"# => {
                 self.unverified_by = Some(name.to_owned());
+                is_switch = true;
                 "verify-full"
             }
             other => other,
         };
-        if rule == TlsRule::StrictMode && mode != "disable" {
+        // Released versions never let `ssl=false` override this spelling.
+        if name.eq_ignore_ascii_case("tls") && ["prefer", "preferred", "allow"].contains(&mode) {
             self.require(Level::Encrypted, name);
         }
-        self.mode = Some(mode.to_owned());
+        self.modes.retain(|earlier| earlier.name != name);
+        self.modes.push(Mode { name: name.to_owned(), value: mode.to_owned(), is_switch });
+    }
+
+    /// Rejects two names for the mode that contradict each other. Each driver reads only its own name, so either one may
+    /// be what the user relies on.
+    fn check_modes(&self) -> Result<()> {
+        for one in &self.modes {
+            if let Some(other) = self.modes.iter().find(|other| !one.permits(other) && !other.permits(one)) {
+                return Err(disagreement(&one.name, &other.name));
+            }
+        }
+        Ok(())
     }
 
     fn require(&mut self, level: Level, name: &str) {
@@ -86,9 +124,10 @@ impl Security {
 
     /// Sets `sslmode`, and records a rejection if the parameters contradict each other.
     pub(super) fn apply(self, parameters: &mut Parameters) {
+        parameters.check_security(self.check_modes());
         // Without a mode, a server on another machine must present a valid certificate. That is stricter than `prefer`.
         let is_default = |mode: &&str| self.is_from_sqlx && ["prefer", "preferred"].contains(mode);
-        let mode = self.mode.as_deref().filter(|mode| !is_default(mode));
+        let mode = self.modes.iter().map(|mode| mode.value.as_str()).rfind(|mode| !is_default(mode));
         let mode = mode.or(self.required.as_ref().map(|_| "verify-full"));
         let mode = mode.or(self.is_switched_off.then_some("disable"));
         if let Some(mode) = mode {
@@ -104,7 +143,8 @@ impl Security {
             if offered < Some(*required) {
                 let what =
                     format!("{name} in the URL asks for more security than its other TLS parameters allow");
-                parameters.check(Err(invalid(what).advice("remove the parameter that you do not want")));
+                parameters
+                    .check_security(Err(invalid(what).advice("remove the parameter that you do not want")));
             }
         }
         parameters.unverified_by = self.unverified_by;

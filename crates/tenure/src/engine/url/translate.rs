@@ -7,9 +7,20 @@ use super::security::Security;
 use crate::base::foreign::{self, Rule};
 use crate::error::{Error, Result};
 
-/// The parameters that select where the locks are, or who takes them.
-const SELECTORS: [&str; 9] =
-    ["host", "port", "socket", "master", "db", "dbname", "user", "sentinel_user", "prefix"];
+/// The parameters that select where the locks are, who takes them, or how the server is authenticated.
+const SELECTORS: [&str; 11] = [
+    "host",
+    "port",
+    "socket",
+    "master",
+    "db",
+    "dbname",
+    "user",
+    "sentinel_user",
+    "prefix",
+    "ca",
+    "channel_binding",
+];
 
 /// One of the [`SELECTORS`] under one name, with the last value that the URL gives it under that name.
 #[derive(Clone)]
@@ -32,6 +43,8 @@ pub(super) struct Parameters {
     pub(super) expects_certificate: bool,
     /// The first reason why no engine may use this URL.
     pub(super) rejection: Option<Error>,
+    /// The first such reason that concerns security.
+    pub(super) security_rejection: Option<Error>,
 }
 
 impl Parameters {
@@ -54,11 +67,14 @@ impl Parameters {
                 }
                 // sqlx writes the path of a certificate as `file: PATH`.
                 Some(Rule::Rename(own @ ("ca" | "cert" | "key"))) => {
-                    parameters.set(own, value.strip_prefix("file: ").unwrap_or(&value));
+                    parameters.set_as(own, &name, value.strip_prefix("file: ").unwrap_or(&value));
                 }
                 Some(Rule::Rename(own)) => parameters.set_as(own, &name, &value),
                 Some(Rule::Setting(setting)) => settings.push(server_option(setting, &value)),
-                Some(Rule::Tls(rule)) => parameters.check(security.add(rule, &name, &value)),
+                Some(Rule::Tls(rule)) => parameters.check_security(security.add(rule, &name, &value)),
+                Some(rule) if foreign::concerns_security(&name) => {
+                    parameters.check_security(rule.check(&name, &value));
+                }
                 Some(rule) => parameters.check(rule.check(&name, &value)),
             }
         }
@@ -77,6 +93,10 @@ impl Parameters {
         self.set(own, value);
         if let Some(own) = SELECTORS.into_iter().find(|selector| *selector == own) {
             self.selectors.retain(|selector| selector.written != written);
+            // A file may follow a provider's `sslrootcert=system`, because it only narrows what is trusted.
+            if own == "ca" {
+                self.selectors.retain(|selector| selector.own != own || selector.value != "system");
+            }
             self.selectors.push(Selector { own, written: written.to_owned(), value: value.to_owned() });
         }
     }
@@ -88,11 +108,7 @@ impl Parameters {
             if let Some(other) =
                 self.selectors.iter().find(|other| other.own == one.own && other.value != one.value)
             {
-                let what = format!(
-                    "{} and {} in the URL mean the same, but have different values",
-                    one.written, other.written
-                );
-                return Err(invalid(what).advice("remove one of the two"));
+                return Err(disagreement(&one.written, &other.written));
             }
         }
         Ok(())
@@ -121,6 +137,18 @@ impl Parameters {
     pub(super) fn check(&mut self, result: Result<()>) {
         self.rejection = self.rejection.take().or(result.err());
     }
+
+    /// Like [`check`](Parameters::check), for a request for security.
+    pub(super) fn check_security(&mut self, result: Result<()>) {
+        self.check(result.clone());
+        self.security_rejection = self.security_rejection.take().or(result.err());
+    }
+}
+
+/// Returns the error for two names of one parameter that have different values.
+pub(super) fn disagreement(one: &str, other: &str) -> Error {
+    invalid(format!("{one} and {other} in the URL mean the same, but have different values"))
+        .advice("remove one of the two")
 }
 
 fn decode(text: &str) -> String {

@@ -54,24 +54,23 @@ impl Endpoints {
         let (ref text, timeout) = crate::timeout_parameter::split_off(text);
         let (base, query) = text.split_once('?').unwrap_or((text, ""));
         let has_mode = form_urlencoded::parse(query.as_bytes()).any(|(name, _)| name == "mode");
-        let servers = match dialect {
+        let mut servers: Vec<AnyConnectOptions> = match dialect {
             Dialect::Sqlite if query.is_empty() => vec![format!("{base}?mode=rwc").parse()?],
             Dialect::Sqlite if !has_mode => vec![format!("{text}&mode=rwc").parse()?],
             Dialect::Postgres if needs_translation(base, query) => {
                 let servers = Postgres::options(text).map_err(wrong)?.for_sqlx();
-                servers.into_iter().map(|server| postgres(server, query)).collect::<Result<_, _>>()?
+                servers.into_iter().map(postgres).collect::<Result<_, _>>()?
             }
             Dialect::Mysql if needs_translation(base, query) => {
                 let login = Mysql::options(text).map_err(wrong)?.login();
                 let mode = match login.get_ssl_mode() {
                     MySqlSslMode::Disabled => "disabled",
                     MySqlSslMode::Required => "required",
-                    MySqlSslMode::VerifyCa => "verify_ca",
                     _ => "verify_identity",
                 };
                 let (user, socket) = (login.get_username().to_owned(), login.get_socket().cloned());
                 let mut url = login.username("user").to_url_lossy();
-                complete_url(&mut url, &user, mode, query);
+                complete_url(&mut url, &user, mode);
                 if let Some(path) = socket {
                     url.query_pairs_mut().append_pair("socket", &path.to_string_lossy());
                 }
@@ -79,6 +78,9 @@ impl Endpoints {
             }
             _ => vec![text.parse()?],
         };
+        for server in &mut servers {
+            super::tls::apply(dialect, query, &mut server.database_url).map_err(wrong)?;
+        }
         let pooler = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "pgbouncer");
         let pooler = pooler.map(|(_, value)| value == "true");
         let is_pooled = AtomicBool::new(dialect == Dialect::Postgres);
@@ -105,39 +107,25 @@ fn needs_translation(base: &str, query: &str) -> bool {
         })
 }
 
-fn postgres(server: PgConnectOptions, query: &str) -> Result<AnyConnectOptions, Error> {
+fn postgres(server: PgConnectOptions) -> Result<AnyConnectOptions, Error> {
     let mode = match server.get_ssl_mode() {
         PgSslMode::Disable => "disable",
         PgSslMode::Require => "require",
-        PgSslMode::VerifyCa => "verify-ca",
         _ => "verify-full",
     };
     let (user, host) = (server.get_username().to_owned(), server.get_host().to_owned());
     let server = if host.contains(':') { server.host(&format!("[{host}]")) } else { server };
     let mut url = server.username("user").to_url_lossy();
-    complete_url(&mut url, &user, mode, query);
+    complete_url(&mut url, &user, mode);
     AnyConnectOptions::from_url(&url)
 }
 
 /// Adds the settings that sqlx omits when it writes a URL, or writes in a form that it cannot read back.
-fn complete_url(url: &mut Url, user: &str, mode: &str, query: &str) {
+fn complete_url(url: &mut Url, user: &str, mode: &str) {
     // It fails only where there is no host.
     let _ = url.set_username(user);
     url.set_query(None);
-    let mut parameters = url.query_pairs_mut();
-    parameters.append_pair("sslmode", mode);
-    let find = |names: [&str; 2]| {
-        let mut all = form_urlencoded::parse(query.as_bytes());
-        all.find(|(name, value)| names.contains(&&**name) && value != "system").map(|(_, value)| value)
-    };
-    let cert = find(["cert", "sslcert"]);
-    let key = find(["key", "sslkey"]).or_else(|| cert.clone());
-    let ca = find(["ca", "sslrootcert"]);
-    for (name, file) in [("ssl-ca", ca), ("ssl-cert", cert), ("ssl-key", key)] {
-        if let Some(file) = file {
-            parameters.append_pair(name, &file);
-        }
-    }
+    url.query_pairs_mut().append_pair("sslmode", mode);
 }
 
 #[cfg(test)]

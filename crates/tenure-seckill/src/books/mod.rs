@@ -26,6 +26,7 @@ mod sales;
 mod schema;
 mod startup;
 mod stock;
+mod tls;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

@@ -14,6 +14,7 @@ mod released;
 mod replies;
 mod sales;
 mod secrets;
+mod security;
 mod served;
 mod sharing;
 mod shop_day;

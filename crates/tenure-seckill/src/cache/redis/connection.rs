@@ -129,7 +129,7 @@ fn is_from_replica(error: &RedisError) -> bool {
 }
 
 /// Creates a client. Certificates are named as in the URL of a lock store.
-fn client_of(text: &str) -> Result<Client, CacheError> {
+pub(super) fn client_of(text: &str) -> Result<Client, CacheError> {
     let failed = |error: &dyn Display| CacheError(error.to_string());
     let text = tenure::spelled(text);
     tenure::check_login(&text).map_err(|error| failed(&error))?;
@@ -137,6 +137,7 @@ fn client_of(text: &str) -> Result<Client, CacheError> {
         return Client::open(text).map_err(unusable_url);
     }
     let ours = tenure::engine::Url::read(&text).map_err(|error| failed(&error))?;
+    ours.check_security().map_err(|error| failed(&error))?;
     let find = |name: &str| ours.parameter(name);
     // The same URL as the driver reads it.
     let mut url = text.parse::<Url>().map_err(|error| failed(&error))?;

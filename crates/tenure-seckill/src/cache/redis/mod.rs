@@ -69,6 +69,15 @@ impl RedisCache {
         (include_str!("take_one.lua"), [keys.counts, keys.buyers, keys.reservations])
     }
 
+    /// Returns the driver's client for a URL, with the cache's TLS settings. Benchmarks use it for their baseline.
+    ///
+    /// # Errors
+    /// If the URL is invalid.
+    #[doc(hidden)]
+    pub fn client(url: &str) -> Result<redis::Client, CacheError> {
+        connection::client_of(url)
+    }
+
     /// Like [`Cache::forget`], without importing the trait.
     pub async fn forget(&self, sale: &Name) -> Result<(), CacheError> {
         self.run(&self.call(&FORGET, sale)).await.map(drop)

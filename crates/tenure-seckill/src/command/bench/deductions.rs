@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use redis::Client;
 use tenure_seckill::books::Truth;
 use tenure_seckill::cache::{Cache, RedisCache, Taken};
 use tenure_seckill::now_ms;
@@ -62,7 +61,7 @@ async fn through_library(cache: &RedisCache, sale: Sale) -> Result<f64> {
 
 async fn through_pipelines(url: &str, sale: Sale) -> Result<f64> {
     let (script, keys) = RedisCache::script(&sale.id);
-    let mut connection = Client::open(url)?.get_multiplexed_async_connection().await?;
+    let mut connection = RedisCache::client(url)?.get_multiplexed_async_connection().await?;
     let digest: String = redis::cmd("SCRIPT").arg("LOAD").arg(script).query_async(&mut connection).await?;
     let pipelines = closed_loop(PIPELINES, DURATION, move |batch| {
         let mut pipeline = redis::pipe();

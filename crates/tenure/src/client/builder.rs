@@ -10,10 +10,12 @@ use super::Tenure;
 use super::from_env::url_from_env;
 use super::init::{Ready, init_with};
 use super::lazy::Lazy;
+use super::retry_once::retry_once;
 use super::spelling::spelled;
 use crate::background::Background;
 #[cfg(feature = "_servers")]
 use crate::engine::Credentials;
+use crate::engine::REQUEST_LIMIT;
 use crate::engine::registry::{self, Settings};
 use crate::error::{Error, ErrorKind, Result};
 use crate::login::check_login;
@@ -107,7 +109,7 @@ impl Builder {
     /// opens its own connections, so that an exhausted pool cannot delay a renewal.
     ///
     /// The TLS mode means what it means in sqlx: `Prefer` and `Require` do not verify the server. In the modes that do,
-    /// a root certificate replaces the system's certificates.
+    /// a root certificate replaces the system's certificates. Without one, they all verify the host name.
     ///
     /// # Examples
     /// ```no_run
@@ -129,7 +131,7 @@ impl Builder {
     /// delay a renewal.
     ///
     /// The TLS mode means what it means in sqlx: `Preferred` and `Required` do not verify the server. In the modes that
-    /// do, a root certificate replaces the system's certificates.
+    /// do, a root certificate replaces the system's certificates. Without one, they all verify the host name.
     #[cfg(feature = "mysql")]
     #[doc(alias("MySqlPool", "pool"))]
     pub fn sqlx_mysql(mut self, options: &sqlx::mysql::MySqlConnectOptions) -> Builder {
@@ -175,7 +177,7 @@ impl Builder {
     }
 
     /// Retries connecting while the store is unavailable, for a service that may start before its store. Other errors
-    /// are returned immediately. By default, there is one attempt.
+    /// are returned immediately. By default, an attempt that fails within the request timeout is repeated once.
     pub fn retry(mut self, retry: Retry) -> Builder {
         self.retry = Some(retry);
         self
@@ -300,16 +302,17 @@ impl Builder {
 
     async fn start(&self) -> Result<Tenure> {
         let (url, settings) = self.resolve()?;
-        let url_ttl = ttl_of(&url)?;
+        let url_ttl = duration_in(&url, "ttl")?;
         let background = (self.background)()?;
         check_runtime(&url, &background)?;
-        let engine = match self.retrying(&background, || registry::open(&url, &settings, &background)).await {
-            Err(error) if self.is_lazy && (error.is_unavailable() || error.is_schema_missing()) => {
-                tracing::warn!(%error, "the client has started without its store, and keeps connecting");
-                Lazy::open(&url, settings.clone(), &background, error)?
-            }
-            opened => opened?,
-        };
+        let engine =
+            match self.retrying(&url, &background, || registry::open(&url, &settings, &background)).await {
+                Err(error) if self.is_lazy && (error.is_unavailable() || error.is_schema_missing()) => {
+                    tracing::warn!(%error, "the client has started without its store, and keeps connecting");
+                    Lazy::open(&url, settings.clone(), &background, error)?
+                }
+                opened => opened?,
+            };
         let promises = engine.promises();
         let advice = if settings.default_ttl.is_some() {
             "change Builder::default_ttl"
@@ -324,15 +327,19 @@ impl Builder {
     async fn create_schema(&self) -> Result<Ready> {
         let (url, settings) = self.resolve()?;
         let background = Background::threads()?;
-        self.retrying(&background, || init_with(&url, &settings)).await
+        self.retrying(&url, &background, || init_with(&url, &settings)).await
     }
 
     /// Repeats `attempt` according to the retry policy while the store is unavailable.
-    async fn retrying<T, F>(&self, background: &Background, attempt: impl Fn() -> F) -> Result<T>
+    async fn retrying<T, F>(&self, url: &str, background: &Background, attempt: impl Fn() -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
     {
-        let retry = self.retry.unwrap_or(Retry::ONCE);
+        let Some(retry) = self.retry else {
+            // The engine reports an invalid timeout.
+            let timeout = duration_in(url, "timeout").ok().flatten().unwrap_or(REQUEST_LIMIT);
+            return retry_once(background, timeout, attempt).await;
+        };
         let mut tries = retry.begin()?;
         loop {
             let error = match attempt().await {
@@ -419,11 +426,11 @@ fn percent_encode(text: &str) -> String {
     encoded
 }
 
-/// Returns the client's default TTL, if the URL sets one.
-fn ttl_of(url: &str) -> Result<Option<Duration>> {
+/// Returns a parameter that is a duration, if the URL has it.
+fn duration_in(url: &str, name: &'static str) -> Result<Option<Duration>> {
     let query = url.split('#').next().and_then(|url| url.split_once('?')).map_or("", |(_, query)| query);
-    let ttl = query.split('&').filter_map(|part| part.strip_prefix("ttl=")).next_back();
-    ttl.map(|text| read_span("ttl", text)).transpose()
+    let value = query.split('&').filter_map(|part| part.strip_prefix(name)?.strip_prefix('=')).next_back();
+    value.map(|text| read_span(name, text)).transpose()
 }
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ use crate::policy::Retry;
 /// - `Invalid` for a malformed URL, or a `ttl` outside the engine's bounds.
 /// - `Denied` if the store rejects the login, or a required permission is missing.
 /// - `Unsupported` if the store's version is too old.
-/// - `Unavailable` if the store cannot be reached.
+/// - `Unavailable` if the store cannot be reached. An attempt that fails within the request timeout is repeated once.
 ///
 /// # Cancel safety
 /// Connecting acquires nothing. Dropping the future closes any connections that it opened.

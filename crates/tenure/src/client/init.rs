@@ -35,9 +35,7 @@ pub enum Ready {
 /// A request that was sent is executed as a whole or not at all.
 #[doc(alias("migrate", "create_schema"))]
 pub async fn init(url: impl AsRef<str>) -> Result<Ready> {
-    let url = &*super::spelling::spelled(url.as_ref());
-    check_login(url).map_err(|error| error.operation("init"))?;
-    init_with(url, &Settings::default()).await
+    super::Tenure::builder().url(url).init().await
 }
 
 #[cfg_attr(not(any(feature = "mysql", feature = "postgres")), allow(unused_variables))]

@@ -15,6 +15,7 @@ pub(crate) mod from_env;
 pub(crate) mod init;
 pub(crate) mod inspect;
 mod lazy;
+mod retry_once;
 pub(crate) mod spelling;
 mod url_file;
 

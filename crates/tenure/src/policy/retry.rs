@@ -61,9 +61,6 @@ impl Default for Retry {
 }
 
 impl Retry {
-    /// A single attempt.
-    pub(crate) const ONCE: Retry = Retry::new(1, MIN_DELAY);
-
     /// Creates a policy of `tries` attempts in total, with a delay of `interval` from the end of one attempt to the
     /// start of the next.
     pub const fn new(tries: u32, interval: Duration) -> Retry {

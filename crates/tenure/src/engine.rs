@@ -65,6 +65,8 @@ pub mod postgres;
 #[cfg(feature = "redis-plain")]
 pub mod redis;
 pub(crate) mod registry;
+#[cfg(any(feature = "mysql", feature = "postgres", feature = "redis-plain"))]
+mod renewal_check;
 #[cfg(any(feature = "etcd", feature = "redis-plain"))]
 mod renewal_connections;
 pub(crate) mod request_slots;

@@ -46,7 +46,7 @@ fn every_quick_case_runs_each_time_on_an_engine_that_can() {
 fn every_engine_of_the_library_is_a_contender() {
     let mut engines = names_in("../tenure/src/engine");
     for shared in
-        "admission batch credentials dial driver events hand_over interest mailboxes ordered registry renewal_connections request_slots simulated_network sql tls update url".split(' ')
+        "admission batch credentials dial driver events hand_over interest mailboxes ordered registry renewal_check renewal_connections request_slots simulated_network sql tls update url".split(' ')
     {
         assert!(engines.remove(shared), "{shared} is not there");
     }

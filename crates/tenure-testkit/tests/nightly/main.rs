@@ -4,6 +4,7 @@
 mod builder;
 mod clock;
 mod cluster;
+mod cluster_permissions;
 mod etcd;
 mod guards;
 mod judged;

@@ -39,6 +39,7 @@ use super::registry::Settings;
 use super::sql::options as common;
 use super::sql::pool::{self, Pools, Role, Sharing};
 use crate::background::Background;
+use crate::engine::renewal_check::RenewalCheck;
 use crate::error::{Error, ErrorKind, Result};
 use crate::promises::{Guarantees, Wakes};
 
@@ -142,12 +143,15 @@ impl Options {
             host: crate::engine::host(),
             prefix: self.prefix.clone(),
             longest_term: self.longest_term,
+            renewal_check: RenewalCheck::default(),
         };
         tables.requests.open().await.map_err(with_context("connect"))?;
         if !self.has_one_connection {
             // Connect before the first renewal is due, because connecting to a distant server can outlast a short TTL.
             tables.renewals.open().await.map_err(with_context("connect"))?;
         }
+        // A failure is reported by the first acquire, because inspection needs no renewals.
+        let _ = tables.check_renewals().await;
         Ok(Batched::new(Arc::new(tables), &self.prefix, background))
     }
 }

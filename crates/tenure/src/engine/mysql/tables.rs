@@ -11,6 +11,7 @@ use super::connection::{Call, MysqlDriver, Value};
 use super::maintenance;
 use super::writable::guarded_call;
 use crate::engine::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
+use crate::engine::renewal_check::RenewalCheck;
 use crate::engine::sql::codec::{self, Arguments, Columns, Listing, micros, owner_bytes};
 use crate::engine::sql::errors::bad_reply;
 use crate::engine::sql::pool::{OnConflict, Pool};
@@ -46,9 +47,15 @@ pub(super) struct Tables {
     pub(super) host: String,
     pub(super) prefix: String,
     pub(super) longest_term: Duration,
+    pub(super) renewal_check: RenewalCheck,
 }
 
 impl Tables {
+    /// Fails unless the account may renew locks.
+    pub(super) async fn check_renewals(&self) -> Result<()> {
+        self.renewal_check.require(|| self.call(RENEW, self.renewal(&[]).values)).await
+    }
+
     async fn call(&self, sql: &'static str, values: Vec<Value>) -> Result<Vec<MySqlRow>> {
         Ok(self.requests.call(Call { sql, values }, OnConflict::Retry).await?)
     }
@@ -110,6 +117,9 @@ impl Database for Tables {
     }
 
     async fn execute(&self, requests: &[Request], alone: bool) -> Result<Vec<Reply>> {
+        if requests.iter().any(|request| matches!(request, Request::Claim(_))) {
+            self.check_renewals().await?;
+        }
         let on_conflict = if alone { OnConflict::Retry } else { OnConflict::Fail };
         match self.requests.call(self.batch(requests, alone), on_conflict).await {
             Ok(rows) => codec::replies(&lines(&rows)?, requests, mode_in_use),

@@ -40,6 +40,7 @@ use super::registry::Settings;
 use super::sql::options as common;
 use super::sql::pool::{self, Pools, Role, Sharing};
 use crate::background::Background;
+use crate::engine::renewal_check::RenewalCheck;
 use crate::error::{Error, ErrorKind, Result};
 use crate::promises::{Guarantees, Wakes};
 
@@ -168,10 +169,13 @@ impl Options {
             Sharing::Separate(tables::REQUEST_CONNECTIONS)
         };
         let Pools { requests, renewals } = Pools::new(sharing, driver, self.limit, background);
-        let tables = Arc::new(Tables { requests, renewals, statements });
+        let tables =
+            Arc::new(Tables { requests, renewals, statements, renewal_check: RenewalCheck::default() });
         // Connect before the first renewal is due, because connecting to a distant server can outlast a short TTL.
         tables.renewals.open().await?;
         tables.check_schema().await?;
+        // A failure is reported by the first acquire, because inspection needs no renewals.
+        let _ = tables.check_renewals().await;
         let rows = Batched::new(tables, &self.prefix, background);
         if let Some(subscription) = subscription {
             subscription.set_mailboxes(rows.mailboxes());

@@ -61,6 +61,14 @@ impl Statements {
         ]
     }
 
+    /// Builds a renewal of no locks. It also names the function and the table that only the renewals of shared or
+    /// contended locks reach, because the server checks their privileges even if there are no rows.
+    pub(super) fn renewal_probe(&self) -> Call {
+        let text = "with unchanged as (update @.holds set until = until where false) \
+                    select 1 from @.renew('', '{}', '{}', '{}') r, @.refresh('', '', '', r.left_us, 0)";
+        self.call(text, Vec::new())
+    }
+
     pub(super) fn renew(&self, stakes: &[Stake]) -> Call {
         let values = vec![
             value(self.channel.clone(), Type::TEXT),

@@ -11,6 +11,7 @@ use super::driver::PostgresDriver;
 use super::statements::{Call, Statements, value};
 use super::{prune, revision, schema};
 use crate::engine::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
+use crate::engine::renewal_check::RenewalCheck;
 use crate::engine::sql::codec::{self, Listing, owner_bytes};
 use crate::engine::sql::errors::bad_reply;
 use crate::engine::sql::pool::{OnConflict, Pool};
@@ -32,9 +33,15 @@ pub(super) struct Tables {
     /// A separate pool, so that acquire requests that wait for a row cannot delay renewals.
     pub(super) renewals: Arc<Pool<PostgresDriver>>,
     pub(super) statements: Statements,
+    pub(super) renewal_check: RenewalCheck,
 }
 
 impl Tables {
+    /// Fails unless the account may renew locks.
+    pub(super) async fn check_renewals(&self) -> Result<()> {
+        self.renewal_check.require(|| self.call(self.statements.renewal_probe())).await
+    }
+
     async fn call(&self, call: Call) -> Result<Vec<Row>> {
         Ok(self.requests.call(call, OnConflict::Retry).await?)
     }
@@ -71,6 +78,9 @@ impl Database for Tables {
     }
 
     async fn execute(&self, requests: &[Request], alone: bool) -> Result<Vec<Reply>> {
+        if requests.iter().any(|request| matches!(request, Request::Claim(_))) {
+            self.check_renewals().await?;
+        }
         let on_conflict = if alone { OnConflict::Retry } else { OnConflict::Fail };
         match self.requests.call(self.statements.batch(requests, alone), on_conflict).await {
             Ok(rows) => codec::replies(&rows, requests, mode_in_use),

@@ -200,7 +200,7 @@ impl Sentinels {
                     return Err(Error::new(ErrorKind::Invalid, "the server is not a Sentinel")
                         .source_error(NotASentinel));
                 }
-                answer => check_permitted(dialog.options, answer, "SENTINEL")?,
+                answer => check_permitted(&dialog.options.prefix, answer, "SENTINEL")?,
             };
         let epoch = details.get(b"config-epoch").and_then(|epoch| epoch.parse().ok());
         let address = command(&[b"SENTINEL", b"GET-MASTER-ADDR-BY-NAME", self.master.as_bytes()]);

@@ -141,6 +141,8 @@ struct PutRequest {
 struct DeleteRequest {
     #[prost(bytes = "vec", tag = "1")]
     key: Vec<u8>,
+    #[prost(bool, tag = "3")]
+    prev_kv: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -207,7 +209,12 @@ impl Op {
     }
 
     pub(crate) fn delete(name: &[u8]) -> Op {
-        Op { delete: Some(DeleteRequest { key: name.to_vec() }), ..Op::default() }
+        Op { delete: Some(DeleteRequest { key: name.to_vec(), prev_kv: false }), ..Op::default() }
+    }
+
+    /// A deletion that returns the entry, and therefore needs the permissions of both a renewal and a release.
+    pub(crate) fn read_and_delete(name: &[u8]) -> Op {
+        Op { delete: Some(DeleteRequest { key: name.to_vec(), prev_kv: true }), ..Op::default() }
     }
 
     /// Makes a transaction one operation of another transaction.

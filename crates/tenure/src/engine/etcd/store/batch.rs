@@ -114,7 +114,7 @@ impl Store {
         // Older servers do not check permissions inside nested transactions, so they would grant a lock that can be
         // neither renewed nor released. They do check the failure branch, although it is never taken.
         let permission_checks = planned.iter().filter_map(|planned| match planned {
-            Planned::Acquire(_, own) => Some(Op::delete(&own.name)),
+            Planned::Acquire(_, own) => Some(Op::read_and_delete(&own.name)),
             _ => None,
         });
         TxnRequest::conditional(Vec::new(), operations.collect(), permission_checks.collect())

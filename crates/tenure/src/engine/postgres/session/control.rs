@@ -105,8 +105,9 @@ async fn listen(
             _ = drive(&mut messages, |payload| forward(payload, workers)) => {}
             () = serve(&shared, &client, &mut abandoned, &mut terminating) => {}
         }
-        drop(messages);
+        // Closing the connection fails its queries. Their callers' next queries must wait for the new session.
         shared.client.send_replace(None);
+        drop(messages);
         shared.terminate(control.backend);
         control = reopen(&shared).await;
         // Queue entries still refer to the liveness lock of the old session.

@@ -42,6 +42,7 @@ use super::{revision, schema};
 use crate::background::Background;
 use crate::engine::driver;
 use crate::engine::interest::Interest;
+use crate::engine::renewal_check::RenewalCheck;
 use crate::engine::sql::codec::{self, Listing, MAX_QUEUE_LENGTH, owner_bytes};
 use crate::engine::sql::errors::unavailable;
 use crate::engine::sql::options::MIN_TTL;
@@ -94,6 +95,7 @@ pub(in crate::engine::postgres) struct Sessions {
     /// Whether each worker is stalled, which means that a reply is overdue in a session that it must keep open.
     stalls: Vec<watch::Receiver<bool>>,
     promises: Guarantees,
+    renewal_check: RenewalCheck,
 }
 
 /// Keeps the sessions open. After it is dropped, each worker ends as soon as it holds no lock, and the control session
@@ -133,9 +135,17 @@ pub(super) async fn open(options: super::Options, background: &Background) -> Re
     }
     requests.spawn(control::run(shared.clone(), to_terminate, workers.clone(), control));
     // The engine is built before the check, so that dropping it ends the workers if the caller is cancelled.
-    let sessions = Sessions { shared, workers: Arc::new(Workers(workers)), stalls, promises };
+    let sessions = Sessions {
+        shared,
+        workers: Arc::new(Workers(workers)),
+        stalls,
+        promises,
+        renewal_check: RenewalCheck::default(),
+    };
     let query = schema::is_current_query(&sessions.shared.options.schema);
     revision::warn_if_outdated(sessions.shared.query_verbatim(&query, &[]).await);
+    // A failure is reported by the first acquire, because inspection needs no renewals.
+    let _ = sessions.check_renewals().await;
     Ok(Arc::new(sessions))
 }
 
@@ -165,6 +175,12 @@ fn report_missing_lock() {
 }
 
 impl Sessions {
+    /// Fails unless the account may renew locks.
+    async fn check_renewals(&self) -> Result<()> {
+        let probe = || self.shared.query("select @.session_renew('{}', '{}', '{}', '{}')", &[]);
+        self.renewal_check.require(probe).await
+    }
+
     /// Sends a request to the key's worker, and returns the channel for its reply.
     fn send<T>(&self, key: &Key, owner: Owner, request: impl FnOnce(Sender<T>) -> Request) -> Receiver<T> {
         let (done, reply) = oneshot::channel();
@@ -278,6 +294,7 @@ impl driver::Driver for Sessions {
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
         check_mode(claim.mode)?;
+        self.check_renewals().await?;
         self.until_not_stalled(&claim.key).await?;
         self.request(&claim.key, claim.owner, |done| Request::Claim(claim.clone(), done)).await
     }

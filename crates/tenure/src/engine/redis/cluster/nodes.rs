@@ -250,7 +250,7 @@ impl Nodes {
     }
 
     /// Tries every command that the engine needs, so that a missing permission is reported when connecting. Only one
-    /// node is checked, because all nodes should have the same permissions.
+    /// node is checked, and the handshake checks the commands of a renewal on the others.
     pub(super) async fn probe(self: &Arc<Self>) -> Result<()> {
         let prefix = &self.options.prefix;
         let slot = names::slot_of_probe(prefix);
@@ -259,7 +259,10 @@ impl Nodes {
         let probe =
             &requests::probe(prefix, &[&unused, &unused], &names::slot_channel(prefix, slot, self.client));
         let request = |node: Arc<Node>| async move {
-            check_probe(&self.options, node.redis.commands.request(Request::one(probe.clone())).await?)?;
+            check_probe(
+                &self.options.prefix,
+                node.redis.commands.request(Request::one(probe.clone())).await?,
+            )?;
             node.redis.ensure_subscribed(slot).await.map(drop)
         };
         self.request(slot, Repeat::Always, request).await

@@ -93,7 +93,7 @@ impl Dialog<'_> {
     /// Sends a command that the user must be permitted to run. `name` identifies the command in the error.
     pub(crate) async fn request_permitted(&mut self, name: &str, command: &[u8]) -> Result<Value> {
         let reply = self.request(command).await?;
-        check_permitted(self.options, reply, name)
+        check_permitted(&self.options.prefix, reply, name)
     }
 
     /// Switches to RESP3 and logs in.
@@ -137,7 +137,7 @@ impl Dialog<'_> {
                 }
                 push @ Value::Push(_) => self.early_pushes.push(push),
                 reply => {
-                    check_permitted(self.options, reply, "SUBSCRIBE")?;
+                    check_permitted(&self.options.prefix, reply, "SUBSCRIBE")?;
                     return Err(Error::new(
                         ErrorKind::Internal,
                         "the server sent an unexpected reply to SUBSCRIBE",

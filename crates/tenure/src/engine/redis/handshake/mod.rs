@@ -104,14 +104,17 @@ async fn handshake(mut dialog: Dialog<'_>, channel: Option<&[u8]>) -> Result<Est
         // The probe tries every command that the scripts use, so that a missing permission is reported now and not
         // while a lock is held.
         let probe = requests::probe(&options.prefix, &[&names::counter(&options.prefix)], channel);
-        check_probe(options, dialog.request(&probe).await?)?;
+        check_probe(&options.prefix, dialog.request(&probe).await?)?;
         if options.min_replicas > 0 {
             check_wait(&mut dialog).await?;
         }
     }
     let minimum = match options.deployment {
         Deployment::Single => raise_counter(&mut dialog, &server, promotion_in(&info)).await?,
-        Deployment::Cluster => MIN_CLUSTER_TOKEN,
+        Deployment::Cluster => {
+            permissions::check_node_renews(&mut dialog).await?;
+            MIN_CLUSTER_TOKEN
+        }
         Deployment::Redlock { silence, ahead } => {
             open_vote(&mut dialog, &server.run_id, silence, ahead).await?
         }
@@ -156,7 +159,7 @@ async fn check_wait(dialog: &mut Dialog<'_>) -> Result<()> {
             "the server does not support WAIT, which replica acknowledgment requires",
         )
         .advice("remove min_replicas")),
-        reply => check_permitted(dialog.options, reply, "WAIT").map(drop),
+        reply => check_permitted(&dialog.options.prefix, reply, "WAIT").map(drop),
     }
 }
 
@@ -188,8 +191,8 @@ async fn open_vote(dialog: &mut Dialog<'_>, run_id: &str, silence: Duration, ahe
     // The two replies to SCRIPT LOAD are ignored, because that permission is optional.
     dialog.request(&calls.into_bytes()).await?;
     dialog.receive().await?;
-    check_permitted(dialog.options, dialog.receive().await?, "EVAL")?;
-    check_permitted(dialog.options, dialog.receive().await?, "EVAL")?;
+    check_permitted(&dialog.options.prefix, dialog.receive().await?, "EVAL")?;
+    check_permitted(&dialog.options.prefix, dialog.receive().await?, "EVAL")?;
     Ok(clock)
 }
 
@@ -199,7 +202,7 @@ async fn call_for_number(dialog: &mut Dialog<'_>, script: &Script, call: &[u8]) 
     if is_no_script(&reply) {
         reply = dialog.request(&script.with_source(call)).await?;
     }
-    let reply = check_permitted(dialog.options, reply, "EVALSHA")?;
+    let reply = check_permitted(&dialog.options.prefix, reply, "EVALSHA")?;
     let what = || format!("the script {} returned the unexpected value {reply:?}", script.name);
     let number = reply.parse().filter(|number| *number < crate::Token::RAW_END);
     number.ok_or_else(|| Error::new(ErrorKind::Internal, what()))

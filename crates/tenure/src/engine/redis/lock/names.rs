@@ -148,6 +148,11 @@ pub(crate) fn slot_channel(prefix: &str, slot: u16, client: Owner) -> Vec<u8> {
     name_in_slot(prefix, slot, &format!("mail:{client}"))
 }
 
+/// A name under which nothing is stored, for checks of permissions.
+pub(crate) fn unused(prefix: &str) -> Vec<u8> {
+    format!("{prefix}tenure:{{probe}}:probe-unused").into_bytes()
+}
+
 /// The slot of the names that the permission probe uses.
 pub(crate) fn slot_of_probe(prefix: &str) -> u16 {
     crc16(0, tag_of(prefix).unwrap_or("probe").as_bytes()) % SLOTS

@@ -15,6 +15,7 @@ use super::protocol::{
 use super::subscriber::Subscriber;
 use crate::background::Background;
 use crate::engine::redis::connection::{Connection, Request};
+use crate::engine::redis::handshake::check_probe;
 use crate::engine::redis::identity::Check;
 use crate::engine::redis::lock::names::{self, Names};
 use crate::engine::redis::lock::replies::{self, not_a_lock, parse_millis};
@@ -26,6 +27,7 @@ use crate::engine::redis::lock::value::{self, describe, holder_of};
 use crate::engine::redis::options::{Deployment, Options};
 use crate::engine::redis::resp::{Encoder, Value, command, decimal, field};
 use crate::engine::redis::server_error::unexpected;
+use crate::engine::renewal_check::RenewalCheck;
 use crate::engine::renewal_connections::RenewalConnections;
 use crate::engine::{Holder, Page};
 use crate::error::{Error, ErrorKind, Result};
@@ -46,6 +48,7 @@ pub(super) struct Server {
     /// Dedicated connections, so that a stalled bid cannot delay renewals.
     renewals: RenewalConnections<Connection>,
     subscriber: Subscriber,
+    renewal_check: RenewalCheck,
 }
 
 impl fmt::Debug for Server {
@@ -63,6 +66,7 @@ impl Server {
             prefix: options.prefix.clone(),
             process: value::process_label(),
             silence,
+            renewal_check: RenewalCheck::default(),
             subscriber: Subscriber::new(options.clone(), background),
             renewals: Connection::for_renewals(&options, &group, background),
             commands: Connection::new(options, &group, background.requests()),
@@ -81,7 +85,8 @@ impl Server {
             let (run_id, _) = join(server.commands.connect(), server.renewals.main.connect()).await;
             let at = background.now();
             if run_id.is_ok() {
-                server.check_hint_permissions().await;
+                // A failure is reported by the first acquire, because inspection needs no renewals.
+                let _ = join(server.check_hint_permissions(), server.check_renewals()).await;
             }
             (server, run_id, at)
         });
@@ -134,6 +139,16 @@ impl Server {
         if matches!(self.commands.request(request).await, Ok(Value::Int(0))) {
             self.subscriber.forbid("the user lacks a permission");
         }
+    }
+
+    /// Fails unless the user may renew locks on this server.
+    async fn check_renewals(&self) -> Result<()> {
+        let probe = || async {
+            let source = include_bytes!("../lua/vote_probe.lua");
+            let request = Request::command(&[b"EVAL", source, b"1", &names::unused(&self.prefix)]);
+            check_probe(&self.prefix, self.commands.request(request).await?)
+        };
+        self.renewal_check.require(probe).await
     }
 
     fn names<'a>(&'a self, key: &'a Key) -> Result<Names<'a>> {
@@ -323,6 +338,7 @@ fn decode_value(value: &[u8], remaining: Duration) -> Holder {
 #[async_trait]
 impl Voter for Server {
     async fn bid(&self, bids: &[Bid]) -> Result<Votes> {
+        self.check_renewals().await?;
         let batch_error = match self.bid_batch(bids).await {
             Err(error) if bids.len() > 1 && is_caused_by_one_member(&error) => error,
             votes => return votes,

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use tenure::engine::Engine;
 use tenure::{Guarantees, Key, Lock, Tenure};
 
-use crate::harness::{Faults, Harness, Need, OldJob, RedisHarness};
+use crate::harness::{Faults, Harness, Need, OldJob, Permission, RedisHarness};
 
 /// The groups of cases that run with every lock variant.
 pub const GROUPS: [&str; 4] = ["locks", "leases", "cancel", "waiters"];
@@ -102,6 +102,18 @@ impl Harness for Disguised {
 
     async fn tenure(&self) -> Tenure {
         self.inner.tenure().await
+    }
+
+    fn client_url(&self) -> Option<String> {
+        self.inner.client_url()
+    }
+
+    async fn connect_to(&self, url: &str) -> tenure::Result<Tenure> {
+        self.inner.connect_to(url).await
+    }
+
+    fn renewal_permissions(&self) -> Vec<Permission<'_>> {
+        self.inner.renewal_permissions()
     }
 
     async fn truth(&self, key: &Key) -> Vec<String> {

@@ -18,6 +18,7 @@ mod etcd;
 mod kubernetes;
 mod memory;
 mod mysql;
+mod permissions;
 mod postgres;
 mod postgres_session;
 mod redis;
@@ -30,6 +31,9 @@ pub use etcd::EtcdHarness;
 pub use kubernetes::KubernetesDeployment;
 pub use memory::MemoryHarness;
 pub use mysql::MysqlHarness;
+pub(crate) use permissions::Access;
+#[doc(hidden)]
+pub use permissions::Permission;
 pub use postgres::PostgresHarness;
 pub use postgres_session::PostgresSessionHarness;
 pub use redis::RedisHarness;
@@ -56,6 +60,24 @@ pub trait Harness: Send + Sync {
 
     /// Creates an independent client on the same store.
     async fn tenure(&self) -> Tenure;
+
+    /// Returns the URL of the harness's clients. Without one, the cases that vary the URL check nothing.
+    #[doc(hidden)]
+    fn client_url(&self) -> Option<String> {
+        None
+    }
+
+    /// Connects to a variation of that URL as a program would, without any retries by the harness.
+    #[doc(hidden)]
+    async fn connect_to(&self, url: &str) -> tenure::Result<Tenure> {
+        tenure::connect(url).await
+    }
+
+    /// Returns the permissions that renewals need. The list is empty if the deployment has no accounts.
+    #[doc(hidden)]
+    fn renewal_permissions(&self) -> Vec<Permission<'_>> {
+        Vec::new()
+    }
 
     /// Returns the key's holders, read without the engine under test if the store allows that. An owner ID is 32
     /// hexadecimal digits, and a foreign holder's value is returned unchanged.
@@ -243,7 +265,7 @@ tokio::task_local! {
 }
 
 /// Adds a long timeout to the URL if the case drops no message. A shorter timeout would only test the machine's speed.
-fn patient(url: &str) -> String {
+pub(crate) fn patient(url: &str) -> String {
     match IS_ANSWERED.try_get() {
         Ok(true) if !url.starts_with("sqlite:") => {
             format!("{url}{}timeout=60s", if url.contains('?') { '&' } else { '?' })

@@ -299,6 +299,16 @@ impl<D: CasDeployment> Harness for CasHarness<D> {
         self.connect_over(&self.proxy).await
     }
 
+    fn client_url(&self) -> Option<String> {
+        Some(self.url())
+    }
+
+    async fn connect_to(&self, url: &str) -> tenure::Result<Tenure> {
+        let background = background();
+        let engine = self.deployment.open()(url, &background).await?;
+        Ok(Tenure::with_background(engine, background))
+    }
+
     async fn truth(&self, key: &Key) -> Vec<String> {
         self.holders_of(key).into_iter().map(|(owner, _)| owner).collect()
     }

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use tenure::engine::{Engine, etcd};
 use tenure::{Guarantees, Key, Tenure};
 
+use super::permissions::{self, Permission};
 use super::{
     Faults, Harness, LoneClient, OldJob, alone_on, background, connected, patient, percent, promises,
 };
@@ -172,6 +173,17 @@ impl Harness for EtcdHarness {
 
     async fn tenure(&self) -> Tenure {
         connected(&self.url()).await
+    }
+
+    fn client_url(&self) -> Option<String> {
+        Some(self.url())
+    }
+
+    fn renewal_permissions(&self) -> Vec<Permission<'_>> {
+        if self.options.password.is_none() {
+            return Vec::new();
+        }
+        permissions::etcd(self.server(), &self.url(), &self.options.prefix)
     }
 
     async fn truth(&self, key: &Key) -> Vec<String> {

@@ -52,6 +52,10 @@ impl Harness for MemoryHarness {
         Tenure::with_background(Arc::new(self.store.client(&background)), background)
     }
 
+    fn client_url(&self) -> Option<String> {
+        Some("memory:".to_owned())
+    }
+
     async fn truth(&self, key: &Key) -> Vec<String> {
         let owner = |holder: Holder| holder.owner.map_or_else(String::new, |owner| owner.to_string());
         self.holders(key).await.into_iter().map(owner).collect()

@@ -9,6 +9,7 @@ use rand::Rng;
 use tenure::engine::{Engine, mysql};
 use tenure::{Guarantees, Key, Tenure};
 
+use super::permissions::{self, Permission};
 use super::{
     Faults, Harness, LoneClient, OldJob, alone_on, background, connected, patient, percent, promises,
 };
@@ -109,6 +110,15 @@ impl Harness for MysqlHarness {
 
     async fn tenure(&self) -> Tenure {
         connected(&self.url()).await
+    }
+
+    fn client_url(&self) -> Option<String> {
+        Some(self.url())
+    }
+
+    fn renewal_permissions(&self) -> Vec<Permission<'_>> {
+        let permission = |procedure| permissions::mysql(&self.server, &self.url(), procedure);
+        ["tenure_renew", "tenure_renew_rows"].map(permission).into()
     }
 
     async fn truth(&self, key: &Key) -> Vec<String> {

@@ -9,6 +9,7 @@ use sqlx::Connection as _;
 use tenure::engine::{Engine, postgres};
 use tenure::{Guarantees, Key, Tenure};
 
+use super::permissions::{self, Permission};
 use super::{
     Faults, Harness, LoneClient, OldJob, alone_on, background, connected, patient, percent, promises,
 };
@@ -153,6 +154,21 @@ impl Harness for PostgresHarness {
 
     async fn tenure(&self) -> Tenure {
         connected(&self.url()).await
+    }
+
+    fn client_url(&self) -> Option<String> {
+        Some(self.url())
+    }
+
+    fn renewal_permissions(&self) -> Vec<Permission<'_>> {
+        // The pooler knows only one user.
+        if self.pooler.is_some() {
+            return Vec::new();
+        }
+        let permission = |name| permissions::postgres(&self.server, &self.url(), self.schema, name);
+        ["execute on function @.renew", "execute on function @.refresh", "update on @.holds"]
+            .map(permission)
+            .into()
     }
 
     async fn truth(&self, key: &Key) -> Vec<String> {

@@ -10,6 +10,7 @@ use tenure::engine::{Engine, postgres};
 use tenure::{Guarantees, Key, Tenure};
 use tokio::sync::Mutex;
 
+use super::permissions::{self, Permission};
 use super::postgres::{proxy_to, script};
 use super::{Faults, Harness, LoneClient, OldJob, alone_on, background, connected, patient, promises};
 use crate::patience::HANG;
@@ -95,6 +96,15 @@ impl Harness for PostgresSessionHarness {
 
     async fn tenure(&self) -> Tenure {
         connected(&self.url_over(&self.proxy)).await
+    }
+
+    fn client_url(&self) -> Option<String> {
+        Some(self.url_over(&self.proxy))
+    }
+
+    fn renewal_permissions(&self) -> Vec<Permission<'_>> {
+        let url = self.url_over(&self.proxy);
+        vec![permissions::postgres(&self.server, &url, "tenure", "execute on function @.session_renew")]
     }
 
     async fn truth(&self, key: &Key) -> Vec<String> {

@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use tenure::engine::{Engine, redis};
 use tenure::{Guarantees, Key, Tenure};
 
+use super::permissions::{self, Permission};
 use super::{
     Faults, Harness, LoneClient, OldJob, alone_on, background, connected, patient, percent, promises,
 };
@@ -182,6 +183,15 @@ impl Harness for RedisHarness {
 
     async fn tenure(&self) -> Tenure {
         connected(&self.url()).await
+    }
+
+    fn client_url(&self) -> Option<String> {
+        Some(self.url())
+    }
+
+    fn renewal_permissions(&self) -> Vec<Permission<'_>> {
+        let servers = std::slice::from_ref(&self.server);
+        ["pexpire", "pttl"].map(|command| permissions::redis(servers, self.url(), command)).into()
     }
 
     async fn truth(&self, key: &Key) -> Vec<String> {

@@ -9,6 +9,7 @@ use tenure::engine::Engine;
 use tenure::engine::redis::redlock;
 use tenure::{Guarantees, Key, Tenure};
 
+use super::permissions::{self, Permission};
 use super::{Faults, Harness, LoneClient, alone_on, background, connected, patient, promises};
 use crate::proxy::{Proxy, Resp};
 use crate::raw::{Raw, Value};
@@ -133,6 +134,18 @@ impl Harness for RedlockHarness {
 
     async fn tenure(&self) -> Tenure {
         connected(&self.url()).await
+    }
+
+    fn client_url(&self) -> Option<String> {
+        Some(self.url())
+    }
+
+    fn renewal_permissions(&self) -> Vec<Permission<'_>> {
+        let permission = |command| Permission {
+            is_needed_to_inspect: command == "pttl",
+            ..permissions::redis(&self.servers, self.url(), command)
+        };
+        ["pexpire", "pttl", "mget"].map(permission).into()
     }
 
     /// The owner that holds the key on a majority.

@@ -107,6 +107,10 @@ impl Harness for SqliteHarness {
         connected(&self.url()).await
     }
 
+    fn client_url(&self) -> Option<String> {
+        Some(self.url())
+    }
+
     async fn truth(&self, key: &Key) -> Vec<String> {
         let owners = self.ask(|raw| {
             let mut owners = raw.prepare("SELECT owner FROM holds WHERE key = ?1 AND until > ?2")?;

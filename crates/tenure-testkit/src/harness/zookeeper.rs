@@ -11,6 +11,7 @@ use tenure::engine::Engine;
 use tenure::engine::zookeeper::{self, Zookeeper};
 use tenure::{Guarantees, Key, Tenure};
 
+use super::permissions::{self, Permission};
 use super::{
     Faults, Harness, LoneClient, OldJob, alone_on, background, connected, patient, percent, promises,
 };
@@ -222,6 +223,14 @@ impl Harness for ZookeeperHarness {
 
     async fn tenure(&self) -> Tenure {
         connected(&self.url()).await
+    }
+
+    fn client_url(&self) -> Option<String> {
+        Some(self.url())
+    }
+
+    fn renewal_permissions(&self) -> Vec<Permission<'_>> {
+        vec![permissions::zookeeper(self, "/locks/_tenure")]
     }
 
     async fn truth(&self, key: &Key) -> Vec<String> {

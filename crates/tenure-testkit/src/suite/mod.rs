@@ -77,9 +77,13 @@ pub mod queues;
 pub mod readers;
 pub mod redis;
 pub mod renewals;
+#[doc(hidden)]
+pub mod security;
 pub mod sets;
 #[doc(hidden)]
 pub mod slow_stores;
+#[doc(hidden)]
+pub mod startup;
 pub mod sweeps;
 pub mod views;
 pub mod waiters;
@@ -111,6 +115,8 @@ const GROUPS: &[&[Case]] = &[
     model::CASES,
     redis::CASES,
     access::CASES,
+    security::CASES,
+    startup::CASES,
 ];
 
 /// The groups that do not depend on the transport: they test the store itself, or code above all engines.

@@ -43,13 +43,19 @@ async fn tries_fail_and_waiters_wait(url: String, lock: &'static str) {
     let policy = Policy::new().outage(Outage::RunWithoutLock(HOUR));
     let mutex = |key: &str| tenure.mutex(key).ttl(HOUR).policy(policy);
     let waiter = acquiring(mutex("awaited"));
+    let impatient = tokio::spawn(mutex("impatient").acquire_within(Duration::from_secs(4)));
     // There are so many that the last ones time out in the client's queue.
     let locks: Vec<_> = (0..16).map(|index| mutex(&format!("new/{index}"))).chain([mutex("idle")]).collect();
-    for result in join_all(locks.iter().map(|lock| lock.try_acquire())).await {
+    let tries = join_all(locks.iter().map(|lock| lock.try_acquire()));
+    let (results, behind_a_try) = tokio::join!(biased; tries, async { Some(acquiring(mutex("new/0"))) });
+    for result in results {
         assert_refused(&result.expect_err(&url), ErrorKind::Unavailable, "");
     }
+    assert_eq!(impatient.await.unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
     drop(other);
-    assert!(!in_time(waiter).await.unwrap().is_degraded());
+    for waiter in behind_a_try.into_iter().chain([waiter]) {
+        assert!(!in_time(waiter).await.unwrap().is_degraded());
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

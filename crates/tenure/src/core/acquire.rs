@@ -135,7 +135,7 @@ impl Acquisition<'_> {
         let mut last_grant_was_late = false;
         let mut undo_waits = 0;
         let mut backoff = Duration::ZERO;
-        // When the store last replied that the key is busy.
+        // When the store last replied that the key is busy or contended.
         let mut last_busy_at = None;
         loop {
             let began = self.now();
@@ -171,12 +171,9 @@ impl Acquisition<'_> {
                 Ok(Step::LateGrant) if last_grant_was_late => return Err(late_grant_error()),
                 Ok(Step::LateGrant) => last_grant_was_late = true,
                 // A waiter without a queue entry tolerates an outage as long as one with an entry does.
-                Err(error)
-                    if error.kind() == ErrorKind::Unavailable
-                        && last_busy_at
-                            .is_some_and(|since| self.now().since(since) < QUEUE_OUTAGE_TIMEOUT) =>
-                {
+                Err(error) if self.keeps_waiting(&error, last_busy_at) => {
                     tracing::debug!(key = %self.queue.id.key, %error, "a waiter's acquire request failed; retrying");
+                    last_busy_at = error.is_contended().then(|| self.now()).or(last_busy_at);
                     self.queue.fail_single_attempts(&error);
                     if self.queue.has_no_waiters() {
                         return Ok(Outcome::Abandoned);
@@ -204,6 +201,12 @@ impl Acquisition<'_> {
         }
     }
 
+    /// Returns whether a waiter retries after an error. Contention inside the store never ends a wait.
+    fn keeps_waiting(&self, error: &Error, last_busy_at: Option<Moment>) -> bool {
+        let was_busy = last_busy_at.is_some_and(|since| self.now().since(since) < QUEUE_OUTAGE_TIMEOUT);
+        (error.is_unavailable() && was_busy) || error.is_contended()
+    }
+
     async fn attempt(&self, probe: Option<Probe<'_>>) -> Result<Step> {
         let claim = self.claim();
         let may_meet_leftover = !claim.join && self.core.undos.has_any(&claim.key);
@@ -211,7 +214,7 @@ impl Acquisition<'_> {
         self.queue.claim_sent(sent);
         let answer = self.core.engine.claim(&claim).await;
         if store_replied(&answer) {
-            self.queue.claim_answered(sent);
+            self.queue.claim_answered(sent, answer.as_ref().err());
         }
         // The probe ends here, so that waiting in the store's queue does not occupy one of the breaker's probe slots.
         drop(probe);

@@ -294,8 +294,9 @@ impl LocalQueue {
         self.lock().requests.unanswered_since.get_or_insert(now);
     }
 
-    pub(crate) fn claim_answered(&self, sent: Moment) {
-        self.lock().requests = Requests { unanswered_since: None, last_answered: Some(sent) };
+    pub(crate) fn claim_answered(&self, sent: Moment, error: Option<&Error>) {
+        let is_contended = error.is_some_and(Error::is_contended);
+        self.lock().requests = Requests { unanswered_since: None, last_answered: Some(sent), is_contended };
     }
 
     /// Returns the number of waiters ahead of this queue at the store, if it is known.

@@ -24,11 +24,19 @@ pub(super) struct Requests {
     pub(super) unanswered_since: Option<Moment>,
     /// When the latest request that got a reply was sent.
     pub(super) last_answered: Option<Moment>,
+    /// Whether that reply reported contention inside the store.
+    pub(super) is_contended: bool,
 }
 
 impl Requests {
     /// Returns the error for a wait that began at `began`, if the store is more likely to blame than a holder.
     pub(super) fn blame_store(self, core: &Core, began: Moment, timeout: Duration) -> Option<Error> {
+        let is_silent =
+            self.unanswered_since.is_some_and(|sent| core.background.now().since(sent) >= REQUEST_LIMIT);
+        if self.is_contended && !is_silent && core.store_events.connection_failure(began).is_none() {
+            let what = format!("not granted within {timeout:?}, because of contention inside the store");
+            return Some(Error::new(ErrorKind::Unavailable, what).advice("try again").inconclusive());
+        }
         // The silence before the wait began belongs to another task's request.
         let silence = core.background.now().since(self.unanswered_since?.max(began)).min(timeout);
         if let Some(error) = core.store_events.connection_failure(began) {

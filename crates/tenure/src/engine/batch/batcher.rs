@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, oneshot};
 
-use super::{Blocker, Capacity, Database, Reply, Request, mismatched_reply};
+use super::{Capacity, Database, Reply, Request, mismatched_reply};
 use crate::background::Background;
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::Key;
@@ -287,15 +287,6 @@ impl Batcher {
                 count.remove();
             }
         }
-        let reply = match (&pending.request, reply) {
-            // A waiter asks again. Only a single attempt would take this reply for a fact about the key.
-            (Request::Claim(claim), Err(error))
-                if claim.join && error.is_contended() && !error.may_have_taken_effect() =>
-            {
-                Ok(Reply::Busy(Blocker::default()))
-            }
-            (_, reply) => reply,
-        };
         // The caller may have been cancelled.
         let _ = pending.reply_to.send(reply);
     }

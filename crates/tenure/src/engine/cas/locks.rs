@@ -58,8 +58,6 @@ impl Client {
                 knowledge.change_standing(owner, Standing::Acquiring, Standing::Abandoned);
                 return Err(error);
             }
-            // A waiter asks again. Only a single attempt would take this reply for a fact about the key.
-            Err(error) if claim.join && error.is_contended() => (None, Duration::ZERO),
             Err(error) => {
                 knowledge.forget_unless_granted(owner);
                 return Err(error);

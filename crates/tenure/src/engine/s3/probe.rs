@@ -190,7 +190,7 @@ async fn within<T>(timeout: Duration, request: impl Future<Output = Result<T>>) 
     result?.map_err(Error::surely)
 }
 
-/// This error must not leave the module, because the engine would report the key as busy.
+/// This error must not leave the module, because a waiter would retry it forever.
 fn contended() -> Error {
     Error::new(ErrorKind::Unavailable, "other writes interfered with the probe").contended()
 }

@@ -15,7 +15,7 @@
 //!
 //! A request is retried alone, once, if its row was locked, if it was left unfinished, or if its batch failed without
 //! taking effect. If the outcome of a batch is unknown, so is the outcome of each of its requests. A request that has
-//! been queued for longer than the request timeout fails without being sent.
+//! been queued for longer than the request timeout fails without being sent, unless the queue keeps advancing.
 //!
 //! # Threads and locks
 //!
@@ -147,7 +147,7 @@ impl Snapshot {
 /// The limits of a database for batches.
 #[derive(Clone, Copy)]
 pub(super) struct Capacity {
-    /// The timeout of one call. A request may also spend this long in the queue before it is sent.
+    /// The timeout of one call. The queue may also stand still for this long.
     pub(super) limit: Duration,
     /// The maximum number of batches in flight, which is the number of connections available for them.
     pub(super) batches: usize,

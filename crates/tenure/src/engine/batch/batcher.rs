@@ -27,7 +27,7 @@ pub(super) struct Batcher {
     pub(super) background: Background,
     state: Mutex<State>,
     /// Limits the concurrent requests that are retried alone, because each may occupy a connection while it waits for a
-    /// row.
+    /// row. One connection remains for the batches.
     solo_permits: Semaphore,
 }
 
@@ -41,8 +41,10 @@ struct State {
     /// Whether a task has been spawned to form the next batch.
     scheduled: bool,
     expected: Option<ExpectedBatch>,
-    /// When the store last replied that another transaction has blocked a request.
+    /// When the store last replied that another transaction has blocked a request that was sent alone.
     last_conflict: Option<Moment>,
+    /// When the store last gave any other reply.
+    last_progress: Moment,
 }
 
 /// The prediction for the next batch, which is made when the previous one completes.
@@ -76,7 +78,7 @@ impl Pending {
 impl Batcher {
     pub(super) fn new(database: Arc<dyn Database>, background: &Background) -> Batcher {
         let capacity = database.capacity();
-        let solo_permits = Semaphore::new(capacity.batches);
+        let solo_permits = Semaphore::new(capacity.batches - usize::from(!capacity.is_pipelined));
         Batcher { database, capacity, background: background.clone(), state: Mutex::default(), solo_permits }
     }
 
@@ -190,7 +192,7 @@ impl Batcher {
         let size = batch.len();
         let started = self.background.now();
         let (late, batch): (Vec<_>, Vec<_>) =
-            batch.into_iter().partition(|pending| started.since(pending.queued) > self.capacity.limit);
+            batch.into_iter().partition(|pending| self.is_late(pending, started));
         for pending in late {
             let error = self.queue_timeout_error(&pending);
             self.complete(pending, Err(error));
@@ -248,7 +250,7 @@ impl Batcher {
 
     async fn execute_alone(&self, pending: &Pending) -> Result<Reply> {
         let permit = self.solo_permits.acquire().await;
-        if self.background.now().since(pending.queued) > self.capacity.limit {
+        if self.is_late(pending, self.background.now()) {
             return Err(self.queue_timeout_error(pending));
         }
         let reply = self.execute(std::slice::from_ref(&pending.request), true).await;
@@ -260,13 +262,25 @@ impl Batcher {
         }
     }
 
-    /// Calls the database, and remembers a conflict.
+    /// Calls the database, and remembers whether it has made progress or met a conflict.
     async fn execute(&self, requests: &[Request], alone: bool) -> Result<Vec<Reply>> {
         let replies = self.database.execute(requests, alone).await?;
-        if replies.iter().any(|reply| matches!(reply, Reply::Alone)) {
-            self.lock().last_conflict = Some(self.background.now());
+        let now = self.background.now();
+        if alone && matches!(replies[..], [Reply::Alone]) {
+            self.lock().last_conflict = Some(now);
+        } else {
+            self.lock().last_progress = now;
         }
         Ok(replies)
+    }
+
+    /// Returns whether a request has waited too long to be sent. A long queue is no reason to fail while it advances.
+    fn is_late(&self, pending: &Pending, now: Moment) -> bool {
+        if now.since(pending.queued) <= self.capacity.limit {
+            return false;
+        }
+        let state = self.lock();
+        now.since(state.last_progress) > self.capacity.limit || state.last_conflict >= Some(pending.queued)
     }
 
     /// Returns the error for a request that has been queued for too long. A queue behind blocked requests is no outage.

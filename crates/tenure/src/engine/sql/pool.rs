@@ -337,7 +337,7 @@ impl<D: Driver> Pool<D> {
         let timed_out = || {
             // If the server has answered other calls meanwhile, it is not unavailable.
             let has_replied = self.replies.load(Ordering::Relaxed) > earlier_replies;
-            if has_replied { all_in_use(self.limit).inconclusive() } else { all_in_use(self.limit) }
+            if has_replied { all_in_use(self.limit).contended() } else { all_in_use(self.limit) }
         };
         let (permit, is_spare) = interest.timeout(self.limit, either).await.ok_or_else(timed_out)?;
         let permit = permit.ok_or_else(closed)?;

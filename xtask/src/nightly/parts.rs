@@ -173,6 +173,7 @@ fn timed_parts() -> Vec<Part> {
         Vec::from(TIMED_ENGINES.map(|engine| part(engine, division.take(timed_tests("suite"), &[engine]))));
     parts.extend([
         part("remaining", division.rest(timed_tests("suite"))),
+        part("bursts", timed_tests("suite_nightly").args(&["bursts::"])),
         part("command", timed_tests("it").args(&TIMED_COMMAND_TESTS)),
         part("readme", Step::new("scripts/check-first-command.sh", &[])),
     ]);

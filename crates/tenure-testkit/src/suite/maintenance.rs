@@ -25,12 +25,12 @@ const PAUSE: Duration = Duration::from_millis(50);
 cases! { maintenance:
 
 /// Short leases are kept, and free keys are granted, while a small store is pruned and listed.
-async fn holders_are_not_disturbed(h) {
+async fn r24_holders_are_not_disturbed(h) {
     prune_and_list(h, 30).await;
 }
 
 /// The same holds for a store with 100,000 idle keys and run records.
-async fn holders_are_not_disturbed_in_a_large_store(h) needs [Processors] {
+async fn r24_holders_are_not_disturbed_in_a_large_store(h) needs [Processors] {
     // A search can cost more for each held lock. A compare-and-swap store would only take longer to fill.
     let bystander = h.tenure().await;
     let mut held = Vec::new();

@@ -13,7 +13,7 @@ use crate::proxy::{Direction, Verdict};
 cases! { security:
 
 /// A URL is rejected if it takes back its own request, or asks for something that no engine can do.
-async fn a_request_that_cannot_be_honored_is_rejected(h) {
+async fn r26_a_request_that_cannot_be_honored_is_rejected(h) {
     let Some(url) = h.client_url() else { return };
     for request in [
         "sslMode=VERIFY_IDENTITY&sslmode=disable",
@@ -34,7 +34,7 @@ async fn a_request_that_cannot_be_honored_is_rejected(h) {
 }
 
 /// No client connects to a server that has no TLS, or whose authority is not the one in the URL.
-async fn a_server_that_cannot_be_verified_is_not_used(h) {
+async fn r26_a_server_that_cannot_be_verified_is_not_used(h) {
     let Some(url) = h.client_url() else { return };
     let file = tempfile::NamedTempFile::new().expect("a test can create a file");
     let stranger = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
@@ -51,7 +51,7 @@ async fn a_server_that_cannot_be_verified_is_not_used(h) {
 }
 
 /// With TLS in the URL, the connections for renewals, notifications, the clock and maintenance use it too.
-async fn every_connection_is_encrypted(h) needs [Faults] is [Patient] {
+async fn r26_every_connection_is_encrypted(h) needs [Faults] is [Patient] {
     let asks_for_tls = |url: String| Url::read(&url).and_then(|url| url.is_secure()).unwrap_or(false);
     if !h.client_url().is_some_and(asks_for_tls) {
         return;

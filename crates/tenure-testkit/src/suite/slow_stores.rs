@@ -69,7 +69,7 @@ async fn r22_hung_connections_are_replaced_before_their_timeout(h) needs [Faults
 }
 
 /// The error for an expired lease says why its renewals failed.
-async fn a_loss_names_the_last_renewal_error(h) needs [Faults] is [Patient] {
+async fn r25_a_loss_names_the_last_renewal_error(h) needs [Faults] is [Patient] {
     let tenure = h.tenure().await;
     let lease = acquire_for(tenure.mutex(key("cause")), allowed(tenure.guarantees(), SHORT * 2)).await;
     proxy(h).hold(Direction::Reply, true);

@@ -12,7 +12,7 @@ use crate::proxy::Verdict;
 cases! { startup:
 
 /// An account that may not renew gets no lease. It can still inspect, and can acquire once it has the permission.
-async fn an_account_that_may_not_renew_gets_no_lease(h) {
+async fn r25_an_account_that_may_not_renew_gets_no_lease(h) {
     for permission in h.renewal_permissions() {
         let complete = h.connect_to(&patient(&permission.url)).await.expect("the account can connect");
         let lease = complete.mutex(key("permitted")).ttl(LONG).acquire().await.expect("the account can acquire");
@@ -23,12 +23,12 @@ async fn an_account_that_may_not_renew_gets_no_lease(h) {
 }
 
 /// Connecting succeeds although its first connection is dropped.
-async fn a_dropped_first_connection_is_survived(h) needs [Faults] is [Patient] {
+async fn r25_a_dropped_first_connection_is_survived(h) needs [Faults] is [Patient] {
     connects_despite_a_cut(h, 0).await;
 }
 
 /// Connecting succeeds whichever of its messages is lost with its connection.
-async fn a_connection_may_drop_at_any_message(h) needs [Faults, Processors] is [Patient] {
+async fn r25_a_connection_may_drop_at_any_message(h) needs [Faults, Processors] is [Patient] {
     let mut position = 0;
     while connects_despite_a_cut(h, position).await {
         position += 1;
@@ -36,7 +36,7 @@ async fn a_connection_may_drop_at_any_message(h) needs [Faults, Processors] is [
 }
 
 /// A store that drops every connection is reported as unavailable, and is not flooded with attempts.
-async fn a_lasting_failure_is_reported(h) needs [Faults] {
+async fn r25_a_lasting_failure_is_reported(h) needs [Faults] {
     const MAX_CONNECTIONS: u64 = 100;
     let Some(url) = h.client_url() else { return };
     proxy(h).rule(|_| Verdict::Cut);

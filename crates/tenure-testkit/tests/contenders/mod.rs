@@ -18,7 +18,7 @@ pub(crate) const PERMITS: &[Guise] = &[Guise::OnePermit, Guise::AllPermits];
 /// All cases that are quick.
 const ALL: &[&str] = &[""];
 /// What a store of another shape does in ways of its own; what is above that is the same code for all.
-const CORE: &[&str] = &["claims", "queues", "renewals", "faults", "owners", "startup::an_account"];
+const CORE: &[&str] = &["claims", "queues", "renewals", "faults", "owners", "startup::r25_an_account"];
 /// Everything except the groups that mostly test the core, which the other stores cover.
 const ENGINE_SPECIFIC: &[&str] = &[
     "admission",
@@ -33,8 +33,8 @@ const ENGINE_SPECIFIC: &[&str] = &[
     "queues",
     "readers",
     "renewals",
-    "startup::a_dropped",
-    "startup::an_account",
+    "startup::r25_a_dropped",
+    "startup::r25_an_account",
     "views",
     "waiters",
     "elections",

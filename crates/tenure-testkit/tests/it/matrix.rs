@@ -80,7 +80,7 @@ fn every_file_of_the_suite_is_registered() {
 fn every_rule_has_a_case() {
     let names: Vec<&str> = suite::all().iter().map(|case| case.name).collect();
     // Not here: R11, which is the cases `*_or_refused`; R13 and R17, which no engine decides.
-    for rule in [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 12, 14, 15, 16, 22, 23] {
+    for rule in [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 12, 14, 15, 16, 22, 23, 24, 25, 26] {
         let prefix = format!("r{rule}_");
         assert!(names.iter().any(|name| name.starts_with(&prefix)), "R{rule} has no case");
     }

@@ -235,6 +235,14 @@ impl Background {
         self.callers_runtime().is_some_and(|runtime| runtime.has_shut_down())
     }
 
+    /// Resolves when the request runtime has shut down, if it is the caller's.
+    pub(crate) async fn request_runtime_shut_down(&self) {
+        match self.callers_runtime() {
+            Some(runtime) => runtime.shut_down().await,
+            None => std::future::pending().await,
+        }
+    }
+
     /// Returns a new random owner ID.
     #[must_use]
     pub fn owner(&self) -> Owner {

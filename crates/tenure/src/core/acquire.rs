@@ -326,6 +326,11 @@ impl Acquisition<'_> {
                     leave_queue(self.core, stake).await;
                     break Ok(Step::Done(Outcome::Abandoned));
                 }
+                // A job that the request runtime had not started outlives it, and the renewer would keep its entry.
+                () = self.core.background.request_runtime_shut_down() => {
+                    leave_queue(self.core, stake).await;
+                    break Err(self.core.closed_error());
+                }
                 woken = &mut wake, if wakeup_pending => match woken {
                     Woken::Granted(grant) => break self.accept_handoff(&entry, &grant).await,
                     Woken::Ask => {

@@ -75,3 +75,22 @@ fn close_waits_for_the_work_and_releases_after_the_runtime_has_shut_down() {
         assert_eq!(holders(&memory, "k").await, 0);
     });
 }
+
+#[test]
+fn a_waiter_fails_if_the_runtime_shuts_down_before_it_has_taken_over_the_wait() {
+    let new_runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (first, second) = (new_runtime(), new_runtime());
+    let tenure =
+        first.block_on(tenure::Tenure::builder().url("memory:").current_runtime().connect()).unwrap();
+    let _held = first.block_on(tenure.mutex("k").acquire()).unwrap();
+    let mut waiter = Box::pin(tenure.election("k").campaign("me"));
+    let mut wait = |milliseconds| {
+        let timeout = std::time::Duration::from_millis(milliseconds);
+        second.block_on(async { tokio::time::timeout(timeout, &mut waiter).await })
+    };
+    // The waiter hands its job to the first runtime, which no thread drives.
+    assert!(wait(1).is_err());
+    drop(first);
+    let error = wait(60_000).expect("the waiter hangs").unwrap_err();
+    assert_eq!(error.kind(), tenure::ErrorKind::Closed);
+}

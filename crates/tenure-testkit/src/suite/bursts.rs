@@ -71,8 +71,9 @@ fn max_connections(h: &dyn Harness) -> u64 {
         _ if h.is_cas() => 200,
         "redis" | "cluster" | "zookeeper" => 3,
         "etcd" => 4,
-        "postgres" | "postgres-session" => 6,
-        "mysql" => 7,
+        // The proxy may see the connection of a prune before it has seen that of the previous one close.
+        "postgres" => 6,
+        "mysql" | "postgres-session" => 7,
         "redlock" => 9,
         _ => u64::MAX,
     }

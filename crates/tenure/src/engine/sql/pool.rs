@@ -42,7 +42,7 @@ use async_trait::async_trait;
 use futures_util::FutureExt as _;
 use futures_util::future::FusedFuture as _;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 
 use super::errors::{all_in_use, connect_timed_out, request_timed_out};
 use crate::background::Background;
@@ -197,6 +197,8 @@ pub(in crate::engine) struct Pool<D: Driver> {
     pub(in crate::engine) background: Background,
     /// The idle connections and the time at which each was last used, with the most recent one last.
     idle: Mutex<Vec<(D::Connection, Moment)>>,
+    /// Notified when a connection becomes idle.
+    returned: Notify,
     /// Serializes connection attempts.
     connect_lock: tokio::sync::Mutex<()>,
 }
@@ -220,6 +222,7 @@ impl<D: Driver> Pool<D> {
             replies: AtomicU64::new(0),
             background: background.clone(),
             idle: Mutex::default(),
+            returned: Notify::new(),
             connect_lock: tokio::sync::Mutex::default(),
         }
     }
@@ -369,6 +372,7 @@ impl<D: Driver> Pool<D> {
         let surplus = (idle.len() > self.size).then(|| idle.remove(0));
         drop(idle);
         drop(surplus);
+        self.returned.notify_waiters();
     }
 
     /// Closes the idle connections that have not been used since `cutoff`. If the route is cut, all of them are dead.
@@ -397,17 +401,34 @@ impl<D: Driver> Pool<D> {
                 connected = self.connect_or_reuse() => connected,
             }
         });
-        match connected.await {
-            // A slow server may answer on an open connection although it accepts no new one in time.
-            Err(error) if interest.is_active() => {
-                let late = if reused.is_terminated() {
-                    interest.timeout(Duration::ZERO, self.take_idle()).await
-                } else {
-                    interest.timeout(Duration::ZERO, reused).await
-                };
-                late.flatten().ok_or(error)
+        if interest.kind() != Some(AttemptKind::First) {
+            return connected.await;
+        }
+        // A slow server may answer on an open connection although it accepts no new one in time. A renewal therefore
+        // also takes the connection of an overdue call, before a queue refresh can occupy it again.
+        let error = tokio::select! {
+            biased;
+            connected = connected => match connected {
+                Err(error) if self.background.now().since(started) >= self.limit => error,
+                connected => return connected,
+            },
+            connection = self.next_returned() => return Ok(connection),
+        };
+        let late = if reused.is_terminated() {
+            tokio::time::timeout(self.limit, self.next_returned()).await.ok()
+        } else {
+            interest.timeout(Duration::ZERO, reused).await.flatten()
+        };
+        late.ok_or(error)
+    }
+
+    /// Waits until another call returns a connection to the pool, and takes it.
+    async fn next_returned(&self) -> D::Connection {
+        loop {
+            self.returned.notified().await;
+            if let Some((connection, _)) = self.idle().pop() {
+                return connection;
             }
-            connected => connected,
         }
     }
 

@@ -36,6 +36,10 @@ const SLOW_PARTS: [(&str, &[&str]); 2] =
 const COMMAND_MODULES: [&str; 6] =
     ["bench::", "dialling::", "doctor::", "examples::", "recipes::", "torture::"];
 
+/// The groups of the suite whose cases run one at a time. They would make an engine's part too long.
+const LARGE_SUITE_GROUPS: [(&str, &str); 3] =
+    [("bursts-suite", "bursts::"), ("maintenance-suite", "maintenance::"), ("startup-suite", "startup::")];
+
 /// The engines that have most of the suite's timing guarantees.
 const TIMED_ENGINES: [&str; 5] = ["zookeeper", "etcd", "postgres", "mysql", "redis"];
 
@@ -106,6 +110,9 @@ fn suite_parts() -> Vec<Part> {
     let suite = || nightly_tests(&["suite", "suite_nightly"]);
     let mut division = Division::default();
     let mut parts = Vec::new();
+    for (name, group) in LARGE_SUITE_GROUPS {
+        parts.push(Part::new(name, Sharing::Default, [division.take(suite(), &[group])]));
+    }
     // The memory engine stays in the last part, because the test script fails if it finds no test.
     for engine in SUITE_ENGINES.into_iter().filter(|engine| *engine != "memory") {
         // The letters of `cas` also occur in words.

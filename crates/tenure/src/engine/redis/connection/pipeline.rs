@@ -476,7 +476,8 @@ mod tests {
     async fn a_new_socket_is_not_abandoned_for_a_request_that_is_older() {
         let options = Redis::options("redis://never.invalid").unwrap();
         let background = crate::Background::on_this_runtime(1);
-        let shared = Connection::for_renewals(&options, &Arc::default(), &background).spare;
+        let shared = Connection::for_renewals(&options, &Arc::default(), &background).main;
+        shared.lock().grace = Duration::ZERO;
         shared.lock().enqueue(Request::command(&[b"PING"])).unwrap();
         tokio::time::advance(DEFAULT_REQUEST_LIMIT * 2).await;
         let (_reader, writer) = halves(tokio::io::empty(), tokio::io::sink(), WriteAccess::TaskOnly);

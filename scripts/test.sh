@@ -172,7 +172,8 @@ if [ ${#cargo_arguments[@]} -eq 0 ]; then
 fi
 
 begun=$SECONDS
-"${test[@]}" "${cargo_arguments[@]}" --no-run </dev/null
+# Cargo cannot build doctests without running them.
+[[ " ${cargo_arguments[*]} " = *" --doc "* ]] || "${test[@]}" "${cargo_arguments[@]}" --no-run </dev/null
 [ ${#suite_arguments[@]} -eq 0 ] || "${test[@]}" "${suite_arguments[@]}" --no-run </dev/null
 building=$((SECONDS - begun))
 if [ "$run" = no ]; then

@@ -241,7 +241,8 @@ async fn connecting_waits_as_long_as_a_throttling_server_asks() {
 async fn connecting_gives_up_on_a_lasting_failure() {
     let site = Site::new().await;
     let (faults, url) = start(&site);
-    for (status, kind, requests) in [(503, ErrorKind::Unavailable, 3), (404, ErrorKind::Unsupported, 1)] {
+    // The engine sends a request three times, and the client makes a second attempt to connect.
+    for (status, kind, requests) in [(503, ErrorKind::Unavailable, 6), (404, ErrorKind::Unsupported, 1)] {
         faults.status.store(status, SeqCst);
         let error = connect(&url).await.unwrap_err();
         assert!(error.kind() == kind && !error.may_have_taken_effect(), "{error}");

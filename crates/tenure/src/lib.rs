@@ -124,15 +124,18 @@ pub mod version;
 
 mod base;
 mod client;
+mod contract;
 mod core;
+mod engine_common;
 mod policy;
 mod primitives;
+mod registry;
 
-// Short paths for the modules that most of the crate uses.
-use base::{background, error, key, login, observe, promises, saved, time};
-use primitives::lease;
-
-pub use self::core::held::LossCause;
+pub use self::core::hold::LossCause;
+pub use base::error::{Context, Error, ErrorKind, Result};
+pub use base::guarantees::Guarantees;
+pub use base::key::{Key, MAX_KEY_BYTES, Token};
+pub use base::time::DEFAULT_TTL;
 pub use client::Tenure;
 pub use client::builder::Builder;
 pub use client::connect::connect;
@@ -141,11 +144,9 @@ pub use client::inspect::{Listing, Pruned};
 #[cfg(feature = "_servers")]
 pub use engine::Credentials;
 pub use engine::{Holder, MAX_LEADER_VALUE_BYTES, Mode, Released, View};
-pub use error::{Context, Error, ErrorKind, Result};
-pub use key::{Key, MAX_KEY_BYTES, Token};
-pub use lease::Lease;
 pub use policy::{Outage, Policy, Retry};
 pub use primitives::election::{Election, Leader, Leadership};
+pub use primitives::lease::Lease;
 pub use primitives::lock::{Lock, MAX_VALUE_BYTES};
 pub use primitives::lock_set::{LeaseSet, LockSet};
 pub use primitives::once::{Begun, JobOutcome, Once, Run};
@@ -153,8 +154,6 @@ pub use primitives::run_record::{LastRun, RunState};
 pub use primitives::rw_lock::RwLock;
 pub use primitives::semaphore::Semaphore;
 pub use primitives::watch::{LeaseEnd, LeaseSetWatch, LeaseWatch};
-pub use promises::Guarantees;
-pub use time::DEFAULT_TTL;
 
 // The earlier name stays visible, because semver checks take a trait for sealed if it returns a type with a hidden path.
 #[doc(no_inline)]
@@ -181,23 +180,23 @@ pub mod reexports {
 // `engine`.
 #[doc(hidden)]
 pub use {
-    background::{Background, Clock},
+    base::background::{Background, Clock},
+    base::guarantees::{Ends, Wakes},
+    base::key::Owner,
+    base::time::{DEFAULT_TERM, Moment, drift, pushed_term, refresh_interval},
+    base::url::password::check_login,
+    client::connect::connect_from_env,
     client::connect::{connect_beside, connect_lazy, connect_retrying},
-    client::from_env::connect_from_env,
     engine::MAX_OFFICE_VALUE_BYTES,
-    key::Owner,
-    login::check_login,
     primitives::election::Leadership as Office,
-    promises::{Ends, Wakes},
-    time::{DEFAULT_TERM, Moment, drift, pushed_term, refresh_interval},
 };
 
 // Shared with the project's other crates. These are not part of the public API.
 #[doc(hidden)]
 pub use {
-    base::{duration, redact},
-    client::{from_env::url_in_file, spelling::spelled},
-    key::quoted,
+    base::duration,
+    base::key::quoted,
+    base::url::{environment::url_in_file, redact, schemes::spelled},
 };
 
 /// The examples in the README and the manual run as doctests.

@@ -24,11 +24,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::engine::memory::Memory;
-use crate::engine::{
+use crate::contract::{
     Answer, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, Released, Renewed, Stake,
     View,
 };
+use crate::engine::memory::Memory;
 use crate::{Background, Error, ErrorKind, Guarantees, Key, Result, Tenure};
 
 /// An in-process store that runs on the test's runtime and uses its clock, paused or not. It is cheap to clone.

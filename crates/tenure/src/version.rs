@@ -46,7 +46,7 @@ use std::time::Duration;
 
 use sqlx::{ColumnIndex, Decode, FromRow, Row, Type};
 
-use crate::background::Background;
+use crate::base::background::Background;
 use crate::policy::Retry;
 
 /// A retry policy for version conflicts. It makes ten attempts, with a delay that starts at 5 ms and doubles up to 200

@@ -5,7 +5,8 @@
 use std::path::Path;
 
 const SCHEME_TABLE: &str = "crates/tenure/src/client/connect.rs";
-const REGISTRY: &str = "crates/tenure/src/engine/registry.rs";
+const REGISTRY: &str = "crates/tenure/src/registry/mod.rs";
+const SCHEMES: &str = "crates/tenure/src/base/url/schemes.rs";
 const MANIFEST: &str = "crates/tenure/Cargo.toml";
 const CONTENDERS: &str = "crates/tenure-testkit/tests/contenders/mod.rs";
 const TESTKIT: &str = "crates/tenure-testkit";
@@ -82,7 +83,7 @@ impl Engine {
         } else {
             required_files.push(vec![format!("{module}.rs"), format!("{module}/mod.rs")]);
             // A row that is written out names the engine's URLs, as the macros do.
-            if !read(REGISTRY).contains(&format!("super::{name}::URLS")) {
+            if !read(REGISTRY).contains(&format!("engine::{name}::URLS")) {
                 required_texts.push((REGISTRY.to_owned(), format!("row!({name})")));
             }
         }
@@ -90,9 +91,9 @@ impl Engine {
             required_texts.push((MANIFEST.to_owned(), format!("\n{name} = [")));
         }
         if self.home != Home::Always {
-            // The registry knows each scheme, for the error in a build without its engine.
+            // The library knows each scheme, for the error in a build without its engine.
             required_texts
-                .extend(self.schemes.iter().map(|scheme| (REGISTRY.to_owned(), format!("\"{scheme}\""))));
+                .extend(self.schemes.iter().map(|scheme| (SCHEMES.to_owned(), format!("\"{scheme}\""))));
         }
         // An engine whose server only the nightly run installs has its own target for the suite, with its harness.
         let package =

@@ -6,12 +6,15 @@
 const LIBRARY: &str = "crates/tenure/src/";
 
 /// Each layer, with the layers that it may use besides itself. All other modules form the public API, which may use every layer.
-const LAYERS: [(&str, &[&str]); 4] =
-    [("base", &[]), ("engine", &["base"]), ("policy", &["base"]), ("core", &["base", "engine", "policy"])];
-
-/// The modules of `base` that `lib.rs` also imports into the crate root.
-const BASE_ALIASES: [&str; 10] =
-    ["background", "duration", "error", "key", "login", "observe", "promises", "redact", "saved", "time"];
+const LAYERS: [(&str, &[&str]); 7] = [
+    ("base", &[]),
+    ("contract", &["base"]),
+    ("policy", &["base"]),
+    ("core", &["base", "contract", "policy"]),
+    ("engine_common", &["base", "contract"]),
+    ("engine", &["base", "contract", "engine_common"]),
+    ("registry", &["base", "contract", "engine_common", "engine"]),
+];
 
 /// Returns the forbidden uses in one Rust file.
 pub(super) fn violations(file: &str, text: &str) -> Vec<String> {
@@ -27,8 +30,7 @@ pub(super) fn violations(file: &str, text: &str) -> Vec<String> {
             violations.push(format!("{file}:{number}: each module must have its own `use crate::` line"));
         }
         for used in used_modules(code) {
-            let used_layer = if BASE_ALIASES.contains(&used) { "base" } else { used };
-            if used_layer != layer && !lower_layers.contains(&used_layer) {
+            if used != layer && !lower_layers.contains(&used) {
                 violations.push(format!("{file}:{number}: the layer {layer} must not use crate::{used}"));
             }
         }
@@ -41,7 +43,8 @@ fn top_level_module(file: &str) -> Option<&str> {
     if file.ends_with("/tests.rs") || file.contains("/tests/") {
         return None;
     }
-    file.strip_prefix(LIBRARY)?.split(['/', '.']).next()
+    // The files at the root, such as `engine.rs`, belong to the public API.
+    file.strip_prefix(LIBRARY)?.split_once('/').map(|(folder, _)| folder)
 }
 
 /// Removes the module of unit tests, which is always the last item of its file.
@@ -67,14 +70,16 @@ mod tests {
 
     #[test]
     fn a_layer_must_not_use_a_higher_one() {
-        let text = "use crate::core::held;\nuse crate::time::Moment;\nuse crate::base::key::Key;\n";
-        for lower in ["engine.rs", "engine/x.rs", "policy/mod.rs", "base/key.rs"] {
+        let text = "use crate::core::hold;\nuse crate::base::key::Key;\n";
+        for lower in ["contract/mod.rs", "engine/x.rs", "policy/mod.rs", "base/key.rs"] {
             assert_eq!(count(lower, text), 1, "{lower}");
         }
         for allowed in ["core/x.rs", "primitives/lock.rs", "engine/x/tests.rs"] {
             assert_eq!(count(allowed, text), 0, "{allowed}");
         }
         assert_eq!(count("core/x.rs", "use crate::client::Tenure;\nuse crate::lease::Lease;\n"), 2);
+        assert_eq!(count("engine/x.rs", "use crate::registry::find;\n"), 1);
+        assert_eq!(count("core/x.rs", "use crate::engine::redis;\n"), 1);
         assert_eq!(count("engine/x.rs", "use crate::policy::Gate;\n"), 1);
         assert_eq!(count("engine/x.rs", "use crate::{core, time};\n"), 1);
     }

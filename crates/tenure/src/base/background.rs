@@ -34,10 +34,10 @@ use rand::{Rng, SeedableRng};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::oneshot;
 
+use super::error::{Error, ErrorKind, Result};
+use super::key::Owner;
 use super::shutdown::ShutdownWatch;
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::Owner;
-use crate::time::{Moment, since_1970};
+use super::time::{Moment, since_1970};
 
 /// The number of threads of a client that does not use the caller's runtime.
 const OWN_THREADS: usize = 2;

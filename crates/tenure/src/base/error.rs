@@ -4,7 +4,7 @@ use std::error::Error as StdError;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use crate::key::{Key, quoted};
+use super::key::{Key, quoted};
 
 /// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

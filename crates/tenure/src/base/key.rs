@@ -5,8 +5,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::redact;
+use super::error::{Error, ErrorKind, Result};
+use super::url::redact;
 
 mod token_conversions;
 

@@ -4,14 +4,17 @@ use std::fmt;
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::promises::Guarantees;
+use super::error::{Error, ErrorKind, Result};
+use super::guarantees::Guarantees;
 
 /// The default TTL of a lock. [`Lock::ttl`](crate::Lock::ttl) and the `ttl` parameter of the URL override it.
 pub const DEFAULT_TTL: Duration = Duration::from_secs(30);
 /// The earlier name of [`DEFAULT_TTL`].
 #[doc(hidden)]
 pub const DEFAULT_TERM: Duration = DEFAULT_TTL;
+
+/// The default request timeout.
+pub(crate) const REQUEST_LIMIT: Duration = Duration::from_secs(2);
 
 /// The monotonic clock that keeps running while the machine is suspended.
 #[cfg(not(target_vendor = "apple"))]
@@ -139,7 +142,7 @@ pub(crate) fn check_term(term: Duration, promises: &Guarantees) -> Result<Durati
 /// Stores take timeouts in milliseconds, and many treat zero as "no timeout", so a fraction must never be truncated.
 /// The error omits the text, which in a malformed URL may be part of a password.
 pub(crate) fn read_span(name: &str, text: &str) -> Result<Duration> {
-    crate::duration::parse(text).map(round_up_to_millis).map_err(|_| {
+    super::duration::parse(text).map(round_up_to_millis).map_err(|_| {
         Error::new(ErrorKind::Invalid, format!("{name} in the URL is not a duration"))
             .advice("write 500ms, 30s, 5m, 1h30m or 7d")
     })

@@ -1,26 +1,29 @@
 //! The builder, in which all choices for a client combine.
 
 use std::collections::BTreeMap;
-use std::fmt::{self, Write as _};
+use std::fmt;
 #[cfg(feature = "_tls")]
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::Tenure;
-use super::from_env::url_from_env;
 use super::init::{Ready, init_with};
 use super::lazy::Lazy;
 use super::retry_once::retry_once;
-use super::spelling::spelled;
-use crate::background::Background;
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::time::{REQUEST_LIMIT, check_term};
+use crate::base::url::environment::url_from_env;
+use crate::base::url::password::check_login;
+use crate::base::url::query::{duration_in, with_parameters};
+use crate::base::url::schemes::spelled;
 #[cfg(feature = "_servers")]
-use crate::engine::Credentials;
-use crate::engine::REQUEST_LIMIT;
-use crate::engine::registry::{self, Settings};
-use crate::error::{Error, ErrorKind, Result};
-use crate::login::check_login;
+use crate::engine_common::credentials::{Credentials, Provider};
+use crate::engine_common::settings::Settings;
+#[cfg(any(feature = "mysql", all(feature = "postgres", feature = "sqlx-postgres")))]
+use crate::engine_common::sqlx_pool::Pool;
 use crate::policy::Retry;
-use crate::time::{check_term, read_span};
+use crate::registry;
 
 /// The settings of a client. Create them with [`Tenure::builder`], and finish with [`connect`](Builder::connect).
 ///
@@ -63,7 +66,7 @@ enum Store {
     Url(String),
     Environment,
     #[cfg(any(feature = "mysql", all(feature = "postgres", feature = "sqlx-postgres")))]
-    Pool(Box<registry::Pool>),
+    Pool(Box<Pool>),
 }
 
 impl Tenure {
@@ -122,7 +125,7 @@ impl Builder {
     #[cfg(all(feature = "postgres", feature = "sqlx-postgres"))]
     #[doc(alias("PgPool", "pool"))]
     pub fn sqlx_postgres(mut self, options: &sqlx::postgres::PgConnectOptions) -> Builder {
-        self.store = Some(Store::Pool(Box::new(registry::Pool::postgres(options))));
+        self.store = Some(Store::Pool(Box::new(Pool::postgres(options))));
         self
     }
 
@@ -135,7 +138,7 @@ impl Builder {
     #[cfg(feature = "mysql")]
     #[doc(alias("MySqlPool", "pool"))]
     pub fn sqlx_mysql(mut self, options: &sqlx::mysql::MySqlConnectOptions) -> Builder {
-        self.store = Some(Store::Pool(Box::new(registry::Pool::mysql(options))));
+        self.store = Some(Store::Pool(Box::new(Pool::mysql(options))));
         self
     }
 
@@ -255,7 +258,7 @@ impl Builder {
     {
         use futures_util::TryFutureExt as _;
 
-        self.settings.provider = Some(registry::Provider::new(move || provider().map_ok(Some)));
+        self.settings.provider = Some(Provider::new(move || provider().map_ok(Some)));
         self
     }
 
@@ -392,61 +395,4 @@ fn check_runtime(url: &str, background: &Background) -> Result<()> {
         return Err(Error::new(ErrorKind::Closed, what).advice("connect without `current_runtime`"));
     }
     Ok(())
-}
-
-/// Sets parameters in the query of a URL.
-fn with_parameters(url: &str, parameters: &[(String, String)]) -> String {
-    if parameters.is_empty() {
-        return url.to_owned();
-    }
-    // In a ZooKeeper URL, `#` does not start a fragment.
-    let end = url.find('#').filter(|_| !url.starts_with("zk")).unwrap_or(url.len());
-    let (url, fragment) = url.split_at(end);
-    let (address, query) = url.split_once('?').unwrap_or((url, ""));
-    let mut parts: Vec<String> =
-        query.split('&').filter(|part| !part.is_empty()).map(str::to_owned).collect();
-    for (name, value) in parameters {
-        let start = format!("{}=", percent_encode(name));
-        parts.retain(|part| !part.starts_with(&start));
-        parts.push(start + &percent_encode(value));
-    }
-    format!("{address}?{}{fragment}", parts.join("&"))
-}
-
-/// Encodes text for a query. Builds without an engine for a server have no library for this.
-fn percent_encode(text: &str) -> String {
-    let mut encoded = String::new();
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._/:".contains(&byte) {
-            encoded.push(char::from(byte));
-        } else {
-            let _ = write!(encoded, "%{byte:02X}");
-        }
-    }
-    encoded
-}
-
-/// Returns a parameter that is a duration, if the URL has it.
-fn duration_in(url: &str, name: &'static str) -> Result<Option<Duration>> {
-    let query = url.split('#').next().and_then(|url| url.split_once('?')).map_or("", |(_, query)| query);
-    let value = query.split('&').filter_map(|part| part.strip_prefix(name)?.strip_prefix('=')).next_back();
-    value.map(|text| read_span(name, text)).transpose()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_parameter_replaces_that_of_the_url_and_stays_text() {
-        let parameters = [("prefix".to_owned(), "a&ttl=1s #%+@".to_owned())];
-        let encoded = "prefix=a%26ttl%3D1s%20%23%25%2B%40";
-        for (url, expected) in [
-            ("redis://h", format!("redis://h?{encoded}")),
-            ("redis://h/1?prefix=old&ttl=5s#note", format!("redis://h/1?ttl=5s&{encoded}#note")),
-            ("zk://h/a#b", format!("zk://h/a#b?{encoded}")),
-        ] {
-            assert_eq!(with_parameters(url, &parameters), expected);
-        }
-    }
 }

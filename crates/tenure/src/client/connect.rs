@@ -1,7 +1,7 @@
 //! The functions that create a client from a URL.
 
 use super::Tenure;
-use crate::error::Result;
+use crate::base::error::Result;
 use crate::policy::Retry;
 
 /// Connects to the store that a URL names.
@@ -74,4 +74,13 @@ pub async fn connect_lazy(url: impl AsRef<str>) -> Result<Tenure> {
 #[doc(hidden)]
 pub async fn connect_beside(url: impl AsRef<str>) -> Result<Tenure> {
     Tenure::builder().url(url).current_runtime().connect().await
+}
+
+/// Short for a builder with [`url_from_env`](crate::Builder::url_from_env).
+///
+/// # Errors
+/// As for [`Builder::connect`](crate::Builder::connect).
+#[doc(hidden)]
+pub async fn connect_from_env() -> Result<Tenure> {
+    Tenure::builder().url_from_env().connect().await
 }

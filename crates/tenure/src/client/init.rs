@@ -1,8 +1,10 @@
 //! Creating the SQL schema for locks. This is done once, by a user that may create tables.
 
-use crate::engine::registry::{Settings, find, scheme};
-use crate::error::Result;
-use crate::login::check_login;
+use crate::base::error::Result;
+use crate::base::url::password::check_login;
+use crate::base::url::schemes::scheme;
+use crate::engine_common::settings::Settings;
+use crate::registry::find;
 
 /// The outcome of [`init`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +49,7 @@ pub(super) async fn init_with(url: &str, settings: &Settings) -> Result<Ready> {
         "mysql" => crate::engine::mysql::init_with(url, settings).await.map(|()| Ready::Schema),
         _ => find(url).map(|_| Ready::NothingNeeded),
     };
-    created.map_err(|error| crate::redact::Redactor::new(url).error(error).operation("init"))
+    created.map_err(|error| crate::base::url::redact::Redactor::new(url).error(error).operation("init"))
 }
 
 /// Returns the SQL that [`init`] would run, so that an administrator can review and run it. Returns `None` if the
@@ -56,7 +58,7 @@ pub(super) async fn init_with(url: &str, settings: &Settings) -> Result<Ready> {
 /// # Errors
 /// `Invalid` for a malformed URL.
 pub fn init_script(url: impl AsRef<str>) -> Result<Option<String>> {
-    let url = &*super::spelling::spelled(url.as_ref());
+    let url = &*crate::base::url::schemes::spelled(url.as_ref());
     check_login(url).map_err(|error| error.operation("init"))?;
     let script = match scheme(url) {
         #[cfg(feature = "postgres")]

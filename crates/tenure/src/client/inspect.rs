@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Key;
 use crate::client::Tenure;
-use crate::engine::{Holder, Released, Stake, View};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::Key;
+use crate::contract::{Holder, Released, Stake, View};
 
 /// The held keys that [`Tenure::list_held`] found.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,15 +10,16 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::sync::{oneshot, watch};
 
-use crate::background::Background;
-use crate::engine::{
+use crate::base::background::Background;
+use crate::base::error::{Error, Result};
+use crate::base::guarantees::Guarantees;
+use crate::base::key::Key;
+use crate::base::time::check_term;
+use crate::contract::{
     Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
-    registry,
 };
-use crate::error::{Error, Result};
-use crate::key::Key;
-use crate::promises::Guarantees;
-use crate::time::check_term;
+use crate::engine_common::settings::Settings;
+use crate::registry;
 
 /// The maximum delay between two attempts to connect. Jitter shortens it by up to half.
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(1);
@@ -36,7 +37,7 @@ impl Lazy {
     /// Starts connecting in the background, after a first attempt that failed with `error`.
     pub(crate) fn open(
         url: &str,
-        settings: registry::Settings,
+        settings: Settings,
         background: &Background,
         error: Error,
     ) -> Result<Arc<dyn Engine>> {

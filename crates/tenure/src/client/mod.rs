@@ -4,33 +4,29 @@
 //! | --- | --- |
 //! | [`builder`] | Combining the choices for a client |
 //! | [`connect`] | Connecting by URL |
-//! | [`from_env`] | Reading the URL from the environment |
 //! | [`lazy`] | Starting while the store is unavailable |
 //! | [`init`] | Creating the SQL schema |
 //! | [`inspect`] | Inspecting, listing and force-releasing locks |
 
 pub(crate) mod builder;
 pub(crate) mod connect;
-pub(crate) mod from_env;
 pub(crate) mod init;
 pub(crate) mod inspect;
 mod lazy;
 mod retry_once;
-pub(crate) mod spelling;
-mod url_file;
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::background::Background;
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::guarantees::Guarantees;
 use crate::base::shutdown::runtime_shut_down;
+use crate::base::time::DEFAULT_TERM;
+use crate::contract::{Engine, Mode};
 use crate::core::Core;
-use crate::engine::{Engine, Mode};
-use crate::error::{Error, ErrorKind, Result};
 use crate::primitives::lock::Lock;
-use crate::promises::Guarantees;
-use crate::time::DEFAULT_TERM;
 
 /// How long dropping the last handle waits for releases in flight.
 const DROP_TIMEOUT: Duration = Duration::from_millis(500);

@@ -3,8 +3,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::background::Background;
-use crate::error::Result;
+use crate::base::background::Background;
+use crate::base::error::Result;
 
 /// The delay is random, so that clients that were rejected together do not return together.
 const DELAY: Range<Duration> = Duration::from_millis(100)..Duration::from_millis(200);

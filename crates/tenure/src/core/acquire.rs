@@ -28,16 +28,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Core;
-use super::held::{Hold, Settings};
+use super::hold::{Hold, Settings};
 use super::local_queue::{LocalQueue, StoreWait};
 use super::queue_entry::{Blocker, EntryEvent, QueueEntry};
 use super::renewer::{Renewal, Ticket};
 use super::undo::undo;
-use crate::engine::{Answer, Busy, Claim, Grant, REQUEST_LIMIT, Renewed, Stake, Wake, Woken};
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::guarantees::Wakes;
+use crate::base::time::{Moment, REQUEST_LIMIT};
+use crate::contract::{Answer, Busy, Claim, Grant, Renewed, Stake, Wake, Woken};
 use crate::policy::{Probe, QUEUE_OUTAGE_TIMEOUT};
-use crate::promises::Wakes;
-use crate::time::Moment;
 
 /// The delay before a waiter retries a failed acquire request.
 const RETRY_DELAY: Duration = Duration::from_millis(50);

@@ -6,7 +6,7 @@ use std::pin::Pin;
 use futures_util::FutureExt as _;
 
 use super::Core;
-use crate::background::Background;
+use crate::base::background::Background;
 
 /// A unit of work, such as acquiring a lock for a queue or releasing a hold.
 pub(crate) type Job = Pin<Box<dyn Future<Output = ()> + Send>>;

@@ -3,7 +3,7 @@
 //! 1. [`local_queue`]: the task joins the client's other tasks that want the same key in the same mode.
 //! 2. [`acquire`]: one job requests the key from the engine for all of them, and waits in the store's queue if
 //!    necessary.
-//! 3. [`held`]: the grant becomes a hold, which leases refer to.
+//! 3. [`hold`]: the grant becomes a hold, which leases refer to.
 //! 4. [`renewer`]: the hold is renewed until it is released, and its loss is reported.
 //!
 //! [`jobs`] completes requests whose caller has gone away, [`releases`] tracks the releases in flight, and [`undo`]
@@ -25,7 +25,7 @@
 //! Labels such as R3 refer to the rules in `DESIGN.md`.
 
 pub(crate) mod acquire;
-pub(crate) mod held;
+pub(crate) mod hold;
 pub(crate) mod jobs;
 pub(crate) mod local_queue;
 mod queue_entry;
@@ -42,7 +42,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use self::held::LossCause;
+use self::hold::LossCause;
 use self::local_queue::LocalQueues;
 use self::release_limit::ReleaseLimit;
 use self::releases::Releases;
@@ -50,14 +50,14 @@ use self::renewer::Renewer;
 use self::store_events::StoreEvents;
 use self::undo::ReleaseTime;
 use self::work::RunningWork;
-use crate::background::Background;
+use crate::base::background::Background;
+use crate::base::error::{Error, Result, closed};
+use crate::base::guarantees::Guarantees;
+use crate::base::observe::{ClassMeters, DEFAULT_CLASS};
+use crate::base::request_slots::RequestSlots;
 use crate::base::shutdown::runtime_shut_down;
-use crate::engine::request_slots::RequestSlots;
-use crate::engine::{Doubt, Engine};
-use crate::error::{Error, Result, closed};
-use crate::observe::{ClassMeters, DEFAULT_CLASS};
+use crate::contract::{Doubt, Engine};
 use crate::policy::Gates;
-use crate::promises::Guarantees;
 
 /// A map for the path of every acquire and release, where the default hasher took a tenth of all instructions. Each map
 /// has a random seed, and holds only the keys that are in use.

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::engine::{Busy, Stake, Wake};
-use crate::error::Error;
-use crate::time::Moment;
+use crate::base::error::Error;
+use crate::base::time::Moment;
+use crate::contract::{Busy, Stake, Wake};
 
 /// What the renewer has learned about a queue entry.
 #[derive(Debug)]

@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::Semaphore;
 
-use crate::background::Background;
-use crate::engine::Released;
-use crate::error::Result;
-use crate::time::Moment;
+use crate::base::background::Background;
+use crate::base::error::Result;
+use crate::base::time::Moment;
+use crate::contract::Released;
 
 /// The slower stores execute about 10,000 releases per second, so these take a fraction of the request timeout.
 const MAX_BACKGROUND_RELEASES: usize = 4096;
@@ -67,8 +67,8 @@ mod tests {
     use async_trait::async_trait;
 
     use super::*;
+    use crate::contract::{Answer, Claim, Cursor, Doubt, Engine, Page, Record, Renewed, Stake, View};
     use crate::engine::memory::Memory;
-    use crate::engine::{Answer, Claim, Cursor, Doubt, Engine, Page, Record, Renewed, Stake, View};
     use crate::{Error, ErrorKind, Guarantees, Key, Lease, Tenure};
 
     const MAX_OUTSTANDING: usize = MAX_BACKGROUND_RELEASES + 100;

@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 
 use super::local_queue::LocalQueue;
 use super::{Core, FastMap};
-use crate::key::Key;
+use crate::base::key::Key;
 
 /// The releases in flight, by key.
 #[derive(Default)]

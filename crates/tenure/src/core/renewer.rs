@@ -49,16 +49,16 @@ use tokio::sync::{Notify, oneshot};
 use self::attempts::Attempts;
 use self::replies::{HoldStatus, apply_to_hold, apply_to_queue_entry, extension_result};
 use self::schedule::{Due, Entry, Extension, Request, Schedule, Subject};
-use super::held::{Hold, LossCause, Settings};
+use super::hold::{Hold, LossCause, Settings};
 use super::queue_entry::QueueEntry;
 use super::undo::ReleaseTime;
-use crate::background::Background;
-use crate::engine::interest::{AttemptKind, Interest};
-use crate::engine::{Engine, MOST_RENEWED, Renewed, Stake};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::{Key, Owner};
-use crate::observe::RenewalMeters;
-use crate::time::{Moment, refresh_interval};
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::{Key, Owner};
+use crate::base::observe::RenewalMeters;
+use crate::base::time::{Moment, refresh_interval};
+use crate::contract::interest::{AttemptKind, Interest};
+use crate::contract::{Engine, MOST_RENEWED, Renewed, Stake};
 
 /// Called when a hold is lost, after the hold itself was marked.
 type OnLoss = Box<dyn Fn(ReleaseTime) + Send + Sync>;

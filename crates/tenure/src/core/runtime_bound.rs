@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::background::Background;
+use crate::base::background::Background;
+use crate::base::error::{ErrorKind, Result};
+use crate::base::guarantees::Guarantees;
+use crate::base::key::Key;
 use crate::base::shutdown::{ShutdownWatch, runtime_shut_down};
-use crate::engine::{
+use crate::contract::{
     Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
 };
-use crate::error::{ErrorKind, Result};
-use crate::key::Key;
-use crate::promises::Guarantees;
 
 /// How long a release after the shutdown counts as pending work.
 const LAST_RELEASE_TIMEOUT: Duration = Duration::from_millis(250);

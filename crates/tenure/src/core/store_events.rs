@@ -4,9 +4,9 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::engine::events::StoreEvent;
-use crate::error::Error;
-use crate::time::Moment;
+use crate::base::error::Error;
+use crate::base::time::Moment;
+use crate::contract::events::StoreEvent;
 
 /// The latest event of each kind, with its time.
 #[derive(Default)]

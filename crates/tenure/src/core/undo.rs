@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Core;
-use super::held::Hold;
+use super::hold::Hold;
 use super::releases::PendingRelease;
-use crate::engine::{REQUEST_LIMIT, Stake};
-use crate::promises::Ends;
-use crate::time::Moment;
+use crate::base::guarantees::Ends;
+use crate::base::time::{Moment, REQUEST_LIMIT};
+use crate::contract::Stake;
 
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(20);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);

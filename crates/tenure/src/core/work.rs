@@ -11,12 +11,12 @@
 use std::collections::hash_map::Entry;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::held::Hold;
+use super::hold::Hold;
 use super::local_queue::LocalQueue;
 use super::undo::ReleaseTime;
 use super::{Core, FastMap};
-use crate::background::Owed;
-use crate::key::Owner;
+use crate::base::background::Owed;
+use crate::base::key::Owner;
 
 /// The work of a client, by the owner of the hold that it uses.
 #[derive(Default)]

@@ -3,9 +3,9 @@
 use std::error::Error as StdError;
 use std::fmt;
 
-use crate::error::{Error, ErrorKind};
+use crate::base::error::{Error, ErrorKind};
+use crate::base::key::quoted;
 use crate::fence::Stamp;
-use crate::key::quoted;
 
 /// The reason why a fence did not admit a holder.
 ///
@@ -187,8 +187,8 @@ impl From<Error> for FenceError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::Mode;
-    use crate::key::Key;
+    use crate::base::key::Key;
+    use crate::contract::Mode;
 
     #[test]
     fn golden_messages() {

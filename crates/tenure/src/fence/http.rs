@@ -33,7 +33,7 @@ use http::{Method, Request, Response, StatusCode, Uri};
 use tower_layer::Layer;
 use tower_service::Service;
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::fence::{FenceError, Guard, Stamp};
 
 /// The name of the `Fencing-Token` header.

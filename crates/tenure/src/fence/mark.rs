@@ -1,8 +1,8 @@
 //! The high-water mark of a resource, and the rule that decides which tokens it rejects (R17 in DESIGN.md).
 
-use crate::engine::Mode;
+use crate::base::key::Token;
+use crate::contract::Mode;
 use crate::fence::FenceError;
-use crate::key::Token;
 
 /// The high-water mark of a resource: the highest fencing tokens that it has seen from writers and from readers.
 ///

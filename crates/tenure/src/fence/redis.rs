@@ -29,12 +29,12 @@ use std::time::Duration;
 use redis::aio::ConnectionLike;
 use redis::{FromRedisValue, RedisError, Script, ToRedisArgs, Value};
 
-use crate::engine::Mode;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::quoted;
+use crate::contract::Mode;
 use crate::fence::mark::check_fenceable;
 use crate::fence::stamp::check_name;
 use crate::fence::{FenceError, Mark, Stamp};
-use crate::key::quoted;
 
 /// The start of every fenced script, which checks the token and raises the mark. It compares tokens as strings, because
 /// Lua's numbers are doubles and cannot represent all tokens.

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use crate::engine::Mode;
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::{Key, Token};
-use crate::lease::Lease;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::{Key, Token};
+use crate::contract::Mode;
+use crate::primitives::lease::Lease;
 
 /// The maximum length of a realm name or an engine name, in bytes.
 pub const MAX_REALM_BYTES: usize = 128;

@@ -16,9 +16,9 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::observe::Gauge;
-use crate::time::Moment;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::observe::Gauge;
+use crate::base::time::Moment;
 
 /// The maximum number of concurrent requests while the breaker is half-open.
 const MAX_PROBES: u32 = 3;

@@ -10,10 +10,10 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::breaker::{Breaker, Probe};
 use super::{Policy, QUEUE_OUTAGE_TIMEOUT};
-use crate::background::Background;
-use crate::error::{Error, ErrorKind, Result};
-use crate::observe::GateMeters;
-use crate::time::Moment;
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::observe::GateMeters;
+use crate::base::time::Moment;
 
 /// The maximum number of gates per client. Policies should be constants, so a caller that creates one per attempt gets
 /// an error.
@@ -132,7 +132,7 @@ mod rate {
     use governor::state::{InMemoryState, NotKeyed};
     use governor::{Quota, RateLimiter};
 
-    use crate::background::Background;
+    use crate::base::background::Background;
 
     pub(super) type Rate = RateLimiter<NotKeyed, InMemoryState, ClientClock, NoOpMiddleware<Duration>>;
 

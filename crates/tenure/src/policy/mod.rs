@@ -13,7 +13,7 @@ use self::breaker::BreakerSettings;
 pub(crate) use self::breaker::Probe;
 pub(crate) use self::gate::{Gate, Gates};
 pub use self::retry::Retry;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 
 /// How long a queued waiter tolerates an unavailable store before it fails.
 pub(crate) const QUEUE_OUTAGE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::background::Background;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
 
 /// The bounds of a retry policy. Without them, a typo could produce an endless loop or one without delays.
 const MAX_TRIES: u32 = 100_000;

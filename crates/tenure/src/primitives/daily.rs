@@ -9,7 +9,7 @@ use jiff::civil::{Date, Time};
 use jiff::tz::{AmbiguousOffset, TimeZone, TimeZoneDatabase};
 use jiff::{Span, Timestamp};
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::primitives::run_record::DAY_DIGITS;
 
 /// By default, a day begins this much before the named time, because schedulers and clocks are not exact.

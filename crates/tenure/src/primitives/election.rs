@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use futures_util::stream::{self, Stream};
 
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::{Owner, Token};
 use crate::client::Tenure;
-use crate::core::held::LossCause;
-use crate::engine::{Holder, MAX_OFFICE_VALUE_BYTES, Mode, Released};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::{Owner, Token};
+use crate::contract::{Holder, MAX_OFFICE_VALUE_BYTES, Mode, Released};
+use crate::core::hold::LossCause;
 use crate::policy::{Outage, Policy, Retry};
 use crate::primitives::lease::Lease;
 use crate::primitives::lock::Lock;
@@ -273,7 +273,7 @@ enum Yielded {
 /// When the stream reads the leader next.
 enum NextRead {
     Immediately,
-    Until { wake: crate::engine::Wake, at_most: Duration },
+    Until { wake: crate::contract::Wake, at_most: Duration },
     AfterRetryDelay,
 }
 

@@ -5,8 +5,8 @@
 
 use futures_util::future::select_all;
 
-use crate::core::held::LossCause;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::core::hold::LossCause;
 use crate::primitives::lease::Lease;
 use crate::primitives::nesting;
 

@@ -8,17 +8,17 @@ use std::time::{Duration, Instant};
 
 use tracing::Instrument as _;
 
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::{Key, Owner, Token};
+use crate::base::time::{Moment, check_term};
 use crate::client::Tenure;
-use crate::core::held::{Hold, LossCause};
+use crate::contract::{Mode, Record, Released};
+use crate::core::hold::{Hold, LossCause};
 use crate::core::local_queue::Turn;
 use crate::core::renewer;
 use crate::core::work::WorkGuard;
-use crate::engine::{Mode, Record, Released};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::{Key, Owner, Token};
 use crate::primitives::guarded;
 use crate::primitives::watch::{EndSignal, LeaseWatch};
-use crate::time::{Moment, check_term};
 
 /// Users filter logs by target, so it does not follow the module path.
 const LOG_TARGET: &str = "tenure::lease";

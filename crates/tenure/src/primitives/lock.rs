@@ -6,20 +6,20 @@ use std::time::Duration;
 
 use tracing::Instrument as _;
 
+use crate::base::error::{Error, ErrorKind, Result, closed};
+use crate::base::guarantees::Guarantees;
+use crate::base::key::Key;
+use crate::base::observe::{ClassMeters, DEFAULT_CLASS};
+use crate::base::time::check_term;
 use crate::client::Tenure;
+use crate::contract::check_permits;
+use crate::contract::{MAX_OFFICE_VALUE_BYTES, Mode, View};
 use crate::core::acquire::WaitMode;
-use crate::core::held::Settings;
+use crate::core::hold::Settings;
 use crate::core::local_queue::LocalQueue;
-use crate::engine::{MAX_OFFICE_VALUE_BYTES, Mode, View, driver};
-use crate::error::{Error, ErrorKind, Result, closed};
-use crate::key::Key;
-use crate::observe::{ClassMeters, DEFAULT_CLASS};
-use crate::policy::Policy;
-use crate::policy::Retry;
+use crate::policy::{Policy, Retry};
 use crate::primitives::lease::Lease;
 use crate::primitives::nesting;
-use crate::promises::Guarantees;
-use crate::time::check_term;
 
 /// Users filter logs by target, so it does not follow the module path.
 const LOG_TARGET: &str = "tenure::lock";
@@ -522,7 +522,7 @@ fn check_mode(mode: Mode, promises: &Guarantees) -> Result<()> {
     let missing = match mode {
         Mode::Shared if !promises.shared => "shared locks",
         Mode::Permits { .. } if !promises.permits => "permits",
-        _ => return driver::check_permits(mode),
+        _ => return check_permits(mode),
     };
     Err(Error::new(ErrorKind::Unsupported, format!("this engine does not support {missing}"))
         .advice("run `tenure engines` to see which engines do"))

@@ -8,17 +8,16 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::{Key, Token};
+use crate::base::time::Moment;
 use crate::client::Tenure;
-use crate::core::held::LossCause;
-use crate::engine::Released;
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::{Key, Token};
+use crate::contract::Released;
+use crate::core::hold::LossCause;
 use crate::policy::{Policy, Retry};
-use crate::primitives::guarded;
 use crate::primitives::lease::Lease;
 use crate::primitives::lock::Lock;
-use crate::primitives::slot;
-use crate::time::Moment;
+use crate::primitives::{guarded, slot};
 
 /// Several locks that are acquired together: all of them or none. Use it for work that touches several resources, such
 /// as a transfer between two accounts.

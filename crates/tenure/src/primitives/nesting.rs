@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
+use crate::base::key::Key;
 use crate::client::Tenure;
-use crate::engine::Mode;
-use crate::key::Key;
+use crate::contract::Mode;
 use crate::primitives::lease::Lease;
 
 /// Users filter logs by target, so it does not follow the module path.

@@ -11,16 +11,16 @@ use std::time::Duration;
 
 pub use self::run::{Begun, JobOutcome, Run};
 use self::run::{Previous, write_with_retries};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::time::Moment;
 use crate::client::Tenure;
-use crate::engine::{Mode, View, Wake};
-use crate::error::{Error, ErrorKind, Result};
+use crate::contract::{Mode, View, Wake};
 use crate::policy::Policy;
 #[cfg(feature = "daily")]
 use crate::primitives::daily::Daily;
 use crate::primitives::lease::Lease;
 use crate::primitives::lock::Lock;
 use crate::primitives::run_record::{JobLock, LastRun, RunRecord, RunState, StoredRun};
-use crate::time::Moment;
 
 /// Users filter logs by target, so it does not follow the module path.
 const LOG_TARGET: &str = "tenure::once";

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use futures_util::TryFutureExt as _;
 
-use crate::engine::Released;
-use crate::error::Result;
-use crate::key::Key;
+use crate::base::error::Result;
+use crate::base::key::Key;
+use crate::contract::Released;
 use crate::primitives::election::{Election, Leadership};
 use crate::primitives::lease::Lease;
 use crate::primitives::lock::Lock;

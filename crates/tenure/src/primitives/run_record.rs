@@ -3,8 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::engine::{Record, View};
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::contract::{Record, View};
 
 /// What separates the host of a record from its expiry. The SQL and Lua that prune records also look for it.
 const KEEP_MARKER: &str = ";keep=";
@@ -115,9 +115,8 @@ pub(super) struct RunRecord {
 impl RunRecord {
     /// Returns the record of a run of this process that begins now.
     pub(super) fn started(tick: &str, keep: Option<Duration>) -> RunRecord {
-        let is_separator = |character: char| character.is_whitespace() || character == ';';
-        let host = rustix::system::uname().nodename().to_string_lossy().replace(is_separator, "_");
-        let host = format!("{}@{host}", std::process::id());
+        let host =
+            crate::base::process::escaped_label(|character| !character.is_whitespace() && character != ';');
         RunRecord { state: RunState::Running, took: Duration::ZERO, host, tick: tick.to_owned(), keep }
     }
 
@@ -241,7 +240,7 @@ fn without_day(tick: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::Wake;
+    use crate::contract::Wake;
 
     #[test]
     fn golden_records() {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::client::Tenure;
-use crate::engine::Mode;
+use crate::contract::Mode;
 use crate::policy::Policy;
 use crate::primitives::lock::Lock;
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use crate::base::error::Result;
 use crate::client::Tenure;
-use crate::engine::Mode;
-use crate::error::Result;
+use crate::contract::Mode;
 use crate::policy::{Policy, Retry};
 use crate::primitives::lease::Lease;
 use crate::primitives::lock::Lock;

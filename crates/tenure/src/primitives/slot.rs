@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::engine::Mode;
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::Key;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Key;
+use crate::contract::Mode;
 use crate::primitives::lease::Lease;
 use crate::primitives::lock::Lock;
 use crate::primitives::lock_set::LockSet;

@@ -5,8 +5,8 @@
 
 use std::panic::resume_unwind;
 
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::core::work::WorkGuard;
-use crate::error::{Error, ErrorKind, Result};
 use crate::primitives::election::Leadership;
 use crate::primitives::guarded;
 use crate::primitives::lease::Lease;

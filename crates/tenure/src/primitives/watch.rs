@@ -16,15 +16,15 @@ use std::time::Duration;
 use futures_util::future::select_all;
 use tokio::sync::watch;
 
-use crate::background::Background;
-use crate::core::held::{Hold, LossCause};
+use crate::base::background::Background;
+use crate::base::key::{Key, Token};
+use crate::base::time::Moment;
+use crate::core::hold::{Hold, LossCause};
 use crate::core::local_queue::Turn;
-use crate::key::{Key, Token};
 use crate::primitives::election::Leadership;
 use crate::primitives::lease::{Lease, loss_at, wait_for_loss};
 use crate::primitives::lock_set::LeaseSet;
 use crate::primitives::once::Run;
-use crate::time::Moment;
 
 /// How a lease ended. [`LeaseWatch::ended`] returns it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

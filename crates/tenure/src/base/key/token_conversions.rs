@@ -1,7 +1,7 @@
 //! Conversions between fencing tokens and integers, serde's data model and SQL values.
 
 use super::Token;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 
 impl From<Token> for u64 {
     fn from(token: Token) -> u64 {

@@ -12,18 +12,19 @@ use super::registry::QueueId;
 use super::serve::{queue_job, release_and_serve, serve};
 use super::timeout::{MIN_STALL, Requests};
 use super::turn::Turn;
+use crate::base::error::{Error, ErrorKind, Result, closed};
+use crate::base::key::Token;
+use crate::base::process::has_own_pid;
+use crate::base::time::Moment;
+use crate::contract::{Released, Stake};
 use crate::core::Core;
 use crate::core::acquire::WaitMode;
-use crate::core::held::{Hold, Settings};
+use crate::core::hold::{Hold, Settings};
 use crate::core::jobs::Job;
 use crate::core::queue_entry::{Blocker, QueueEntry};
 use crate::core::releases::PendingRelease;
 use crate::core::renewer::Ticket;
 use crate::core::undo::{ReleaseTime, undo_lost_hold};
-use crate::engine::{Released, Stake};
-use crate::error::{Error, ErrorKind, Result, closed};
-use crate::key::Token;
-use crate::time::Moment;
 
 /// Users filter logs by target, so it does not follow the module path.
 const LOG_TARGET: &str = "tenure::core::local_queue";
@@ -246,9 +247,8 @@ impl LocalQueue {
     /// Returns whether this client holds the key itself. `holder` is the `pid@host` that the store reported.
     fn is_blocked_by_own_client(&self, holder: Option<&str>) -> bool {
         // Scan all queues only if the holder may be this process.
-        let own_pid_prefix = format!("{}@", std::process::id());
         self.is_held()
-            || holder.is_none_or(|holder| holder.starts_with(&own_pid_prefix))
+            || holder.is_none_or(has_own_pid)
                 && self.core.upgrade().is_some_and(|core| core.holds(&self.id.key))
     }
 

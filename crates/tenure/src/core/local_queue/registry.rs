@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use super::LocalQueue;
+use crate::base::key::Key;
+use crate::contract::Mode;
 use crate::core::{Core, FastMap};
-use crate::engine::Mode;
-use crate::key::Key;
 use crate::policy::Gate;
 
 /// Identifies a local queue.

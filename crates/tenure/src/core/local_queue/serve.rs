@@ -6,14 +6,15 @@ use futures_util::FutureExt as _;
 use tokio::sync::oneshot;
 
 use super::queue::{Held, LocalQueue};
+use crate::base::error::{ErrorKind, Result};
+use crate::base::guarantees::Ends;
+use crate::base::time::REQUEST_LIMIT;
+use crate::contract::Released;
 use crate::core::Core;
 use crate::core::acquire::{Acquisition, Outcome};
-use crate::core::held::{Hold, LossCause};
+use crate::core::hold::{Hold, LossCause};
 use crate::core::jobs::{Job, pending_job};
 use crate::core::undo::undo_hold;
-use crate::engine::{REQUEST_LIMIT, Released};
-use crate::error::{ErrorKind, Result};
-use crate::promises::Ends;
 
 /// Creates a job for a queue. If the job panics, or its runtime shuts down, no task is left waiting for it.
 pub(super) fn queue_job(

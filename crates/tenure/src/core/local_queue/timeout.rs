@@ -5,10 +5,9 @@
 
 use std::time::Duration;
 
+use crate::base::error::{Error, ErrorKind};
+use crate::base::time::{Moment, REQUEST_LIMIT};
 use crate::core::Core;
-use crate::engine::REQUEST_LIMIT;
-use crate::error::{Error, ErrorKind};
-use crate::time::Moment;
 
 /// How long a store that has not replied during a wait must have been silent before the timeout is blamed on it.
 const MIN_SILENCE: Duration = Duration::from_millis(100);

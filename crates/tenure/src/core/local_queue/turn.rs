@@ -7,15 +7,14 @@ use tokio::sync::oneshot;
 
 use super::LocalQueue;
 use super::job_slot::JobPoller;
-use crate::core::Core;
-use crate::core::held::{Hold, LossCause};
+use crate::base::error::{Error, Result};
+use crate::base::key::{Key, Token};
+use crate::base::time::Moment;
+use crate::contract::{Mode, Released, Stake};
+use crate::core::hold::{Hold, LossCause};
 use crate::core::jobs::pending_job;
-use crate::core::renewer;
 use crate::core::undo::{ReleaseTime, undo_hold};
-use crate::engine::{Mode, Released, Stake};
-use crate::error::{Error, Result};
-use crate::key::{Key, Token};
-use crate::time::Moment;
+use crate::core::{Core, renewer};
 
 /// One task's use of a hold, with its own fencing token. Dropping a turn ends it.
 pub(crate) struct Turn {

@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use super::retry_interval;
-use crate::core::held::Hold;
-use crate::engine::interest::{AttemptKind, Interest, InterestGuard};
-use crate::time::Moment;
+use crate::base::time::Moment;
+use crate::contract::interest::{AttemptKind, Interest, InterestGuard};
+use crate::core::hold::Hold;
 
 /// The longest delay before a second attempt, and the longest time for which it is awaited. Leases share connections, so
 /// one with a long TTL must not occupy a hung connection for long.

@@ -5,12 +5,12 @@ use std::time::Duration;
 use super::attempts::Attempts;
 use super::schedule::Request;
 use super::{lost, retry_interval};
-use crate::core::held::Hold;
+use crate::base::error::Result;
+use crate::base::time::{Moment, REQUEST_LIMIT, refresh_interval};
+use crate::contract::Renewed;
+use crate::core::hold::Hold;
 use crate::core::queue_entry::{EntryEvent, QueueEntry};
-use crate::engine::{REQUEST_LIMIT, Renewed};
-use crate::error::Result;
 use crate::policy::QUEUE_OUTAGE_TIMEOUT;
-use crate::time::{Moment, refresh_interval};
 
 /// The maximum retry interval of a renewal that found the store at its connection limit or the key contended.
 const CONTENDED_RETRY_INTERVAL: Duration = Duration::from_millis(100);

@@ -8,14 +8,14 @@ use tokio::sync::oneshot;
 
 use super::attempts::Attempts;
 use super::{OnLoss, Renewal, Ticket};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::{Key, Owner};
+use crate::base::time::{Moment, refresh_interval};
+use crate::contract::Stake;
+use crate::contract::interest::Interest;
 use crate::core::FastMap;
-use crate::core::held::{Hold, LossCause};
+use crate::core::hold::{Hold, LossCause};
 use crate::core::queue_entry::QueueEntry;
-use crate::engine::Stake;
-use crate::engine::interest::Interest;
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::{Key, Owner};
-use crate::time::{Moment, refresh_interval};
 
 #[derive(Default)]
 pub(super) struct Schedule {

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::engine::Mode;
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::{Owner, Token, quoted};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::{Owner, Token, quoted};
+use crate::contract::Mode;
 
 const FORMAT: u32 = 1;
 /// The maximum size of a body. Kubernetes allows 256 KiB for all annotations of an object.
@@ -195,7 +195,7 @@ mod hex {
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serializer};
 
-    use crate::key::Owner;
+    use crate::base::key::Owner;
 
     pub(super) fn serialize<S: Serializer>(id: &Owner, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(id)

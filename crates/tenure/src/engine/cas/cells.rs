@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::knowledge::Knowledge;
-use crate::time::Moment;
+use crate::base::time::Moment;
 
 /// The number of cells below which none is evicted.
 const MIN_SWEEP_SIZE: usize = 64;

@@ -24,11 +24,11 @@ use super::options::Options;
 use super::renewals::RenewalSlots;
 use super::rules::{Rules, Step};
 use super::store::{CellStore, NativeHolder, Profile, Shown, Write, Written};
-use crate::background::Background;
-use crate::engine::interest::{AttemptKind, Interest, not_needed};
-use crate::engine::request_slots::RequestSlots;
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::{Key, Owner};
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::{Key, Owner};
+use crate::base::request_slots::RequestSlots;
+use crate::contract::interest::{AttemptKind, Interest, not_needed};
 
 /// The maximum number of concurrent requests in [`Lane::Others`].
 const MAX_CONCURRENT_REQUESTS: usize = 64;

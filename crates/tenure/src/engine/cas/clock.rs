@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::time::Moment;
+use crate::base::time::Moment;
 
 /// Two clocks that are each off by 1% drift apart by one part in this many (R1).
 const DRIFT_DIVISOR: u32 = 50;

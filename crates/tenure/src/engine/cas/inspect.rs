@@ -9,9 +9,9 @@ use super::cells::KnownCell;
 use super::client::{Call, Client, Lane};
 use super::names::{cell_name, maps_to_itself};
 use super::rules::Rules;
-use crate::engine::{Cursor, Page, PrunePage, View, Wake, Woken};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::Key;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Key;
+use crate::contract::{Cursor, Page, PrunePage, View, Wake, Woken};
 
 /// How many cells of a page are read concurrently. It leaves most of the lane to the client's other calls.
 const CONCURRENT_READS: usize = 16;

@@ -19,8 +19,8 @@ use std::time::Duration;
 use super::body::{Body, WriteId};
 use super::clock::ClockReading;
 use super::store::{NativeHolder, Version};
-use crate::key::Owner;
-use crate::time::Moment;
+use crate::base::key::Owner;
+use crate::base::time::Moment;
 
 /// How long reads may show an earlier body before the client assumes that the store was rolled back.
 const MAX_STALENESS: Duration = Duration::from_secs(5);

@@ -6,8 +6,9 @@ use super::cells::KnownCell;
 use super::client::{Call, Client, Lane};
 use super::knowledge::{Knowledge, Standing};
 use super::rules::{Acquired, Rules};
-use crate::engine::{Answer, Busy, Claim, Grant, Record, Released, Stake, Wake, host};
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::process;
+use crate::contract::{Answer, Busy, Claim, Grant, Record, Released, Stake, Wake};
 
 /// The bounds of the random interval at which a waiter reads the cell.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(750);
@@ -32,7 +33,7 @@ impl Client {
             max_clock_age: Duration::ZERO,
             acquirer: Some(owner),
         };
-        let host = host();
+        let host = process::label();
         let acquired = match self.check_renewals(cell).await {
             Ok(()) => self.run(&call, |rules| rules.acquire(claim, &host)).await,
             Err(error) => Err(error),

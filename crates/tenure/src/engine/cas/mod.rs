@@ -44,16 +44,19 @@ use self::knowledge::Standing;
 pub use self::names::cell_name;
 pub use self::options::{Options, StoreUrl};
 pub use self::store::{Cell, CellStore, NativeHolder, Profile, Reading, Shown, Version, Write, Written};
-use super::url::{checked_prefix, invalid, request_limit};
-use super::{Answer, Claim, Cursor, Mode, Page, PrunePage, Record, Released, Renewed, Stake, View, driver};
-use crate::background::Background;
-use crate::engine::interest::Interest;
-use crate::engine::{Grant, update};
-use crate::error::{Error, ErrorKind, Result, closed};
-use crate::key::Key;
-use crate::promises::Guarantees;
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result, closed};
+use crate::base::guarantees::Guarantees;
+use crate::base::key::Key;
+use crate::base::url::parse::{checked_prefix, invalid, request_limit};
+use crate::contract::interest::Interest;
+use crate::contract::update::not_held;
+use crate::contract::{
+    Answer, Claim, Cursor, Grant, Mode, Page, PrunePage, Record, Released, Renewed, Stake, View, update,
+};
+use crate::engine_common::driver;
 
-/// An [`Engine`](super::Engine) on a [`CellStore`].
+/// An [`Engine`](crate::contract::Engine) on a [`CellStore`].
 pub struct CasEngine(Arc<Client>);
 
 impl CasEngine {
@@ -145,7 +148,7 @@ impl driver::Driver for CasEngine {
         check_mode(claim.mode)?;
         driver::check_value(&claim)?;
         let grant = self.spawn(|client| async move { client.update_lock(&claim).await }).await??;
-        grant.ok_or_else(driver::not_held)
+        grant.ok_or_else(not_held)
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {

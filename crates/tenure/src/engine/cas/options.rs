@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
 
-use crate::engine::REQUEST_LIMIT;
-use crate::engine::url::{checked_prefix, invalid, request_limit};
-use crate::error::Result;
-use crate::redact;
-use crate::time::read_span;
+use crate::base::error::Result;
+use crate::base::time::{REQUEST_LIMIT, read_span};
+use crate::base::url::parse::{checked_prefix, invalid, request_limit};
+use crate::base::url::redact;
 
 const SHARED_PARAMETERS: [&str; 5] = ["prefix", "ttl", "max_ttl", "timeout", "skew"];
 /// The default of `skew`. Fencing tokens allow for this much, whatever `skew` is, because all clients must agree on it.

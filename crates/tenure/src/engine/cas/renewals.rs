@@ -11,11 +11,12 @@ use tokio::sync::Semaphore;
 
 use super::cells::KnownCell;
 use super::client::{Client, Lane, no_reply};
-use crate::background::Background;
-use crate::engine::interest::{AttemptKind, Interest, not_needed};
-use crate::engine::request_slots::RequestSlots;
-use crate::engine::{REQUEST_LIMIT, Renewed, Stake};
-use crate::error::Result;
+use crate::base::background::Background;
+use crate::base::error::Result;
+use crate::base::request_slots::RequestSlots;
+use crate::base::time::REQUEST_LIMIT;
+use crate::contract::interest::{AttemptKind, Interest, not_needed};
+use crate::contract::{Renewed, Stake};
 
 const MAX_CONCURRENT_RENEWALS: usize = 64;
 const MAX_CONCURRENT_SECOND_ATTEMPTS: usize = 8;

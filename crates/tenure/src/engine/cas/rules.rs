@@ -24,10 +24,11 @@ use super::clock::Now;
 use super::knowledge::{Knowledge, Standing};
 use super::options::DEFAULT_SKEW;
 use super::store::{NativeHolder, Profile, Shown};
-use crate::engine::{Claim, Grant, Holder, Mode, Record, Released, Stake, driver};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::{Owner, Token};
-use crate::time::Moment;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::{Owner, Token};
+use crate::base::time::Moment;
+use crate::contract::update::not_held;
+use crate::contract::{Claim, Grant, Holder, Mode, Record, Released, Stake};
 
 /// How long a cell must have been unused before it is pruned, in addition to the head start of its tokens.
 const MIN_IDLE: Duration = Duration::from_secs(60);
@@ -146,7 +147,7 @@ impl Rules<'_> {
 
     pub(super) fn store_record(&self, owner: Owner, record: &Record) -> Step<Result<()>> {
         if self.held_by(owner).is_none() {
-            return Step::Reply(Err(driver::not_held()));
+            return Step::Reply(Err(not_held()));
         }
         let mut body = self.next_body();
         body.record =

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::engine::Cursor;
-use crate::error::{Error, ErrorKind, Result};
-use crate::promises::{Ends, Guarantees, Wakes};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::guarantees::{Ends, Guarantees, Wakes};
+use crate::contract::Cursor;
 
 const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 

@@ -29,9 +29,9 @@ use super::client::Failure;
 use super::client::proto::KeyValue;
 use super::leases::Lease;
 use super::names::Entry;
-use crate::engine::Mode;
-use crate::key::{Key, Owner};
-use crate::time::Moment;
+use crate::base::key::{Key, Owner};
+use crate::base::time::Moment;
+use crate::contract::Mode;
 
 /// What the client knows about one of its entries.
 #[derive(Clone, Debug)]

@@ -7,7 +7,7 @@ use super::client::framing::{self, Frames, HEADER_BYTES, MAX_RESPONSE_BYTES};
 use super::client::proto::{LeaseResponse, OpResult, RangeResponse, TxnResponse, WatchResponse};
 use super::names;
 use super::queue::Queue;
-use crate::engine::Mode;
+use crate::contract::Mode;
 
 /// Reads `data` as the body of a gRPC response, and as a single protobuf message.
 ///

@@ -21,8 +21,8 @@ use std::time::Duration;
 
 use super::client::proto::{GrantRequest, KeepAliveRequest};
 use super::client::{Connection, Failure};
-use crate::engine::interest::{AttemptKind, Interest};
-use crate::time::Moment;
+use crate::base::time::Moment;
+use crate::contract::interest::{AttemptKind, Interest};
 
 /// An etcd lease.
 #[derive(Debug)]

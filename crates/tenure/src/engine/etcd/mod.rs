@@ -36,14 +36,15 @@ use async_trait::async_trait;
 use self::options::MAX_TTL;
 pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
 use self::store::Store;
-pub use super::Credentials;
-use super::batch::Batched;
-use super::{Answer, Claim, Cursor, Doubt, Engine, Page, PrunePage, Record, Released, Renewed, Stake, View};
-use crate::background::Background;
-use crate::engine::Grant;
-use crate::error::{Error, Result};
-use crate::key::Key;
-use crate::promises::{Ends, Guarantees, Wakes};
+use crate::base::background::Background;
+use crate::base::error::{Error, Result};
+use crate::base::guarantees::{Ends, Guarantees, Wakes};
+use crate::base::key::Key;
+use crate::contract::{
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
+};
+use crate::engine_common::batch::Batched;
+pub use crate::engine_common::credentials::Credentials;
 
 const ENGINE: &str = "etcd";
 /// The shortest lease that a server with default settings grants. Each client asks its own server when it connects.
@@ -52,7 +53,7 @@ const DEFAULT_MIN_TTL: Duration = Duration::from_secs(2);
 const MAX_WAITERS: usize = 512;
 
 /// The syntax of this engine's URLs.
-pub(super) const URLS: &[&str] = &["etcd://[user:password@]host[:port][,host[:port]]", "etcds://…"];
+pub(crate) const URLS: &[&str] = &["etcd://[user:password@]host[:port][,host[:port]]", "etcds://…"];
 
 /// Opens the engine that a URL names.
 ///
@@ -64,7 +65,7 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>>
 }
 
 /// The engine's default guarantees. A connected engine reports the TTL bounds of its server and of `max_ttl`.
-pub(super) fn promises() -> Guarantees {
+pub(crate) fn promises() -> Guarantees {
     Guarantees {
         engine: ENGINE,
         shared: true,

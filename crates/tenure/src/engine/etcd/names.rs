@@ -20,9 +20,9 @@
 //! Each successor is written as `<name without the directory>,<create revision in hex>,<owner>.<since>`.
 
 use super::client::proto::KeyValue;
-use crate::engine::Mode;
-use crate::engine::ordered::{format_mode, parse_mode};
-use crate::key::{Key, Owner};
+use crate::base::key::{Key, Owner};
+use crate::contract::Mode;
+use crate::engine_common::ordered::{format_mode, parse_mode};
 
 /// The common prefix of all entries of a key, including the trailing slash.
 pub(super) fn directory(prefix: &str, key: &Key) -> Vec<u8> {
@@ -31,10 +31,11 @@ pub(super) fn directory(prefix: &str, key: &Key) -> Vec<u8> {
 
 /// `<pid>@<host>`, the suffix of this process's entry names. It has a bounded length and contains no `/`, `,` or `;`.
 pub(super) fn identity() -> String {
-    let name = rustix::system::uname();
-    let sanitize = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '_' };
-    let host: String = name.nodename().to_string_lossy().chars().take(64).map(sanitize).collect();
-    format!("{}@{host}", std::process::id())
+    const MAX_HOST_BYTES: usize = 64;
+    let mut label = crate::base::process::plain_label();
+    let host_start = label.find('@').map_or(0, |at| at + 1);
+    label.truncate(host_start + MAX_HOST_BYTES);
+    label
 }
 
 pub(super) fn reusable_name(

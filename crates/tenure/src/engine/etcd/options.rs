@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Etcd, with_connect_context};
-use crate::background::Background;
-use crate::engine::Engine;
-use crate::engine::credentials::{Credentials, Source};
-use crate::engine::registry::Settings;
-use crate::engine::url::{self, Url, invalid};
-use crate::error::Result;
-use crate::redact::Redactor;
+use crate::base::background::Background;
+use crate::base::error::Result;
+use crate::base::url::parse::{self, Url, invalid};
+use crate::base::url::redact::Redactor;
+use crate::contract::Engine;
+use crate::engine_common::credentials::{Credentials, Source};
+use crate::engine_common::settings::Settings;
 
 pub(super) const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 /// The default request timeout.
@@ -96,7 +96,7 @@ impl Options {
     }
 
     /// Connects with a URL and the choices of a builder.
-    pub(in crate::engine) async fn open(
+    pub(crate) async fn open(
         url: &str,
         settings: &Settings,
         background: &Background,
@@ -128,7 +128,7 @@ impl Options {
             members,
             tls: None,
             credentials: provider.unwrap_or(Source::Fixed(login)),
-            prefix: url::checked_prefix(url.prefix())?,
+            prefix: parse::checked_prefix(url.prefix())?,
             timeout: url.limit()?,
             max_ttl: url.longest_term(Duration::from_secs(1), MAX_TTL)?,
             redactor: url.redactor.clone(),
@@ -163,7 +163,7 @@ impl Options {
     /// `Invalid` if the prefix contains control characters or is longer than 256 bytes.
     #[doc(alias = "namespace")]
     pub fn prefix(mut self, prefix: &str) -> Result<Options> {
-        self.prefix = url::checked_prefix(prefix)?;
+        self.prefix = parse::checked_prefix(prefix)?;
         Ok(self)
     }
 
@@ -171,7 +171,7 @@ impl Options {
     /// the range from 10 ms to one hour.
     #[doc(alias("timeout", "request_timeout"))]
     pub fn request_limit(mut self, limit: Duration) -> Options {
-        self.timeout = url::request_limit(limit);
+        self.timeout = parse::request_limit(limit);
         self
     }
 
@@ -197,7 +197,7 @@ impl Options {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::ErrorKind;
+    use crate::base::error::ErrorKind;
 
     #[test]
     fn urls_are_parsed() {

@@ -2,9 +2,9 @@
 
 use super::client::proto::RangeResponse;
 use super::names::{Entry, split};
-use crate::engine::batch::Blocker;
-use crate::engine::ordered::{Ordered, Position};
-use crate::key::Owner;
+use crate::base::key::Owner;
+use crate::engine_common::batch::Blocker;
+use crate::engine_common::ordered::{Ordered, Position};
 
 /// The holders and waiters of a key, ordered by create revision. A read with a limit returns only the oldest.
 #[derive(Debug)]
@@ -82,7 +82,7 @@ mod tests {
     use super::super::client::proto::KeyValue;
     use super::super::names::unique_name;
     use super::*;
-    use crate::engine::Mode;
+    use crate::contract::Mode;
 
     fn queue(modes: &[Mode]) -> (Queue, Vec<Vec<u8>>) {
         let name = |(at, mode): (usize, &Mode)| {

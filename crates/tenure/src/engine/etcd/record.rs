@@ -13,8 +13,8 @@
 use std::time::Duration;
 
 use super::clock::{RESOLUTION, Reading};
-use crate::engine::Record;
-use crate::key::Key;
+use crate::base::key::Key;
+use crate::contract::Record;
 
 /// The common start of the names of all records.
 pub(super) fn names_start(prefix: &str) -> String {

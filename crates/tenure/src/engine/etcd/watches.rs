@@ -25,7 +25,7 @@ use super::client::proto::{
     KeyValue, NO_DELETE, NO_PUT, WatchCancel, WatchCreate, WatchRequest, WatchResponse,
 };
 use super::client::{Connection, Stream};
-use crate::error::Error;
+use crate::base::error::Error;
 
 /// The stream is abandoned if the server does not confirm a watch within this time.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);

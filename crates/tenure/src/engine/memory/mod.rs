@@ -18,15 +18,16 @@ use std::time::Duration;
 
 use self::queue::{Entry, live, queue_entry_expiry};
 use self::store::Store;
-use super::{
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::guarantees::{Ends, Guarantees, Wakes};
+use crate::base::key::{Key, Owner};
+use crate::contract::update::not_held;
+use crate::contract::{
     Answer, Claim, Cursor, Engine, Grant, Holder, Page, PrunePage, Record, Released, Renewed, Stake, View,
-    Wake, admission, driver,
+    Wake, update,
 };
-use crate::background::Background;
-use crate::engine::update;
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::{Key, Owner};
-use crate::promises::{Ends, Guarantees, Wakes};
+use crate::engine_common::{admission, driver};
 
 const NAME: &str = "memory";
 const MIN_TTL: Duration = Duration::from_millis(100);
@@ -127,10 +128,10 @@ impl fmt::Debug for Memory {
     }
 }
 
-pub(super) const URLS: &[&str] = &["memory:"];
+pub(crate) const URLS: &[&str] = &["memory:"];
 
 /// Creates a store with a single client.
-pub(super) async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
+pub(crate) async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
     // This engine has no address and no parameters of its own.
     let rest = url.strip_prefix("memory:").unwrap_or(url);
     let known = |parameters: &str| parameters.split('&').all(|one| one.is_empty() || one.starts_with("ttl="));
@@ -143,7 +144,7 @@ pub(super) async fn open(url: &str, background: &Background) -> Result<Arc<dyn E
 }
 
 /// Returns the guarantees of this engine.
-pub(super) fn promises() -> Guarantees {
+pub(crate) fn promises() -> Guarantees {
     Guarantees {
         engine: NAME,
         shared: true,
@@ -196,7 +197,7 @@ impl driver::Driver for Memory {
     async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
         self.store.with_queue(&stake.key, |queue, counter, now| {
             let held = queue.holders.iter().position(|held| held.owner == stake.owner);
-            let held = held.ok_or_else(driver::not_held)?;
+            let held = held.ok_or_else(not_held)?;
             let all = queue.entries().map(|entry| (entry.owner, entry.mode));
             admission::check(stake.mode, admission::in_use(all, stake.owner))?;
             update::grant_of(queue.claim_again(held, &update::as_claim(stake, value), counter, now))
@@ -219,7 +220,7 @@ impl driver::Driver for Memory {
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
         self.store.with_queue(&stake.key, |queue, _, now| {
             if !queue.holders.iter().any(|held| held.owner == stake.owner) {
-                return Err(driver::not_held());
+                return Err(not_held());
             }
             queue.note = Some((record.clone(), now));
             queue.notify_watchers();

@@ -7,10 +7,11 @@ use tokio::sync::oneshot;
 
 use super::MAX_QUEUE_LENGTH;
 use super::store::mint;
-use crate::engine::{Answer, Busy, Claim, Grant, Mode, Record, Renewed, Stake, Wake, Woken, admission};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::Owner;
-use crate::time::{Moment, pushed_term, refresh_interval};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Owner;
+use crate::base::time::{Moment, pushed_term, refresh_interval};
+use crate::contract::{Answer, Busy, Claim, Grant, Mode, Record, Renewed, Stake, Wake, Woken};
+use crate::engine_common::admission;
 
 /// The complete state of one key.
 #[derive(Default)]

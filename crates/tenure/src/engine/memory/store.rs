@@ -10,10 +10,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 
 use super::queue::{Entry, Queue};
-use crate::background::Background;
-use crate::engine::{Grant, Wake, hand_over};
-use crate::key::Key;
-use crate::time::Moment;
+use crate::base::background::Background;
+use crate::base::key::Key;
+use crate::base::time::Moment;
+use crate::contract::{Grant, Wake};
+use crate::engine_common::local_wakeup;
 
 /// The store that all of its clients share.
 pub(super) struct Store {
@@ -59,7 +60,7 @@ impl Store {
         let store = self.clone();
         let key = key.clone();
         let owner = waiter.owner;
-        hand_over::wake(receiver, move |unread| {
+        local_wakeup::wake(receiver, move |unread| {
             // Release a grant that the waiter never received, unless the owner has obtained a newer grant since.
             if let Some(Grant { raw, .. }) = unread {
                 store.with_queue(&key, |queue, _, _| {

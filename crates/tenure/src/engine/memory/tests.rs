@@ -4,8 +4,8 @@ use futures_util::FutureExt as _;
 use tokio::time::{advance, sleep};
 
 use super::*;
-use crate::engine::{Busy, Mode, Woken};
-use crate::time::{pushed_term, refresh_interval};
+use crate::base::time::{pushed_term, refresh_interval};
+use crate::contract::{Busy, Mode, Woken};
 
 const TERM: Duration = Duration::from_secs(30);
 const EXCLUSIVE: Mode = Mode::Exclusive;

@@ -15,12 +15,12 @@ use super::revision::are_procedures_current;
 use super::schema::{Replacement, VERSION};
 use super::tables::{BATCH, NOTE, RENEW, UPDATE_LOCK};
 use super::writable::{self, is_off, was_demoted};
-use crate::engine::sql::codec;
-use crate::engine::sql::errors::{single_line, unavailable, warn_of_outdated_routines};
-use crate::engine::sql::identity::CurrentServer;
-use crate::engine::sql::pool::{CallError, Driver, Rows};
-use crate::engine::sql::timeouts::lock_timeout;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::engine_common::sql::codec;
+use crate::engine_common::sql::errors::{single_line, unavailable, warn_of_outdated_routines};
+use crate::engine_common::sql::identity::CurrentServer;
+use crate::engine_common::sql::pool::{CallError, Driver, Rows};
+use crate::engine_common::sql::timeouts::lock_timeout;
 
 /// The settings of every session. With the server's defaults, a write might never commit, and a commit might begin the next
 /// transaction or close the connection.

@@ -3,11 +3,11 @@
 use sqlx::mysql::MySqlDatabaseError;
 
 use super::writable::{self, GUARD_FAILED};
-use crate::engine::sql::errors::{
+use crate::base::error::{Error, ErrorKind};
+use crate::engine_common::sql::errors::{
     Diagnosis, NO_ADVICE, connection_failed, definite, single_line, tls_not_supported, unavailable, uncertain,
 };
-use crate::engine::tls;
-use crate::error::{Error, ErrorKind};
+use crate::engine_common::tls;
 
 pub(super) const ACCESS_DENIED: u16 = 1045;
 pub(super) const NO_SUCH_ROUTINE: u16 = 1305;

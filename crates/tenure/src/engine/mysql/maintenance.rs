@@ -12,10 +12,10 @@ use super::retry::MissingProcedureRetry;
 use super::revision::Installation;
 use super::schema::{self, INIT_LOCK, OLD_INIT_LOCK, Replacement};
 use super::writable::check_writable;
-use crate::engine::PrunePage;
-use crate::engine::sql::errors::{request_timed_out, unavailable};
-use crate::engine::sql::prune::{BATCH_ROWS, idle_micros, page};
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::contract::PrunePage;
+use crate::engine_common::sql::errors::{request_timed_out, unavailable};
+use crate::engine_common::sql::prune::{BATCH_ROWS, idle_micros, page};
 
 /// The minimum timeout of `init`. Creating tables takes longer than the default request timeout allows.
 const MIN_INIT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -32,21 +32,21 @@ pub use self::revision::Installation;
 use self::tables::{BATCH, RENEW, Tables};
 #[doc(hidden)]
 pub use self::writable::check_writable;
-pub use super::Credentials;
-use super::Engine;
-pub use super::batch::Batched;
-use super::registry::Settings;
-use super::sql::options as common;
-use super::sql::pool::{self, Pools, Role, Sharing};
-use crate::background::Background;
-use crate::engine::renewal_check::RenewalCheck;
-use crate::error::{Error, ErrorKind, Result};
-use crate::promises::{Guarantees, Wakes};
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::guarantees::{Guarantees, Wakes};
+use crate::contract::Engine;
+pub use crate::engine_common::batch::Batched;
+pub use crate::engine_common::credentials::Credentials;
+use crate::engine_common::renewal_check::RenewalCheck;
+use crate::engine_common::settings::Settings;
+use crate::engine_common::sql::options as common;
+use crate::engine_common::sql::pool::{self, Pools, Role, Sharing};
 
 const ENGINE: &str = "mysql";
 
 /// The syntax of this engine's URLs.
-pub(super) const URLS: &[&str] = &["mysql://[user[:password]@]host[:port]/database"];
+pub(crate) const URLS: &[&str] = &["mysql://[user[:password]@]host[:port]/database"];
 
 /// Opens the engine that a URL names.
 ///
@@ -140,7 +140,7 @@ impl Options {
         let tables = Tables {
             requests,
             renewals,
-            host: crate::engine::host(),
+            host: crate::base::process::label(),
             prefix: self.prefix.clone(),
             longest_term: self.longest_term,
             renewal_check: RenewalCheck::default(),
@@ -157,7 +157,7 @@ impl Options {
 }
 
 /// Returns the engine's guarantees, before `max_ttl` is applied.
-pub(super) fn promises() -> Guarantees {
+pub(crate) fn promises() -> Guarantees {
     let exclusion = "a database clock that steps forward; the promotion of a replica or the restore of a backup \
                      that lacks the latest commits; a machine failure while innodb_flush_log_at_trx_commit is not 1; \
                      manual changes to the tables";

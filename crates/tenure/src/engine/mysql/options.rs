@@ -13,18 +13,19 @@ use tokio::net::UnixStream;
 
 use super::failure::{ACCESS_DENIED, failure, number};
 use super::tunnel::{self, Tls};
-use crate::background::Background;
-use crate::engine::Engine;
-use crate::engine::credentials::{Credentials, Source};
-use crate::engine::dial::{any_address, connect};
-use crate::engine::registry::{Pool, Settings};
-use crate::engine::sql::errors::connect_timed_out;
-pub use crate::engine::sql::options::DEFAULT_REQUEST_LIMIT;
-use crate::engine::sql::options::{self, MAX_TTL, MIN_TTL};
-use crate::engine::tls::{self, Certificates};
-use crate::engine::url::{self, Url, invalid};
-use crate::error::{Error, Result};
-use crate::redact::Redactor;
+use crate::base::background::Background;
+use crate::base::error::{Error, Result};
+use crate::base::url::parse::{self, Url, invalid};
+use crate::base::url::redact::Redactor;
+use crate::contract::Engine;
+use crate::engine_common::credentials::{Credentials, Source};
+use crate::engine_common::dial::{any_address, connect};
+use crate::engine_common::settings::Settings;
+use crate::engine_common::sql::errors::connect_timed_out;
+pub use crate::engine_common::sql::options::DEFAULT_REQUEST_LIMIT;
+use crate::engine_common::sql::options::{self, MAX_TTL, MIN_TTL};
+use crate::engine_common::sqlx_pool::Pool;
+use crate::engine_common::tls::{self, Certificates};
 
 /// How long a connection through the tunnel may be idle before the first keepalive probe.
 const KEEPALIVE: Duration = Duration::from_secs(60);
@@ -94,7 +95,7 @@ impl Options {
     }
 
     /// Connects with a URL and the choices of a builder.
-    pub(in crate::engine) async fn open(
+    pub(crate) async fn open(
         url: &str,
         settings: &Settings,
         background: &Background,
@@ -152,7 +153,7 @@ impl Options {
             address: url.redactor.text(&format!("{server}/{database}")),
             redactor: url.redactor.clone(),
             host_name: socket.is_none().then_some(host),
-            prefix: url::checked_prefix(url.prefix())?,
+            prefix: parse::checked_prefix(url.prefix())?,
             limit: url.limit()?,
             longest_term: url.longest_term(MIN_TTL, MAX_TTL)?,
             has_one_connection: options::connections(&url)? == Some(1),
@@ -201,7 +202,7 @@ impl Options {
     /// `Invalid` if the prefix is longer than 256 bytes or contains a control character.
     #[doc(alias = "namespace")]
     pub fn prefix(mut self, prefix: &str) -> Result<Options> {
-        self.prefix = url::checked_prefix(prefix)?;
+        self.prefix = parse::checked_prefix(prefix)?;
         Ok(self)
     }
 
@@ -209,7 +210,7 @@ impl Options {
     /// between 10 ms and 1 hour.
     #[doc(alias = "timeout")]
     pub fn request_limit(mut self, limit: Duration) -> Options {
-        self.limit = url::request_limit(limit);
+        self.limit = parse::request_limit(limit);
         self
     }
 
@@ -375,7 +376,7 @@ fn pem(label: &str, der: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::ErrorKind;
+    use crate::base::error::ErrorKind;
 
     #[test]
     fn urls_are_read() {

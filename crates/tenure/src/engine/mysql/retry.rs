@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 use super::failure::{NO_SUCH_ROUTINE, failure, number};
 use super::schema::{INIT_LOCK, OLD_INIT_LOCK};
-use crate::engine::sql::errors::unavailable;
-use crate::error::Error;
+use crate::base::error::Error;
+use crate::engine_common::sql::errors::unavailable;
 
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// How many times a call is retried although no `init` is running. One may have ended between the call and the check.

@@ -5,7 +5,7 @@ use sqlx::{Executor as _, Row as _};
 
 use super::failure::failure;
 use super::schema::{self, RELATIONS, REVISION, REVISION_PREFIX};
-use crate::error::Result;
+use crate::base::error::Result;
 
 /// Lists the installed procedures. The `EXECUTE` privilege is enough to see these columns.
 const PROCEDURES: &str = "select routine_name, routine_comment, definer from information_schema.routines \

@@ -10,16 +10,16 @@ use sqlx::mysql::MySqlRow;
 use super::connection::{Call, MysqlDriver, Value};
 use super::maintenance;
 use super::writable::guarded_call;
-use crate::engine::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
-use crate::engine::renewal_check::RenewalCheck;
-use crate::engine::sql::codec::{self, Arguments, Columns, Listing, micros, owner_bytes};
-use crate::engine::sql::errors::bad_reply;
-use crate::engine::sql::pool::{OnConflict, Pool};
-use crate::engine::sql::prune::run_batch;
-use crate::engine::{Claim, Cursor, Doubt, Mode, Page, PrunePage, Record, Stake};
-use crate::error::Result;
-use crate::key::Key;
-use crate::promises::Guarantees;
+use crate::base::error::Result;
+use crate::base::guarantees::Guarantees;
+use crate::base::key::Key;
+use crate::contract::{Claim, Cursor, Doubt, Mode, Page, PrunePage, Record, Stake};
+use crate::engine_common::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
+use crate::engine_common::renewal_check::RenewalCheck;
+use crate::engine_common::sql::codec::{self, Arguments, Columns, Listing, micros, owner_bytes};
+use crate::engine_common::sql::errors::bad_reply;
+use crate::engine_common::sql::pool::{OnConflict, Pool};
+use crate::engine_common::sql::prune::run_batch;
 
 /// The maximum number of connections for requests. Each batch in flight occupies one.
 pub(super) const REQUEST_CONNECTIONS: usize = 4;

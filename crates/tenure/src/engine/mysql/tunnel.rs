@@ -20,7 +20,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio_rustls::TlsConnector;
 
 use crate::base::callback::catch_tls_panic;
-use crate::engine::sql::errors::{tls_not_supported, unavailable};
+use crate::engine_common::sql::errors::{tls_not_supported, unavailable};
 
 /// The capability `CLIENT_SSL`, as a bit of the second byte of the capability flags.
 const TLS_CAPABILITY: u8 = 0x08;

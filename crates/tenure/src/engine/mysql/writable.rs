@@ -9,8 +9,8 @@ use sqlx::mysql::{MySqlConnection, MySqlRow};
 use sqlx::{Executor as _, Row as _};
 
 use super::failure::failure;
-use crate::engine::sql::errors::unavailable;
-use crate::error::{Error, Result};
+use crate::base::error::{Error, Result};
+use crate::engine_common::sql::errors::unavailable;
 
 /// The error number ("value is out of range") with which a [`guarded_call`] fails on a read-only server.
 pub(super) const GUARD_FAILED: u16 = 1690;

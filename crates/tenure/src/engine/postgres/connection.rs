@@ -22,10 +22,10 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 use super::failure::{failure, login_failure};
 use super::options::{Hold, KEEPALIVE, Options};
 use crate::base::callback::catch_tls_panic;
-use crate::engine::dial::{any_address, connect};
-use crate::engine::simulated_network;
-use crate::engine::sql::errors::{connect_timed_out, connection_failed, unavailable};
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::engine_common::dial::{any_address, connect};
+use crate::engine_common::simulated_network;
+use crate::engine_common::sql::errors::{connect_timed_out, connection_failed, unavailable};
 
 /// How long a test notification may take to arrive.
 const ECHO_TIMEOUT: Duration = Duration::from_millis(1000);

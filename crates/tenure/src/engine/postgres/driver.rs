@@ -16,10 +16,10 @@ use super::failure::{CONFLICT, failure};
 use super::options::Options;
 use super::statements::Call;
 use super::subscription::{Listener, Subscription};
-use crate::engine::sql::identity::CurrentServer;
-use crate::engine::sql::pool::{CallError, Driver, Role, Rows};
-use crate::engine::sql::timeouts::lock_timeout;
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::engine_common::sql::identity::CurrentServer;
+use crate::engine_common::sql::pool::{CallError, Driver, Role, Rows};
+use crate::engine_common::sql::timeouts::lock_timeout;
 
 /// Returns the setup of a direct connection. Its last statement identifies the server process, which differs after a
 /// restart and after a failover.

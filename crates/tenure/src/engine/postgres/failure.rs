@@ -6,11 +6,11 @@ use std::io;
 
 use tokio_postgres::error::{DbError, SqlState};
 
-use crate::engine::sql::errors::{
+use crate::base::error::{Error, ErrorKind};
+use crate::engine_common::sql::errors::{
     Diagnosis, NO_ADVICE, connection_failed, definite, single_line, tls_not_supported, unavailable, uncertain,
 };
-use crate::engine::tls;
-use crate::error::{Error, ErrorKind};
+use crate::engine_common::tls;
 
 const TRY_AGAIN: &str = "try again shortly";
 const GRANT_ADVICE: &str =

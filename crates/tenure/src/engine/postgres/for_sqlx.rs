@@ -7,7 +7,7 @@ use tokio_postgres::config::Host;
 
 use super::options::Options;
 use super::passfile::Target;
-use crate::engine::tls::Certificates;
+use crate::engine_common::tls::Certificates;
 
 impl Options {
     /// Returns sqlx options for the same servers, one per host, for example to run a fence in their transactions. This

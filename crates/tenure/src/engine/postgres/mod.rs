@@ -20,7 +20,7 @@ mod prune;
 mod revision;
 mod row;
 mod schema;
-pub(super) mod session;
+pub(crate) mod session;
 mod statements;
 mod subscription;
 mod tables;
@@ -33,21 +33,21 @@ pub use self::options::{DEFAULT_REQUEST_LIMIT, Hold, Options};
 use self::statements::Statements;
 use self::subscription::Subscription;
 use self::tables::Tables;
-pub use super::Credentials;
-use super::Engine;
-use super::batch::Batched;
-use super::registry::Settings;
-use super::sql::options as common;
-use super::sql::pool::{self, Pools, Role, Sharing};
-use crate::background::Background;
-use crate::engine::renewal_check::RenewalCheck;
-use crate::error::{Error, ErrorKind, Result};
-use crate::promises::{Guarantees, Wakes};
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::guarantees::{Guarantees, Wakes};
+use crate::contract::Engine;
+use crate::engine_common::batch::Batched;
+pub use crate::engine_common::credentials::Credentials;
+use crate::engine_common::renewal_check::RenewalCheck;
+use crate::engine_common::settings::Settings;
+use crate::engine_common::sql::options as common;
+use crate::engine_common::sql::pool::{self, Pools, Role, Sharing};
 
 const ENGINE: &str = "postgres";
 
 /// The syntax of this engine's URLs.
-pub(super) const URLS: &[&str] = &["postgres://[user[:password]@]host[:port]/database"];
+pub(crate) const URLS: &[&str] = &["postgres://[user[:password]@]host[:port]/database"];
 
 /// Opens the engine that a URL names.
 ///
@@ -144,7 +144,7 @@ impl Options {
             pool::run_on(background.renewals(), FirstConnection::open(self.clone(), channel.clone())).await?;
         let subscription = is_notified.then(|| Arc::new(Subscription::new(channel.clone())));
         let channel = if is_notified { channel } else { String::new() };
-        let statements = Statements { options: self.clone(), channel, host: crate::engine::host() };
+        let statements = Statements { options: self.clone(), channel, host: crate::base::process::label() };
         let mut first = Some(connection);
         let server = Arc::default();
         let driver = |role| {
@@ -210,7 +210,7 @@ impl FirstConnection {
 }
 
 /// Returns the engine's guarantees for a direct connection, before `max_ttl` is applied.
-pub(super) fn promises() -> Guarantees {
+pub(crate) fn promises() -> Guarantees {
     let exclusion = "a database clock that steps forward; the promotion of a replica or the restore of a backup \
                      that lacks the latest commits; a machine failure while fsync is off; \
                      manual changes to the tables";

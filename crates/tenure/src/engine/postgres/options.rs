@@ -10,17 +10,17 @@ use tokio_postgres::config::{ChannelBinding, Host, SslMode};
 
 use super::passfile::{StoredPasswords, Target, process_user};
 use super::schema::quoted;
-use crate::background::Background;
-use crate::engine::Engine;
-use crate::engine::credentials::{Credentials, Source};
-use crate::engine::registry::Settings;
-pub use crate::engine::sql::options::DEFAULT_REQUEST_LIMIT;
-use crate::engine::sql::options::{self, MAX_TTL, MIN_TTL};
-use crate::engine::tls::Certificates;
-use crate::engine::url::{self, Url, invalid};
-use crate::error::Result;
-use crate::key::Key;
-use crate::redact::Redactor;
+use crate::base::background::Background;
+use crate::base::error::Result;
+use crate::base::key::Key;
+use crate::base::url::parse::{self, Url, invalid};
+use crate::base::url::redact::Redactor;
+use crate::contract::Engine;
+use crate::engine_common::credentials::{Credentials, Source};
+use crate::engine_common::settings::Settings;
+pub use crate::engine_common::sql::options::DEFAULT_REQUEST_LIMIT;
+use crate::engine_common::sql::options::{self, MAX_TTL, MIN_TTL};
+use crate::engine_common::tls::Certificates;
 
 const DEFAULT_PORT: u16 = 5432;
 /// The maximum length of an identifier that PostgreSQL does not truncate.
@@ -115,7 +115,7 @@ impl Options {
     }
 
     /// Connects with a URL and the choices of a builder.
-    pub(in crate::engine) async fn open(
+    pub(crate) async fn open(
         url: &str,
         settings: &Settings,
         background: &Background,
@@ -205,7 +205,7 @@ impl Options {
     /// `Invalid` if the prefix is longer than 256 bytes or contains a control character.
     #[doc(alias = "namespace")]
     pub fn prefix(mut self, prefix: &str) -> Result<Options> {
-        self.prefix = url::checked_prefix(prefix)?;
+        self.prefix = parse::checked_prefix(prefix)?;
         Ok(self)
     }
 
@@ -220,7 +220,7 @@ impl Options {
     /// between 10 ms and 1 hour.
     #[doc(alias = "timeout")]
     pub fn request_limit(mut self, limit: Duration) -> Options {
-        self.limit = url::request_limit(limit);
+        self.limit = parse::request_limit(limit);
         self
     }
 
@@ -360,7 +360,7 @@ fn config_of(url: &Url) -> Result<Config> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::ErrorKind;
+    use crate::base::error::ErrorKind;
 
     #[test]
     fn urls_are_read() {

@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 
 use tokio_postgres::config::Host;
 
-use crate::base::{redact, saved};
+use crate::base::text_file;
+use crate::base::url::redact;
 
 /// The socket directories for which builds of libpq look up `localhost`.
 const DEFAULT_SOCKET_DIRECTORIES: [&str; 3] = ["/var/run/postgresql", "/run/postgresql", "/tmp"];
@@ -86,8 +87,8 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
     if metadata.permissions().mode() & 0o077 != 0 {
         return Err(io::Error::other("its group or other users have access to it (run chmod 600)"));
     }
-    let bytes = saved::read(path)?;
-    Ok(saved::text(&bytes).map_or(bytes, String::into_bytes))
+    let bytes = text_file::read(path)?;
+    Ok(text_file::text(&bytes).map_or(bytes, String::into_bytes))
 }
 
 /// Returns the password of the first line `host:port:database:user:password` that matches.

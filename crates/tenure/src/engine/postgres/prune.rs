@@ -7,10 +7,10 @@ use tokio_postgres::{Client, SimpleQueryMessage};
 use super::connection::{dial, drive_while};
 use super::failure::failure;
 use super::options::Options;
-use crate::engine::PrunePage;
-use crate::engine::sql::errors::bad_reply;
-use crate::engine::sql::prune::{BATCH_ROWS, idle_micros, page};
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::contract::PrunePage;
+use crate::engine_common::sql::errors::bad_reply;
+use crate::engine_common::sql::prune::{BATCH_ROWS, idle_micros, page};
 
 /// Each table of run records, with the condition under which the key of its row `n` is held.
 const RECORD_TABLES: [(&str, &str); 2] = [

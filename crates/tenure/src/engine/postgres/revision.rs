@@ -8,9 +8,9 @@ use super::connection::{dial, drive_while};
 use super::failure::failure;
 use super::options::Options;
 use super::schema::{self, VERSION};
-use crate::engine::sql::codec::{self, Columns};
-use crate::engine::sql::errors::{unavailable, warn_of_outdated_routines};
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::engine_common::sql::codec::{self, Columns};
+use crate::engine_common::sql::errors::{unavailable, warn_of_outdated_routines};
 
 /// The timeout of `init`. Creating tables takes longer than the request timeout allows.
 const INIT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -3,9 +3,9 @@
 use tokio_postgres::Row;
 use tokio_postgres::types::{FromSql, Type};
 
-use crate::engine::sql::codec::Columns;
-use crate::engine::sql::errors::bad_reply;
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::engine_common::sql::codec::Columns;
+use crate::engine_common::sql::errors::bad_reply;
 
 /// A value in the server's binary format.
 struct RawValue<'a>(&'a [u8]);

@@ -3,9 +3,9 @@
 use tokio_postgres::types::{ToSql, Type};
 
 use super::options::Options;
-use crate::engine::Stake;
-use crate::engine::batch::Request;
-use crate::engine::sql::codec::{Arguments, micros, owner_bytes};
+use crate::contract::Stake;
+use crate::engine_common::batch::Request;
+use crate::engine_common::sql::codec::{Arguments, micros, owner_bytes};
 
 /// Builds the statements of one client.
 #[derive(Debug)]

@@ -8,7 +8,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use crate::engine::mailboxes::Mailboxes;
+use crate::engine_common::mailboxes::Mailboxes;
 
 /// The state of the subscription that all connections of a client share.
 pub(super) struct Subscription {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::resp::{Value, command, field};
 use super::sentinel::Primary;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 
 /// How long after a successful check a handoff message still counts as a grant.
 const TRUSTED_FOR: Duration = Duration::from_secs(10);

@@ -54,21 +54,21 @@ pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
 use self::replicas::Acks;
 use self::resp::Value;
 use self::server_error::{is_out_of_memory, server_error, unexpected};
-pub use super::Credentials;
-use super::admission;
-use super::mailboxes::{self, Mailboxes};
-use super::renewal_connections::RenewalConnections;
-use super::{
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::guarantees::{Ends, Guarantees, Wakes};
+use crate::base::key::{Key, Owner};
+use crate::base::time::drift;
+use crate::contract::events::EventSender;
+use crate::contract::update::not_held;
+use crate::contract::{
     Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, Released, Renewed,
-    Stake, View, Wake,
+    Stake, View, Wake, update,
 };
-use crate::background::Background;
-use crate::engine::events::EventSender;
-use crate::engine::{driver, update};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::{Key, Owner};
-use crate::promises::{Ends, Guarantees, Wakes};
-use crate::time::drift;
+pub use crate::engine_common::credentials::Credentials;
+use crate::engine_common::mailboxes::{self, Mailboxes};
+use crate::engine_common::renewal_connections::RenewalConnections;
+use crate::engine_common::{admission, driver};
 
 const ENGINE: &str = "redis";
 /// The maximum number of clients that wait for one key. The scripts use the same limit.
@@ -177,7 +177,7 @@ impl Redis {
         Redis {
             client,
             counter,
-            process: value::process_label(),
+            process: crate::base::process::plain_label(),
             commands,
             renewals: Connection::for_renewals(&options, &group, background),
             mailboxes,
@@ -301,7 +301,7 @@ impl Redis {
                 Reply::ModeConflict(mode) => {
                     admission::check(claim.mode, Some(mode)).map_err(|error| failure(error, has_lock))?;
                 }
-                Reply::Lost if kind == ClaimKind::HolderOnly => return Err(driver::not_held()),
+                Reply::Lost if kind == ClaimKind::HolderOnly => return Err(not_held()),
                 Reply::Kept(_) | Reply::Lost => return Err(unexpected(&[])),
             }
         }
@@ -322,7 +322,7 @@ fn was_held(reply: &Value) -> Result<bool> {
 }
 
 /// The engine's URL forms.
-pub(super) const URLS: &[&str] = &[
+pub(crate) const URLS: &[&str] = &[
     "redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE]",
     "rediss://… (over TLS)",
     "redis+unix://[USER:PASSWORD@]/PATH",
@@ -331,7 +331,7 @@ pub(super) const URLS: &[&str] = &[
 ];
 
 /// The engine's guarantees. `max_ttl` may lower the maximum TTL.
-pub(super) fn promises() -> Guarantees {
+pub(crate) fn promises() -> Guarantees {
     Guarantees {
         engine: ENGINE,
         shared: true,
@@ -403,7 +403,7 @@ impl driver::Driver for Redis {
         let names = self.names(&stake.key)?;
         let server_changes = self.group.server_changes();
         if !was_held(&self.commands.request(requests::note(names, stake.owner, &record.0)).await?)? {
-            return Err(driver::not_held());
+            return Err(not_held());
         }
         self.await_replicas(server_changes, &stake.key).await.map_err(Error::maybe)
     }
@@ -411,7 +411,7 @@ impl driver::Driver for Redis {
     async fn look(&self, key: &Key) -> Result<View> {
         let names = self.names(key)?;
         let reply = self.commands.request(requests::look(names)).await?;
-        parse_view(&reply, names, super::look_again(&self.background))
+        parse_view(&reply, names, crate::engine_common::polling::poll_again(&self.background))
     }
 
     /// Scans one page of names, and returns those that are Tenure locks.

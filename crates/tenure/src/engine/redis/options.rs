@@ -13,16 +13,16 @@ use tokio::net::TcpStream;
 use super::handshake::Dial;
 use super::lock::names;
 use super::sentinel::{Primary, Sentinels};
-use crate::background::Background;
+use crate::base::background::Background;
 use crate::base::callback::Isolation;
-use crate::engine::Engine;
-use crate::engine::credentials::{Credentials, Source};
-use crate::engine::registry::Settings;
-pub(super) use crate::engine::url::invalid;
-use crate::engine::url::{self, Url};
-use crate::error::Result;
-use crate::redact::Redactor;
-use crate::time::read_span;
+use crate::base::error::Result;
+use crate::base::time::read_span;
+pub(super) use crate::base::url::parse::invalid;
+use crate::base::url::parse::{self, Url};
+use crate::base::url::redact::Redactor;
+use crate::contract::Engine;
+use crate::engine_common::credentials::{Credentials, Source};
+use crate::engine_common::settings::Settings;
 
 /// The parameters that every form of Redis URL accepts, in addition to those that all engines share.
 const PARAMETERS: [&str; 3] = ["db", "min_replicas", "ack_timeout"];
@@ -172,7 +172,7 @@ impl Options {
     }
 
     /// Connects with a URL and the choices of a builder.
-    pub(in crate::engine) async fn open(
+    pub(crate) async fn open(
         url: &str,
         settings: &Settings,
         background: &Background,
@@ -313,7 +313,7 @@ impl Options {
     /// 10 ms and 1 h. Renewals use half of it.
     #[doc(alias = "timeout", alias = "request_timeout")]
     pub fn request_limit(mut self, limit: Duration) -> Options {
-        self.timeout = url::request_limit(limit);
+        self.timeout = parse::request_limit(limit);
         self.connect_timeout = self.timeout;
         self
     }
@@ -374,7 +374,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::error::ErrorKind;
+    use crate::base::error::ErrorKind;
 
     #[test]
     fn urls_are_read() {

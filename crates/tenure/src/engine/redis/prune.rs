@@ -8,9 +8,9 @@ use super::connection::Request;
 use super::lock::scripts::PRUNE;
 use super::lock::{names, replies, requests};
 use super::resp::Encoder;
-use crate::engine::{Cursor, Page, PrunePage};
-use crate::error::{ErrorKind, Result};
-use crate::key::Key;
+use crate::base::error::{ErrorKind, Result};
+use crate::base::key::Key;
+use crate::contract::{Cursor, Page, PrunePage};
 
 impl Redis {
     /// Scans one page of names, and returns the keys that have a run record.

@@ -10,8 +10,8 @@ use super::lock::requests;
 use super::lock::scripts::RENEW;
 use super::resp::{Encoder, Value};
 use super::server_error::{is_no_script, unexpected};
-use crate::engine::{Renewed, Stake};
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::contract::{Renewed, Stake};
 
 /// The maximum number of renewals in one request.
 const MAX_RENEWALS_PER_REQUEST: usize = 256;

@@ -29,11 +29,11 @@ use super::lock::requests;
 use super::options::Options;
 use super::resp::{Encoder, Value};
 use super::server_error::{RetryHint, server_error, unexpected};
-use crate::engine::interest::Interest;
-use crate::engine::{Claim, Engine, Grant};
-use crate::error::{Error, ErrorKind, Result, closed};
-use crate::key::Key;
-use crate::time::millis;
+use crate::base::error::{Error, ErrorKind, Result, closed};
+use crate::base::key::Key;
+use crate::base::time::millis;
+use crate::contract::interest::Interest;
+use crate::contract::{Claim, Engine, Grant};
 
 /// A caller that waits for the end of a round.
 struct Waiter {

@@ -10,7 +10,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use super::server_error::{server_error, unexpected};
-use crate::error::{Error, Result};
+use crate::base::error::{Error, Result};
 
 /// The maximum length of a string in a reply.
 const MAX_STRING_BYTES: usize = 256 << 20;

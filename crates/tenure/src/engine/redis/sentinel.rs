@@ -22,9 +22,9 @@ use super::handshake::{Dialog, NotResp, check_permitted};
 use super::options::Options;
 use super::resp::{Value, command};
 use super::server_error::is_unknown_command;
-use crate::engine::credentials::{Credentials, Source};
-use crate::engine::url::Url;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::url::parse::Url;
+use crate::engine_common::credentials::{Credentials, Source};
 
 /// The interval at which a quiet Sentinel is polled, because a notification can be lost with its socket.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

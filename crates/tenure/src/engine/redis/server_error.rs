@@ -4,7 +4,7 @@ use std::error::Error as _;
 use std::fmt;
 
 use super::resp::Value;
-use crate::error::{Error, ErrorKind};
+use crate::base::error::{Error, ErrorKind};
 
 /// Returns the error for replies of an unexpected shape.
 pub(super) fn unexpected(replies: &[Value]) -> Error {

@@ -16,10 +16,10 @@ use super::connector::{Connector, MAX_REPLY_BYTES, Outcome, describe};
 use super::credentials::CredentialCache;
 use super::reply::{Action, Attempt, Reply};
 use super::url::S3Url;
-use crate::background::Background;
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::url::parse::invalid;
 use crate::engine::cas::{Cell, Reading, Version};
-use crate::engine::url::invalid;
-use crate::error::{Error, ErrorKind, Result};
 
 const PAGE_SIZE: usize = 100;
 /// The pause after a write that overlapped with another one.

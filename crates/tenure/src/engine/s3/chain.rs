@@ -19,7 +19,7 @@ use super::config::{is_region, load_profiles};
 use super::connector::{Connector, describe};
 use super::endpoint::Variant;
 use super::process::with_supervised_processes;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 
 /// The sources of credentials, in the order of the AWS SDKs.
 #[derive(Clone)]

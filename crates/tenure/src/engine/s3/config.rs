@@ -7,8 +7,8 @@ use aws_runtime::env_config::file::EnvConfigFiles;
 
 use super::connector::describe;
 use super::url::S3Url;
-use crate::engine::url::invalid;
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::base::url::parse::invalid;
 
 const DEFAULT_PROFILE: &str = "default";
 const MAX_REGION_BYTES: usize = 63;

@@ -25,8 +25,8 @@ use object_store::client::{
 use super::pool::Pool;
 use super::reply::Reply;
 use crate::base::callback::one_line;
-use crate::engine::tls::refusal;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::engine_common::tls::refusal;
 
 /// The maximum size of a reply's body. Every lock and every page of a listing is smaller.
 pub(super) const MAX_REPLY_BYTES: usize = 256 * 1024;

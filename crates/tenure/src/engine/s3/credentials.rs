@@ -15,11 +15,11 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
 use super::chain::Chain;
-use crate::background::Background;
+use crate::base::background::Background;
 use crate::base::callback::Isolation;
-use crate::engine::credentials::Source;
-use crate::engine::url::invalid;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::url::parse::invalid;
+use crate::engine_common::credentials::Source;
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long before their expiry credentials are replaced, unless half of their lifetime is less.

@@ -2,9 +2,9 @@
 
 use object_store::aws::AmazonS3Builder;
 
+use crate::base::error::Result;
+use crate::base::url::parse::invalid;
 use crate::engine::cas::StoreUrl;
-use crate::engine::url::invalid;
-use crate::error::Result;
 
 const KMS_ALGORITHMS: [&str; 2] = ["aws:kms", "aws:kms:dsse"];
 

@@ -4,8 +4,8 @@ use std::fmt;
 
 use super::config::Setting;
 use super::url::Addressing;
-use crate::engine::url::invalid;
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::base::url::parse::invalid;
 
 /// The URL of a service, without a login, a query or a trailing slash.
 #[derive(Clone, Debug)]

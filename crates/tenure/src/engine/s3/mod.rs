@@ -45,16 +45,16 @@ use std::time::Duration;
 
 pub use self::store::S3Store;
 use self::url::S3Url;
-use super::Engine;
 use super::cas::{CasEngine, Profile};
-use super::registry::Settings;
-use crate::background::Background;
-use crate::error::{Error, Result};
-use crate::promises::Guarantees;
-use crate::redact::Redactor;
+use crate::base::background::Background;
+use crate::base::error::{Error, Result};
+use crate::base::guarantees::Guarantees;
+use crate::base::url::redact::Redactor;
+use crate::contract::Engine;
+use crate::engine_common::settings::Settings;
 
 const ENGINE: &str = "s3";
-pub(super) const URLS: &[&str] = &["s3://BUCKET[/PREFIX]"];
+pub(crate) const URLS: &[&str] = &["s3://BUCKET[/PREFIX]"];
 const MIN_TTL: Duration = Duration::from_secs(10);
 /// The store's clock is the `Date` header, which counts whole seconds.
 const TICK: Duration = Duration::from_secs(1);
@@ -64,7 +64,7 @@ const EXCLUSION: &str = "a lock's record is deleted, edited or rolled back while
                          the store both accept writes; the store accepts two concurrent creates of one object, \
                          as MinIO does with several server pools";
 
-pub(super) fn promises() -> Guarantees {
+pub(crate) fn promises() -> Guarantees {
     PROFILE.promises()
 }
 
@@ -78,7 +78,7 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>>
     engine.map_err(|error| Redactor::new(url).error(error))
 }
 
-pub(super) async fn open_with(
+pub(crate) async fn open_with(
     url: &str,
     settings: &Settings,
     background: &Background,

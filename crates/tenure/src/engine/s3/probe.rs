@@ -13,8 +13,8 @@ mod tests;
 use std::time::Duration;
 
 use super::bucket::{Bucket, Dialect, Put};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::cas::Version;
-use crate::error::{Error, ErrorKind, Result};
 
 /// The name of the shared probe, with which the others begin. No key maps to it, because no cell has an underscore.
 const PROBE: &str = "_tenure-probe";

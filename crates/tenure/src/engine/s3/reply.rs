@@ -7,7 +7,7 @@ use http::{Response, StatusCode};
 
 use super::config::is_region;
 use crate::base::callback::one_line;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 
 /// The error codes with which a store rejects the credentials themselves.
 const REJECTED_CREDENTIALS: [&str; 6] = [

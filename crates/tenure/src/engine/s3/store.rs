@@ -15,13 +15,13 @@ use super::endpoint::{Endpoint, Variant};
 use super::probe::Probe;
 use super::url::S3Url;
 use super::{PROFILE, tls, with_connect_context};
-use crate::background::Background;
+use crate::base::background::Background;
 use crate::base::callback::Isolation;
-use crate::engine::Cursor;
+use crate::base::error::{ErrorKind, Result};
+use crate::base::url::redact::Redactor;
+use crate::contract::Cursor;
 use crate::engine::cas::{CellStore, Profile, Reading, Write, Written};
-use crate::engine::registry::Settings;
-use crate::error::{ErrorKind, Result};
-use crate::redact::Redactor;
+use crate::engine_common::settings::Settings;
 
 /// The region that the AWS tools use for S3 if none is configured. Most compatible stores accept it.
 const DEFAULT_REGION: &str = "us-east-1";

@@ -3,10 +3,10 @@
 use rustls::ClientConfig;
 
 use super::config::Setting;
-use crate::engine::registry::Settings;
-use crate::engine::tls::{Certificates, File, check_system_certificates, config_without_trust};
-use crate::engine::url::{Url, invalid};
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::base::url::parse::{Url, invalid};
+use crate::engine_common::settings::Settings;
+use crate::engine_common::tls::{Certificates, File, check_system_certificates, config_without_trust};
 
 pub(super) const TLS_PARAMETERS: [&str; 5] = ["ca", "cert", "key", "verify", "sslmode"];
 

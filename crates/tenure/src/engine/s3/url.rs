@@ -4,9 +4,9 @@ use object_store::path::Path;
 
 use super::encryption::Encryption;
 use super::tls::TLS_PARAMETERS;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::url::parse::{Url, invalid};
 use crate::engine::cas::{Options, StoreUrl};
-use crate::engine::url::{Url, invalid};
-use crate::error::{Error, ErrorKind, Result};
 
 const OWN_PARAMETERS: [&str; 6] = ["endpoint", "region", "profile", "addressing", "sse", "sse_kms_key_id"];
 /// The words by which other tools name the parameters that carry credentials.

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use rustix::fs::{CWD, FileType, FlockOperation, Mode, OFlags, flock, mknodat, open};
 use rustix::io::{Errno, retry_on_intr};
 
-use crate::background::Background;
+use crate::base::background::Background;
 
 /// The maximum number of directory entries that one sweep for dead clients inspects.
 const MAX_SWEEP_ENTRIES: usize = 4096;

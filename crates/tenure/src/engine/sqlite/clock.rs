@@ -7,9 +7,9 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::background::Background;
-use crate::error::{Error, ErrorKind, Result};
-use crate::time::since_1970;
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::time::since_1970;
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 

@@ -13,8 +13,8 @@ use super::clock::{Boot, wall_micros};
 use super::failure::{Step, explain, explain_io, is_busy};
 use super::filesystem::{check_write_access, reject_network_file_system};
 use super::options::IfMissing;
-use crate::error::{Error, ErrorKind, Result};
-use crate::time::Moment;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::time::Moment;
 
 /// The version of the tables. A file with any other version is rejected.
 const VERSION: i64 = 1;

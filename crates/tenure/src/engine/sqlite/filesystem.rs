@@ -8,7 +8,7 @@ use rustix::io::Errno;
 
 use super::clients::beside;
 use super::failure::explain_io;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 
 /// The file systems that several machines may share, by their `statfs` type. On them, `flock` and the shared memory of
 /// SQLite's write-ahead log work within one machine at best. FUSE is included because its backing store is unknown.

@@ -40,17 +40,18 @@ use self::queue::Priority;
 use self::shared::Shared;
 use self::transaction::Transaction;
 use self::worker::Worker;
-use super::{
-    Answer, Busy, Claim, Cursor, Engine, Page, PrunePage, Record, Released, Renewed, Stake, View, Wake,
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result, closed};
+use crate::base::guarantees::{Ends, Guarantees, Wakes};
+use crate::base::key::Key;
+use crate::base::time::since_1970;
+use crate::contract::interest::Interest;
+use crate::contract::update::not_held;
+use crate::contract::{
+    Answer, Busy, Claim, Cursor, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
+    Wake, update,
 };
-use crate::background::Background;
-use crate::engine::driver;
-use crate::engine::interest::Interest;
-use crate::engine::{Grant, update};
-use crate::error::{Error, ErrorKind, Result, closed};
-use crate::key::Key;
-use crate::promises::{Ends, Guarantees, Wakes};
-use crate::time::since_1970;
+use crate::engine_common::driver;
 
 const ENGINE: &str = "sqlite";
 const MIN_TTL: Duration = Duration::from_millis(100);
@@ -262,10 +263,10 @@ fn connect_error(error: Error) -> Error {
     error.operation("connect").engine(ENGINE)
 }
 
-pub(super) const URLS: &[&str] = &["sqlite:PATH"];
+pub(crate) const URLS: &[&str] = &["sqlite:PATH"];
 
 /// Returns the engine's guarantees, before `max_ttl` is applied.
-pub(super) fn promises() -> Guarantees {
+pub(crate) fn promises() -> Guarantees {
     Guarantees {
         engine: ENGINE,
         shared: true,
@@ -329,7 +330,7 @@ impl driver::Driver for Sqlite {
         let grant =
             self.submit(Priority::Normal, move |transaction| transaction.update_lock(&request)).await?;
         self.shared.forget(stake.owner);
-        grant.ok_or_else(driver::not_held)
+        grant.ok_or_else(not_held)
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
@@ -363,7 +364,7 @@ impl driver::Driver for Sqlite {
     async fn look(&self, key: &Key) -> Result<View> {
         let request = key.clone();
         let view = self.submit(Priority::Normal, move |transaction| transaction.look(&request)).await?;
-        Ok(View { wake: super::look_again(&self.background), ..view })
+        Ok(View { wake: crate::engine_common::polling::poll_again(&self.background), ..view })
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {

@@ -6,10 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::{MAX_TTL, MIN_TTL};
-use crate::base::foreign;
-use crate::error::{Error, ErrorKind, Result};
-use crate::redact;
-use crate::time::read_longest_term;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::time::read_longest_term;
+use crate::base::url::{drivers, redact};
 
 /// The settings in a URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,7 +58,7 @@ impl Options {
                 "ttl" => {}
                 "max_ttl" => options.longest_term = read_longest_term(value, MIN_TTL, MAX_TTL)?,
                 _ => {
-                    let rule = foreign::rule("sqlite", name).ok_or_else(|| {
+                    let rule = drivers::rule("sqlite", name).ok_or_else(|| {
                         invalid(redact::unknown_parameter(url, index))
                             .advice("the known parameters are ttl and max_ttl; write a ? in a path as %3F")
                     })?;
@@ -73,22 +72,22 @@ impl Options {
 
     /// Applies those parameters of other drivers whose effect depends on their value.
     fn apply_foreign(&mut self, name: &str, value: &str) -> Result<()> {
-        if foreign::is_same(name, "mode") {
+        if drivers::is_same(name, "mode") {
             self.if_missing =
                 if value.eq_ignore_ascii_case("rw") { IfMissing::Fail } else { IfMissing::Create };
         }
-        if foreign::is_same(name, "pragma") {
+        if drivers::is_same(name, "pragma") {
             let decoded = unescape(value).unwrap_or_else(|_| value.into());
-            foreign::sqlite::check_pragma(&decoded.to_string_lossy())?;
+            drivers::sqlite::check_pragma(&decoded.to_string_lossy())?;
         }
         Ok(())
     }
 }
 
 #[cfg(all(any(test, fuzzing), feature = "_servers"))]
-impl crate::engine::Url {
+impl crate::base::url::parse::Url {
     /// Exposes this engine's private URL parser to the fuzzer.
-    pub(in crate::engine) fn read_sqlite(url: &str) -> Result<impl std::fmt::Debug + use<>> {
+    pub(crate) fn read_sqlite(url: &str) -> Result<impl std::fmt::Debug + use<>> {
         Options::from_url(url)
     }
 }

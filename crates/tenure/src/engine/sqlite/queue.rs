@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use super::failure::{Failure, Step};
 use super::transaction::Transaction;
-use crate::error::{Error, ErrorKind, Result, closed};
+use crate::base::error::{Error, ErrorKind, Result, closed};
 
 /// The maximum number of queued requests of each priority.
 const MAX_QUEUED_REQUESTS: usize = 65_536;

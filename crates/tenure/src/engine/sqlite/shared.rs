@@ -19,8 +19,9 @@ use tokio::sync::oneshot;
 
 use super::clients::{ClientId, LocalClient};
 use super::queue::{Priority, Queue};
-use crate::engine::{Grant, Wake, hand_over};
-use crate::key::{Key, Owner};
+use crate::base::key::{Key, Owner};
+use crate::contract::{Grant, Wake};
+use crate::engine_common::local_wakeup;
 
 /// How often the clients that block a waiter are checked.
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -67,7 +68,7 @@ impl Shared {
         self.lock().entry(owner).or_default().mailboxes.push(sender);
         let shared = self.clone();
         let key = key.clone();
-        hand_over::wake(receiver, move |grant| match grant {
+        local_wakeup::wake(receiver, move |grant| match grant {
             Some(grant) => shared.release_unwanted(&key, owner, grant.raw),
             None => shared.forget_closed(owner),
         })

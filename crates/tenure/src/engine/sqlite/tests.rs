@@ -8,12 +8,12 @@ use rusqlite::Connection;
 use tempfile::TempDir;
 
 use super::*;
-use crate::background::Clock;
+use crate::base::background::Clock;
+use crate::base::key::Owner;
+use crate::base::time::Moment;
 use crate::client::Tenure;
-use crate::core::held::LossCause;
-use crate::engine::{Grant, Mode};
-use crate::key::Owner;
-use crate::time::Moment;
+use crate::contract::{Grant, Mode};
+use crate::core::hold::LossCause;
 
 /// A TTL so long that nothing expires or is renewed during a test, however slow the machine is.
 const LONG: Duration = Duration::from_secs(3600);

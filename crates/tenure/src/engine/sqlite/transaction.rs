@@ -20,14 +20,14 @@ use super::clients::{ClientId, LocalClient};
 use super::clock::wall_micros;
 use super::database::Database;
 use super::failure::{Step, explain_io};
-use crate::engine::admission;
-use crate::engine::{
+use crate::base::error::{Error, ErrorKind};
+use crate::base::key::{Key, Owner, Token};
+use crate::base::time::{pushed_term, refresh_interval};
+use crate::contract::{
     Answer, Busy, Claim, Cursor, Grant, Holder, Mode, Page, PrunePage, Record, Released, Renewed, Stake,
     View, Wake,
 };
-use crate::error::{Error, ErrorKind};
-use crate::key::{Key, Owner, Token};
-use crate::time::{pushed_term, refresh_interval};
+use crate::engine_common::admission;
 
 /// The maximum number of clients whose death a waiter watches for. It learns about the others at its next queue
 /// refresh.
@@ -438,7 +438,7 @@ impl<'a> Transaction<'a> {
         let key = stake.key.as_str();
         let sql = "SELECT until FROM holds WHERE key = ?1 AND owner = ?2";
         if self.integer(sql, (key, owner_bytes(stake.owner)))?.is_none_or(|until| until <= self.now) {
-            return Err(crate::engine::driver::not_held().into());
+            return Err(crate::contract::update::not_held().into());
         }
         self.run(
             "INSERT OR REPLACE INTO notes VALUES (?1, ?2, ?3)",

@@ -53,8 +53,8 @@ use super::options::IfMissing;
 use super::queue::Task;
 use super::shared::{Shared, notify};
 use super::transaction::{Effects, Handoff, SweepCursor, Transaction};
-use crate::background::Background;
-use crate::error::Result;
+use crate::base::background::Background;
+use crate::base::error::Result;
 
 /// The number of transactions between two sweeps for expired rows.
 const SWEEP_INTERVAL: u64 = 16;
@@ -81,7 +81,7 @@ impl Worker {
         let files_error = |error| explain_io(error, "cannot create the client files next to", &database.path);
         let (folder, turnstile) = ClientDirectory::open(&database.path).map_err(files_error)?;
         let (id, liveness) = folder.register(&background).map_err(files_error)?;
-        let me = LocalClient { id, folder, host: crate::engine::host() };
+        let me = LocalClient { id, folder, host: crate::base::process::label() };
         database.initialize(&me)?;
         let worker = Worker {
             shared: Arc::new(Shared::new(me)),

@@ -11,10 +11,10 @@
 use std::time::Duration;
 
 use super::Layout;
-use crate::engine::Mode;
-use crate::engine::ordered::{Ordered, format_mode, parse_mode};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::Owner;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Owner;
+use crate::contract::Mode;
+use crate::engine_common::ordered::{Ordered, format_mode, parse_mode};
 
 const SEQUENCE_DIGITS: usize = 10;
 /// The length of a UUID, including its dashes.

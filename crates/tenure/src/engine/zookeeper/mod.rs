@@ -28,14 +28,16 @@ use std::time::Duration;
 
 pub use self::options::{Acl, DEFAULT_REQUEST_LIMIT, Layout, Options};
 use self::store::{Store, run_detached};
-pub use super::Credentials;
-use super::driver::{self, Driver};
-use super::{Answer, Claim, Cursor, Doubt, Engine, Page, PrunePage, Record, Released, Renewed, Stake, View};
-use crate::background::Background;
-use crate::engine::{Grant, update};
-use crate::error::{Error, Result};
-use crate::key::Key;
-use crate::promises::{Ends, Guarantees, Wakes};
+use crate::base::background::Background;
+use crate::base::error::{Error, Result};
+use crate::base::guarantees::{Ends, Guarantees, Wakes};
+use crate::base::key::Key;
+use crate::contract::{
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
+    update,
+};
+pub use crate::engine_common::credentials::Credentials;
+use crate::engine_common::driver::{self, Driver};
 
 const ENGINE: &str = "zookeeper";
 /// The number of clients that may wait for one key. It is limited because waiters read the names of all entries.
@@ -45,7 +47,7 @@ const MIN_TTL: Duration = Duration::from_millis(100);
 const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The syntax of this engine's URLs.
-pub(super) const URLS: &[&str] = &[
+pub(crate) const URLS: &[&str] = &[
     "zk://[user:password@]host[:port][,host[:port]...][/path]",
     "zks://[user:password@]host[:port][,host[:port]...][/path]",
 ];
@@ -60,7 +62,7 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>>
 }
 
 /// The engine's default guarantees. A connected engine reports the TTL bounds of its server and of `max_ttl`.
-pub(super) fn promises() -> Guarantees {
+pub(crate) fn promises() -> Guarantees {
     Guarantees {
         engine: ENGINE,
         shared: true,

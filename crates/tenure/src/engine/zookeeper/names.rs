@@ -5,9 +5,9 @@
 //! no metadata in it, because Go's client fails on any child that is not a queue entry.
 
 use super::entry::is_entry;
-use crate::engine::url::checked_prefix;
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::{Key, MAX_KEY_BYTES};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::{Key, MAX_KEY_BYTES};
+use crate::base::url::parse::checked_prefix;
 
 /// The node below which the engine keeps everything that is not a lock. No key maps to this name.
 const HOME: &str = "_tenure";

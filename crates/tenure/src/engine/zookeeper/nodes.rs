@@ -28,9 +28,9 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::sessions::{EndedSession, Reservation};
-use crate::engine::{Claim, Doubt, Mode};
-use crate::key::{Key, Owner};
-use crate::time::Moment;
+use crate::base::key::{Key, Owner};
+use crate::base::time::Moment;
+use crate::contract::{Claim, Doubt, Mode};
 
 /// The record of one entry.
 #[derive(Debug)]

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use super::names::Names;
 use super::{MAX_TTL, MIN_TTL, Zookeeper, with_connect_context};
-use crate::background::Background;
-use crate::engine::Engine;
-use crate::engine::credentials::{Credentials, Source};
-use crate::engine::registry::Settings;
-use crate::engine::url::{self, Url, invalid};
-use crate::error::Result;
-use crate::key::Key;
-use crate::redact::Redactor;
-use crate::time::{DEFAULT_TERM, read_span};
+use crate::base::background::Background;
+use crate::base::error::Result;
+use crate::base::key::Key;
+use crate::base::time::{DEFAULT_TERM, read_span};
+use crate::base::url::parse::{self, Url, invalid};
+use crate::base::url::redact::Redactor;
+use crate::contract::Engine;
+use crate::engine_common::credentials::{Credentials, Source};
+use crate::engine_common::settings::Settings;
 
 /// The default request timeout.
 #[doc(alias = "DEFAULT_TIMEOUT")]
@@ -130,7 +130,7 @@ impl Options {
     }
 
     /// Connects with a URL and the choices of a builder.
-    pub(in crate::engine) async fn open(
+    pub(crate) async fn open(
         url: &str,
         settings: &Settings,
         background: &Background,
@@ -210,7 +210,7 @@ impl Options {
     /// to one hour. The session timeout is separate, and is derived from each lock's TTL.
     #[doc(alias("timeout", "request_timeout"))]
     pub fn request_limit(mut self, limit: Duration) -> Options {
-        self.timeout = url::request_limit(limit);
+        self.timeout = parse::request_limit(limit);
         self
     }
 
@@ -248,7 +248,7 @@ impl Options {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::ErrorKind;
+    use crate::base::error::ErrorKind;
 
     #[test]
     fn urls_are_parsed() {

@@ -1,7 +1,7 @@
 //! Fencing with a token column in the protected row itself.
 
-use crate::engine::Mode;
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::contract::Mode;
 use crate::fence::mark::check_fenceable;
 use crate::fence::sql::Dialect;
 use crate::fence::stamp::check_name;
@@ -146,7 +146,7 @@ impl Fragment {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key::Key;
+    use crate::base::key::Key;
 
     fn stamp(mode: Mode, token: &str) -> Stamp {
         Stamp::new("memory", Key::new("k").unwrap(), mode, token.parse().unwrap()).unwrap()

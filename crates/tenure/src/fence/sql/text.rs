@@ -1,6 +1,6 @@
 //! The definition of the table of high-water marks in each SQL dialect.
 
-use crate::error::Result;
+use crate::base::error::Result;
 use crate::fence::sql::Dialect;
 use crate::fence::stamp::check_name;
 

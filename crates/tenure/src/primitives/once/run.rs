@@ -4,11 +4,11 @@ use std::future::Future;
 use std::time::Duration;
 
 use super::LOG_TARGET;
-use crate::engine::{Record, Released};
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::time::Moment;
+use crate::contract::{Record, Released};
 use crate::primitives::lease::Lease;
 use crate::primitives::run_record::{LastRun, RunRecord, RunState, StoredRun};
-use crate::time::Moment;
 
 /// The delay between two attempts to write a record.
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(50);

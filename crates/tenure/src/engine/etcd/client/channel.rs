@@ -15,7 +15,7 @@ use super::LOG_TARGET;
 use super::failure::{Failure, UNKNOWN};
 use super::framing::{Frames, encode};
 use super::proto::{KeepAliveRequest, Rpc};
-use crate::time::Moment;
+use crate::base::time::Moment;
 
 /// The HTTP/2 flow control window: how much the server may send before it must wait for the client.
 const WINDOW_BYTES: u32 = 8 << 20;

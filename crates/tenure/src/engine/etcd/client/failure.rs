@@ -6,8 +6,8 @@
 use std::fmt::Display;
 use std::io;
 
-use crate::engine::tls;
-use crate::error::{Error, ErrorKind};
+use crate::base::error::{Error, ErrorKind};
+use crate::engine_common::tls;
 
 // gRPC status codes.
 const CANCELLED: u16 = 1;

@@ -14,9 +14,9 @@ use super::Failure;
 use super::channel::Channel;
 use super::framing::{decode, encode};
 use super::proto::{AuthenticateRequest, AuthenticateResponse, Rpc as _};
-use crate::engine::credentials::Credentials;
+use crate::contract::interest::Interest;
 use crate::engine::etcd::options::Options;
-use crate::engine::interest::Interest;
+use crate::engine_common::credentials::Credentials;
 
 /// An auth token. It is empty if no login is needed.
 pub(super) type Token = Arc<str>;

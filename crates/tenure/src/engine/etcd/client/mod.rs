@@ -47,12 +47,12 @@ use self::framing::{decode, encode};
 use self::login::{Login, Token};
 use self::proto::{RangeRequest, Rpc};
 use super::options::{Member, Options};
-use crate::background::Background;
+use crate::base::background::Background;
 use crate::base::callback::catch_tls_panic;
-use crate::engine::dial::{dial, speaks_tls};
-use crate::engine::interest::Interest;
-use crate::engine::renewal_connections::{Reconnecting, RenewalConnections};
-use crate::engine::tls;
+use crate::contract::interest::Interest;
+use crate::engine_common::dial::{dial, speaks_tls};
+use crate::engine_common::renewal_connections::{Reconnecting, RenewalConnections};
+use crate::engine_common::tls;
 
 const LOG_TARGET: &str = module_path!();
 /// The connect timeout is divided among the members, but each member gets at least this long.

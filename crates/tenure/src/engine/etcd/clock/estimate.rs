@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::{RESOLUTION, Reading};
-use crate::time::Moment;
+use crate::base::time::Moment;
 
 /// How long an estimate counts as precise. Clocks that differ by 100 ppm drift apart by 60 ms in this time.
 const PRECISE_FOR: Duration = Duration::from_secs(600);

@@ -23,9 +23,9 @@ use self::estimate::Estimate;
 use self::version::VersionClient;
 use super::Options;
 use super::options::Member;
-use crate::background::Background;
-use crate::error::{Error, ErrorKind, Result};
-use crate::time::Moment;
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::time::Moment;
 
 /// The resolution of the `Date` header.
 pub(super) const RESOLUTION: Duration = Duration::from_secs(1);

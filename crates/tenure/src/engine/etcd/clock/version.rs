@@ -11,13 +11,13 @@ use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use super::estimate::Sample;
-use crate::background::Background;
+use crate::base::background::Background;
 use crate::base::callback::catch_tls_panic;
-use crate::engine::dial::dial;
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::etcd::Options;
 use crate::engine::etcd::client::Connection;
 use crate::engine::etcd::options::Member;
-use crate::error::{Error, ErrorKind, Result};
+use crate::engine_common::dial::dial;
 
 /// The maximum size of a reply. etcd's own has about 300 bytes.
 const MAX_REPLY_BYTES: usize = 16 << 10;

@@ -11,7 +11,9 @@ use std::time::Duration;
 use super::batch::Planned;
 use super::wait::WaitFor;
 use super::{QUEUE_READ_LIMIT, Store};
-use crate::engine::batch::{Blocker, Reply, Request};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::time::{Moment, pushed_term, since_1970};
+use crate::contract::{Claim, Mode};
 use crate::engine::etcd::client::Failure;
 use crate::engine::etcd::client::proto::{Compare, Op, RangeRequest, TxnRequest, TxnResponse};
 use crate::engine::etcd::entries::OwnEntry;
@@ -19,10 +21,8 @@ use crate::engine::etcd::leases::Lease;
 use crate::engine::etcd::names::{self, Entry};
 use crate::engine::etcd::queue::Queue;
 use crate::engine::etcd::{ENGINE, MAX_WAITERS};
-use crate::engine::ordered::Position;
-use crate::engine::{Claim, Mode};
-use crate::error::{Error, ErrorKind, Result};
-use crate::time::{Moment, pushed_term, since_1970};
+use crate::engine_common::batch::{Blocker, Reply, Request};
+use crate::engine_common::ordered::Position;
 
 /// How often a request is attempted alone while other clients keep changing the queue.
 const MAX_ATTEMPTS: usize = 16;

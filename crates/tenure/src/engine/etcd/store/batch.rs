@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use super::release::Deletion;
 use super::{LOG_TARGET, Store};
-use crate::engine::batch::{Reply, Request};
+use crate::base::error::{Error, Result};
+use crate::base::time::Moment;
+use crate::contract::{Claim, Stake};
 use crate::engine::etcd::client::Failure;
 use crate::engine::etcd::client::proto::{Op, OpResult, RangeRequest, TxnRequest, TxnResponse};
 use crate::engine::etcd::entries::OwnEntry;
 use crate::engine::etcd::leases::Lease;
 use crate::engine::etcd::queue::Queue;
-use crate::engine::{Claim, Stake};
-use crate::error::{Error, Result};
-use crate::time::Moment;
+use crate::engine_common::batch::{Reply, Request};
 
 /// The total size of the values in a batch. Each value is sent twice, and the server accepts 1.5 MiB by default.
 const MAX_BATCH_VALUE_BYTES: usize = 512 << 10;

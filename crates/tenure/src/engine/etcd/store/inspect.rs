@@ -9,16 +9,16 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 
 use super::Store;
-use crate::engine::batch::Snapshot;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Key;
+use crate::contract::{Cursor, Holder, Page};
 use crate::engine::etcd::client::Failure;
 use crate::engine::etcd::client::proto::{
     Header, KeyValue, Op, OpResult, RangeRequest, RangeResponse, TimeToLiveRequest, TxnRequest,
 };
 use crate::engine::etcd::names::{self, Entry, prefix_end};
 use crate::engine::etcd::queue::Queue;
-use crate::engine::{Cursor, Holder, Page};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::Key;
+use crate::engine_common::batch::Snapshot;
 
 /// The number of names that one request reads.
 const NAMES_PER_PAGE: i64 = 1000;

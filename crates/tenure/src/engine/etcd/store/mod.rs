@@ -72,14 +72,14 @@ use super::leases::{Lease, Leases};
 use super::queue::Queue;
 use super::watches::Watches;
 use super::{Options, names};
-use crate::background::Background;
-use crate::engine::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
-use crate::engine::mailboxes::Mailboxes;
-use crate::engine::renewal_connections::RenewalConnections;
-use crate::engine::{Claim, Cursor, Doubt, Page, PrunePage, Record, Stake};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::{Key, Owner};
-use crate::promises::Guarantees;
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::guarantees::Guarantees;
+use crate::base::key::{Key, Owner};
+use crate::contract::{Claim, Cursor, Doubt, Page, PrunePage, Record, Stake};
+use crate::engine_common::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
+use crate::engine_common::mailboxes::Mailboxes;
+use crate::engine_common::renewal_connections::RenewalConnections;
 
 const LOG_TARGET: &str = "tenure::engine::etcd";
 /// No server grants a shorter lease, because TTLs are whole seconds.

@@ -51,13 +51,13 @@ use tokio::time::timeout;
 
 use super::wait::WaitFor;
 use super::{QUEUE_READ_LIMIT, Store};
+use crate::base::key::Owner;
 use crate::engine::etcd::client::proto::{KeyValue, RangeRequest};
 use crate::engine::etcd::entries::OwnEntry;
 use crate::engine::etcd::names::{self, lease_prefix, prefix_end};
 use crate::engine::etcd::queue::Queue;
 use crate::engine::etcd::watches::concerns;
-use crate::engine::ordered::Position;
-use crate::key::Owner;
+use crate::engine_common::ordered::Position;
 
 const MAX_LISTENERS: usize = 1024;
 /// A listener is removed after a whole interval of this length without an event or a new entry.

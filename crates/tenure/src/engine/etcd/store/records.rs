@@ -12,15 +12,15 @@ use futures_util::future::join_all;
 
 use super::inspect::{continues_after, cursor_at, name_of, next_name};
 use super::{LOG_TARGET, Store};
+use crate::base::error::{Error, Result};
+use crate::base::key::Key;
+use crate::contract::{Cursor, PrunePage, Record, Stake};
 use crate::engine::etcd::client::Failure;
 use crate::engine::etcd::client::proto::{
     Compare, KeyValue, Op, OpResult, RangeRequest, RevokeRequest, TxnRequest,
 };
 use crate::engine::etcd::leases::Lease;
 use crate::engine::etcd::record::{self, DatedRecord};
-use crate::engine::{Cursor, PrunePage, Record, Stake};
-use crate::error::{Error, Result};
-use crate::key::Key;
 
 /// The id that attaches a name to no lease.
 const NO_LEASE: i64 = 0;

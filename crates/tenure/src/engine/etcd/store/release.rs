@@ -2,14 +2,14 @@
 //! [`notify`](super::notify) describes.
 
 use super::Store;
-use crate::engine::batch::Reply;
+use crate::base::error::Result;
+use crate::base::key::Key;
+use crate::contract::{Mode, Stake};
 use crate::engine::etcd::client::Failure;
 use crate::engine::etcd::client::proto::{Compare, Op, RangeRequest, TxnRequest, TxnResponse};
 use crate::engine::etcd::entries::OwnEntry;
 use crate::engine::etcd::names::Entry;
-use crate::engine::{Mode, Stake};
-use crate::error::Result;
-use crate::key::Key;
+use crate::engine_common::batch::Reply;
 
 /// The number of entries that a release reads to find the holder and the next waiter.
 const HEAD_READ_LIMIT: i64 = 3;

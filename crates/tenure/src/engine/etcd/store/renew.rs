@@ -12,15 +12,15 @@ use futures_util::future::{join_all, try_join_all};
 
 use super::wait::WaitFor;
 use super::{MAX_BATCH_REQUESTS, Store};
-use crate::engine::Stake;
-use crate::engine::batch::RenewReply;
+use crate::base::time::{Moment, pushed_term};
+use crate::contract::Stake;
 use crate::engine::etcd::client::proto::{KeyValue, Op, OpResult, RangeRequest, TxnRequest};
 use crate::engine::etcd::client::{Connection, Failure};
 use crate::engine::etcd::entries::OwnEntry;
 use crate::engine::etcd::leases::Lease;
 use crate::engine::etcd::queue::Queue;
-use crate::engine::ordered::Position;
-use crate::time::{Moment, pushed_term};
+use crate::engine_common::batch::RenewReply;
+use crate::engine_common::ordered::Position;
 
 /// Whether a renewal may move entries to other leases.
 #[derive(Clone, Copy)]

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::Store;
 use super::batch::Planned;
-use crate::engine::batch::{Reply, Request};
 use crate::engine::etcd::client::proto::{Compare, Op, TxnRequest};
+use crate::engine_common::batch::{Reply, Request};
 
 /// A smaller batch saves too little to risk a second round trip.
 const MIN_REQUESTS: usize = 8;

@@ -19,14 +19,15 @@ use std::time::Duration;
 use tokio::task::AbortHandle;
 
 use super::Store;
+use crate::base::key::Owner;
+use crate::base::time::pushed_term;
+use crate::contract::Mode;
 use crate::engine::etcd::client::Failure;
 use crate::engine::etcd::client::proto::RangeRequest;
 use crate::engine::etcd::entries::OwnEntry;
 use crate::engine::etcd::names::{self, Entry, prefix_end};
 use crate::engine::etcd::watches::{Watch, Watches, concerns};
-use crate::engine::{Mode, admission};
-use crate::key::Owner;
-use crate::time::pushed_term;
+use crate::engine_common::admission;
 
 /// The random delay after a failed watch or read, which keeps the waiters from all retrying together.
 const RETRY_DELAY: Range<Duration> = Duration::from_millis(20)..Duration::from_millis(200);

@@ -8,13 +8,13 @@ use tokio_postgres::{Client, Row, Statement};
 
 use super::worker::{Renewal, queue_entry_ttl};
 use super::{Shared, Value};
-use crate::engine::Claim;
-use crate::engine::batch::Blocker;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::{Key, Owner};
+use crate::contract::Claim;
 use crate::engine::postgres::connection::{Connection, Messages, dial, drive_while};
 use crate::engine::postgres::failure::failure;
-use crate::engine::sql::codec::{Columns as _, MAX_QUEUE_LENGTH, micros, owner_bytes};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::{Key, Owner};
+use crate::engine_common::batch::Blocker;
+use crate::engine_common::sql::codec::{Columns as _, MAX_QUEUE_LENGTH, micros, owner_bytes};
 
 /// The settings of a session.
 ///

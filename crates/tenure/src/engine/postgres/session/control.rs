@@ -20,9 +20,9 @@ use tokio_postgres::types::Type;
 use super::backend::{Backend, backend_of, pooler_detected};
 use super::worker::{Command, Request};
 use super::{Shared, Value, dispatch};
+use crate::base::error::Result;
 use crate::engine::postgres::connection::{Connection, check_server, dial, drive, drive_while};
-use crate::engine::sql::timeouts::lock_timeout;
-use crate::error::Result;
+use crate::engine_common::sql::timeouts::lock_timeout;
 
 /// How long the control session has to reply before it is considered dead.
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_millis(500);

@@ -39,33 +39,33 @@ use self::shared::Shared;
 use self::worker::{Command, MIN_IDLE_TIMEOUT, Request, Worker};
 use super::connection::dial;
 use super::{revision, schema};
-use crate::background::Background;
-use crate::engine::driver;
-use crate::engine::interest::Interest;
-use crate::engine::renewal_check::RenewalCheck;
-use crate::engine::sql::codec::{self, Listing, MAX_QUEUE_LENGTH, owner_bytes};
-use crate::engine::sql::errors::unavailable;
-use crate::engine::sql::options::MIN_TTL;
-use crate::engine::sql::pool::run_on;
-use crate::engine::sql::prune::run_batch;
-use crate::engine::{
-    Answer, Claim, Cursor, Doubt, Engine, Mode, Page, PrunePage, Record, Released, Renewed, Stake, View, Wake,
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::guarantees::{Ends, Guarantees, Wakes};
+use crate::base::key::{Key, Owner};
+use crate::contract::interest::Interest;
+use crate::contract::update::not_held;
+use crate::contract::{
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, Released, Renewed, Stake,
+    View, Wake, update,
 };
-use crate::engine::{Grant, update};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::{Key, Owner};
-use crate::promises::{Ends, Guarantees, Wakes};
+use crate::engine_common::driver;
+use crate::engine_common::renewal_check::RenewalCheck;
+use crate::engine_common::sql::codec::{self, Listing, MAX_QUEUE_LENGTH, owner_bytes};
+use crate::engine_common::sql::errors::unavailable;
+use crate::engine_common::sql::options::MIN_TTL;
+use crate::engine_common::sql::pool::run_on;
+use crate::engine_common::sql::prune::run_batch;
 
 pub(super) const NAME: &str = "postgres-session";
 /// The maximum TTL. It must stay below 24 days, which is the largest idle timeout that the server accepts.
 const MAX_TTL: Duration = Duration::from_secs(20 * 24 * 3600);
 
 /// The syntax of this engine's URLs.
-pub(in crate::engine) const URLS: &[&str] =
-    &["postgres://[user[:password]@]host[:port]/database?hold=session"];
+pub(crate) const URLS: &[&str] = &["postgres://[user[:password]@]host[:port]/database?hold=session"];
 
 /// Returns the guarantees of session locks, before `max_ttl` is applied.
-pub(in crate::engine) fn promises() -> Guarantees {
+pub(crate) fn promises() -> Guarantees {
     Guarantees {
         engine: NAME,
         shared: false,
@@ -171,7 +171,8 @@ fn worker_index(lock: i64, workers: usize) -> usize {
 /// Logs and counts a release for which the server reported that the session did not hold the lock.
 fn report_missing_lock() {
     tracing::warn!("the server had no lock to release, because something else unlocked it in this session");
-    crate::observe::Counter::new("tenure_session_unlocks_refused_total", &[("engine", NAME)]).increment(1);
+    crate::base::observe::Counter::new("tenure_session_unlocks_refused_total", &[("engine", NAME)])
+        .increment(1);
 }
 
 impl Sessions {
@@ -342,7 +343,7 @@ impl driver::Driver for Sessions {
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
         let reply = self.request(&stake.key, stake.owner, |done| Request::Note(record.clone(), done));
         let is_stored = reply.await?;
-        if is_stored { Ok(()) } else { Err(driver::not_held()) }
+        if is_stored { Ok(()) } else { Err(not_held()) }
     }
 
     async fn look(&self, key: &Key) -> Result<View> {

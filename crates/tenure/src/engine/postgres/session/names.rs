@@ -3,8 +3,8 @@
 
 use sha2::{Digest, Sha256};
 
+use crate::base::key::Key;
 use crate::engine::postgres::Options;
-use crate::key::Key;
 
 /// The domain label that starts the hashed text. A different mapping would need a different label.
 const LABEL: &str = "tenure/postgres/session/1";

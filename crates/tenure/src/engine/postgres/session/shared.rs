@@ -8,15 +8,15 @@ use tokio_postgres::{Client, Row};
 
 use super::Value;
 use super::backend::Backend;
-use crate::background::Background;
-use crate::engine::Doubt;
+use crate::base::background::Background;
+use crate::base::error::{Error, Result};
+use crate::base::key::Owner;
+use crate::base::request_slots::RequestSlots;
+use crate::base::time::Moment;
+use crate::contract::Doubt;
 use crate::engine::postgres::Options;
 use crate::engine::postgres::failure::{failure, is_read_only};
-use crate::engine::request_slots::RequestSlots;
-use crate::engine::sql::errors::unavailable;
-use crate::error::{Error, Result};
-use crate::key::Owner;
-use crate::time::Moment;
+use crate::engine_common::sql::errors::unavailable;
 
 /// How many queries the control session pipelines. The server executes them in turn, within one timeout.
 const MAX_CONCURRENT_QUERIES: usize = 16;
@@ -51,7 +51,7 @@ impl Shared {
     ) -> Shared {
         Shared {
             channel: format!("tenure_{}", background.owner()),
-            host: crate::engine::host(),
+            host: crate::base::process::label(),
             background: background.clone(),
             options,
             liveness_lock: AtomicI64::new(0),

@@ -14,13 +14,13 @@ use futures_util::stream::FuturesUnordered;
 
 use super::node::Node;
 use super::nodes::Nodes;
+use crate::base::error::Result;
+use crate::contract::{Renewed, Stake};
 use crate::engine::redis::connection::Request;
 use crate::engine::redis::lock::replies::{Reply, parse_reply};
 use crate::engine::redis::lock::requests;
 use crate::engine::redis::resp::command;
 use crate::engine::redis::server_error::{RetryHint, unexpected};
-use crate::engine::{Renewed, Stake};
-use crate::error::Result;
 
 /// Repeats the renewals that a migrating slot rejected, and replaces the answers of those that succeed.
 pub(super) async fn renew_rejected(nodes: &Nodes, stakes: &[Stake], answers: &mut [Renewed]) {

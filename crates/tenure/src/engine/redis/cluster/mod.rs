@@ -24,23 +24,24 @@ use self::slot_map::Address;
 use super::lock::requests::invalid_cursor;
 use super::options::{Deployment, Options as ServerOptions, invalid};
 use super::server_error::RetryHint;
-use crate::background::Background;
-use crate::engine::driver;
-use crate::engine::interest::{AttemptKind, Interest};
-use crate::engine::registry::Settings;
-use crate::engine::{
-    Answer, Claim, Credentials, Cursor, Doubt, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result, closed};
+use crate::base::guarantees::Guarantees;
+use crate::base::key::Key;
+use crate::contract::interest::{AttemptKind, Interest};
+use crate::contract::{
+    Answer, Claim, Cursor, Doubt, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
 };
-use crate::error::{Error, ErrorKind, Result, closed};
-use crate::key::Key;
-use crate::promises::Guarantees;
+use crate::engine_common::credentials::Credentials;
+use crate::engine_common::driver;
+use crate::engine_common::settings::Settings;
 
 const ENGINE: &str = "cluster";
 /// How many times one call sends a renewal that keeps being redirected. The renewer retries later in any case.
 const MAX_RENEWAL_ROUNDS: usize = 3;
 
 /// The engine's URL forms.
-pub(in crate::engine) const URLS: &[&str] =
+pub(crate) const URLS: &[&str] =
     &["redis+cluster://[USER:PASSWORD@]HOST[:PORT][,HOST[:PORT]…]", "rediss+cluster://… (over TLS)"];
 
 /// Opens the engine that a URL names.
@@ -48,11 +49,11 @@ pub(in crate::engine) const URLS: &[&str] =
 /// # Errors
 /// `Invalid` if the URL is malformed, and otherwise as for [`Options::connect`].
 #[doc(hidden)]
-pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn crate::engine::Engine>> {
+pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn crate::contract::Engine>> {
     Ok(Arc::new(Cluster::options(url)?.connect(background).await?))
 }
 
-pub(in crate::engine) fn promises() -> Guarantees {
+pub(crate) fn promises() -> Guarantees {
     Guarantees {
         engine: ENGINE,
         token: "one counter per slot and prefix, which moves with its slot. If a failover, a restart or FLUSHALL loses \
@@ -110,11 +111,11 @@ impl Options {
     }
 
     /// Connects with a URL and the choices of a builder.
-    pub(in crate::engine) async fn open(
+    pub(crate) async fn open(
         url: &str,
         settings: &Settings,
         background: &Background,
-    ) -> Result<Arc<dyn crate::engine::Engine>> {
+    ) -> Result<Arc<dyn crate::contract::Engine>> {
         let options = Options::with_settings(url, settings).map_err(|error| error.engine(ENGINE))?;
         Ok(Arc::new(options.connect(background).await?))
     }

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use futures_util::future::join_all;
 
 use super::slot_map::{Address, SlotMap};
+use crate::base::error::{Error, Result};
+use crate::contract::{Engine as _, Renewed, Stake};
 use crate::engine::redis::Redis;
 use crate::engine::redis::connection::Request;
 use crate::engine::redis::resp::command;
-use crate::engine::{Engine as _, Renewed, Stake};
-use crate::error::{Error, Result};
 
 /// A cluster node. Its sockets are opened on the first request.
 pub(super) struct Node {

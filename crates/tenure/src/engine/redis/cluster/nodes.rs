@@ -34,9 +34,12 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use super::node::Node;
 use super::slot_map::{Address, SlotMap};
-use crate::background::Background;
-use crate::engine::events::{EventSender, StoreEvent};
-use crate::engine::mailboxes::{self, Mailboxes};
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::{Key, Owner};
+use crate::base::time::Moment;
+use crate::contract::events::{EventSender, StoreEvent};
+use crate::contract::{Engine as _, Mode, Released, Stake};
 use crate::engine::redis::Redis;
 use crate::engine::redis::connection::Request;
 use crate::engine::redis::handshake::check_probe;
@@ -44,10 +47,7 @@ use crate::engine::redis::lock::names::{self, Names};
 use crate::engine::redis::lock::requests;
 use crate::engine::redis::options::Options;
 use crate::engine::redis::server_error::RetryHint;
-use crate::engine::{Engine as _, Mode, Released, Stake};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::{Key, Owner};
-use crate::time::Moment;
+use crate::engine_common::mailboxes::{self, Mailboxes};
 
 /// The bounds of the exponential backoff between retries.
 const RETRY_DELAYS: std::ops::Range<Duration> = Duration::from_millis(10)..Duration::from_millis(200);

@@ -5,10 +5,10 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::redis::lock::slots::SLOTS;
 use crate::engine::redis::resp::{Value, field};
 use crate::engine::redis::server_error::{server_error, unexpected};
-use crate::error::{Error, ErrorKind, Result};
 
 /// The endpoint of a node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::shared::Shared;
 use super::socket::Writer;
-use crate::engine::events::{EventSender, StoreEvent};
+use crate::contract::events::{EventSender, StoreEvent};
 use crate::engine::redis::identity::Server;
 use crate::engine::redis::sentinel::Primary;
 
@@ -23,7 +23,7 @@ use crate::engine::redis::sentinel::Primary;
 pub(crate) struct ConnectionGroup {
     members: Mutex<Members>,
     server_changes: AtomicU64,
-    pub(in crate::engine) events: EventSender,
+    pub(crate) events: EventSender,
 }
 
 #[derive(Default)]
@@ -34,7 +34,7 @@ struct Members {
 }
 
 impl ConnectionGroup {
-    pub(in crate::engine) fn new(events: EventSender) -> ConnectionGroup {
+    pub(crate) fn new(events: EventSender) -> ConnectionGroup {
         ConnectionGroup { events, ..ConnectionGroup::default() }
     }
 

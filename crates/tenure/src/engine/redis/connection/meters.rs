@@ -1,7 +1,7 @@
 //! The metrics of a connection.
 
+use crate::base::observe::{Counter, Histogram};
 use crate::engine::redis::ENGINE;
-use crate::observe::{Counter, Histogram};
 
 /// The metrics of one connection. They are created during `connect`, with the recorder that is installed at that time.
 pub(super) struct Meters {

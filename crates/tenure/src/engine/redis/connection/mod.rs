@@ -67,10 +67,10 @@ use super::ENGINE;
 use super::handshake::{Established, establish};
 use super::options::Options;
 use super::server_error::RetryHint;
-use crate::background::Background;
-use crate::engine::mailboxes::Mailboxes;
-use crate::engine::renewal_connections::{Reconnecting, RenewalConnections};
-use crate::error::{Error, Result, closed};
+use crate::base::background::Background;
+use crate::base::error::{Error, Result, closed};
+use crate::engine_common::mailboxes::Mailboxes;
+use crate::engine_common::renewal_connections::{Reconnecting, RenewalConnections};
 
 /// The tracing target of all events in this module tree. Users filter logs by it, so it does not follow the module
 /// path.

@@ -41,11 +41,11 @@ use super::LOG_TARGET;
 use super::meters::Meters;
 use super::request::{Completion, Request};
 use super::socket::Writer;
+use crate::base::error::{Error, ErrorKind, Result, closed};
 use crate::engine::redis::identity::{self, Check, Identity, Server};
 use crate::engine::redis::lock::merge::{Kind, Mergeable, Merged, Merger};
 use crate::engine::redis::resp::{Encoder, Value};
 use crate::engine::redis::server_error::{RetryHint, is_no_script};
-use crate::error::{Error, ErrorKind, Result, closed};
 
 /// The maximum number of queued and in-flight requests on one connection.
 pub(crate) const MAX_OUTSTANDING_REQUESTS: usize = 65_536;

@@ -3,12 +3,12 @@
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::engine::interest::Interest;
+use crate::base::error::Result;
+use crate::contract::interest::Interest;
 use crate::engine::redis::identity::Check;
 use crate::engine::redis::lock::merge::{Mergeable, Merged};
 use crate::engine::redis::lock::scripts::Script;
 use crate::engine::redis::resp::{Encoder, Value, command};
-use crate::error::Result;
 
 /// One or more commands that are sent together, and whose replies are returned together.
 #[derive(Default)]

@@ -10,8 +10,8 @@ use tokio::sync::oneshot;
 
 use super::pipeline::{Pipeline, node_unavailable};
 use super::request::{Request, notify};
+use crate::base::error::{Result, closed};
 use crate::engine::redis::resp::Value;
-use crate::error::{Result, closed};
 
 /// What the task may write.
 #[derive(Clone, Copy, PartialEq, Eq)]

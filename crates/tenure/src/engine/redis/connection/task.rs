@@ -44,14 +44,14 @@ use super::request::{Completion, Request, notify};
 use super::shared::{Shared, WriteScope};
 use super::socket::Reader;
 use super::{Connection, ConnectionGroup, LOG_TARGET, Subscriber};
-use crate::engine::events::StoreEvent;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::contract::events::StoreEvent;
 use crate::engine::redis::handoff;
 use crate::engine::redis::handshake::{Established, establish};
 use crate::engine::redis::identity::{Check, Identity};
 use crate::engine::redis::options::Options;
 use crate::engine::redis::resp::Value;
 use crate::engine::redis::server_error::is_demoted;
-use crate::error::{Error, ErrorKind, Result};
 
 /// The bounds of the exponential backoff between attempts to connect.
 const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(10);

@@ -7,12 +7,12 @@ use tokio::io::AsyncWriteExt;
 
 use super::permissions::check_permitted;
 use super::transport::{ADVICE_TRY_TLS, open, unreachable_server};
-use crate::engine::Credentials;
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::redis::connection::{Reader, Writer};
 use crate::engine::redis::options::Options;
 use crate::engine::redis::resp::{Value, command};
 use crate::engine::redis::server_error::{is_unknown_command, server_error};
-use crate::error::{Error, ErrorKind, Result};
+use crate::engine_common::credentials::Credentials;
 
 const ADVICE_CLOSED_EARLY: &str = "check the host and port; if the port uses TLS, use rediss://, rediss+cluster:// or \
                                    redlocks://; a proxy without RESP3, such as twemproxy, also closes the connection \

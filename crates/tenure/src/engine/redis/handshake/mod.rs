@@ -24,7 +24,7 @@ use super::options::{Deployment, Options};
 use super::resp::{Encoder, Value, command, field};
 use super::sentinel::Primary;
 use super::server_error::{is_no_script, is_unknown_command};
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 
 /// The minimum versions of a single server, a Redlock voter and a cluster node.
 const MIN_SERVER_VERSION: (u32, u32) = (6, 0);

@@ -1,10 +1,10 @@
 //! Turns a server's ACL errors into errors that name the missing permission.
 
 use super::Dialog;
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::redis::lock::names;
 use crate::engine::redis::resp::{self, Value};
 use crate::engine::redis::server_error::server_error;
-use crate::error::{Error, ErrorKind, Result};
 
 fn missing_permission(command: &str, rule: &str, server_text: &str) -> Error {
     Error::new(ErrorKind::Denied, format!("the user may not use {command}: {}", server_text.escape_debug()))

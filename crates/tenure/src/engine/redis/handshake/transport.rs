@@ -11,13 +11,13 @@ use tokio::net::{TcpStream, UnixStream};
 
 #[cfg(feature = "redis")]
 use crate::base::callback::catch_tls_panic;
-use crate::engine::dial::dial;
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::redis::connection::{Reader, WriteAccess, Writer, halves};
 use crate::engine::redis::options::Options;
-use crate::engine::simulated_network;
+use crate::engine_common::dial::dial;
+use crate::engine_common::simulated_network;
 #[cfg(feature = "redis")]
-use crate::engine::tls;
-use crate::error::{Error, ErrorKind, Result};
+use crate::engine_common::tls;
 
 pub(super) const ADVICE_TRY_PLAIN: &str =
     "check the host and port; if the port does not use TLS, use redis://, redis+cluster:// or redlock://";

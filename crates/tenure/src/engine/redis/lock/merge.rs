@@ -12,10 +12,10 @@
 use std::ops::Range;
 
 use super::scripts::RELEASE_MANY;
+use crate::base::error::ErrorKind;
 use crate::engine::redis::connection::Request;
 use crate::engine::redis::resp::{Encoder, Value};
 use crate::engine::redis::server_error::is_no_script;
-use crate::error::ErrorKind;
 
 /// For how many batches merging pauses after it has cost a second round trip, which happens if keys are contended.
 const PAUSE_BATCHES: u8 = 64;

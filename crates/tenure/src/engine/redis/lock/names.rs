@@ -2,8 +2,8 @@
 
 use super::slots::{SLOTS, crc16, number_in_slot, slot_of_parts, tag_of};
 use super::value::hex;
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::{Key, Owner};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::{Key, Owner};
 
 /// A name as a sequence of parts, which a request can encode without joining them first.
 pub(crate) type Parts<'a> = [&'a [u8]; 6];

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use super::names::Names;
 use super::value::{describe, holder_of, is_ours};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Token;
+use crate::base::time::refresh_interval;
+use crate::contract::{Cursor, Grant, Holder, Mode, Record, View, Wake};
 use crate::engine::redis::resp::Value;
 use crate::engine::redis::server_error::{server_error, unexpected};
-use crate::engine::{Cursor, Grant, Holder, Mode, Record, View, Wake};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::Token;
-use crate::time::refresh_interval;
 
 /// Added to a remaining TTL to be sure that the key has expired, because the server counts whole milliseconds.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(2);

@@ -9,13 +9,13 @@ use super::merge::Mergeable;
 use super::names::Names;
 use super::scripts::{CLAIM, LOOK, NOTE, PROBE, RELEASE, RENEW, RENEW_MIGRATING, STEP, Script};
 use super::value::{OWNER_PREFIX_BYTES, hex, owner_prefix};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Owner;
+use crate::base::time::{millis, pushed_term, refresh_interval};
+use crate::contract::{Claim, Mode, Stake};
 use crate::engine::redis::connection::Request;
 use crate::engine::redis::identity::Check;
 use crate::engine::redis::resp::Encoder;
-use crate::engine::{Claim, Mode, Stake};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::Owner;
-use crate::time::{millis, pushed_term, refresh_interval};
 
 /// What the acquire script may assume about its request.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -262,7 +262,7 @@ pub(crate) fn micros(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key::Key;
+    use crate::base::key::Key;
 
     #[test]
     fn golden_free_claim() {

@@ -5,10 +5,10 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
+use crate::base::key::Owner;
+use crate::base::time::since_1970;
+use crate::contract::{Holder, Mode};
 use crate::engine::redis::resp::decimal;
-use crate::engine::{Holder, Mode};
-use crate::key::Owner;
-use crate::time::since_1970;
 
 /// The length of `t1:<32 hex>:`.
 pub(super) const OWNER_PREFIX_BYTES: usize = 36;
@@ -30,18 +30,6 @@ pub(super) fn hex<const DIGITS: usize>(mut number: u128) -> [u8; DIGITS] {
         number >>= 4;
     }
     digits
-}
-
-/// Returns `<pid>@<host>` for this process. Characters that could be mistaken for separators are replaced.
-pub(crate) fn process_label() -> String {
-    let name = rustix::system::uname();
-    let host: String = name
-        .nodename()
-        .to_string_lossy()
-        .chars()
-        .map(|c| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '_' })
-        .collect();
-    format!("{}@{}", std::process::id(), host)
 }
 
 /// Returns the Unix time in milliseconds. It is used only for display.
@@ -128,7 +116,7 @@ mod tests {
 
     #[test]
     fn an_identity_separates_nothing() {
-        let process = process_label();
+        let process = crate::base::process::plain_label();
         assert!(!process.contains([':', '|']), "{process}");
         assert!(process.starts_with(&format!("{}@", std::process::id())));
     }

@@ -6,10 +6,10 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 
-use crate::background::Background;
-use crate::engine::interest::Interest;
-use crate::error::{Error, ErrorKind, Result};
-use crate::time::Moment;
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::time::Moment;
+use crate::contract::interest::Interest;
 
 /// How long to wait for the remaining voters after a majority has replied, when their replies are still useful.
 const STRAGGLER_WAIT: Duration = Duration::from_millis(50);

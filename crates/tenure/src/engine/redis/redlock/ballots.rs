@@ -3,8 +3,8 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::protocol::AHEAD;
+use crate::base::time::Moment;
 use crate::engine::redis::lock::requests::micros;
-use crate::time::Moment;
 
 /// Where a candidate ballot comes from. If two candidates would win equally many votes, the later variant is preferred.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 
 /// The maximum size of a batch. A server does nothing else while it runs one.
 const MAX_BATCH_REQUESTS: usize = 64;

@@ -3,10 +3,10 @@
 use futures_util::future::try_join_all;
 
 use super::voters::Voters;
+use crate::base::error::Result;
+use crate::base::key::Key;
+use crate::contract::{Cursor, Holder, Page};
 use crate::engine::redis::lock::requests::invalid_cursor;
-use crate::engine::{Cursor, Holder, Page};
-use crate::error::Result;
-use crate::key::Key;
 
 /// How many keys of a listing are inspected concurrently.
 const MAX_CONCURRENT_LOOKS: usize = 64;
@@ -88,8 +88,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::engine::Mode;
-    use crate::key::Owner;
+    use crate::base::key::Owner;
+    use crate::contract::Mode;
 
     fn holder(owner: u128, raw: u64, seconds: u64) -> Holder {
         Holder {

@@ -49,17 +49,18 @@ use self::tally::{OtherHolder, Tally};
 use self::voters::{VoteLimits, Voters};
 use self::waiters::{POLL_INTERVAL, Waiters, Waiting};
 use super::lock::value;
-use crate::background::Background;
-use crate::engine::interest::Interest;
-use crate::engine::{
-    Answer, Busy, Claim, Cursor, Engine, Grant, Mode, Page, REQUEST_LIMIT, Record, Released, Renewed, Stake,
-    View, Wake,
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::guarantees::{Ends, Guarantees, Wakes};
+use crate::base::key::{Key, Owner};
+use crate::base::time::{Moment, REQUEST_LIMIT};
+use crate::contract::interest::Interest;
+use crate::contract::update::not_held;
+use crate::contract::{
+    Answer, Busy, Claim, Cursor, Engine, Grant, Mode, Page, Record, Released, Renewed, Stake, View, Wake,
+    update,
 };
-use crate::engine::{driver, update};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::{Key, Owner};
-use crate::promises::{Ends, Guarantees, Wakes};
-use crate::time::Moment;
+use crate::engine_common::driver;
 
 const ENGINE: &str = "redlock";
 /// The minimum TTL. A vote among several servers takes longer than a request to one.
@@ -76,7 +77,7 @@ const MAX_BIDS: usize = 8;
 const REBID_DELAY: std::ops::Range<Duration> = Duration::from_millis(0)..Duration::from_millis(4);
 
 /// The engine's URL forms.
-pub(in crate::engine) const URLS: &[&str] =
+pub(crate) const URLS: &[&str] =
     &["redlock://[user:password@]host[:port],host[:port],host[:port]", "redlocks://…"];
 
 /// Opens the engine that a URL names.
@@ -88,7 +89,7 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>>
     Ok(Arc::new(Redlock::options(url)?.connect(background).await?))
 }
 
-pub(in crate::engine) fn promises() -> Guarantees {
+pub(crate) fn promises() -> Guarantees {
     Guarantees {
         engine: ENGINE,
         shared: false,
@@ -523,7 +524,7 @@ impl driver::Driver for Redlock {
 
     /// A voter accepts a repeated bid only if it has the owner's lock.
     async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
-        self.held_ballot(stake.owner).ok_or_else(driver::not_held)?;
+        self.held_ballot(stake.owner).ok_or_else(not_held)?;
         update::grant_of(self.acquire(&update::as_claim(stake, value), BidKind::Repeated).await?)
     }
 
@@ -577,7 +578,7 @@ impl driver::Driver for Redlock {
 
     async fn look(&self, key: &Key) -> Result<View> {
         let holders = self.voters.majority_holder(key).await?.into_iter().collect();
-        let wake = crate::engine::look_again(&self.background);
+        let wake = crate::engine_common::polling::poll_again(&self.background);
         let physical = self.voters.all.iter().map(|voter| format!("{voter:?} {key}")).collect();
         Ok(View { holders, waiters: Vec::new(), note: None, physical, wake })
     }

@@ -10,11 +10,13 @@ use super::protocol::Voter;
 use super::server::Server;
 use super::voters::Voters;
 use super::{DEFAULT_MAX_TTL, MIN_TTL, Redlock};
-use crate::background::Background;
+use crate::base::background::Background;
+use crate::base::error::Result;
+use crate::base::time::REQUEST_LIMIT;
+use crate::contract::Engine;
 use crate::engine::redis::options::{Options as ServerOptions, invalid};
-use crate::engine::registry::Settings;
-use crate::engine::{Credentials, Engine, REQUEST_LIMIT};
-use crate::error::Result;
+use crate::engine_common::credentials::Credentials;
+use crate::engine_common::settings::Settings;
 
 /// The allowed number of servers. Two would tolerate no failure, and many cost more than they add.
 const VOTER_COUNT: std::ops::RangeInclusive<usize> = 3..=9;
@@ -52,7 +54,7 @@ impl Options {
     }
 
     /// Connects with a URL and the choices of a builder.
-    pub(in crate::engine) async fn open(
+    pub(crate) async fn open(
         url: &str,
         settings: &Settings,
         background: &Background,
@@ -157,7 +159,7 @@ impl Options {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::ErrorKind;
+    use crate::base::error::ErrorKind;
 
     #[test]
     fn urls_are_read() {

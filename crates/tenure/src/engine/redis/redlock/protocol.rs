@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::engine::{Holder, Page};
-use crate::error::{Error, Result};
-use crate::key::{Key, Owner};
+use crate::base::error::{Error, Result};
+use crate::base::key::{Key, Owner};
+use crate::contract::{Holder, Page};
 
 /// The tolerated clock skew between voters. A voter rejects a ballot that is further than this ahead of its own clock.
 #[doc(alias = "MAX_CLOCK_SKEW")]

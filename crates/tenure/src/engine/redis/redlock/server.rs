@@ -13,7 +13,11 @@ use super::protocol::{
     AHEAD, Bid, Held, Listener, REMEMBERED, Removal, Return, Says, Silent, Voter, Votes, silence,
 };
 use super::subscriber::Subscriber;
-use crate::background::Background;
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Key;
+use crate::base::time::millis;
+use crate::contract::{Holder, Page};
 use crate::engine::redis::connection::{Connection, Request};
 use crate::engine::redis::handshake::check_probe;
 use crate::engine::redis::identity::Check;
@@ -27,12 +31,8 @@ use crate::engine::redis::lock::value::{self, describe, holder_of};
 use crate::engine::redis::options::{Deployment, Options};
 use crate::engine::redis::resp::{Encoder, Value, command, decimal, field};
 use crate::engine::redis::server_error::unexpected;
-use crate::engine::renewal_check::RenewalCheck;
-use crate::engine::renewal_connections::RenewalConnections;
-use crate::engine::{Holder, Page};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::Key;
-use crate::time::millis;
+use crate::engine_common::renewal_check::RenewalCheck;
+use crate::engine_common::renewal_connections::RenewalConnections;
 
 /// The maximum number of renewals in one script call. The server does nothing else while the script runs.
 const MAX_RENEWALS_PER_REQUEST: usize = 256;
@@ -64,7 +64,7 @@ impl Server {
         Server {
             address: options.address(),
             prefix: options.prefix.clone(),
-            process: value::process_label(),
+            process: crate::base::process::plain_label(),
             silence,
             renewal_check: RenewalCheck::default(),
             subscriber: Subscriber::new(options.clone(), background),
@@ -447,7 +447,7 @@ impl Voter for Server {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key::Owner;
+    use crate::base::key::Owner;
 
     fn encoded(bid: &Bid) -> String {
         let mut value = b"an earlier value".to_vec();

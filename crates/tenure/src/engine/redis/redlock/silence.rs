@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::protocol::Silent;
 use super::voters::Voters;
-use crate::time::Moment;
+use crate::base::time::Moment;
 
 impl Voters {
     /// Shortens the silence of all voters by their shortest uptime. Returns whether that was possible.

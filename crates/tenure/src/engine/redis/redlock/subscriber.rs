@@ -17,13 +17,13 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::protocol::{Listener, Notice};
-use crate::background::Background;
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Key;
 use crate::engine::redis::handshake::Dialog;
 use crate::engine::redis::options::Options;
 use crate::engine::redis::resp::{Encoder, Value};
 use crate::engine::redis::server_error::{is_unknown_command, server_error};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::Key;
 
 /// How long the socket stays open without subscriptions.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::protocol::Says;
-use crate::error::Error;
+use crate::base::error::Error;
 
 /// Another owner's lock, as a voter reports it.
 #[derive(Clone)]

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::protocol::Notice;
-use crate::time::Moment;
+use crate::base::time::Moment;
 
 /// The shortest slot. It covers the scheduling delays of the client whose turn comes first.
 const MIN_SLOT: Duration = Duration::from_millis(5);

@@ -27,11 +27,11 @@ use super::ballots::Ballots;
 use super::batch_queue::{BatchQueue, SenderTask};
 use super::protocol::{Bid, Held, Removal, Return, Voter};
 use super::tally::Tally;
-use crate::background::Background;
-use crate::engine::Released;
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result, closed};
+use crate::base::time::Moment;
+use crate::contract::Released;
 use crate::engine::redis::lock::requests::micros;
-use crate::error::{Error, ErrorKind, Result, closed};
-use crate::time::Moment;
 
 /// The delay before a failed release is retried.
 const RELEASE_RETRY_DELAY: Duration = Duration::from_millis(250);

@@ -28,9 +28,9 @@ use tokio::sync::Notify;
 use super::protocol::Listener;
 use super::turn::Turn;
 use super::voters::Voters;
-use crate::engine::{Busy, Wake, Woken};
-use crate::key::Key;
-use crate::time::Moment;
+use crate::base::key::Key;
+use crate::base::time::Moment;
+use crate::contract::{Busy, Wake, Woken};
 
 /// The interval between a waiter's attempts. It is random, so that two waiters do not keep splitting the vote.
 pub(super) const POLL_INTERVAL: std::ops::Range<Duration> =

@@ -5,11 +5,11 @@ use axum::http::{HeaderMap, StatusCode};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::engine::credentials::Source;
 use crate::engine::s3::connector::Connector;
 use crate::engine::s3::credentials::{CredentialCache, Origin};
 use crate::engine::s3::url::S3Url;
-use crate::engine::tls::config_without_trust;
+use crate::engine_common::credentials::Source;
+use crate::engine_common::tls::config_without_trust;
 use crate::{Background, Credentials};
 
 const HANG: Duration = Duration::from_secs(60);

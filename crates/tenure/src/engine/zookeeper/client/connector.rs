@@ -10,12 +10,13 @@ use tokio_rustls::TlsConnector;
 use super::failure::{TRY_AGAIN, malformed_reply};
 use super::framing;
 use super::proto::{AUTH_XID, Decoder, Encoder, SessionParams, code};
-use crate::background::Background;
+use crate::base::background::Background;
 use crate::base::callback::catch_tls_panic;
-use crate::engine::dial::{dial, speaks_tls};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::zookeeper::Options;
-use crate::engine::{Credentials, tls};
-use crate::error::{Error, ErrorKind, Result};
+use crate::engine_common::credentials::Credentials;
+use crate::engine_common::dial::{dial, speaks_tls};
+use crate::engine_common::tls;
 
 /// A short session does not reduce the reply timeout below this value.
 const MIN_REPLY_TIMEOUT: Duration = Duration::from_millis(500);

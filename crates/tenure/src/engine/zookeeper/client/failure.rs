@@ -1,7 +1,7 @@
 //! Why a request failed, whether it may have taken effect, and what the user should do about it.
 
 use super::proto::code;
-use crate::error::{Error, ErrorKind};
+use crate::base::error::{Error, ErrorKind};
 
 pub(super) const TRY_AGAIN: &str = "try again shortly";
 

@@ -7,7 +7,7 @@ use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::failure::malformed_reply;
-use crate::error::Result;
+use crate::base::error::Result;
 
 /// No server sends a longer message, so a greater length means that the peer speaks another protocol.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 64 << 20;

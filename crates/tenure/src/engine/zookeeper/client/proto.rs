@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use super::failure::{malformed_reply, rejection};
+use crate::base::error::Result;
 use crate::engine::zookeeper::Acl;
-use crate::error::Result;
 
 // Every request has an id, its xid, which the reply repeats. These xids are reserved.
 pub(crate) const WATCH_EVENT_XID: i32 = -1;

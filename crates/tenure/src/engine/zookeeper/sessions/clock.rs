@@ -10,10 +10,10 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use super::{Dispatch, Session, Sessions};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::time::Moment;
 use crate::engine::zookeeper::client::failure::malformed_reply;
 use crate::engine::zookeeper::client::proto::{CreateMode, Read, Write, WriteResult};
-use crate::error::{Error, ErrorKind, Result};
-use crate::time::Moment;
 
 /// The data of the home node, for operators who come across it.
 const HOME_DATA: &[u8] =

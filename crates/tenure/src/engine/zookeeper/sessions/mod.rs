@@ -44,7 +44,7 @@ use self::task::OnEnd;
 use super::MIN_TTL;
 use super::client::Connector;
 use super::client::proto::{Read, ReadResult, SessionParams, Write, code};
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 
 const LOG_TARGET: &str = module_path!();
 /// The limit on the total length of one session's paths. The server deletes them in one transaction when the session

@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use tokio::sync::{mpsc, oneshot};
 
 use super::task::{OnEnd, Request, SessionTask};
-use crate::engine::interest::Interest;
+use crate::contract::interest::Interest;
 use crate::engine::zookeeper::client::failure::{Failure, malformed_reply};
 use crate::engine::zookeeper::client::proto::{
     CreateMode, Read, ReadResult, SessionParams, Write, WriteResult, code,

@@ -42,7 +42,9 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::probe::find_responsive_host;
 use super::{Dispatch, LOG_TARGET, Outcome, Step, StepResult};
-use crate::engine::interest::Interest;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::time::Moment;
+use crate::contract::interest::Interest;
 use crate::engine::zookeeper::client::failure::{
     Failure, connection_lost, malformed_reply, no_reply, rejection,
 };
@@ -51,8 +53,6 @@ use crate::engine::zookeeper::client::proto::{
     WriteResult, code, failed_operation,
 };
 use crate::engine::zookeeper::client::{Connection, Connector, Handshake, framing};
-use crate::error::{Error, ErrorKind, Result};
-use crate::time::Moment;
 
 /// While this many batches are in flight, the next one keeps filling. The server syncs all pending writes to disk
 /// together, so with a lower limit a request that just misses a batch would wait for two syncs.

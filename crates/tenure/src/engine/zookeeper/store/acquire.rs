@@ -8,17 +8,17 @@ use tokio::sync::OwnedMutexGuard;
 use super::Store;
 use super::wait::{OnDrop, Status};
 use crate::Token;
-use crate::engine::driver::not_held;
-use crate::engine::ordered::{Ordered, Position};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::time::{Moment, pushed_term, refresh_interval};
+use crate::contract::update::not_held;
+use crate::contract::{Answer, Busy, Claim, Grant, Wake, update};
 use crate::engine::zookeeper::MAX_WAITERS;
 use crate::engine::zookeeper::client::failure::malformed_reply;
 use crate::engine::zookeeper::client::proto::{CreateMode, Read, Write, WriteResult, code};
 use crate::engine::zookeeper::entry::{self, Content, Entry};
 use crate::engine::zookeeper::nodes::Node;
 use crate::engine::zookeeper::sessions::{Dispatch, Reservation, Session, Step};
-use crate::engine::{Answer, Busy, Claim, Grant, Wake, update};
-use crate::error::{Error, ErrorKind, Result};
-use crate::time::{Moment, pushed_term, refresh_interval};
+use crate::engine_common::ordered::{Ordered, Position};
 
 /// The guard of [`Node::request_lock`].
 type RequestGuard = OwnedMutexGuard<()>;

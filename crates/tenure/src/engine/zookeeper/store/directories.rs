@@ -9,11 +9,11 @@ use std::sync::{MutexGuard, PoisonError};
 use futures_util::future::join_all;
 
 use super::Store;
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::zookeeper::client::failure::Failure;
 use crate::engine::zookeeper::client::proto::{CreateMode, Write, code};
 use crate::engine::zookeeper::names::ancestors;
 use crate::engine::zookeeper::sessions::{Dispatch, Outcome, Session, Step, StepResult};
-use crate::error::{Error, ErrorKind, Result};
 
 /// The cache is cleared when it reaches this many paths.
 const MAX_KNOWN_DIRECTORIES: usize = 10_000;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::{LOG_TARGET, Store};
-use crate::background::Background;
+use crate::base::background::Background;
 use crate::engine::zookeeper::nodes::Node;
 
 /// The longest interval between two checks for expired entries.

@@ -7,12 +7,12 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 
 use super::{MAX_READ_BATCH, Store};
+use crate::base::error::Result;
+use crate::base::key::Key;
+use crate::contract::{Cursor, Holder, Page, Record, View, Wake, Woken};
 use crate::engine::zookeeper::client::proto::{Read, ReadResult, Stat, code};
 use crate::engine::zookeeper::entry::{Content, Entry, is_entry, is_entry_with_valid_sequence};
 use crate::engine::zookeeper::sessions::Session;
-use crate::engine::{Cursor, Holder, Page, Record, View, Wake, Woken};
-use crate::error::Result;
-use crate::key::Key;
 
 /// How often an observer polls when no watch can be set.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -65,12 +65,12 @@ use super::client::proto::{Read, ReadResult};
 use super::entry::{self, Entry};
 use super::nodes::Nodes;
 use super::sessions::{Session, Sessions, SharedAttempts};
-use crate::background::Background;
-use crate::engine::Doubt;
-use crate::engine::ordered::Ordered;
-use crate::error::{Error, ErrorKind, Result};
-use crate::promises::Guarantees;
-use crate::time::Moment;
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::guarantees::Guarantees;
+use crate::base::time::Moment;
+use crate::contract::Doubt;
+use crate::engine_common::ordered::Ordered;
 
 const LOG_TARGET: &str = module_path!();
 /// The number of entries or directories that are read together.
@@ -108,7 +108,7 @@ impl Store {
         let store = Arc::new(Store {
             sessions,
             nodes,
-            host: crate::engine::host(),
+            host: crate::base::process::label(),
             known_directories: Mutex::default(),
             creating_ancestors: SharedAttempts::default(),
             expiring: tokio::sync::Mutex::default(),

@@ -11,14 +11,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{LOG_TARGET, Store};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::time::{Moment, pushed_term};
 use crate::engine::zookeeper::Layout;
 use crate::engine::zookeeper::client::failure::Failure;
 use crate::engine::zookeeper::client::proto::{CreateMode, Read, ReadResult, Stat, Write, code};
 use crate::engine::zookeeper::entry::Content;
 use crate::engine::zookeeper::nodes::{Node, NodeState};
 use crate::engine::zookeeper::sessions::Dispatch;
-use crate::error::{Error, ErrorKind, Result};
-use crate::time::{Moment, pushed_term};
 
 impl Store {
     /// Moves a waiter to a short session in the background. If its client died, the waiters behind it would otherwise be

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{MAX_READ_BATCH, Store};
-use crate::engine::driver::not_held;
+use crate::base::error::Result;
+use crate::base::key::Key;
+use crate::contract::update::not_held;
+use crate::contract::{Cursor, PrunePage, Record, Stake};
 use crate::engine::zookeeper::client::failure::{Failure, malformed_reply, rejection};
 use crate::engine::zookeeper::client::proto::{CreateMode, Read, ReadResult, Write, code};
 use crate::engine::zookeeper::entry::is_entry;
 use crate::engine::zookeeper::sessions::{Dispatch, Session};
-use crate::engine::{Cursor, PrunePage, Record, Stake};
-use crate::error::Result;
-use crate::key::Key;
 
 /// How often a write is attempted while other clients create or delete the record's node.
 const MAX_ATTEMPTS: usize = 3;

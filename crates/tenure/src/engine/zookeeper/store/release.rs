@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use super::Store;
+use crate::base::error::Result;
+use crate::base::key::{Key, Owner};
+use crate::contract::{Released, Stake};
 use crate::engine::zookeeper::client::failure::{Failure, malformed_reply};
 use crate::engine::zookeeper::client::proto::{Read, Write, code};
 use crate::engine::zookeeper::entry;
 use crate::engine::zookeeper::nodes::Node;
 use crate::engine::zookeeper::sessions::{Dispatch, Session};
-use crate::engine::{Released, Stake};
-use crate::error::Result;
-use crate::key::{Key, Owner};
 
 impl Store {
     /// Deletes an owner's entry, even one that another client created.

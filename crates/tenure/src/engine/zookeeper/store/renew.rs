@@ -11,13 +11,13 @@ use futures_util::future::join_all;
 use super::moves::request_in_progress;
 use super::wait::{OnDrop, Status};
 use super::{MAX_READ_BATCH, Store, run_detached};
+use crate::base::error::{ErrorKind, Result};
+use crate::base::time::{Moment, pushed_term};
+use crate::contract::{Renewed, Stake};
 use crate::engine::zookeeper::client::failure::{Failure, malformed_reply};
 use crate::engine::zookeeper::client::proto::{Read, ReadResult, Write, code};
 use crate::engine::zookeeper::nodes::{Node, NodeState};
 use crate::engine::zookeeper::sessions::{Dispatch, Reservation, Step};
-use crate::engine::{Renewed, Stake};
-use crate::error::{ErrorKind, Result};
-use crate::time::{Moment, pushed_term};
 
 /// A batch takes no more stakes once its paths have this size. The server accepts requests of up to a megabyte.
 const MAX_BATCH_PATH_BYTES: usize = 256 << 10;

@@ -10,14 +10,14 @@ use std::time::Duration;
 use futures_util::future::{join_all, select_all};
 
 use super::Store;
-use crate::engine::ordered::{Ordered, Position};
+use crate::base::error::Result;
+use crate::base::time::{pushed_term, refresh_interval};
+use crate::contract::{Busy, Grant, Wake, Woken};
 use crate::engine::zookeeper::client::proto::{Read, ReadResult, code};
 use crate::engine::zookeeper::entry::{self, Content, Entry};
 use crate::engine::zookeeper::nodes::{Node, NodeState};
 use crate::engine::zookeeper::sessions::{Changed, Session};
-use crate::engine::{Busy, Grant, Wake, Woken};
-use crate::error::Result;
-use crate::time::{pushed_term, refresh_interval};
+use crate::engine_common::ordered::{Ordered, Position};
 
 /// How long a queue entry lasts after its wakeup was dropped, unless it is refreshed.
 const DROPPED_WAITER_TTL: Duration = Duration::from_millis(500);

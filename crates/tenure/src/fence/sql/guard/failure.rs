@@ -1,7 +1,7 @@
 //! Classification of the database errors that a fence encounters.
 
 use super::{CREATE, ENTER, RESET};
-use crate::error::{Error, ErrorKind};
+use crate::base::error::{Error, ErrorKind};
 use crate::fence::FenceError;
 
 /// The codes for serialization failures, deadlocks and lock timeouts on PostgreSQL and MySQL, followed by SQLite's

@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 
 use super::{Database, Fence};
-use crate::error::{Error, ErrorKind};
+use crate::base::error::{Error, ErrorKind};
 use crate::fence::{FenceError, Guard, Stamp};
 
 /// A [`Guard`] that stores its high-water marks in a SQL database and checks each token in a separate transaction.

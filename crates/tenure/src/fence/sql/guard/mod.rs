@@ -15,13 +15,13 @@ use self::failure::failure;
 pub(crate) use self::failure::is_contention;
 pub use self::gate::Gate;
 use self::statements::Statements;
-use crate::engine::Mode;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Key;
+use crate::contract::Mode;
 use crate::fence::mark::check_fenceable;
 use crate::fence::sql::Dialect;
 use crate::fence::stamp::check_name;
 use crate::fence::{FenceError, Mark, Stamp};
-use crate::key::Key;
 
 /// The maximum number of marks that one call of [`Fence::list`] returns.
 pub const MAX_LISTED: u16 = 1000;

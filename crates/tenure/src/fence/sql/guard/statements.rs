@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::error::Result;
+use crate::base::error::Result;
 use crate::fence::sql::Dialect;
 use crate::fence::sql::text::{script, table};
 

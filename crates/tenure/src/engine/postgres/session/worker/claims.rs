@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use super::lock_state::{Held, PendingClaim, Waiter};
 use super::{ClaimSender, Command, Worker, queue_entry_ttl, session_gone, unusable};
-use crate::engine::batch::Blocker;
-use crate::engine::driver::not_held;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Owner;
+use crate::contract::update::not_held;
+use crate::contract::{Answer, Busy, Claim, Grant, Wake, Woken};
 use crate::engine::postgres::failure::is_read_only;
 use crate::engine::postgres::session::backend::{Attempt, ClaimReply, Session, StakeKind};
 use crate::engine::postgres::session::reply_overdue;
-use crate::engine::{Answer, Busy, Claim, Grant, Wake, Woken};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::Owner;
+use crate::engine_common::batch::Blocker;
 
 /// The delay after which the first waiter retries without a notification, because a client that dies sends none.
 const HEAD_RETRY_DELAY: Range<Duration> = Duration::from_millis(50)..Duration::from_millis(150);
@@ -242,11 +242,11 @@ mod tests {
     use tokio::sync::{mpsc, oneshot};
 
     use super::*;
-    use crate::background::Background;
-    use crate::engine::Mode;
+    use crate::base::background::Background;
+    use crate::base::key::Key;
+    use crate::contract::Mode;
     use crate::engine::postgres::Options;
     use crate::engine::postgres::session::Shared;
-    use crate::key::Key;
 
     /// Returns the result of an acquire request whose reply is handled after the session has ended.
     fn result_without_session(reply: ClaimReply) -> Result<Answer> {

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use super::{Command, Request, Worker};
-use crate::engine::driver::not_held;
+use crate::base::error::{Error, Result};
+use crate::base::key::Owner;
+use crate::contract::update::not_held;
+use crate::contract::{Record, Renewed};
 use crate::engine::postgres::session::backend::Session;
 use crate::engine::postgres::session::reply_overdue;
-use crate::engine::{Record, Renewed};
-use crate::error::{Error, Result};
-use crate::key::Owner;
 
 impl Worker {
     /// Executes a command, or defers it if there is no session.

@@ -7,11 +7,11 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::{ClaimSender, Request};
-use crate::engine::batch::Blocker;
+use crate::base::key::{Key, Owner};
+use crate::base::time::{Moment, pushed_term, refresh_interval};
+use crate::contract::{Busy, Claim, Wake, Woken};
 use crate::engine::postgres::session::backend::{Attempt, StakeKind};
-use crate::engine::{Busy, Claim, Wake, Woken};
-use crate::key::{Key, Owner};
-use crate::time::{Moment, pushed_term, refresh_interval};
+use crate::engine_common::batch::Blocker;
 
 /// This client's state for one lock ID.
 #[derive(Default)]

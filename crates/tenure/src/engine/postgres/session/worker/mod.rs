@@ -64,13 +64,13 @@ use self::lock_state::{Held, LockState, Waiter};
 use self::renewals::answer_all;
 use super::backend::{Session, SessionConnection};
 use super::{Shared, reply_overdue};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::{Key, Owner};
+use crate::base::time::{Moment, refresh_interval};
+use crate::contract::{Answer, Claim, Record, Released, Renewed};
 use crate::engine::postgres::connection::drive;
 use crate::engine::postgres::failure::{failure, is_read_only};
-use crate::engine::sql::errors::unavailable;
-use crate::engine::{Answer, Claim, Record, Released, Renewed};
-use crate::error::{Error, ErrorKind, Result};
-use crate::key::{Key, Owner};
-use crate::time::{Moment, refresh_interval};
+use crate::engine_common::sql::errors::unavailable;
 
 pub(super) const MIN_IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long holders have to stop after the last lease expires, before the client lets others acquire their locks.

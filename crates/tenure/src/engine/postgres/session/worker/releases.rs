@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use super::{ReleaseSender, Worker};
-use crate::engine::Released;
+use crate::base::error::Error;
+use crate::base::key::Owner;
+use crate::contract::Released;
 use crate::engine::postgres::session::backend::{Session, StakeKind};
 use crate::engine::postgres::session::report_missing_lock;
-use crate::error::Error;
-use crate::key::Owner;
 
 impl Worker {
     /// Forgets an owner's lock or queue entry, and tells the server. A release is sent even if the session is stalled

@@ -9,11 +9,11 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::{Renewal, Worker, queue_entry_ttl, unusable};
-use crate::engine::batch::Blocker;
+use crate::base::key::Owner;
+use crate::contract::{Renewed, Wake};
 use crate::engine::postgres::failure::is_read_only;
 use crate::engine::postgres::session::backend::Session;
-use crate::engine::{Renewed, Wake};
-use crate::key::Owner;
+use crate::engine_common::batch::Blocker;
 
 /// Whether a renewal writes the new expiry to the database. Writing needs free space there, whereas proving that the
 /// session is alive does not.

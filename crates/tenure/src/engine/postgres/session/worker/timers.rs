@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use super::Worker;
 use super::renewals::Expiry;
+use crate::base::error::Result;
+use crate::base::time::Moment;
 use crate::engine::postgres::session::backend::Session;
-use crate::engine::sql::errors::unavailable;
-use crate::error::Result;
-use crate::time::Moment;
+use crate::engine_common::sql::errors::unavailable;
 
 /// How much a session's idle timeout exceeds the longest TTL that was used in it.
 const IDLE_TIMEOUT_MARGIN: Duration = Duration::from_secs(2);

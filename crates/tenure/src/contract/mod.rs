@@ -1,0 +1,182 @@
+//! The contract between the core and the engines: the [`Engine`] trait, and the types of its requests and replies.
+
+pub(crate) mod events;
+mod hints;
+pub(crate) mod interest;
+mod requests;
+pub(crate) mod update;
+mod views;
+
+use std::any::Any;
+use std::fmt;
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+pub use self::hints::{Doubt, Wake, Woken};
+pub(crate) use self::requests::check_permits;
+pub use self::requests::{Answer, Busy, Claim, Grant, Mode, Released, Renewed, Stake};
+pub use self::views::{Cursor, Holder, Page, PrunePage, Record, View};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::guarantees::Guarantees;
+use crate::base::key::Key;
+
+/// The maximum number of stakes in one call of [`Engine::renew`].
+///
+/// It is small enough that a busy store replies within the request timeout. With larger batches, a client with a
+/// thousand leases could lose them all in one timeout, and again with each retry.
+#[doc(alias = "MAX_RENEWAL_BATCH")]
+pub const MOST_RENEWED: usize = 256;
+
+/// The maximum size of a candidate's or leader's value, in bytes.
+pub const MAX_LEADER_VALUE_BYTES: usize = 65_536;
+/// The earlier name of [`MAX_LEADER_VALUE_BYTES`].
+#[doc(hidden)]
+pub const MAX_OFFICE_VALUE_BYTES: usize = MAX_LEADER_VALUE_BYTES;
+
+/// A backend that decides, in a store, who holds each key.
+///
+/// # Contract
+///
+/// - Every request has a timeout that the engine enforces.
+/// - Every error says whether the request [may have taken effect](Error::may_have_taken_effect).
+/// - Dropping a returned future must not cancel a request that was already sent.
+/// - The store's clock decides when a lock expires. An engine replies with durations, and Tenure counts them from
+///   before the request was sent.
+/// - A released owner is finished. An engine may release a lock by itself, such as a handoff that has no waiter, only
+///   if it can no longer report that lock as granted. It never repeats an acquire request that may have taken effect.
+/// - An engine that wraps another should forward every method, including those that have a default.
+///
+/// [`Memory`](crate::engine::memory::Memory) implements this trait, and so does the engine type in each other submodule.
+///
+/// The trait extends `Any`, so that a caller can downcast an engine to its concrete type.
+///
+/// # Examples
+/// ```
+/// # async fn example() -> tenure::Result<()> {
+/// let tenure = tenure::connect("memory:").await?;
+/// let _lease = tenure.mutex("reports").acquire().await?;
+///
+/// let view = tenure.engine().look(&tenure::Key::new("reports")?).await?;
+/// assert_eq!(view.holders.len(), 1);
+/// # Ok(()) }
+/// ```
+#[doc(alias = "Backend", alias = "Provider")]
+#[async_trait]
+pub trait Engine: fmt::Debug + Any + Send + Sync {
+    /// Returns this engine's guarantees.
+    #[doc(alias = "guarantees", alias = "capabilities")]
+    fn promises(&self) -> Guarantees;
+
+    /// Tries to acquire a key. This takes one round trip if nothing blocks the request.
+    ///
+    /// If the owner already holds the key, the request changes the value and issues a new token, but never changes
+    /// the TTL. [`Grant::made`] is then false. An engine whose token is that of the queue entry keeps the same token.
+    ///
+    /// With [`Claim::join`], a busy reply means that the owner now waits in the key's queue, if the engine has
+    /// queues. Without it, a busy reply means that nothing was written that could block others.
+    ///
+    /// # Errors
+    /// After an error that may have taken effect, the caller must undo the request with [`release`](Engine::release).
+    #[doc(alias = "acquire", alias = "lock")]
+    async fn claim(&self, claim: &Claim) -> Result<Answer>;
+
+    /// Gives a lock that the stake's owner already holds the stake's mode and a new value, and returns its token.
+    ///
+    /// Tenure uses this to fetch the token of a handoff whose notification it has missed, to change a leader's value,
+    /// and to downgrade. It never changes the TTL, and **never creates a lock**: a holder that has lost its lock must
+    /// find that out, even if the reply is lost.
+    ///
+    /// The default calls [`claim`](Engine::claim), which may create a lock. It therefore fails with `Lost` unless the
+    /// reply shows the existing lock, or the request has certainly had no effect.
+    ///
+    /// # Errors
+    /// `Lost` if the owner must give up the lock, because it does not hold the key, because another holder prevents
+    /// the new mode, or because the request may have created a lock. After any other error, the lease remains valid.
+    #[doc(alias = "proclaim", alias = "convert")]
+    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
+        update::by_claim(self, stake, value).await
+    }
+
+    /// Renews locks and refreshes queue entries. Returns one reply per stake, in order.
+    ///
+    /// The caller passes at most [`MOST_RENEWED`] stakes. A renewal never creates a lock and never shortens a TTL. If
+    /// a key is free and has a queue, refreshing any of its entries hands the key to the first waiter. A waiter that
+    /// turns out to hold the key, because its wakeup was lost, gets [`Renewed::Kept`].
+    #[doc(alias = "extend", alias = "keepalive")]
+    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed>;
+
+    /// Like [`renew`](Engine::renew), but for locks without automatic renewal, which must expire one TTL after the
+    /// request.
+    ///
+    /// The default calls `renew`. Only an engine whose renewals outlast the TTL
+    /// ([`Ends::Process`](crate::engine::Ends::Process)) needs to override it.
+    async fn renew_once(&self, stakes: &[Stake]) -> Vec<Renewed> {
+        self.renew(stakes).await
+    }
+
+    /// Returns the same number for all stakes whose renewals are answered together. Tenure renews each group in a
+    /// separate call, so that a slow reply delays no other group.
+    #[doc(hidden)]
+    fn renewal_group(&self, stake: &Stake) -> u64 {
+        let _ = stake;
+        0
+    }
+
+    /// Releases the owner's lock, or removes its queue entry. It is idempotent, and safe even if the outcome of the
+    /// acquire request is unknown.
+    #[doc(alias = "unlock")]
+    async fn release(&self, stake: &Stake) -> Result<Released>;
+
+    /// Stores a run record with the key, atomically with a check that the stake still holds the key. The record
+    /// outlives the lock.
+    ///
+    /// # Errors
+    /// `Lost` if the stake does not hold the key.
+    async fn note(&self, stake: &Stake, record: &Record) -> Result<()>;
+
+    /// Returns the holders, the waiters and the run record of a key.
+    #[doc(alias = "inspect")]
+    async fn look(&self, key: &Key) -> Result<View>;
+
+    /// Returns one page of the held keys that start with a prefix. It may scan the store, so it is not meant for hot
+    /// paths.
+    async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page>;
+
+    /// Returns the time since the Unix epoch, by the clock that timestamps this key's run records.
+    ///
+    /// # Errors
+    /// The default implementation returns `Unsupported`. Such an engine cannot run daily jobs.
+    async fn time(&self, key: &Key) -> Result<Duration> {
+        let error = Error::new(ErrorKind::Unsupported, "this engine cannot report the time of day");
+        Err(error.operation("time").key(key).engine(self.promises().engine))
+    }
+
+    /// Deletes one batch of data that is no longer needed: run records that [have expired](Record::is_expired) and
+    /// whose key has no holder, and what the store keeps about keys that have been unused for `idle`.
+    ///
+    /// It must not delete a record that was replaced in the meantime, and must not cause a fencing token to decrease.
+    ///
+    /// # Errors
+    /// The default implementation returns `Unsupported`.
+    async fn prune(&self, idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
+        let _ = (idle, after);
+        let error = Error::new(ErrorKind::Unsupported, "this engine does not support pruning");
+        Err(error.operation("prune").engine(self.promises().engine))
+    }
+
+    /// Returns how long a dead holder's lock can outlast its TTL for a client that has not been waiting for it.
+    ///
+    /// The default is zero, which suits a store that expires locks itself. `None` means that the lock never ends by
+    /// itself: a client must wait for it for a whole TTL, so a single attempt can never take it over.
+    fn takeover_delay(&self) -> Option<Duration> {
+        Some(Duration::ZERO)
+    }
+
+    /// Registers the callback for loss hints.
+    ///
+    /// The engine calls it when a lock or a queue entry may be gone, for example because a connection closed, a
+    /// session expired or a key was deleted. Tenure then renews that stake immediately to find out. An engine that
+    /// detects losses only through renewals ignores the callback.
+    fn on_doubt(&self, doubt: Doubt);
+}

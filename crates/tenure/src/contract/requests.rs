@@ -1,0 +1,180 @@
+//! The requests that acquire, renew and release a lock, and their replies.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::Wake;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::{Key, Owner};
+
+/// How a key is held.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Mode {
+    /// By a single holder.
+    Exclusive,
+    /// Together with other shared holders, as by the readers of a read-write lock.
+    Shared,
+    /// As `take` permits of a semaphore that has `of` permits in total.
+    Permits {
+        /// The number of permits to take.
+        take: u32,
+        /// The total number of permits. All clients of the key must use the same total.
+        of: u32,
+    },
+}
+
+impl fmt::Display for Mode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Mode::Exclusive => f.pad("exclusive"),
+            Mode::Shared => f.pad("shared"),
+            Mode::Permits { take, of } => f.pad(&format!("{take} of {of} permits")),
+        }
+    }
+}
+
+/// Rejects a permit count that could never be granted.
+pub(crate) fn check_permits(mode: Mode) -> Result<()> {
+    match mode {
+        Mode::Permits { take, of } if take == 0 || take > of => {
+            let what =
+                format!("cannot take {take} of {of} permits: the count must be between 1 and the total");
+            Err(Error::new(ErrorKind::Invalid, what))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// A request to acquire a key.
+#[doc(alias = "AcquireRequest")]
+#[derive(Clone, Debug)]
+pub struct Claim {
+    /// The key to acquire.
+    pub key: Key,
+    /// The id of this acquisition. The client chooses it, so that it can repeat or undo a request whose reply was lost.
+    pub owner: Owner,
+    /// How the key is to be held.
+    pub mode: Mode,
+    /// The TTL: how long the lock lasts unless it is renewed.
+    #[doc(alias = "ttl")]
+    pub term: Duration,
+    /// Data that is stored with the lock, and that other clients can read. It may be empty.
+    pub value: Vec<u8>,
+    /// Whether to join the queue if the key is busy.
+    pub join: bool,
+}
+
+impl Claim {
+    /// Returns the stake that this request creates, which has no token yet.
+    #[must_use]
+    pub fn stake(&self) -> Stake {
+        Stake { key: self.key.clone(), owner: self.owner, mode: self.mode, term: self.term, raw: None }
+    }
+}
+
+/// The reply to an acquire request.
+#[derive(Debug)]
+pub enum Answer {
+    /// The owner now holds the key.
+    Granted(Grant),
+    /// Another owner blocks the request.
+    Busy(Busy),
+}
+
+/// A lock that was granted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Grant {
+    /// The store's fencing token. It is below 2^53, and greater than that of every earlier grant of the key.
+    #[doc(alias = "token", alias = "fencing_token")]
+    pub raw: u64,
+    /// The granted TTL.
+    #[doc(alias = "ttl")]
+    pub term: Duration,
+    /// Whether this request created the lock. If the key was handed off or already held, the TTL started earlier, so
+    /// the lease's validity counts from an earlier request.
+    pub made: bool,
+}
+
+/// The reply to an acquire request that another owner blocks.
+#[derive(Debug)]
+pub struct Busy {
+    /// How many waiters are ahead of this owner, or `None` if the owner is not queued.
+    pub ahead: Option<usize>,
+    /// Resolves when the key has been handed off, or when refreshing the queue entry may be worthwhile.
+    pub wake: Wake,
+    /// The longest time to wait before refreshing the queue entry, counted from the reply.
+    pub ask_within: Duration,
+    /// The holder, for display, if the engine knows it.
+    pub holder: Option<String>,
+}
+
+/// What one acquisition has in a store: a held lock or a queue entry.
+#[doc(alias = "LockEntry")]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Stake {
+    /// The key.
+    pub key: Key,
+    /// The acquisition that the stake belongs to.
+    pub owner: Owner,
+    /// How the key is, or will be, held.
+    pub mode: Mode,
+    /// The TTL that a renewal sets.
+    #[doc(alias = "ttl")]
+    pub term: Duration,
+    /// The store's fencing token, once the lock is granted.
+    pub raw: Option<u64>,
+}
+
+/// The reply to the renewal of one stake.
+#[derive(Debug)]
+pub enum Renewed {
+    /// The owner holds the key, with at least this much TTL remaining.
+    Kept(Duration),
+    /// The owner is still waiting, and its queue entry was refreshed. The waiter keeps using the wakeup from the
+    /// first reply.
+    Waiting(Busy),
+    /// The owner neither holds the key nor waits for it.
+    Lost,
+    /// The outcome is unknown. The lease is not extended, and stays valid until its earlier deadline.
+    Unknown(Error),
+}
+
+/// The reply to a release.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Released {
+    /// The caller gave up the lock or its queue entry, and no loss was found.
+    ///
+    /// This does not mean that the key is free. It may have been handed to a waiter. It also stays held while a
+    /// [reentered](crate::Lease::reenter) lease or [blocking work](crate::Lease::spawn_blocking) remains.
+    Released,
+    /// There was nothing to release, because the lock had already been lost.
+    WasLost,
+}
+
+impl Released {
+    /// Converts [`WasLost`](Released::WasLost) into an error, because work done under a lost lease may have
+    /// overlapped with another holder's.
+    ///
+    /// If that work is finished and cannot be undone, drop the lease instead.
+    ///
+    /// # Errors
+    /// `Lost` if the lease was lost before it was released.
+    ///
+    /// # Examples
+    /// ```
+    /// # async fn example(tenure: tenure::Tenure) -> tenure::Result<()> {
+    /// let lease = tenure.mutex("reports").acquire().await?;
+    /// // Do the protected work here.
+    /// lease.release().await?.or_lost()?;
+    /// # Ok(()) }
+    /// ```
+    pub fn or_lost(self) -> Result<()> {
+        match self {
+            Released::Released => Ok(()),
+            Released::WasLost => Err(Error::new(
+                ErrorKind::Lost,
+                "the lease was lost before it was released; work done under it may have overlapped with another holder's work",
+            )),
+        }
+    }
+}

@@ -1,0 +1,338 @@
+//! The request queue, and the tasks that form batches from it and send them. The parent module describes the protocol.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{Semaphore, oneshot};
+
+use super::{Capacity, Database, Reply, Request, mismatched_reply};
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Key;
+use crate::base::time::Moment;
+
+/// The maximum number of requests that can wait for a batch.
+const MAX_QUEUED_REQUESTS: usize = 65_536;
+/// How long a forming batch waits for the next expected request.
+const GATHER_GAP: Duration = Duration::from_micros(100);
+/// Bounds that wait when the clock is paused, as it is in a simulation.
+const MAX_GATHER_YIELDS: usize = 10_000;
+
+/// Queues requests and sends them to a database in batches.
+pub(super) struct Batcher {
+    pub(super) database: Arc<dyn Database>,
+    capacity: Capacity,
+    pub(super) background: Background,
+    state: Mutex<State>,
+    /// Limits the concurrent requests that are retried alone, because each may occupy a connection while it waits for a
+    /// row. One connection remains for the batches.
+    solo_permits: Semaphore,
+}
+
+#[derive(Default)]
+struct State {
+    waiting: VecDeque<Pending>,
+    /// The number of requests in flight for each key. A request counts from when it joins a batch until it completes.
+    keys_in_flight: HashMap<Key, usize>,
+    /// The number of batches in flight.
+    in_flight: usize,
+    /// Whether a task has been spawned to form the next batch.
+    scheduled: bool,
+    expected: Option<ExpectedBatch>,
+    /// When the store last replied that another transaction has blocked a request that was sent alone.
+    last_conflict: Option<Moment>,
+    /// When the store last gave any other reply.
+    last_progress: Moment,
+}
+
+/// The prediction for the next batch, which is made when the previous one completes.
+#[derive(Clone, Copy)]
+struct ExpectedBatch {
+    size: usize,
+    /// When the batch is sent even if it is smaller.
+    deadline: Moment,
+}
+
+/// A request that has not completed yet.
+struct Pending {
+    request: Request,
+    queued: Moment,
+    /// Whether a batch has executed part of the request.
+    is_unfinished: bool,
+    reply_to: oneshot::Sender<Result<Reply>>,
+}
+
+impl Pending {
+    fn key(&self) -> &Key {
+        self.request.key()
+    }
+
+    /// Returns whether this is an acquire request whose caller has cancelled it. A release is never discarded.
+    fn is_cancelled(&self) -> bool {
+        matches!(self.request, Request::Claim(_)) && self.reply_to.is_closed()
+    }
+}
+
+impl Batcher {
+    pub(super) fn new(database: Arc<dyn Database>, background: &Background) -> Batcher {
+        let capacity = database.capacity();
+        let solo_permits = Semaphore::new(capacity.batches - usize::from(!capacity.is_pipelined));
+        Batcher { database, capacity, background: background.clone(), state: Mutex::default(), solo_permits }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Queues a request and waits for its reply. Dropping the future does not cancel a request that is in flight.
+    pub(super) async fn send(self: &Arc<Self>, request: Request) -> Result<Reply> {
+        let (reply_to, receiver) = oneshot::channel();
+        let pending = Pending { request, queued: self.background.now(), is_unfinished: false, reply_to };
+        {
+            let mut state = self.lock();
+            if state.waiting.len() >= MAX_QUEUED_REQUESTS {
+                let what = format!("{MAX_QUEUED_REQUESTS} requests are already queued for the store");
+                return Err(Error::new(ErrorKind::Full, what).advice("wait and try again"));
+            }
+            state.waiting.push_back(pending);
+            self.schedule(&mut state);
+        }
+        receiver.await.unwrap_or_else(|_| Err(Error::new(ErrorKind::Closed, "the client was closed").maybe()))
+    }
+
+    /// Spawns the task that forms the next batch, unless one exists or no batch may be sent now.
+    fn schedule(self: &Arc<Self>, state: &mut State) {
+        if state.scheduled || !state.may_send(self.capacity) {
+            return;
+        }
+        state.scheduled = true;
+        let batcher = self.clone();
+        self.background.requests().spawn(async move {
+            batcher.gather().await;
+            while let Some(batch) = batcher.next_batch() {
+                batcher.background.requests().spawn(batcher.clone().run(batch));
+            }
+        });
+    }
+
+    /// Waits briefly for the callers of the previous batch, most of which immediately send another request.
+    ///
+    /// Without this delay the callers would split into two groups that alternate, which doubles the number of commits.
+    /// The delay is far below the resolution of the runtime's timer, so the task yields in a loop instead of sleeping.
+    async fn gather(&self) {
+        let mut arrived = 0;
+        let mut last_arrival = self.background.now();
+        for _ in 0..MAX_GATHER_YIELDS {
+            tokio::task::yield_now().await;
+            let (waiting, expected) = {
+                let state = self.lock();
+                (state.waiting.len(), state.expected)
+            };
+            let now = self.background.now();
+            if waiting > arrived {
+                arrived = waiting;
+                last_arrival = now;
+            }
+            let Some(ExpectedBatch { size, deadline }) = expected else { return };
+            if waiting >= size || now >= deadline || now.since(last_arrival) >= GATHER_GAP {
+                return;
+            }
+            std::thread::yield_now();
+        }
+    }
+
+    /// Takes the next batch from the queue and sorts it by key. Returns `None` if no batch can be sent now.
+    fn next_batch(&self) -> Option<Vec<Pending>> {
+        let mut state = self.lock();
+        if !state.may_send(self.capacity) {
+            state.scheduled = false;
+            return None;
+        }
+        let Capacity { requests: max_requests, of_a_key, ends_with_a_claim, .. } = self.capacity;
+        let mut batch = Vec::new();
+        let mut skipped = VecDeque::new();
+        // How many more requests for each key fit into this batch.
+        let mut room_by_key = HashMap::<Key, usize>::new();
+        while let Some(pending) = state.waiting.pop_front() {
+            if pending.is_cancelled() {
+                continue;
+            }
+            let room = room_by_key
+                .entry(pending.key().clone())
+                .or_insert_with_key(|key| if state.keys_in_flight.contains_key(key) { 0 } else { of_a_key });
+            if *room > 0 {
+                let is_last = ends_with_a_claim && matches!(pending.request, Request::Claim(_));
+                *room = if is_last { 0 } else { *room - 1 };
+                *state.keys_in_flight.entry(pending.key().clone()).or_default() += 1;
+                batch.push(pending);
+            } else {
+                skipped.push_back(pending);
+            }
+            if batch.len() == max_requests {
+                break;
+            }
+        }
+        // Skipped requests keep their place at the front of the queue.
+        skipped.append(&mut state.waiting);
+        state.waiting = skipped;
+        if batch.is_empty() {
+            state.scheduled = false;
+            return None;
+        }
+        state.in_flight += 1;
+        drop(state);
+        batch.sort_by(|one, other| one.key().cmp(other.key()));
+        Some(batch)
+    }
+
+    /// Sends a batch, completes its requests or retries them alone, and schedules the next batch.
+    async fn run(self: Arc<Self>, batch: Vec<Pending>) {
+        let size = batch.len();
+        let started = self.background.now();
+        let (late, batch): (Vec<_>, Vec<_>) =
+            batch.into_iter().partition(|pending| self.is_late(pending, started));
+        for pending in late {
+            let error = self.queue_timeout_error(&pending);
+            self.complete(pending, Err(error));
+        }
+        if !batch.is_empty() {
+            let requests: Vec<Request> = batch.iter().map(|pending| pending.request.clone()).collect();
+            let mut replies = self.execute(&requests, false).await.map(Vec::into_iter);
+            let mut alone = BTreeMap::<Key, Vec<Pending>>::new();
+            for pending in batch {
+                match replies.as_mut().map(Iterator::next) {
+                    Err(error) if error.may_have_taken_effect() => self.complete(pending, Err(error.clone())),
+                    // A batch that definitely failed changed nothing, and a single request may have caused the failure.
+                    Err(_) | Ok(Some(Reply::Alone)) => {
+                        alone.entry(pending.key().clone()).or_default().push(pending)
+                    }
+                    Ok(Some(Reply::Unfinished)) => {
+                        let pending = Pending { is_unfinished: true, ..pending };
+                        alone.entry(pending.key().clone()).or_default().push(pending);
+                    }
+                    Ok(reply) => self.complete(pending, reply.ok_or_else(mismatched_reply)),
+                }
+            }
+            for requests in alone.into_values() {
+                self.send_alone(requests);
+            }
+        }
+        let mut state = self.lock();
+        state.in_flight -= 1;
+        // Expect the callers of this batch to return, but wait for at most half as long as this batch took.
+        let expected_size = (size + state.waiting.len()).min(self.capacity.requests);
+        let finished = self.background.now();
+        let deadline = finished + finished.since(started) / 2;
+        state.expected = Some(ExpectedBatch { size: expected_size, deadline });
+        self.schedule(&mut state);
+    }
+
+    /// Retries requests for one key individually and in order, each of them once.
+    fn send_alone(self: &Arc<Self>, requests: Vec<Pending>) {
+        let batcher = self.clone();
+        self.background.requests().spawn(async move {
+            for pending in requests {
+                // A cancelled acquire request must not be retried, because its release may have completed in the
+                // original batch.
+                let reply = if pending.is_cancelled() {
+                    Err(cancelled())
+                } else {
+                    batcher.execute_alone(&pending).await
+                };
+                let reply = if pending.is_unfinished { reply.map_err(Error::maybe) } else { reply };
+                batcher.complete(pending, reply);
+            }
+            batcher.schedule(&mut batcher.lock());
+        });
+    }
+
+    async fn execute_alone(&self, pending: &Pending) -> Result<Reply> {
+        let permit = self.solo_permits.acquire().await;
+        if self.is_late(pending, self.background.now()) {
+            return Err(self.queue_timeout_error(pending));
+        }
+        let reply = self.execute(std::slice::from_ref(&pending.request), true).await;
+        drop(permit);
+        match reply?.pop() {
+            Some(Reply::Alone) => Err(row_locked()),
+            Some(reply) => Ok(reply),
+            None => Err(mismatched_reply()),
+        }
+    }
+
+    /// Calls the database, and remembers whether it has made progress or met a conflict.
+    async fn execute(&self, requests: &[Request], alone: bool) -> Result<Vec<Reply>> {
+        let replies = self.database.execute(requests, alone).await?;
+        let now = self.background.now();
+        if alone && matches!(replies[..], [Reply::Alone]) {
+            self.lock().last_conflict = Some(now);
+        } else {
+            self.lock().last_progress = now;
+        }
+        Ok(replies)
+    }
+
+    /// Returns whether a request has waited too long to be sent. A long queue is no reason to fail while it advances.
+    fn is_late(&self, pending: &Pending, now: Moment) -> bool {
+        if now.since(pending.queued) <= self.capacity.limit {
+            return false;
+        }
+        let state = self.lock();
+        now.since(state.last_progress) > self.capacity.limit || state.last_conflict >= Some(pending.queued)
+    }
+
+    /// Returns the error for a request that has been queued for too long. A queue behind blocked requests is no outage.
+    fn queue_timeout_error(&self, pending: &Pending) -> Error {
+        let error = queue_timed_out(self.capacity.limit);
+        if self.lock().last_conflict.is_some_and(|conflict| conflict >= pending.queued) {
+            error.advice("other transactions have blocked earlier requests; try again").contended()
+        } else {
+            error
+        }
+    }
+
+    /// Marks a request as no longer in flight, and delivers its reply.
+    fn complete(&self, pending: Pending, reply: Result<Reply>) {
+        if let Entry::Occupied(mut count) = self.lock().keys_in_flight.entry(pending.key().clone()) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+        // The caller may have been cancelled.
+        let _ = pending.reply_to.send(reply);
+    }
+}
+
+impl State {
+    /// Returns whether a batch may be sent now. A concurrent batch is allowed only if a full batch is queued.
+    fn may_send(&self, capacity: Capacity) -> bool {
+        if self.waiting.is_empty() {
+            return false;
+        }
+        self.in_flight == 0 || (self.in_flight < capacity.batches && self.waiting.len() >= capacity.requests)
+    }
+}
+
+pub(super) fn row_locked() -> Error {
+    Error::new(
+        ErrorKind::Unavailable,
+        "another transaction has locked the key's row or one of Tenure's tables",
+    )
+    .advice("nothing was changed; try again, and look for open transactions")
+    .contended()
+}
+
+fn cancelled() -> Error {
+    Error::new(ErrorKind::Closed, "the caller cancelled the request")
+}
+
+fn queue_timed_out(limit: Duration) -> Error {
+    Error::new(
+        ErrorKind::Unavailable,
+        format!("the request was queued for more than {limit:?} and was not sent"),
+    )
+    .advice("check that the server responds and is not overloaded")
+}

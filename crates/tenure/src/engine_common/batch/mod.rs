@@ -1,0 +1,433 @@
+//! Group commit for the stores in which every commit is expensive: PostgreSQL, MySQL and etcd (R16 in DESIGN.md).
+//!
+//! A store implements [`Database`], and [`Batched`] turns it into an engine. Acquire and release requests that are
+//! ready at the same time share one call and one commit, so the cost per request falls as load grows. Renewals,
+//! updates and queries bypass the queue, so a backlog of acquire requests cannot delay them.
+//!
+//! # States of a request
+//!
+//! ```text
+//! queued --> in a batch --> completed
+//!    |           |              ^
+//!    v           v              |
+//! discarded   retried alone ----+
+//! ```
+//!
+//! A request is retried alone, once, if its row was locked, if it was left unfinished, or if its batch failed without
+//! taking effect. If the outcome of a batch is unknown, so is the outcome of each of its requests. A request that has
+//! been queued for longer than the request timeout fails without being sent, unless the queue keeps advancing.
+//!
+//! # Threads and locks
+//!
+//! Callers queue requests from any thread. Tasks on the client's request runtime form the batches and send them.
+//! [`Batcher`], [`Refresher`], [`RetrySchedule`] and [`Mailboxes`] each have their own mutex. This module never holds
+//! two of them at once, and never holds one across an `await`.
+//!
+//! # Invariants
+//!
+//! - **Order per key.** Requests for one key are never in two calls at once, so a release cannot overtake its acquire
+//!   request. They share a batch only if the database executes them in order.
+//! - **Bounded concurrency.** Only one batch is in flight, unless another full batch is queued. Then up to
+//!   [`Capacity::batches`] are.
+//! - **No waiting in a batch.** A batch never waits for a locked row, so one key cannot delay the others.
+//!
+//! # Cancellation
+//!
+//! Dropping a caller's future never cancels a call that is in flight. A cancelled acquire request is discarded if it
+//! has not been sent yet. A cancelled release is still sent, because waiters depend on it.
+
+mod batcher;
+mod refresher;
+mod retry_schedule;
+
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+use self::batcher::Batcher;
+use self::refresher::Refresher;
+use self::retry_schedule::RetrySchedule;
+use super::driver;
+use super::mailboxes::{Mailboxes, Registration};
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::guarantees::Guarantees;
+use crate::base::key::{Key, Owner};
+use crate::base::request_slots::RequestSlots;
+use crate::base::time::Moment;
+use crate::contract::interest::{AttemptKind, Interest};
+use crate::contract::update::not_held;
+use crate::contract::{
+    Answer, Busy, Claim, Cursor, Doubt, Grant, Holder, Page, PrunePage, Record, Released, Renewed, Stake,
+    View, Wake, update,
+};
+
+/// How long a client does not call the routine for updates after it has found it missing. A waiter that polls fetches the
+/// token of every handoff, and a failed call would delay each of them.
+const MISSING_ROUTINE_DELAY: Duration = Duration::from_secs(10);
+
+/// One request in a batch.
+#[derive(Clone, Debug)]
+pub(crate) enum Request {
+    /// Acquires the key, or joins its queue.
+    Claim(Claim),
+    /// Releases the key, or leaves its queue.
+    Release(Stake),
+}
+
+impl Request {
+    pub(crate) fn key(&self) -> &Key {
+        match self {
+            Request::Claim(claim) => &claim.key,
+            Request::Release(stake) => &stake.key,
+        }
+    }
+}
+
+/// The reply to one request in a batch.
+#[derive(Debug)]
+pub(crate) enum Reply {
+    /// The owner holds the lock. `made` is true if this request made the grant.
+    Granted { raw: u64, term: Duration, made: bool },
+    /// A holder or an earlier waiter blocks the acquire request.
+    Busy(Blocker),
+    /// The release is complete. The value is false if the owner had neither a lock nor a queue entry.
+    Released(bool),
+    /// Nothing was done, for example because another transaction has locked the row. The request must be retried alone.
+    Alone,
+    /// The request has partly taken effect, and must be retried alone to complete. If that fails, the caller must undo
+    /// it.
+    #[cfg_attr(not(feature = "etcd"), allow(dead_code))]
+    Unfinished,
+    /// The request was rejected and changed nothing, for example because the permit total differs or the queue is full.
+    Refused(Error),
+}
+
+/// The reply to a renewal.
+#[derive(Debug)]
+pub(crate) enum RenewReply {
+    /// The owner holds the lock for this much longer.
+    Holds(Duration),
+    /// The owner is still waiting, and its queue entry was refreshed.
+    Waits(Blocker),
+    /// The owner has neither a lock nor a queue entry.
+    Lost,
+    /// Nothing was done, because another transaction has locked the row.
+    Unclear,
+}
+
+/// What blocks an acquire request.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Blocker {
+    /// The number of waiters ahead, or `None` if the request is not queued.
+    pub(crate) ahead: Option<usize>,
+    /// The time until the first blocking lock expires, unless it is renewed.
+    pub(crate) ends_in: Option<Duration>,
+    /// The `pid@host` of a holder.
+    pub(crate) holder: Option<String>,
+}
+
+/// The state of a key in the database.
+#[derive(Debug, Default)]
+pub(crate) struct Snapshot {
+    pub(crate) holders: Vec<Holder>,
+    pub(crate) waiters: Vec<Owner>,
+    pub(crate) note: Option<(Record, Duration)>,
+    /// Every name under which the database stores data of the key.
+    pub(crate) physical: Vec<String>,
+}
+
+impl Snapshot {
+    pub(crate) fn view(self, wake: Wake) -> View {
+        let Snapshot { holders, waiters, note, physical } = self;
+        View { holders, waiters, note, physical, wake }
+    }
+}
+
+/// The limits of a database for batches.
+#[derive(Clone, Copy)]
+pub(crate) struct Capacity {
+    /// The timeout of one call. The queue may also stand still for this long.
+    pub(crate) limit: Duration,
+    /// The maximum number of batches in flight, which is the number of connections available for them.
+    pub(crate) batches: usize,
+    /// The maximum number of concurrent calls that are not batched: updates, run records and reads.
+    pub(crate) queries: usize,
+    /// Whether one connection carries concurrent renewals. Otherwise those that wait for it are merged.
+    pub(crate) is_pipelined: bool,
+    /// The maximum number of requests in one batch.
+    pub(crate) requests: usize,
+    /// The maximum number of requests for one key in one batch. It may exceed 1 only if the database executes them in
+    /// order.
+    pub(crate) of_a_key: usize,
+    /// Whether an acquire request must be the last request for its key in a batch.
+    pub(crate) ends_with_a_claim: bool,
+}
+
+/// A store that executes batches.
+///
+/// Every call has the database's own timeout, and its error reports whether the call may have taken effect. Dropping
+/// the future of a call does not cancel the call in the database.
+#[async_trait]
+pub(crate) trait Database: fmt::Debug + Send + Sync + 'static {
+    /// Returns the engine's guarantees on this database.
+    fn promises(&self) -> Guarantees;
+
+    /// Returns the limits for batches.
+    fn capacity(&self) -> Capacity;
+
+    /// Executes requests, which are sorted by key, in one call and one commit. Returns one reply per request, in order.
+    ///
+    /// A batch never waits for a row that another transaction has locked. It replies [`Reply::Alone`] to such a
+    /// request. If `alone` is true, there is exactly one request, and it may wait for less than the timeout. A deadlock
+    /// or a lock timeout means that nothing was done.
+    async fn execute(&self, requests: &[Request], alone: bool) -> Result<Vec<Reply>>;
+
+    /// Executes an acquire request only if its owner already holds the key. A busy reply means that it does not.
+    ///
+    /// Returns `None`, and changes nothing, if the database's routines are too old for such a request.
+    async fn update_lock(&self, claim: &Claim) -> Result<Option<Reply>>;
+
+    /// Renews locks and refreshes queue entries, without queuing behind batches. Returns one reply per stake, in order.
+    /// The stakes are not sorted, and several may have the same key.
+    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>>;
+
+    /// Stores a run record if the stake holds the lock, and returns whether it did.
+    async fn note(&self, stake: &Stake, record: &Record) -> Result<bool>;
+
+    /// Reads the state of a key without changing it.
+    async fn look(&self, key: &Key) -> Result<Snapshot>;
+
+    /// Returns one page of the keys that are held.
+    async fn list(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page>;
+
+    /// Deletes one batch of unused keys and expired run records. The default deletes nothing.
+    async fn prune(&self, _idle: Duration, _after: Option<&Cursor>) -> Result<PrunePage> {
+        Ok(PrunePage::default())
+    }
+
+    /// Returns the database's clock as the time since the Unix epoch.
+    async fn time(&self) -> Result<Duration>;
+
+    /// Registers the callbacks for loss hints and for events of the store.
+    fn on_doubt(&self, doubt: Doubt);
+}
+
+/// An engine that sends its requests to a database in batches. Use it through the [`Engine`](crate::contract::Engine) trait.
+pub struct Batched {
+    promises: Guarantees,
+    batcher: Arc<Batcher>,
+    // Each kind of renewal has its own timeout, so the kinds are merged separately.
+    refreshes: Arc<Refresher>,
+    extensions: Arc<Refresher>,
+    first_attempts: Arc<Refresher>,
+    second_attempts: Arc<Refresher>,
+    queries: RequestSlots,
+    /// Used only if the database sends notifications.
+    mailboxes: Arc<Mailboxes>,
+    schedule: RetrySchedule,
+    /// When the routine for updates may be called again.
+    update_routine_from: Mutex<Moment>,
+}
+
+impl fmt::Debug for Batched {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Batched").field(&self.batcher.database).finish()
+    }
+}
+
+impl Batched {
+    /// Creates an engine for a connected database. Keys in the database's notifications start with `prefix`.
+    pub(crate) fn new(database: Arc<dyn Database>, prefix: &str, background: &Background) -> Batched {
+        let promises = database.promises();
+        let refresher = || Arc::new(Refresher::new(database.clone(), background));
+        let batcher = Arc::new(Batcher::new(database.clone(), background));
+        let mailboxes = Arc::new(Mailboxes::new(prefix, release_unwanted(&batcher)));
+        let schedule = RetrySchedule::new(promises.wakes, background);
+        Batched {
+            promises,
+            batcher,
+            refreshes: refresher(),
+            extensions: refresher(),
+            first_attempts: refresher(),
+            second_attempts: refresher(),
+            queries: RequestSlots::new(database.capacity().queries, background),
+            mailboxes,
+            schedule,
+            update_routine_from: Mutex::default(),
+        }
+    }
+
+    /// Returns the mailboxes to which the database must deliver its notifications.
+    #[cfg(any(feature = "etcd", feature = "postgres"))]
+    pub(crate) fn mailboxes(&self) -> Arc<Mailboxes> {
+        self.mailboxes.clone()
+    }
+
+    /// Calls [`Database::update_lock`], unless its routine was missing a short time ago.
+    async fn call_update_routine(&self, claim: &Claim) -> Result<Option<Reply>> {
+        let callable_from = || self.update_routine_from.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = self.batcher.background.now();
+        if now < *callable_from() {
+            return Ok(None);
+        }
+        let reply = self.queries.run(self.batcher.database.update_lock(claim)).await?;
+        if reply.is_none() {
+            *callable_from() = now + MISSING_ROUTINE_DELAY;
+        }
+        Ok(reply)
+    }
+
+    /// Builds the reply for a blocked request that was submitted at the time `sent`.
+    fn busy(&self, stake: &Stake, blocker: Blocker, wake: Wake, sent: Moment) -> Busy {
+        let latency = self.batcher.background.now().since(sent);
+        let ask_within = self.schedule.ask_within(stake.owner, stake.term, &blocker, latency);
+        Busy { ahead: blocker.ahead, wake, ask_within, holder: blocker.holder }
+    }
+
+    fn renewed(&self, stake: &Stake, reply: RenewReply, sent: Moment) -> Renewed {
+        match reply {
+            RenewReply::Holds(term) => Renewed::Kept(term),
+            RenewReply::Waits(blocker) => {
+                let wake = self.mailboxes.listen_again(stake.owner);
+                Renewed::Waiting(self.busy(stake, blocker, wake, sent))
+            }
+            RenewReply::Lost => {
+                self.mailboxes.entry_lost(stake.owner);
+                self.schedule.forget(stake.owner);
+                Renewed::Lost
+            }
+            RenewReply::Unclear => {
+                let what = "the renewal was skipped because another transaction has locked the key's row";
+                Renewed::Unknown(Error::new(ErrorKind::Unavailable, what).contended())
+            }
+        }
+    }
+}
+
+/// Returns the callback that releases a lock which was handed to a waiter that no longer exists.
+fn release_unwanted(batcher: &Arc<Batcher>) -> super::mailboxes::ReleaseUnwanted {
+    let batcher = Arc::downgrade(batcher);
+    Box::new(move |(key, owner)| {
+        let Some(batcher) = batcher.upgrade() else { return };
+        let mode = crate::contract::Mode::Exclusive;
+        let stake = Stake { key, owner, mode, term: Duration::ZERO, raw: None };
+        batcher.background.clone().spawn(async move {
+            // If the release fails, the lock expires after the short TTL of a handoff.
+            let _ = batcher.send(Request::Release(stake)).await;
+        });
+    })
+}
+
+fn mismatched_reply() -> Error {
+    Error::new(ErrorKind::Internal, "the store's reply does not match the request").maybe()
+}
+
+impl driver::Driver for Batched {
+    fn promises(&self) -> Guarantees {
+        self.promises.clone()
+    }
+
+    async fn claim(&self, claim: &Claim) -> Result<Answer> {
+        // The limit keeps a full batch of maximum-size values at half of MariaDB's packet size limit.
+        driver::check_value(claim)?;
+        let expects_notification = claim.join && !self.schedule.polls();
+        // Register before sending, so that no notification is missed.
+        let mailbox = expects_notification.then(|| self.mailboxes.register(&claim.key, claim.owner));
+        let sent = self.batcher.background.now();
+        match self.batcher.send(Request::Claim(claim.clone())).await? {
+            Reply::Granted { raw, term, made } => {
+                self.mailboxes.accept(claim.owner);
+                self.schedule.forget(claim.owner);
+                Ok(Answer::Granted(Grant { raw, term, made }))
+            }
+            Reply::Busy(blocker) => {
+                let is_queued = blocker.ahead.is_some();
+                let wake = if is_queued {
+                    mailbox.map_or_else(Wake::never, Registration::into_wake)
+                } else {
+                    drop(mailbox);
+                    Wake::never()
+                };
+                Ok(Answer::Busy(self.busy(&claim.stake(), blocker, wake, sent)))
+            }
+            Reply::Refused(error) => Err(error),
+            Reply::Released(_) | Reply::Alone | Reply::Unfinished => Err(mismatched_reply()),
+        }
+    }
+
+    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
+        let claim = update::as_claim(stake, value);
+        driver::check_value(&claim)?;
+        if !self.schedule.polls() {
+            self.mailboxes.check_not_finished(stake)?;
+        }
+        self.schedule.forget(stake.owner);
+        match self.call_update_routine(&claim).await? {
+            None => update::by_claim(self, stake, value).await,
+            Some(Reply::Granted { raw, term, .. }) => Ok(Grant { raw, term, made: false }),
+            Some(Reply::Busy(_)) => Err(not_held()),
+            Some(Reply::Refused(error)) => Err(error),
+            Some(Reply::Alone) => Err(batcher::row_locked()),
+            Some(Reply::Released(_) | Reply::Unfinished) => Err(mismatched_reply()),
+        }
+    }
+
+    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
+        let sent = self.batcher.background.now();
+        let refresher = match Interest::current().kind() {
+            // Only a queue entry has no token.
+            None if stakes.iter().all(|stake| stake.raw.is_none()) => Some(&self.refreshes),
+            _ if self.batcher.database.capacity().is_pipelined => None,
+            None => Some(&self.extensions),
+            Some(AttemptKind::First) => Some(&self.first_attempts),
+            Some(AttemptKind::Second) => Some(&self.second_attempts),
+        };
+        let replies = match refresher {
+            Some(refresher) => refresher.refresh(stakes).await?,
+            None => self.batcher.database.renew(stakes).await?,
+        };
+        Ok(stakes.iter().zip(replies).map(|(stake, reply)| self.renewed(stake, reply, sent)).collect())
+    }
+
+    async fn release(&self, stake: &Stake) -> Result<Released> {
+        self.mailboxes.finish(stake.owner);
+        self.schedule.forget(stake.owner);
+        match self.batcher.send(Request::Release(stake.clone())).await? {
+            Reply::Released(true) => Ok(Released::Released),
+            Reply::Released(false) => Ok(Released::WasLost),
+            Reply::Refused(error) => Err(error),
+            Reply::Granted { .. } | Reply::Busy(_) | Reply::Alone | Reply::Unfinished => {
+                Err(mismatched_reply())
+            }
+        }
+    }
+
+    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
+        let is_stored = self.queries.run(self.batcher.database.note(stake, record)).await?;
+        if is_stored { Ok(()) } else { Err(not_held()) }
+    }
+
+    async fn look(&self, key: &Key) -> Result<View> {
+        let snapshot = self.queries.run(self.batcher.database.look(key)).await?;
+        Ok(snapshot.view(super::polling::poll_again(&self.batcher.background)))
+    }
+
+    async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+        self.queries.run(self.batcher.database.list(starts_with, after.as_ref())).await
+    }
+
+    async fn prune(&self, idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
+        self.batcher.database.prune(idle, after.as_ref()).await
+    }
+
+    async fn time(&self, _key: &Key) -> Result<Duration> {
+        self.queries.run(self.batcher.database.time()).await
+    }
+
+    fn on_doubt(&self, doubt: Doubt) {
+        self.batcher.database.on_doubt(doubt);
+    }
+}

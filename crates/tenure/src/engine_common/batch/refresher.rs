@@ -1,0 +1,252 @@
+//! Merges the renewals and queue refreshes of one client that become due while a call is in flight.
+//!
+//! In SQL, a refresh locks its key's row until it commits. On etcd, it reads the key's whole queue. Each of a client's
+//! permit requests and election candidates has a queue entry, and their refreshes are due at different times. With a
+//! call for each, hundreds of them would keep the row locked, and no release would get through.
+//!
+//! Refreshes therefore share the next call. They wait for at most a quarter of the queue refresh interval, so that an
+//! unanswered call costs no waiter its position.
+//!
+//! In SQL, the renewals of leases are merged too, because a connection serves one call at a time. The slower the store
+//! is, the fewer calls it then gets. They wait for as long as their leases do, which send second attempts meanwhile.
+//!
+//! The mutex is never held across an `await`. Dropping a future does not withdraw what it has queued.
+
+use std::collections::{HashSet, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{Semaphore, oneshot};
+
+use super::{Database, RenewReply};
+use crate::base::background::Background;
+use crate::base::error::{Result, closed};
+use crate::base::time::{Moment, refresh_interval};
+use crate::contract::interest::{Interest, not_needed};
+use crate::contract::{MOST_RENEWED, Stake};
+
+/// Sends one kind of renewal to a database.
+pub(super) struct Refresher {
+    database: Arc<dyn Database>,
+    background: Background,
+    waiting: Mutex<VecDeque<Pending>>,
+    next_number: AtomicU64,
+    /// Has one permit, which the call in flight holds.
+    turn: Semaphore,
+}
+
+/// The refreshes of one caller.
+struct Pending {
+    number: u64,
+    stakes: Vec<Stake>,
+    interest: Interest,
+    queued: Moment,
+    reply_to: oneshot::Sender<Result<Vec<RenewReply>>>,
+}
+
+impl Refresher {
+    pub(super) fn new(database: Arc<dyn Database>, background: &Background) -> Refresher {
+        let background = background.clone();
+        Refresher {
+            database,
+            background,
+            waiting: Mutex::default(),
+            next_number: AtomicU64::new(0),
+            turn: Semaphore::new(1),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Pending>> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Renews locks or refreshes queue entries. Returns one reply per stake, in order.
+    pub(super) async fn refresh(self: &Arc<Self>, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
+        if let Ok(_turn) = self.turn.try_acquire() {
+            return self.database.renew(stakes).await;
+        }
+        let (reply_to, replies) = oneshot::channel();
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+        let interest = Interest::current();
+        self.lock().push_back(Pending {
+            number,
+            stakes: stakes.to_vec(),
+            interest: interest.clone(),
+            queued: self.background.now(),
+            reply_to,
+        });
+        let max_wait = stakes.iter().map(|stake| refresh_interval(stake.term) / 4).min().unwrap_or_default();
+        self.background.renewals().spawn(self.clone().send(number, max_wait, interest));
+        replies.await.unwrap_or_else(|_| Err(closed().maybe()))
+    }
+
+    /// Sends the refreshes with this number along with others, unless an earlier call has taken them.
+    async fn send(self: Arc<Self>, number: u64, max_wait: Duration, interest: Interest) {
+        let _turn = interest.timeout(max_wait, self.turn.acquire()).await;
+        if interest.is_withdrawn() {
+            // The leases have been renewed by another attempt, or have ended.
+            if let Some(pending) = take(&mut self.lock(), number) {
+                let _ = pending.reply_to.send(Err(not_needed()));
+            }
+            return;
+        }
+        let batch = self.take_batch(number);
+        if batch.is_empty() {
+            return;
+        }
+        let stakes: Vec<Stake> = batch.iter().flat_map(|pending| pending.stakes.iter().cloned()).collect();
+        let interest = Interest::union(batch.iter().map(|pending| &pending.interest));
+        let sent = self.background.now();
+        let mut replies = interest.scope(self.database.renew(&stakes)).await.map(Vec::into_iter);
+        for Pending { stakes, interest, queued, reply_to, .. } in batch {
+            // The renewer counts a TTL from before the wait for this call, but the store cannot have started it earlier.
+            let waited = if interest.kind().is_some() { sent.since(queued) } else { Duration::ZERO };
+            let add_wait = |reply| match reply {
+                RenewReply::Holds(ttl) => RenewReply::Holds(ttl + waited),
+                reply => reply,
+            };
+            let own = match &mut replies {
+                Ok(replies) => Ok(replies.take(stakes.len()).map(add_wait).collect()),
+                Err(error) => Err(error.clone()),
+            };
+            // The caller may have been cancelled.
+            let _ = reply_to.send(own);
+        }
+    }
+
+    /// Takes the refreshes with this number, if they are still waiting, and the oldest others that fit into the call.
+    /// An owner may appear in a call only once.
+    fn take_batch(&self, number: u64) -> Vec<Pending> {
+        let mut waiting = self.lock();
+        let Some(first) = take(&mut waiting, number) else { return Vec::new() };
+        let mut owners: HashSet<_> = first.stakes.iter().map(|stake| stake.owner).collect();
+        let mut batch = vec![first];
+        while let Some(next) = waiting.front()
+            && next.stakes.iter().all(|stake| owners.insert(stake.owner))
+            && owners.len() <= MOST_RENEWED
+        {
+            batch.extend(waiting.pop_front());
+        }
+        batch
+    }
+}
+
+fn take(waiting: &mut VecDeque<Pending>, number: u64) -> Option<Pending> {
+    waiting.remove(waiting.iter().position(|pending| pending.number == number)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use async_trait::async_trait;
+    use futures_util::future::join_all;
+
+    use super::*;
+    use crate::base::guarantees::Guarantees;
+    use crate::base::key::{Key, Owner};
+    use crate::contract::{Claim, Cursor, Doubt, Mode, Page, Record};
+    use crate::engine_common::batch::{Blocker, Capacity, Reply, Request, Snapshot};
+
+    const CALL_TIME: Duration = Duration::from_millis(5);
+    /// A call with this owner is never answered.
+    const UNANSWERED: u128 = 0;
+
+    /// Records the size of each call, and names each stake's owner in its reply.
+    #[derive(Debug, Default)]
+    struct Calls(Mutex<Vec<usize>>);
+
+    #[async_trait]
+    impl Database for Calls {
+        async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
+            self.0.lock().unwrap().push(stakes.len());
+            if stakes.iter().any(|stake| stake.owner == Owner::from_id(UNANSWERED)) {
+                std::future::pending::<()>().await;
+            }
+            tokio::time::sleep(CALL_TIME).await;
+            let blocker =
+                |stake: &Stake| Blocker { holder: Some(stake.owner.to_string()), ..Blocker::default() };
+            Ok(stakes.iter().map(blocker).map(RenewReply::Waits).collect())
+        }
+
+        async fn update_lock(&self, _: &Claim) -> Result<Option<Reply>> {
+            unreachable!()
+        }
+
+        fn on_doubt(&self, _: Doubt) {}
+
+        fn promises(&self) -> Guarantees {
+            unreachable!()
+        }
+
+        fn capacity(&self) -> Capacity {
+            unreachable!()
+        }
+
+        async fn execute(&self, _: &[Request], _: bool) -> Result<Vec<Reply>> {
+            unreachable!()
+        }
+
+        async fn note(&self, _: &Stake, _: &Record) -> Result<bool> {
+            unreachable!()
+        }
+
+        async fn look(&self, _: &Key) -> Result<Snapshot> {
+            unreachable!()
+        }
+
+        async fn list(&self, _: &str, _: Option<&Cursor>) -> Result<Page> {
+            unreachable!()
+        }
+
+        async fn time(&self) -> Result<Duration> {
+            unreachable!()
+        }
+    }
+
+    fn refresher() -> (Arc<Refresher>, Arc<Calls>) {
+        let calls = Arc::new(Calls::default());
+        (Arc::new(Refresher::new(calls.clone(), &Background::on_this_runtime(1))), calls)
+    }
+
+    /// Refreshes one entry, and checks that the reply is its own.
+    async fn refresh(refresher: &Arc<Refresher>, id: u128) {
+        let owner = Owner::from_id(id);
+        let key = Key::new("k").unwrap();
+        let stake = Stake { key, owner, mode: Mode::Exclusive, term: Duration::from_secs(30), raw: None };
+        let replies = refresher.refresh(&[stake]).await.unwrap();
+        let [RenewReply::Waits(blocker)] = &replies[..] else { panic!("{replies:?}") };
+        assert_eq!(blocker.holder, Some(owner.to_string()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refreshes_behind_a_call_share_the_next_ones() {
+        let (refresher, calls) = refresher();
+        join_all((1..=300).map(|id| refresh(&refresher, id))).await;
+        assert_eq!(*calls.0.lock().unwrap(), [1, MOST_RENEWED, 299 - MOST_RENEWED]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_owner_appears_once_in_a_call() {
+        let (refresher, calls) = refresher();
+        join_all([1, 2, 3, 2, 4].map(|id| refresh(&refresher, id))).await;
+        assert_eq!(*calls.0.lock().unwrap(), [1, 2, 2]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refreshes_overtake_an_unanswered_call_and_still_share_calls() {
+        let (refresher, calls) = refresher();
+        let refresher = &refresher;
+        let one_per_millisecond = (1..=1000_u32).map(|id| async move {
+            tokio::time::sleep(Duration::from_millis(id.into())).await;
+            refresh(refresher, id.into()).await;
+        });
+        tokio::select! {
+            biased;
+            () = refresh(refresher, UNANSWERED) => unreachable!(),
+            _ = join_all(one_per_millisecond) => {}
+            () = tokio::time::sleep(Duration::from_millis(1500)) => panic!("a refresh is still waiting"),
+        }
+        let calls = calls.0.lock().unwrap();
+        assert!(calls.len() <= 6, "{calls:?}");
+    }
+}

@@ -1,0 +1,130 @@
+//! Opens a TCP connection to a host name that may resolve to several addresses.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use rustix::net::sockopt;
+use tokio::net::TcpStream;
+
+/// How long an attempt may be unanswered before the next address is tried concurrently (RFC 8305).
+const HEAD_START: Duration = Duration::from_millis(250);
+
+/// The idle time before the first keepalive probe. Some networks silently drop a connection after four idle minutes.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
+
+/// Connects to whichever address of a host responds first.
+///
+/// # Errors
+/// The error of the name lookup, or of the last attempt to fail.
+pub async fn dial(host: &str, port: u16) -> io::Result<TcpStream> {
+    let attempt = |address| connect(address, KEEPALIVE_IDLE, KEEPALIVE_IDLE / 4);
+    any_address(host, port, HEAD_START, |_| {}, attempt).await
+}
+
+/// Resolves a host name, and races attempts to connect to its addresses. `arrange` may reorder the addresses first.
+pub(crate) async fn any_address<T, E: From<io::Error>, A: Future<Output = Result<T, E>>>(
+    host: &str,
+    port: u16,
+    head_start: Duration,
+    arrange: impl FnOnce(&mut [SocketAddr]),
+    attempt: impl FnMut(SocketAddr) -> A,
+) -> Result<T, E> {
+    let mut addresses: Vec<_> = tokio::net::lookup_host((host, port)).await?.collect();
+    arrange(&mut addresses);
+    race(addresses.into_iter().map(attempt).collect(), head_start).await
+}
+
+/// Connects to one address. Keepalive probes begin when the stream has been idle for `idle`.
+pub(crate) async fn connect(
+    address: SocketAddr,
+    idle: Duration,
+    interval: Duration,
+) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(address).await?;
+    // Nagle's algorithm would delay a small request until the previous one is acknowledged.
+    stream.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(&stream, true)?;
+    sockopt::set_tcp_keepidle(&stream, idle)?;
+    sockopt::set_tcp_keepintvl(&stream, interval)?;
+    Ok(stream)
+}
+
+/// Whether a server speaks TLS on a port, regardless of its certificate and of whether it accepts this client.
+#[cfg(any(feature = "etcd", feature = "zookeeper"))]
+pub(crate) async fn speaks_tls(host: &str, port: u16) -> bool {
+    use super::tls::{Certificates, rustls_cause};
+    let trust_any = Certificates { unchecked: true, ..Certificates::default() };
+    let name = rustls::pki_types::ServerName::try_from(host.to_owned());
+    let (Ok(config), Ok(name), Ok(stream)) = (trust_any.config(), name, dial(host, port).await) else {
+        return false;
+    };
+    let handshake = tokio_rustls::TlsConnector::from(std::sync::Arc::new(config)).connect(name, stream).await;
+    match handshake {
+        Ok(_) => true,
+        Err(error) => matches!(rustls_cause(&error), Some(rustls::Error::AlertReceived(_))),
+    }
+}
+
+/// Returns the first attempt that succeeds, and drops the others. Each attempt starts when an earlier one fails, or
+/// when the previous one has had its head start.
+async fn race<T, E: From<io::Error>>(
+    attempts: Vec<impl Future<Output = Result<T, E>>>,
+    head_start: Duration,
+) -> Result<T, E> {
+    let mut attempts = attempts.into_iter();
+    let mut running = FuturesUnordered::new();
+    let mut last_error = io::Error::other("the host name resolves to no address").into();
+    loop {
+        running.extend(attempts.next());
+        tokio::select! {
+            biased;
+            connected = running.next() => match connected {
+                Some(Ok(connection)) => return Ok(connection),
+                Some(Err(error)) => last_error = error,
+                None => return Err(last_error),
+            },
+            () = tokio::time::sleep(head_start), if attempts.len() > 0 => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_silent_stream_is_kept_alive() {
+        let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = dial("127.0.0.1", server.local_addr().unwrap().port()).await.unwrap();
+        assert!(sockopt::socket_keepalive(&stream).unwrap());
+        assert_eq!(sockopt::tcp_keepidle(&stream).unwrap(), KEEPALIVE_IDLE);
+    }
+
+    /// A listener whose backlog is full does not respond to new connections.
+    #[tokio::test]
+    async fn a_silent_address_does_not_hide_the_next_one() {
+        let silent = tokio::net::TcpSocket::new_v4().unwrap();
+        silent.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let silent = silent.listen(0).unwrap();
+        let address = silent.local_addr().unwrap();
+        let mut full = Vec::new();
+        while let Ok(stream) = tokio::time::timeout(HEAD_START, TcpStream::connect(address)).await {
+            full.push(stream.unwrap());
+        }
+        let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addresses = [address, server.local_addr().unwrap()];
+        let stream = race(addresses.map(TcpStream::connect).into(), HEAD_START).await.unwrap();
+        assert_eq!(stream.peer_addr().unwrap(), addresses[1]);
+    }
+
+    /// The port stays bound without listening, because another test's server could take a free port.
+    #[tokio::test]
+    async fn a_refusal_is_reported() {
+        let closed = tokio::net::TcpSocket::new_v4().unwrap();
+        closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let refused = dial("127.0.0.1", closed.local_addr().unwrap().port()).await.unwrap_err();
+        assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+    }
+}

@@ -1,0 +1,195 @@
+//! The behavior that all built-in engines share: they validate acquire requests, and add the operation, the key and the
+//! engine's name to every error.
+
+use std::any::Any;
+use std::fmt::Debug;
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::guarantees::Guarantees;
+use crate::base::key::Key;
+use crate::base::time::check_term;
+use crate::contract::check_permits;
+use crate::contract::interest::Interest;
+use crate::contract::{
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
+};
+
+/// The store-specific part of an [`Engine`], with the same contract. Every `Driver` is an `Engine`, and the blanket
+/// implementation adds the operation, the key and the engine's name to its errors.
+pub(crate) trait Driver: Debug + Any + Send + Sync {
+    fn promises(&self) -> Guarantees;
+
+    /// Tries to acquire a key. The caller has already validated the TTL and the mode.
+    fn claim(&self, claim: &Claim) -> impl Future<Output = Result<Answer>> + Send;
+
+    /// Changes the mode and the value of a held lock. It has no default, because no built-in engine may create a lock here.
+    fn update_lock(&self, stake: &Stake, value: &[u8]) -> impl Future<Output = Result<Grant>> + Send;
+
+    /// Renews stakes, of which there is at least one. An error applies to every stake.
+    fn renew(&self, stakes: &[Stake]) -> impl Future<Output = Result<Vec<Renewed>>> + Send;
+
+    fn renew_once(&self, stakes: &[Stake]) -> impl Future<Output = Result<Vec<Renewed>>> + Send {
+        Driver::renew(self, stakes)
+    }
+
+    fn renewal_group(&self, _stake: &Stake) -> u64 {
+        0
+    }
+
+    fn release(&self, stake: &Stake) -> impl Future<Output = Result<Released>> + Send;
+
+    fn note(&self, stake: &Stake, record: &Record) -> impl Future<Output = Result<()>> + Send;
+
+    fn look(&self, key: &Key) -> impl Future<Output = Result<View>> + Send;
+
+    fn list(&self, starts_with: &str, after: Option<Cursor>) -> impl Future<Output = Result<Page>> + Send;
+
+    fn time(&self, key: &Key) -> impl Future<Output = Result<Duration>> + Send;
+
+    /// Deletes nothing by default, which suits a store that keeps neither run records nor unused keys.
+    fn prune(
+        &self,
+        _idle: Duration,
+        _after: Option<Cursor>,
+    ) -> impl Future<Output = Result<PrunePage>> + Send {
+        std::future::ready(Ok(PrunePage::default()))
+    }
+
+    fn takeover_delay(&self) -> Option<Duration> {
+        Some(Duration::ZERO)
+    }
+
+    /// Ignores the callback for loss hints by default, because most stores detect a loss only through renewals.
+    fn on_doubt(&self, _doubt: Doubt) {}
+}
+
+// Rustdoc would show this implementation with a trait that programs cannot see.
+#[doc(hidden)]
+#[async_trait]
+impl<D: Driver> Engine for D {
+    fn promises(&self) -> Guarantees {
+        Driver::promises(self)
+    }
+
+    async fn claim(&self, claim: &Claim) -> Result<Answer> {
+        let with_context = with_context(self, "claim", &claim.key);
+        check_term(claim.term, &Driver::promises(self)).map_err(&with_context)?;
+        check_permits(claim.mode).map_err(&with_context)?;
+        Driver::claim(self, claim).await.map_err(with_context)
+    }
+
+    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
+        let with_context = with_context(self, "update_lock", &stake.key);
+        check_permits(stake.mode).map_err(&with_context)?;
+        Driver::update_lock(self, stake, value).await.map_err(with_context)
+    }
+
+    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
+        if stakes.is_empty() {
+            return Vec::new();
+        }
+        one_reply_each(self, stakes, interest_in(self, stakes).scope(Driver::renew(self, stakes)).await)
+    }
+
+    async fn renew_once(&self, stakes: &[Stake]) -> Vec<Renewed> {
+        if stakes.is_empty() {
+            return Vec::new();
+        }
+        one_reply_each(self, stakes, interest_in(self, stakes).scope(Driver::renew_once(self, stakes)).await)
+    }
+
+    fn renewal_group(&self, stake: &Stake) -> u64 {
+        Driver::renewal_group(self, stake)
+    }
+
+    async fn release(&self, stake: &Stake) -> Result<Released> {
+        Driver::release(self, stake).await.map_err(with_context(self, "release", &stake.key))
+    }
+
+    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
+        Driver::note(self, stake, record).await.map_err(with_context(self, "note", &stake.key))
+    }
+
+    async fn look(&self, key: &Key) -> Result<View> {
+        Driver::look(self, key).await.map_err(with_context(self, "look", key))
+    }
+
+    async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+        let page = Driver::list(self, starts_with, after).await;
+        page.map_err(|error| error.operation("list").within(Driver::promises(self).engine))
+    }
+
+    async fn prune(&self, idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
+        let page = Driver::prune(self, idle, after).await;
+        page.map_err(|error| error.operation("prune").within(Driver::promises(self).engine))
+    }
+
+    async fn time(&self, key: &Key) -> Result<Duration> {
+        Driver::time(self, key).await.map_err(with_context(self, "time", key))
+    }
+
+    fn takeover_delay(&self) -> Option<Duration> {
+        Driver::takeover_delay(self)
+    }
+
+    fn on_doubt(&self, doubt: Doubt) {
+        Driver::on_doubt(self, doubt);
+    }
+}
+
+/// Returns the interest that applies to a batch of renewals.
+///
+/// A batch has several groups if a wrapper does not forward `renewal_group`. It then gets the ordinary timeout, because
+/// one unanswered group would otherwise withhold the replies of all others.
+fn interest_in(driver: &impl Driver, stakes: &[Stake]) -> Interest {
+    let mut groups = stakes.iter().map(|stake| driver.renewal_group(stake));
+    let first = groups.next();
+    if groups.all(|group| Some(group) == first) { Interest::current() } else { Interest::default() }
+}
+
+/// Returns the renewal group for a server or a key. It is the same in every run, so that a simulation can be replayed.
+#[cfg(any(feature = "cas", feature = "redis-plain"))]
+pub(crate) fn group_of(subject: impl std::hash::Hash) -> u64 {
+    std::hash::BuildHasher::hash_one(&foldhash::quality::FixedState::default(), subject)
+}
+
+/// Returns one reply per stake. An error of the whole batch is copied to each stake, and every error gets its context.
+fn one_reply_each(driver: &impl Driver, stakes: &[Stake], batch: Result<Vec<Renewed>>) -> Vec<Renewed> {
+    let all_unknown = |error: Error| stakes.iter().map(|_| Renewed::Unknown(error.clone())).collect();
+    let add_context = |(answer, stake): (Renewed, &Stake)| match answer {
+        Renewed::Unknown(error) => Renewed::Unknown(with_context(driver, "renew", &stake.key)(error)),
+        answer => answer,
+    };
+    batch.unwrap_or_else(all_unknown).into_iter().zip(stakes).map(add_context).collect()
+}
+
+/// Returns a function that adds the operation, the key and the engine's name to an error.
+fn with_context(driver: &impl Driver, operation: &'static str, key: &Key) -> impl Fn(Error) -> Error {
+    move |error| error.operation(operation).key(key).within(Driver::promises(driver).engine)
+}
+
+/// Rejects a value that is too large for a store with a message size limit.
+#[cfg(feature = "_servers")]
+pub(crate) fn check_value(claim: &Claim) -> Result<()> {
+    let max_length = crate::contract::MAX_OFFICE_VALUE_BYTES;
+    let length = claim.value.len();
+    if length > max_length {
+        let what = format!("the value must be at most {max_length} bytes long, but has {length} bytes");
+        return Err(Error::new(ErrorKind::Invalid, what));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn from_one_to_all_permits_can_be_taken() {
+        let can = [0, 1, 4, 5].map(|take| check_permits(Mode::Permits { take, of: 4 }).is_ok());
+        assert_eq!(can, [false, true, true, false]);
+    }
+}

@@ -1,0 +1,546 @@
+//! A pool of database connections, each of which serves one request at a time.
+//!
+//! A client has one pool for requests and one for renewals, so that slow requests cannot delay renewals. With
+//! `connections=1`, a single pool serves both (see [`Role`]).
+//!
+//! # States of a connection
+//!
+//! | State | Owner | Next state |
+//! | --- | --- | --- |
+//! | Connecting | The task of a request | In use, or closed if the login fails or times out |
+//! | In use | The task of a request | Idle after the reply, overdue after the timeout and the [`Interest`] have ended, or closed if the driver cannot reuse it |
+//! | Overdue | A separate task | Idle if the reply arrives within [`LATE_REPLY_FACTOR`] timeouts. It is closed otherwise, or if too many are overdue. |
+//! | Idle | [`Pool::idle`] | In use, or closed if it fails a ping, is surplus or is suspected to be dead |
+//!
+//! # Threads and locks
+//!
+//! Each call runs as a task on the client's request runtime or renewal runtime, depending on the pool's role. A task
+//! takes a permit, `connect_lock` and `idle` in that order. The first two are asynchronous. The mutex `idle` is never
+//! held across an `await`, and connections are closed only after it has been released.
+//!
+//! # Invariants
+//!
+//! - Only a call that has a permit and finds no idle connection opens one, so the number of connections is bounded.
+//! - A call is repeated only after a lock conflict, which is known to have changed nothing.
+//! - A failure to get a connection is definite, because the call was not sent. A timeout after sending is reported as
+//!   possibly having taken effect.
+//! - A connection returns to the pool only after its reply has been read completely.
+//! - After a timeout or a broken connection, all connections that have been idle since the call started are closed.
+//!   They probably share the dead route or the demoted server.
+//!
+//! # Cancellation
+//!
+//! Dropping the future withdraws a call that still waits for a permit. Any other continues until it completes or times out.
+
+use std::fmt;
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::FutureExt as _;
+use futures_util::future::FusedFuture as _;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
+
+use super::errors::{all_in_use, connect_timed_out, request_timed_out};
+use crate::base::background::Background;
+use crate::base::error::{Error, Result, closed};
+use crate::base::time::Moment;
+use crate::contract::Stake;
+use crate::contract::interest::{AttemptKind, Interest};
+
+/// How long a connection attempt excludes other attempts. A slower attempt has probably hit a dead route.
+const EXCLUSIVE_CONNECT_TIME: Duration = Duration::from_millis(400);
+/// How long the pool still waits for the reply to a timed-out request, as a multiple of the timeout. A new connection
+/// costs the server much more than a request. If every late reply caused a reconnect, a loaded server would do nothing
+/// else.
+const LATE_REPLY_FACTOR: u32 = 5;
+/// The maximum number of tries for a call that conflicts with another transaction.
+const MAX_TRIES: usize = 3;
+/// How long a connection may be idle before it is pinged, whatever the pool's role. A firewall may have dropped it by
+/// then, and MySQL's driver cannot enable TCP keepalive.
+const ALWAYS_PING_AFTER_IDLE: Duration = Duration::from_secs(60);
+
+/// Connects to a database and executes calls.
+#[async_trait]
+pub(crate) trait Driver: Send + Sync + 'static {
+    type Connection: Send + 'static;
+    type Call: Send + Sync + 'static;
+    type Row: Send + 'static;
+
+    /// How long a connection for requests may be idle before it is pinged ahead of its next use.
+    const PING_AFTER_IDLE: Duration;
+
+    /// Returns the server's address for error messages.
+    fn address(&self) -> String;
+
+    /// Connects to a server that accepts writes. The pool applies the timeout.
+    async fn connect(&self) -> Result<Self::Connection>;
+
+    /// Returns whether a connection is alive. With `ping`, the server must reply. Otherwise only local state is
+    /// checked.
+    async fn is_alive(&self, connection: &mut Self::Connection, ping: bool) -> bool;
+
+    /// Executes a call once. Returns the connection if it can be reused.
+    async fn execute(
+        &self,
+        connection: Self::Connection,
+        call: &Self::Call,
+    ) -> (Option<Self::Connection>, Rows<Self>);
+}
+
+/// The result of a call.
+pub(crate) type Rows<D> = Result<Vec<<D as Driver>::Row>, CallError>;
+
+/// Why a call failed.
+pub(crate) enum CallError {
+    /// The call conflicted with another transaction and changed nothing.
+    Conflict(Error),
+    /// The call failed for any other reason.
+    Failed(Error),
+}
+
+impl From<CallError> for Error {
+    fn from(error: CallError) -> Error {
+        match error {
+            // The server has replied, and was busy with another client's transaction.
+            CallError::Conflict(error) => error.inconclusive(),
+            CallError::Failed(error) => error,
+        }
+    }
+}
+
+/// What to do when a call conflicts with another transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnConflict {
+    /// Try up to [`MAX_TRIES`] times while enough of the timeout remains.
+    Retry,
+    Fail,
+}
+
+/// Whether requests and renewals use separate connections.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sharing {
+    /// Requests have this many connections, and renewals have another.
+    Separate(usize),
+    OneConnection,
+}
+
+/// The pools of one client. With [`Sharing::OneConnection`], both fields refer to the same pool.
+pub(crate) struct Pools<D: Driver> {
+    pub(crate) requests: Arc<Pool<D>>,
+    pub(crate) renewals: Arc<Pool<D>>,
+}
+
+impl<D: Driver> Pools<D> {
+    /// Creates the pools without connecting. `driver` is called once for each distinct pool.
+    pub(crate) fn new(
+        sharing: Sharing,
+        mut driver: impl FnMut(Role) -> D,
+        limit: Duration,
+        background: &Background,
+    ) -> Pools<D> {
+        let mut pool = |role, size| Arc::new(Pool::new(driver(role), role, size, limit, background));
+        match sharing {
+            Sharing::Separate(size) => {
+                Pools { requests: pool(Role::Requests, size), renewals: pool(Role::Renewals, 1) }
+            }
+            Sharing::OneConnection => {
+                let both = pool(Role::Both, 1);
+                Pools { requests: both.clone(), renewals: both }
+            }
+        }
+    }
+}
+
+/// What the connections of a pool are used for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// Acquire requests, releases and queries. A connection that has been idle is pinged before use.
+    Requests,
+    /// Renewals. They have no time for a ping, and a failed renewal is retried immediately anyway.
+    Renewals,
+    /// Requests and renewals, which share one connection on the renewal runtime, where nothing else can block it.
+    ///
+    /// Renewals detect a dead connection, so requests do not ping it. On a busy server, late pings would make many
+    /// clients reconnect, which would use up the server's remaining capacity.
+    Both,
+}
+
+/// How long the caller of a call waits.
+struct Caller {
+    /// The time after which the call accepts the spare permit.
+    max_wait: Duration,
+    interest: Interest,
+    /// Closes when the caller's future is dropped.
+    presence: oneshot::Sender<()>,
+}
+
+/// Reusable connections for calls that share one timeout.
+pub(crate) struct Pool<D: Driver> {
+    pub(crate) driver: D,
+    role: Role,
+    /// The timeout of a call, and separately of getting a connection.
+    pub(crate) limit: Duration,
+    /// The number of connections that the pool uses while the server answers in time.
+    size: usize,
+    /// A call needs one of these `size` permits, or the spare one, before it takes or opens a connection.
+    permits: Semaphore,
+    /// Lets a call overtake one that is stuck. A pool that serves no renewals has no such permit.
+    spare_permit: Semaphore,
+    /// Limits the overdue connections to `size`.
+    overdue_permits: Semaphore,
+    /// How many calls the server has answered in time.
+    replies: AtomicU64,
+    pub(crate) background: Background,
+    /// The idle connections and the time at which each was last used, with the most recent one last.
+    idle: Mutex<Vec<(D::Connection, Moment)>>,
+    /// Notified when a connection becomes idle.
+    returned: Notify,
+    /// Serializes connection attempts.
+    connect_lock: tokio::sync::Mutex<()>,
+}
+
+impl<D: Driver> fmt::Debug for Pool<D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Pool").field(&self.driver.address()).finish()
+    }
+}
+
+impl<D: Driver> Pool<D> {
+    fn new(driver: D, role: Role, size: usize, limit: Duration, background: &Background) -> Pool<D> {
+        Pool {
+            driver,
+            role,
+            limit,
+            size,
+            permits: Semaphore::new(size),
+            spare_permit: Semaphore::new(usize::from(role != Role::Requests)),
+            overdue_permits: Semaphore::new(size),
+            replies: AtomicU64::new(0),
+            background: background.clone(),
+            idle: Mutex::default(),
+            returned: Notify::new(),
+            connect_lock: tokio::sync::Mutex::default(),
+        }
+    }
+
+    fn runtime(&self) -> &Handle {
+        if self.role == Role::Requests { self.background.requests() } else { self.background.renewals() }
+    }
+
+    /// Opens a connection in advance and adds it to the pool.
+    pub(crate) async fn open(self: &Arc<Self>) -> Result<()> {
+        let pool = self.clone();
+        let open = async move {
+            pool.with_timeout(pool.driver.connect()).await.map(|connected| pool.put_idle(connected))
+        };
+        run_on(self.runtime(), open).await
+    }
+
+    /// Executes a call.
+    pub(crate) async fn call(self: &Arc<Self>, call: D::Call, on_conflict: OnConflict) -> Rows<D> {
+        self.spawn(call, on_conflict, self.limit).await
+    }
+
+    /// Executes the renewal of `stakes`, which does not time out while the current [`Interest`] is active.
+    pub(crate) async fn renew(self: &Arc<Self>, call: D::Call, stakes: &[Stake]) -> Rows<D> {
+        let max_wait = stakes.iter().map(|stake| stake.term / 10).min().unwrap_or_default();
+        self.spawn(call, OnConflict::Fail, max_wait).await
+    }
+
+    async fn spawn(self: &Arc<Self>, call: D::Call, on_conflict: OnConflict, max_wait: Duration) -> Rows<D> {
+        let (presence, _present) = oneshot::channel();
+        let caller =
+            Caller { max_wait: max_wait.min(self.limit / 2), interest: Interest::current(), presence };
+        let task = self.runtime().spawn(self.clone().run(call, on_conflict, caller));
+        task.await.unwrap_or_else(|_| Err(CallError::Failed(closed().maybe())))
+    }
+
+    async fn run(self: Arc<Self>, call: D::Call, on_conflict: OnConflict, mut caller: Caller) -> Rows<D> {
+        let limit = self.limit;
+        let call = Arc::new(call);
+        let started = self.background.now();
+        let connected = self.wait_for_connection(&mut caller).await;
+        // The call has not been sent yet, so it cannot have taken effect.
+        let (_permit, mut connection) = connected.map_err(|error| CallError::Failed(error.surely()))?;
+        let mut timeout = pin!(caller.interest.outlast(tokio::time::sleep(limit)));
+        let mut tries = 0;
+        let (connection, reply) = loop {
+            tries += 1;
+            let pool = self.clone();
+            let call = call.clone();
+            let mut running = Box::pin(async move { pool.driver.execute(connection, &call).await });
+            let finished = tokio::select! {
+                biased;
+                finished = &mut running => finished,
+                () = &mut timeout => {
+                    self.discard_unused_since(started);
+                    tokio::spawn(self.clone().await_late_reply(async { running.await.0 }));
+                    return Err(CallError::Failed(request_timed_out(limit).maybe()));
+                }
+            };
+            // After a long wait for a row, a retry would time out and make the server look unresponsive.
+            let has_time = tries < MAX_TRIES && self.background.now().since(started) < limit / 3;
+            let may_retry = on_conflict == OnConflict::Retry && has_time;
+            match finished {
+                (Some(reusable), Err(CallError::Conflict(_))) if may_retry => connection = reusable,
+                finished => break finished,
+            }
+        };
+        match connection {
+            Some(connection) => {
+                self.replies.fetch_add(1, Ordering::Relaxed);
+                self.put_idle(connection);
+            }
+            // After a switchover, every other connection to the old primary would otherwise fail one more request.
+            None => self.discard_unused_since(started),
+        }
+        reply
+    }
+
+    /// Returns the connection of a call that has timed out to the pool, once its reply has been read.
+    async fn await_late_reply(self: Arc<Self>, reply: impl Future<Output = Option<D::Connection>>) {
+        let Ok(_permit) = self.overdue_permits.try_acquire() else { return };
+        if let Ok(Some(reusable)) = tokio::time::timeout(self.limit * LATE_REPLY_FACTOR, reply).await {
+            self.put_idle(reusable);
+        }
+    }
+
+    /// Waits for a permit, and then gets a connection.
+    ///
+    /// The calls that have the permits may be waiting for a row or for a dead server. After `max_wait`, this call
+    /// therefore also accepts the spare permit. If the server is at its connection limit, the call resumes waiting, and
+    /// it has kept its position in the queue.
+    async fn wait_for_connection(&self, caller: &mut Caller) -> Result<(SemaphorePermit<'_>, D::Connection)> {
+        let Caller { max_wait, interest, presence } = caller;
+        let earlier_replies = self.replies.load(Ordering::Relaxed);
+        // The future is boxed so that it can be dropped early. If it stayed queued, it would take a permit that nobody
+        // uses.
+        let mut queued = Box::pin(self.permits.acquire());
+        let spare = async {
+            match interest.kind() {
+                // The spare stays free for the second attempt.
+                Some(AttemptKind::First) => std::future::pending().await,
+                Some(AttemptKind::Second) => {}
+                None => tokio::time::sleep(*max_wait).await,
+            }
+            self.spare_permit.acquire().await
+        };
+        let either = async {
+            tokio::select! {
+                biased;
+                permit = &mut queued => (permit.ok(), false),
+                permit = spare => (permit.ok(), true),
+                () = presence.closed() => (None, false),
+            }
+        };
+        let timed_out = || {
+            // If the server has answered other calls meanwhile, it is not unavailable.
+            let has_replied = self.replies.load(Ordering::Relaxed) > earlier_replies;
+            if has_replied { all_in_use(self.limit).contended() } else { all_in_use(self.limit) }
+        };
+        let (permit, is_spare) = interest.timeout(self.limit, either).await.ok_or_else(timed_out)?;
+        let permit = permit.ok_or_else(closed)?;
+        match self.connection(interest).await {
+            Err(error) if is_spare && error.is_crowded() => {
+                drop(permit);
+                let permit = interest.timeout(self.limit, queued).await.and_then(Result::ok).ok_or(error)?;
+                Ok((permit, self.connection(interest).await?))
+            }
+            connected => Ok((permit, connected?)),
+        }
+    }
+
+    /// Applies the timeout to `work`, which gets a connection.
+    async fn with_timeout<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let timed_out = |_| connect_timed_out(self.limit).prefixed(&format!("{}: ", self.driver.address()));
+        tokio::time::timeout(self.limit, work).await.map_err(timed_out)?
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Vec<(D::Connection, Moment)>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns a connection to the pool, and closes the oldest idle connection if there are too many.
+    fn put_idle(&self, connection: D::Connection) {
+        let now = self.background.now();
+        let mut idle = self.idle();
+        idle.push((connection, now));
+        let surplus = (idle.len() > self.size).then(|| idle.remove(0));
+        drop(idle);
+        drop(surplus);
+        self.returned.notify_waiters();
+    }
+
+    /// Closes the idle connections that have not been used since `cutoff`. If the route is cut, all of them are dead.
+    fn discard_unused_since(&self, cutoff: Moment) {
+        let mut idle = self.idle();
+        let (fresh, old) = std::mem::take(&mut *idle).into_iter().partition(|(_, used)| *used > cutoff);
+        *idle = fresh;
+        drop(idle);
+        drop::<Vec<_>>(old);
+    }
+
+    /// Returns a live idle connection, or opens a new one.
+    async fn connection(&self, interest: &Interest) -> Result<D::Connection> {
+        let started = self.background.now();
+        let mut reused = pin!(self.take_idle().fuse());
+        let connected = self.with_timeout(async {
+            match tokio::time::timeout(self.limit / 4, &mut reused).await {
+                Ok(Some(connection)) => return Ok(connection),
+                Ok(None) => return self.connect_or_reuse().await,
+                Err(_) => self.discard_unused_since(started),
+            }
+            // The ping is late, so the connection is dead or the server is loaded. Race it against a new connection.
+            tokio::select! {
+                biased;
+                Some(connection) = &mut reused => Ok(connection),
+                connected = self.connect_or_reuse() => connected,
+            }
+        });
+        if interest.kind() != Some(AttemptKind::First) {
+            return connected.await;
+        }
+        // A slow server may answer on an open connection although it accepts no new one in time. A renewal therefore
+        // also takes the connection of an overdue call, before a queue refresh can occupy it again.
+        let error = tokio::select! {
+            biased;
+            connected = connected => match connected {
+                Err(error) if self.background.now().since(started) >= self.limit => error,
+                connected => return connected,
+            },
+            connection = self.next_returned() => return Ok(connection),
+        };
+        let late = if reused.is_terminated() {
+            tokio::time::timeout(self.limit, self.next_returned()).await.ok()
+        } else {
+            interest.timeout(Duration::ZERO, reused).await.flatten()
+        };
+        late.ok_or(error)
+    }
+
+    /// Waits until another call returns a connection to the pool, and takes it.
+    async fn next_returned(&self) -> D::Connection {
+        loop {
+            self.returned.notified().await;
+            if let Some((connection, _)) = self.idle().pop() {
+                return connection;
+            }
+        }
+    }
+
+    /// Takes the most recently used idle connection, if it is alive. The caller applies the timeout for the ping.
+    async fn take_idle(&self) -> Option<D::Connection> {
+        let (mut connection, used) = self.idle().pop()?;
+        let unused = self.background.now().since(used);
+        let ping =
+            unused >= D::PING_AFTER_IDLE && (self.role == Role::Requests || unused >= ALWAYS_PING_AFTER_IDLE);
+        self.driver.is_alive(&mut connection, ping).await.then_some(connection)
+    }
+
+    /// Opens a new connection, unless another one becomes idle first.
+    ///
+    /// Connection attempts are staggered. If all retried requests connected concurrently on a loaded machine, none
+    /// would finish in time.
+    async fn connect_or_reuse(&self) -> Result<D::Connection> {
+        let connect_guard = self.connect_lock.lock().await;
+        if let Ok(Some(connection)) = tokio::time::timeout(self.limit / 4, self.take_idle()).await {
+            return Ok(connection);
+        }
+        let mut connecting = pin!(self.driver.connect());
+        tokio::select! {
+            biased;
+            connected = &mut connecting => return connected,
+            () = tokio::time::sleep(EXCLUSIVE_CONNECT_TIME) => drop(connect_guard),
+        }
+        connecting.await
+    }
+}
+
+/// Runs `work` as a task on `runtime`. Dropping the future does not cancel the task.
+pub(crate) async fn run_on<T: Send + 'static>(
+    runtime: &Handle,
+    work: impl Future<Output = Result<T>> + Send + 'static,
+) -> Result<T> {
+    runtime.spawn(work).await.unwrap_or_else(|_| Err(closed()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicUsize;
+
+    use super::*;
+
+    /// A server behind a route that was silently cut, so that older connections never reply.
+    struct Cut(AtomicUsize);
+
+    /// The number of connections that were opened before the route was cut.
+    const BEFORE: usize = 6;
+
+    #[async_trait]
+    impl Driver for Cut {
+        type Connection = usize;
+        type Call = ();
+        type Row = usize;
+
+        const PING_AFTER_IDLE: Duration = Duration::ZERO;
+
+        fn address(&self) -> String {
+            "here".to_owned()
+        }
+
+        async fn connect(&self) -> Result<usize> {
+            Ok(self.0.fetch_add(1, Ordering::Relaxed))
+        }
+
+        async fn is_alive(&self, number: &mut usize, ping: bool) -> bool {
+            if ping && *number < BEFORE {
+                std::future::pending::<()>().await;
+            }
+            true
+        }
+
+        async fn execute(&self, number: usize, _: &()) -> (Option<usize>, Result<Vec<usize>, CallError>) {
+            if number < BEFORE {
+                std::future::pending::<()>().await;
+            }
+            (Some(number), Ok(vec![number]))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_dead_connection_discards_the_other_idle_ones() {
+        let background = Background::on_this_runtime(1);
+        let limit = Duration::from_secs(2);
+        let pools = Pools::new(Sharing::Separate(BEFORE), |_| Cut(AtomicUsize::new(0)), limit, &background);
+        for (pool, pings_first) in [(pools.requests, true), (pools.renewals, false)] {
+            for _ in 0..BEFORE {
+                pool.open().await.unwrap();
+            }
+            let first = pool.call((), OnConflict::Fail).await;
+            assert_eq!(first.is_ok(), pings_first, "a renewal has no time for a ping");
+            assert!(pool.call((), OnConflict::Fail).await.is_ok_and(|rows| rows[0] >= BEFORE));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connections_that_were_dropped_while_idle_fail_no_request_and_no_renewal() {
+        let background = Background::on_this_runtime(1);
+        let limit = Duration::from_secs(2);
+        let pools = |sharing| Pools::new(sharing, |_| Cut(AtomicUsize::new(0)), limit, &background);
+        let separate = pools(Sharing::Separate(BEFORE));
+        let shared = pools(Sharing::OneConnection);
+        for pool in [separate.requests, separate.renewals, shared.requests] {
+            for _ in 0..BEFORE {
+                pool.open().await.unwrap();
+            }
+            tokio::time::sleep(Duration::from_secs(60)).await;
+            let started = background.now();
+            assert!(pool.call((), OnConflict::Fail).await.is_ok());
+            assert!(background.now().since(started) < limit / 3, "only one of them is waited for");
+        }
+    }
+}

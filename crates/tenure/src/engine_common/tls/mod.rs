@@ -1,0 +1,316 @@
+//! Builds a TLS configuration from a URL: the trusted certificates, and the client's own certificate.
+
+mod refusal;
+mod verifier;
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustls::client::WebPkiServerVerifier;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ConfigBuilder, WantsVerifier};
+
+pub use self::refusal::refused;
+#[cfg_attr(not(feature = "full"), allow(unused_imports))]
+pub(crate) use self::refusal::{Refusal, refusal, rustls_cause};
+use self::verifier::Verifier;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::text_file;
+use crate::base::url::parse::{Url, invalid};
+
+/// Users filter logs by target, so it does not follow the module path.
+const LOG_TARGET: &str = "tenure::engine::tls";
+
+#[cfg(any(test, fuzzing))]
+thread_local! {
+    /// Whether this thread parses random URLs, whose certificate files must not be read.
+    pub(crate) static IS_FUZZING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
+/// The certificate settings of a URL. The files may be in PEM or DER format.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Certificates {
+    /// The trusted certificates, which replace the system's.
+    pub(crate) ca: Option<File>,
+    /// The client's certificate.
+    pub(crate) cert: Option<File>,
+    /// The client's private key, if it is not in the certificate's file.
+    pub(crate) key: Option<File>,
+    /// Whether any certificate is accepted (`verify=no`).
+    pub(crate) unchecked: bool,
+    /// Whether the mode is `verify-ca`. See [`accepts_any_name`](Certificates::accepts_any_name) for its effect.
+    pub(crate) is_verify_ca: bool,
+}
+
+/// A file that a URL parameter names. Messages show its path only if that cannot be part of a secret.
+#[derive(Clone)]
+pub(crate) struct File {
+    path: PathBuf,
+    label: String,
+    /// The contents, if a program has passed them instead of a path.
+    inline: Option<Vec<u8>>,
+}
+
+impl File {
+    fn of(url: &Url, parameter: &str) -> Option<File> {
+        let path = url.parameter(parameter).filter(|path| *path != "system")?;
+        let label = if url.redactor.hides(path) {
+            format!("the file that {parameter}= names")
+        } else {
+            path.to_owned()
+        };
+        Some(File { path: path.into(), label, inline: None })
+    }
+
+    /// Finds the authority that libpq trusts if a URL names none.
+    fn libpq_authority() -> Option<File> {
+        let (path, label) = match std::env::var_os("PGSSLROOTCERT").filter(|path| !path.is_empty()) {
+            Some(path) if path == "system" => return None,
+            Some(path) => (path.into(), "the file that PGSSLROOTCERT names"),
+            None => {
+                let path = std::env::home_dir()?.join(".postgresql/root.crt");
+                (path.exists().then_some(path)?, "~/.postgresql/root.crt")
+            }
+        };
+        Some(File { path, label: label.to_owned(), inline: None })
+    }
+
+    /// Describes a file that is named outside the URL. Messages refer to it by the `setting` that names it.
+    #[cfg(feature = "s3")]
+    pub(crate) fn of_setting(path: &str, setting: &str) -> File {
+        File { path: path.into(), label: format!("the file that {setting} names"), inline: None }
+    }
+
+    /// Reads a certificate or a key as sqlx prints it, which is either `file: PATH` or PEM text.
+    #[cfg(any(feature = "mysql", all(feature = "postgres", feature = "sqlx-postgres")))]
+    pub(crate) fn from_sqlx(text: &str) -> File {
+        match text.strip_prefix("file: ") {
+            Some(path) => File { path: path.into(), label: path.to_owned(), inline: None },
+            None => File {
+                path: PathBuf::new(),
+                label: "the PEM text in the sqlx settings".to_owned(),
+                inline: Some(text.as_bytes().to_vec()),
+            },
+        }
+    }
+
+    fn contents(&self) -> Result<Vec<u8>> {
+        if let Some(contents) = &self.inline {
+            return Ok(contents.clone());
+        }
+        #[cfg(any(test, fuzzing))]
+        if IS_FUZZING.get() {
+            return Err(invalid(format!("{self} is not read while fuzzing")));
+        }
+        text_file::read(&self.path).map_err(|error| invalid(format!("{self} cannot be read: {error}")))
+    }
+}
+
+impl AsRef<Path> for File {
+    fn as_ref(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl fmt::Display for File {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.label)
+    }
+}
+
+impl fmt::Debug for File {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("File").field(&self.label).finish()
+    }
+}
+
+/// Returns the TLS configuration for an engine's URL, or `None` if the URL asks for a plain connection.
+///
+/// # Errors
+/// `Invalid` if the URL's TLS parameters contradict each other, or a file that they name cannot be read.
+pub fn tls_settings(url: &Url) -> Result<Option<Arc<rustls::ClientConfig>>> {
+    Certificates::of(url)?.map(|certificates| certificates.config().map(Arc::new)).transpose()
+}
+
+impl Certificates {
+    /// Reads the settings of a URL. Returns `None` if the URL does not ask for TLS.
+    pub(crate) fn of(url: &Url) -> Result<Option<Certificates>> {
+        let certificates = Certificates::named_by(url)?;
+        if !url.is_secure()? {
+            return Ok(None);
+        }
+        if certificates.ca.is_none() && !certificates.unchecked {
+            check_system_certificates()?;
+        }
+        Ok(Some(certificates))
+    }
+
+    /// Reads the settings of a URL, whether or not it asks for TLS.
+    pub(crate) fn named_by(url: &Url) -> Result<Certificates> {
+        let mut certificates = Certificates {
+            ca: File::of(url, "ca"),
+            cert: File::of(url, "cert"),
+            key: File::of(url, "key"),
+            unchecked: url.one_of("verify", &[("yes", false), ("no", true)])?,
+            is_verify_ca: url.parameter("sslmode") == Some("verify-ca"),
+        };
+        // The other modes are safe with the system's authorities, and libpq's file may belong to another server.
+        let needs_authority =
+            certificates.is_verify_ca && !certificates.unchecked && url.parameter("ca").is_none();
+        if needs_authority && url.scheme.starts_with("postgres") {
+            certificates.ca = File::libpq_authority();
+        }
+        if certificates.key.is_some() && certificates.cert.is_none() {
+            return Err(invalid("the URL names a key without a certificate").advice("add cert=PATH"));
+        }
+        if certificates.unchecked {
+            static WARNED: std::sync::Once = std::sync::Once::new();
+            WARNED.call_once(|| {
+                tracing::warn!(target: LOG_TARGET, "verify=no: an attacker on the network can impersonate the server")
+            });
+        }
+        Ok(certificates)
+    }
+
+    /// Whether a trusted certificate is accepted for any host name. That is never so with the system's authorities,
+    /// because anybody can get their certificate for some name.
+    pub(crate) fn accepts_any_name(&self) -> bool {
+        self.is_verify_ca && self.ca.is_some()
+    }
+
+    /// Loads the client's certificate chain and private key, which may be in the same file.
+    pub(crate) fn identity(&self) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>> {
+        let Some(cert) = &self.cert else { return Ok(None) };
+        let file = self.key.as_ref().unwrap_or(cert);
+        let bytes = file.contents()?;
+        let key = match text_file::text(&bytes) {
+            Some(text) => PrivateKeyDer::from_pem_slice(text.as_bytes()).ok(),
+            None => PrivateKeyDer::try_from(bytes).ok(),
+        };
+        let key = key.ok_or_else(|| {
+            invalid(format!("no key can be read from {file}"))
+                .advice("set key=PATH to a private key without a passphrase")
+        })?;
+        Ok(Some((read(cert)?, key)))
+    }
+
+    pub(crate) fn config(&self) -> Result<rustls::ClientConfig> {
+        let provider = provider()?;
+        let verifier = Arc::new(self.verifier(provider.clone())?);
+        let builder = config_builder(provider)?.dangerous().with_custom_certificate_verifier(verifier);
+        let Some((chain, key)) = self.identity()? else { return Ok(builder.with_no_client_auth()) };
+        builder.with_client_auth_cert(chain, key).map_err(|error| {
+            invalid("the files of cert= and key= cannot be used together")
+                .advice("use an X.509 version 3 certificate and its matching private key")
+                .source_error(error)
+        })
+    }
+
+    fn verifier(&self, provider: Arc<CryptoProvider>) -> Result<Verifier> {
+        let mut roots = rustls::RootCertStore::empty();
+        let mut pinned = Vec::new();
+        match &self.ca {
+            Some(path) => {
+                pinned = read(path)?;
+                roots.add_parsable_certificates(pinned.iter().cloned());
+            }
+            None if self.unchecked => {}
+            // Loading the system's certificates would take most of a fuzzer's time.
+            #[cfg(any(test, fuzzing))]
+            None if IS_FUZZING.get() => pinned.push(CertificateDer::from(Vec::new())),
+            None => {
+                roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            }
+        }
+        if roots.is_empty() && pinned.is_empty() && !self.unchecked {
+            return Err(
+                invalid("no trusted certificates were found for TLS").advice("add ca=PATH to the URL")
+            );
+        }
+        let webpki =
+            WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build().ok();
+        Ok(Verifier {
+            webpki,
+            pinned,
+            unchecked: self.unchecked,
+            any_name: self.accepts_any_name(),
+            provider,
+        })
+    }
+}
+
+fn config_builder(
+    provider: Arc<CryptoProvider>,
+) -> Result<ConfigBuilder<rustls::ClientConfig, WantsVerifier>> {
+    rustls::ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(|error| Error::new(ErrorKind::Internal, "TLS cannot be set up").source_error(error))
+}
+
+/// Returns a configuration that rejects every server, for a library that needs one even for plain connections.
+#[cfg(feature = "s3")]
+pub(crate) fn config_without_trust() -> Result<rustls::ClientConfig> {
+    Ok(config_builder(provider()?)?
+        .with_root_certificates(rustls::RootCertStore::empty())
+        .with_no_client_auth())
+}
+
+/// Applies the size limit to `SSL_CERT_FILE`. The crate that loads the system's certificates would read it without one.
+pub(crate) fn check_system_certificates() -> Result<()> {
+    let path = std::env::var_os("SSL_CERT_FILE").filter(|path| path != "/dev/null");
+    match path.map(std::fs::metadata) {
+        Some(Ok(found))
+            if !found.is_dir() && (!found.is_file() || found.len() > text_file::MAX_FILE_BYTES) =>
+        {
+            Err(invalid("SSL_CERT_FILE must name a regular file of at most 16 MiB")
+                .advice("correct the variable, or add ca=PATH to the URL"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Reads the certificates in a file.
+pub(crate) fn read(file: &File) -> Result<Vec<CertificateDer<'static>>> {
+    let bytes = file.contents()?;
+    let found: Vec<_> = match text_file::text(&bytes) {
+        Some(text) => CertificateDer::pem_slice_iter(text.as_bytes()).flatten().collect(),
+        None => {
+            let whole = CertificateDer::from(bytes);
+            let is_der = rustls::RootCertStore::empty().add(whole.clone()).is_ok();
+            // A PEM file may have comments in any encoding around its blocks.
+            if is_der { vec![whole] } else { CertificateDer::pem_slice_iter(&whole).flatten().collect() }
+        }
+    };
+    if found.is_empty() {
+        return Err(invalid(format!("{file} has no certificate in PEM or DER format")));
+    }
+    Ok(found)
+}
+/// Whether the handshake failed because the server's certificate is for a different host name.
+#[cfg(feature = "redis")]
+pub(crate) fn is_of_another_name(failure: &std::io::Error) -> bool {
+    Refusal::of(failure) == Some(Refusal::WrongName)
+}
+
+/// Returns the crypto provider that the program has installed, or else the one from Tenure's features. Tenure never
+/// installs a default, because the program may install its own later.
+fn provider() -> Result<Arc<CryptoProvider>> {
+    if let Some(installed) = CryptoProvider::get_default() {
+        return Ok(installed.clone());
+    }
+    #[cfg(feature = "tls-aws-lc-rs")]
+    return Ok(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
+    #[cfg(all(feature = "tls-ring", not(feature = "tls-aws-lc-rs")))]
+    #[allow(
+        deprecated,
+        reason = "ring has no post-quantum key exchange; a user who enables it accepts that"
+    )]
+    return Ok(Arc::new(rustls::crypto::ring::default_provider()));
+    #[cfg(not(any(feature = "tls-ring", feature = "tls-aws-lc-rs")))]
+    Err(Error::new(ErrorKind::Unsupported, "this build has no crypto provider for TLS").advice(
+        "enable the feature tls-aws-lc-rs or tls-ring of the crate tenure, or install a rustls provider",
+    ))
+}

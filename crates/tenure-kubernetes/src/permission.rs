@@ -1,11 +1,11 @@
 //! Checks that a lock could be renewed. Neither creating a Lease nor waiting for one shows that a Role allows `update`.
 
 use std::collections::HashSet;
-use std::sync::{Mutex, PoisonError};
 
 use http::{Method, StatusCode};
 use serde_json::json;
 use tenure::Result;
+use tenure::unpoisoned::Mutex;
 
 use crate::api::Api;
 
@@ -25,9 +25,7 @@ impl UpdatePermission {
     pub(crate) fn covers(&self, name: &str) -> bool {
         match self {
             UpdatePermission::All => true,
-            UpdatePermission::Names(names) => {
-                names.lock().unwrap_or_else(PoisonError::into_inner).contains(name)
-            }
+            UpdatePermission::Names(names) => names.lock().contains(name),
         }
     }
 
@@ -45,7 +43,7 @@ impl UpdatePermission {
             return Err(api.rejection("update", &reply));
         }
         if let UpdatePermission::Names(names) = self {
-            let mut names = names.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut names = names.lock();
             if names.len() >= MAX_NAMES {
                 names.clear();
             }

@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::pin::Pin;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -11,6 +10,7 @@ use kube::Config;
 use percent_encoding::utf8_percent_encode;
 use tenure::engine::Cursor;
 use tenure::engine::cas::{CellStore, Profile, Reading, Version, Write, Written};
+use tenure::unpoisoned::Mutex;
 use tenure::{Error, ErrorKind, Result};
 
 use crate::api::{Api, ESCAPED, Reply};

@@ -194,9 +194,9 @@ pub use {
 // Shared with the project's other crates. These are not part of the public API.
 #[doc(hidden)]
 pub use {
-    base::duration,
     base::key::quoted,
     base::url::{environment::url_in_file, redact, schemes::spelled},
+    base::{duration, unpoisoned},
 };
 
 /// The examples in the README and the manual run as doctests.

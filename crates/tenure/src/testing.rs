@@ -18,12 +18,13 @@
 //! # Ok(()) }
 //! ```
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 
+use crate::base::unpoisoned::Mutex;
 use crate::contract::{
     Answer, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, Released, Renewed, Stake,
     View,
@@ -106,8 +107,7 @@ impl Store {
             let stake =
                 Stake { key: key.clone(), owner, mode: Mode::Exclusive, term: Duration::ZERO, raw: None };
             let _ = self.0.memory.release(&stake).await?;
-            let loss_hint_callbacks =
-                self.0.loss_hint_callbacks.lock().unwrap_or_else(PoisonError::into_inner);
+            let loss_hint_callbacks = self.0.loss_hint_callbacks.lock();
             for callback in loss_hint_callbacks.iter() {
                 callback.tell(owner);
             }
@@ -179,6 +179,6 @@ impl Engine for Connection {
     }
 
     fn on_doubt(&self, doubt: Doubt) {
-        self.store.loss_hint_callbacks.lock().unwrap_or_else(PoisonError::into_inner).push(doubt);
+        self.store.loss_hint_callbacks.lock().push(doubt);
     }
 }

@@ -26,7 +26,7 @@
 use std::fmt;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, Condvar, mpsc};
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
@@ -38,6 +38,7 @@ use super::error::{Error, ErrorKind, Result};
 use super::key::Owner;
 use super::shutdown::ShutdownWatch;
 use super::time::{Moment, since_1970};
+use super::unpoisoned::Mutex;
 
 /// The number of threads of a client that does not use the caller's runtime.
 const OWN_THREADS: usize = 2;
@@ -256,7 +257,7 @@ impl Background {
     }
 
     fn lock_random(&self) -> std::sync::MutexGuard<'_, SmallRng> {
-        self.0.random.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.random.lock()
     }
 
     /// Runs work to completion, independently of the caller. Dropping the last handle waits briefly for it.
@@ -290,7 +291,7 @@ impl Background {
 
     /// Blocks until no work is pending or `timeout` has passed. Returns false only if it timed out.
     pub(crate) fn drain_blocking(&self, timeout: Duration) -> bool {
-        let threads = self.0.threads.lock().unwrap_or_else(PoisonError::into_inner);
+        let threads = self.0.threads.lock();
         // In a simulation, and when requests run on the caller's current-thread runtime, the pending work needs the
         // thread that would wait for it.
         let would_block_the_work = threads.len() < OWN_THREADS
@@ -306,7 +307,7 @@ impl Background {
     /// Ends the threads and drops pending work. Waits briefly for that, so that an engine can clean up in its `Drop`
     /// before the program exits.
     pub(crate) fn stop(&self) {
-        let threads = std::mem::take(&mut *self.0.threads.lock().unwrap_or_else(PoisonError::into_inner));
+        let threads = std::mem::take(&mut *self.0.threads.lock());
         let here = std::thread::current().id();
         let mut ending = Vec::new();
         for Thread { id, stop, ended } in threads {
@@ -364,7 +365,7 @@ impl Pending {
         // The flag is set before the count is read, and `Owed::drop` decrements the count before it reads the flag. So
         // at least one side sees the other, and no wakeup is lost.
         self.has_waiter.store(true, Ordering::SeqCst);
-        let guard = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let guard = self.waiting.lock();
         let result = self.changed.wait_timeout_while(guard, timeout, |()| self.count() > 0);
         result.map(|(_, wait)| !wait.timed_out()).unwrap_or(false)
     }
@@ -374,7 +375,7 @@ impl Drop for Owed {
     fn drop(&mut self) {
         let pending = &self.0.0.pending;
         if pending.count.fetch_sub(1, Ordering::SeqCst) == 1 && pending.has_waiter.load(Ordering::SeqCst) {
-            let _guard = pending.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+            let _guard = pending.waiting.lock();
             pending.changed.notify_all();
         }
     }

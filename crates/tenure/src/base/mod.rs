@@ -14,4 +14,6 @@ pub(crate) mod request_slots;
 pub(crate) mod shutdown;
 pub(crate) mod text_file;
 pub(crate) mod time;
+#[doc(hidden)]
+pub mod unpoisoned;
 pub(crate) mod url;

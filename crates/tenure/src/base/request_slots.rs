@@ -7,13 +7,14 @@
 //! The module needs no timer, so it works on any runtime. The mutex is never held across an `await`. Dropping a future
 //! frees its slot or its position.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
 
 use super::background::Background;
 use super::error::{Error, ErrorKind, Result};
+use super::unpoisoned::Mutex;
 
 /// The maximum number of requests that wait or run.
 const MAX_REQUESTS: usize = 100_000;
@@ -46,7 +47,7 @@ impl RequestSlots {
     }
 
     fn outcomes(&self) -> MutexGuard<'_, Outcomes> {
-        self.outcomes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.outcomes.lock()
     }
 
     /// Runs a request when its turn has come. It must send nothing before it is polled, and must have a timeout.

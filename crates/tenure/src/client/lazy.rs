@@ -4,7 +4,7 @@
 //! error and is known not to have taken effect. After that, every request goes to the real engine, which handles
 //! reconnection itself. The task ends on success, or when the placeholder is dropped.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -15,6 +15,7 @@ use crate::base::error::{Error, Result};
 use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
 use crate::base::time::check_term;
+use crate::base::unpoisoned::Mutex;
 use crate::contract::{
     Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
 };
@@ -140,7 +141,7 @@ impl Engine for Lazy {
     }
 
     fn on_doubt(&self, doubt: Doubt) {
-        if let Some(sender) = self.doubt.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(sender) = self.doubt.lock().take() {
             let _ = sender.send(doubt);
         }
     }

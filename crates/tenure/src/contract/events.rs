@@ -5,10 +5,11 @@
     allow(dead_code, reason = "only the Redis engines report every kind of event")
 )]
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use super::Doubt;
 use crate::base::error::Error;
+use crate::base::unpoisoned::Mutex;
 
 /// Something that an engine has noticed while it connected.
 pub(crate) enum StoreEvent {
@@ -27,11 +28,11 @@ pub(crate) struct EventSender(Arc<Mutex<Option<Doubt>>>);
 
 impl EventSender {
     pub(crate) fn register(&self, callbacks: Doubt) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(callbacks);
+        *self.0.lock() = Some(callbacks);
     }
 
     pub(crate) fn send(&self, event: StoreEvent) {
-        let callbacks = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let callbacks = self.0.lock().clone();
         if let Some(callbacks) = callbacks {
             (callbacks.on_event)(event);
         }

@@ -22,7 +22,7 @@
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, MutexGuard, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -33,6 +33,7 @@ use crate::base::error::Error;
 use crate::base::key::Owner;
 use crate::base::observe::ClassMeters;
 use crate::base::time::{Moment, drift};
+use crate::base::unpoisoned::Mutex;
 use crate::contract::{Mode, Stake};
 use crate::policy::Gate;
 
@@ -218,7 +219,7 @@ impl Hold {
     }
 
     fn lock_renewal_error(&self) -> MutexGuard<'_, Option<Error>> {
-        self.renewal_error.lock().unwrap_or_else(PoisonError::into_inner)
+        self.renewal_error.lock()
     }
 
     pub(crate) fn set_renewal_error(&self, error: Option<&Error>) {

@@ -39,7 +39,7 @@ pub(crate) mod work;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use self::hold::LossCause;
@@ -56,6 +56,7 @@ use crate::base::guarantees::Guarantees;
 use crate::base::observe::{ClassMeters, DEFAULT_CLASS};
 use crate::base::request_slots::RequestSlots;
 use crate::base::shutdown::runtime_shut_down;
+use crate::base::unpoisoned::Mutex;
 use crate::contract::{Doubt, Engine};
 use crate::policy::Gates;
 
@@ -167,7 +168,7 @@ impl Core {
         if class == DEFAULT_CLASS {
             return self.default_meters.clone();
         }
-        let mut meters = self.meters.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut meters = self.meters.lock();
         meters.entry(class).or_insert_with(|| Arc::new(ClassMeters::new(self.promises.engine, class))).clone()
     }
 }

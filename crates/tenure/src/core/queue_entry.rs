@@ -3,13 +3,14 @@
 //! The renewer refreshes the entry and posts events to it. The acquisition is the only consumer, and a newer event
 //! replaces one that it has not read. No other lock is taken while the entry's mutex is held.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
 use crate::base::error::Error;
 use crate::base::time::Moment;
+use crate::base::unpoisoned::Mutex;
 use crate::contract::{Busy, Stake, Wake};
 
 /// What the renewer has learned about a queue entry.
@@ -63,7 +64,7 @@ impl QueueEntry {
     }
 
     fn lock(&self) -> MutexGuard<'_, EntryState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Called by the renewer when a refresh finds the entry still waiting.

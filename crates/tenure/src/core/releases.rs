@@ -7,13 +7,14 @@
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 
 use tokio::sync::Notify;
 
 use super::local_queue::LocalQueue;
 use super::{Core, FastMap};
 use crate::base::key::Key;
+use crate::base::unpoisoned::Mutex;
 
 /// The releases in flight, by key.
 #[derive(Default)]
@@ -40,7 +41,7 @@ pub(crate) struct PendingRelease {
 
 impl Releases {
     fn lock(&self) -> MutexGuard<'_, FastMap<Key, KeyReleases>> {
-        self.by_key.lock().unwrap_or_else(PoisonError::into_inner)
+        self.by_key.lock()
     }
 
     pub(crate) fn begin(self: &Arc<Self>, queue: &Arc<LocalQueue>) -> PendingRelease {

@@ -41,7 +41,7 @@ mod replies;
 mod schedule;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
@@ -57,6 +57,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner};
 use crate::base::observe::RenewalMeters;
 use crate::base::time::{Moment, refresh_interval};
+use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::{AttemptKind, Interest};
 use crate::contract::{Engine, MOST_RENEWED, Renewed, Stake};
 
@@ -133,7 +134,7 @@ impl Renewer {
     }
 
     fn lock(&self) -> MutexGuard<'_, Schedule> {
-        self.schedule.lock().unwrap_or_else(PoisonError::into_inner)
+        self.schedule.lock()
     }
 
     /// Starts renewing a hold and watching for its expiry, once the returned wakeup has been dropped.

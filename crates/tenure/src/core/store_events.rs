@@ -2,10 +2,11 @@
 //!
 //! Events arrive on the engine's threads. No other lock is taken while this module's mutex is held.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 
 use crate::base::error::Error;
 use crate::base::time::Moment;
+use crate::base::unpoisoned::Mutex;
 use crate::contract::events::StoreEvent;
 
 /// The latest event of each kind, with its time.
@@ -21,7 +22,7 @@ struct Latest {
 
 impl StoreEvents {
     fn lock(&self) -> MutexGuard<'_, Latest> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn record(&self, event: StoreEvent, now: Moment) {

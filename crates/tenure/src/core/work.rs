@@ -9,7 +9,7 @@
 //! either the work never starts, or the release is deferred. No other lock is taken while this module's mutex is held.
 
 use std::collections::hash_map::Entry;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 use super::hold::Hold;
 use super::local_queue::LocalQueue;
@@ -17,6 +17,7 @@ use super::undo::ReleaseTime;
 use super::{Core, FastMap};
 use crate::base::background::Owed;
 use crate::base::key::Owner;
+use crate::base::unpoisoned::Mutex;
 
 /// The work of a client, by the owner of the hold that it uses.
 #[derive(Default)]
@@ -40,7 +41,7 @@ pub(crate) struct WorkGuard {
 
 impl RunningWork {
     fn lock(&self) -> MutexGuard<'_, FastMap<Owner, Users>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns whether any work has not ended yet.

@@ -3,7 +3,7 @@
 use std::error::Error as StdError;
 use std::fmt;
 use std::future::ready;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use crate::base::callback::{Isolation, one_line};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::time::Moment;
+use crate::base::unpoisoned::Mutex;
 
 /// How long a call of the provider continues after its attempt to connect has given up.
 const LATE_ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -180,7 +181,7 @@ impl Provider {
     }
 
     fn calls(&self) -> MutexGuard<'_, Calls> {
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner)
+        self.calls.lock()
     }
 }
 

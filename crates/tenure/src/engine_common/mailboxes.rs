@@ -26,13 +26,14 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use crate::base::error::Result;
 use crate::base::key::{Key, Owner};
+use crate::base::unpoisoned::Mutex;
 use crate::contract::update::not_held;
 use crate::contract::{Grant, Stake, Wake, Woken};
 
@@ -96,7 +97,7 @@ impl Mailboxes {
     /// If `change` removes a mailbox, it must return that mailbox, so that it is dropped outside the mutex. Its waker
     /// may be the last reference to a task that owns another mailbox.
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let result = change(&mut state);
         self.count.store(state.waiting.len(), Ordering::Release);
         self.is_used.store(!state.waiting.is_empty() || !state.holding.is_empty(), Ordering::Release);
@@ -274,7 +275,7 @@ mod tests {
     fn mailboxes() -> (Arc<Mailboxes>, Releases, Key, Owner) {
         let released = Releases::default();
         let sink = released.clone();
-        let mailboxes = Mailboxes::new("p:", Box::new(move |unwanted| sink.lock().unwrap().push(unwanted)));
+        let mailboxes = Mailboxes::new("p:", Box::new(move |unwanted| sink.lock().push(unwanted)));
         (Arc::new(mailboxes), released, Key::new("a:b").unwrap(), Owner::from_id(7))
     }
 
@@ -297,25 +298,25 @@ mod tests {
         assert_eq!(poll(&mut wake), Some(Woken::Granted(GRANT)));
         assert_eq!(mailboxes.count(), 0);
         drop(wake);
-        assert!(released.lock().unwrap().is_empty());
+        assert!(released.lock().is_empty());
     }
 
     #[test]
     fn a_grant_without_a_waiter_is_released() {
         let (mailboxes, released, key, owner) = mailboxes();
         mailboxes.deliver(&message(owner), 0);
-        assert_eq!(released.lock().unwrap().drain(..).collect::<Vec<_>>(), [(key.clone(), owner)]);
+        assert_eq!(released.lock().drain(..).collect::<Vec<_>>(), [(key.clone(), owner)]);
         // The wakeup is dropped before its grant is read.
         let wake = mailboxes.register(&key, owner).into_wake();
         mailboxes.deliver(&message(owner), 0);
         drop(wake);
-        assert_eq!(released.lock().unwrap().drain(..).collect::<Vec<_>>(), [(key.clone(), owner)]);
+        assert_eq!(released.lock().drain(..).collect::<Vec<_>>(), [(key.clone(), owner)]);
         // The owner has sent its own release, so no second one is needed.
         let wake = mailboxes.register(&key, owner).into_wake();
         mailboxes.deliver(&message(owner), 0);
         mailboxes.finish(owner);
         drop(wake);
-        assert!(released.lock().unwrap().is_empty());
+        assert!(released.lock().is_empty());
     }
 
     #[test]
@@ -325,14 +326,14 @@ mod tests {
         assert!(mailboxes.accept(owner));
         drop(wake);
         mailboxes.deliver(&message(owner), 0);
-        assert!(released.lock().unwrap().is_empty());
+        assert!(released.lock().is_empty());
         // A grant that is notified after its owner has left is released.
         let wake = mailboxes.register(&key, owner).into_wake();
         assert!(mailboxes.accept(owner));
         mailboxes.finish(owner);
         drop(wake);
         mailboxes.deliver(&message(owner), 0);
-        assert_eq!(released.lock().unwrap().len(), 1);
+        assert_eq!(released.lock().len(), 1);
     }
 
     #[test]
@@ -344,7 +345,7 @@ mod tests {
         mailboxes.deliver(&message(owner), 0);
         mailboxes.entry_lost(owner);
         mailboxes.deliver(&message(owner), 0);
-        assert!(released.lock().unwrap().is_empty());
+        assert!(released.lock().is_empty());
     }
 
     #[test]
@@ -355,7 +356,7 @@ mod tests {
         assert!(!mailboxes.accept(owner));
         mailboxes.deliver(&message(owner), 0);
         assert_eq!(poll(&mut wake), None);
-        assert_eq!(released.lock().unwrap().len(), 1);
+        assert_eq!(released.lock().len(), 1);
     }
 
     #[test]
@@ -376,7 +377,7 @@ mod tests {
         mailboxes.deliver(&message(owner), 1000);
         assert_eq!(poll(&mut wake), Some(Woken::Ask));
         // The owner may already be requesting a larger token, and a release would arrive after that request.
-        assert!(released.lock().unwrap().is_empty());
+        assert!(released.lock().is_empty());
     }
 
     #[test]
@@ -389,7 +390,7 @@ mod tests {
         // dropped, because a later refresh has already reported the grant.
         mailboxes.deliver(&message(owner), 0);
         drop(mailboxes.listen_again(owner));
-        assert!(released.lock().unwrap().is_empty());
+        assert!(released.lock().is_empty());
         assert_eq!(poll(&mut mailboxes.listen_again(owner)), Some(Woken::Granted(GRANT)));
     }
 
@@ -405,7 +406,7 @@ mod tests {
         let mut second = mailboxes.listen_again(owner);
         mailboxes.deliver(&message(owner), 0);
         assert_eq!(poll(&mut second), Some(Woken::Granted(GRANT)));
-        assert!(released.lock().unwrap().is_empty());
+        assert!(released.lock().is_empty());
     }
 
     #[test]
@@ -414,6 +415,6 @@ mod tests {
         for text in ["", "g1:", "p1", "g1:zz:1:1:p:a", "g2:0000"] {
             mailboxes.deliver(text.as_bytes(), 0);
         }
-        assert!(released.lock().unwrap().is_empty());
+        assert!(released.lock().is_empty());
     }
 }

@@ -16,11 +16,12 @@
 //! The mutex is held neither across an `await` nor while a connection is closed. A request can be dropped at any time.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::Duration;
 
 use crate::base::background::Background;
 use crate::base::time::Moment;
+use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::{AttemptKind, Interest};
 
 /// How long the main connection may be silent before automatic renewals use the spare.
@@ -64,7 +65,7 @@ struct Unfinished<'a> {
 
 impl Drop for Unfinished<'_> {
     fn drop(&mut self) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         state.on_main.remove(&self.number);
         state.on_spare.remove(&self.number);
     }
@@ -76,7 +77,7 @@ impl<C: Reconnecting> RenewalConnections<C> {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     #[cfg(feature = "redis-plain")]

@@ -1,10 +1,11 @@
 //! The trait for fences that check a token separately from the write, and an in-memory implementation.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 
+use crate::base::unpoisoned::Mutex;
 use crate::fence::mark::check_fenceable;
 use crate::fence::{FenceError, Mark, Stamp};
 
@@ -60,7 +61,7 @@ pub struct MemoryGuard(Mutex<HashMap<String, (Stamp, Mark)>>);
 impl Guard for MemoryGuard {
     async fn enter(&self, name: &str, stamp: &Stamp) -> Result<(), FenceError> {
         check_fenceable(stamp.mode(), stamp.token()).map_err(|error| error.at(name))?;
-        let mut marks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut marks = self.0.lock();
         let (first, mark) = marks.entry(name.to_owned()).or_insert_with(|| (stamp.clone(), Mark::default()));
         if (first.engine(), first.realm(), first.key()) != (stamp.engine(), stamp.realm(), stamp.key()) {
             let mismatch = FenceError::mismatch(first.engine(), first.realm(), first.key().as_str(), stamp);

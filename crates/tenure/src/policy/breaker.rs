@@ -13,12 +13,13 @@
 //! The jobs of all local queues with the same gate share one breaker, from any thread. No other lock of the client is
 //! taken while its mutex is held. A cancelled probe frees its slot when its [`Probe`] is dropped.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::Duration;
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::observe::Gauge;
 use crate::base::time::Moment;
+use crate::base::unpoisoned::Mutex;
 
 /// The maximum number of concurrent requests while the breaker is half-open.
 const MAX_PROBES: u32 = 3;
@@ -64,7 +65,7 @@ impl Breaker {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Admits a request, unless the breaker is open. Returns a probe if it is half-open.

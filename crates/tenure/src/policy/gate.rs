@@ -4,7 +4,7 @@
 //! caller's task. [`Gate::admit`] applies the circuit breaker before each request, in the local queue's job.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -14,6 +14,7 @@ use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::observe::GateMeters;
 use crate::base::time::Moment;
+use crate::base::unpoisoned::Mutex;
 
 /// The maximum number of gates per client. Policies should be constants, so a caller that creates one per attempt gets
 /// an error.
@@ -48,7 +49,7 @@ impl Gates {
         background: &Background,
     ) -> Result<Arc<Gate>> {
         policy.check()?;
-        let mut gates = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut gates = self.0.lock();
         if let Some(gate) = gates.get(&(class, policy)) {
             return Ok(gate.clone());
         }

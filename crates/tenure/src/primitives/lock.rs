@@ -1,7 +1,7 @@
 //! A lock: one key, to be held in one mode. Every primitive acquires through this module.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use tracing::Instrument as _;
@@ -11,6 +11,7 @@ use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
 use crate::base::observe::{ClassMeters, DEFAULT_CLASS};
 use crate::base::time::check_term;
+use crate::base::unpoisoned::Mutex;
 use crate::client::Tenure;
 use crate::contract::check_permits;
 use crate::contract::{MAX_OFFICE_VALUE_BYTES, Mode, View};
@@ -359,9 +360,7 @@ impl Lock {
     pub fn ahead(&self) -> Option<usize> {
         match &self.prepared.get()?.queues {
             Queues::Shared(queue) => queue.ahead(),
-            Queues::Private(latest) => {
-                latest.lock().unwrap_or_else(PoisonError::into_inner).upgrade()?.ahead()
-            }
+            Queues::Private(latest) => latest.lock().upgrade()?.ahead(),
         }
     }
 
@@ -504,7 +503,7 @@ impl Lock {
             Queues::Shared(queue) => queue,
             Queues::Private(latest) => {
                 private_queue = core.private_queue(self.key()?, self.mode);
-                *latest.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(&private_queue);
+                *latest.lock() = Arc::downgrade(&private_queue);
                 &private_queue
             }
         };

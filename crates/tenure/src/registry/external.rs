@@ -1,6 +1,6 @@
 //! Engines that other crates add at run time.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
@@ -8,13 +8,14 @@ use super::{Opener, Row};
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Guarantees;
+use crate::base::unpoisoned::Mutex;
 use crate::base::url::schemes::scheme;
 use crate::contract::Engine;
 
 /// Connects to the store that a URL names.
 pub type Connect = for<'a> fn(&'a str, &'a Background) -> BoxFuture<'a, Result<Arc<dyn Engine>>>;
 
-static REGISTERED: RwLock<Vec<&'static Row>> = RwLock::new(Vec::new());
+static REGISTERED: Mutex<Vec<&'static Row>> = Mutex::new(Vec::new());
 
 /// Makes an engine of another crate available to [`connect`](crate::connect()), the [`Builder`](crate::Builder) and
 /// [`known`](super::known), for the whole process.
@@ -46,7 +47,7 @@ pub fn register(urls: &'static [&'static str], promises: fn() -> Guarantees, con
             "an engine needs at least one URL form, and each must start with a scheme".to_owned(),
         );
     }
-    let mut registered = REGISTERED.write().unwrap_or_else(PoisonError::into_inner);
+    let mut registered = REGISTERED.lock();
     if registered.iter().any(|row| row.urls == urls) {
         return Ok(());
     }
@@ -59,5 +60,5 @@ pub fn register(urls: &'static [&'static str], promises: fn() -> Guarantees, con
 }
 
 pub(super) fn registered() -> Vec<&'static Row> {
-    REGISTERED.read().unwrap_or_else(PoisonError::into_inner).clone()
+    REGISTERED.lock().clone()
 }

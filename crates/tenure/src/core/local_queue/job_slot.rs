@@ -1,13 +1,14 @@
 //! Lets a caller's task poll a queue's job, and moves the job to the request runtime when that is no longer enough.
 
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, PoisonError, TryLockError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use futures_util::FutureExt as _;
 use tokio::sync::oneshot;
 
 use super::LocalQueue;
+use crate::base::unpoisoned::Mutex;
 use crate::core::Core;
 use crate::core::jobs::Job;
 
@@ -17,12 +18,12 @@ pub(super) struct JobSlot(Mutex<Option<Job>>);
 
 impl JobSlot {
     pub(super) fn put(&self, job: Job) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(job);
+        *self.0.lock() = Some(job);
     }
 
     /// Moves the job, if there is one, to the request runtime.
     pub(super) fn move_to_background(&self, core: &Core) {
-        let job = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let job = self.0.lock().take();
         if let Some(job) = job {
             core.spawn_job(job);
         }
@@ -31,24 +32,20 @@ impl JobSlot {
     /// Moves the job to the request runtime, unless it is being polled. In that case the polling task moves it
     /// afterwards.
     pub(super) fn move_to_background_unless_polled(&self, core: &Core) {
-        let job = match self.0.try_lock() {
-            Ok(mut slot) => slot.take(),
-            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner().take(),
-            Err(TryLockError::WouldBlock) => None,
-        };
+        let job = self.0.try_lock().and_then(|mut slot| slot.take());
         if let Some(job) = job {
             core.spawn_job(job);
         }
     }
 
     fn discard(&self) {
-        let job = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let job = self.0.lock().take();
         drop(job);
     }
 
     /// Polls the job. Returns `Ready` when the job has ended or has moved to the request runtime.
     fn poll(&self, core: &Core, queue: &LocalQueue, own_waiters: usize, cx: &mut Context<'_>) -> Poll<()> {
-        let mut slot = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = self.0.lock();
         let Some(job) = slot.as_mut() else { return Poll::Ready(()) };
         // The job may move to the request runtime later, so its timers and tasks must belong to that runtime.
         let _runtime = core.background.requests().enter();

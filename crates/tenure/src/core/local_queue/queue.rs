@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
@@ -16,6 +16,7 @@ use crate::base::error::{Error, ErrorKind, Result, closed};
 use crate::base::key::Token;
 use crate::base::process::has_own_pid;
 use crate::base::time::Moment;
+use crate::base::unpoisoned::Mutex;
 use crate::contract::{Released, Stake};
 use crate::core::Core;
 use crate::core::acquire::WaitMode;
@@ -184,7 +185,7 @@ impl LocalQueue {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Adds the calling task to the queue, and starts a job if the queue was idle.

@@ -1,10 +1,11 @@
 //! The registry in which a client finds the local queue of a key.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 
 use super::LocalQueue;
 use crate::base::key::Key;
+use crate::base::unpoisoned::Mutex;
 use crate::contract::Mode;
 use crate::core::{Core, FastMap};
 use crate::policy::Gate;
@@ -29,7 +30,7 @@ pub(crate) struct LocalQueues {
 
 impl LocalQueues {
     pub(crate) fn lock(&self) -> MutexGuard<'_, FastMap<QueueId, Weak<LocalQueue>>> {
-        self.by_id.lock().unwrap_or_else(PoisonError::into_inner)
+        self.by_id.lock()
     }
 }
 

@@ -1,11 +1,12 @@
 //! The cells that a client has used recently, each with what the client knows about it.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use super::knowledge::Knowledge;
 use crate::base::time::Moment;
+use crate::base::unpoisoned::Mutex;
 
 /// The number of cells below which none is evicted.
 const MIN_SWEEP_SIZE: usize = 64;
@@ -22,7 +23,7 @@ pub(super) struct KnownCell {
 
 impl KnownCell {
     pub(super) fn knowledge(&self) -> MutexGuard<'_, Knowledge> {
-        self.knowledge.lock().unwrap_or_else(PoisonError::into_inner)
+        self.knowledge.lock()
     }
 }
 

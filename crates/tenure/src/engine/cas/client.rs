@@ -12,7 +12,7 @@
 //!
 //! The map of cells is locked before a cell's knowledge. Neither is held across an await.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::body::{Body, WriteId};
@@ -28,6 +28,7 @@ use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner};
 use crate::base::request_slots::RequestSlots;
+use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::{AttemptKind, Interest, not_needed};
 
 /// The maximum number of concurrent requests in [`Lane::Others`].
@@ -105,7 +106,7 @@ impl Client {
     }
 
     pub(super) fn cell(&self, name: String) -> Arc<KnownCell> {
-        self.cells.lock().unwrap_or_else(PoisonError::into_inner).get(name, self.background.now())
+        self.cells.lock().get(name, self.background.now())
     }
 
     pub(super) fn cell_of(&self, key: &Key) -> Arc<KnownCell> {

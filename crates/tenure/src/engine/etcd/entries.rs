@@ -19,7 +19,7 @@
 //! [`OwnEntries::update`], whose closure runs under the lock and must not take it again.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -31,6 +31,7 @@ use super::leases::Lease;
 use super::names::Entry;
 use crate::base::key::{Key, Owner};
 use crate::base::time::Moment;
+use crate::base::unpoisoned::Mutex;
 use crate::contract::Mode;
 
 /// What the client knows about one of its entries.
@@ -183,7 +184,7 @@ impl State {
 
 impl OwnEntries {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns a snapshot of an owner's record.
@@ -272,7 +273,7 @@ impl OwnEntries {
 
 impl Drop for OwnEntries {
     fn drop(&mut self) {
-        let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.get_mut();
         state.by_owner.values_mut().for_each(OwnEntry::abort_wait_task);
         self.wake_expiry.notify_one();
     }

@@ -16,12 +16,13 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use super::client::proto::{GrantRequest, KeepAliveRequest};
 use super::client::{Connection, Failure};
 use crate::base::time::Moment;
+use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::{AttemptKind, Interest};
 
 /// An etcd lease.
@@ -122,7 +123,7 @@ impl Lease {
 
     /// Returns a mutex that is shared by the renewals that one keep-alive can serve.
     fn keep_alive_turn(&self, now: Moment) -> Arc<tokio::sync::Mutex<()>> {
-        let (since, turn) = &mut *self.turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let (since, turn) = &mut *self.turn.lock();
         if now.since(*since) >= self.max_keep_alive_age() {
             *since = now;
             *turn = Arc::default();
@@ -137,7 +138,7 @@ pub(super) struct Leases(Mutex<HashMap<u64, Arc<Lease>>>);
 
 impl Leases {
     fn lock(&self) -> MutexGuard<'_, HashMap<u64, Arc<Lease>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns an active lease for entries with this TTL. It renews or replaces a lease that has less than two thirds

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 use tokio::sync::oneshot;
 
@@ -13,6 +13,7 @@ use super::queue::{Entry, Queue};
 use crate::base::background::Background;
 use crate::base::key::Key;
 use crate::base::time::Moment;
+use crate::base::unpoisoned::Mutex;
 use crate::contract::{Grant, Wake};
 use crate::engine_common::local_wakeup;
 
@@ -30,7 +31,7 @@ impl Store {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Runs one atomic step on a key, like a script on a server.

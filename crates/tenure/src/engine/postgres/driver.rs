@@ -1,6 +1,6 @@
 //! The pool's driver for PostgreSQL, which sets up connections and executes calls on them.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -17,6 +17,7 @@ use super::options::Options;
 use super::statements::Call;
 use super::subscription::{Listener, Subscription};
 use crate::base::error::Result;
+use crate::base::unpoisoned::Mutex;
 use crate::engine_common::sql::identity::CurrentServer;
 use crate::engine_common::sql::pool::{CallError, Driver, Role, Rows};
 use crate::engine_common::sql::timeouts::lock_timeout;
@@ -67,7 +68,7 @@ impl Driver for PostgresDriver {
     }
 
     async fn connect(&self) -> Result<PooledConnection> {
-        let connected = self.first.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let connected = self.first.lock().take();
         let Connection { client, mut messages } = match connected {
             Some(connected) => connected,
             None => dial(&self.options).await?,

@@ -25,7 +25,7 @@ mod statements;
 mod subscription;
 mod tables;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use self::connection::Connection;
 use self::driver::PostgresDriver;
@@ -36,6 +36,7 @@ use self::tables::Tables;
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::{Guarantees, Wakes};
+use crate::base::unpoisoned::Mutex;
 use crate::contract::Engine;
 use crate::engine_common::batch::Batched;
 pub use crate::engine_common::credentials::Credentials;

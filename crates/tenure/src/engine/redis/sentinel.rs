@@ -9,7 +9,7 @@
 //! [`ConnectionGroup`]. It holds only a weak reference to the group, and exits after the group is dropped.
 
 use std::error::Error as _;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -23,6 +23,7 @@ use super::options::Options;
 use super::resp::{Value, command};
 use super::server_error::is_unknown_command;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::unpoisoned::Mutex;
 use crate::base::url::parse::Url;
 use crate::engine_common::credentials::{Credentials, Source};
 
@@ -242,7 +243,7 @@ impl Sentinels {
         group: &Weak<ConnectionGroup>,
     ) {
         let record = |answer: Option<Primary>| {
-            let mut answers = answers.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut answers = answers.lock();
             answers[index] = answer;
             answers.iter().flatten().cloned().collect::<Vec<_>>()
         };

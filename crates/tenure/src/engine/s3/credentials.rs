@@ -5,7 +5,7 @@
 //! a fetch fails, requests continue with the previous credentials.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
@@ -18,6 +18,7 @@ use super::chain::Chain;
 use crate::base::background::Background;
 use crate::base::callback::Isolation;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::unpoisoned::Mutex;
 use crate::base::url::parse::invalid;
 use crate::engine_common::credentials::Source;
 
@@ -91,7 +92,7 @@ impl CredentialCache {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     async fn refresh(self: Arc<Self>, origin: Origin) {

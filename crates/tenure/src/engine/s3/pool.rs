@@ -3,8 +3,10 @@
 //! The pool of `reqwest` cannot be told that a connection is unusable. Each request therefore borrows a
 //! `reqwest::Client` of its own, which keeps at most one connection per server. Dropping it closes that connection.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::Duration;
+
+use crate::base::unpoisoned::Mutex;
 
 /// How long an unused connection is kept. It covers the renewals at the default TTL.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -55,7 +57,7 @@ impl Pool {
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<reqwest::Client>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.idle.lock()
     }
 }
 

@@ -25,7 +25,7 @@ use std::fmt;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -45,6 +45,7 @@ use crate::base::error::{Error, ErrorKind, Result, closed};
 use crate::base::guarantees::{Ends, Guarantees, Wakes};
 use crate::base::key::Key;
 use crate::base::time::since_1970;
+use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::Interest;
 use crate::contract::update::not_held;
 use crate::contract::{
@@ -245,7 +246,7 @@ impl Drop for Sqlite {
         self.shared.nudge();
         self.shared.queue.close();
         // If the program exits before the worker finishes, the next client removes the remaining rows.
-        let _ = self.ended.get_mut().unwrap_or_else(PoisonError::into_inner).recv_timeout(SHUTDOWN_TIMEOUT);
+        let _ = self.ended.get_mut().recv_timeout(SHUTDOWN_TIMEOUT);
     }
 }
 

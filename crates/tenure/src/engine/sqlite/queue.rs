@@ -3,13 +3,14 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, MutexGuard};
 
 use tokio::sync::oneshot;
 
 use super::failure::{Failure, Step};
 use super::transaction::Transaction;
 use crate::base::error::{Error, ErrorKind, Result, closed};
+use crate::base::unpoisoned::{Mutex, ignore_poison};
 
 /// The maximum number of queued requests of each priority.
 const MAX_QUEUED_REQUESTS: usize = 65_536;
@@ -82,7 +83,7 @@ struct State {
 
 impl Queue {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Queues a request, and returns its flag and the channel for its reply.
@@ -120,7 +121,7 @@ impl Queue {
     pub(super) fn wait(&self) -> bool {
         let empty = |state: &mut State| state.renewals.is_empty() && state.others.is_empty();
         let state = self.arrived.wait_while(self.lock(), |state| !state.closed && empty(state));
-        let mut state = state.unwrap_or_else(PoisonError::into_inner);
+        let mut state = ignore_poison(state);
         !empty(&mut state)
     }
 

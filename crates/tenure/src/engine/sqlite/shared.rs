@@ -11,7 +11,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -20,6 +20,7 @@ use tokio::sync::oneshot;
 use super::clients::{ClientId, LocalClient};
 use super::queue::{Priority, Queue};
 use crate::base::key::{Key, Owner};
+use crate::base::unpoisoned::Mutex;
 use crate::contract::{Grant, Wake};
 use crate::engine_common::local_wakeup;
 
@@ -59,7 +60,7 @@ impl Shared {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Owner, Waiter>> {
-        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiters.lock()
     }
 
     /// Registers a waiter. Call this before submitting its acquire request, so that no notification is missed.
@@ -77,7 +78,7 @@ impl Shared {
     /// Creates the pipe and starts the thread that reads it, unless that has been done already. Call this before a queue
     /// entry of this client is committed, so that other clients can notify it.
     pub(super) fn listen(self: &Arc<Shared>) -> io::Result<()> {
-        let mut pipe = self.pipe.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pipe = self.pipe.lock();
         if pipe.is_none() {
             let created = match self.me.folder.create_pipe(self.me.id) {
                 // The client directory was deleted, so waiters learn of their grants from their queue refreshes.
@@ -94,7 +95,7 @@ impl Shared {
 
     /// Wakes the thread, so that it rereads the shared state.
     pub(super) fn nudge(&self) {
-        if let Some(pipe) = &*self.pipe.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(pipe) = &*self.pipe.lock() {
             let _ = rustix::io::write(pipe, b"\n");
         }
     }

@@ -22,7 +22,7 @@
 //! is held across an `await`. The request thread, the renewer and the session tasks all use these records.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -30,6 +30,7 @@ use tokio::sync::Notify;
 use super::sessions::{EndedSession, Reservation};
 use crate::base::key::{Key, Owner};
 use crate::base::time::Moment;
+use crate::base::unpoisoned::Mutex;
 use crate::contract::{Claim, Doubt, Mode};
 
 /// The record of one entry.
@@ -88,7 +89,7 @@ impl Node {
     }
 
     fn lock(&self) -> MutexGuard<'_, NodeState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Extends the node's validity to `ttl` after `sent`, when a request was sent that found it on `session`. The caller
@@ -177,7 +178,7 @@ struct Registered {
 
 impl Nodes {
     fn lock(&self) -> MutexGuard<'_, Registry> {
-        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
+        self.registry.lock()
     }
 
     /// Registers an entry before its acquire request is sent, so that a release finds it. It has no expiry yet.

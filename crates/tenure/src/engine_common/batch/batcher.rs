@@ -2,7 +2,7 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, oneshot};
@@ -12,6 +12,7 @@ use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::base::time::Moment;
+use crate::base::unpoisoned::Mutex;
 
 /// The maximum number of requests that can wait for a batch.
 const MAX_QUEUED_REQUESTS: usize = 65_536;
@@ -83,7 +84,7 @@ impl Batcher {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Queues a request and waits for its reply. Dropping the future does not cancel a request that is in flight.

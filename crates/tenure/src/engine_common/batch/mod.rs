@@ -41,7 +41,7 @@ mod refresher;
 mod retry_schedule;
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -57,6 +57,7 @@ use crate::base::guarantees::Guarantees;
 use crate::base::key::{Key, Owner};
 use crate::base::request_slots::RequestSlots;
 use crate::base::time::Moment;
+use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::{AttemptKind, Interest};
 use crate::contract::update::not_held;
 use crate::contract::{
@@ -268,7 +269,7 @@ impl Batched {
 
     /// Calls [`Database::update_lock`], unless its routine was missing a short time ago.
     async fn call_update_routine(&self, claim: &Claim) -> Result<Option<Reply>> {
-        let callable_from = || self.update_routine_from.lock().unwrap_or_else(PoisonError::into_inner);
+        let callable_from = || self.update_routine_from.lock();
         let now = self.batcher.background.now();
         if now < *callable_from() {
             return Ok(None);

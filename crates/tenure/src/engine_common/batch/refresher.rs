@@ -14,7 +14,7 @@
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, oneshot};
@@ -23,6 +23,7 @@ use super::{Database, RenewReply};
 use crate::base::background::Background;
 use crate::base::error::{Result, closed};
 use crate::base::time::{Moment, refresh_interval};
+use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::{Interest, not_needed};
 use crate::contract::{MOST_RENEWED, Stake};
 
@@ -58,7 +59,7 @@ impl Refresher {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<Pending>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 
     /// Renews locks or refreshes queue entries. Returns one reply per stake, in order.
@@ -158,7 +159,7 @@ mod tests {
     #[async_trait]
     impl Database for Calls {
         async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
-            self.0.lock().unwrap().push(stakes.len());
+            self.0.lock().push(stakes.len());
             if stakes.iter().any(|stake| stake.owner == Owner::from_id(UNANSWERED)) {
                 std::future::pending::<()>().await;
             }
@@ -222,14 +223,14 @@ mod tests {
     async fn refreshes_behind_a_call_share_the_next_ones() {
         let (refresher, calls) = refresher();
         join_all((1..=300).map(|id| refresh(&refresher, id))).await;
-        assert_eq!(*calls.0.lock().unwrap(), [1, MOST_RENEWED, 299 - MOST_RENEWED]);
+        assert_eq!(*calls.0.lock(), [1, MOST_RENEWED, 299 - MOST_RENEWED]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_owner_appears_once_in_a_call() {
         let (refresher, calls) = refresher();
         join_all([1, 2, 3, 2, 4].map(|id| refresh(&refresher, id))).await;
-        assert_eq!(*calls.0.lock().unwrap(), [1, 2, 2]);
+        assert_eq!(*calls.0.lock(), [1, 2, 2]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -246,7 +247,7 @@ mod tests {
             _ = join_all(one_per_millisecond) => {}
             () = tokio::time::sleep(Duration::from_millis(1500)) => panic!("a refresh is still waiting"),
         }
-        let calls = calls.0.lock().unwrap();
+        let calls = calls.0.lock();
         assert!(calls.len() <= 6, "{calls:?}");
     }
 }

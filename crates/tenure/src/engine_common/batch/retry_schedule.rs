@@ -1,7 +1,6 @@
 //! Decides when a waiter must contact the database again: to refresh its queue entry, or to poll for the lock.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use super::Blocker;
@@ -9,6 +8,7 @@ use crate::base::background::Background;
 use crate::base::guarantees::Wakes;
 use crate::base::key::Owner;
 use crate::base::time::refresh_interval;
+use crate::base::unpoisoned::Mutex;
 
 /// How long after a lock's expiry the first waiter retries. The margin is needed because timers count whole
 /// milliseconds.
@@ -74,7 +74,7 @@ impl RetrySchedule {
     }
 
     fn next_poll(&self, owner: Owner, ahead: usize, latency: Duration) -> Duration {
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.counts.lock();
         let count = counts.entry(owner).or_insert(PollCount { times: 0, ahead });
         if ahead < count.ahead {
             *count = PollCount { times: 0, ahead };
@@ -91,7 +91,7 @@ impl RetrySchedule {
 
     pub(super) fn forget(&self, owner: Owner) {
         if self.polls {
-            self.counts.lock().unwrap_or_else(PoisonError::into_inner).remove(&owner);
+            self.counts.lock().remove(&owner);
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Notices when a client's connections reach another database server, which may lack the latest commits.
 
-use std::sync::{Mutex, PoisonError};
-
+use crate::base::unpoisoned::Mutex;
 use crate::contract::events::{EventSender, StoreEvent};
 
 /// The server behind a client's newest connection.
@@ -15,7 +14,7 @@ impl CurrentServer {
     /// Records the identity that a new connection has read. Call this before the connection serves a request.
     pub(crate) fn connected_to(&self, identity: &str) {
         // The mutex stays locked, so that no other connection to the new server is used before the event is sent.
-        let mut current = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.identity.lock();
         if current.replace(identity.to_owned()).is_some_and(|previous| previous != identity) {
             self.events.send(StoreEvent::ServerChanged);
         }

@@ -35,7 +35,7 @@
 use std::fmt;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -48,6 +48,7 @@ use super::errors::{all_in_use, connect_timed_out, request_timed_out};
 use crate::base::background::Background;
 use crate::base::error::{Error, Result, closed};
 use crate::base::time::Moment;
+use crate::base::unpoisoned::Mutex;
 use crate::contract::Stake;
 use crate::contract::interest::{AttemptKind, Interest};
 
@@ -361,7 +362,7 @@ impl<D: Driver> Pool<D> {
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<(D::Connection, Moment)>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.idle.lock()
     }
 
     /// Returns a connection to the pool, and closes the oldest idle connection if there are too many.

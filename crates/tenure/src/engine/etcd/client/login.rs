@@ -4,7 +4,7 @@
 //! and a request that times out or is dropped does not cancel it. The mutex is never held across an `await`.
 
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -14,6 +14,7 @@ use super::Failure;
 use super::channel::Channel;
 use super::framing::{decode, encode};
 use super::proto::{AuthenticateRequest, AuthenticateResponse, Rpc as _};
+use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::Interest;
 use crate::engine::etcd::options::Options;
 use crate::engine_common::credentials::Credentials;
@@ -29,7 +30,7 @@ pub(super) struct Login(Mutex<Option<(Attempt, u64)>>);
 
 impl Login {
     fn lock(&self) -> MutexGuard<'_, Option<(Attempt, u64)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the auth token for a request on the channel of this generation. Calls `log_in` if there is none.

@@ -31,7 +31,7 @@ mod login;
 pub(super) mod proto;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -49,6 +49,7 @@ use self::proto::{RangeRequest, Rpc};
 use super::options::{Member, Options};
 use crate::base::background::Background;
 use crate::base::callback::catch_tls_panic;
+use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::Interest;
 use crate::engine_common::dial::{dial, speaks_tls};
 use crate::engine_common::renewal_connections::{Reconnecting, RenewalConnections};
@@ -299,8 +300,7 @@ impl Connection {
                 Ok(Ok(channel)) => {
                     current.generation += 1;
                     let channel = current.channel.insert(Arc::new(channel)).clone();
-                    *self.latest_channel.lock().unwrap_or_else(PoisonError::into_inner) =
-                        Arc::downgrade(&channel);
+                    *self.latest_channel.lock() = Arc::downgrade(&channel);
                     return Ok((channel, current.generation));
                 }
                 Ok(Err(failure)) => failure.with_context(member),
@@ -352,7 +352,7 @@ impl Connection {
 
 impl Reconnecting for Arc<Connection> {
     fn close_socket(&self) {
-        if let Some(channel) = self.latest_channel.lock().unwrap_or_else(PoisonError::into_inner).upgrade() {
+        if let Some(channel) = self.latest_channel.lock().upgrade() {
             channel.close();
         }
         // A recreated cluster stays silent when it receives an auth token of the old cluster.

@@ -56,7 +56,7 @@ mod uncontended;
 mod wait;
 
 use std::fmt;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -76,6 +76,7 @@ use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Guarantees;
 use crate::base::key::{Key, Owner};
+use crate::base::unpoisoned::Mutex;
 use crate::contract::{Claim, Cursor, Doubt, Page, PrunePage, Record, Stake};
 use crate::engine_common::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use crate::engine_common::mailboxes::Mailboxes;
@@ -165,7 +166,7 @@ impl Store {
 
     /// Tells the renewer that an owner's entry may be gone, so that it checks immediately.
     fn send_loss_hint(&self, owner: Owner) {
-        let loss_hints = self.loss_hints.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let loss_hints = self.loss_hints.lock().clone();
         if let Some(loss_hints) = loss_hints {
             loss_hints.tell(owner);
         }
@@ -263,6 +264,6 @@ impl Database for Store {
     }
 
     fn on_doubt(&self, loss_hints: Doubt) {
-        *self.loss_hints.lock().unwrap_or_else(PoisonError::into_inner) = Some(loss_hints);
+        *self.loss_hints.lock() = Some(loss_hints);
     }
 }

@@ -44,7 +44,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -52,6 +52,7 @@ use tokio::time::timeout;
 use super::wait::WaitFor;
 use super::{QUEUE_READ_LIMIT, Store};
 use crate::base::key::Owner;
+use crate::base::unpoisoned::Mutex;
 use crate::engine::etcd::client::proto::{KeyValue, RangeRequest};
 use crate::engine::etcd::entries::OwnEntry;
 use crate::engine::etcd::names::{self, lease_prefix, prefix_end};
@@ -77,7 +78,7 @@ struct Listener {
 
 impl Listeners {
     fn lock(&self) -> MutexGuard<'_, HashMap<Vec<u8>, Arc<Listener>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Whether an entry that is created now with this name will receive its notifications. Marks the listener as used.

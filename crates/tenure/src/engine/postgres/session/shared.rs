@@ -1,7 +1,7 @@
 //! The state that the engine, its workers and its control session share.
 
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_postgres::{Client, Row};
@@ -13,6 +13,7 @@ use crate::base::error::{Error, Result};
 use crate::base::key::Owner;
 use crate::base::request_slots::RequestSlots;
 use crate::base::time::Moment;
+use crate::base::unpoisoned::Mutex;
 use crate::contract::Doubt;
 use crate::engine::postgres::Options;
 use crate::engine::postgres::failure::{failure, is_read_only};
@@ -118,14 +119,14 @@ impl Shared {
 
     /// Returns the error for a query that timed out, with its cause if the query had no session.
     fn no_reply(&self) -> Error {
-        match &*self.reopen_error.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.reopen_error.lock() {
             Some(cause) => unavailable(format!("no session could be opened: {}", cause.what())),
             None => unavailable("the database did not reply in time"),
         }
     }
 
     pub(super) fn set_reopen_error(&self, error: Option<Error>) {
-        *self.reopen_error.lock().unwrap_or_else(PoisonError::into_inner) = error;
+        *self.reopen_error.lock() = error;
     }
 
     /// Asks the control session to terminate an abandoned session.

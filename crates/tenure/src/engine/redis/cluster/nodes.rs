@@ -27,7 +27,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -38,6 +38,7 @@ use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner};
 use crate::base::time::Moment;
+use crate::base::unpoisoned::Mutex;
 use crate::contract::events::{EventSender, StoreEvent};
 use crate::contract::{Engine as _, Mode, Released, Stake};
 use crate::engine::redis::Redis;
@@ -115,7 +116,7 @@ impl Nodes {
     }
 
     fn lock(&self) -> MutexGuard<'_, Topology> {
-        self.topology.lock().unwrap_or_else(PoisonError::into_inner)
+        self.topology.lock()
     }
 
     async fn sleep(&self, duration: Duration) {

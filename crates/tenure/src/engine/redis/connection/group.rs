@@ -10,10 +10,11 @@
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 use super::shared::Shared;
 use super::socket::Writer;
+use crate::base::unpoisoned::Mutex;
 use crate::contract::events::{EventSender, StoreEvent};
 use crate::engine::redis::identity::Server;
 use crate::engine::redis::sentinel::Primary;
@@ -39,7 +40,7 @@ impl ConnectionGroup {
     }
 
     fn lock(&self) -> MutexGuard<'_, Members> {
-        self.members.lock().unwrap_or_else(PoisonError::into_inner)
+        self.members.lock()
     }
 
     /// Returns how often the server has changed. Requests sent between two equal readings went to the same server.

@@ -1,8 +1,8 @@
 //! The state that a connection's callers share with its task, and the two paths by which they write to the socket.
 
 use std::io;
+use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Context;
 
 use futures_util::task::AtomicWaker;
@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 use super::pipeline::{Pipeline, node_unavailable};
 use super::request::{Request, notify};
 use crate::base::error::{Result, closed};
+use crate::base::unpoisoned::Mutex;
 use crate::engine::redis::resp::Value;
 
 /// What the task may write.
@@ -36,7 +37,7 @@ pub(crate) struct Shared {
 impl Shared {
     /// Locks the pipeline. The guard must not be held across a call that may send another request.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Pipeline> {
-        self.pipeline.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pipeline.lock()
     }
 
     pub(crate) fn minimum(&self) -> u64 {

@@ -1,9 +1,10 @@
 //! Chooses ballots from estimates of the voters' clocks. The client's wall clock plays no part.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 
 use super::protocol::AHEAD;
 use crate::base::time::Moment;
+use crate::base::unpoisoned::Mutex;
 use crate::engine::redis::lock::requests::micros;
 
 /// Where a candidate ballot comes from. If two candidates would win equally many votes, the later variant is preferred.
@@ -26,7 +27,7 @@ impl Ballots {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Option<i128>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Records a voter's clock, which was read between `asked` and `answered`. A delayed reply makes the clock look

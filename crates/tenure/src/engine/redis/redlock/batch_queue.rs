@@ -4,9 +4,10 @@
 //! same mutex under which requests are added.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::unpoisoned::Mutex;
 
 /// The maximum size of a batch. A server does nothing else while it runs one.
 const MAX_BATCH_REQUESTS: usize = 64;
@@ -39,7 +40,7 @@ impl<T> BatchQueue<T> {
     }
 
     fn lock(&self) -> MutexGuard<'_, State<T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Enqueues a request. If a sender task is needed, it is already counted, and the caller must spawn it.

@@ -38,7 +38,7 @@ mod waiters;
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use self::answers::no_majority;
@@ -54,6 +54,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::{Ends, Guarantees, Wakes};
 use crate::base::key::{Key, Owner};
 use crate::base::time::{Moment, REQUEST_LIMIT};
+use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::Interest;
 use crate::contract::update::not_held;
 use crate::contract::{
@@ -220,7 +221,7 @@ impl Redlock {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Owner, LastBid>> {
-        self.bids.lock().unwrap_or_else(PoisonError::into_inner)
+        self.bids.lock()
     }
 
     /// Returns the ballot with which an owner holds its key.

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -20,6 +20,7 @@ use super::protocol::{Listener, Notice};
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
+use crate::base::unpoisoned::Mutex;
 use crate::engine::redis::handshake::Dialog;
 use crate::engine::redis::options::Options;
 use crate::engine::redis::resp::{Encoder, Value};
@@ -122,7 +123,7 @@ impl Drop for Subscriber {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn forbid(&self, reason: &str) {

@@ -20,7 +20,7 @@
 //! unsubscribe under the table's lock, so that they see those calls in the order of the table's changes.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -30,6 +30,7 @@ use super::turn::Turn;
 use super::voters::Voters;
 use crate::base::key::Key;
 use crate::base::time::Moment;
+use crate::base::unpoisoned::Mutex;
 use crate::contract::{Busy, Wake, Woken};
 
 /// The interval between a waiter's attempts. It is random, so that two waiters do not keep splitting the vote.
@@ -78,7 +79,7 @@ struct SharedTurn {
 
 impl SharedTurn {
     fn lock(&self) -> MutexGuard<'_, Turn> {
-        self.turn.lock().unwrap_or_else(PoisonError::into_inner)
+        self.turn.lock()
     }
 }
 
@@ -88,7 +89,7 @@ impl Waiters {
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     /// Continues to wait for a key, if an earlier attempt has lost.

@@ -6,7 +6,6 @@
 //! ZooKeeper has no request for the *current time*. The client learns it from the modification time of a node that it
 //! has just written, and extrapolates with its own clock.
 
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use super::{Dispatch, Session, Sessions};
@@ -75,14 +74,14 @@ impl Sessions {
     pub(crate) fn record_time(&self, results: &[WriteResult]) -> Result<ClockReading> {
         let Some(WriteResult::Set(stat)) = results.last() else { return Err(malformed_reply()) };
         let reading = ClockReading { server_unix_ms: stat.mtime, taken_at: self.connector.background.now() };
-        *self.clock.lock().unwrap_or_else(PoisonError::into_inner) = Some(reading);
+        *self.clock.lock() = Some(reading);
         Ok(reading)
     }
 
     /// The time that has passed since `unix_ms`, by the server's clock.
     pub(crate) async fn elapsed_since(&self, session: &Session, unix_ms: i64) -> Result<Duration> {
         let background = &self.connector.background;
-        let cached = *self.clock.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached = *self.clock.lock();
         let now = background.now();
         let reading = match cached.filter(|reading| now.since(reading.taken_at) < MAX_READING_AGE) {
             Some(reading) => reading,

@@ -33,7 +33,7 @@ mod probe;
 mod session;
 mod task;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 pub(super) use self::attempts::SharedAttempts;
@@ -45,6 +45,7 @@ use super::MIN_TTL;
 use super::client::Connector;
 use super::client::proto::{Read, ReadResult, SessionParams, Write, code};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::unpoisoned::Mutex;
 
 const LOG_TARGET: &str = module_path!();
 /// The limit on the total length of one session's paths. The server deletes them in one transaction when the session
@@ -146,7 +147,7 @@ impl Sessions {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Arc<Session>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 
     /// How long a session's nodes are certain to exist after a request that proved the session alive was sent.

@@ -4,7 +4,7 @@
 //! them too. The client's cache of existing directories is therefore only a guess, which each rejection corrects.
 
 use std::collections::HashSet;
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 
 use futures_util::future::join_all;
 
@@ -101,6 +101,6 @@ impl Store {
     }
 
     fn lock_known_directories(&self) -> MutexGuard<'_, HashSet<String>> {
-        self.known_directories.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known_directories.lock()
     }
 }

@@ -54,7 +54,7 @@ mod wait;
 
 use std::collections::HashSet;
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
@@ -69,6 +69,7 @@ use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Guarantees;
 use crate::base::time::Moment;
+use crate::base::unpoisoned::Mutex;
 use crate::contract::Doubt;
 use crate::engine_common::ordered::Ordered;
 

@@ -1,7 +1,7 @@
 //! Acquires a key from the engine for the tasks of one local queue.
 //!
 //! An [`Acquisition`] runs inside the queue's job, so it is polled to completion even if every caller goes away. It
-//! shares state only through the [`LocalQueue`] and a [`QueueEntry`], and holds no mutex across an await.
+//! shares state only through its [`Waiters`] and a [`QueueEntry`], and holds no mutex across an await.
 //!
 //! Each attempt uses a new owner ID and ends in one of these ways:
 //!
@@ -23,27 +23,24 @@
 //! - Validity counts from a request that was sent before the grant was made (lease validity, R1).
 //! - A hold is returned only if the renewer would not report it lost immediately.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::Core;
 use super::hold::{Hold, Settings};
-use super::local_queue::{LocalQueue, StoreWait};
 use super::queue_entry::{Blocker, EntryEvent, QueueEntry};
 use super::renewer::{Renewal, Ticket};
 use super::undo::undo;
+use super::waiters::{Report, StoreWait, Waiters};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Wakes;
+use crate::base::key::Key;
 use crate::base::time::{Moment, REQUEST_LIMIT};
-use crate::contract::{Answer, Busy, Claim, Grant, Renewed, Stake, Wake, Woken};
+use crate::contract::{Answer, Busy, Claim, Grant, Mode, Renewed, Stake, Wake, Woken};
 use crate::policy::{Probe, QUEUE_OUTAGE_TIMEOUT};
 
 /// The delay before a waiter retries a failed acquire request.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-
-/// The maximum delay between retries during an outage. Jitter shortens it by up to half.
-const MAX_OUTAGE_RETRY_DELAY: Duration = Duration::from_millis(400);
 
 /// How often a single attempt is repeated because this client's own leftovers may have blocked it: once for an earlier
 /// acquisition, and once for a failed request of its own.
@@ -64,11 +61,13 @@ pub(crate) enum WaitMode {
 }
 
 /// One acquisition for the tasks of a local queue.
-pub(crate) struct Acquisition<'a> {
-    pub(crate) core: &'a Arc<Core>,
-    pub(crate) queue: &'a LocalQueue,
-    pub(crate) settings: &'a Arc<Settings>,
-    pub(crate) wait_mode: WaitMode,
+pub(super) struct Acquisition<'a, W> {
+    pub(super) core: &'a Arc<Core>,
+    pub(super) key: &'a Key,
+    pub(super) mode: Mode,
+    pub(super) settings: &'a Arc<Settings>,
+    pub(super) wait_mode: WaitMode,
+    pub(super) waiters: &'a W,
 }
 
 /// The outcome of an acquisition.
@@ -96,41 +95,9 @@ enum Step {
     BusyDuringUndo(Blocker),
 }
 
-impl Acquisition<'_> {
-    /// Tries to acquire the key for as long as a local task waits. The policy decides whether that includes outages.
-    pub(crate) async fn run(&self) -> Result<Outcome> {
-        match self.settings.outage_wait() {
-            None => self.acquire().await,
-            Some(limit) => Box::pin(self.acquire_through_outage(limit)).await,
-        }
-    }
-
-    /// Like [`acquire`](Self::acquire), but an outage fails each waiter only after `limit`.
-    async fn acquire_through_outage(&self, limit: Duration) -> Result<Outcome> {
-        let Acquisition { core, queue, .. } = self;
-        let mut acquiring = pin!(self.acquire());
-        let error = tokio::select! {
-            biased;
-            outcome = &mut acquiring => match outcome {
-                Err(error) if error.kind() == ErrorKind::Unavailable => error,
-                outcome => return outcome,
-            },
-            never = queue.fail_overdue_waiters(core) => match never {},
-        };
-        let now = core.background.now();
-        queue.record_outage(&error, now + limit);
-        let retry_at = now + core.background.jitter(MAX_OUTAGE_RETRY_DELAY / 2..MAX_OUTAGE_RETRY_DELAY);
-        tokio::select! {
-            biased;
-            () = queue.last_waiter_left() => {}
-            () = core.background.sleep_until(retry_at) => {}
-            never = queue.fail_overdue_waiters(core) => match never {},
-        }
-        Ok(Outcome::Retry)
-    }
-
+impl<W: Waiters> Acquisition<'_, W> {
     /// Makes attempts, each under a new owner, until the key is held or no task waits.
-    async fn acquire(&self) -> Result<Outcome> {
+    pub(super) async fn run(&self) -> Result<Outcome> {
         let mut retried_broken_connection = false;
         let mut last_grant_was_late = false;
         let mut undo_waits = 0;
@@ -143,7 +110,7 @@ impl Acquisition<'_> {
             let probe = self.settings.gate.as_ref().map_or(Ok(None), |gate| gate.admit())?;
             match self.attempt(probe).await {
                 Ok(Step::Done(outcome)) => return Ok(outcome),
-                Ok(Step::Restart | Step::Woken | Step::LateGrant) if self.queue.has_no_waiters() => {
+                Ok(Step::Restart | Step::Woken | Step::LateGrant) if self.waiters.is_empty() => {
                     return Ok(Outcome::Abandoned);
                 }
                 Ok(Step::Restart) => {
@@ -163,7 +130,7 @@ impl Acquisition<'_> {
                 Ok(Step::BusyDuringUndo(_)) => {
                     undo_waits += 1;
                     if !Box::pin(self.wait_for_undos()).await {
-                        self.queue.fail_single_attempts(&unfinished_undo_error());
+                        self.waiters.report(Report::AttemptFailed(&unfinished_undo_error()));
                         return Ok(Outcome::Retry);
                     }
                 }
@@ -172,10 +139,10 @@ impl Acquisition<'_> {
                 Ok(Step::LateGrant) => last_grant_was_late = true,
                 // A waiter without a queue entry tolerates an outage as long as one with an entry does.
                 Err(error) if self.keeps_waiting(&error, last_busy_at) => {
-                    tracing::debug!(key = %self.queue.id.key, %error, "a waiter's acquire request failed; retrying");
+                    tracing::debug!(key = %self.key, %error, "a waiter's acquire request failed; retrying");
                     last_busy_at = error.is_contended().then(|| self.now()).or(last_busy_at);
-                    self.queue.fail_single_attempts(&error);
-                    if self.queue.has_no_waiters() {
+                    self.waiters.report(Report::AttemptFailed(&error));
+                    if self.waiters.is_empty() {
                         return Ok(Outcome::Abandoned);
                     }
                     self.core.background.sleep_until(self.now() + RETRY_DELAY).await;
@@ -186,7 +153,7 @@ impl Acquisition<'_> {
                         && !retried_broken_connection
                         && self.now().since(began) < REQUEST_LIMIT / 2 =>
                 {
-                    tracing::debug!(key = %self.queue.id.key, %error, "the acquire request failed; retrying once");
+                    tracing::debug!(key = %self.key, %error, "the acquire request failed; retrying once");
                     retried_broken_connection = true;
                 }
                 Err(error) => {
@@ -211,10 +178,10 @@ impl Acquisition<'_> {
         let claim = self.claim();
         let may_meet_leftover = !claim.join && self.core.undos.has_any(&claim.key);
         let sent = self.now();
-        self.queue.claim_sent(sent);
+        self.waiters.report(Report::Sent(sent));
         let answer = self.core.engine.claim(&claim).await;
         if store_replied(&answer) {
-            self.queue.claim_answered(sent, answer.as_ref().err());
+            self.waiters.report(Report::Answered { sent, error: answer.as_ref().err() });
         }
         // The probe ends here, so that waiting in the store's queue does not occupy one of the breaker's probe slots.
         drop(probe);
@@ -222,10 +189,6 @@ impl Acquisition<'_> {
             && store_replied(&answer)
         {
             gate.answered();
-            // An `Unavailable` error still counts toward the time for which the policy waits.
-            if !answer.as_ref().is_err_and(Error::is_unavailable) {
-                self.queue.end_outage();
-            }
         }
         match answer {
             Ok(Answer::Granted(grant)) => {
@@ -270,9 +233,9 @@ impl Acquisition<'_> {
     /// Returns the acquire request of a new owner.
     fn claim(&self) -> Claim {
         Claim {
-            key: self.queue.id.key.clone(),
+            key: self.key.clone(),
             owner: self.core.background.owner(),
-            mode: self.queue.id.mode,
+            mode: self.mode,
             term: self.settings.term,
             value: self.settings.value.to_vec(),
             join: self.wait_mode == WaitMode::Wait,
@@ -289,24 +252,25 @@ impl Acquisition<'_> {
     async fn wait_for_undos(&self) -> bool {
         tokio::select! {
             biased;
-            () = self.core.undos.ended(self.core, &self.queue.id.key) => true,
+            () = self.core.undos.ended(self.core, self.key) => true,
             () = self.core.background.sleep_until(self.now() + REQUEST_LIMIT) => false,
         }
     }
 
     /// Waits without a queue entry until a wakeup or the recheck time.
     async fn wait_unqueued(&self, busy: Busy) -> Result<Step> {
-        self.queue.begin_wait(Blocker { holder: busy.holder, ahead: None }, StoreWait::Unqueued);
+        let blocker = Blocker { holder: busy.holder, ahead: None };
+        self.waiters.report(Report::Blocked { blocker, wait: Some(StoreWait::Unqueued) });
         let recheck = self.now() + busy.ask_within;
         // An engine that has no queue but notifies its waiters spaces out the wakeups itself.
         let is_notified = self.core.promises.wakes == Wakes::Push && !self.core.promises.fifo;
         let step = tokio::select! {
             biased;
-            () = self.queue.last_waiter_left() => Step::Restart,
+            () = self.waiters.all_left() => Step::Restart,
             _ = busy.wake => if is_notified { Step::Woken } else { Step::Restart },
             () = self.core.background.sleep_until(recheck) => Step::Restart,
         };
-        self.queue.end_wait();
+        self.waiters.report(Report::WaitEnded);
         Ok(step)
     }
 
@@ -314,7 +278,8 @@ impl Acquisition<'_> {
     async fn wait_in_queue(&self, entry: QueueEntry, mut wake: Wake, ask_within: Duration) -> Result<Step> {
         let entry = Arc::new(entry);
         let stake = entry.stake.clone();
-        self.queue.begin_wait(entry.blocker(), StoreWait::Queued(entry.clone()));
+        let wait = Some(StoreWait::Queued(entry.clone()));
+        self.waiters.report(Report::Blocked { blocker: entry.blocker(), wait });
         let ticket = self.core.renewer.add_queue_entry(entry.clone(), ask_within, Renewal::of(self.settings));
         // The guard also stops the refreshes if this future is dropped with its runtime.
         let refresh_guard = RefreshGuard { core: self.core, ticket };
@@ -322,7 +287,7 @@ impl Acquisition<'_> {
         let step = loop {
             tokio::select! {
                 biased;
-                () = self.queue.last_waiter_left() => {
+                () = self.waiters.all_left() => {
                     leave_queue(self.core, stake).await;
                     break Ok(Step::Done(Outcome::Abandoned));
                 }
@@ -356,7 +321,7 @@ impl Acquisition<'_> {
             }
         };
         drop(refresh_guard);
-        self.queue.end_wait();
+        self.waiters.report(Report::WaitEnded);
         step
     }
 

@@ -2,7 +2,7 @@
 //!
 //! 1. [`local_queue`]: the task joins the client's other tasks that want the same key in the same mode.
 //! 2. [`acquire`]: one job requests the key from the engine for all of them, and waits in the store's queue if
-//!    necessary.
+//!    necessary. It knows the tasks only as [`waiters`].
 //! 3. [`hold`]: the grant becomes a hold, which leases refer to.
 //! 4. [`renewer`]: the hold is renewed until it is released, and its loss is reported.
 //!
@@ -20,7 +20,6 @@
 //! | `Stake` | An owner's lock entry in the store, whether it holds or waits |
 //! | `Hold` | One grant, as the client tracks it |
 //! | `Turn` | One task's use of a hold. Passing a hold to the next task is a local handoff. |
-//! | `term` | The TTL |
 //!
 //! Labels such as R3 refer to the rules in `DESIGN.md`.
 
@@ -35,6 +34,7 @@ pub(crate) mod renewer;
 mod runtime_bound;
 mod store_events;
 mod undo;
+mod waiters;
 pub(crate) mod work;
 
 use std::collections::HashMap;

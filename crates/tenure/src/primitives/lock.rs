@@ -255,7 +255,9 @@ impl Lock {
         let lock = self.prepared_clone();
         async move {
             lock.warn_of_deadlock();
-            lock.observed("acquire", lock.join_queue(WaitMode::Wait, None)).await?.ok_or_else(closed)
+            lock.observed("acquire", lock.join_queue(WaitMode::Wait, None))
+                .await?
+                .map_err(BusyLock::into_error)
         }
     }
 
@@ -291,7 +293,11 @@ impl Lock {
     #[doc(alias = "try_lock")]
     pub fn try_acquire(&self) -> impl Future<Output = Result<Option<Lease>>> + Send + use<> {
         let lock = self.prepared_clone();
-        async move { lock.observed("try_acquire", lock.join_queue(WaitMode::TryOnce, None)).await }
+        async move { Ok(lock.try_once().await?.ok()) }
+    }
+
+    pub(super) async fn try_once(&self) -> Result<Attempt> {
+        self.observed("try_acquire", self.join_queue(WaitMode::TryOnce, None)).await
     }
 
     /// Acquires the lock, waiting at most `wait`. A wait of zero makes one attempt.
@@ -325,10 +331,9 @@ impl Lock {
         let lock = self.prepared_clone();
         let wait_mode = if wait.is_zero() { WaitMode::TryOnce } else { WaitMode::Wait };
         async move {
-            let acquiring = async {
-                lock.join_queue(wait_mode, Some(wait)).await?.ok_or_else(|| lock.busy_error()).map(Some)
-            };
-            lock.observed("acquire_within", acquiring).await?.ok_or_else(closed)
+            let acquiring =
+                async { lock.join_queue(wait_mode, Some(wait)).await?.map(Ok).map_err(BusyLock::into_error) };
+            lock.observed("acquire_within", acquiring).await?.map_err(BusyLock::into_error)
         }
     }
 
@@ -350,7 +355,9 @@ impl Lock {
     pub fn acquire_retrying(&self, retry: &Retry) -> impl Future<Output = Result<Lease>> + Send + use<> {
         let lock = self.prepared_clone();
         let retry = *retry;
-        async move { lock.observed("acquire_retrying", lock.retrying(&retry)).await?.ok_or_else(closed) }
+        async move {
+            lock.observed("acquire_retrying", lock.retrying(&retry)).await?.map_err(BusyLock::into_error)
+        }
     }
 
     /// Returns the number of waiters ahead of this lock in the store's queue, as of the store's last reply. Returns
@@ -377,8 +384,8 @@ impl Lock {
     async fn observed(
         &self,
         operation: &'static str,
-        acquiring: impl Future<Output = Result<Option<Lease>>>,
-    ) -> Result<Option<Lease>> {
+        acquiring: impl Future<Output = Result<Attempt>>,
+    ) -> Result<Attempt> {
         let core = self.tenure.core();
         let key = self.key.as_ref().map(Key::as_str).unwrap_or_default();
         let span =
@@ -386,14 +393,14 @@ impl Lock {
         self.meters.waiters.increment(1.0);
         let _waiting = WaiterGauge(&self.meters);
         let began = core.background.now();
-        let result = acquiring.instrument(span).await.or_else(|error| self.degrade(error).map(Some));
+        let result = acquiring.instrument(span).await.or_else(|error| self.degrade(error).map(Ok));
         match &result {
-            Ok(Some(lease)) if lease.is_degraded() => self.meters.degraded.increment(1),
-            Ok(Some(_)) => {
+            Ok(Ok(lease)) if lease.is_degraded() => self.meters.degraded.increment(1),
+            Ok(Ok(_)) => {
                 self.meters.granted.increment(1);
                 self.meters.wait.record(core.background.now().since(began).as_secs_f64());
             }
-            Ok(None) => self.meters.busy.increment(1),
+            Ok(Err(_)) => self.meters.busy.increment(1),
             Err(error) if error.is_timed_out() => self.meters.timed_out.increment(1),
             Err(_) => self.meters.error.increment(1),
         }
@@ -452,12 +459,12 @@ impl Lock {
         Ok(self.prepared.get_or_init(|| prepared))
     }
 
-    async fn retrying(&self, retry: &Retry) -> Result<Option<Lease>> {
+    async fn retrying(&self, retry: &Retry) -> Result<Attempt> {
         let mut tries = retry.begin()?;
         loop {
             let last = match self.join_queue(WaitMode::TryOnce, None).await {
-                Ok(Some(lease)) => return Ok(Some(lease)),
-                Ok(None) => self.busy_error(),
+                Ok(Ok(lease)) => return Ok(Ok(lease)),
+                Ok(Err(busy)) => busy.into_error(),
                 Err(error) if error.kind() == ErrorKind::Unavailable => error,
                 Err(error) => return Err(error),
             };
@@ -479,19 +486,8 @@ impl Lock {
         Ok(Lease::new(self.tenure.clone(), turn))
     }
 
-    /// Returns the error for a single attempt that found the lock held.
-    pub(crate) fn busy_error(&self) -> Error {
-        let is_ours = match self.prepared.get().map(|prepared| &prepared.queues) {
-            Some(Queues::Shared(queue)) => queue.is_held(),
-            _ => false,
-        };
-        // The released versions' tests compare this message in full.
-        let who = if is_ours { "this client" } else { "somebody else" };
-        Error::new(ErrorKind::TimedOut, format!("{who} holds it"))
-    }
-
-    /// Joins the local queue and waits for a turn. Returns `None` if a single attempt found the lock held.
-    async fn join_queue(&self, wait_mode: WaitMode, timeout: Option<Duration>) -> Result<Option<Lease>> {
+    /// Joins the local queue and waits for a turn.
+    async fn join_queue(&self, wait_mode: WaitMode, timeout: Option<Duration>) -> Result<Attempt> {
         let Prepared { queues, settings } = self.prepare()?;
         let core = self.tenure.core();
         let _admission = settings.gate.as_ref().map_or(Ok(None), |gate| gate.begin())?;
@@ -507,12 +503,26 @@ impl Lock {
                 &private_queue
             }
         };
-        let Some(mut waiting) = queue.join(core, settings, wait_mode)? else { return Ok(None) };
+        let busy = || BusyLock(queue.clone());
+        let Some(mut waiting) = queue.join(core, settings, wait_mode)? else { return Ok(Err(busy())) };
         let reply = match timeout.filter(|timeout| !timeout.is_zero()) {
             None => waiting.turn().await,
             Some(timeout) => waiting.turn_within(timeout).await,
         };
-        Ok(reply?.map(|turn| Lease::new(self.tenure.clone(), turn)))
+        Ok(reply?.map(|turn| Lease::new(self.tenure.clone(), turn)).ok_or_else(busy))
+    }
+}
+
+/// The outcome of an acquire that has not failed. Only a single attempt can find the lock busy.
+pub(super) type Attempt = Result<Lease, BusyLock>;
+
+/// A lock that a single attempt found held. Most callers need no message, so it is built on demand.
+pub(super) struct BusyLock(Arc<LocalQueue>);
+
+impl BusyLock {
+    /// Returns the error that names the holder.
+    pub(super) fn into_error(self) -> Error {
+        self.0.busy_error()
     }
 }
 

@@ -16,7 +16,7 @@ use crate::contract::Released;
 use crate::core::hold::LossCause;
 use crate::policy::{Policy, Retry};
 use crate::primitives::lease::Lease;
-use crate::primitives::lock::Lock;
+use crate::primitives::lock::{BusyLock, Lock};
 use crate::primitives::{guarded, slot};
 
 /// Several locks that are acquired together: all of them or none. Use it for work that touches several resources, such
@@ -58,9 +58,12 @@ pub struct LeaseSet {
     numbered: bool,
 }
 
-/// The lock that an attempt found held. The index after the last lock stands for the slot.
-struct Blocked {
-    index: usize,
+/// What has blocked an attempt.
+enum Blocked {
+    /// The lock at this index is held.
+    Lock(usize, BusyLock),
+    /// All numbered slots are taken.
+    Slots,
 }
 
 impl Tenure {
@@ -203,10 +206,10 @@ impl LockSet {
         loop {
             let last = match self.attempt().await {
                 Ok(Ok(leases)) => return Ok(leases),
-                Ok(Err(Blocked { index })) => match locks.get(index) {
-                    Some(lock) => lock.with_context("acquire_retrying", lock.busy_error()),
-                    None => locks[0].with_context("acquire_retrying", slot::all_taken()),
-                },
+                Ok(Err(Blocked::Lock(index, busy))) => {
+                    locks[index].with_context("acquire_retrying", busy.into_error())
+                }
+                Ok(Err(Blocked::Slots)) => locks[0].with_context("acquire_retrying", slot::all_taken()),
                 Err(error) if error.is_unavailable() => error,
                 Err(error) => return Err(error),
             };
@@ -223,16 +226,22 @@ impl LockSet {
         for current_index in 0..locks.len() + usize::from(self.numbered) {
             self.current_index.store(current_index, Ordering::Relaxed);
             let next = match locks.get(current_index) {
-                Some(lock) => lock.try_acquire().await,
-                None => locks[0].try_acquire_slot().await,
-            };
-            match next {
-                Ok(Some(lease)) => leases.leases.push(lease),
-                other => {
-                    leases.release_partial().await;
-                    return other.map(|_| Err(Blocked { index: current_index }));
+                Some(lock) => {
+                    let blocked = |busy| Blocked::Lock(current_index, busy);
+                    lock.try_once().await.map(|attempt| attempt.map_err(blocked))
                 }
-            }
+                None => locks[0].try_acquire_slot().await.map(|slot| slot.ok_or(Blocked::Slots)),
+            };
+            let failure = match next {
+                Ok(Ok(lease)) => {
+                    leases.leases.push(lease);
+                    continue;
+                }
+                Ok(Err(blocked)) => Ok(Err(blocked)),
+                Err(error) => Err(error),
+            };
+            leases.release_partial().await;
+            return failure;
         }
         Ok(Ok(leases))
     }

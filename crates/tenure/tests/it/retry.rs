@@ -27,13 +27,14 @@ fn about(span: Duration, expected: Duration) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn attempts_and_delays_follow_the_policy() {
+    let held = format!("held by {}@client-1", std::process::id());
     let even = Retry::new(4, ms(50));
     let (span, message) = exhaust(2, even).await;
     assert!(about(span, ms(150)), "{span:?}");
-    assert_eq!(message, "acquire_retrying \"k\" on memory: 4 tries failed; the last: somebody else holds it");
+    assert_eq!(message, format!("acquire_retrying \"k\" on memory: 4 tries failed; the last: {held}"));
     let (span, message) = exhaust(2, Retry::new(1, ms(50))).await;
     assert!(about(span, ms(0)), "{span:?}");
-    assert_eq!(message, "acquire_retrying \"k\" on memory: somebody else holds it");
+    assert_eq!(message, format!("acquire_retrying \"k\" on memory: {held}"));
     // 100 + 300 + 400 + 400
     let (span, _) = exhaust(2, Retry::new(5, ms(100)).factor(3).cap(ms(400))).await;
     assert!(about(span, ms(1_200)), "{span:?}");

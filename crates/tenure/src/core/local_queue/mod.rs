@@ -4,6 +4,9 @@
 //! task, a *local handoff*, sends no request. Only exclusive locks use shared queues. Each reader, holder of permits,
 //! election candidate and degraded lease has a *private* queue with one task.
 //!
+//! [`queue`] decides whose turn it is, [`progress`] follows the acquisition, and [`outage`] keeps the deadlines of tasks
+//! that wait for an unavailable store. All three keep their data in the queue's state.
+//!
 //! # States
 //!
 //! | From | Event | To |
@@ -47,12 +50,15 @@
 //! [`Turn`] ends it, and any release then runs on the request runtime.
 
 mod job_slot;
+mod outage;
+mod progress;
 mod queue;
 mod registry;
 mod serve;
 mod timeout;
 mod turn;
+mod waiting;
 
-pub(crate) use self::queue::{LocalQueue, StoreWait};
+pub(crate) use self::queue::LocalQueue;
 pub(super) use self::registry::LocalQueues;
 pub(crate) use self::turn::Turn;

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use tokio::sync::oneshot;
 
-use super::queue::{Held, LocalQueue};
+use super::outage::acquire_through_outage;
+use super::queue::{ActiveHold, LocalQueue};
 use crate::base::error::{ErrorKind, Result};
 use crate::base::guarantees::Ends;
 use crate::base::time::REQUEST_LIMIT;
@@ -15,6 +16,7 @@ use crate::core::acquire::{Acquisition, Outcome};
 use crate::core::hold::{Hold, LossCause};
 use crate::core::jobs::{Job, pending_job};
 use crate::core::undo::undo_hold;
+use crate::core::waiters::{Report, Waiters as _};
 
 /// Creates a job for a queue. If the job panics, or its runtime shuts down, no task is left waiting for it.
 pub(super) fn queue_job(
@@ -47,15 +49,26 @@ impl Drop for Unfinished {
 /// queue.
 pub(super) async fn serve(core: Arc<Core>, queue: Arc<LocalQueue>) {
     while let Some((settings, wait_mode)) = queue.next_or_idle() {
-        let acquisition = Acquisition { core: &core, queue: &queue, settings: &settings, wait_mode };
-        match acquisition.run().await {
+        let acquisition = Acquisition {
+            core: &core,
+            key: &queue.id.key,
+            mode: queue.id.mode,
+            settings: &settings,
+            wait_mode,
+            waiters: &*queue,
+        };
+        let outcome = match settings.outage_wait() {
+            None => acquisition.run().await,
+            Some(limit) => Box::pin(acquire_through_outage(&acquisition, limit)).await,
+        };
+        match outcome {
             Ok(Outcome::Held(hold)) => match queue.deliver_hold(&core, hold) {
                 None => return,
                 Some(unwanted) => {
                     let _ = release(&core, &unwanted).await;
                 }
             },
-            Ok(Outcome::Busy(blocker)) => queue.reject_single_attempts(blocker),
+            Ok(Outcome::Busy(blocker)) => queue.report(Report::Blocked { blocker, wait: None }),
             Ok(Outcome::Abandoned | Outcome::Retry) => {}
             Err(error) => queue.fail_all(&error),
         }
@@ -104,7 +117,7 @@ async fn release(core: &Arc<Core>, hold: &Arc<Hold>) -> Result<Released> {
 pub(super) async fn release_and_serve(
     core: Arc<Core>,
     queue: Arc<LocalQueue>,
-    held: Held,
+    held: ActiveHold,
     result: oneshot::Sender<Result<Released>>,
 ) {
     core.renewer.forget(held.ticket);

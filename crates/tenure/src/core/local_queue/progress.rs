@@ -1,0 +1,92 @@
+//! What a queue knows about its acquisition, from the [`Report`]s that the acquisition sends.
+//!
+//! The progress is part of the queue's state and shares its mutex. A single attempt therefore either sees that the lock
+//! is held when it joins, or is already a waiter when the report arrives.
+
+use super::LocalQueue;
+use super::timeout::Requests;
+use crate::base::error::{Error, Result};
+use crate::core::queue_entry::{Blocker, QueueEntry};
+use crate::core::waiters::{Report, StoreWait, Waiters};
+
+/// The progress of a queue's acquisition.
+#[derive(Default)]
+pub(super) struct Progress {
+    /// What blocked the last attempt.
+    blocker: Blocker,
+    /// Set while the acquisition waits for a lock that the store has reported as held.
+    store_wait: Option<StoreWait>,
+    pub(super) requests: Requests,
+}
+
+impl Progress {
+    pub(super) fn blocker(&self) -> Blocker {
+        self.entry().map_or_else(|| self.blocker.clone(), QueueEntry::blocker)
+    }
+
+    pub(super) fn forget_blocker(&mut self) {
+        self.blocker = Blocker::default();
+    }
+
+    pub(super) fn end_wait(&mut self) {
+        self.store_wait = None;
+    }
+
+    /// Returns whether the acquisition has an entry in the store's queue.
+    pub(super) fn is_queued(&self) -> bool {
+        self.entry().is_some()
+    }
+
+    /// Returns whether the acquisition waits for another owner. Fails if the store has become unavailable during that
+    /// wait.
+    pub(super) fn waits_for_holder(&self) -> Result<bool> {
+        match self.entry().and_then(QueueEntry::outage) {
+            Some(error) => Err(error),
+            None => Ok(self.store_wait.is_some()),
+        }
+    }
+
+    fn entry(&self) -> Option<&QueueEntry> {
+        match &self.store_wait {
+            Some(StoreWait::Queued(entry)) => Some(entry),
+            Some(StoreWait::Unqueued) | None => None,
+        }
+    }
+}
+
+impl Waiters for LocalQueue {
+    fn is_empty(&self) -> bool {
+        self.lock().waiting.is_empty()
+    }
+
+    async fn all_left(&self) {
+        while !self.is_empty() {
+            self.waiter_left.notified().await;
+        }
+    }
+
+    fn report(&self, report: Report<'_>) {
+        let mut state = self.lock();
+        match report {
+            Report::Sent(time) => {
+                state.progress.requests.unanswered_since.get_or_insert(time);
+            }
+            Report::Answered { sent, error } => {
+                let is_contended = error.is_some_and(Error::is_contended);
+                state.progress.requests =
+                    Requests { unanswered_since: None, last_answered: Some(sent), is_contended };
+                // An `Unavailable` reply still counts toward the time for which the policy waits.
+                if !error.is_some_and(Error::is_unavailable) {
+                    state.outage.end();
+                }
+            }
+            Report::Blocked { blocker, wait } => {
+                state.progress.blocker = blocker;
+                state.progress.store_wait = wait;
+                self.dismiss_single_attempts(state, || Ok(None));
+            }
+            Report::WaitEnded => state.progress.end_wait(),
+            Report::AttemptFailed(error) => self.dismiss_single_attempts(state, || Err(error.clone())),
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! A task's wait for its turn, and the error with which its timeout ends.
+
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use super::job_slot::JobPoller;
+use super::queue::Reply;
+use super::timeout::MIN_STALL;
+use crate::base::error::{Error, ErrorKind};
+use crate::base::process::has_own_pid;
+
+/// A task's place in a local queue. Dropping it removes the task from the queue.
+pub(crate) struct Waiting<'a> {
+    pub(super) id: u64,
+    pub(super) reply: oneshot::Receiver<Reply>,
+    pub(super) poller: JobPoller<'a>,
+}
+
+impl Waiting<'_> {
+    /// Waits for this task's turn.
+    pub(crate) async fn turn(&mut self) -> Reply {
+        let reply = self.poller.wait_for(&mut self.reply).await;
+        reply.unwrap_or_else(|| Err(self.poller.core.closed_error()))
+    }
+
+    /// Waits at most `timeout` for this task's turn.
+    pub(crate) async fn turn_within(&mut self, timeout: Duration) -> Reply {
+        let JobPoller { core, queue, .. } = self.poller;
+        let began = core.background.now();
+        if let Ok(reply) = tokio::time::timeout(timeout, self.turn()).await {
+            return reply;
+        }
+        // This task may poll the request itself, so a stall of its runtime has also kept the store from replying. The
+        // store gets that time back.
+        let stall = core.background.now().since(began + timeout);
+        if stall >= MIN_STALL
+            && queue.lock().progress.requests.unanswered_since.is_some()
+            && let Ok(reply) = tokio::time::timeout(stall.min(timeout), self.turn()).await
+        {
+            return reply;
+        }
+        let requests = queue.lock().progress.requests;
+        Err(requests.blame_store(core, began, timeout).unwrap_or_else(|| self.timeout_error(timeout)))
+    }
+
+    /// Returns the error for a wait that a holder has outlasted.
+    fn timeout_error(&self, timeout: Duration) -> Error {
+        let state = self.poller.queue.lock();
+        let blocker = state.progress.blocker();
+        let outage = state.outage.error().cloned();
+        drop(state);
+        let mut what = format!("not granted within {timeout:?}");
+        if self.is_blocked_by_own_client(blocker.holder.as_deref()) {
+            what.push_str("; held by this client");
+        } else if let Some(holder) = &blocker.holder {
+            what.push_str("; held by ");
+            what.push_str(holder);
+        }
+        if let Some(ahead) = blocker.ahead.filter(|ahead| *ahead > 0) {
+            what.push_str(&format!("; {ahead} ahead in the queue"));
+        }
+        let timed_out = Error::new(ErrorKind::TimedOut, what);
+        match &outage {
+            Some(error) => timed_out.advice("the store is unavailable").source_error(error.clone()),
+            None => timed_out,
+        }
+    }
+
+    /// Returns whether this client holds the key itself. `holder` is the `pid@host` that the store reported.
+    fn is_blocked_by_own_client(&self, holder: Option<&str>) -> bool {
+        let JobPoller { core, queue, .. } = self.poller;
+        // Scan all queues only if the holder may be this process.
+        queue.is_held() || (holder.is_none_or(has_own_pid) && core.holds(&queue.id.key))
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        // This runs before the poller moves the job to the background, so the job sees that this task has left.
+        self.poller.queue.remove_waiter(self.poller.core, self.id);
+    }
+}

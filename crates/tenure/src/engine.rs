@@ -47,10 +47,11 @@ pub use crate::base::background::{Background, Clock};
 pub use crate::base::guarantees::{Ends, Wakes};
 pub use crate::base::key::Owner;
 pub use crate::base::time::{Moment, drift, pushed_term, refresh_interval};
+#[doc(hidden)]
+pub use crate::compat::MAX_OFFICE_VALUE_BYTES;
 pub use crate::contract::{
-    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Holder, MAX_LEADER_VALUE_BYTES,
-    MAX_OFFICE_VALUE_BYTES, MOST_RENEWED, Mode, Page, PrunePage, Record, Released, Renewed, Stake, View,
-    Wake, Woken,
+    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Holder, MAX_LEADER_VALUE_BYTES, MOST_RENEWED, Mode,
+    Page, PrunePage, Record, Released, Renewed, Stake, View, Wake, Woken,
 };
 #[cfg(feature = "_servers")]
 pub use crate::engine_common::credentials::Credentials;

@@ -80,12 +80,6 @@ impl Store {
         self.0.answers.store(is_available, Ordering::SeqCst);
     }
 
-    /// The earlier name of [`set_available`](Store::set_available).
-    #[doc(hidden)]
-    pub fn answers(&self, answers: bool) {
-        self.set_available(answers);
-    }
-
     /// Returns the current number of holders of `key`.
     #[must_use]
     pub fn holders(&self, key: &str) -> usize {

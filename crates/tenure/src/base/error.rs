@@ -91,7 +91,7 @@ pub struct Context {
 struct Inner {
     kind: ErrorKind,
     maybe: bool,
-    crowded: bool,
+    at_connection_limit: bool,
     contended: bool,
     inconclusive: bool,
     schema_missing: bool,
@@ -118,7 +118,7 @@ impl Error {
         Error(Arc::new(Inner {
             kind,
             maybe: false,
-            crowded: false,
+            at_connection_limit: false,
             contended: false,
             inconclusive: false,
             schema_missing: false,
@@ -150,7 +150,7 @@ impl Error {
     #[doc(hidden)]
     #[must_use]
     pub fn crowded(self) -> Error {
-        self.with(|inner| inner.crowded = true)
+        self.with(|inner| inner.at_connection_limit = true)
     }
 
     /// Marks that the store replied but was busy with other clients of the same key, which is not an outage.
@@ -273,27 +273,6 @@ impl Error {
         &self.0.context
     }
 
-    /// Returns the name of the function that failed, such as `acquire`, if it is known.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn get_operation(&self) -> Option<&'static str> {
-        self.0.context.operation
-    }
-
-    /// Returns the key, if the failure concerns one.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn get_key(&self) -> Option<&Key> {
-        self.0.context.key.as_ref()
-    }
-
-    /// Returns the name of the engine, such as `redis`, if it is known.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn get_engine(&self) -> Option<&'static str> {
-        self.0.context.engine
-    }
-
     /// Returns the part of the message that tells the reader what to do, if there is one.
     #[doc(alias("advice", "hint", "help"))]
     #[must_use]
@@ -320,14 +299,7 @@ impl Error {
     #[doc(alias("too_many_connections", "is_crowded"))]
     #[must_use]
     pub fn is_at_connection_limit(&self) -> bool {
-        self.0.crowded
-    }
-
-    /// The earlier name of [`is_at_connection_limit`](Error::is_at_connection_limit).
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_crowded(&self) -> bool {
-        self.is_at_connection_limit()
+        self.0.at_connection_limit
     }
 
     /// Returns whether the store could not be reached, or did not reply in time.

@@ -9,12 +9,13 @@ use super::guarantees::Guarantees;
 
 /// The default TTL of a lock. [`Lock::ttl`](crate::Lock::ttl) and the `ttl` parameter of the URL override it.
 pub const DEFAULT_TTL: Duration = Duration::from_secs(30);
-/// The earlier name of [`DEFAULT_TTL`].
-#[doc(hidden)]
-pub const DEFAULT_TERM: Duration = DEFAULT_TTL;
+/// The minimum TTL, unless a store needs a longer one.
+pub(crate) const MIN_TTL: Duration = Duration::from_millis(100);
+/// The maximum TTL, unless a store needs a shorter one.
+pub(crate) const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The default request timeout.
-pub(crate) const REQUEST_LIMIT: Duration = Duration::from_secs(2);
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The monotonic clock that keeps running while the machine is suspended.
 #[cfg(not(target_vendor = "apple"))]
@@ -103,45 +104,45 @@ pub(crate) fn since_1970() -> Duration {
 /// assert_eq!(tenure::engine::drift(Duration::from_secs(30)), Duration::from_millis(602));
 /// ```
 #[must_use]
-pub fn drift(term: Duration) -> Duration {
-    term / 50 + Duration::from_millis(2)
+pub fn drift(ttl: Duration) -> Duration {
+    ttl / 50 + Duration::from_millis(2)
 }
 
 /// Returns the queue refresh interval, at which a waiter refreshes its entry: a third of the TTL, at most one second.
 #[must_use]
-pub fn refresh_interval(term: Duration) -> Duration {
-    (term / 3).min(Duration::from_secs(1))
+pub fn refresh_interval(ttl: Duration) -> Duration {
+    (ttl / 3).min(Duration::from_secs(1))
 }
 
 /// Returns the initial TTL of a lock that is handed off to a waiter: three [refresh intervals](refresh_interval), at
 /// most the full TTL. A dead waiter blocks the key no longer than that.
 #[doc(alias = "handoff_ttl")]
 #[must_use]
-pub fn pushed_term(term: Duration) -> Duration {
-    term.min(refresh_interval(term) * 3)
+pub fn pushed_term(ttl: Duration) -> Duration {
+    ttl.min(refresh_interval(ttl) * 3)
 }
 
 /// Checks a TTL against the engine's bounds, and rounds it up to whole milliseconds.
-pub(crate) fn check_term(term: Duration, promises: &Guarantees) -> Result<Duration> {
-    let shortest = promises.shortest_term;
-    let longest = promises.longest_term;
-    if term < shortest || term > longest {
+pub(crate) fn check_ttl(ttl: Duration, guarantees: &Guarantees) -> Result<Duration> {
+    let shortest = guarantees.shortest_term;
+    let longest = guarantees.longest_term;
+    if ttl < shortest || ttl > longest {
         return Err(Error::new(
             ErrorKind::Invalid,
             format!(
-                "a TTL of {term:?} is out of bounds: on this engine it must be from {shortest:?} to {}",
+                "a TTL of {ttl:?} is out of bounds: on this engine it must be from {shortest:?} to {}",
                 format_duration(longest)
             ),
         ));
     }
-    Ok(round_up_to_millis(term))
+    Ok(round_up_to_millis(ttl))
 }
 
 /// Parses the duration in the URL parameter `name`, and rounds it up to whole milliseconds.
 ///
 /// Stores take timeouts in milliseconds, and many treat zero as "no timeout", so a fraction must never be truncated.
 /// The error omits the text, which in a malformed URL may be part of a password.
-pub(crate) fn read_span(name: &str, text: &str) -> Result<Duration> {
+pub(crate) fn parse_duration_parameter(name: &str, text: &str) -> Result<Duration> {
     super::duration::parse(text).map(round_up_to_millis).map_err(|_| {
         Error::new(ErrorKind::Invalid, format!("{name} in the URL is not a duration"))
             .advice("write 500ms, 30s, 5m, 1h30m or 7d")
@@ -150,8 +151,8 @@ pub(crate) fn read_span(name: &str, text: &str) -> Result<Duration> {
 
 /// Parses the `max_ttl` parameter of a URL. The result is capped at the engine's own maximum, `longest`.
 #[cfg(any(feature = "_servers", feature = "sqlite"))]
-pub(crate) fn read_longest_term(text: &str, shortest: Duration, longest: Duration) -> Result<Duration> {
-    let duration = read_span("max_ttl", text)?;
+pub(crate) fn parse_max_ttl(text: &str, shortest: Duration, longest: Duration) -> Result<Duration> {
+    let duration = parse_duration_parameter("max_ttl", text)?;
     if duration < shortest {
         let what = format!("a max_ttl of {duration:?} is shorter than the minimum TTL, {shortest:?}");
         return Err(Error::new(ErrorKind::Invalid, what));
@@ -170,9 +171,9 @@ fn format_duration(duration: Duration) -> String {
     }
 }
 
-fn round_up_to_millis(term: Duration) -> Duration {
-    let fraction = term.subsec_nanos() % 1_000_000;
-    if fraction == 0 { term } else { term + Duration::from_nanos(u64::from(1_000_000 - fraction)) }
+fn round_up_to_millis(ttl: Duration) -> Duration {
+    let fraction = ttl.subsec_nanos() % 1_000_000;
+    if fraction == 0 { ttl } else { ttl + Duration::from_nanos(u64::from(1_000_000 - fraction)) }
 }
 
 /// Returns a duration in whole milliseconds, rounded up, as stores expect it.
@@ -205,10 +206,14 @@ mod tests {
             ("1h30m", 5_400_000),
             ("250us", 1),
         ] {
-            assert_eq!(read_span("ttl", text).unwrap(), Duration::from_millis(millis), "{text}");
+            assert_eq!(
+                parse_duration_parameter("ttl", text).unwrap(),
+                Duration::from_millis(millis),
+                "{text}"
+            );
         }
         for text in ["", "5", "s", "-5s", "1.5s", "5 s", "99999999999999999999s", "9999999999999999d"] {
-            let error = read_span("ttl", text).unwrap_err();
+            let error = parse_duration_parameter("ttl", text).unwrap_err();
             assert!(
                 error.kind() == ErrorKind::Invalid && error.to_string().contains("write 500ms"),
                 "{error}"

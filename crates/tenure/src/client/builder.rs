@@ -12,7 +12,7 @@ use super::lazy::Lazy;
 use super::retry_once::retry_once;
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::time::{REQUEST_LIMIT, check_term};
+use crate::base::time::{DEFAULT_TIMEOUT, check_ttl};
 use crate::base::url::environment::url_from_env;
 use crate::base::url::password::check_login;
 use crate::base::url::query::{duration_in, with_parameters};
@@ -316,14 +316,14 @@ impl Builder {
                 }
                 opened => opened?,
             };
-        let promises = engine.promises();
+        let guarantees = engine.promises();
         let advice = if settings.default_ttl.is_some() {
             "change Builder::default_ttl"
         } else {
             "change ttl in the URL"
         };
-        let ttl = settings.default_ttl.or(url_ttl).map(|ttl| check_term(ttl, &promises)).transpose();
-        let ttl = ttl.map_err(|error| error.engine(promises.engine).advice(advice))?;
+        let ttl = settings.default_ttl.or(url_ttl).map(|ttl| check_ttl(ttl, &guarantees)).transpose();
+        let ttl = ttl.map_err(|error| error.engine(guarantees.engine).advice(advice))?;
         Ok(Tenure::assemble(engine, background, ttl))
     }
 
@@ -340,7 +340,7 @@ impl Builder {
     {
         let Some(retry) = self.retry else {
             // The engine reports an invalid timeout.
-            let timeout = duration_in(url, "timeout").ok().flatten().unwrap_or(REQUEST_LIMIT);
+            let timeout = duration_in(url, "timeout").ok().flatten().unwrap_or(DEFAULT_TIMEOUT);
             return retry_once(background, timeout, attempt).await;
         };
         let mut tries = retry.begin()?;

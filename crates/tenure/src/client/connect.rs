@@ -2,7 +2,6 @@
 
 use super::Tenure;
 use crate::base::error::Result;
-use crate::policy::Retry;
 
 /// Connects to the store that a URL names.
 ///
@@ -47,40 +46,4 @@ use crate::policy::Retry;
 /// Connecting acquires nothing. Dropping the future closes any connections that it opened.
 pub async fn connect(url: impl AsRef<str>) -> Result<Tenure> {
     Tenure::builder().url(url).connect().await
-}
-
-/// Short for a builder with a URL and [`retry`](crate::Builder::retry).
-///
-/// # Errors
-/// As for [`Builder::connect`](crate::Builder::connect).
-#[doc(hidden)]
-pub async fn connect_retrying(url: impl AsRef<str>, retry: &Retry) -> Result<Tenure> {
-    Tenure::builder().url(url).retry(*retry).connect().await
-}
-
-/// Short for a builder with a URL and [`lazy`](crate::Builder::lazy).
-///
-/// # Errors
-/// As for [`Builder::connect`](crate::Builder::connect).
-#[doc(hidden)]
-pub async fn connect_lazy(url: impl AsRef<str>) -> Result<Tenure> {
-    Tenure::builder().url(url).lazy().connect().await
-}
-
-/// Short for a builder with a URL and [`current_runtime`](crate::Builder::current_runtime).
-///
-/// # Errors
-/// As for [`Builder::connect`](crate::Builder::connect), and `Internal` outside a Tokio runtime.
-#[doc(hidden)]
-pub async fn connect_beside(url: impl AsRef<str>) -> Result<Tenure> {
-    Tenure::builder().url(url).current_runtime().connect().await
-}
-
-/// Short for a builder with [`url_from_env`](crate::Builder::url_from_env).
-///
-/// # Errors
-/// As for [`Builder::connect`](crate::Builder::connect).
-#[doc(hidden)]
-pub async fn connect_from_env() -> Result<Tenure> {
-    Tenure::builder().url_from_env().connect().await
 }

@@ -53,13 +53,7 @@ impl Tenure {
         self.inspect_as("inspect", key).await
     }
 
-    /// The earlier name of [`inspect`](Tenure::inspect).
-    #[doc(hidden)]
-    pub async fn look(&self, key: impl AsRef<str>) -> Result<View> {
-        self.inspect_as("look", key).await
-    }
-
-    async fn inspect_as(&self, operation: &'static str, key: impl AsRef<str>) -> Result<View> {
+    pub(crate) async fn inspect_as(&self, operation: &'static str, key: impl AsRef<str>) -> Result<View> {
         let with_context = |error: Error| self.with_context(operation, error);
         let key = Key::new(key).map_err(with_context)?;
         self.core().check_open().map_err(with_context)?;
@@ -81,13 +75,7 @@ impl Tenure {
         self.list_held_as("list_held", starts_with, limit).await
     }
 
-    /// The earlier name of [`list_held`](Tenure::list_held).
-    #[doc(hidden)]
-    pub async fn held(&self, starts_with: &str, limit: usize) -> Result<Listing> {
-        self.list_held_as("held", starts_with, limit).await
-    }
-
-    async fn list_held_as(
+    pub(crate) async fn list_held_as(
         &self,
         operation: &'static str,
         starts_with: &str,
@@ -146,8 +134,8 @@ impl Tenure {
         let owners = owners.ok_or_else(|| with_context(foreign_holder_error()))?;
         let mut removed = Vec::new();
         for (holder, owner) in owners {
-            let term = self.default_ttl();
-            let stake = Stake { key: key.clone(), owner, mode: holder.mode, term, raw: holder.raw };
+            let ttl = self.default_ttl();
+            let stake = Stake { key: key.clone(), owner, mode: holder.mode, term: ttl, raw: holder.raw };
             match self.core().engine.release(&stake).await.map_err(with_context)? {
                 Released::Released => removed.push(holder.clone()),
                 Released::WasLost => {}

@@ -14,7 +14,7 @@ use crate::base::background::Background;
 use crate::base::error::{Error, Result};
 use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
-use crate::base::time::check_term;
+use crate::base::time::check_ttl;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::{
     Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
@@ -28,7 +28,7 @@ const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// An engine that forwards to the real one as soon as it is connected.
 #[derive(Debug)]
 pub(crate) struct Lazy {
-    promises: Guarantees,
+    guarantees: Guarantees,
     opened: watch::Receiver<Result<Arc<dyn Engine>>>,
     /// Passes the renewer's loss-hint callback to the connecting task.
     doubt: Mutex<Option<oneshot::Sender<Doubt>>>,
@@ -42,7 +42,7 @@ impl Lazy {
         background: &Background,
         error: Error,
     ) -> Result<Arc<dyn Engine>> {
-        let promises = (registry::find(url)?.promises)();
+        let guarantees = (registry::find(url)?.guarantees)();
         let (opened_sender, opened) = watch::channel(Err(error));
         let (doubt_sender, doubt) = oneshot::channel::<Doubt>();
         let url = url.to_owned();
@@ -68,7 +68,7 @@ impl Lazy {
                 }
             }
         });
-        Ok(Arc::new(Lazy { promises, opened, doubt: Mutex::new(Some(doubt_sender)) }))
+        Ok(Arc::new(Lazy { guarantees, opened, doubt: Mutex::new(Some(doubt_sender)) }))
     }
 
     fn engine(&self) -> Result<Arc<dyn Engine>> {
@@ -80,13 +80,13 @@ impl Lazy {
 #[async_trait]
 impl Engine for Lazy {
     fn promises(&self) -> Guarantees {
-        self.promises.clone()
+        self.guarantees.clone()
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
         let engine = self.engine()?;
         // This server may have tighter bounds than the engine's general guarantees.
-        check_term(claim.term, &engine.promises())?;
+        check_ttl(claim.term, &engine.promises())?;
         engine.claim(claim).await
     }
 

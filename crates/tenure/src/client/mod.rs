@@ -23,7 +23,7 @@ use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Guarantees;
 use crate::base::shutdown::runtime_shut_down;
-use crate::base::time::DEFAULT_TERM;
+use crate::base::time::DEFAULT_TTL;
 use crate::contract::{Engine, Mode};
 use crate::core::Core;
 use crate::primitives::lock::Lock;
@@ -91,9 +91,9 @@ impl Tenure {
     /// Creates the client. Without a `configured_ttl`, the default TTL is `DEFAULT_TTL`, clamped to the engine's
     /// bounds.
     fn assemble(engine: Arc<dyn Engine>, background: Background, configured_ttl: Option<Duration>) -> Tenure {
-        let Guarantees { shortest_term, longest_term, .. } = engine.promises();
-        let default_term = configured_ttl.unwrap_or(DEFAULT_TERM.min(longest_term).max(shortest_term));
-        Tenure(Arc::new(Handle(Core::new(engine, background, default_term))))
+        let Guarantees { shortest_term: min_ttl, longest_term: max_ttl, .. } = engine.promises();
+        let default_ttl = configured_ttl.unwrap_or(DEFAULT_TTL.min(max_ttl).max(min_ttl));
+        Tenure(Arc::new(Handle(Core::new(engine, background, default_ttl))))
     }
 
     pub(crate) fn core(&self) -> &Arc<Core> {
@@ -117,14 +117,7 @@ impl Tenure {
     /// engine's bounds.
     #[must_use]
     pub fn default_ttl(&self) -> Duration {
-        self.core().default_term
-    }
-
-    /// The earlier name of [`default_ttl`](Tenure::default_ttl).
-    #[doc(hidden)]
-    #[must_use]
-    pub fn default_term(&self) -> Duration {
-        self.default_ttl()
+        self.core().default_ttl
     }
 
     /// Returns the engine, for sending requests to it directly.
@@ -141,14 +134,7 @@ impl Tenure {
     #[doc(alias = "capabilities")]
     #[must_use]
     pub fn guarantees(&self) -> &Guarantees {
-        &self.core().promises
-    }
-
-    /// The earlier name of [`guarantees`](Tenure::guarantees).
-    #[doc(hidden)]
-    #[must_use]
-    pub fn promises(&self) -> &Guarantees {
-        self.guarantees()
+        &self.core().guarantees
     }
 
     /// Closes the client and all its clones. Waiting tasks fail with `Closed`. Holders are notified of the loss, and
@@ -186,13 +172,13 @@ impl Tenure {
                     ("a lock could not be released in time", "it expires with its TTL")
                 };
                 let error = Error::new(ErrorKind::Unavailable, what).advice(advice);
-                return Err(error.operation("close").engine(core.promises.engine));
+                return Err(error.operation("close").engine(core.guarantees.engine));
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         if is_lock_left {
             let error = runtime_shut_down().prefixed("a lock may not have been released: ");
-            return Err(error.operation("close").engine(core.promises.engine));
+            return Err(error.operation("close").engine(core.guarantees.engine));
         }
         Ok(())
     }

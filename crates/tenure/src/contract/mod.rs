@@ -30,9 +30,6 @@ pub const MOST_RENEWED: usize = 256;
 
 /// The maximum size of a candidate's or leader's value, in bytes.
 pub const MAX_LEADER_VALUE_BYTES: usize = 65_536;
-/// The earlier name of [`MAX_LEADER_VALUE_BYTES`].
-#[doc(hidden)]
-pub const MAX_OFFICE_VALUE_BYTES: usize = MAX_LEADER_VALUE_BYTES;
 
 /// A backend that decides, in a store, who holds each key.
 ///

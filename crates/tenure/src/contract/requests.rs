@@ -178,3 +178,14 @@ impl Released {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn from_one_to_all_permits_can_be_taken() {
+        let can = [0, 1, 4, 5].map(|take| check_permits(Mode::Permits { take, of: 4 }).is_ok());
+        assert_eq!(can, [false, true, true, false]);
+    }
+}

@@ -5,8 +5,8 @@ use crate::base::error::{Error, ErrorKind, Result};
 
 /// Returns the acquire request that describes an update. It does not join the queue.
 pub(crate) fn as_claim(stake: &Stake, value: &[u8]) -> Claim {
-    let Stake { key, owner, mode, term, .. } = stake.clone();
-    Claim { key, owner, mode, term, value: value.to_vec(), join: false }
+    let Stake { key, owner, mode, term: ttl, .. } = stake.clone();
+    Claim { key, owner, mode, term: ttl, value: value.to_vec(), join: false }
 }
 
 /// Interprets the reply to an acquire request of an owner that is known to hold the key.

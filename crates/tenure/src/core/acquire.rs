@@ -35,7 +35,7 @@ use super::waiters::{Report, StoreWait, Waiters};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Wakes;
 use crate::base::key::Key;
-use crate::base::time::{Moment, REQUEST_LIMIT};
+use crate::base::time::{DEFAULT_TIMEOUT, Moment};
 use crate::contract::{Answer, Busy, Claim, Grant, Mode, Renewed, Stake, Wake, Woken};
 use crate::policy::{Probe, QUEUE_OUTAGE_TIMEOUT};
 
@@ -151,7 +151,7 @@ impl<W: Waiters> Acquisition<'_, W> {
                 Err(error)
                     if error.kind() == ErrorKind::Unavailable
                         && !retried_broken_connection
-                        && self.now().since(began) < REQUEST_LIMIT / 2 =>
+                        && self.now().since(began) < DEFAULT_TIMEOUT / 2 =>
                 {
                     tracing::debug!(key = %self.key, %error, "the acquire request failed; retrying once");
                     retried_broken_connection = true;
@@ -236,7 +236,7 @@ impl<W: Waiters> Acquisition<'_, W> {
             key: self.key.clone(),
             owner: self.core.background.owner(),
             mode: self.mode,
-            term: self.settings.term,
+            term: self.settings.ttl,
             value: self.settings.value.to_vec(),
             join: self.wait_mode == WaitMode::Wait,
         }
@@ -253,7 +253,7 @@ impl<W: Waiters> Acquisition<'_, W> {
         tokio::select! {
             biased;
             () = self.core.undos.ended(self.core, self.key) => true,
-            () = self.core.background.sleep_until(self.now() + REQUEST_LIMIT) => false,
+            () = self.core.background.sleep_until(self.now() + DEFAULT_TIMEOUT) => false,
         }
     }
 
@@ -263,7 +263,7 @@ impl<W: Waiters> Acquisition<'_, W> {
         self.waiters.report(Report::Blocked { blocker, wait: Some(StoreWait::Unqueued) });
         let recheck = self.now() + busy.ask_within;
         // An engine that has no queue but notifies its waiters spaces out the wakeups itself.
-        let is_notified = self.core.promises.wakes == Wakes::Push && !self.core.promises.fifo;
+        let is_notified = self.core.guarantees.wakes == Wakes::Push && !self.core.guarantees.fifo;
         let step = tokio::select! {
             biased;
             () = self.waiters.all_left() => Step::Restart,
@@ -335,8 +335,8 @@ impl<W: Waiters> Acquisition<'_, W> {
             let sent = self.now();
             let stakes = std::slice::from_ref(&entry.stake);
             let answer = Renewal::of(self.settings).send(&*self.core.engine, stakes).await.pop();
-            if let Some(Renewed::Kept(term)) = answer {
-                hold = self.hold(&entry.stake, &Grant { term, ..*grant }, sent).handed_off();
+            if let Some(Renewed::Kept(ttl)) = answer {
+                hold = self.hold(&entry.stake, &Grant { term: ttl, ..*grant }, sent).handed_off();
             }
             // This reply may also have taken longer than the TTL, and a lease must be valid when its task receives it.
             if !hold.is_usable() {

@@ -52,7 +52,7 @@ pub enum LossCause {
 /// The user's settings for a lock. A hold is handed off locally only between equal settings.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
-    pub(crate) term: Duration,
+    pub(crate) ttl: Duration,
     pub(crate) renewal: bool,
     pub(crate) value: Arc<[u8]>,
     pub(crate) meters: Arc<ClassMeters>,
@@ -70,8 +70,7 @@ impl Settings {
     ///
     /// The settings must be equal. A turn after the first also needs automatic renewal, or it would not get a full TTL.
     pub(crate) fn can_use_grant(&self, granted: &Settings, turns: u64) -> bool {
-        let same =
-            self.term == granted.term && self.renewal == granted.renewal && self.value == granted.value;
+        let same = self.ttl == granted.ttl && self.renewal == granted.renewal && self.value == granted.value;
         same && (turns == 0 || self.renewal)
     }
 }
@@ -82,7 +81,7 @@ pub(crate) struct Hold {
     /// The lock entry, with the TTL that it was acquired for.
     stake: Stake,
     /// The current TTL.
-    term_nanos: AtomicU64,
+    ttl_nanos: AtomicU64,
     pub(crate) raw: u64,
     /// Whether the store has no entry for this hold, so that it excludes no other holder.
     pub(crate) degraded: bool,
@@ -116,7 +115,7 @@ impl Hold {
         granted: Duration,
     ) -> Hold {
         Hold {
-            term_nanos: AtomicU64::new(nanos(stake.term)),
+            ttl_nanos: AtomicU64::new(nanos(stake.term)),
             stake: Stake { raw: Some(raw), ..stake },
             raw,
             degraded: false,
@@ -169,32 +168,32 @@ impl Hold {
     /// Returns when a new hold is first renewed, if ever. Like the validity, this counts from the request, because a
     /// slow reply may have used up most of the TTL.
     pub(crate) fn first_renewal_at(&self, now: Moment) -> Option<Moment> {
-        let regular = self.since + self.term().min(self.granted) / 3;
+        let regular = self.since + self.ttl().min(self.granted) / 3;
         if self.needs_early_renewal.load(Ordering::Acquire) {
-            return Some(regular.min(now + early_renewal_delay(self.term())));
+            return Some(regular.min(now + early_renewal_delay(self.ttl())));
         }
         self.settings.renewal.then_some(regular)
     }
 
     pub(crate) fn stake(&self) -> Stake {
-        Stake { term: self.term(), ..self.stake.clone() }
+        Stake { term: self.ttl(), ..self.stake.clone() }
     }
 
     pub(crate) fn owner(&self) -> Owner {
         self.stake.owner
     }
 
-    pub(crate) fn term(&self) -> Duration {
-        Duration::from_nanos(self.term_nanos.load(Ordering::Acquire))
+    pub(crate) fn ttl(&self) -> Duration {
+        Duration::from_nanos(self.ttl_nanos.load(Ordering::Acquire))
     }
 
-    pub(crate) fn set_term(&self, term: Duration) {
-        self.term_nanos.store(nanos(term), Ordering::Release);
+    pub(crate) fn set_ttl(&self, ttl: Duration) {
+        self.ttl_nanos.store(nanos(ttl), Ordering::Release);
     }
 
-    /// Records that a task asks for `term`, before the request is sent.
-    pub(crate) fn request_term(&self, term: Duration) {
-        self.has_other_ttl.fetch_or(term != self.settings.term, Ordering::AcqRel);
+    /// Records that a task asks for `ttl`, before the request is sent.
+    pub(crate) fn request_ttl(&self, ttl: Duration) {
+        self.has_other_ttl.fetch_or(ttl != self.settings.ttl, Ordering::AcqRel);
     }
 
     /// Returns whether the store may keep the lock for another TTL than that of the settings.
@@ -246,7 +245,7 @@ impl Hold {
     /// Returns when the holder must be notified of expiry unless the hold is renewed first. This is shortly before its
     /// validity ends.
     pub(crate) fn notify_at(&self) -> Moment {
-        self.valid_until() - notice_period(self.term())
+        self.valid_until() - notice_period(self.ttl())
     }
 
     pub(crate) fn is_held(&self) -> bool {
@@ -321,8 +320,8 @@ impl Hold {
     }
 }
 
-fn nanos(term: Duration) -> u64 {
-    u64::try_from(term.as_nanos()).unwrap_or(u64::MAX)
+fn nanos(ttl: Duration) -> u64 {
+    u64::try_from(ttl.as_nanos()).unwrap_or(u64::MAX)
 }
 
 fn validity(since: Moment, granted: Duration) -> Moment {
@@ -333,13 +332,13 @@ fn validity(since: Moment, granted: Duration) -> Moment {
 ///
 /// The TTL of the handoff is far longer. The delay lets the notified task run first, and a lock that is released within
 /// it needs no renewal.
-fn early_renewal_delay(term: Duration) -> Duration {
-    (term / 100).min(Duration::from_millis(5))
+fn early_renewal_delay(ttl: Duration) -> Duration {
+    (ttl / 100).min(Duration::from_millis(5))
 }
 
 /// Returns how long before its validity ends a holder is notified: 1% of the TTL plus 5 ms, at most 250 ms.
-fn notice_period(term: Duration) -> Duration {
-    (term / 100 + Duration::from_millis(5)).min(Duration::from_millis(250))
+fn notice_period(ttl: Duration) -> Duration {
+    (ttl / 100 + Duration::from_millis(5)).min(Duration::from_millis(250))
 }
 
 #[cfg(test)]
@@ -350,22 +349,22 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_late_reply_does_not_restore_a_lost_lease() {
         let background = Background::on_this_runtime(1);
-        let term = Duration::from_millis(900);
+        let ttl = Duration::from_millis(900);
         let stake = Stake {
             key: Key::new("k").unwrap(),
             owner: Owner::from_id(1),
             mode: Mode::Exclusive,
-            term,
+            term: ttl,
             raw: None,
         };
         let meters = Arc::new(ClassMeters::new("memory", "default"));
-        let settings = Arc::new(Settings { term, renewal: true, value: Arc::default(), meters, gate: None });
-        let hold = Hold::new(stake, 1, settings, background.clone(), background.now(), term);
+        let settings = Arc::new(Settings { ttl, renewal: true, value: Arc::default(), meters, gate: None });
+        let hold = Hold::new(stake, 1, settings, background.clone(), background.now(), ttl);
         tokio::time::sleep(Duration::from_millis(300)).await;
         let sent = background.now();
         tokio::time::sleep(Duration::from_millis(700)).await;
         assert_eq!(hold.lost().await, LossCause::Expired);
-        hold.extend_validity(sent, term);
+        hold.extend_validity(sent, ttl);
         assert!(!hold.is_held());
         assert_eq!(hold.loss(), Some(LossCause::Expired));
     }

@@ -75,7 +75,7 @@ pub(crate) struct Core {
     pub(crate) plain_engine: Arc<dyn Engine>,
     pub(crate) background: Background,
     pub(crate) renewer: Arc<Renewer>,
-    pub(crate) promises: Guarantees,
+    pub(crate) guarantees: Guarantees,
     /// The releases in flight. A single attempt waits for them before it sends its request.
     pub(crate) releases: Arc<Releases>,
     /// The releases that are retried in the background. The store may be down, so a single attempt waits for them only
@@ -85,7 +85,7 @@ pub(crate) struct Core {
     pub(crate) listings: RequestSlots,
     /// A client prunes one batch at a time, because concurrent batches would compete for the same rows.
     pub(crate) pruning: RequestSlots,
-    pub(crate) default_term: Duration,
+    pub(crate) default_ttl: Duration,
     queues: LocalQueues,
     pub(crate) gates: Gates,
     pub(crate) running_work: RunningWork,
@@ -96,8 +96,8 @@ pub(crate) struct Core {
 }
 
 impl Core {
-    pub(crate) fn new(engine: Arc<dyn Engine>, background: Background, default_term: Duration) -> Arc<Core> {
-        let promises = engine.promises();
+    pub(crate) fn new(engine: Arc<dyn Engine>, background: Background, default_ttl: Duration) -> Arc<Core> {
+        let guarantees = engine.promises();
         let renewer = Renewer::start(engine.clone(), &background);
         let store_events = Arc::default();
         engine.on_doubt(callbacks(&renewer, &store_events, &background));
@@ -109,12 +109,12 @@ impl Core {
             release_limit: Arc::new(ReleaseLimit::new(&background)),
             listings: RequestSlots::new(MAX_CONCURRENT_LISTINGS, &background),
             pruning: RequestSlots::new(1, &background),
-            default_meters: Arc::new(ClassMeters::new(promises.engine, DEFAULT_CLASS)),
+            default_meters: Arc::new(ClassMeters::new(guarantees.engine, DEFAULT_CLASS)),
             engine: runtime_bound::bind(engine.clone(), &background),
             plain_engine: engine,
             background,
-            promises,
-            default_term,
+            guarantees,
+            default_ttl,
             queues: LocalQueues::default(),
             gates: Gates::default(),
             running_work: RunningWork::default(),
@@ -169,7 +169,10 @@ impl Core {
             return self.default_meters.clone();
         }
         let mut meters = self.meters.lock();
-        meters.entry(class).or_insert_with(|| Arc::new(ClassMeters::new(self.promises.engine, class))).clone()
+        meters
+            .entry(class)
+            .or_insert_with(|| Arc::new(ClassMeters::new(self.guarantees.engine, class)))
+            .clone()
     }
 }
 

@@ -202,7 +202,7 @@ impl Renewer {
 
     /// Renews a hold immediately with a new TTL. This is the only way to change a lease's TTL, so that only one request
     /// at a time does so.
-    pub(crate) async fn extend(&self, ticket: Ticket, term: Duration) -> Result<()> {
+    pub(crate) async fn extend(&self, ticket: Ticket, ttl: Duration) -> Result<()> {
         let (done, answer) = oneshot::channel();
         let now = self.background.now();
         {
@@ -211,7 +211,7 @@ impl Renewer {
             if entry.extension.is_some() {
                 return Err(Error::new(ErrorKind::Invalid, "another extension of this lease is in progress"));
             }
-            entry.extension = Some(Extension { term, done });
+            entry.extension = Some(Extension { ttl, done });
             entry.send_at = Some(now);
             self.reschedule(schedule, ticket);
         }
@@ -390,6 +390,6 @@ pub(crate) fn lost() -> Error {
 }
 
 /// Returns the retry interval for a failed request: a tenth of the TTL, between 20 ms and 1 s.
-fn retry_interval(term: Duration) -> Duration {
-    (term / 10).clamp(Duration::from_millis(20), Duration::from_secs(1))
+fn retry_interval(ttl: Duration) -> Duration {
+    (ttl / 10).clamp(Duration::from_millis(20), Duration::from_secs(1))
 }

@@ -7,7 +7,7 @@ use super::Core;
 use super::hold::Hold;
 use super::releases::PendingRelease;
 use crate::base::guarantees::Ends;
-use crate::base::time::{Moment, REQUEST_LIMIT};
+use crate::base::time::{DEFAULT_TIMEOUT, Moment};
 use crate::contract::Stake;
 
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -88,7 +88,7 @@ fn release_until_expiry(
     let engine = core.engine.clone();
     let background = core.background.clone();
     let limit = core.release_limit.clone();
-    let lifetime = match core.promises.ends {
+    let lifetime = match core.guarantees.ends {
         // A renewed lock outlasts its TTL there, and a renewal may have taken effect without a reply.
         Ends::Process => PROCESS_LOCK_LIFETIME,
         Ends::Term | Ends::Connection => lifetime,
@@ -108,7 +108,7 @@ fn release_until_expiry(
         }
         drop(pending);
         drop(unfinished);
-        let final_release_at = (sent + REQUEST_LIMIT * 2).max(background.now() + REQUEST_LIMIT);
+        let final_release_at = (sent + DEFAULT_TIMEOUT * 2).max(background.now() + DEFAULT_TIMEOUT);
         // This task is not counted as pending, so closing the client does not wait for it.
         background.requests().clone().spawn(async move {
             background.sleep_until(final_release_at).await;

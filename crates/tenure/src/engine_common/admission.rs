@@ -82,9 +82,9 @@ pub(crate) fn in_use(all: impl IntoIterator<Item = (Owner, Mode)>, owner: Owner)
 pub(crate) fn ask_within(
     ahead: Option<usize>,
     remaining_ttls: impl IntoIterator<Item = Duration>,
-    term: Duration,
+    ttl: Duration,
 ) -> Duration {
-    let recheck = refresh_interval(term);
+    let recheck = refresh_interval(ttl);
     match (ahead, remaining_ttls.into_iter().min()) {
         (Some(0), Some(soonest)) => (soonest + EXPIRY_MARGIN).min(recheck),
         _ => recheck,

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
-use crate::base::time::check_term;
+use crate::base::time::check_ttl;
 use crate::contract::check_permits;
 use crate::contract::interest::Interest;
 use crate::contract::{
@@ -76,7 +76,7 @@ impl<D: Driver> Engine for D {
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
         let with_context = with_context(self, "claim", &claim.key);
-        check_term(claim.term, &Driver::promises(self)).map_err(&with_context)?;
+        check_ttl(claim.term, &Driver::promises(self)).map_err(&with_context)?;
         check_permits(claim.mode).map_err(&with_context)?;
         Driver::claim(self, claim).await.map_err(with_context)
     }
@@ -174,22 +174,11 @@ fn with_context(driver: &impl Driver, operation: &'static str, key: &Key) -> imp
 /// Rejects a value that is too large for a store with a message size limit.
 #[cfg(feature = "_servers")]
 pub(crate) fn check_value(claim: &Claim) -> Result<()> {
-    let max_length = crate::contract::MAX_OFFICE_VALUE_BYTES;
+    let max_length = crate::contract::MAX_LEADER_VALUE_BYTES;
     let length = claim.value.len();
     if length > max_length {
         let what = format!("the value must be at most {max_length} bytes long, but has {length} bytes");
         return Err(Error::new(ErrorKind::Invalid, what));
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn from_one_to_all_permits_can_be_taken() {
-        let can = [0, 1, 4, 5].map(|take| check_permits(Mode::Permits { take, of: 4 }).is_ok());
-        assert_eq!(can, [false, true, true, false]);
-    }
 }

@@ -64,10 +64,10 @@ impl Gates {
             number: u64::MAX - gates.len() as u64,
             class,
             background: background.clone(),
-            waiting: policy.most_waiting.map(|limit| Semaphore::new(limit as usize)),
+            waiting: policy.max_waiters.map(|limit| Semaphore::new(limit as usize)),
             breaker: policy.breaker.map(|breaker| Breaker::new(breaker, meters.breaker_open.clone())),
             #[cfg(feature = "rate-limit")]
-            rate: policy.most_per_second.map(|limit| rate::new(limit, background)),
+            rate: policy.max_per_second.map(|limit| rate::new(limit, background)),
             meters,
         });
         gates.insert((class, policy), gate.clone());
@@ -82,13 +82,13 @@ impl Gate {
             None => None,
             Some(waiting) => Some(waiting.try_acquire().map_err(|_| {
                 self.meters.refused_waiting.increment(1);
-                self.limit_error("attempts of this class at the same time", self.policy.most_waiting)
+                self.limit_error("attempts of this class at the same time", self.policy.max_waiters)
             })?),
         };
         #[cfg(feature = "rate-limit")]
         if self.rate.as_ref().is_some_and(|rate| rate.check().is_err()) {
             self.meters.refused_rate.increment(1);
-            return Err(self.limit_error("attempts of this class per second", self.policy.most_per_second));
+            return Err(self.limit_error("attempts of this class per second", self.policy.max_per_second));
         }
         Ok(permit)
     }

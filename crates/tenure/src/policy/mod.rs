@@ -71,9 +71,9 @@ pub enum Outage {
 pub struct Policy {
     outage: Outage,
     breaker: Option<BreakerSettings>,
-    most_waiting: Option<u32>,
+    max_waiters: Option<u32>,
     #[cfg(feature = "rate-limit")]
-    most_per_second: Option<u32>,
+    max_per_second: Option<u32>,
 }
 
 impl Policy {
@@ -82,9 +82,9 @@ impl Policy {
         Policy {
             outage: Outage::Fail,
             breaker: None,
-            most_waiting: None,
+            max_waiters: None,
             #[cfg(feature = "rate-limit")]
-            most_per_second: None,
+            max_per_second: None,
         }
     }
 
@@ -109,14 +109,8 @@ impl Policy {
     /// work cannot use up all tasks and memory.
     #[doc(alias = "bulkhead")]
     pub const fn max_waiters(mut self, attempts: u32) -> Policy {
-        self.most_waiting = Some(attempts);
+        self.max_waiters = Some(attempts);
         self
-    }
-
-    /// The earlier name of [`max_waiters`](Policy::max_waiters).
-    #[doc(hidden)]
-    pub const fn most_waiting(self, attempts: u32) -> Policy {
-        self.max_waiters(attempts)
     }
 
     /// Limits the number of attempts per second. The same number may start in a burst after an idle second. Further
@@ -124,15 +118,8 @@ impl Policy {
     #[doc(alias = "rate_limit")]
     #[cfg(feature = "rate-limit")]
     pub const fn max_per_second(mut self, attempts: u32) -> Policy {
-        self.most_per_second = Some(attempts);
+        self.max_per_second = Some(attempts);
         self
-    }
-
-    /// The earlier name of [`max_per_second`](Policy::max_per_second).
-    #[doc(hidden)]
-    #[cfg(feature = "rate-limit")]
-    pub const fn most_per_second(self, attempts: u32) -> Policy {
-        self.max_per_second(attempts)
     }
 
     /// Returns how long an attempt keeps trying during an outage, if it does.
@@ -158,9 +145,9 @@ impl Policy {
         };
         let numbers = [
             self.breaker.map(|breaker| breaker.threshold),
-            self.most_waiting,
+            self.max_waiters,
             #[cfg(feature = "rate-limit")]
-            self.most_per_second,
+            self.max_per_second,
         ];
         let durations = [duration, self.breaker.map(|breaker| breaker.open_for)];
         let problem =

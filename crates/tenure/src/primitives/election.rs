@@ -10,7 +10,7 @@ use futures_util::stream::{self, Stream};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Owner, Token};
 use crate::client::Tenure;
-use crate::contract::{Holder, MAX_OFFICE_VALUE_BYTES, Mode, Released};
+use crate::contract::{Holder, MAX_LEADER_VALUE_BYTES, Mode, Released};
 use crate::core::hold::LossCause;
 use crate::policy::{Outage, Policy, Retry};
 use crate::primitives::lease::Lease;
@@ -360,9 +360,9 @@ impl Leadership {
         let value = value.as_ref();
         let with_context =
             |error: Error| error.called("proclaim").key(self.lease.key()).engine(self.lease.engine());
-        if value.len() > MAX_OFFICE_VALUE_BYTES {
+        if value.len() > MAX_LEADER_VALUE_BYTES {
             let what = format!(
-                "a value must be at most {MAX_OFFICE_VALUE_BYTES} bytes long, but this one has {}",
+                "a value must be at most {MAX_LEADER_VALUE_BYTES} bytes long, but this one has {}",
                 value.len()
             );
             return Err(with_context(Error::new(ErrorKind::Invalid, what)));

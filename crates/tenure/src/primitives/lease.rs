@@ -10,7 +10,7 @@ use tracing::Instrument as _;
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner, Token};
-use crate::base::time::{Moment, check_term};
+use crate::base::time::{Moment, check_ttl};
 use crate::client::Tenure;
 use crate::contract::{Mode, Record, Released};
 use crate::core::hold::{Hold, LossCause};
@@ -115,14 +115,6 @@ impl Lease {
         self.turn().token
     }
 
-    /// Returns the store's part of the fencing token. Leases that were handed off within one client share it, so fence
-    /// with [`token`](Lease::token) instead.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn raw_token(&self) -> u64 {
-        self.turn().hold.raw
-    }
-
     /// Returns whether **no lock** backs this lease, because the store was unavailable and the lock's
     /// [policy](crate::Outage::RunWithoutLock) allows running without it. Other clients may be working at the same
     /// time.
@@ -150,7 +142,7 @@ impl Lease {
     /// Returns the name of the engine that granted the lease, such as `redis`.
     #[must_use]
     pub fn engine(&self) -> &'static str {
-        self.tenure.core().promises.engine
+        self.tenure.core().guarantees.engine
     }
 
     /// Returns the owner ID under which the store lists this holder.
@@ -298,8 +290,8 @@ impl Lease {
     pub async fn extend(&self, ttl: Duration) -> Result<()> {
         let core = self.tenure.core();
         let result = async {
-            let term = check_term(ttl, &core.promises)?;
-            self.turn().extend(term).instrument(self.span("extend", self.key())).await
+            let ttl = check_ttl(ttl, &core.guarantees)?;
+            self.turn().extend(ttl).instrument(self.span("extend", self.key())).await
         };
         result.await.map_err(|error| self.with_context("extend", error))
     }
@@ -381,7 +373,7 @@ impl Lease {
                 Some(turn) => turn.convert(Mode::Shared).await,
             },
         };
-        let engine = tenure.core().promises.engine;
+        let engine = tenure.core().guarantees.engine;
         match converted {
             Ok(turn) => Ok(Lease::new(tenure, turn)),
             Err(error) => {
@@ -392,7 +384,7 @@ impl Lease {
 
     fn check_can_downgrade(&self) -> Result<()> {
         match self.mode() {
-            Mode::Exclusive if self.tenure.core().promises.converts => Ok(()),
+            Mode::Exclusive if self.tenure.core().guarantees.converts => Ok(()),
             Mode::Exclusive => {
                 let what = "this engine cannot change the mode of a held lock";
                 Err(Error::new(ErrorKind::Unsupported, what))
@@ -434,7 +426,7 @@ impl Lease {
         };
         let span = self.span("release", &key);
         let answer = turn.end().instrument(span).await;
-        let engine = self.tenure.core().promises.engine;
+        let engine = self.tenure.core().guarantees.engine;
         match answer {
             Ok(_) if was_lost => Ok(Released::WasLost),
             other => other.map_err(|error| error.operation("release").key(&key).engine(engine)),
@@ -448,7 +440,7 @@ impl Lease {
 
     /// Returns the current TTL, which [`extend`](Lease::extend) changes.
     pub(crate) fn ttl(&self) -> Duration {
-        self.turn().hold.term()
+        self.turn().hold.ttl()
     }
 
     /// Returns the current time by the client's clock.
@@ -457,7 +449,7 @@ impl Lease {
     }
 
     fn span(&self, operation: &'static str, key: &Key) -> tracing::Span {
-        let engine = self.tenure.core().promises.engine;
+        let engine = self.tenure.core().guarantees.engine;
         tracing::debug_span!(target: LOG_TARGET, "tenure", operation, key = key.as_str(), engine)
     }
 
@@ -467,7 +459,7 @@ impl Lease {
         {
             error = error.suffixed(&format!(" (last renewal error: {cause})"));
         }
-        error.called(operation).key(self.key()).engine(self.tenure.core().promises.engine)
+        error.called(operation).key(self.key()).engine(self.tenure.core().guarantees.engine)
     }
 }
 

@@ -10,11 +10,10 @@ use crate::base::error::{Error, ErrorKind, Result, closed};
 use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
 use crate::base::observe::{ClassMeters, DEFAULT_CLASS};
-use crate::base::time::check_term;
+use crate::base::time::check_ttl;
 use crate::base::unpoisoned::Mutex;
 use crate::client::Tenure;
-use crate::contract::check_permits;
-use crate::contract::{MAX_OFFICE_VALUE_BYTES, Mode, View};
+use crate::contract::{MAX_LEADER_VALUE_BYTES, Mode, View, check_permits};
 use crate::core::acquire::WaitMode;
 use crate::core::hold::Settings;
 use crate::core::local_queue::LocalQueue;
@@ -71,7 +70,7 @@ pub struct Lock {
     mode: Mode,
     /// Whether this lock belongs to an election. Each candidate then gets its own hold, and the value may be longer.
     for_election: bool,
-    term: Duration,
+    ttl: Duration,
     renewal: bool,
     value: Arc<[u8]>,
     class: &'static str,
@@ -99,13 +98,13 @@ enum Queues {
 impl Lock {
     pub(crate) fn new(tenure: Tenure, key: &str, mode: Mode) -> Lock {
         let meters = tenure.core().meters(DEFAULT_CLASS);
-        let term = tenure.default_term();
+        let ttl = tenure.default_ttl();
         Lock {
             tenure,
             key: Key::new(key),
             mode,
             for_election: false,
-            term,
+            ttl,
             renewal: true,
             value: Arc::default(),
             class: DEFAULT_CLASS,
@@ -165,7 +164,7 @@ impl Lock {
     #[doc(alias("lease_time", "expiry", "term"))]
     #[must_use]
     pub fn ttl(self, ttl: Duration) -> Lock {
-        self.with_settings(|lock| lock.term = ttl)
+        self.with_settings(|lock| lock.ttl = ttl)
     }
 
     /// Sets whether the client renews the lease for as long as it is held. Renewal is on by default.
@@ -388,8 +387,7 @@ impl Lock {
     ) -> Result<Attempt> {
         let core = self.tenure.core();
         let key = self.key.as_ref().map(Key::as_str).unwrap_or_default();
-        let span =
-            tracing::debug_span!(target: LOG_TARGET, "tenure", operation, key, engine = core.promises.engine);
+        let span = tracing::debug_span!(target: LOG_TARGET, "tenure", operation, key, engine = core.guarantees.engine);
         self.meters.waiters.increment(1.0);
         let _waiting = WaiterGauge(&self.meters);
         let began = core.background.now();
@@ -415,7 +413,7 @@ impl Lock {
 
     /// Adds the operation, the engine and the key to an error.
     pub(crate) fn with_context(&self, operation: &'static str, error: Error) -> Error {
-        let error = error.called(operation).engine(self.tenure.core().promises.engine);
+        let error = error.called(operation).engine(self.tenure.core().guarantees.engine);
         match &self.key {
             Ok(key) => error.key(key),
             Err(_) => error,
@@ -434,16 +432,16 @@ impl Lock {
         }
         let core = self.tenure.core();
         let key = self.key.clone()?;
-        check_mode(self.mode, &core.promises)?;
-        let max_length = if self.for_election { MAX_OFFICE_VALUE_BYTES } else { MAX_VALUE_BYTES };
+        check_mode(self.mode, &core.guarantees)?;
+        let max_length = if self.for_election { MAX_LEADER_VALUE_BYTES } else { MAX_VALUE_BYTES };
         let length = self.value.len();
         if length > max_length {
             let what = format!("a value must be at most {max_length} bytes long, but this one has {length}");
             return Err(Error::new(ErrorKind::Invalid, what));
         }
-        let gate = |policy| core.gates.of(core.promises.engine, self.class, policy, &core.background);
+        let gate = |policy| core.gates.of(core.guarantees.engine, self.class, policy, &core.background);
         let settings = Settings {
-            term: check_term(self.term, &core.promises)?,
+            ttl: check_ttl(self.ttl, &core.guarantees)?,
             renewal: self.renewal,
             value: self.value.clone(),
             meters: self.meters.clone(),
@@ -527,10 +525,10 @@ impl BusyLock {
 }
 
 /// Rejects a mode that the engine cannot provide soundly, or an invalid number of permits, before any request is sent.
-fn check_mode(mode: Mode, promises: &Guarantees) -> Result<()> {
+fn check_mode(mode: Mode, guarantees: &Guarantees) -> Result<()> {
     let missing = match mode {
-        Mode::Shared if !promises.shared => "shared locks",
-        Mode::Permits { .. } if !promises.permits => "permits",
+        Mode::Shared if !guarantees.shared => "shared locks",
+        Mode::Permits { .. } if !guarantees.permits => "permits",
         _ => return check_permits(mode),
     };
     Err(Error::new(ErrorKind::Unsupported, format!("this engine does not support {missing}"))
@@ -543,7 +541,7 @@ impl fmt::Debug for Lock {
         if let Ok(key) = &self.key {
             debug.field("key", key);
         }
-        debug.field("term", &self.term).field("renewal", &self.renewal).finish_non_exhaustive()
+        debug.field("ttl", &self.ttl).field("renewal", &self.renewal).finish_non_exhaustive()
     }
 }
 

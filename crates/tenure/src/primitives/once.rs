@@ -4,7 +4,7 @@
 //! acquires the job's lock, reads the record again, and writes a `running` record. It replaces that with the outcome
 //! before it releases the lock. The store accepts a record only from the lock's holder.
 
-mod run;
+pub(crate) mod run;
 mod tick;
 
 use std::time::Duration;
@@ -215,8 +215,8 @@ impl Once {
 
     /// Sets the TTL of the lock that is held during a run. See [`Lock::ttl`].
     #[must_use]
-    pub fn ttl(self, term: Duration) -> Once {
-        Once { lock: self.lock.ttl(term), ..self }
+    pub fn ttl(self, ttl: Duration) -> Once {
+        Once { lock: self.lock.ttl(ttl), ..self }
     }
 
     /// Sets the behavior during an outage of the store. See [`Lock::policy`]. By default, beginning a run fails.

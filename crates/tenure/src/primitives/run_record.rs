@@ -49,14 +49,7 @@ pub struct LastRun {
     pub tick: Option<String>,
 }
 
-impl LastRun {
-    /// The earlier form of [`View::last_run`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn of(view: &View) -> Option<LastRun> {
-        view.last_run()
-    }
-}
+impl LastRun {}
 
 impl View {
     /// Returns the last run of the job with this key, or `None` if it has never run or its record has expired.

@@ -79,18 +79,4 @@ impl RwLock {
     pub fn write_lock(&self) -> Lock {
         self.write_lock.clone()
     }
-
-    /// The earlier name of [`read_lock`](RwLock::read_lock).
-    #[doc(hidden)]
-    #[must_use]
-    pub fn read(&self) -> Lock {
-        self.read_lock()
-    }
-
-    /// The earlier name of [`write_lock`](RwLock::write_lock).
-    #[doc(hidden)]
-    #[must_use]
-    pub fn write(&self) -> Lock {
-        self.write_lock()
-    }
 }

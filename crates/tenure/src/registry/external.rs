@@ -20,7 +20,7 @@ static REGISTERED: Mutex<Vec<&'static Row>> = Mutex::new(Vec::new());
 /// Makes an engine of another crate available to [`connect`](crate::connect()), the [`Builder`](crate::Builder) and
 /// [`known`](super::known), for the whole process.
 ///
-/// `urls` lists the forms of the engine's URLs, each of which starts with a scheme and a colon. `promises` returns its
+/// `urls` lists the forms of the engine's URLs, each of which starts with a scheme and a colon. `guarantees` returns its
 /// guarantees before anything is known about its store. Registering the same engine again has no effect.
 ///
 /// # Errors
@@ -40,7 +40,11 @@ static REGISTERED: Mutex<Vec<&'static Row>> = Mutex::new(Vec::new());
 /// let tenure = tenure::connect("scratch:").await?;
 /// # tenure.close().await }
 /// ```
-pub fn register(urls: &'static [&'static str], promises: fn() -> Guarantees, connect: Connect) -> Result<()> {
+pub fn register(
+    urls: &'static [&'static str],
+    guarantees: fn() -> Guarantees,
+    connect: Connect,
+) -> Result<()> {
     let invalid = |what: String| Err(Error::new(ErrorKind::Invalid, what).operation("register"));
     if urls.is_empty() || urls.iter().any(|url| scheme(url).is_empty()) {
         return invalid(
@@ -55,7 +59,7 @@ pub fn register(urls: &'static [&'static str], promises: fn() -> Guarantees, con
     if let Some(url) = taken.find(|taken| urls.iter().any(|url| scheme(url) == scheme(taken))) {
         return invalid(format!("another engine already has the scheme {}:", scheme(url)));
     }
-    registered.push(Box::leak(Box::new(Row { urls, promises, open: Opener::External(connect) })));
+    registered.push(Box::leak(Box::new(Row { urls, guarantees, open: Opener::External(connect) })));
     Ok(())
 }
 

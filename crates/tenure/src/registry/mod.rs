@@ -25,7 +25,7 @@ pub(crate) struct Row {
     /// The engine's URL forms, which also determine its schemes.
     urls: &'static [&'static str],
     /// The engine's guarantees, before anything is known about its server.
-    pub(crate) promises: fn() -> Guarantees,
+    pub(crate) guarantees: fn() -> Guarantees,
     open: Opener,
 }
 
@@ -35,13 +35,13 @@ enum Opener {
     External(Connect),
 }
 
-/// Builds the row of an engine with a server, whose module has `URLS`, `promises` and `Options::open`.
+/// Builds the row of an engine with a server, whose module has `URLS`, `guarantees` and `Options::open`.
 #[cfg(feature = "_servers")]
 macro_rules! row {
     ($($module:ident)::+) => {
         Row {
             urls: engine::$($module)::+::URLS,
-            promises: engine::$($module)::+::promises,
+            guarantees: engine::$($module)::+::guarantees,
             open: Opener::BuiltIn(|url, settings, background| {
                 Box::pin(engine::$($module)::+::Options::open(url, settings, background))
             }),
@@ -49,12 +49,12 @@ macro_rules! row {
     };
 }
 
-/// Builds the row of an engine without a server, whose module has `URLS`, `promises` and `open`.
+/// Builds the row of an engine without a server, whose module has `URLS`, `guarantees` and `open`.
 macro_rules! local_row {
     ($module:ident) => {
         Row {
             urls: engine::$module::URLS,
-            promises: engine::$module::promises,
+            guarantees: engine::$module::guarantees,
             open: Opener::BuiltIn(|url, settings, background| {
                 Box::pin(async move {
                     settings.check_local().map_err(|error| error.engine(stringify!($module)))?;
@@ -80,7 +80,7 @@ const ROWS: &[Row] = &[
     #[cfg(feature = "postgres")]
     Row {
         urls: engine::postgres::session::URLS,
-        promises: engine::postgres::session::promises,
+        guarantees: engine::postgres::session::guarantees,
         ..row!(postgres)
     },
     #[cfg(feature = "mysql")]
@@ -92,7 +92,7 @@ const ROWS: &[Row] = &[
     #[cfg(feature = "s3")]
     Row {
         urls: engine::s3::URLS,
-        promises: engine::s3::promises,
+        guarantees: engine::s3::guarantees,
         open: Opener::BuiltIn(|url, settings, background| {
             Box::pin(engine::s3::open_with(url, settings, background))
         }),
@@ -124,7 +124,7 @@ pub struct Known {
 #[doc(alias = "engines", alias = "backends")]
 #[must_use]
 pub fn known() -> Vec<Known> {
-    rows().map(|row| Known { urls: row.urls, promises: (row.promises)() }).collect()
+    rows().map(|row| Known { urls: row.urls, promises: (row.guarantees)() }).collect()
 }
 
 /// Connects to the store that a URL names. Errors are redacted, so that they cannot reveal a secret from the URL.
@@ -134,7 +134,7 @@ pub(crate) async fn open(url: &str, settings: &Settings, background: &Background
     let opened = match row.open {
         Opener::BuiltIn(open) => open(url, settings, background).await,
         Opener::External(connect) => {
-            settings.check_external().map_err(|error| error.engine((row.promises)().engine))?;
+            settings.check_external().map_err(|error| error.engine((row.guarantees)().engine))?;
             connect(url, background).await
         }
     };
@@ -195,7 +195,7 @@ mod tests {
             ("postgres://u:hold=session@h/d", "postgres"),
             ("redis://h?prefix=hold=session", "redis"),
         ] {
-            assert_eq!((find(url).unwrap().promises)().engine, engine, "{url}");
+            assert_eq!((find(url).unwrap().guarantees)().engine, engine, "{url}");
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::join_all;
-use tenure::{ErrorKind, Leadership, Lease, Lock, LossCause, Office, Result, Retry};
+use tenure::{ErrorKind, Leadership, Lease, Lock, LossCause, Result, Retry};
 use tokio::time::sleep;
 
 use crate::support::{
@@ -225,8 +225,8 @@ async fn the_forms_that_released_programs_use_still_compile() {
         tokio::spawn(async move { handler(&lock, &String::from("ab"), &AtomicBool::new(false)).await });
     assert_eq!(task.await.unwrap().unwrap(), 3);
 
-    let office: Office = tenure.election("e").campaign(Vec::from("me").as_slice()).await.unwrap();
-    assert!(office.is_leader());
+    let leadership: Leadership = tenure.election("e").campaign(Vec::from("me").as_slice()).await.unwrap();
+    assert!(leadership.is_leader());
     let both = tenure.rw_lock("rw");
     assert_ne!(both.read().mode(), both.write().mode());
 }

@@ -4,30 +4,30 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::{FutureExt as _, StreamExt as _};
-use tenure::{ErrorKind, LossCause, MAX_OFFICE_VALUE_BYTES, Policy};
+use tenure::{ErrorKind, LossCause, MAX_LEADER_VALUE_BYTES, Policy};
 
 use crate::support::{Lossy, assert_unused, client, force_release, holders, ms, settle, two_clients};
 
 #[tokio::test(start_paused = true)]
 async fn candidates_are_elected_in_order_of_arrival() {
     let (one, other, memory) = two_clients();
-    let office = one.election("k").campaign("one").await.unwrap();
+    let leadership = one.election("k").campaign("one").await.unwrap();
     // Two candidates of one client, too.
     let waiting = [(&one, "two"), (&other, "three"), (&one, "four")].map(|(tenure, name)| {
         let election = tenure.election("k");
         tokio::spawn(async move { election.campaign(name).await.unwrap() })
     });
     settle().await;
-    let mut office = office;
+    let mut leadership = leadership;
     let mut last = None;
     for (next, name) in waiting.into_iter().zip(["one", "two", "three"]) {
-        assert!(office.is_leader() && Some(office.token()) > last);
-        last = Some(office.token());
+        assert!(leadership.is_leader() && Some(leadership.token()) > last);
+        last = Some(leadership.token());
         assert_eq!(other.election("k").leader().await.unwrap().unwrap().value, name.as_bytes());
-        let _ = office.resign().await.unwrap();
-        office = next.await.unwrap();
+        let _ = leadership.resign().await.unwrap();
+        leadership = next.await.unwrap();
     }
-    let _ = office.resign().await.unwrap();
+    let _ = leadership.resign().await.unwrap();
     assert_eq!(one.election("k").leader().await.unwrap(), None);
     assert_unused(&memory, &["k"]).await;
 }
@@ -38,18 +38,18 @@ async fn an_observer_sees_each_leader_each_value_and_each_vacancy() {
     let mut seen = pin!(other.election("k").observe());
     assert_eq!(seen.next().await.unwrap().unwrap(), None);
 
-    let office = one.election("k").ttl(ms(600)).campaign("a").await.unwrap();
+    let leadership = one.election("k").ttl(ms(600)).campaign("a").await.unwrap();
     let leader = seen.next().await.unwrap().unwrap().unwrap();
-    assert_eq!((leader.value.as_slice(), leader.owner), (&b"a"[..], Some(office.lease().owner())));
+    assert_eq!((leader.value.as_slice(), leader.owner), (&b"a"[..], Some(leadership.lease().owner())));
 
-    let token = office.token();
-    office.proclaim("b").await.unwrap();
+    let token = leadership.token();
+    leadership.proclaim("b").await.unwrap();
     assert_eq!(seen.next().await.unwrap().unwrap().unwrap().value, b"b");
-    assert_eq!(office.token(), token);
+    assert_eq!(leadership.token(), token);
     tokio::time::sleep(ms(5_000)).await;
-    assert!(office.is_leader(), "renewed after a proclamation");
+    assert!(leadership.is_leader(), "renewed after a proclamation");
 
-    let _ = office.resign().await.unwrap();
+    let _ = leadership.resign().await.unwrap();
     assert_eq!(seen.next().await.unwrap().unwrap(), None);
 
     // The observer sees a dead leader go when its TTL expires, although the store sends no notification.
@@ -67,13 +67,13 @@ async fn an_observer_sees_each_leader_each_value_and_each_vacancy() {
 #[tokio::test(start_paused = true)]
 async fn a_former_leader_cannot_proclaim() {
     let (one, other, memory) = two_clients();
-    let office = one.election("k").ttl(Duration::from_secs(30)).campaign("a").await.unwrap();
+    let leadership = one.election("k").ttl(Duration::from_secs(30)).campaign("a").await.unwrap();
     force_release(&other, "k").await;
-    assert!(office.proclaim("b").await.unwrap_err().is_lost());
-    assert_eq!(office.lost().await, LossCause::Taken);
+    assert!(leadership.proclaim("b").await.unwrap_err().is_lost());
+    assert_eq!(leadership.lost().await, LossCause::Taken);
     settle().await;
     assert_eq!(holders(&memory, "k").await, 0);
-    assert!(office.proclaim("c").await.unwrap_err().is_lost());
+    assert!(leadership.proclaim("c").await.unwrap_err().is_lost());
 }
 
 /// A worker of a multi-threaded runtime first runs the task that it spawned last.
@@ -81,10 +81,10 @@ async fn a_former_leader_cannot_proclaim() {
 async fn a_cancelled_proclamation_does_not_overwrite_a_later_one() {
     let tenure = tenure::connect_beside("memory:?ttl=1h").await.unwrap();
     let election = tenure.election("k");
-    let office = election.campaign("a").await.unwrap();
+    let leadership = election.campaign("a").await.unwrap();
     let leading = tokio::spawn(async move {
-        assert!(office.proclaim("b").now_or_never().is_none());
-        office.proclaim("c").await.unwrap();
+        assert!(leadership.proclaim("b").now_or_never().is_none());
+        leadership.proclaim("c").await.unwrap();
         settle().await;
         election.leader().await.unwrap().unwrap().value
     });
@@ -94,13 +94,13 @@ async fn a_cancelled_proclamation_does_not_overwrite_a_later_one() {
 #[tokio::test(start_paused = true)]
 async fn the_value_has_a_size_limit() {
     let (tenure, memory) = client();
-    let fits = vec![7; MAX_OFFICE_VALUE_BYTES];
-    let too_long = vec![7; MAX_OFFICE_VALUE_BYTES + 1];
+    let fits = vec![7; MAX_LEADER_VALUE_BYTES];
+    let too_long = vec![7; MAX_LEADER_VALUE_BYTES + 1];
     let election = tenure.election("k");
     assert_eq!(election.campaign(&too_long).await.unwrap_err().kind(), ErrorKind::Invalid);
     assert_eq!(holders(&memory, "k").await, 0);
-    let office = election.campaign(&fits).await.unwrap();
-    assert_eq!(office.proclaim(&too_long).await.unwrap_err().kind(), ErrorKind::Invalid);
+    let leadership = election.campaign(&fits).await.unwrap();
+    assert_eq!(leadership.proclaim(&too_long).await.unwrap_err().kind(), ErrorKind::Invalid);
     assert_eq!(election.leader().await.unwrap().unwrap().value, fits);
 }
 

@@ -15,7 +15,7 @@ fn output_with(variables: &[(&str, &str)]) -> String {
 #[tokio::main(flavor = "current_thread")]
 async fn connect_and_print() {
     match tenure::connect_from_env().await {
-        Ok(tenure) => println!("connected with {:?}", tenure.default_term()),
+        Ok(tenure) => println!("connected with {:?}", tenure.default_ttl()),
         Err(error) => println!("{error} {error:?}"),
     }
 }

@@ -165,10 +165,10 @@ async fn without_renewal_every_task_gets_its_own_grant() {
 #[tokio::test(start_paused = true)]
 async fn invalid_input_is_rejected_with_a_clear_message() {
     let (tenure, memory) = client();
-    for (term, part) in
+    for (ttl, part) in
         [(Duration::ZERO, "out of bounds"), (ms(99), "from 100ms to"), (Duration::MAX, "out of bounds")]
     {
-        let error = tenure.mutex("k").ttl(term).acquire().await.unwrap_err();
+        let error = tenure.mutex("k").ttl(ttl).acquire().await.unwrap_err();
         assert_error(&error, ErrorKind::Invalid, part);
     }
     for key in ["", "a\nb", &"x".repeat(1025)] {

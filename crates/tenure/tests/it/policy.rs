@@ -63,7 +63,7 @@ async fn the_breaker_opens_admits_three_probes_and_closes() {
     // Other locks are not affected: another class, another policy, no policy.
     for lock in [
         tenure.mutex("a").policy(BREAKER).class("other"),
-        tenure.mutex("b").policy(BREAKER.most_waiting(9)),
+        tenure.mutex("b").policy(BREAKER.max_waiters(9)),
         tenure.mutex("c"),
     ] {
         assert!(lock.try_acquire().await.unwrap_err().may_have_taken_effect());
@@ -295,7 +295,7 @@ async fn a_lock_set_cannot_be_degraded() {
 #[tokio::test(start_paused = true)]
 async fn the_policy_does_not_affect_renewals_or_releases() {
     let (tenure, connection, _other, memory) = clients();
-    let policy = Policy::new().breaker(1, 3600 * SECOND).most_waiting(1);
+    let policy = Policy::new().breaker(1, 3600 * SECOND).max_waiters(1);
     let lock = |key: &str| tenure.mutex(key).ttl(9 * SECOND).policy(policy);
     let lease = lock("k").acquire().await.unwrap();
     connection.set_dead(true);
@@ -312,18 +312,18 @@ async fn the_policy_does_not_affect_renewals_or_releases() {
 async fn concurrent_attempts_are_limited_per_class() {
     let (tenure, _connection, other, memory) = clients();
     let lease = other.mutex("k").acquire().await.unwrap();
-    let lock = tenure.mutex("k").policy(Policy::new().most_waiting(2));
+    let lock = tenure.mutex("k").policy(Policy::new().max_waiters(2));
     let waiting = [lock.clone(), lock.clone()]
         .map(|lock| tokio::spawn(async move { lock.acquire().await.unwrap().release().await.unwrap() }));
     settle().await;
-    for lock in [lock.clone(), tenure.mutex("free").policy(Policy::new().most_waiting(2))] {
+    for lock in [lock.clone(), tenure.mutex("free").policy(Policy::new().max_waiters(2))] {
         let error = lock.acquire().await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Full, "{error}");
         assert!(!error.may_have_taken_effect() && error.to_string().contains("allows 2 attempts"), "{error}");
     }
     assert_eq!(holders(&memory, "free").await, 0);
     // Another class has a separate limit.
-    drop(tenure.mutex("free").class("other").policy(Policy::new().most_waiting(2)).acquire().await.unwrap());
+    drop(tenure.mutex("free").class("other").policy(Policy::new().max_waiters(2)).acquire().await.unwrap());
     let _ = lease.release().await.unwrap();
     try_join_all(waiting).await.unwrap();
     let _ = lock.acquire().await.unwrap().release().await.unwrap();
@@ -333,7 +333,7 @@ async fn concurrent_attempts_are_limited_per_class() {
 #[tokio::test(start_paused = true)]
 async fn the_rate_of_attempts_is_limited_per_class() {
     let (tenure, connection, ..) = clients();
-    let policy = Policy::new().most_per_second(10);
+    let policy = Policy::new().max_per_second(10);
     for _ in 0..3 {
         connection.claims();
         let mut refused = 0;
@@ -358,7 +358,7 @@ async fn an_invalid_policy_is_rejected_with_its_bounds() {
     for (policy, part) in [
         (Policy::new().breaker(0, SECOND), "from 1 to 1000000"),
         (Policy::new().breaker(1, Duration::ZERO), "from 1ms to 86400s"),
-        (Policy::new().most_waiting(1_000_001), "from 1 to 1000000"),
+        (Policy::new().max_waiters(1_000_001), "from 1 to 1000000"),
         (Policy::new().outage(Outage::Wait(Duration::ZERO)), "from 1ms"),
         (Policy::new().outage(Outage::RunWithoutLock(day + ms(1))), "to 86400s"),
     ] {
@@ -367,7 +367,7 @@ async fn an_invalid_policy_is_rejected_with_its_bounds() {
     }
     assert_eq!(connection.claims(), 0);
     for number in 1..=1001 {
-        let lock = tenure.mutex("k").policy(Policy::new().most_waiting(number));
+        let lock = tenure.mutex("k").policy(Policy::new().max_waiters(number));
         match lock.acquire().await {
             Ok(lease) => drop(lease.release().await.unwrap()),
             Err(error) => assert_eq!((error.kind(), number), (ErrorKind::Full, 1001), "{error}"),

@@ -19,10 +19,10 @@ fn number(leases: &LeaseSet) -> u32 {
 }
 
 /// Adds a holder that sends no further requests.
-async fn add_dead_holder(memory: &Memory, key: &str, mode: Mode, term: Duration) {
+async fn add_dead_holder(memory: &Memory, key: &str, mode: Mode, ttl: Duration) {
     let key = Key::new(key).unwrap();
     let owner = Owner::from_id(7);
-    let claim = Claim { key, owner, mode, term, value: Vec::new(), join: false };
+    let claim = Claim { key, owner, mode, term: ttl, value: Vec::new(), join: false };
     assert!(matches!(memory.claim(&claim).await, Ok(Answer::Granted(_))));
 }
 

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use tenure::{DEFAULT_TERM, ErrorKind, Moment, Tenure, connect};
+use tenure::{DEFAULT_TTL, ErrorKind, Moment, Tenure, connect};
 
 use crate::support::{assert_error, ms};
 
@@ -24,12 +24,12 @@ async fn granted(tenure: &Tenure, ttl: Option<Duration>) -> RangeInclusive<Durat
 #[tokio::test]
 async fn the_ttl_parameter_sets_the_default_and_a_lock_can_override_it() {
     let plain = connect("memory:").await.unwrap();
-    assert_eq!(plain.default_term(), DEFAULT_TERM);
-    assert!(granted(&plain, None).await.contains(&DEFAULT_TERM));
+    assert_eq!(plain.default_ttl(), DEFAULT_TTL);
+    assert!(granted(&plain, None).await.contains(&DEFAULT_TTL));
 
     for url in ["memory:?ttl=8s", "memory:?ttl=3s&ttl=8s", "memory:?ttl=8s#note", "memory:?ttl=7s1000ms"] {
         let tenure = connect(url).await.unwrap();
-        assert_eq!(tenure.default_term(), ms(8_000), "{url}");
+        assert_eq!(tenure.default_ttl(), ms(8_000), "{url}");
         assert!(granted(&tenure, None).await.contains(&ms(8_000)), "{url}");
         assert!(granted(&tenure, Some(ms(60_000))).await.contains(&ms(60_000)), "{url}");
     }

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use crate::base::error::Result;
-use crate::base::time::read_span;
+use crate::base::time::parse_duration_parameter;
 
 /// Sets parameters in the query of a URL.
 pub(crate) fn with_parameters(url: &str, parameters: &[(String, String)]) -> String {
@@ -42,7 +42,7 @@ fn percent_encode(text: &str) -> String {
 pub(crate) fn duration_in(url: &str, name: &'static str) -> Result<Option<Duration>> {
     let query = url.split('#').next().and_then(|url| url.split_once('?')).map_or("", |(_, query)| query);
     let value = query.split('&').filter_map(|part| part.strip_prefix(name)?.strip_prefix('=')).next_back();
-    value.map(|text| read_span(name, text)).transpose()
+    value.map(|text| parse_duration_parameter(name, text)).transpose()
 }
 
 #[cfg(test)]

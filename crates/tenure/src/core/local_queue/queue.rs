@@ -447,11 +447,11 @@ impl ActiveHold {
     /// Returns whether another task may take over the hold: other clients must get their chance, and the next task must
     /// start with the TTL of its settings, of which more than a third is left.
     fn allows_local_handoff(&self, now: Moment) -> bool {
-        let term = self.hold.settings.term;
+        let ttl = self.hold.settings.ttl;
         self.turns < MAX_TURNS_PER_GRANT
             && now.since(self.since) < LOCAL_HANDOFF_WINDOW
             && self.hold.is_held()
             && !self.hold.has_other_ttl()
-            && self.hold.valid_until().since(now) > term / 3
+            && self.hold.valid_until().since(now) > ttl / 3
     }
 }

@@ -9,7 +9,7 @@ use super::outage::acquire_through_outage;
 use super::queue::{ActiveHold, LocalQueue};
 use crate::base::error::{ErrorKind, Result};
 use crate::base::guarantees::Ends;
-use crate::base::time::REQUEST_LIMIT;
+use crate::base::time::DEFAULT_TIMEOUT;
 use crate::contract::Released;
 use crate::core::Core;
 use crate::core::acquire::{Acquisition, Outcome};
@@ -84,7 +84,7 @@ async fn release(core: &Arc<Core>, hold: &Arc<Hold>) -> Result<Released> {
         Err(error)
             if error.kind() == ErrorKind::Unavailable
                 && hold.is_held()
-                && core.background.now().since(began) < REQUEST_LIMIT / 2 =>
+                && core.background.now().since(began) < DEFAULT_TIMEOUT / 2 =>
         {
             error
         }
@@ -100,7 +100,7 @@ async fn release(core: &Arc<Core>, hold: &Arc<Hold>) -> Result<Released> {
         Ok(Released::WasLost)
             if first_error.may_have_taken_effect()
                 && hold.is_held()
-                && core.promises.ends != Ends::Connection
+                && core.guarantees.ends != Ends::Connection
                 && !core.store_events.has_server_changed(hold.confirmed_at()) =>
         {
             Ok(Released::Released)

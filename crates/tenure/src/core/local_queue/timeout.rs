@@ -6,13 +6,13 @@
 use std::time::Duration;
 
 use crate::base::error::{Error, ErrorKind};
-use crate::base::time::{Moment, REQUEST_LIMIT};
+use crate::base::time::{DEFAULT_TIMEOUT, Moment};
 use crate::core::Core;
 
 /// How long a store that has not replied during a wait must have been silent before the timeout is blamed on it.
 const MIN_SILENCE: Duration = Duration::from_millis(100);
 /// The same for a store that has replied during the wait, as it does to each request of a waiter that polls.
-const MIN_SILENCE_AFTER_REPLY: Duration = REQUEST_LIMIT.checked_div(2).expect("the divisor is not zero");
+const MIN_SILENCE_AFTER_REPLY: Duration = DEFAULT_TIMEOUT.checked_div(2).expect("the divisor is not zero");
 /// A timeout that fires this late shows that the caller's runtime was stalled.
 pub(super) const MIN_STALL: Duration = Duration::from_millis(20);
 
@@ -31,7 +31,7 @@ impl Requests {
     /// Returns the error for a wait that began at `began`, if the store is more likely to blame than a holder.
     pub(super) fn blame_store(self, core: &Core, began: Moment, timeout: Duration) -> Option<Error> {
         let is_silent =
-            self.unanswered_since.is_some_and(|sent| core.background.now().since(sent) >= REQUEST_LIMIT);
+            self.unanswered_since.is_some_and(|sent| core.background.now().since(sent) >= DEFAULT_TIMEOUT);
         if self.is_contended && !is_silent && core.store_events.connection_failure(began).is_none() {
             let what = format!("not granted within {timeout:?}, because of contention inside the store");
             return Some(Error::new(ErrorKind::Unavailable, what).advice("try again").inconclusive());

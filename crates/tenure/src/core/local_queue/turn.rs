@@ -42,13 +42,13 @@ impl Turn {
     }
 
     /// Renews the hold immediately with a new TTL.
-    pub(crate) async fn extend(&self, term: Duration) -> Result<()> {
+    pub(crate) async fn extend(&self, ttl: Duration) -> Result<()> {
         let ticket = self.queue.ticket_of(&self.hold).ok_or_else(renewer::lost)?;
         if self.core.background.has_request_runtime_shut_down() {
             return Err(self.core.closed_error());
         }
-        self.hold.request_term(term);
-        self.core.renewer.extend(ticket, term).await
+        self.hold.request_ttl(ttl);
+        self.core.renewer.extend(ticket, ttl).await
     }
 
     /// Drops a turn without ending it, because it never began or because its hold has moved to another queue.

@@ -61,13 +61,13 @@ impl Attempts {
 
     /// Returns when to try again if the attempt that has just begun gets no reply.
     pub(super) fn retry_at(&self, hold: &Hold, now: Moment) -> Moment {
-        let remaining = hold.notify_at().since(now).min(hold.term());
+        let remaining = hold.notify_at().since(now).min(hold.ttl());
         match self.unanswered_since().filter(|_| self.second.is_some()) {
             // With a regular renewal, this is a little more than a sixth of the TTL.
             None => now + (remaining * 2 / 7).clamp(Duration::from_millis(20), MAX_SECOND_ATTEMPT_TIME),
             Some(since) => {
                 let backoff = now.since(since).max(MAX_SECOND_ATTEMPT_TIME);
-                now + (remaining / 2).clamp(retry_interval(hold.term()), backoff)
+                now + (remaining / 2).clamp(retry_interval(hold.ttl()), backoff)
             }
         }
     }

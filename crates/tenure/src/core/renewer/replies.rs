@@ -6,7 +6,7 @@ use super::attempts::Attempts;
 use super::schedule::Request;
 use super::{lost, retry_interval};
 use crate::base::error::Result;
-use crate::base::time::{Moment, REQUEST_LIMIT, refresh_interval};
+use crate::base::time::{DEFAULT_TIMEOUT, Moment, refresh_interval};
 use crate::contract::Renewed;
 use crate::core::hold::Hold;
 use crate::core::queue_entry::{EntryEvent, QueueEntry};
@@ -42,13 +42,13 @@ pub(super) fn apply_to_hold(
             let is_stale = sent < hold.confirmed_at();
             hold.extend_validity(sent, *granted);
             if let Some(extension) = &request.extension {
-                hold.set_term(extension.term);
+                hold.set_ttl(extension.ttl);
             }
             if is_stale || !attempts.succeed(request.attempt) {
                 return HoldStatus::Superseded;
             }
             hold.set_renewal_error(None);
-            let renew_at = hold.settings.renewal.then(|| sent + hold.term().min(*granted) / 3);
+            let renew_at = hold.settings.renewal.then(|| sent + hold.ttl().min(*granted) / 3);
             HoldStatus::Alive { renew_at }
         }
         // An owner that is back in the queue no longer holds the key.
@@ -59,7 +59,7 @@ pub(super) fn apply_to_hold(
             }
             hold.set_renewal_error(Some(error));
             let should_retry = request.extension.is_none() || hold.settings.renewal;
-            let mut delay = retry_interval(hold.term());
+            let mut delay = retry_interval(hold.ttl());
             // Connections and rows can become free at any moment, and other clients compete for them.
             if error.is_crowded() || error.is_contended() {
                 delay = delay.min(CONTENDED_RETRY_INTERVAL);
@@ -102,7 +102,7 @@ pub(super) fn apply_to_queue_entry(
         Renewed::Unknown(error) => {
             let silence = now.since(*last_reply_at);
             // One broken connection is not an outage.
-            if silence >= interval + REQUEST_LIMIT / 2 {
+            if silence >= interval + DEFAULT_TIMEOUT / 2 {
                 queued.record_outage(&error);
             }
             if silence < QUEUE_OUTAGE_TIMEOUT.max(interval * 3) {

@@ -71,7 +71,7 @@ impl Entry {
                 }
                 let (attempt, interest) = match &extension {
                     Some(extension) => {
-                        stake.term = extension.term;
+                        stake.term = extension.ttl;
                         (attempts.begin_extension(now), Interest::default())
                     }
                     None => attempts.begin_renewal(now),
@@ -128,7 +128,7 @@ impl Subject {
 
 /// A pending call of [`Renewer::extend`](super::Renewer::extend).
 pub(super) struct Extension {
-    pub(super) term: Duration,
+    pub(super) ttl: Duration,
     pub(super) done: oneshot::Sender<Result<()>>,
 }
 

@@ -48,7 +48,7 @@ use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result, closed};
 use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
-use crate::base::url::parse::{checked_prefix, invalid, request_limit};
+use crate::base::url::parse::{checked_prefix, clamp_timeout, invalid};
 use crate::contract::interest::Interest;
 use crate::contract::update::not_held;
 use crate::contract::{
@@ -71,7 +71,7 @@ impl CasEngine {
             let what = format!("a max_ttl of {max_ttl:?} is shorter than the minimum TTL, {min_ttl:?}");
             return Err(invalid(what).engine(name));
         }
-        options.timeout = request_limit(options.timeout);
+        options.timeout = clamp_timeout(options.timeout);
         Ok(CasEngine(Arc::new(Client::new(Box::new(store), options, background))))
     }
 
@@ -124,9 +124,9 @@ impl fmt::Debug for CasEngine {
 
 impl driver::Driver for CasEngine {
     fn promises(&self) -> Guarantees {
-        let promises = self.0.profile.promises();
-        let longest_term = promises.longest_term.min(self.0.options.max_ttl.unwrap_or(Duration::MAX));
-        Guarantees { longest_term, ..promises }
+        let guarantees = self.0.profile.promises();
+        let max_ttl = guarantees.longest_term.min(self.0.options.max_ttl.unwrap_or(Duration::MAX));
+        Guarantees { longest_term: max_ttl, ..guarantees }
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {

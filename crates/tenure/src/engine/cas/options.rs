@@ -5,8 +5,8 @@ use std::time::Duration;
 use percent_encoding::percent_decode_str;
 
 use crate::base::error::Result;
-use crate::base::time::{REQUEST_LIMIT, read_span};
-use crate::base::url::parse::{checked_prefix, invalid, request_limit};
+use crate::base::time::{DEFAULT_TIMEOUT, parse_duration_parameter};
+use crate::base::url::parse::{checked_prefix, clamp_timeout, invalid};
 use crate::base::url::redact;
 
 const SHARED_PARAMETERS: [&str; 5] = ["prefix", "ttl", "max_ttl", "timeout", "skew"];
@@ -33,7 +33,7 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Options {
-        Options { prefix: String::new(), timeout: REQUEST_LIMIT, skew: Some(DEFAULT_SKEW), max_ttl: None }
+        Options { prefix: String::new(), timeout: DEFAULT_TIMEOUT, skew: Some(DEFAULT_SKEW), max_ttl: None }
     }
 }
 
@@ -86,9 +86,10 @@ impl StoreUrl {
     /// # Errors
     /// `Invalid` if a value is malformed or out of bounds.
     pub fn options(&self) -> Result<Options> {
-        let duration = |name| self.parameter(name).map(|text| read_span(name, text)).transpose();
-        let timeout = duration("timeout")?.unwrap_or(REQUEST_LIMIT);
-        if request_limit(timeout) != timeout {
+        let duration =
+            |name| self.parameter(name).map(|text| parse_duration_parameter(name, text)).transpose();
+        let timeout = duration("timeout")?.unwrap_or(DEFAULT_TIMEOUT);
+        if clamp_timeout(timeout) != timeout {
             return Err(
                 invalid("timeout in the URL is out of bounds").advice("it must be between 10ms and 1h")
             );
@@ -101,7 +102,7 @@ impl StoreUrl {
         let skew = match self.parameter("skew") {
             None => return Ok(Some(DEFAULT_SKEW)),
             Some("off") => return Ok(None),
-            Some(text) => read_span("skew", text).ok().filter(|skew| *skew <= MAX_SKEW),
+            Some(text) => parse_duration_parameter("skew", text).ok().filter(|skew| *skew <= MAX_SKEW),
         };
         skew.map(Some).ok_or_else(|| {
             invalid("skew in the URL must be off, or a duration of at most 1h")

@@ -14,7 +14,7 @@ use super::client::{Client, Lane, no_reply};
 use crate::base::background::Background;
 use crate::base::error::Result;
 use crate::base::request_slots::RequestSlots;
-use crate::base::time::REQUEST_LIMIT;
+use crate::base::time::DEFAULT_TIMEOUT;
 use crate::contract::interest::{AttemptKind, Interest, not_needed};
 use crate::contract::{Renewed, Stake};
 
@@ -86,7 +86,7 @@ impl Client {
         *queue_time = self.background.now().since(began);
         drop(queue_time);
         // With a long request timeout, a hung request would otherwise keep its slot long after it was replaced.
-        let timeout = self.options.timeout.min(REQUEST_LIMIT);
+        let timeout = self.options.timeout.min(DEFAULT_TIMEOUT);
         let outcome = Interest::current().timeout(timeout, self.renew(stake)).await;
         outcome.unwrap_or_else(|| Err(no_reply(timeout).maybe()))
     }

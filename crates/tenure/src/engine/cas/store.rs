@@ -10,9 +10,8 @@ use async_trait::async_trait;
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::{Ends, Guarantees, Wakes};
+use crate::base::time::MAX_TTL;
 use crate::contract::Cursor;
-
-const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// A store of versioned records with compare-and-swap and a clock. Each record is called a *cell*.
 ///

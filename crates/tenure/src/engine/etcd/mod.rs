@@ -65,7 +65,7 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>>
 }
 
 /// The engine's default guarantees. A connected engine reports the TTL bounds of its server and of `max_ttl`.
-pub(crate) fn promises() -> Guarantees {
+pub(crate) fn guarantees() -> Guarantees {
     Guarantees {
         engine: ENGINE,
         shared: true,

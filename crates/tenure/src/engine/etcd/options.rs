@@ -7,13 +7,13 @@ use std::time::Duration;
 use super::{Etcd, with_connect_context};
 use crate::base::background::Background;
 use crate::base::error::Result;
+pub(super) use crate::base::time::MAX_TTL;
 use crate::base::url::parse::{self, Url, invalid};
 use crate::base::url::redact::Redactor;
 use crate::contract::Engine;
 use crate::engine_common::credentials::{Credentials, Source};
 use crate::engine_common::settings::Settings;
 
-pub(super) const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 /// The default request timeout.
 #[doc(alias = "DEFAULT_TIMEOUT")]
 pub const DEFAULT_REQUEST_LIMIT: Duration = Duration::from_secs(2);
@@ -130,7 +130,7 @@ impl Options {
             credentials: provider.unwrap_or(Source::Fixed(login)),
             prefix: parse::checked_prefix(url.prefix())?,
             timeout: url.limit()?,
-            max_ttl: url.longest_term(Duration::from_secs(1), MAX_TTL)?,
+            max_ttl: url.max_ttl(Duration::from_secs(1), MAX_TTL)?,
             redactor: url.redactor.clone(),
         };
         match settings.tls_config(&url)? {
@@ -170,8 +170,8 @@ impl Options {
     /// Sets the timeout for each request and for connecting. The default is two seconds, and the value is clamped to
     /// the range from 10 ms to one hour.
     #[doc(alias("timeout", "request_timeout"))]
-    pub fn request_limit(mut self, limit: Duration) -> Options {
-        self.timeout = parse::request_limit(limit);
+    pub fn request_limit(mut self, timeout: Duration) -> Options {
+        self.timeout = parse::clamp_timeout(timeout);
         self
     }
 

@@ -22,6 +22,7 @@ use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::{Ends, Guarantees, Wakes};
 use crate::base::key::{Key, Owner};
+use crate::base::time::{MAX_TTL, MIN_TTL};
 use crate::contract::update::not_held;
 use crate::contract::{
     Answer, Claim, Cursor, Engine, Grant, Holder, Page, PrunePage, Record, Released, Renewed, Stake, View,
@@ -30,8 +31,6 @@ use crate::contract::{
 use crate::engine_common::{admission, driver};
 
 const NAME: &str = "memory";
-const MIN_TTL: Duration = Duration::from_millis(100);
-const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 /// The maximum number of waiters for one key, and separately of its observers.
 const MAX_QUEUE_LENGTH: usize = 4096;
 const PAGE_SIZE: usize = 1000;
@@ -144,7 +143,7 @@ pub(crate) async fn open(url: &str, background: &Background) -> Result<Arc<dyn E
 }
 
 /// Returns the guarantees of this engine.
-pub(crate) fn promises() -> Guarantees {
+pub(crate) fn guarantees() -> Guarantees {
     Guarantees {
         engine: NAME,
         shared: true,
@@ -164,7 +163,7 @@ pub(crate) fn promises() -> Guarantees {
 
 impl driver::Driver for Memory {
     fn promises(&self) -> Guarantees {
-        promises()
+        guarantees()
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
@@ -188,7 +187,7 @@ impl driver::Driver for Memory {
             };
             let waiter = &mut queue.waiters[position];
             waiter.value.clone_from(&claim.value);
-            waiter.expires_at = queue_entry_expiry(waiter.term, now);
+            waiter.expires_at = queue_entry_expiry(waiter.ttl, now);
             let wake = self.store.mailbox(&claim.key, waiter);
             Ok(Answer::Busy(queue.busy(Some(position), claim.term, wake, now)))
         })

@@ -30,7 +30,7 @@ pub(super) struct Queue {
 pub(super) struct Entry {
     pub(super) owner: Owner,
     pub(super) mode: Mode,
-    pub(super) term: Duration,
+    pub(super) ttl: Duration,
     pub(super) expires_at: Moment,
     /// The raw fencing token, or 0 for a waiter.
     pub(super) raw: u64,
@@ -42,8 +42,8 @@ pub(super) struct Entry {
 
 impl Entry {
     pub(super) fn of(claim: &Claim, host: String, expires_at: Moment, raw: u64) -> Entry {
-        let Claim { owner, mode, term, .. } = *claim;
-        Entry { owner, mode, term, expires_at, raw, host, value: claim.value.clone(), mailboxes: Vec::new() }
+        let Claim { owner, mode, term: ttl, .. } = *claim;
+        Entry { owner, mode, ttl, expires_at, raw, host, value: claim.value.clone(), mailboxes: Vec::new() }
     }
 }
 
@@ -56,8 +56,8 @@ pub(super) fn live<'a>(
 }
 
 /// Returns the expiry of a queue entry that is refreshed at `now`.
-pub(super) fn queue_entry_expiry(term: Duration, now: Moment) -> Moment {
-    now + refresh_interval(term) * 3
+pub(super) fn queue_entry_expiry(ttl: Duration, now: Moment) -> Moment {
+    now + refresh_interval(ttl) * 3
 }
 
 impl Queue {
@@ -124,10 +124,10 @@ impl Queue {
 
     /// Notifies a waiter and then grants it the lock. If the notification fails, the waiter is dropped from the queue.
     fn hand_over(&mut self, mut head: Entry, counter: &mut u64, now: Moment) {
-        let term = pushed_term(head.term);
-        let grant = Grant { raw: *counter + 1, term, made: false };
+        let ttl = pushed_term(head.ttl);
+        let grant = Grant { raw: *counter + 1, term: ttl, made: false };
         if head.mailboxes.drain(..).any(|mailbox| mailbox.send(grant).is_ok()) {
-            self.hold(Entry { expires_at: now + term, raw: mint(counter), ..head });
+            self.hold(Entry { expires_at: now + ttl, raw: mint(counter), ..head });
         }
     }
 
@@ -139,7 +139,7 @@ impl Queue {
         }
         let Some(position) = self.position(stake.owner) else { return Renewed::Lost };
         let waiter = &mut self.waiters[position];
-        waiter.expires_at = queue_entry_expiry(waiter.term, now);
+        waiter.expires_at = queue_entry_expiry(waiter.ttl, now);
         Renewed::Waiting(self.busy(Some(position), stake.term, Wake::never(), now))
     }
 
@@ -168,9 +168,9 @@ impl Queue {
         Answer::Granted(grant)
     }
 
-    pub(super) fn busy(&self, ahead: Option<usize>, term: Duration, wake: Wake, now: Moment) -> Busy {
+    pub(super) fn busy(&self, ahead: Option<usize>, ttl: Duration, wake: Wake, now: Moment) -> Busy {
         let ends = self.holders.iter().map(|held| held.expires_at.since(now));
-        let ask_within = admission::ask_within(ahead, ends, term);
+        let ask_within = admission::ask_within(ahead, ends, ttl);
         let holder = self.holders.first().map(|held| held.host.clone());
         Busy { ahead, wake, ask_within, holder }
     }

@@ -7,7 +7,7 @@ use super::*;
 use crate::base::time::{pushed_term, refresh_interval};
 use crate::contract::{Busy, Mode, Woken};
 
-const TERM: Duration = Duration::from_secs(30);
+const TTL: Duration = Duration::from_secs(30);
 const EXCLUSIVE: Mode = Mode::Exclusive;
 
 fn engine() -> Memory {
@@ -16,7 +16,7 @@ fn engine() -> Memory {
 
 fn ask(owner: u128, mode: Mode) -> Claim {
     let key = Key::new("orders/42").unwrap();
-    Claim { key, owner: Owner::from_id(owner), mode, term: TERM, value: Vec::new(), join: true }
+    Claim { key, owner: Owner::from_id(owner), mode, term: TTL, value: Vec::new(), join: true }
 }
 
 async fn granted(engine: &Memory, claim: &Claim) -> Grant {
@@ -66,11 +66,11 @@ async fn a_dead_waiter_costs_three_refreshes_at_most() {
     let mut next = busy(&engine, &ask(3, EXCLUSIVE)).await;
     let _ = release(&engine, &ask(1, EXCLUSIVE)).await;
     assert!(pushed(&mut dead.wake).is_some(), "the waiter is notified and then dies");
-    advance(pushed_term(TERM) - Duration::from_millis(1)).await;
+    advance(pushed_term(TTL) - Duration::from_millis(1)).await;
     assert_eq!(engine.peek(&ask(1, EXCLUSIVE).key), (vec![Owner::from_id(2)], vec![Owner::from_id(3)]));
     assert!(matches!(renew(&engine, &ask(3, EXCLUSIVE)).await, Renewed::Waiting(_)));
     advance(Duration::from_millis(1)).await;
-    assert!(matches!(renew(&engine, &ask(3, EXCLUSIVE)).await, Renewed::Kept(term) if term == TERM));
+    assert!(matches!(renew(&engine, &ask(3, EXCLUSIVE)).await, Renewed::Kept(ttl) if ttl == TTL));
     assert!(pushed(&mut next.wake).is_some());
 }
 
@@ -93,7 +93,7 @@ async fn queue_entries_expire_unless_they_are_refreshed() {
     let _second = busy(&engine, &ask(2, EXCLUSIVE)).await;
     let _third = busy(&engine, &ask(3, EXCLUSIVE)).await;
     for _ in 0..4 {
-        advance(refresh_interval(TERM)).await;
+        advance(refresh_interval(TTL)).await;
         assert!(matches!(renew(&engine, &ask(3, EXCLUSIVE)).await, Renewed::Waiting(_)));
     }
     assert!(matches!(renew(&engine, &ask(2, EXCLUSIVE)).await, Renewed::Lost));
@@ -107,7 +107,7 @@ async fn the_head_retries_at_expiry_and_others_at_their_next_refresh() {
     let head = busy(&engine, &ask(2, EXCLUSIVE)).await;
     let next = busy(&engine, &ask(3, EXCLUSIVE)).await;
     assert_eq!(head.ask_within, Duration::from_millis(502));
-    assert_eq!(next.ask_within, refresh_interval(TERM));
+    assert_eq!(next.ask_within, refresh_interval(TTL));
     sleep(head.ask_within).await;
     assert!(matches!(renew(&engine, &ask(2, EXCLUSIVE)).await, Renewed::Kept(_)));
 }
@@ -120,7 +120,7 @@ async fn a_repeated_acquire_changes_the_value_but_not_the_ttl() {
     let again = Claim { value: b"new".to_vec(), ..ask(1, EXCLUSIVE) };
     let second = granted(&engine, &again).await;
     assert!(second.raw > first.raw && !second.made);
-    assert_eq!(second.term, TERM - Duration::from_secs(10));
+    assert_eq!(second.term, TTL - Duration::from_secs(10));
     let view = engine.look(&again.key).await.unwrap();
     assert_eq!((view.holders.len(), view.holders[0].value.as_slice()), (1, b"new".as_slice()));
     let mut waiting = busy(&engine, &ask(2, EXCLUSIVE)).await;
@@ -180,7 +180,7 @@ async fn listings_are_paged_and_show_only_held_keys() {
     assert_eq!((page.keys.len(), page.keys[0].as_str()), (PAGE_SIZE, "a/00000"));
     let rest = engine.list("a/", page.next).await.unwrap();
     assert_eq!((rest.keys.len(), rest.next), (5, None));
-    advance(TERM).await;
+    advance(TTL).await;
     assert!(engine.list("", None).await.unwrap().keys.is_empty());
 }
 
@@ -191,7 +191,7 @@ async fn expired_keys_are_removed_by_other_requests() {
         let key = Key::new(format!("{number}")).unwrap();
         granted(&engine, &Claim { key, ..ask(1, EXCLUSIVE) }).await;
     }
-    advance(TERM).await;
+    advance(TTL).await;
     for _ in 0..25 {
         let _ = release(&engine, &ask(2, EXCLUSIVE)).await;
     }

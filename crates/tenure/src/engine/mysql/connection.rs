@@ -78,10 +78,10 @@ pub(super) struct MysqlDriver {
 impl MysqlDriver {
     /// Sets up a session. Rejects a server that is too old, does not accept writes or lacks the schema.
     async fn set_up(&self, connection: &mut MySqlConnection) -> Result<()> {
-        let settings = sqlx::raw_sql(AssertSqlSafe(request_settings(self.options.limit)));
+        let settings = sqlx::raw_sql(AssertSqlSafe(request_settings(self.options.timeout)));
         connection.execute(settings).await.map_err(|error| failure(&error))?;
         self.server.connected_to(&check_server(connection).await?.id);
-        let mut retry = MissingProcedureRetry::new(self.options.limit);
+        let mut retry = MissingProcedureRetry::new(self.options.timeout);
         let version = loop {
             match connection.fetch_all("call tenure_version()").await {
                 Ok(rows) => break rows,
@@ -131,7 +131,7 @@ impl Driver for MysqlDriver {
         mut connection: MySqlConnection,
         call: &Call,
     ) -> (Option<MySqlConnection>, Rows<Self>) {
-        let mut retry = MissingProcedureRetry::new(self.options.limit);
+        let mut retry = MissingProcedureRetry::new(self.options.timeout);
         let rows = loop {
             let query = call.values.iter().fold(sqlx::query(call.sql), |query, value| match value {
                 Value::Number(number) => query.bind(number),

@@ -25,7 +25,7 @@ const MAX_PRUNE_CONFLICTS: u8 = 3;
 
 /// Creates or updates the schema on a dedicated connection. Sends no DDL if the schema is current.
 pub(super) async fn init(options: Options) -> Result<()> {
-    let timeout = options.limit.max(MIN_INIT_TIMEOUT);
+    let timeout = options.timeout.max(MIN_INIT_TIMEOUT);
     let installing = async {
         let mut connection = open_session(&options).await?;
         install(&mut connection, timeout).await.map_err(|error| options.add_address(error))?;

@@ -136,13 +136,13 @@ impl Options {
         } else {
             Sharing::Separate(tables::REQUEST_CONNECTIONS)
         };
-        let Pools { requests, renewals } = Pools::new(sharing, driver, self.limit, background);
+        let Pools { requests, renewals } = Pools::new(sharing, driver, self.timeout, background);
         let tables = Tables {
             requests,
             renewals,
             host: crate::base::process::label(),
             prefix: self.prefix.clone(),
-            longest_term: self.longest_term,
+            max_ttl: self.max_ttl,
             renewal_check: RenewalCheck::default(),
         };
         tables.requests.open().await.map_err(with_context("connect"))?;
@@ -157,11 +157,11 @@ impl Options {
 }
 
 /// Returns the engine's guarantees, before `max_ttl` is applied.
-pub(crate) fn promises() -> Guarantees {
+pub(crate) fn guarantees() -> Guarantees {
     let exclusion = "a database clock that steps forward; the promotion of a replica or the restore of a backup \
                      that lacks the latest commits; a machine failure while innodb_flush_log_at_trx_commit is not 1; \
                      manual changes to the tables";
-    common::promises(ENGINE, Wakes::Poll, exclusion)
+    common::guarantees(ENGINE, Wakes::Poll, exclusion)
 }
 
 fn with_context(operation: &'static str) -> impl Fn(Error) -> Error {

@@ -64,8 +64,8 @@ pub struct Options {
     credentials: Source,
     pub(super) prefix: String,
     /// The timeout of a request or a connection attempt.
-    pub(super) limit: Duration,
-    pub(super) longest_term: Duration,
+    pub(super) timeout: Duration,
+    pub(super) max_ttl: Duration,
     /// Whether requests and renewals share one connection.
     pub(super) has_one_connection: bool,
     /// Whether to fall back to TLS without certificate verification if the server accepts the password only over TLS.
@@ -83,7 +83,7 @@ impl fmt::Debug for Options {
         f.debug_struct("Options")
             .field("address", &self.address)
             .field("prefix", &self.redactor.name(&self.prefix))
-            .field("request_limit", &self.limit)
+            .field("request_limit", &self.timeout)
             .finish_non_exhaustive()
     }
 }
@@ -154,8 +154,8 @@ impl Options {
             redactor: url.redactor.clone(),
             host_name: socket.is_none().then_some(host),
             prefix: parse::checked_prefix(url.prefix())?,
-            limit: url.limit()?,
-            longest_term: url.longest_term(MIN_TTL, MAX_TTL)?,
+            timeout: url.limit()?,
+            max_ttl: url.max_ttl(MIN_TTL, MAX_TTL)?,
             has_one_connection: options::connections(&url)? == Some(1),
             may_fall_back_to_tls: !has_tls && url.parameter("sslmode").is_none(),
             tunnel,
@@ -178,8 +178,8 @@ impl Options {
             login,
             credentials: Source::Fixed(None),
             prefix: String::new(),
-            limit: DEFAULT_REQUEST_LIMIT,
-            longest_term: MAX_TTL,
+            timeout: DEFAULT_REQUEST_LIMIT,
+            max_ttl: MAX_TTL,
             has_one_connection: false,
             may_fall_back_to_tls: false,
             redactor: Redactor::default(),
@@ -209,8 +209,8 @@ impl Options {
     /// Sets the timeout of each request and each connection attempt. The default is 2 seconds. The value is clamped to
     /// between 10 ms and 1 hour.
     #[doc(alias = "timeout")]
-    pub fn request_limit(mut self, limit: Duration) -> Options {
-        self.limit = parse::request_limit(limit);
+    pub fn request_limit(mut self, timeout: Duration) -> Options {
+        self.timeout = parse::clamp_timeout(timeout);
         self
     }
 
@@ -246,7 +246,7 @@ impl Options {
     /// # Errors
     /// `Denied` if the login is rejected, and `Unavailable` if the server is unreachable.
     pub async fn log_in(&self) -> Result<MySqlConnection> {
-        let credentials = self.credentials.get(self.limit).await?;
+        let credentials = self.credentials.get(self.timeout).await?;
         // By default, the driver logs a warning for every slow statement, such as an `init` that waits for another.
         let login = self.login_with(credentials.as_ref()).disable_statement_logging();
         let password = credentials.as_ref().map_or(&self.password, |credentials| &credentials.password);
@@ -263,10 +263,10 @@ impl Options {
                 result => result,
             }
         };
-        let result = match tokio::time::timeout(self.limit, connecting).await {
+        let result = match tokio::time::timeout(self.timeout, connecting).await {
             // No request has been sent yet, so nothing can have taken effect.
             Ok(result) => result.map_err(|error| failure(&error).surely()),
-            Err(_) => Err(connect_timed_out(self.limit)),
+            Err(_) => Err(connect_timed_out(self.timeout)),
         };
         result.map_err(|error| self.add_address(error))
     }
@@ -296,7 +296,7 @@ impl Options {
         };
         // Each attempt is a complete login with a long head start, because the server blocks hosts that abort too many
         // logins.
-        any_address(name, login.get_port(), self.limit / 3, |_| {}, attempt).await?
+        any_address(name, login.get_port(), self.timeout / 3, |_| {}, attempt).await?
     }
 
     /// Logs in over a Unix socket, or with the caller's own settings.
@@ -383,7 +383,7 @@ mod tests {
         let url = "mysql://u%40x:p%3A&=w@db.example:7000/shop?prefix=app:&ttl=10s&max_ttl=1h&sslmode=disable";
         let options = Options::from_url(url).unwrap();
         assert_eq!((options.address(), options.prefix.as_str()), ("db.example:7000/shop", "app:"));
-        assert_eq!(options.longest_term, Duration::from_secs(3600));
+        assert_eq!(options.max_ttl, Duration::from_secs(3600));
         assert_eq!((options.login().get_username(), options.login().get_port()), ("u@x", 7000));
         assert!(!format!("{options:?}").contains("&=w"));
         let socket = Options::from_url("mysql://localhost/shop?socket=/run/mysqld/mysqld.sock").unwrap();

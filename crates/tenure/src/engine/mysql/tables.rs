@@ -46,7 +46,7 @@ pub(super) struct Tables {
     pub(super) renewals: Arc<Pool<MysqlDriver>>,
     pub(super) host: String,
     pub(super) prefix: String,
-    pub(super) longest_term: Duration,
+    pub(super) max_ttl: Duration,
     pub(super) renewal_check: RenewalCheck,
 }
 
@@ -70,10 +70,10 @@ impl Tables {
     fn batch(&self, requests: &[Request], alone: bool) -> Call {
         let mut text = Vec::new();
         for request in requests {
-            let Arguments { kind, key, owner, mode, take, total, term, value, joins } = request.into();
+            let Arguments { kind, key, owner, mode, take, total, ttl, value, joins } = request.into();
             let joins = u8::from(joins);
             let name = self.name(key);
-            text.extend(format!("{kind}{mode}{joins}{take:010}{total:010}{term:019}").bytes());
+            text.extend(format!("{kind}{mode}{joins}{take:010}{total:010}{ttl:019}").bytes());
             text.extend(owner_bytes(owner));
             text.extend(format!("{:04}{:08}{name}", name.len(), value.len()).bytes());
             text.extend(value);
@@ -100,13 +100,13 @@ impl Tables {
 #[async_trait]
 impl Database for Tables {
     fn promises(&self) -> Guarantees {
-        Guarantees { longest_term: self.longest_term, ..super::promises() }
+        Guarantees { longest_term: self.max_ttl, ..super::guarantees() }
     }
 
     fn capacity(&self) -> Capacity {
-        let limit = self.requests.limit;
+        let timeout = self.requests.timeout;
         Capacity {
-            limit,
+            timeout,
             batches: REQUEST_CONNECTIONS,
             queries: REQUEST_CONNECTIONS,
             is_pipelined: false,

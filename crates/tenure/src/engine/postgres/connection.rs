@@ -80,12 +80,12 @@ pub(super) async fn dial(options: &Options) -> Result<Connection> {
     }
     shuffle_if_balanced(&config, &mut servers);
     // Logging in to a distant server takes most of a second, so each host gets at least half of the timeout.
-    let limit = if servers.len() > 1 { options.limit / 2 } else { options.limit };
+    let timeout = if servers.len() > 1 { options.timeout / 2 } else { options.timeout };
     let mut last_error = unavailable("the URL names no host");
     for (index, (host, port)) in &servers {
         let mut config = config.clone();
         let password_source = options.add_stored_password(&mut config, host, *port);
-        let connected = tokio::time::timeout(limit, async {
+        let connected = tokio::time::timeout(timeout, async {
             let connected =
                 connect_to_host(options, &config, host, config.get_hostaddrs().get(*index), *port).await;
             // No request has been sent yet, so nothing can have taken effect.
@@ -107,7 +107,7 @@ pub(super) async fn dial(options: &Options) -> Result<Connection> {
                     _ => error,
                 };
             }
-            Err(_) => last_error = connect_timed_out(limit),
+            Err(_) => last_error = connect_timed_out(timeout),
         }
     }
     Err(last_error.prefixed(&format!("{}: ", options.address())))
@@ -151,10 +151,10 @@ async fn connect_to_host(
         return log_in(options, config, stream?, name).await.map_err(io::Error::other);
     }
     // An unresponsive address must leave time for the next one.
-    let time_per_address = options.limit / 3;
-    let limit = config.get_connect_timeout().copied().unwrap_or(time_per_address);
+    let time_per_address = options.timeout / 3;
+    let timeout = config.get_connect_timeout().copied().unwrap_or(time_per_address);
     let attempt = |address| async move {
-        let stream = tokio::time::timeout(limit, connect(address, KEEPALIVE, KEEPALIVE / 3)).await;
+        let stream = tokio::time::timeout(timeout, connect(address, KEEPALIVE, KEEPALIVE / 3)).await;
         let stream = stream.map_err(|_| io::Error::other("connection timed out"))??;
         if let Some(retries) = config.get_keepalives_retries() {
             sockopt::set_tcp_keepcnt(&stream, retries)?;

@@ -77,7 +77,7 @@ impl Driver for PostgresDriver {
         let mut prepared = None;
         if let Some(call) = &self.prepared {
             let listen = listener.as_ref().and_then(|listener| listener.subscribe());
-            let settings = setup(self.role, self.options.limit);
+            let settings = setup(self.role, self.options.timeout);
             let setup = listen.map_or_else(|| settings.clone(), |listen| format!("{settings}; {listen}"));
             let types = call.types();
             // Pipelining saves a round trip to a distant server.

@@ -169,7 +169,7 @@ impl Options {
         } else {
             Sharing::Separate(tables::REQUEST_CONNECTIONS)
         };
-        let Pools { requests, renewals } = Pools::new(sharing, driver, self.limit, background);
+        let Pools { requests, renewals } = Pools::new(sharing, driver, self.timeout, background);
         let tables =
             Arc::new(Tables { requests, renewals, statements, renewal_check: RenewalCheck::default() });
         // Connect before the first renewal is due, because connecting to a distant server can outlast a short TTL.
@@ -200,7 +200,7 @@ impl FirstConnection {
             connection.receives_notification(&mut connection::dial(&options).await?, &channel).await?;
         if !is_notified {
             // A failure is harmless: one of the pooler's connections then receives notifications that nobody reads.
-            let _ = tokio::time::timeout(options.limit, connection.execute("unlisten *")).await;
+            let _ = tokio::time::timeout(options.timeout, connection.execute("unlisten *")).await;
             tracing::warn!(
                 "a pooler stands between this client and PostgreSQL, so waiters poll instead of being notified of \
                  a release; connect directly to the server for faster handoffs"
@@ -211,11 +211,11 @@ impl FirstConnection {
 }
 
 /// Returns the engine's guarantees for a direct connection, before `max_ttl` is applied.
-pub(crate) fn promises() -> Guarantees {
+pub(crate) fn guarantees() -> Guarantees {
     let exclusion = "a database clock that steps forward; the promotion of a replica or the restore of a backup \
                      that lacks the latest commits; a machine failure while fsync is off; \
                      manual changes to the tables";
-    common::promises(ENGINE, Wakes::Push, exclusion)
+    common::guarantees(ENGINE, Wakes::Push, exclusion)
 }
 
 fn with_context(operation: &'static str) -> impl Fn(Error) -> Error {

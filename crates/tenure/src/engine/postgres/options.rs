@@ -90,8 +90,8 @@ pub struct Options {
     /// connection, and other values have no effect.
     pub(super) connections: usize,
     /// The timeout of a request or a connection attempt.
-    pub(super) limit: Duration,
-    pub(super) longest_term: Duration,
+    pub(super) timeout: Duration,
+    pub(super) max_ttl: Duration,
     pub(super) redactor: Redactor,
 }
 
@@ -103,7 +103,7 @@ impl fmt::Debug for Options {
             .field("schema", &self.redactor.name(&self.schema))
             .field("prefix", &self.redactor.name(&self.prefix))
             .field("hold", &self.hold)
-            .field("request_limit", &self.limit)
+            .field("request_limit", &self.timeout)
             .finish_non_exhaustive()
     }
 }
@@ -138,8 +138,8 @@ impl Options {
             certificates: certificates.unwrap_or_default(),
             hold: url.one_of("hold", &[("rows", Hold::Rows), ("session", Hold::Session)])?,
             connections: options::connections(&url)?.unwrap_or(DEFAULT_SESSION_CONNECTIONS),
-            limit: url.limit()?,
-            longest_term: url.longest_term(MIN_TTL, MAX_TTL)?,
+            timeout: url.limit()?,
+            max_ttl: url.max_ttl(MIN_TTL, MAX_TTL)?,
             redactor: url.redactor.clone(),
             ..Options::from_config(config_of(&url)?)
         };
@@ -166,8 +166,8 @@ impl Options {
             prefix: String::new(),
             hold: Hold::Rows,
             connections: DEFAULT_SESSION_CONNECTIONS,
-            limit: DEFAULT_REQUEST_LIMIT,
-            longest_term: MAX_TTL,
+            timeout: DEFAULT_REQUEST_LIMIT,
+            max_ttl: MAX_TTL,
             redactor: Redactor::default(),
         }
     }
@@ -219,8 +219,8 @@ impl Options {
     /// Sets the timeout of each request and each connection attempt. The default is 2 seconds. The value is clamped to
     /// between 10 ms and 1 hour.
     #[doc(alias = "timeout")]
-    pub fn request_limit(mut self, limit: Duration) -> Options {
-        self.limit = parse::request_limit(limit);
+    pub fn request_limit(mut self, timeout: Duration) -> Options {
+        self.timeout = parse::clamp_timeout(timeout);
         self
     }
 
@@ -265,7 +265,7 @@ impl Options {
             return Err(invalid("the configuration requires TLS, but the options have no TLS configuration")
                 .advice("call Options::tls"));
         }
-        Ok(self.config_with(self.credentials.get(self.limit).await?))
+        Ok(self.config_with(self.credentials.get(self.timeout).await?))
     }
 
     fn config_with(&self, credentials: Option<Credentials>) -> Config {
@@ -279,7 +279,7 @@ impl Options {
         let has_tcp = config.get_hosts().iter().any(|host| matches!(host, Host::Tcp(_)));
         if has_tcp && config.get_connect_timeout().is_none() {
             // An unresponsive address must leave time for the next one.
-            config.connect_timeout(self.limit / 3);
+            config.connect_timeout(self.timeout / 3);
         }
         config.ssl_mode(match self.tls {
             None => SslMode::Disable,
@@ -370,7 +370,7 @@ mod tests {
         assert_eq!(options.address(), "db.example:7000");
         assert_eq!((options.prefix.as_str(), options.schema.as_str()), ("app:", "locks"));
         assert_eq!((options.hold, options.connections), (Hold::Session, 8));
-        assert_eq!(options.longest_term, Duration::from_secs(3600));
+        assert_eq!(options.max_ttl, Duration::from_secs(3600));
         let config = options.config();
         assert_eq!((config.get_user(), config.get_password()), (Some("u@x"), Some(&b"p:w"[..])));
         assert_eq!((config.get_dbname(), config.get_ssl_mode()), (Some("shop"), SslMode::Disable));

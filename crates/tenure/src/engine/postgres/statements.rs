@@ -55,7 +55,7 @@ impl Statements {
             array(&requests, |request| request.mode, Type::INT2_ARRAY),
             array(&requests, |request| count(request.take), Type::INT4_ARRAY),
             array(&requests, |request| count(request.total), Type::INT4_ARRAY),
-            array(&requests, |request| request.term, Type::INT8_ARRAY),
+            array(&requests, |request| request.ttl, Type::INT8_ARRAY),
             array(&requests, |request| request.value.to_vec(), Type::BYTEA_ARRAY),
             array(&requests, |request| request.joins, Type::BOOL_ARRAY),
         ]

@@ -61,13 +61,13 @@ impl Tables {
 impl Database for Tables {
     fn promises(&self) -> Guarantees {
         let wakes = if self.statements.channel.is_empty() { Wakes::Poll } else { Wakes::Push };
-        Guarantees { longest_term: self.statements.options.longest_term, wakes, ..super::promises() }
+        Guarantees { longest_term: self.statements.options.max_ttl, wakes, ..super::guarantees() }
     }
 
     fn capacity(&self) -> Capacity {
-        let limit = self.requests.limit;
+        let timeout = self.requests.timeout;
         Capacity {
-            limit,
+            timeout,
             batches: REQUEST_CONNECTIONS,
             queries: REQUEST_CONNECTIONS,
             is_pipelined: false,

@@ -310,8 +310,8 @@ impl Redis {
         Err(Error::new(ErrorKind::Internal, what).maybe().advice("check the server's clock"))
     }
 
-    fn busy(&self, blocker: Blocker, term: Duration, wake: Wake) -> Busy {
-        let ask_within = blocker.ask_within(term, || self.background.jitter(FOREIGN_POLL));
+    fn busy(&self, blocker: Blocker, ttl: Duration, wake: Wake) -> Busy {
+        let ask_within = blocker.ask_within(ttl, || self.background.jitter(FOREIGN_POLL));
         Busy { ahead: blocker.ahead, wake, ask_within, holder: blocker.holder }
     }
 }
@@ -331,7 +331,7 @@ pub(crate) const URLS: &[&str] = &[
 ];
 
 /// The engine's guarantees. `max_ttl` may lower the maximum TTL.
-pub(crate) fn promises() -> Guarantees {
+pub(crate) fn guarantees() -> Guarantees {
     Guarantees {
         engine: ENGINE,
         shared: true,
@@ -351,15 +351,15 @@ pub(crate) fn promises() -> Guarantees {
                     a primary that is partitioned from the Sentinels and still accepts writes; \
                     eviction, FLUSHALL or DEL of a held key by another client. An Active-Active or geo-replicated \
                     database grants each key once in each region",
-        shortest_term: options::SHORTEST_TERM,
-        longest_term: options::LONGEST_TERM,
+        shortest_term: options::MIN_TTL,
+        longest_term: options::MAX_TTL,
         longest_queue: MAX_WAITERS,
     }
 }
 
 impl driver::Driver for Redis {
     fn promises(&self) -> Guarantees {
-        Guarantees { longest_term: self.options.longest_term, ..promises() }
+        Guarantees { longest_term: self.options.max_ttl, ..guarantees() }
     }
 
     /// With `min_replicas`, a grant counts only after the replicas have acknowledged it.

@@ -16,7 +16,9 @@ use super::sentinel::{Primary, Sentinels};
 use crate::base::background::Background;
 use crate::base::callback::Isolation;
 use crate::base::error::Result;
-use crate::base::time::read_span;
+pub(super) use crate::base::time::MAX_TTL;
+pub(super) use crate::base::time::MIN_TTL;
+use crate::base::time::parse_duration_parameter;
 pub(super) use crate::base::url::parse::invalid;
 use crate::base::url::parse::{self, Url};
 use crate::base::url::redact::Redactor;
@@ -56,10 +58,6 @@ pub const DEFAULT_REQUEST_LIMIT: Duration = Duration::from_secs(2);
 /// The default time that replicas have to acknowledge a grant.
 const DEFAULT_ACK_TIMEOUT: Duration = Duration::from_millis(500);
 const DEFAULT_PORT: u16 = 6379;
-
-pub(super) const SHORTEST_TERM: Duration = Duration::from_millis(100);
-/// The maximum TTL, unless `max_ttl` lowers it.
-pub(super) const LONGEST_TERM: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The role that a server has for this client. It determines the last step of the handshake.
 #[derive(Clone, Copy, Debug)]
@@ -119,7 +117,7 @@ pub struct Options {
     /// The longest time for opening a socket. A handshake takes many round trips, so this is not shortened for
     /// renewals.
     pub(super) connect_timeout: Duration,
-    pub(super) longest_term: Duration,
+    pub(super) max_ttl: Duration,
     pub(super) deployment: Deployment,
     /// How many replicas must have a grant before it counts.
     pub(super) min_replicas: u32,
@@ -229,7 +227,8 @@ impl Options {
         };
         let timeout = url.limit()?;
         let min_replicas = url.parameter("min_replicas").unwrap_or("0").parse();
-        let ack_timeout = url.parameter("ack_timeout").map(|text| read_span("ack_timeout", text));
+        let ack_timeout =
+            url.parameter("ack_timeout").map(|text| parse_duration_parameter("ack_timeout", text));
         let options = Options {
             socket: None,
             host: "localhost".to_owned(),
@@ -244,7 +243,7 @@ impl Options {
             prefix: String::new(),
             timeout,
             connect_timeout: timeout,
-            longest_term: url.longest_term(SHORTEST_TERM, LONGEST_TERM)?,
+            max_ttl: url.max_ttl(MIN_TTL, MAX_TTL)?,
             deployment: Deployment::Single,
             min_replicas: min_replicas.map_err(|_| invalid("min_replicas must be a nonnegative integer"))?,
             ack_timeout: DEFAULT_ACK_TIMEOUT,
@@ -312,8 +311,8 @@ impl Options {
     /// Sets the timeout for each request and for connecting. The default is 2 s, and the value is clamped to between
     /// 10 ms and 1 h. Renewals use half of it.
     #[doc(alias = "timeout", alias = "request_timeout")]
-    pub fn request_limit(mut self, limit: Duration) -> Options {
-        self.timeout = parse::request_limit(limit);
+    pub fn request_limit(mut self, timeout: Duration) -> Options {
+        self.timeout = parse::clamp_timeout(timeout);
         self.connect_timeout = self.timeout;
         self
     }
@@ -383,7 +382,7 @@ mod tests {
                 .unwrap();
         assert_eq!((options.host.as_str(), options.port, options.database), ("db.example", 7000, 3));
         assert_eq!(options.prefix, "app:");
-        assert_eq!(options.longest_term, Duration::from_secs(3600));
+        assert_eq!(options.max_ttl, Duration::from_secs(3600));
         let credentials = options.credentials.get_now().unwrap();
         assert_eq!(credentials.user.as_deref(), Some("u@x"));
         assert_eq!(credentials.password, "p:w");

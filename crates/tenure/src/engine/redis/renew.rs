@@ -103,7 +103,7 @@ impl Redis {
 
     fn renewed(&self, stake: &Stake, answer: Result<Reply>) -> Renewed {
         match answer {
-            Ok(Reply::Kept(term)) => Renewed::Kept(term),
+            Ok(Reply::Kept(ttl)) => Renewed::Kept(ttl),
             Ok(Reply::Busy(blocker)) => {
                 let wake = self.mailboxes.listen_again(stake.owner);
                 Renewed::Waiting(self.busy(blocker, stake.term, wake))

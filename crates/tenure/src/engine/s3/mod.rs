@@ -64,7 +64,7 @@ const EXCLUSION: &str = "a lock's record is deleted, edited or rolled back while
                          the store both accept writes; the store accepts two concurrent creates of one object, \
                          as MinIO does with several server pools";
 
-pub(crate) fn promises() -> Guarantees {
+pub(crate) fn guarantees() -> Guarantees {
     PROFILE.promises()
 }
 

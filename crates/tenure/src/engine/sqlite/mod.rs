@@ -44,7 +44,7 @@ use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result, closed};
 use crate::base::guarantees::{Ends, Guarantees, Wakes};
 use crate::base::key::Key;
-use crate::base::time::since_1970;
+use crate::base::time::{MAX_TTL, MIN_TTL, since_1970};
 use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::Interest;
 use crate::contract::update::not_held;
@@ -55,8 +55,6 @@ use crate::contract::{
 use crate::engine_common::driver;
 
 const ENGINE: &str = "sqlite";
-const MIN_TTL: Duration = Duration::from_millis(100);
-const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 /// The maximum number of clients that can wait for one key.
 const MAX_QUEUE_LENGTH: usize = 4096;
 /// How long a request waits for the database. Only other writers can delay it.
@@ -95,7 +93,7 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>>
 #[doc(alias = "file lock", alias = "flock")]
 pub struct Sqlite {
     path: PathBuf,
-    longest_term: Duration,
+    max_ttl: Duration,
     shared: Arc<Shared>,
     background: Background,
     /// The file whose lock shows that this client is alive. It is `None` only during drop.
@@ -133,7 +131,7 @@ impl Sqlite {
     /// Starts the worker thread and waits until it has opened the database. Tests pass their own `boot` to simulate a
     /// reboot.
     async fn start(boot: Boot, options: Options, background: &Background) -> Result<Sqlite> {
-        let Options { path, longest_term, if_missing } = options;
+        let Options { path, max_ttl, if_missing } = options;
         let (opened, answer) = oneshot::channel();
         let (end_signal, ended) = mpsc::channel::<()>();
         let worker_background = background.clone();
@@ -161,7 +159,7 @@ impl Sqlite {
         let (path, shared, liveness) = answer.await.unwrap_or_else(thread_ended)?;
         Ok(Sqlite {
             path,
-            longest_term,
+            max_ttl,
             shared,
             background: background.clone(),
             liveness: Some(liveness),
@@ -212,7 +210,7 @@ impl Sqlite {
         priority: Priority,
         work: impl FnMut(&mut Transaction<'_>) -> Step<T> + Send + 'static,
     ) -> Result<T> {
-        let (runtime, limit) = match priority {
+        let (runtime, timeout) = match priority {
             Priority::Renewal => (self.background.renewals(), RENEWAL_TIMEOUT),
             Priority::Normal => (self.background.requests(), REQUEST_TIMEOUT),
         };
@@ -227,8 +225,8 @@ impl Sqlite {
                     Err(closed())
                 }
             }),
-            () = interest.outlast(sleep_on(runtime, limit)) => {
-                let what = format!("{} could not be written within {limit:?}", self.path.display());
+            () = interest.outlast(sleep_on(runtime, timeout)) => {
+                let what = format!("{} could not be written within {timeout:?}", self.path.display());
                 let error = Error::new(ErrorKind::Unavailable, what)
                     .advice("look for a slow disk, or for a process that was stopped in the middle of a write");
                 // If the worker has not taken the request yet, setting the flag ensures that it never will.
@@ -252,9 +250,9 @@ impl Drop for Sqlite {
 
 /// Sleeps on one of the client's own runtimes, because the caller's runtime may have no timer. If that runtime has shut
 /// down, the future never resolves, and only SQLite's own timeouts apply.
-async fn sleep_on(runtime: &Handle, limit: Duration) {
+async fn sleep_on(runtime: &Handle, timeout: Duration) {
     let mut timer = JoinSet::new();
-    timer.spawn_on(async move { tokio::time::sleep(limit).await }, runtime);
+    timer.spawn_on(async move { tokio::time::sleep(timeout).await }, runtime);
     if !matches!(timer.join_next().await, Some(Ok(()))) {
         std::future::pending().await
     }
@@ -267,7 +265,7 @@ fn connect_error(error: Error) -> Error {
 pub(crate) const URLS: &[&str] = &["sqlite:PATH"];
 
 /// Returns the engine's guarantees, before `max_ttl` is applied.
-pub(crate) fn promises() -> Guarantees {
+pub(crate) fn guarantees() -> Guarantees {
     Guarantees {
         engine: ENGINE,
         shared: true,
@@ -290,7 +288,7 @@ pub(crate) fn promises() -> Guarantees {
 
 impl driver::Driver for Sqlite {
     fn promises(&self) -> Guarantees {
-        Guarantees { longest_term: self.longest_term, ..promises() }
+        Guarantees { longest_term: self.max_ttl, ..guarantees() }
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use super::{MAX_TTL, MIN_TTL};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::time::read_longest_term;
+use crate::base::time::parse_max_ttl;
 use crate::base::url::{drivers, redact};
 
 /// The settings in a URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Options {
     pub(super) path: PathBuf,
-    pub(super) longest_term: Duration,
+    pub(super) max_ttl: Duration,
     pub(super) if_missing: IfMissing,
 }
 
@@ -29,7 +29,7 @@ pub(super) enum IfMissing {
 impl Options {
     /// Returns the default settings for a file.
     pub(super) fn at(path: PathBuf) -> Options {
-        Options { path, longest_term: MAX_TTL, if_missing: IfMissing::Create }
+        Options { path, max_ttl: MAX_TTL, if_missing: IfMissing::Create }
     }
 
     /// Parses `sqlite:PATH` or `sqlite:///PATH`, with the optional parameters `ttl` and `max_ttl`.
@@ -56,7 +56,7 @@ impl Options {
             match name {
                 // The client, not the engine, parses and validates its default TTL.
                 "ttl" => {}
-                "max_ttl" => options.longest_term = read_longest_term(value, MIN_TTL, MAX_TTL)?,
+                "max_ttl" => options.max_ttl = parse_max_ttl(value, MIN_TTL, MAX_TTL)?,
                 _ => {
                     let rule = drivers::rule("sqlite", name).ok_or_else(|| {
                         invalid(redact::unknown_parameter(url, index))
@@ -164,7 +164,7 @@ mod tests {
         ] {
             assert_eq!(Options::from_url(url).unwrap().path, Path::new(path), "{url}");
         }
-        let longest = Options::from_url("sqlite:x?max_ttl=1h").unwrap().longest_term;
+        let longest = Options::from_url("sqlite:x?max_ttl=1h").unwrap().max_ttl;
         assert_eq!(longest, Duration::from_secs(3600));
     }
 

@@ -219,9 +219,9 @@ fn parse_line(line: &[u8]) -> Option<(Key, Owner, Grant)> {
     let mut words = std::str::from_utf8(line).ok()?.strip_prefix("g1 ")?.splitn(4, ' ');
     let owner = words.next()?.parse().ok()?;
     let raw = words.next()?.parse().ok()?;
-    let term = Duration::from_nanos(words.next()?.parse().ok()?);
+    let ttl = Duration::from_nanos(words.next()?.parse().ok()?);
     let key = Key::new(words.next()?).ok()?;
-    Some((key, owner, Grant { raw, term, made: false }))
+    Some((key, owner, Grant { raw, term: ttl, made: false }))
 }
 
 #[cfg(test)]

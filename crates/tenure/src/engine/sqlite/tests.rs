@@ -109,7 +109,7 @@ async fn is_busy(engine: &Sqlite, claim: &Claim) -> bool {
 }
 
 #[tokio::test]
-async fn r1_terms_run_on_while_the_machine_is_suspended() {
+async fn r1_ttls_elapse_while_the_machine_is_suspended() {
     let fixture = Fixture::new();
     let engine = Arc::new(fixture.open().await);
     let holder = Tenure::with_background(engine.clone(), fixture.background.clone());
@@ -131,7 +131,7 @@ async fn r1_terms_run_on_while_the_machine_is_suspended() {
 #[tokio::test(start_paused = true)]
 async fn max_ttl_bounds_claims_but_not_what_was_renewed() {
     let fixture = Fixture::without_time_limits();
-    let options = Options { longest_term: LONG, ..Options::at(fixture.path()) };
+    let options = Options { max_ttl: LONG, ..Options::at(fixture.path()) };
     let engine = Sqlite::connect(options, &fixture.background).await.unwrap();
     let held = fixture.claim();
     let error = engine.claim(&Claim { term: LONG * 2, ..fixture.claim() }).await.unwrap_err();
@@ -346,7 +346,7 @@ async fn r16_a_failed_batch_changes_nothing_and_its_requests_are_retried_alone()
 /// Without the client files, deaths are not detected and waiters are not notified. The engine then relies on TTLs and
 /// queue refreshes, like a store without liveness checks.
 #[tokio::test(start_paused = true)]
-async fn without_the_clients_files_terms_and_refreshes_decide() {
+async fn without_the_clients_files_ttls_and_refreshes_decide() {
     let fixture = Fixture::without_time_limits();
     let one = fixture.open().await;
     let two = fixture.open().await;

@@ -165,16 +165,16 @@ impl<'a> Transaction<'a> {
         for held in holds.extract_if(.., |held| held.until <= self.now) {
             self.remove_hold(key, held.owner)?;
         }
-        while let Some((head, term, value)) = self.head(key)? {
+        while let Some((head, ttl, value)) = self.head(key)? {
             let is_live = head.until > self.now;
             if is_live && !admission::fits(holds.iter().map(|held| held.mode), head.mode) {
                 return Ok(Settled { holds, head: Some(head) });
             }
             self.remove_waiter(key, head.owner)?;
             if is_live && self.may_hand_over_to(head.client) {
-                let term = pushed_term(term);
-                let held = Entry { until: self.after(term), ..head };
-                let grant = Grant { raw: self.add_hold(key, &held, &value)?, term, made: false };
+                let ttl = pushed_term(ttl);
+                let held = Entry { until: self.after(ttl), ..head };
+                let grant = Grant { raw: self.add_hold(key, &held, &value)?, term: ttl, made: false };
                 self.effects.handoffs.push(Handoff {
                     client: held.client,
                     key: key.clone(),
@@ -367,13 +367,13 @@ impl<'a> Transaction<'a> {
     }
 
     /// Returns the expiry of a queue entry that is refreshed now.
-    fn deadline(&self, term: Duration) -> i64 {
-        self.after(refresh_interval(term) * 3)
+    fn deadline(&self, ttl: Duration) -> i64 {
+        self.after(refresh_interval(ttl) * 3)
     }
 
-    fn busy(&self, settled: &Settled, ahead: Option<usize>, term: Duration) -> (Busy, Blockers) {
+    fn busy(&self, settled: &Settled, ahead: Option<usize>, ttl: Duration) -> (Busy, Blockers) {
         let ends = settled.holds.iter().map(|held| duration(held.until - self.now));
-        let ask_within = admission::ask_within(ahead, ends, term);
+        let ask_within = admission::ask_within(ahead, ends, ttl);
         let clients = settled.holds.iter().map(|held| held.client);
         let mut blockers: Blockers =
             clients.filter(|client| *client != self.me.id).take(MAX_WATCHED_CLIENTS).collect();
@@ -607,10 +607,10 @@ impl<'a> Transaction<'a> {
     }
 
     /// Refreshes an unexpired queue entry, and returns its sequence number.
-    fn refresh_waiter(&self, key: &Key, owner: Owner, term: Duration) -> Sql<Option<i64>> {
+    fn refresh_waiter(&self, key: &Key, owner: Owner, ttl: Duration) -> Sql<Option<i64>> {
         let sql =
             "UPDATE places SET deadline = ?4 WHERE owner = ?2 AND key = ?1 AND deadline > ?3 RETURNING seq";
-        self.integer(sql, (key.as_str(), owner_bytes(owner), self.now, self.deadline(term)))
+        self.integer(sql, (key.as_str(), owner_bytes(owner), self.now, self.deadline(ttl)))
     }
 
     /// Removes a queue entry, and returns its expiry.

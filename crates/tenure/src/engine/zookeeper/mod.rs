@@ -32,6 +32,7 @@ use crate::base::background::Background;
 use crate::base::error::{Error, Result};
 use crate::base::guarantees::{Ends, Guarantees, Wakes};
 use crate::base::key::Key;
+use crate::base::time::{MAX_TTL, MIN_TTL};
 use crate::contract::{
     Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
     update,
@@ -42,9 +43,6 @@ use crate::engine_common::driver::{self, Driver};
 const ENGINE: &str = "zookeeper";
 /// The number of clients that may wait for one key. It is limited because waiters read the names of all entries.
 const MAX_WAITERS: usize = 1024;
-/// The engine's own bounds on a TTL. The session timeouts of most servers allow a much narrower range.
-const MIN_TTL: Duration = Duration::from_millis(100);
-const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The syntax of this engine's URLs.
 pub(crate) const URLS: &[&str] = &[
@@ -62,7 +60,7 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>>
 }
 
 /// The engine's default guarantees. A connected engine reports the TTL bounds of its server and of `max_ttl`.
-pub(crate) fn promises() -> Guarantees {
+pub(crate) fn guarantees() -> Guarantees {
     Guarantees {
         engine: ENGINE,
         shared: true,

@@ -9,7 +9,7 @@ use super::{MAX_TTL, MIN_TTL, Zookeeper, with_connect_context};
 use crate::base::background::Background;
 use crate::base::error::Result;
 use crate::base::key::Key;
-use crate::base::time::{DEFAULT_TERM, read_span};
+use crate::base::time::{DEFAULT_TTL, parse_duration_parameter};
 use crate::base::url::parse::{self, Url, invalid};
 use crate::base::url::redact::Redactor;
 use crate::contract::Engine;
@@ -154,7 +154,8 @@ impl Options {
             };
             return Err(invalid(what).advice("write user:password@ before the host"));
         }
-        let url_ttl = url.parameter("ttl").map_or(Ok(DEFAULT_TERM), |text| read_span("ttl", text))?;
+        let url_ttl =
+            url.parameter("ttl").map_or(Ok(DEFAULT_TTL), |text| parse_duration_parameter("ttl", text))?;
         Ok(Options {
             hosts: url.servers(DEFAULT_PORT)?,
             tls: settings.tls_config(&url)?,
@@ -164,7 +165,7 @@ impl Options {
             layout: url.one_of("layout", &[("lock", Layout::Lock), ("latch", Layout::Latch)])?,
             timeout: url.limit()?,
             default_ttl: settings.default_ttl.unwrap_or(url_ttl),
-            max_ttl: url.longest_term(MIN_TTL, MAX_TTL)?,
+            max_ttl: url.max_ttl(MIN_TTL, MAX_TTL)?,
             redactor: url.redactor.clone(),
         })
     }
@@ -209,8 +210,8 @@ impl Options {
     /// Sets the timeout for each request. The default is two seconds, and the value is clamped to the range from 10 ms
     /// to one hour. The session timeout is separate, and is derived from each lock's TTL.
     #[doc(alias("timeout", "request_timeout"))]
-    pub fn request_limit(mut self, limit: Duration) -> Options {
-        self.timeout = parse::request_limit(limit);
+    pub fn request_limit(mut self, timeout: Duration) -> Options {
+        self.timeout = parse::clamp_timeout(timeout);
         self
     }
 

@@ -277,16 +277,16 @@ impl Batcher {
 
     /// Returns whether a request has waited too long to be sent. A long queue is no reason to fail while it advances.
     fn is_late(&self, pending: &Pending, now: Moment) -> bool {
-        if now.since(pending.queued) <= self.capacity.limit {
+        if now.since(pending.queued) <= self.capacity.timeout {
             return false;
         }
         let state = self.lock();
-        now.since(state.last_progress) > self.capacity.limit || state.last_conflict >= Some(pending.queued)
+        now.since(state.last_progress) > self.capacity.timeout || state.last_conflict >= Some(pending.queued)
     }
 
     /// Returns the error for a request that has been queued for too long. A queue behind blocked requests is no outage.
     fn queue_timeout_error(&self, pending: &Pending) -> Error {
-        let error = queue_timed_out(self.capacity.limit);
+        let error = queue_timed_out(self.capacity.timeout);
         if self.lock().last_conflict.is_some_and(|conflict| conflict >= pending.queued) {
             error.advice("other transactions have blocked earlier requests; try again").contended()
         } else {
@@ -330,10 +330,10 @@ fn cancelled() -> Error {
     Error::new(ErrorKind::Closed, "the caller cancelled the request")
 }
 
-fn queue_timed_out(limit: Duration) -> Error {
+fn queue_timed_out(timeout: Duration) -> Error {
     Error::new(
         ErrorKind::Unavailable,
-        format!("the request was queued for more than {limit:?} and was not sent"),
+        format!("the request was queued for more than {timeout:?} and was not sent"),
     )
     .advice("check that the server responds and is not overloaded")
 }

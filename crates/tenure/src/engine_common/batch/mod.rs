@@ -91,7 +91,7 @@ impl Request {
 #[derive(Debug)]
 pub(crate) enum Reply {
     /// The owner holds the lock. `made` is true if this request made the grant.
-    Granted { raw: u64, term: Duration, made: bool },
+    Granted { raw: u64, ttl: Duration, made: bool },
     /// A holder or an earlier waiter blocks the acquire request.
     Busy(Blocker),
     /// The release is complete. The value is false if the owner had neither a lock nor a queue entry.
@@ -151,7 +151,7 @@ impl Snapshot {
 #[derive(Clone, Copy)]
 pub(crate) struct Capacity {
     /// The timeout of one call. The queue may also stand still for this long.
-    pub(crate) limit: Duration,
+    pub(crate) timeout: Duration,
     /// The maximum number of batches in flight, which is the number of connections available for them.
     pub(crate) batches: usize,
     /// The maximum number of concurrent calls that are not batched: updates, run records and reads.
@@ -218,7 +218,7 @@ pub(crate) trait Database: fmt::Debug + Send + Sync + 'static {
 
 /// An engine that sends its requests to a database in batches. Use it through the [`Engine`](crate::contract::Engine) trait.
 pub struct Batched {
-    promises: Guarantees,
+    guarantees: Guarantees,
     batcher: Arc<Batcher>,
     // Each kind of renewal has its own timeout, so the kinds are merged separately.
     refreshes: Arc<Refresher>,
@@ -242,13 +242,13 @@ impl fmt::Debug for Batched {
 impl Batched {
     /// Creates an engine for a connected database. Keys in the database's notifications start with `prefix`.
     pub(crate) fn new(database: Arc<dyn Database>, prefix: &str, background: &Background) -> Batched {
-        let promises = database.promises();
+        let guarantees = database.promises();
         let refresher = || Arc::new(Refresher::new(database.clone(), background));
         let batcher = Arc::new(Batcher::new(database.clone(), background));
         let mailboxes = Arc::new(Mailboxes::new(prefix, release_unwanted(&batcher)));
-        let schedule = RetrySchedule::new(promises.wakes, background);
+        let schedule = RetrySchedule::new(guarantees.wakes, background);
         Batched {
-            promises,
+            guarantees,
             batcher,
             refreshes: refresher(),
             extensions: refresher(),
@@ -290,7 +290,7 @@ impl Batched {
 
     fn renewed(&self, stake: &Stake, reply: RenewReply, sent: Moment) -> Renewed {
         match reply {
-            RenewReply::Holds(term) => Renewed::Kept(term),
+            RenewReply::Holds(ttl) => Renewed::Kept(ttl),
             RenewReply::Waits(blocker) => {
                 let wake = self.mailboxes.listen_again(stake.owner);
                 Renewed::Waiting(self.busy(stake, blocker, wake, sent))
@@ -328,7 +328,7 @@ fn mismatched_reply() -> Error {
 
 impl driver::Driver for Batched {
     fn promises(&self) -> Guarantees {
-        self.promises.clone()
+        self.guarantees.clone()
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
@@ -339,10 +339,10 @@ impl driver::Driver for Batched {
         let mailbox = expects_notification.then(|| self.mailboxes.register(&claim.key, claim.owner));
         let sent = self.batcher.background.now();
         match self.batcher.send(Request::Claim(claim.clone())).await? {
-            Reply::Granted { raw, term, made } => {
+            Reply::Granted { raw, ttl, made } => {
                 self.mailboxes.accept(claim.owner);
                 self.schedule.forget(claim.owner);
-                Ok(Answer::Granted(Grant { raw, term, made }))
+                Ok(Answer::Granted(Grant { raw, term: ttl, made }))
             }
             Reply::Busy(blocker) => {
                 let is_queued = blocker.ahead.is_some();
@@ -368,7 +368,7 @@ impl driver::Driver for Batched {
         self.schedule.forget(stake.owner);
         match self.call_update_routine(&claim).await? {
             None => update::by_claim(self, stake, value).await,
-            Some(Reply::Granted { raw, term, .. }) => Ok(Grant { raw, term, made: false }),
+            Some(Reply::Granted { raw, ttl, .. }) => Ok(Grant { raw, term: ttl, made: false }),
             Some(Reply::Busy(_)) => Err(not_held()),
             Some(Reply::Refused(error)) => Err(error),
             Some(Reply::Alone) => Err(batcher::row_locked()),

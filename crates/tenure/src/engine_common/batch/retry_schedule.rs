@@ -59,11 +59,11 @@ impl RetrySchedule {
     pub(super) fn ask_within(
         &self,
         owner: Owner,
-        term: Duration,
+        ttl: Duration,
         blocker: &Blocker,
         latency: Duration,
     ) -> Duration {
-        let refresh = refresh_interval(term);
+        let refresh = refresh_interval(ttl);
         let Some(ahead) = blocker.ahead else { return refresh };
         let expiry = match blocker.ends_in {
             Some(ends_in) if ahead == 0 => ends_in + EXPIRY_MARGIN,
@@ -105,30 +105,30 @@ mod tests {
         let background = Background::on_this_runtime(1);
         let notified = RetrySchedule::new(Wakes::Push, &background);
         let polls = RetrySchedule::new(Wakes::Poll, &background);
-        let term = Duration::from_secs(30);
+        let ttl = Duration::from_secs(30);
         let blocker = |ahead, ends_in| Blocker { ahead: Some(ahead), ends_in, holder: None };
         let owner = Owner::from_id(1);
         let quick = Duration::from_millis(1);
         let far = Some(Duration::from_secs(20));
-        assert_eq!(notified.ask_within(owner, term, &blocker(0, far), quick), refresh_interval(term));
+        assert_eq!(notified.ask_within(owner, ttl, &blocker(0, far), quick), refresh_interval(ttl));
         let soon = Some(Duration::from_millis(5));
-        assert_eq!(notified.ask_within(owner, term, &blocker(0, soon), quick), Duration::from_millis(7));
-        assert_eq!(notified.ask_within(owner, term, &blocker(1, soon), quick), refresh_interval(term));
-        assert_eq!(polls.ask_within(owner, term, &blocker(5000, soon), quick), refresh_interval(term));
+        assert_eq!(notified.ask_within(owner, ttl, &blocker(0, soon), quick), Duration::from_millis(7));
+        assert_eq!(notified.ask_within(owner, ttl, &blocker(1, soon), quick), refresh_interval(ttl));
+        assert_eq!(polls.ask_within(owner, ttl, &blocker(5000, soon), quick), refresh_interval(ttl));
         polls.forget(owner);
 
         let about =
             |interval: Duration, found: Duration| found > interval * 7 / 10 && found < interval * 13 / 10;
-        assert!(about(FIRST_POLL_INTERVAL * 4, polls.ask_within(owner, term, &blocker(3, far), quick)));
-        let at_last = (0..20).map(|_| polls.ask_within(owner, term, &blocker(3, far), quick)).max().unwrap();
+        assert!(about(FIRST_POLL_INTERVAL * 4, polls.ask_within(owner, ttl, &blocker(3, far), quick)));
+        let at_last = (0..20).map(|_| polls.ask_within(owner, ttl, &blocker(3, far), quick)).max().unwrap();
         assert!(about(MAX_POLL_INTERVAL * 4, at_last), "{at_last:?}");
-        let moved = polls.ask_within(owner, term, &blocker(0, far), quick);
+        let moved = polls.ask_within(owner, ttl, &blocker(0, far), quick);
         assert!(about(FIRST_POLL_INTERVAL, moved), "{moved:?}");
-        let at_last = (0..20).map(|_| polls.ask_within(owner, term, &blocker(0, far), quick)).max().unwrap();
+        let at_last = (0..20).map(|_| polls.ask_within(owner, ttl, &blocker(0, far), quick)).max().unwrap();
         assert!(about(MAX_POLL_INTERVAL, at_last), "{at_last:?}");
         polls.forget(owner);
-        assert!(about(FIRST_POLL_INTERVAL, polls.ask_within(owner, term, &blocker(0, far), quick)));
+        assert!(about(FIRST_POLL_INTERVAL, polls.ask_within(owner, ttl, &blocker(0, far), quick)));
         let busy = Duration::from_millis(50);
-        assert!(about(busy * 8, polls.ask_within(owner, term, &blocker(1, far), busy)));
+        assert!(about(busy * 8, polls.ask_within(owner, ttl, &blocker(1, far), busy)));
     }
 }

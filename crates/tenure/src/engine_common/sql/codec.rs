@@ -54,7 +54,7 @@ pub(crate) struct Arguments<'a> {
     pub(crate) take: u32,
     pub(crate) total: u32,
     /// The TTL in microseconds.
-    pub(crate) term: i64,
+    pub(crate) ttl: i64,
     pub(crate) value: &'a [u8],
     pub(crate) joins: bool,
 }
@@ -65,7 +65,7 @@ impl<'a> From<&'a Request> for Arguments<'a> {
             Request::Claim(claim) => (1, &claim.key, claim.owner, claim.mode),
             Request::Release(stake) => (2, &stake.key, stake.owner, stake.mode),
         };
-        let (term, value, joins) = match request {
+        let (ttl, value, joins) = match request {
             Request::Claim(claim) => (micros(claim.term), &*claim.value, claim.join),
             Request::Release(_) => (0, &[][..], false),
         };
@@ -74,7 +74,7 @@ impl<'a> From<&'a Request> for Arguments<'a> {
             Mode::Shared => (2, 0, 0),
             Mode::Permits { take, of } => (3, take, of),
         };
-        Arguments { kind, key, owner, mode, take, total, term, value, joins }
+        Arguments { kind, key, owner, mode, take, total, ttl, value, joins }
     }
 }
 
@@ -124,7 +124,7 @@ pub(crate) fn replies<R: Columns>(
                 let raw = raw.ok_or_else(|| bad_reply("a fencing token that is out of range"))?;
                 Reply::Granted {
                     raw,
-                    term: row.duration(3)?.unwrap_or_default(),
+                    ttl: row.duration(3)?.unwrap_or_default(),
                     made: code == verdict::GRANTED,
                 }
             }

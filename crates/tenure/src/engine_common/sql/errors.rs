@@ -40,17 +40,19 @@ pub(crate) fn unavailable(what: impl Into<String>) -> Error {
     Error::new(ErrorKind::Unavailable, what)
 }
 
-pub(crate) fn connect_timed_out(limit: Duration) -> Error {
-    unavailable(format!("no connection within {limit:?}")).advice("check that the server is reachable")
+pub(crate) fn connect_timed_out(timeout: Duration) -> Error {
+    unavailable(format!("no connection within {timeout:?}")).advice("check that the server is reachable")
 }
 
-pub(crate) fn all_in_use(limit: Duration) -> Error {
-    unavailable(format!("the request was queued for more than {limit:?}, because no connection became free"))
-        .advice("check that the server responds, and that no other session has locked Tenure's tables")
+pub(crate) fn all_in_use(timeout: Duration) -> Error {
+    unavailable(format!(
+        "the request was queued for more than {timeout:?}, because no connection became free"
+    ))
+    .advice("check that the server responds, and that no other session has locked Tenure's tables")
 }
 
-pub(crate) fn request_timed_out(limit: Duration) -> Error {
-    unavailable(format!("no reply within {limit:?}"))
+pub(crate) fn request_timed_out(timeout: Duration) -> Error {
+    unavailable(format!("no reply within {timeout:?}"))
         .advice("check that the server responds, and that no other session has locked Tenure's tables")
 }
 

@@ -5,18 +5,18 @@ use std::time::Duration;
 use super::codec::MAX_QUEUE_LENGTH;
 use crate::base::error::Result;
 use crate::base::guarantees::{Ends, Guarantees, Wakes};
+pub(crate) use crate::base::time::MAX_TTL;
+pub(crate) use crate::base::time::MIN_TTL;
 use crate::base::url::parse::{Url, invalid};
 
 /// The default timeout of a request.
 #[doc(alias = "DEFAULT_TIMEOUT")]
 pub const DEFAULT_REQUEST_LIMIT: Duration = Duration::from_secs(2);
-pub(crate) const MIN_TTL: Duration = Duration::from_millis(100);
-pub(crate) const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 /// The maximum value of the URL parameter `connections`.
 const MAX_CONNECTIONS: usize = 64;
 
 /// Returns the guarantees of row-based locks, before `max_ttl` is applied.
-pub(crate) fn promises(engine: &'static str, wakes: Wakes, exclusion: &'static str) -> Guarantees {
+pub(crate) fn guarantees(engine: &'static str, wakes: Wakes, exclusion: &'static str) -> Guarantees {
     Guarantees {
         engine,
         shared: true,

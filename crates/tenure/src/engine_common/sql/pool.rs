@@ -140,10 +140,10 @@ impl<D: Driver> Pools<D> {
     pub(crate) fn new(
         sharing: Sharing,
         mut driver: impl FnMut(Role) -> D,
-        limit: Duration,
+        timeout: Duration,
         background: &Background,
     ) -> Pools<D> {
-        let mut pool = |role, size| Arc::new(Pool::new(driver(role), role, size, limit, background));
+        let mut pool = |role, size| Arc::new(Pool::new(driver(role), role, size, timeout, background));
         match sharing {
             Sharing::Separate(size) => {
                 Pools { requests: pool(Role::Requests, size), renewals: pool(Role::Renewals, 1) }
@@ -184,7 +184,7 @@ pub(crate) struct Pool<D: Driver> {
     pub(crate) driver: D,
     role: Role,
     /// The timeout of a call, and separately of getting a connection.
-    pub(crate) limit: Duration,
+    pub(crate) timeout: Duration,
     /// The number of connections that the pool uses while the server answers in time.
     size: usize,
     /// A call needs one of these `size` permits, or the spare one, before it takes or opens a connection.
@@ -211,11 +211,11 @@ impl<D: Driver> fmt::Debug for Pool<D> {
 }
 
 impl<D: Driver> Pool<D> {
-    fn new(driver: D, role: Role, size: usize, limit: Duration, background: &Background) -> Pool<D> {
+    fn new(driver: D, role: Role, size: usize, timeout: Duration, background: &Background) -> Pool<D> {
         Pool {
             driver,
             role,
-            limit,
+            timeout,
             size,
             permits: Semaphore::new(size),
             spare_permit: Semaphore::new(usize::from(role != Role::Requests)),
@@ -243,7 +243,7 @@ impl<D: Driver> Pool<D> {
 
     /// Executes a call.
     pub(crate) async fn call(self: &Arc<Self>, call: D::Call, on_conflict: OnConflict) -> Rows<D> {
-        self.spawn(call, on_conflict, self.limit).await
+        self.spawn(call, on_conflict, self.timeout).await
     }
 
     /// Executes the renewal of `stakes`, which does not time out while the current [`Interest`] is active.
@@ -255,19 +255,19 @@ impl<D: Driver> Pool<D> {
     async fn spawn(self: &Arc<Self>, call: D::Call, on_conflict: OnConflict, max_wait: Duration) -> Rows<D> {
         let (presence, _present) = oneshot::channel();
         let caller =
-            Caller { max_wait: max_wait.min(self.limit / 2), interest: Interest::current(), presence };
+            Caller { max_wait: max_wait.min(self.timeout / 2), interest: Interest::current(), presence };
         let task = self.runtime().spawn(self.clone().run(call, on_conflict, caller));
         task.await.unwrap_or_else(|_| Err(CallError::Failed(closed().maybe())))
     }
 
     async fn run(self: Arc<Self>, call: D::Call, on_conflict: OnConflict, mut caller: Caller) -> Rows<D> {
-        let limit = self.limit;
+        let timeout = self.timeout;
         let call = Arc::new(call);
         let started = self.background.now();
         let connected = self.wait_for_connection(&mut caller).await;
         // The call has not been sent yet, so it cannot have taken effect.
         let (_permit, mut connection) = connected.map_err(|error| CallError::Failed(error.surely()))?;
-        let mut timeout = pin!(caller.interest.outlast(tokio::time::sleep(limit)));
+        let mut timer = pin!(caller.interest.outlast(tokio::time::sleep(timeout)));
         let mut tries = 0;
         let (connection, reply) = loop {
             tries += 1;
@@ -277,14 +277,14 @@ impl<D: Driver> Pool<D> {
             let finished = tokio::select! {
                 biased;
                 finished = &mut running => finished,
-                () = &mut timeout => {
+                () = &mut timer => {
                     self.discard_unused_since(started);
                     tokio::spawn(self.clone().await_late_reply(async { running.await.0 }));
-                    return Err(CallError::Failed(request_timed_out(limit).maybe()));
+                    return Err(CallError::Failed(request_timed_out(timeout).maybe()));
                 }
             };
             // After a long wait for a row, a retry would time out and make the server look unresponsive.
-            let has_time = tries < MAX_TRIES && self.background.now().since(started) < limit / 3;
+            let has_time = tries < MAX_TRIES && self.background.now().since(started) < timeout / 3;
             let may_retry = on_conflict == OnConflict::Retry && has_time;
             match finished {
                 (Some(reusable), Err(CallError::Conflict(_))) if may_retry => connection = reusable,
@@ -305,7 +305,7 @@ impl<D: Driver> Pool<D> {
     /// Returns the connection of a call that has timed out to the pool, once its reply has been read.
     async fn await_late_reply(self: Arc<Self>, reply: impl Future<Output = Option<D::Connection>>) {
         let Ok(_permit) = self.overdue_permits.try_acquire() else { return };
-        if let Ok(Some(reusable)) = tokio::time::timeout(self.limit * LATE_REPLY_FACTOR, reply).await {
+        if let Ok(Some(reusable)) = tokio::time::timeout(self.timeout * LATE_REPLY_FACTOR, reply).await {
             self.put_idle(reusable);
         }
     }
@@ -341,14 +341,15 @@ impl<D: Driver> Pool<D> {
         let timed_out = || {
             // If the server has answered other calls meanwhile, it is not unavailable.
             let has_replied = self.replies.load(Ordering::Relaxed) > earlier_replies;
-            if has_replied { all_in_use(self.limit).contended() } else { all_in_use(self.limit) }
+            if has_replied { all_in_use(self.timeout).contended() } else { all_in_use(self.timeout) }
         };
-        let (permit, is_spare) = interest.timeout(self.limit, either).await.ok_or_else(timed_out)?;
+        let (permit, is_spare) = interest.timeout(self.timeout, either).await.ok_or_else(timed_out)?;
         let permit = permit.ok_or_else(closed)?;
         match self.connection(interest).await {
             Err(error) if is_spare && error.is_crowded() => {
                 drop(permit);
-                let permit = interest.timeout(self.limit, queued).await.and_then(Result::ok).ok_or(error)?;
+                let permit =
+                    interest.timeout(self.timeout, queued).await.and_then(Result::ok).ok_or(error)?;
                 Ok((permit, self.connection(interest).await?))
             }
             connected => Ok((permit, connected?)),
@@ -357,8 +358,8 @@ impl<D: Driver> Pool<D> {
 
     /// Applies the timeout to `work`, which gets a connection.
     async fn with_timeout<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        let timed_out = |_| connect_timed_out(self.limit).prefixed(&format!("{}: ", self.driver.address()));
-        tokio::time::timeout(self.limit, work).await.map_err(timed_out)?
+        let timed_out = |_| connect_timed_out(self.timeout).prefixed(&format!("{}: ", self.driver.address()));
+        tokio::time::timeout(self.timeout, work).await.map_err(timed_out)?
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<(D::Connection, Moment)>> {
@@ -390,7 +391,7 @@ impl<D: Driver> Pool<D> {
         let started = self.background.now();
         let mut reused = pin!(self.take_idle().fuse());
         let connected = self.with_timeout(async {
-            match tokio::time::timeout(self.limit / 4, &mut reused).await {
+            match tokio::time::timeout(self.timeout / 4, &mut reused).await {
                 Ok(Some(connection)) => return Ok(connection),
                 Ok(None) => return self.connect_or_reuse().await,
                 Err(_) => self.discard_unused_since(started),
@@ -410,13 +411,13 @@ impl<D: Driver> Pool<D> {
         let error = tokio::select! {
             biased;
             connected = connected => match connected {
-                Err(error) if self.background.now().since(started) >= self.limit => error,
+                Err(error) if self.background.now().since(started) >= self.timeout => error,
                 connected => return connected,
             },
             connection = self.next_returned() => return Ok(connection),
         };
         let late = if reused.is_terminated() {
-            tokio::time::timeout(self.limit, self.next_returned()).await.ok()
+            tokio::time::timeout(self.timeout, self.next_returned()).await.ok()
         } else {
             interest.timeout(Duration::ZERO, reused).await.flatten()
         };
@@ -448,7 +449,7 @@ impl<D: Driver> Pool<D> {
     /// would finish in time.
     async fn connect_or_reuse(&self) -> Result<D::Connection> {
         let connect_guard = self.connect_lock.lock().await;
-        if let Ok(Some(connection)) = tokio::time::timeout(self.limit / 4, self.take_idle()).await {
+        if let Ok(Some(connection)) = tokio::time::timeout(self.timeout / 4, self.take_idle()).await {
             return Ok(connection);
         }
         let mut connecting = pin!(self.driver.connect());
@@ -515,8 +516,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn one_dead_connection_discards_the_other_idle_ones() {
         let background = Background::on_this_runtime(1);
-        let limit = Duration::from_secs(2);
-        let pools = Pools::new(Sharing::Separate(BEFORE), |_| Cut(AtomicUsize::new(0)), limit, &background);
+        let timeout = Duration::from_secs(2);
+        let pools = Pools::new(Sharing::Separate(BEFORE), |_| Cut(AtomicUsize::new(0)), timeout, &background);
         for (pool, pings_first) in [(pools.requests, true), (pools.renewals, false)] {
             for _ in 0..BEFORE {
                 pool.open().await.unwrap();
@@ -530,8 +531,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn connections_that_were_dropped_while_idle_fail_no_request_and_no_renewal() {
         let background = Background::on_this_runtime(1);
-        let limit = Duration::from_secs(2);
-        let pools = |sharing| Pools::new(sharing, |_| Cut(AtomicUsize::new(0)), limit, &background);
+        let timeout = Duration::from_secs(2);
+        let pools = |sharing| Pools::new(sharing, |_| Cut(AtomicUsize::new(0)), timeout, &background);
         let separate = pools(Sharing::Separate(BEFORE));
         let shared = pools(Sharing::OneConnection);
         for pool in [separate.requests, separate.renewals, shared.requests] {
@@ -541,7 +542,7 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(60)).await;
             let started = background.now();
             assert!(pool.call((), OnConflict::Fail).await.is_ok());
-            assert!(background.now().since(started) < limit / 3, "only one of them is waited for");
+            assert!(background.now().since(started) < timeout / 3, "only one of them is waited for");
         }
     }
 }

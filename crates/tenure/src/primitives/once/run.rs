@@ -176,33 +176,6 @@ impl Run {
         self.record(RunState::Failed, "record_failure").await
     }
 
-    /// The earlier name of [`run`](Run::run).
-    ///
-    /// # Errors
-    /// As for [`run`](Run::run).
-    #[doc(hidden)]
-    pub async fn work<T>(&self, job: impl Future<Output = T>) -> Result<T> {
-        self.run(job).await
-    }
-
-    /// The earlier form of [`record_success`](Run::record_success) and [`record_failure`](Run::record_failure).
-    ///
-    /// # Errors
-    /// As for [`succeed`](Run::succeed).
-    #[doc(hidden)]
-    pub async fn tell(&self, succeeded: bool) -> Result<()> {
-        self.record(final_state(succeeded), "tell").await
-    }
-
-    /// The earlier form of [`succeed`](Run::succeed) and [`fail`](Run::fail).
-    ///
-    /// # Errors
-    /// As for [`succeed`](Run::succeed).
-    #[doc(hidden)]
-    pub async fn end(self, succeeded: bool) -> Result<Released> {
-        self.finish(final_state(succeeded), "end").await
-    }
-
     /// Runs `job`, records its outcome and releases the lock.
     pub(super) async fn complete<T, E>(
         self,
@@ -246,18 +219,18 @@ impl Run {
         }
     }
 
-    async fn record(&self, state: RunState, operation: &'static str) -> Result<()> {
+    pub(crate) async fn record(&self, state: RunState, operation: &'static str) -> Result<()> {
         let record = self.record.ended(state, self.lease.now().since(self.began));
         write_with_retries(&self.lease, &record).await.map(drop).map_err(|error| error.called(operation))
     }
 
-    async fn finish(self, state: RunState, operation: &'static str) -> Result<Released> {
+    pub(crate) async fn finish(self, state: RunState, operation: &'static str) -> Result<Released> {
         self.record(state, operation).await?;
         self.lease.release().await
     }
 }
 
-fn final_state(succeeded: bool) -> RunState {
+pub(crate) fn final_state(succeeded: bool) -> RunState {
     if succeeded { RunState::Done } else { RunState::Failed }
 }
 

@@ -24,7 +24,7 @@ use self::translate::Parameters;
 use super::password::{check_login, warn_about_fragment};
 use super::redact::{self, Redactor};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::time::{REQUEST_LIMIT, read_longest_term, read_span};
+use crate::base::time::{DEFAULT_TIMEOUT, parse_duration_parameter, parse_max_ttl};
 
 /// The parameters that every engine with a server accepts.
 const SHARED_PARAMETERS: [&str; 9] =
@@ -279,18 +279,20 @@ impl Url {
     /// # Errors
     /// `Invalid` if `timeout` is not a duration between 10 ms and 1 h.
     pub fn limit(&self) -> Result<Duration> {
-        let limit = self.parameter("timeout").map_or(Ok(REQUEST_LIMIT), |text| read_span("timeout", text))?;
-        if request_limit(limit) != limit {
+        let timeout = self
+            .parameter("timeout")
+            .map_or(Ok(DEFAULT_TIMEOUT), |text| parse_duration_parameter("timeout", text))?;
+        if clamp_timeout(timeout) != timeout {
             return Err(
                 invalid("timeout in the URL is out of bounds").advice("it must be between 10ms and 1h")
             );
         }
-        Ok(limit)
+        Ok(timeout)
     }
 
     /// Returns the maximum TTL. `max_ttl` must be within the engine's own bounds.
-    pub(crate) fn longest_term(&self, shortest: Duration, longest: Duration) -> Result<Duration> {
-        self.parameter("max_ttl").map_or(Ok(longest), |text| read_longest_term(text, shortest, longest))
+    pub(crate) fn max_ttl(&self, shortest: Duration, longest: Duration) -> Result<Duration> {
+        self.parameter("max_ttl").map_or(Ok(longest), |text| parse_max_ttl(text, shortest, longest))
     }
 
     /// Parses a parameter that has one of a few values. The first of `words` is the default.
@@ -318,8 +320,8 @@ fn percent_decode(text: &str, what: &str) -> Result<String> {
 }
 
 /// Clamps a request timeout to the supported range.
-pub(crate) fn request_limit(limit: Duration) -> Duration {
-    limit.clamp(MIN_TIMEOUT, MAX_TIMEOUT)
+pub(crate) fn clamp_timeout(timeout: Duration) -> Duration {
+    timeout.clamp(MIN_TIMEOUT, MAX_TIMEOUT)
 }
 
 pub(crate) fn checked_prefix(prefix: &str) -> Result<String> {

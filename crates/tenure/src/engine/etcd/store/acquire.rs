@@ -138,7 +138,7 @@ impl Store {
             }
             (is_new, own.validity_from(sent, claim.term))
         })?;
-        Some(Reply::Granted { raw: u64::try_from(create_revision).ok()?, term: validity, made: is_new })
+        Some(Reply::Granted { raw: u64::try_from(create_revision).ok()?, ttl: validity, made: is_new })
     }
 
     /// Records the position of the owner's entry, and starts waiting if necessary. Returns `None` if the entry is gone,

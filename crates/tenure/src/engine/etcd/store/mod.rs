@@ -97,7 +97,7 @@ pub(super) struct Store {
     prefix: String,
     /// The suffix of this client's entry names: `<pid>@<host>`.
     identity: String,
-    promises: Guarantees,
+    guarantees: Guarantees,
     requests: Arc<Connection>,
     /// Renewals have dedicated connections, so that slow acquire requests cannot delay them.
     renewals: RenewalConnections<Arc<Connection>>,
@@ -138,7 +138,7 @@ impl Store {
             background: background.clone(),
             prefix,
             identity: names::identity(),
-            promises: Guarantees { shortest_term: min_ttl, longest_term: max_ttl, ..super::promises() },
+            guarantees: Guarantees { shortest_term: min_ttl, longest_term: max_ttl, ..super::guarantees() },
             watches: Watches::new(&requests, background.requests()),
             requests,
             renewals,
@@ -206,12 +206,12 @@ async fn probe_min_ttl(connection: &Arc<Connection>) -> Result<Duration, Failure
 #[async_trait]
 impl Database for Store {
     fn promises(&self) -> Guarantees {
-        self.promises.clone()
+        self.guarantees.clone()
     }
 
     fn capacity(&self) -> Capacity {
         Capacity {
-            limit: self.requests.request_timeout,
+            timeout: self.requests.request_timeout,
             batches: MAX_BATCHES_IN_FLIGHT,
             queries: MAX_QUERIES_IN_FLIGHT,
             is_pipelined: true,

@@ -114,7 +114,7 @@ impl Session {
         claim: Claim,
         attempt: Attempt,
         may_take: bool,
-        term: Duration,
+        ttl: Duration,
     ) -> Result<ClaimReply> {
         let Shared { options, channel, host, .. } = &*self.shared;
         let row = options.row(&claim.key);
@@ -124,7 +124,7 @@ impl Session {
         let liveness_lock = self.shared.liveness_lock();
         let minimum = self.minimum;
         let max_queue_length = i32::from(MAX_QUEUE_LENGTH);
-        let term = micros(term);
+        let ttl = micros(ttl);
         let entry_ttl = micros(queue_entry_ttl(claim.term));
         let values: [&(dyn ToSql + Sync); 13] = [
             &attempt,
@@ -135,7 +135,7 @@ impl Session {
             &liveness_lock,
             &channel,
             &host,
-            &term,
+            &ttl,
             &value,
             &minimum,
             &entry_ttl,
@@ -268,7 +268,7 @@ impl Arrays {
         Arrays {
             locks: renewals.iter().map(|renewal| renewal.lock).collect(),
             owners: renewals.iter().map(|renewal| owner_bytes(renewal.owner)).collect(),
-            ttls: renewals.iter().map(|renewal| micros(renewal.term)).collect(),
+            ttls: renewals.iter().map(|renewal| micros(renewal.ttl)).collect(),
         }
     }
 }

@@ -55,8 +55,8 @@ impl Control {
         // The lock's ID is a random 62-bit number, so it is unique to this session.
         let liveness_lock = i64::try_from(shared.background.owner().id() >> 66).unwrap_or_default();
         // Queries share this session, so one that is stuck must end before those behind it time out.
-        let statement_timeout = lock_timeout(shared.options.limit).as_millis();
-        let lock_wait = (shared.options.limit / 2).as_millis();
+        let statement_timeout = lock_timeout(shared.options.timeout).as_millis();
+        let lock_wait = (shared.options.timeout / 2).as_millis();
         let setup = format!(
             "set tcp_keepalives_idle = 10; set tcp_keepalives_interval = 1; set tcp_keepalives_count = 3; \
              set statement_timeout = {statement_timeout}; set lock_timeout = {lock_wait}; \

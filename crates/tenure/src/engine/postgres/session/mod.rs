@@ -65,7 +65,7 @@ const MAX_TTL: Duration = Duration::from_secs(20 * 24 * 3600);
 pub(crate) const URLS: &[&str] = &["postgres://[user[:password]@]host[:port]/database?hold=session"];
 
 /// Returns the guarantees of session locks, before `max_ttl` is applied.
-pub(crate) fn promises() -> Guarantees {
+pub(crate) fn guarantees() -> Guarantees {
     Guarantees {
         engine: NAME,
         shared: false,
@@ -94,7 +94,7 @@ pub(in crate::engine::postgres) struct Sessions {
     workers: Arc<Workers>,
     /// Whether each worker is stalled, which means that a reply is overdue in a session that it must keep open.
     stalls: Vec<watch::Receiver<bool>>,
-    promises: Guarantees,
+    guarantees: Guarantees,
     renewal_check: RenewalCheck,
 }
 
@@ -118,7 +118,7 @@ impl fmt::Debug for Sessions {
 
 /// Opens the sessions of a client and starts their tasks.
 pub(super) async fn open(options: super::Options, background: &Background) -> Result<Arc<dyn Engine>> {
-    let promises = Guarantees { longest_term: MAX_TTL.min(options.longest_term), ..promises() };
+    let guarantees = Guarantees { longest_term: MAX_TTL.min(options.max_ttl), ..guarantees() };
     let (abandoned, to_terminate) = mpsc::unbounded_channel();
     let shared = Arc::new(Shared::new(options, background, abandoned));
     // Renewals cannot have a separate connection, because only a lock's own session can prove that it is held.
@@ -139,7 +139,7 @@ pub(super) async fn open(options: super::Options, background: &Background) -> Re
         shared,
         workers: Arc::new(Workers(workers)),
         stalls,
-        promises,
+        guarantees,
         renewal_check: RenewalCheck::default(),
     };
     let query = schema::is_current_query(&sessions.shared.options.schema);
@@ -204,7 +204,7 @@ impl Sessions {
         if !*stall.borrow() {
             return Ok(());
         }
-        let deadline = self.shared.background.now() + self.shared.options.limit;
+        let deadline = self.shared.background.now() + self.shared.options.timeout;
         // If the worker has ended, the request that follows reports the error.
         let recovered = async move { drop(stall.wait_for(|is_stalled| !is_stalled).await) };
         self.shared.with_deadline(deadline, recovered).await.ok_or_else(reply_overdue)
@@ -237,7 +237,7 @@ async fn revoke(shared: Arc<Shared>, _open: Arc<Workers>, stake: Stake) -> Resul
     let lock = names::lock(&shared.options, &stake.key);
     let owner = owner_bytes(stake.owner);
     let background = &shared.background;
-    let until = background.now() + shared.options.limit * 3 / 4;
+    let until = background.now() + shared.options.timeout * 3 / 4;
     // Only the first round notifies the holder's client.
     let mut notifies = true;
     let mut pause = Duration::from_millis(2);
@@ -290,7 +290,7 @@ fn worker_ended<T>(_: T) -> Error {
 
 impl driver::Driver for Sessions {
     fn promises(&self) -> Guarantees {
-        self.promises.clone()
+        self.guarantees.clone()
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
@@ -308,7 +308,7 @@ impl driver::Driver for Sessions {
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
-        let until = self.shared.background.now() + self.shared.options.limit / 2;
+        let until = self.shared.background.now() + self.shared.options.timeout / 2;
         let send =
             |stake: &Stake| self.send(&stake.key, stake.owner, |done| Request::Renew(stake.term, done));
         let interest = Interest::current();

@@ -80,7 +80,7 @@ impl Shared {
 
     /// Applies the request timeout to `work`, which opens a session.
     pub(super) async fn with_open_timeout<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        let done = self.with_deadline(self.background.now() + self.options.limit, work).await;
+        let done = self.with_deadline(self.background.now() + self.options.timeout, work).await;
         done.ok_or_else(|| unavailable("no session could be opened in time"))?
     }
 
@@ -110,7 +110,7 @@ impl Shared {
             let client = self.client.subscribe().wait_for(Option::is_some).await.ok()?.clone()?;
             Some(client.query_typed(sql, values).await.map_err(failure))
         };
-        let reply = self.with_deadline(self.background.now() + self.options.limit, running).await.flatten();
+        let reply = self.with_deadline(self.background.now() + self.options.timeout, running).await.flatten();
         if reply.as_ref().is_none_or(|reply| reply.as_ref().is_err_and(is_read_only)) {
             self.health_check.notify_one();
         }

@@ -53,7 +53,7 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn crate::c
     Ok(Arc::new(Cluster::options(url)?.connect(background).await?))
 }
 
-pub(crate) fn promises() -> Guarantees {
+pub(crate) fn guarantees() -> Guarantees {
     Guarantees {
         engine: ENGINE,
         token: "one counter per slot and prefix, which moves with its slot. If a failover, a restart or FLUSHALL loses \
@@ -66,7 +66,7 @@ pub(crate) fn promises() -> Guarantees {
                     migration to a primary whose clock is ahead, which ends shared locks and permits early and ages run \
                     records by the offset; a restart that loses the last writes; eviction, FLUSHALL or DEL of a held \
                     key by another client",
-        ..super::promises()
+        ..super::guarantees()
     }
 }
 
@@ -168,8 +168,8 @@ impl Options {
 
     /// Sets the timeout for each request, including its redirections, and for connecting. The default is 2 s.
     #[doc(alias = "timeout", alias = "request_timeout")]
-    pub fn request_limit(mut self, limit: Duration) -> Options {
-        self.node = self.node.request_limit(limit);
+    pub fn request_limit(mut self, timeout: Duration) -> Options {
+        self.node = self.node.request_limit(timeout);
         self
     }
 
@@ -325,7 +325,7 @@ impl Cluster {
 
 impl driver::Driver for Cluster {
     fn promises(&self) -> Guarantees {
-        Guarantees { longest_term: self.nodes.options.longest_term, ..promises() }
+        Guarantees { longest_term: self.nodes.options.max_ttl, ..guarantees() }
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
@@ -431,7 +431,7 @@ mod tests {
         let seeds: Vec<String> = options.seeds.iter().map(Address::to_string).collect();
         assert_eq!(seeds, ["a:6379", "b:7000", "::1:7001"]);
         assert_eq!((options.node.prefix.as_str(), options.node.min_replicas), ("app:", 1));
-        assert_eq!(options.node.longest_term, Duration::from_secs(3600));
+        assert_eq!(options.node.max_ttl, Duration::from_secs(3600));
         assert_eq!(options.node.credentials.get_now().unwrap().password, "p,w");
         assert!(!format!("{options:?}").contains("p,w"));
         assert!(Options::from_url("rediss+cluster://a").unwrap().node.tls.is_some());

@@ -74,14 +74,14 @@ pub(crate) fn parse_reply(value: &Value) -> Result<Reply> {
     let items = value.list()?;
     let kind = items.first().and_then(Value::text).unwrap_or_default();
     match (kind, &items[1.min(items.len())..]) {
-        (b"g", [raw, term, made]) => {
-            let (Some(raw), Some(term)) = (raw.count(), term.count()) else { return Err(unexpected(items)) };
+        (b"g", [raw, ttl, made]) => {
+            let (Some(raw), Some(ttl)) = (raw.count(), ttl.count()) else { return Err(unexpected(items)) };
             if raw >= Token::RAW_END {
                 return Err(tokens_exhausted());
             }
-            Ok(Reply::Granted(Grant { raw, term: Duration::from_millis(term), made: *made == Value::Int(1) }))
+            Ok(Reply::Granted(Grant { raw, term: Duration::from_millis(ttl), made: *made == Value::Int(1) }))
         }
-        (b"k", [term]) => Ok(Reply::Kept(parse_millis(term))),
+        (b"k", [ttl]) => Ok(Reply::Kept(parse_millis(ttl))),
         (b"b", [ahead, remaining, holder]) => {
             let raw = holder.text();
             Ok(Reply::Busy(Blocker {
@@ -111,8 +111,8 @@ pub(crate) fn parse_reply(value: &Value) -> Result<Reply> {
 impl Blocker {
     /// Returns how long the waiter may wait before its next request. `jitter` gives the polling interval behind
     /// another program's lock.
-    pub(crate) fn ask_within(&self, term: Duration, jitter: impl FnOnce() -> Duration) -> Duration {
-        let interval = refresh_interval(term);
+    pub(crate) fn ask_within(&self, ttl: Duration, jitter: impl FnOnce() -> Duration) -> Duration {
+        let interval = refresh_interval(ttl);
         if self.ahead != Some(0) {
             return interval;
         }
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn only_the_head_asks_early() {
-        let term = Duration::from_secs(30);
+        let ttl = Duration::from_secs(30);
         let jitter = || Duration::from_millis(70);
         let blocker = |ahead, remaining, is_tenure| Blocker {
             ahead,
@@ -212,11 +212,11 @@ mod tests {
             is_tenure,
             holder: None,
         };
-        assert_eq!(blocker(Some(0), 40, true).ask_within(term, jitter), Duration::from_millis(42));
-        assert_eq!(blocker(Some(0), 9000, true).ask_within(term, jitter), Duration::from_secs(1));
-        assert_eq!(blocker(Some(1), 40, true).ask_within(term, jitter), Duration::from_secs(1));
-        assert_eq!(blocker(Some(0), 9000, false).ask_within(term, jitter), Duration::from_millis(70));
-        assert_eq!(blocker(Some(0), 9, false).ask_within(term, jitter), Duration::from_millis(11));
-        assert_eq!(blocker(Some(3), 9000, false).ask_within(term, jitter), Duration::from_secs(1));
+        assert_eq!(blocker(Some(0), 40, true).ask_within(ttl, jitter), Duration::from_millis(42));
+        assert_eq!(blocker(Some(0), 9000, true).ask_within(ttl, jitter), Duration::from_secs(1));
+        assert_eq!(blocker(Some(1), 40, true).ask_within(ttl, jitter), Duration::from_secs(1));
+        assert_eq!(blocker(Some(0), 9000, false).ask_within(ttl, jitter), Duration::from_millis(70));
+        assert_eq!(blocker(Some(0), 9, false).ask_within(ttl, jitter), Duration::from_millis(11));
+        assert_eq!(blocker(Some(3), 9000, false).ask_within(ttl, jitter), Duration::from_secs(1));
     }
 }

@@ -49,8 +49,8 @@ impl Entry {
 }
 
 /// Returns how long a queue entry lasts without a refresh.
-fn entry_ttl_ms(term: Duration) -> u64 {
-    millis(refresh_interval(term) * 3)
+fn entry_ttl_ms(ttl: Duration) -> u64 {
+    millis(refresh_interval(ttl) * 3)
 }
 
 /// The fast path for a free key. It sets the key, gets a token, and checks whether it bypassed a queue.

@@ -9,7 +9,7 @@ use crate::contract::{Cursor, Holder, Page};
 use crate::engine::redis::lock::requests::invalid_cursor;
 
 /// How many keys of a listing are inspected concurrently.
-const MAX_CONCURRENT_LOOKS: usize = 64;
+const MAX_CONCURRENT_INSPECTIONS: usize = 64;
 
 impl Voters {
     /// Returns the holder that a majority of the voters reports.
@@ -49,7 +49,7 @@ impl Voters {
             }
         };
         let mut keys = Vec::new();
-        for candidates in page.keys.chunks(MAX_CONCURRENT_LOOKS) {
+        for candidates in page.keys.chunks(MAX_CONCURRENT_INSPECTIONS) {
             let holders = try_join_all(candidates.iter().map(|key| self.majority_holder(key))).await?;
             keys.extend(
                 candidates.iter().zip(holders).filter_map(|(key, holder)| holder.map(|_| key.clone())),

@@ -53,7 +53,7 @@ use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::{Ends, Guarantees, Wakes};
 use crate::base::key::{Key, Owner};
-use crate::base::time::{Moment, REQUEST_LIMIT};
+use crate::base::time::{DEFAULT_TIMEOUT, Moment};
 use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::Interest;
 use crate::contract::update::not_held;
@@ -90,7 +90,7 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>>
     Ok(Arc::new(Redlock::options(url)?.connect(background).await?))
 }
 
-pub(crate) fn promises() -> Guarantees {
+pub(crate) fn guarantees() -> Guarantees {
     Guarantees {
         engine: ENGINE,
         shared: false,
@@ -114,7 +114,7 @@ pub(crate) fn promises() -> Guarantees {
 pub struct Redlock {
     voters: Arc<Voters>,
     waiters: Arc<Waiters>,
-    longest_term: Duration,
+    max_ttl: Duration,
     background: Background,
     /// Whether the warning about silent servers was logged.
     warned: AtomicBool,
@@ -169,22 +169,22 @@ impl Redlock {
         Options::from_url(url)
     }
 
-    /// Creates the engine from existing voters, such as simulated ones. `longest_term` is the maximum TTL.
+    /// Creates the engine from existing voters, such as simulated ones. `max_ttl` is the maximum TTL.
     #[doc(hidden)]
     #[must_use]
-    pub fn over(voters: Vec<Arc<dyn Voter>>, longest_term: Duration, background: &Background) -> Redlock {
+    pub fn over(voters: Vec<Arc<dyn Voter>>, max_ttl: Duration, background: &Background) -> Redlock {
         let ballots = Ballots::new(voters.len());
-        Redlock::new(Voters::new(voters, ballots, REQUEST_LIMIT, background), longest_term)
+        Redlock::new(Voters::new(voters, ballots, DEFAULT_TIMEOUT, background), max_ttl)
     }
 
-    fn new(voters: Voters, longest_term: Duration) -> Redlock {
+    fn new(voters: Voters, max_ttl: Duration) -> Redlock {
         let background = voters.background.clone();
         let voters = Arc::new(voters);
         let waiters = Waiters::new(voters.clone());
         Redlock {
             voters,
             waiters,
-            longest_term,
+            max_ttl,
             background,
             warned: AtomicBool::new(false),
             bids: Mutex::default(),
@@ -205,12 +205,6 @@ impl Redlock {
     /// If the future is dropped, some of the servers may already have started to vote.
     #[doc(alias = "init", alias = "bootstrap")]
     pub async fn declare_new(&self) -> Result<()> {
-        self.are_new().await
-    }
-
-    /// The earlier name of [`declare_new`](Redlock::declare_new).
-    #[doc(hidden)]
-    pub async fn are_new(&self) -> Result<()> {
         if self.voters.are_new().await || self.voters.majority_votes().await {
             return Ok(());
         }
@@ -515,7 +509,7 @@ impl driver::Driver for Redlock {
     fn promises(&self) -> Guarantees {
         let announcing = self.voters.all.iter().filter(|voter| voter.announces()).count();
         let wakes = if announcing >= self.voters.majority() { Wakes::Push } else { Wakes::Poll };
-        Guarantees { longest_term: self.longest_term, wakes, ..promises() }
+        Guarantees { longest_term: self.max_ttl, wakes, ..guarantees() }
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
@@ -538,9 +532,9 @@ impl driver::Driver for Redlock {
         let renewed = self.renew_round(holds).await;
         for (stake, renewed) in stakes.iter().zip(&renewed) {
             match renewed {
-                Renewed::Kept(term) => {
+                Renewed::Kept(ttl) => {
                     if let Some(ballot) = self.held_ballot(stake.owner) {
-                        self.record_bid(stake.owner, LastBid { ballot, until: sent_at + *term, held: true });
+                        self.record_bid(stake.owner, LastBid { ballot, until: sent_at + *ttl, held: true });
                     }
                 }
                 Renewed::Lost => self.forget(stake.owner),

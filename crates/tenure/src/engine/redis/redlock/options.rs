@@ -12,7 +12,7 @@ use super::voters::Voters;
 use super::{DEFAULT_MAX_TTL, MIN_TTL, Redlock};
 use crate::base::background::Background;
 use crate::base::error::Result;
-use crate::base::time::REQUEST_LIMIT;
+use crate::base::time::DEFAULT_TIMEOUT;
 use crate::contract::Engine;
 use crate::engine::redis::options::{Options as ServerOptions, invalid};
 use crate::engine_common::credentials::Credentials;
@@ -45,7 +45,7 @@ const VOTER_COUNT: std::ops::RangeInclusive<usize> = 3..=9;
 #[must_use]
 pub struct Options {
     servers: Vec<ServerOptions>,
-    longest_term: Duration,
+    max_ttl: Duration,
 }
 
 impl Options {
@@ -84,8 +84,8 @@ impl Options {
         }
         // The default maximum TTL of a single server would make a voter's silence far too long.
         let is_set = url.parameter("max_ttl").is_some();
-        let longest_term = if is_set { servers[0].longest_term } else { DEFAULT_MAX_TTL };
-        Options { servers, longest_term }.longest_term(longest_term)
+        let max_ttl = if is_set { servers[0].max_ttl } else { DEFAULT_MAX_TTL };
+        Options { servers, max_ttl }.longest_term(max_ttl)
     }
 
     /// Sets the maximum TTL, which is 60 s by default. A server that has lost its data does not vote for about this
@@ -94,11 +94,11 @@ impl Options {
     /// # Errors
     /// `Invalid` if it is shorter than the minimum TTL of 200 ms.
     #[doc(alias = "max_ttl")]
-    pub fn longest_term(mut self, term: Duration) -> Result<Options> {
-        if term < MIN_TTL {
+    pub fn longest_term(mut self, ttl: Duration) -> Result<Options> {
+        if ttl < MIN_TTL {
             return Err(invalid(format!("the maximum TTL must be at least {MIN_TTL:?}")));
         }
-        self.longest_term = term;
+        self.max_ttl = ttl;
         Ok(self)
     }
 
@@ -126,8 +126,8 @@ impl Options {
 
     /// Sets the timeout for each request to a server, and for connecting. The default is 2 s.
     #[doc(alias = "timeout", alias = "request_timeout")]
-    pub fn request_limit(mut self, limit: Duration) -> Options {
-        self.servers = self.servers.into_iter().map(|server| server.request_limit(limit)).collect();
+    pub fn request_limit(mut self, timeout: Duration) -> Options {
+        self.servers = self.servers.into_iter().map(|server| server.request_limit(timeout)).collect();
         self
     }
 
@@ -140,9 +140,9 @@ impl Options {
     /// - `Unavailable` if no majority can be reached.
     pub async fn connect(self, background: &Background) -> Result<Redlock> {
         // A timeout below the default is enforced by each server's connection.
-        let timeout = self.servers.iter().map(|server| server.timeout).fold(REQUEST_LIMIT, Duration::max);
-        let (voters, ballots) = Server::connect_all(self.servers, self.longest_term, background).await?;
-        Ok(Redlock::new(Voters::new(voters, ballots, timeout, background), self.longest_term))
+        let timeout = self.servers.iter().map(|server| server.timeout).fold(DEFAULT_TIMEOUT, Duration::max);
+        let (voters, ballots) = Server::connect_all(self.servers, self.max_ttl, background).await?;
+        Ok(Redlock::new(Voters::new(voters, ballots, timeout, background), self.max_ttl))
     }
 
     /// Connects, and returns the individual servers. Tests use this to check a voter's behavior without a vote.
@@ -151,7 +151,7 @@ impl Options {
     /// As for [`connect`](Options::connect).
     #[doc(hidden)]
     pub async fn voters(self, background: &Background) -> Result<Vec<Arc<dyn Voter>>> {
-        let (voters, _ballots) = Server::connect_all(self.servers, self.longest_term, background).await?;
+        let (voters, _ballots) = Server::connect_all(self.servers, self.max_ttl, background).await?;
         Ok(voters)
     }
 }
@@ -171,9 +171,9 @@ mod tests {
             assert_eq!((server.database, server.prefix.as_str()), (2, "app:"));
             assert_eq!(server.credentials.get_now().unwrap().password, "p,w");
         }
-        assert_eq!(options.longest_term, DEFAULT_MAX_TTL);
+        assert_eq!(options.max_ttl, DEFAULT_MAX_TTL);
         let options = Options::from_url("redlock://a,b,c?max_ttl=5m").unwrap();
-        assert_eq!(options.longest_term, Duration::from_secs(300));
+        assert_eq!(options.max_ttl, Duration::from_secs(300));
     }
 
     #[test]

@@ -27,8 +27,8 @@ pub const REMEMBERED: Duration = Duration::from_secs(3600);
 /// By then they have all expired, even by a clock that runs slightly slow.
 #[doc(alias = "quarantine", alias = "delayed_restart")]
 #[must_use]
-pub fn silence(longest_term: Duration) -> Duration {
-    longest_term + longest_term / 40
+pub fn silence(max_ttl: Duration) -> Duration {
+    max_ttl + max_ttl / 40
 }
 
 /// A request to acquire a key. Every voter receives the same bid.

@@ -76,10 +76,10 @@ impl Server {
     /// Connects to all servers, of which a majority must succeed. Returns them with the first reading of their clocks.
     pub(super) async fn connect_all(
         servers: Vec<Options>,
-        longest_term: Duration,
+        max_ttl: Duration,
         background: &Background,
     ) -> Result<(Vec<Arc<dyn Voter>>, Ballots)> {
-        let new = |options| Server::new(options, silence(longest_term), background);
+        let new = |options| Server::new(options, silence(max_ttl), background);
         let servers: Vec<Server> = servers.into_iter().map(new).collect();
         let connecting = servers.iter().map(|server| async move {
             let (run_id, _) = join(server.commands.connect(), server.renewals.main.connect()).await;

@@ -122,7 +122,7 @@ impl Store {
         Guarantees {
             shortest_term: self.sessions.min_ttl(),
             longest_term: self.sessions.max_ttl(),
-            ..super::promises()
+            ..super::guarantees()
         }
     }
 

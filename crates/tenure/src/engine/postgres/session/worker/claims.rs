@@ -91,11 +91,11 @@ impl Worker {
         pending.sent = self.shared.background.now();
         let claim = pending.claim.clone();
         let attempt = pending.attempt;
-        let term = pending.term();
+        let ttl = pending.ttl();
         // The owner becomes the lock's taker, unless another owner of this client already is.
         let may_take = *entry.taker.get_or_insert(owner) == owner;
         self.extend_idle_timeout(claim.term);
-        let claim = |session: Arc<Session>| session.claim(lock, claim, attempt, may_take, term);
+        let claim = |session: Arc<Session>| session.claim(lock, claim, attempt, may_take, ttl);
         self.send(claim, move |worker, reply| match reply {
             Ok(reply) => {
                 worker.on_claim_reply(lock, owner, reply);
@@ -113,7 +113,7 @@ impl Worker {
             // The lock was released when its session ended.
             ClaimReply::Granted { .. } if self.connection.is_none() => Err(session_gone()),
             ClaimReply::Granted { raw } => {
-                let grant = Grant { raw, term: pending.term(), made: pending.reply.is_some() };
+                let grant = Grant { raw, term: pending.ttl(), made: pending.reply.is_some() };
                 entry.held = Some(Held { owner, key: pending.claim.key.clone(), until: now + grant.term });
                 let wake = entry.waiting.remove(&owner).and_then(|waiter| waiter.wake);
                 if !grant.made && wake.is_some_and(|wake| wake.send(Woken::Granted(grant)).is_err()) {
@@ -255,8 +255,8 @@ mod tests {
         let mut worker = Worker::new(Arc::new(shared), mpsc::unbounded_channel().1, None);
         let key = Key::new("k").unwrap();
         let owner = Owner::from_id(7);
-        let term = Duration::from_secs(30);
-        let claim = Claim { key, owner, mode: Mode::Exclusive, term, value: Vec::new(), join: true };
+        let ttl = Duration::from_secs(30);
+        let claim = Claim { key, owner, mode: Mode::Exclusive, term: ttl, value: Vec::new(), join: true };
         let (done, mut answer) = oneshot::channel();
         worker
             .locks

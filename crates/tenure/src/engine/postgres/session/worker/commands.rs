@@ -33,7 +33,7 @@ impl Worker {
             Request::Claim(claim, done) => self.claim(lock, claim, done),
             Request::Update(claim, done) => self.update_lock(lock, claim, done),
             Request::Release(done) => self.release(lock, owner, done),
-            Request::Renew(term, done) => self.renew(lock, owner, term, done),
+            Request::Renew(ttl, done) => self.renew(lock, owner, ttl, done),
             Request::Note(record, done) => self.note(lock, owner, record, done),
             Request::Wake => self.retry_claim(lock, owner),
             Request::Revoke => {

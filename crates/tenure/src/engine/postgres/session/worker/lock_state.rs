@@ -143,7 +143,7 @@ impl PendingClaim {
 
     /// Returns the TTL to request. A grant that no caller is waiting for is a handoff, which gets a short TTL so that a
     /// dead waiter cannot block the queue for long.
-    pub(super) fn term(&self) -> Duration {
+    pub(super) fn ttl(&self) -> Duration {
         if self.reply.is_some() { self.claim.term } else { pushed_term(self.claim.term) }
     }
 

@@ -114,7 +114,7 @@ pub(super) struct Renewal {
     pub(super) key: Key,
     pub(super) owner: Owner,
     /// The new TTL of the lock or the queue entry.
-    pub(super) term: Duration,
+    pub(super) ttl: Duration,
     done: oneshot::Sender<Renewed>,
 }
 
@@ -394,9 +394,9 @@ impl Worker {
     }
 }
 
-/// Returns how long a queue entry lasts without a refresh, for a lock with the TTL `term`.
-pub(super) fn queue_entry_ttl(term: Duration) -> Duration {
-    refresh_interval(term) * 3
+/// Returns how long a queue entry lasts without a refresh, for a lock with the TTL `ttl`.
+pub(super) fn queue_entry_ttl(ttl: Duration) -> Duration {
+    refresh_interval(ttl) * 3
 }
 
 /// Returns the error for a request that was not sent because the session is stalled or retired.

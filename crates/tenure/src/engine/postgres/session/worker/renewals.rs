@@ -25,18 +25,18 @@ pub(super) enum Expiry {
 
 impl Worker {
     /// Adds a lock's renewal or a queue entry's refresh to the next batch.
-    pub(super) fn renew(&mut self, lock: i64, owner: Owner, term: Duration, done: oneshot::Sender<Renewed>) {
+    pub(super) fn renew(&mut self, lock: i64, owner: Owner, ttl: Duration, done: oneshot::Sender<Renewed>) {
         if let Some(key) = self.hold(lock, owner).map(|held| held.key.clone()) {
-            return self.renewals.push(Renewal { lock, key, owner, term, done });
+            return self.renewals.push(Renewal { lock, key, owner, ttl, done });
         }
         let Some(waiter) = self.locks.get_mut(&lock).and_then(|entry| entry.waiting.get_mut(&owner)) else {
             let _ = done.send(Renewed::Lost);
             return;
         };
-        let term = queue_entry_ttl(waiter.claim.term);
+        let ttl = queue_entry_ttl(waiter.claim.term);
         // The server may refresh the entry, so keep it until the reply says otherwise.
-        waiter.expires_at = waiter.expires_at.max(self.shared.background.now() + term);
-        self.refreshes.push(Renewal { lock, key: waiter.claim.key.clone(), owner, term, done });
+        waiter.expires_at = waiter.expires_at.max(self.shared.background.now() + ttl);
+        self.refreshes.push(Renewal { lock, key: waiter.claim.key.clone(), owner, ttl, done });
     }
 
     /// Sends the pending renewals as one batch, and the pending refreshes as another.
@@ -59,7 +59,7 @@ impl Worker {
     /// Sends a batch of renewals, or a heartbeat if `holds` is empty. If publishing the expiry fails, the batch is
     /// retried without it.
     pub(super) fn send_renewal(&mut self, holds: Vec<Renewal>, expiry: Expiry) {
-        let longest = holds.iter().map(|hold| hold.term).max().unwrap_or_default();
+        let longest = holds.iter().map(|hold| hold.ttl).max().unwrap_or_default();
         self.extend_idle_timeout(longest);
         let renew = move |session: Arc<Session>| async move {
             let published = if expiry == Expiry::Publish { &holds[..] } else { &[] };
@@ -87,7 +87,7 @@ impl Worker {
     fn renewed(&mut self, renewal: &Renewal) -> Renewed {
         let now = self.now();
         let Some(held) = self.hold(renewal.lock, renewal.owner) else { return Renewed::Lost };
-        held.until = held.until.max(now + renewal.term);
+        held.until = held.until.max(now + renewal.ttl);
         Renewed::Kept(held.until.since(now))
     }
 

@@ -20,7 +20,7 @@ impl Worker {
     pub(super) fn next_check(&self) -> Moment {
         let heartbeat = self.last_sent + if self.is_asleep { ASLEEP_TIMER } else { self.idle_timeout / 3 };
         let request_timeout = match self.sent.front() {
-            Some(sent) if !self.is_stalled() => Some(*sent + self.shared.options.limit),
+            Some(sent) if !self.is_stalled() => Some(*sent + self.shared.options.timeout),
             _ => None,
         };
         let lock_check = self.timers.first().map(|(at, _)| *at);
@@ -30,7 +30,7 @@ impl Worker {
     /// Handles everything that is due. Fails if a reply is overdue and no lease depends on the session.
     pub(super) fn on_timer(&mut self) -> Result<()> {
         let now = self.now();
-        if self.sent.front().is_some_and(|sent| *sent + self.shared.options.limit <= now) {
+        if self.sent.front().is_some_and(|sent| *sent + self.shared.options.timeout <= now) {
             if !self.has_holders() {
                 return Err(unavailable("the session did not reply in time and was abandoned"));
             }
@@ -92,12 +92,12 @@ impl Worker {
         }
     }
 
-    /// Ensures that the session's idle timeout is enabled and exceeds `term`. Call it before requesting that TTL.
-    pub(super) fn extend_idle_timeout(&mut self, term: Duration) {
-        if term + IDLE_TIMEOUT_MARGIN <= self.idle_timeout && !self.is_asleep {
+    /// Ensures that the session's idle timeout is enabled and exceeds `ttl`. Call it before requesting that TTL.
+    pub(super) fn extend_idle_timeout(&mut self, ttl: Duration) {
+        if ttl + IDLE_TIMEOUT_MARGIN <= self.idle_timeout && !self.is_asleep {
             return;
         }
-        self.idle_timeout = self.idle_timeout.max(term + IDLE_TIMEOUT_MARGIN);
+        self.idle_timeout = self.idle_timeout.max(ttl + IDLE_TIMEOUT_MARGIN);
         self.is_asleep = false;
         let idle_timeout = self.idle_timeout;
         self.send(|session| session.set_idle_timeout(idle_timeout), |_, reply| reply);

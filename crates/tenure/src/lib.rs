@@ -1,4 +1,4 @@
-//! Distributed locks with fencing tokens, on Redis, PostgreSQL, MySQL, etcd, ZooKeeper or SQLite.
+//! Distributed locks with fencing tokens, on Redis, PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes, S3 or SQLite.
 //!
 //! Acquiring a lock returns a [`Lease`]. The lease has a time to live (TTL), and the client renews it in the
 //! background. Every acquisition also gets a monotonically increasing fencing [`Token`], with which the protected
@@ -60,6 +60,8 @@
 //! | `mysql://` | `engine::mysql`: MySQL and MariaDB | `mysql` |
 //! | `etcd://` `etcds://` | `engine::etcd`: an etcd cluster | `etcd` |
 //! | `zk://` `zks://` | `engine::zookeeper`: a ZooKeeper ensemble | `zookeeper` |
+//! | `s3://` | `engine::s3`: a bucket of Amazon S3 or a compatible store | `s3` |
+//! | `kubernetes:` | Kubernetes Leases | The crate `tenure-kubernetes` |
 //!
 //! # Feature flags
 //!
@@ -77,7 +79,9 @@
 //! | `http` | The fence for HTTP services, as a Tower layer, and the header for their clients |
 //! | `axum` | `http`, and an axum extractor |
 //! | `serde` | `Serialize` and `Deserialize` for [`Token`], [`Key`], [`LastRun`] and [`Retry`] |
+//! | `cas` | The engine for stores with compare-and-swap, with which you can add a store |
 //! | `full` | All of the above |
+//! | `s3` | The S3 engine, and `cas` |
 //! | `tls-aws-lc-rs`, `tls-ring` | The rustls crypto provider that is used if the program has installed none |
 //!
 //! Enable only one crypto provider. A program that uses rustls with ring should disable the default features and enable

@@ -102,7 +102,7 @@ pub(crate) fn guarantees() -> Guarantees {
         ends: Ends::Term,
         token: "the clocks of a majority of the servers, which must agree to within 10 s and must not step. \
                 Tokens keep increasing even if servers lose their data",
-        exclusion: "server clocks that step forward",
+        exclusion: "server clocks that step forward; eviction or DEL of a held key on a server that granted it",
         shortest_term: MIN_TTL,
         longest_term: DEFAULT_MAX_TTL,
         longest_queue: 0,

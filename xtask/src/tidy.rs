@@ -1,7 +1,6 @@
 //! Checks the rules of the source tree that neither the compiler nor clippy covers.
 //!
-//! Each rule is a function that returns one message per violation. The limit on the length of a function and the library's ban
-//! on clocks and random number generators are in `clippy.toml`.
+//! Each rule is a function that returns one message per violation.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,6 +10,10 @@ use crate::process::output;
 mod engines;
 mod layers;
 mod links;
+mod old_names;
+
+/// The same width as that of the code, in `rustfmt.toml`.
+const MAX_COMMENT_WIDTH: usize = 110;
 
 /// Returns the violations of all rules.
 pub(crate) fn violations(root: &Path) -> Result<Vec<String>, String> {
@@ -19,9 +22,11 @@ pub(crate) fn violations(root: &Path) -> Result<Vec<String>, String> {
         // This skips binary and deleted files.
         let Ok(text) = std::fs::read_to_string(root.join(&file)) else { continue };
         violations.extend(machine_paths(&file, &text));
+        violations.extend(wide_comments(&file, &text));
         if file.ends_with(".rs") {
             violations.extend(layers::violations(&file, &text));
             violations.extend(ignored_tests(&file, &text));
+            violations.extend(old_names::violations(&file, &text));
         }
         if file.ends_with(".md") {
             violations.extend(links::violations(root, &file, &text));
@@ -32,6 +37,7 @@ pub(crate) fn violations(root: &Path) -> Result<Vec<String>, String> {
         }
     }
     violations.extend(engines::violations(root)?);
+    violations.extend(old_names::missing_bans(root)?);
     Ok(violations)
 }
 
@@ -50,6 +56,20 @@ fn report_lines(file: &str, text: &str, message: &str, is_violation: impl Fn(&st
 
 fn ignored_tests(file: &str, text: &str) -> Vec<String> {
     report_lines(file, text, "a test must not be ignored", |line| line.trim_start().starts_with("#[ignore"))
+}
+
+/// Reports comments that are too wide. A table row and a single word cannot be wrapped, and fixtures must not change.
+fn wide_comments(file: &str, text: &str) -> Vec<String> {
+    let marker = match file.rsplit('.').next() {
+        Some("rs") => "//",
+        Some("lua" | "sql") if file.contains("/src/") => "--",
+        Some("sh" | "toml") => "#",
+        _ => return Vec::new(),
+    };
+    report_lines(file, text, &format!("a comment must be at most {MAX_COMMENT_WIDTH} columns wide"), |line| {
+        let can_wrap = !line.ends_with('|') && line.split_whitespace().count() > 2;
+        line.trim_start().starts_with(marker) && can_wrap && line.chars().count() > MAX_COMMENT_WIDTH
+    })
 }
 
 /// Reports absolute paths into a home folder, which exist on only one machine.
@@ -83,6 +103,13 @@ mod tests {
     fn an_ignored_test_is_reported() {
         let found = ignored_tests("a.rs", "#[test]\n    #[ignore = \"slow\"]\n// #[ignore]\n");
         assert_eq!(found, ["a.rs:2: a test must not be ignored"]);
+    }
+
+    #[test]
+    fn a_wide_comment_is_reported_unless_it_is_a_table_row() {
+        let words = "word ".repeat(30);
+        let text = format!("// {words}\n/// | {words}|\n// short words\nlet text = \"{words}\";\n");
+        assert_eq!(wide_comments("a.rs", &text), ["a.rs:1: a comment must be at most 110 columns wide"]);
     }
 
     #[test]

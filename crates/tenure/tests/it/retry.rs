@@ -115,3 +115,22 @@ async fn an_invalid_policy_is_rejected_with_its_bounds() {
         let _ = tenure.mutex(key).acquire_retrying(&retry).await.unwrap().release().await.unwrap();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn every_busy_error_names_the_holder() {
+    let (tenure, memory) = client();
+    let other = another(&memory, 2);
+    let _lease = tenure.mutex("k").acquire().await.unwrap();
+    let once = Retry::new(1, ms(50));
+    let errors = [
+        other.mutex("k").acquire_within(Duration::ZERO).await.unwrap_err(),
+        other.rw_lock("k").read_lock().acquire_retrying(&once).await.unwrap_err(),
+        other.lock_set([other.mutex("a"), other.mutex("k")]).acquire_retrying(&once).await.unwrap_err(),
+    ];
+    let expected = format!("\"k\" on memory: held by {}@client-1", std::process::id());
+    for error in errors {
+        assert!(error.is_timed_out() && error.to_string().ends_with(&expected), "{error}");
+    }
+    let own = tenure.mutex("k").acquire_within(Duration::ZERO).await.unwrap_err();
+    assert!(own.to_string().ends_with("held by this client"), "{own}");
+}

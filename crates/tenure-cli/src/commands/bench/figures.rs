@@ -3,6 +3,7 @@
 use std::fmt;
 
 use serde::Serialize;
+use tenure_measure::format::grouped;
 
 use super::load::connections;
 
@@ -137,17 +138,6 @@ pub(super) fn format_number(value: f64) -> String {
     if decimals == 0 { grouped(&text) } else { text }
 }
 
-fn grouped(digits: &str) -> String {
-    let mut text = String::new();
-    for (at, digit) in digits.char_indices() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -182,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn three_digits_count() {
+    fn numbers_are_rounded_and_grouped() {
         let table = [
             (0.0, "0"),
             (0.000_123_4, "0.00012"),

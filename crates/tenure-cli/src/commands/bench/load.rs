@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use tenure::{Lock, Released};
+use tenure_measure::cpu::process_cpu;
 use tokio::task::JoinSet;
 
 use super::Result;
 use super::figures::Figures;
-use super::machine::process_cpu;
 use crate::output::latency::Latencies;
 
 /// The largest number of connections for the raw limits.

@@ -1,8 +1,4 @@
-//! The machine's description, and the resource usage of this process.
-
-use std::time::Duration;
-
-use rustix::time::{ClockId, clock_gettime};
+//! The machine's description, and the memory usage of this process.
 
 /// The machine and the versions, as names and values for display. Facts that the system does not report are left out.
 pub(super) fn facts() -> Vec<(&'static str, String)> {
@@ -22,20 +18,6 @@ pub(super) fn facts() -> Vec<(&'static str, String)> {
     let release = system.release().to_string_lossy();
     facts.push(("kernel", format!("{name} {release}")));
     facts
-}
-
-/// The CPU time of this process so far. It excludes the server.
-pub(super) fn process_cpu() -> Duration {
-    cpu_of(ClockId::ProcessCPUTime)
-}
-
-/// The CPU time of this thread so far.
-pub(super) fn thread_cpu() -> Duration {
-    cpu_of(ClockId::ThreadCPUTime)
-}
-
-fn cpu_of(clock: ClockId) -> Duration {
-    clock_gettime(clock).try_into().unwrap_or_default()
 }
 
 /// The resident memory of this process, or zero if the system does not report it.

@@ -4,11 +4,12 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use tenure::{Lease, Tenure};
+use tenure_measure::cpu::{process_cpu, thread_cpu};
 use tokio::task::JoinSet;
 
 use super::figures::{Figures, Kind, Row};
 use super::load::{Contention, delivery_time, in_a_task, joined, of_locks};
-use super::machine::{process_cpu, resident_bytes, thread_cpu};
+use super::machine::resident_bytes;
 use super::target::{Store, Target};
 use super::{Bench, BenchArgs, Part, Result, fence};
 use crate::output::latency::Latencies;

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use tenure_measure::plot::{BLUE, GREEN, ORANGE};
 use tokio::time::sleep;
 
 use super::cpu::CpuTimes;
@@ -12,7 +13,7 @@ use super::node::{ITEM, Node, PLENTY};
 use super::traffic::{Samples, median, open_loop};
 use super::{Stores, rejections, wrk};
 use crate::Result;
-use crate::command::plot::{self, BLUE, Chart, GREEN, ORANGE, Series};
+use crate::command::plot;
 
 /// The share of 100,000 requests per second that the cache lets through.
 const ORDERS_PER_SECOND: f64 = 700.0;
@@ -46,20 +47,15 @@ pub(super) async fn steady(
     let degraded = node.degraded_orders().await - degraded_before;
     let floor = floor(stores, lock).await?;
     if let Some(file) = plot {
-        let series = |name, color, samples: &Samples, per_mille| Series {
-            name,
-            color,
-            values: samples.latency_ms_by_second(per_mille),
-        };
         let title = format!(
             "Latency in ms at {ORDERS_PER_SECOND} orders and {rejections_per_second:.0} sold-out requests per second"
         );
-        let series = vec![
-            series("orders, p99", ORANGE, &orders, 990),
-            series("orders, p50", GREEN, &orders, 500),
-            series("floor, p99", BLUE, &floor, 990),
+        let lines = vec![
+            plot::line("orders, p99", ORANGE, orders.latency_ms_by_second(990)),
+            plot::line("orders, p50", GREEN, orders.latency_ms_by_second(500)),
+            plot::line("floor, p99", BLUE, floor.latency_ms_by_second(990)),
         ];
-        plot::write(file, &[Chart { title, series }])?;
+        plot::write(file, &[plot::chart(&title, lines)])?;
     }
     Ok(json!({
         "orders_per_second": ORDERS_PER_SECOND,

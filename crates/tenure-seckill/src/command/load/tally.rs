@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
+use tenure_measure::plot::{BLUE, GREEN, LineChart, ORANGE, PURPLE, RED};
 
 use crate::Result;
 use crate::command::client::{NO_ANSWER, latency_histogram, micros};
-use crate::command::plot::{BLUE, Chart, GREEN, ORANGE, PURPLE, RED, Series};
+use crate::command::plot;
 
 /// The outcome of a request that was not sent because too many were in flight.
 pub(super) const NOT_SENT: &str = "not-sent";
@@ -104,24 +105,19 @@ impl Tally {
         Ok(all)
     }
 
-    pub(super) fn charts(&self) -> [Chart; 2] {
-        let answers = KINDS.iter().enumerate().map(|(kind, (name, color))| Series {
-            name,
-            color,
-            values: self.seconds.iter().map(|second| second.answers[kind] as f64).collect(),
+    pub(super) fn charts(&self) -> [LineChart; 2] {
+        let answers = KINDS.iter().enumerate().map(|(kind, (name, color))| {
+            plot::line(name, color, self.seconds.iter().map(|second| second.answers[kind] as f64))
         });
         let latencies = [("p50", GREEN, 0.5), ("p99", ORANGE, 0.99), ("maximum", RED, 1.0)].map(
             |(name, color, quantile)| {
                 let millis = |second: &Second| second.latencies.value_at_quantile(quantile) as f64 / 1000.0;
-                Series { name, color, values: self.seconds.iter().map(millis).collect() }
+                plot::line(name, color, self.seconds.iter().map(millis))
             },
         );
         [
-            Chart { title: "Answers per second".to_owned(), series: answers.collect() },
-            Chart {
-                title: "Latency of accepted orders in milliseconds".to_owned(),
-                series: latencies.into(),
-            },
+            plot::chart("Answers per second", answers.collect()),
+            plot::chart("Latency of accepted orders in milliseconds", latencies.into()),
         ]
     }
 }

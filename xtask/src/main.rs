@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+mod bench;
 mod checks;
 mod dependencies;
 mod nightly;
 mod package;
-mod peers;
 mod process;
 mod steady;
 mod tidy;
@@ -30,9 +30,7 @@ Checks:
   licenses           Check the licenses and sources of the dependencies with cargo-deny
 
 Benchmarks:
-  peers [ROW...]     Compare Tenure with other lock libraries and with the servers' limits (see `peers --help`)
-  growth [SERIES...] Measure how costs grow with tasks, permits, waiters and leases (see `growth --help`)
-  instructions       Check the number of instructions of a lock/unlock cycle on Redis (requires valgrind)
+  bench SUBCOMMAND   Run a benchmark (see `bench --help`)
 
 Packages:
   package [ARCH]     Build the packages for x86_64 or aarch64 in target/package [default: x86_64]
@@ -59,13 +57,7 @@ fn main() -> ExitCode {
         ["tidy"] => tidy::violations(&root).and_then(require_none),
         ["dependencies"] => dependencies::violations(&root).and_then(require_none),
         ["licenses" | "licences"] => process::run_steps(&root, &[dependencies::cargo_deny()]),
-        ["peers" | "growth", "--help" | "-h"] => {
-            print!("{}", peers::HELP);
-            Ok(())
-        }
-        ["peers", ref arguments @ ..] => peers::compare(&root, arguments),
-        ["growth", ref arguments @ ..] => peers::growth(&root, arguments),
-        ["instructions", ref arguments @ ..] => peers::check_instructions(&root, arguments),
+        ["bench", ref arguments @ ..] => bench::run(&root, arguments),
         ["package"] => package::build(&root, "x86_64"),
         ["package", architecture] => package::build(&root, architecture),
         ["package-tools"] => package::install_tools(&root),

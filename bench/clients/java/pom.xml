@@ -1,4 +1,4 @@
-<!-- `cargo xtask peers` uses this file only to download the libraries. -->
+<!-- `cargo xtask bench peers` uses this file only to download the libraries. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>tenure</groupId>

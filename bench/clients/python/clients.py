@@ -1,4 +1,4 @@
-"""Runs the benchmark's workloads with the lock of redis-py.
+"""Runs the benchmark's workloads with the lock of redis-py or with Tenure's Python package.
 
     echo 'redis-py free 64 2000' | python clients.py URL
 
@@ -8,11 +8,14 @@ bench/clients/README.md describes the requests and the replies.
 from __future__ import annotations
 
 import asyncio
+import functools
 import json
 import os
 import sys
+import threading
 import time
 from dataclasses import dataclass, field
+from typing import Any, Callable
 
 import redis
 import redis.asyncio
@@ -21,6 +24,11 @@ import redis.asyncio
 TTL_SECONDS = 30
 # How long a contended lock is held.
 HOLD_SECONDS = 0.001
+LIBRARIES = ("redis-py", "tenure")
+WORKLOADS = ("free", "reused", "threads", "contended")
+
+# Returns the lock for a key, as a context manager.
+NewLock = Callable[[str], Any]
 
 
 @dataclass
@@ -34,9 +42,10 @@ class Tally:
 class Round:
     """One round of lock/unlock cycles."""
 
-    def __init__(self, number: int, contended: bool, seconds: float) -> None:
+    def __init__(self, number: int, workload: str, seconds: float) -> None:
         self.prefix = f"k{os.getpid()}-{number}"
-        self.contended = contended
+        self.contended = workload == "contended"
+        self.reuses_keys = workload in ("reused", "threads")
         self.seconds = seconds
         self.last_holder = -1
         print("started", flush=True)
@@ -48,7 +57,9 @@ class Round:
         return not tally.waits or time.perf_counter() < self.end
 
     def key(self, task: int, tally: Tally) -> str:
-        return self.prefix if self.contended else f"{self.prefix}-{task}-{len(tally.waits)}"
+        if self.contended:
+            return self.prefix
+        return f"{self.prefix}-{task}" if self.reuses_keys else f"{self.prefix}-{task}-{len(tally.waits)}"
 
     def hold(self, task: int, requested: float, tally: Tally) -> None:
         granted = time.perf_counter()
@@ -59,19 +70,37 @@ class Round:
         while self.contended and time.perf_counter() - granted < HOLD_SECONDS:
             pass
 
-    def run_blocking(self, client: redis.Redis) -> Tally:
+    def run_blocking(self, task: int, new_lock: NewLock) -> Tally:
         tally = Tally()
         while self.continues(tally):
             requested = time.perf_counter()
-            with client.lock(self.key(0, tally), timeout=TTL_SECONDS):
-                self.hold(0, requested, tally)
+            with new_lock(self.key(task, tally)):
+                self.hold(task, requested, tally)
         return tally
 
-    async def run_task(self, task: int, client: redis.asyncio.Redis) -> Tally:
+    def run_threads(self, count: int, new_lock: NewLock) -> list[Tally]:
+        tallies: list[Tally] = []
+
+        def work(task: int) -> None:
+            tallies.append(self.run_blocking(task, new_lock))
+
+        threads = [threading.Thread(target=work, args=(task,)) for task in range(count)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        if len(tallies) < count:
+            sys.exit("a thread failed")
+        return tallies
+
+    async def run_tasks(self, count: int, clients: list[NewLock]) -> list[Tally]:
+        return await asyncio.gather(*(self.run_task(task, clients[task % len(clients)]) for task in range(count)))
+
+    async def run_task(self, task: int, new_lock: NewLock) -> Tally:
         tally = Tally()
         while self.continues(tally):
             requested = time.perf_counter()
-            async with client.lock(self.key(task, tally), timeout=TTL_SECONDS):
+            async with new_lock(self.key(task, tally)):
                 self.hold(task, requested, tally)
         return tally
 
@@ -91,26 +120,37 @@ class Round:
         print(json.dumps(reply), flush=True)
 
 
-async def serve(url: str) -> None:
-    # The clients stay connected between requests, so that one request can warm them up for the next.
-    blocking_client = redis.Redis.from_url(url)
-    clients: list[redis.asyncio.Redis] = []
+def connect(url: str, library: str, tasks: int, is_blocking: bool) -> NewLock:
+    if library == "tenure":
+        # The package is installed only for its own rows.
+        import tenure
+
+        return functools.partial(tenure.Client(url).lock, ttl=TTL_SECONDS)
+    client_type = redis.Redis if is_blocking else redis.asyncio.Redis
+    return functools.partial(client_type.from_url(url, max_connections=tasks).lock, timeout=TTL_SECONDS)
+
+
+def serve(url: str) -> None:
+    loop = asyncio.new_event_loop()
+    asyncio.set_event_loop(loop)
+    # The clients stay connected, so that one request can warm them up for the next one of the same kind.
+    connected: dict[tuple[str, str, int], list[NewLock]] = {}
     for number, line in enumerate(sys.stdin):
         library, workload, count, milliseconds = line.split()
-        if library != "redis-py" or workload not in ("free", "contended"):
-            sys.exit(f"a request must begin with redis-py, and free or contended, but is {line!r}")
+        if library not in LIBRARIES or workload not in WORKLOADS:
+            sys.exit(f"a request must begin with one of {LIBRARIES} and one of {WORKLOADS}, but is {line!r}")
         tasks = int(count)
-        contended = workload == "contended"
-        needed = tasks if contended else 1
-        while len(clients) < needed:
-            clients.append(redis.asyncio.Redis.from_url(url, max_connections=tasks))
-        current = Round(number, contended, int(milliseconds) / 1e3)
-        # The blocking client is the faster one for one task. For more, asyncio is faster than threads.
-        if tasks == 1:
-            current.report([current.run_blocking(blocking_client)])
+        # In `free`, redis-py runs in its fastest way: blocking for one task, and with asyncio for more.
+        is_blocking = workload == "threads" or (workload == "free" and tasks == 1)
+        clients = connected.setdefault((library, workload, tasks), [])
+        while len(clients) < (tasks if workload == "contended" else 1):
+            clients.append(connect(url, library, tasks, is_blocking))
+        current = Round(number, workload, int(milliseconds) / 1e3)
+        if is_blocking:
+            current.report(current.run_threads(tasks, clients[0]))
         else:
-            current.report(await asyncio.gather(*(current.run_task(task, clients[task % needed]) for task in range(tasks))))
+            current.report(loop.run_until_complete(current.run_tasks(tasks, clients)))
 
 
 if __name__ == "__main__":
-    asyncio.run(serve(sys.argv[1]))
+    serve(sys.argv[1])

@@ -71,7 +71,7 @@ impl Process {
     }
 }
 
-/// The CPU time that a process and its descendants have used.
+/// The CPU time that the descendants of a process have used.
 #[derive(Default)]
 pub struct Sample {
     /// The nanoseconds of each running thread. The per-process counters are too coarse for a mostly idle server.
@@ -82,11 +82,11 @@ pub struct Sample {
 }
 
 impl Sample {
-    /// Samples the process with the ID `root` and its descendants.
-    pub fn of_tree(root: u32) -> Sample {
+    /// Samples the descendants of a process, without that process itself.
+    pub fn of_descendants(ancestor: u32) -> Sample {
         let all = Process::all();
         let mut sample = Sample::default();
-        let mut pending: Vec<&Process> = all.iter().filter(|process| process.id == root).collect();
+        let mut pending: Vec<&Process> = all.iter().filter(|process| process.parent == ancestor).collect();
         while let Some(process) = pending.pop() {
             sample.threads.extend(thread_times(process.id));
             sample.ticks += process.own_ticks + process.exited_children_ticks;

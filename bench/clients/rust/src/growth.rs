@@ -88,7 +88,7 @@ async fn store_waiters(tenure: &Tenure, request: &Request) -> Result<()> {
         }
         sleep(POLL_INTERVAL).await;
         // A store that is busy with the waiters' requests may time out.
-        queued = tenure.look(&key).await.map_or(queued, |view| view.waiters.len());
+        queued = tenure.inspect(&key).await.map_or(queued, |view| view.waiters.len());
     }
     drop(first);
     sleep(LONGEST_BACKOFF).await;

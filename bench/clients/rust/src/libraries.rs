@@ -45,9 +45,9 @@ pub(crate) struct TenureOnCaller(Tenure);
 
 impl Library for TenureOnCaller {
     async fn connect(url: &str, _tasks: usize) -> Result<Self> {
-        #[cfg(feature = "builder")]
+        #[cfg(feature = "current-api")]
         let tenure = Tenure::builder().url(url).current_runtime().connect().await?;
-        #[cfg(not(feature = "builder"))]
+        #[cfg(not(feature = "current-api"))]
         let tenure = tenure::connect_beside(url).await?;
         Ok(TenureOnCaller(tenure))
     }

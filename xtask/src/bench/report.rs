@@ -1,14 +1,16 @@
 //! The table and the plots of each row of the comparison.
 
-use super::plot::{self, Bar, BarChart};
-use super::results::Results;
-use super::rows::{RAW_LIMIT, Row, TENURE, Workload};
-use super::table::{cell, number, section};
+use tenure_measure::format::number;
+use tenure_measure::plot::{self, Bar, BarChart};
+
+use super::results::{Results, median};
+use super::rows::{PIPELINED_BASELINE, Row, TENURE, UNBATCHED_BASELINE, Workload};
+use super::table::{cell, section};
 
 /// The columns of a row's table, as figures and titles. The contenders are compared by the first.
 fn columns(workload: Workload) -> &'static [(&'static str, &'static str)] {
     match workload {
-        Workload::Tasks(_) => &[
+        Workload::Tasks(_) | Workload::PythonThreads(_) | Workload::PythonTasks(_) => &[
             ("per_second", "Cycles/s"),
             ("p99_ms", "p99 acquire, ms"),
             ("client_cpu_us", "Client CPU, µs"),
@@ -25,8 +27,14 @@ fn columns(workload: Workload) -> &'static [(&'static str, &'static str)] {
         Workload::Handoff => &[
             ("hand_over_p50_ms", "Median, ms"),
             ("hand_over_p99_ms", "p99, ms"),
-            ("publish_p50_ms", "`PUBLISH` median, ms"),
-            ("publish_p99_ms", "`PUBLISH` p99, ms"),
+            ("notification_p50_ms", "Notification median, ms"),
+            ("notification_p99_ms", "Notification p99, ms"),
+            ("over_notification", "Handoff / notification"),
+        ],
+        Workload::Fence => &[
+            ("added_p50_ms", "Added, ms"),
+            ("unfenced_p50_ms", "Unfenced median, ms"),
+            ("fenced_p50_ms", "Fenced median, ms"),
         ],
         Workload::Run => &[("wall_ms", "Median, ms")],
         Workload::Hold => &[
@@ -47,7 +55,6 @@ fn table(row: &Row, results: &Results) -> String {
     let columns = columns(row.workload);
     let (compared, _) = columns[0];
     let subjects = results.subjects(&name);
-    let reference = subjects.first().and_then(|first| results.median(&name, first, compared));
     let mut lines = Vec::new();
     for subject in &subjects {
         let mut line = vec![label(&name, subject, results)];
@@ -58,15 +65,21 @@ fn table(row: &Row, results: &Results) -> String {
             2,
             range.map(|(low, high)| format!("{} to {}", number(low), number(high))).unwrap_or_default(),
         );
-        line.insert(
-            3,
-            cell(reference.zip(results.median(&name, subject, compared)).map(|(first, own)| first / own)),
-        );
+        line.insert(3, cell(ratio(row.workload, results.values(&name, subjects[0], compared), runs)));
         lines.push(line);
     }
     let mut header = vec!["Client", columns[0].1, "Range", "First row / this row"];
     header.extend(columns[1..].iter().map(|(_, title)| title));
     section(&row.title(), &header, &lines)
+}
+
+/// Compares the runs of the first contender with those of another, as `docs/benchmarks.md` defines it.
+fn ratio(workload: Workload, first: Vec<f64>, other: Vec<f64>) -> Option<f64> {
+    if matches!(workload, Workload::PythonThreads(_) | Workload::PythonTasks(_)) {
+        median(first.iter().zip(other).map(|(first, other)| first / other).collect())
+    } else {
+        Some(median(first)? / median(other)?)
+    }
 }
 
 /// Returns the subject's name, with the reasons to distrust its figures.
@@ -113,11 +126,11 @@ fn chart(row: &Row, figure: &str, unit: &'static str, results: &Results) -> Opti
         let value = results.median(&name, subject, figure)?;
         Some(Bar { label: subject.to_owned(), value, is_highlighted: subject.starts_with(TENURE) })
     };
-    // The raw limit of Redis is always pipelined, and its bar would dwarf those of a single task.
-    let subjects = results
-        .subjects(&name)
-        .into_iter()
-        .filter(|subject| *subject != RAW_LIMIT || row.workload != Workload::Tasks(1));
-    let bars: Vec<Bar> = subjects.filter_map(bar).collect();
+    // The bar of a pipelined baseline would dwarf those of a single task, so no such chart shows a baseline.
+    let mut subjects = results.subjects(&name);
+    if row.workload == Workload::Tasks(1) {
+        subjects.retain(|subject| ![PIPELINED_BASELINE, UNBATCHED_BASELINE].contains(subject));
+    }
+    let bars: Vec<Bar> = subjects.into_iter().filter_map(bar).collect();
     (!bars.is_empty()).then(|| BarChart { title: row.title(), unit, bars })
 }

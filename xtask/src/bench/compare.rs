@@ -2,13 +2,15 @@
 
 use std::time::{Duration, Instant};
 
+use tenure_measure::cpu;
+
 use super::build::{Program, Programs};
+use super::command;
 use super::options::Options;
 use super::results::{Figures, Recorder};
 use super::rows::{CONTENDING_CLIENTS, Contender, Row, Runner, Workload};
 use super::store::Store;
 use super::worker::{Request, Worker};
-use super::{command, cpu};
 
 /// The load under which a JVM compiles the fastest.
 const WARM_UP_TASKS: u32 = 64;
@@ -40,15 +42,13 @@ pub(super) fn measure(
         };
         for row in rows {
             let mut contenders = row.contenders(programs);
-            // One run of the handoff row is already the median of 100 handoffs, which alternate with raw messages.
-            let runs = if row.workload == Workload::Handoff { 1 } else { options.runs };
-            for _ in 0..runs {
+            for _ in 0..options.runs {
                 for contender in &contenders {
                     let outcome = session.run_undisturbed(row, contender, &mut repetitions_left);
                     recorder.record(&row.name(), &contender.label, &outcome)?;
                 }
                 // The order rotates, because a store gets faster as it warms up and slower as it fills up.
-                let step = contenders.len().div_ceil(runs as usize);
+                let step = contenders.len().div_ceil(options.runs as usize);
                 contenders.rotate_left(step);
             }
         }
@@ -74,7 +74,7 @@ struct Session<'a> {
 
 impl<'a> Session<'a> {
     fn start(name: &str, programs: &'a Programs, round: Duration) -> Result<Session<'a>, String> {
-        let store = Store::start(programs, name, round)?;
+        let store = Store::start_warm(programs, name, round)?;
         Ok(Session { jvm: None, store, programs, round })
     }
 
@@ -103,15 +103,23 @@ impl<'a> Session<'a> {
         let (_, tenure) = &self.programs.commands[0];
         match runner {
             Runner::Worker(Program::Java, library) => self.run_on_jvm(row, library),
+            // Tenure's package does much of its work in a helper process.
+            Runner::Worker(program @ Program::PythonPackage, library) => {
+                let request = self.request(row, library);
+                let mut worker = Worker::start(self.programs.command(*program, &self.store.url))?;
+                worker.run(&Request { duration: self.round / 4, ..request }, &self.store)?;
+                worker.run_with_children(&request, &self.store)
+            }
             // Each run has a new process, so that one unlucky placement of threads does not affect all runs.
             Runner::Worker(program, library) => {
                 let mut worker = Worker::start(self.programs.command(*program, &self.store.url))?;
                 worker.run_warm(&self.request(row, library), self.round / 4, &self.store)
             }
-            Runner::RawLimit => {
-                command::raw_limit(tenure, &self.store, self.request(row, "").count, self.round)
+            Runner::Baseline => {
+                command::baseline(tenure, &self.store, self.request(row, "").count, self.round)
             }
             Runner::Handoff(options) => command::handoff(tenure, &self.store, options),
+            Runner::Fence => command::fence(tenure, &self.store, self.round),
             Runner::Flock => command::flock(&self.programs.folder, self.round),
             Runner::Run(tenure) => command::run(tenure, &self.store, self.round),
             Runner::Hold(tenure) => command::hold(tenure, &self.store, self.round),
@@ -121,11 +129,13 @@ impl<'a> Session<'a> {
     fn request(&self, row: &Row, library: &'static str) -> Request {
         let duration = self.round;
         match row.workload {
-            // The raw limit, with which alone MariaDB is compared, gives each task one key.
+            // MariaDB is compared only with the baseline, which gives each task one key.
             Workload::Tasks(count) if row.store == "mysql" => {
                 Request { library, workload: "reused", count, duration }
             }
             Workload::Tasks(count) => Request { library, workload: "free", count, duration },
+            Workload::PythonThreads(count) => Request { library, workload: "threads", count, duration },
+            Workload::PythonTasks(count) => Request { library, workload: "reused", count, duration },
             // Polling clients hand off only a few times per second, so they need longer rounds.
             _ => {
                 Request { library, workload: "contended", count: CONTENDING_CLIENTS, duration: duration * 2 }

@@ -2,12 +2,14 @@
 
 use std::time::{Duration, Instant};
 
+use tenure_measure::format::grouped;
+use tenure_measure::plot::{self, Line, LineChart, Scale};
+
 use super::build::{Program, Programs};
 use super::options::Options;
-use super::plot::{self, Line};
 use super::results::{Recorder, Results};
 use super::store::{self, Store};
-use super::table::{cell, grouped, section};
+use super::table::{cell, section};
 use super::worker::{Request, Worker};
 
 /// The quantity that grows.
@@ -99,7 +101,7 @@ fn counts(store: &str, queue_limit: Option<u32>, axis: &Axis) -> Option<Vec<u32>
         PERMITS | WAITERS => vec![4, 32, queue_limit? / 4, queue_limit?],
         LOCAL_WAITERS if store == "redis" => vec![100, 1_000, 10_000, 100_000],
         LEASES if store == "redis" => vec![1_000, 10_000, 100_000, 1_000_000],
-        // A cluster runs the same commands as one server, so only its capacity is of interest.
+        // A cluster runs the same commands as one server, so only its cost per cycle is of interest.
         LEASES if store != "cluster-6" => vec![1_000, 10_000, 100_000],
         _ => return None,
     })
@@ -133,7 +135,7 @@ pub(super) fn measure(
     let started = Instant::now();
     for on_one_store in series.chunk_by(|one, other| one.store == other.store) {
         eprintln!("==> starting {} after {} s", on_one_store[0].store, started.elapsed().as_secs());
-        let store = Store::start(programs, on_one_store[0].store, options.round);
+        let store = Store::start_warm(programs, on_one_store[0].store, options.round);
         for series in on_one_store {
             match &store {
                 Ok(store) => measure_series(series, store, programs, options, recorder)?,
@@ -225,16 +227,24 @@ pub(super) fn plots(series: &[Series], results: &Results) -> Vec<(String, String
         let chart = |side: &str, figure: &str| {
             let line = |series: &Series| Line {
                 label: store::title(series.store).to_owned(),
-                color: STORES.iter().position(|(store, _)| *store == series.store).unwrap_or(0),
+                // A store has the same color in every plot.
+                color: plot::color(STORES.iter().position(|(store, _)| *store == series.store).unwrap_or(0)),
                 points: series.points(figure, results),
             };
             let lines =
                 series.iter().filter(|one| one.axis == axis).map(line).filter(|line| !line.points.is_empty());
-            (format!("{side} CPU per {}, µs", axis.operation), lines.collect::<Vec<_>>())
+            LineChart {
+                title: format!("{side} CPU per {}, µs", axis.operation),
+                x_label: axis.label,
+                x_scale: Scale::Logarithmic,
+                y_scale: Scale::Logarithmic,
+                lines: lines.collect(),
+            }
         };
-        let charts = [chart("Client", "client_cpu_us"), chart("Server", "server_cpu_us")];
-        if !charts[0].1.is_empty() {
-            plots.push((format!("growth-{}.svg", axis.name), plot::line_charts(axis.label, &charts)));
+        let client = chart("Client", "client_cpu_us");
+        let server = chart("Server", "server_cpu_us");
+        if !client.lines.is_empty() {
+            plots.push((format!("growth-{}.svg", axis.name), plot::side_by_side(&client, &server)));
         }
     }
     plots

@@ -5,6 +5,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
+use tenure_measure::cpu::Sample;
+
 use super::results::{Figures, numbers};
 use super::store::Store;
 
@@ -30,7 +32,7 @@ pub(super) struct Request {
 impl Request {
     /// Whether the program sends requests to the store before the round, even if it is warm.
     fn needs_setup(&self) -> bool {
-        !["free", "reused", "contended"].contains(&self.workload)
+        !["free", "reused", "threads", "contended"].contains(&self.workload)
     }
 
     fn line(&self) -> String {
@@ -79,6 +81,16 @@ impl Worker {
             figure("fewest").zip(figure("most")).map(|(fewest, most)| ("fairness".to_owned(), fewest / most));
         meter.finish(cycles, &mut figures);
         figures.extend(client_cpu.into_iter().chain(fairness));
+        Ok(figures)
+    }
+
+    /// Runs one round, and counts the CPU time of the program's child processes as the client's too.
+    pub(super) fn run_with_children(&mut self, request: &Request, store: &Store) -> Result<Figures, String> {
+        let before = Sample::of_descendants(self.child.id());
+        let mut figures = self.run(request, store)?;
+        let of_children = Sample::of_descendants(self.child.id()).seconds_since(&before);
+        let seconds = of_children + figures.get("cpu_seconds").ok_or("the reply has no CPU time")?;
+        figures.insert("client_cpu_us".to_owned(), seconds * 1e6 / figures["cycles"]);
         Ok(figures)
     }
 

@@ -1,4 +1,4 @@
-//! The command line that `peers` and `growth` share.
+//! The help text, and the options of `peers`, `growth` and `instructions`.
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -6,20 +6,38 @@ use std::time::Duration;
 
 use super::build::work_folder;
 
-pub(crate) const HELP: &str = "\
-Usage: cargo xtask peers [OPTION...] [ROW...]
-       cargo xtask growth [OPTION...] [SERIES...]
+pub(super) const HELP: &str = "\
+Usage: cargo xtask bench SUBCOMMAND
 
-A ROW is STORE/TASKS, STORE/contended, redis/handoff, command/run or command/hold. STORE alone stands for 1, 64 and 256 tasks
-and contention. A SERIES is STORE/AXIS, STORE or AXIS, where AXIS is tasks, permits, waiters, local-waiters or leases.
+Subcommands:
+  peers [OPTION...] [ROW...]      Compare Tenure with other lock libraries and with hand-written baselines
+  growth [OPTION...] [SERIES...]  Measure how costs grow with tasks, permits, waiters and leases
+  sale [ARGUMENT...]              Run `seckill bench ARGUMENT...` on temporary servers (requires wrk)
+  instructions [--no-build]       Check the instruction count of a lock/unlock cycle on Redis (requires valgrind)
+  check format                    Check the formatting of the programs in bench/clients
+  check lints                     Lint those programs, and run a short round with every peer
+
+Rows:
+  STORE/N             N tasks on separate keys
+  STORE/contended     Eight clients on one key
+  STORE               1, 64 and 256 tasks, and contention
+  STORE/handoff       The latency of a handoff; `handoff` selects the stores of docs/benchmarks.md
+  STORE/fence         The cost of a fence on sqlite, postgres or mysql; `fence` selects all three
+  command/run         The time of `tenure run`
+  command/hold        The rate of `tenure hold --many`; `command` selects both rows
+  python/threads-N    The Python package on Redis, with N threads
+  python/tasks-N      The same with N asyncio tasks; `python` selects 1 and 16 threads, and 64 tasks
+
+By default, peers measures throughput, contention, the command, and the handoff on Redis.
+A SERIES is STORE/AXIS, STORE or AXIS, where AXIS is tasks, permits, waiters, local-waiters or leases.
 The stores are redis, cluster, cluster-6, redlock, sqlite, postgres, postgres-session, mysql, etcd, etcd-3 and zookeeper.
 
-Options:
+Options of peers and growth:
   --build-only        Build the programs, and measure nothing
   --no-build          Measure the programs that were built before
   --report            Measure nothing, and make the tables and plots from the results file
-  --results FILE      Append the raw results to FILE [default: target/peers/peers.jsonl or growth.jsonl]
-  --plots DIR         Write the SVG plots into DIR [default: target/peers]
+  --results FILE      Append the raw results to FILE [default: target/bench/peers.jsonl or growth.jsonl]
+  --plots DIR         Write the SVG plots into DIR [default: target/bench]
   --round-ms N        Measure in rounds of N milliseconds [default: 700 for peers, 500 for growth]
 
 Options of peers:
@@ -32,6 +50,10 @@ Options of growth:
 Environment of peers:
   STORES              The rows to measure if the command line names none
   BASELINE            A commit whose library is measured too, to find a regression
+
+Environment of sale:
+  DATABASE            postgres, mysql or sqlite [default: postgres]
+  SECKILL             The program to measure [default: a release build]
 ";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -58,12 +80,12 @@ pub(super) struct Options {
 }
 
 impl Options {
-    pub(super) fn parse(root: &Path, task: &str, arguments: &[&str]) -> Result<Options, String> {
-        let is_peers = task == "peers";
+    pub(super) fn parse(root: &Path, subcommand: &str, arguments: &[&str]) -> Result<Options, String> {
+        let is_peers = subcommand == "peers";
         let mut options = Options {
             action: Action::BuildAndMeasure,
             names: Vec::new(),
-            results: work_folder(root).join(format!("{task}.jsonl")),
+            results: work_folder(root).join(format!("{subcommand}.jsonl")),
             plots: work_folder(root),
             round: Duration::from_millis(if is_peers { 700 } else { 500 }),
             runs: if is_peers { 3 } else { 1 },
@@ -85,7 +107,7 @@ impl Options {
                 "--tenure" if is_peers => options.commands.push(named_program(value()?)?),
                 "--counts" if !is_peers => options.counts = range(argument, value()?)?,
                 _ if argument.starts_with('-') => {
-                    return Err(format!("{task} has no option {argument}\n\n{HELP}"));
+                    return Err(format!("{subcommand} has no option {argument}\n\n{HELP}"));
                 }
                 name => options.names.push(name.to_owned()),
             }

@@ -6,8 +6,8 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use tenure_measure::cpu::Sample;
 
-use super::cpu::Sample;
 use super::results::{Figures, median, numbers};
 use super::store::Store;
 use crate::process::output;
@@ -29,12 +29,7 @@ fn bench(tenure: &Path, store: &Store, options: &[&str]) -> Result<Figures, Stri
 }
 
 /// Measures what a minimal hand-written client achieves on the store.
-pub(super) fn raw_limit(
-    tenure: &Path,
-    store: &Store,
-    tasks: u32,
-    round: Duration,
-) -> Result<Figures, String> {
+pub(super) fn baseline(tenure: &Path, store: &Store, tasks: u32, round: Duration) -> Result<Figures, String> {
     let meter = store.meter();
     let options = ["--only=raw", &format!("--tasks={tasks}"), &format!("--span={}ms", round.as_millis())];
     let measured = bench(tenure, store, &options)?;
@@ -48,8 +43,25 @@ pub(super) fn raw_limit(
     Ok(figures)
 }
 
+/// Measures handoffs, alternating with the store's own notifications if it has any.
 pub(super) fn handoff(tenure: &Path, store: &Store, options: &[&str]) -> Result<Figures, String> {
-    bench(tenure, store, &[&["--only=hand-over"], options].concat())
+    let mut figures = bench(tenure, store, &[&["--only=hand-over"], options].concat())?;
+    // `tenure bench` names these figures after each store's mechanism.
+    for mechanism in ["publish", "notify", "sight"] {
+        for name in ["notification_p50_ms", "notification_p99_ms", "over_notification"] {
+            if let Some(value) = figures.remove(&name.replace("notification", mechanism)) {
+                figures.insert(name.to_owned(), value);
+            }
+        }
+    }
+    Ok(figures)
+}
+
+/// Measures one task's transactions with and without a fence.
+pub(super) fn fence(tenure: &Path, store: &Store, round: Duration) -> Result<Figures, String> {
+    // This creates the table of high-water marks.
+    output(Command::new(tenure).args(["init", &store.url]))?;
+    bench(tenure, store, &["--only=fence", &format!("--span={}ms", round.as_millis())])
 }
 
 pub(super) fn run(tenure: &Path, store: &Store, round: Duration) -> Result<Figures, String> {
@@ -64,14 +76,9 @@ pub(super) fn flock(folder: &Path, round: Duration) -> Result<Figures, String> {
 fn median_time(command: &mut Command, round: Duration) -> Result<Figures, String> {
     // Cargo sets this for xtask, and it would make every start search further folders for libraries.
     command.env_remove("LD_LIBRARY_PATH").stdin(Stdio::null());
-    let program = command.get_program().display().to_string();
     let mut time = || {
         let started = Instant::now();
-        match command.status() {
-            Ok(status) if status.success() => Ok(started.elapsed().as_secs_f64() * 1e3),
-            Ok(status) => Err(format!("{program}: {status}")),
-            Err(error) => Err(format!("{program}: {error}")),
-        }
+        super::run_to_end(command).map(|()| started.elapsed().as_secs_f64() * 1e3)
     };
     // The first start reads the program from the disk and creates the lock file.
     time()?;
@@ -88,15 +95,14 @@ pub(super) fn hold(tenure: &Path, store: &Store, round: Duration) -> Result<Figu
     let measure = || {
         let mut holder = Holder::start(tenure, &store.url, round * 2 + HOLD_TIMEOUT)?;
         holder.cycle_for(round / 4)?;
-        let process = [holder.child.id()];
-        let before = Sample::of_each(&process);
+        let before = Sample::of_descendants(holder.child.id());
         let meter = store.meter();
         let started = Instant::now();
         let cycles = holder.cycle_for(round)? as f64;
         let mut figures =
             Figures::from([("per_second".to_owned(), cycles / started.elapsed().as_secs_f64())]);
         meter.finish(cycles, &mut figures);
-        let client_cpu = Sample::of_each(&process)[0].seconds_since(&before[0]);
+        let client_cpu = Sample::of_descendants(holder.child.id()).seconds_since(&before);
         figures.insert("client_cpu_us".to_owned(), client_cpu * 1e6 / cycles);
         figures.insert("megabytes".to_owned(), tenure.metadata()?.len() as f64 / 1e6);
         holder.close()?;
@@ -106,6 +112,7 @@ pub(super) fn hold(tenure: &Path, store: &Store, round: Duration) -> Result<Figu
 }
 
 struct Holder {
+    /// The process of `timeout`, which runs the command.
     child: Child,
     requests: BufWriter<ChildStdin>,
     events: BufReader<ChildStdout>,

@@ -8,7 +8,9 @@ use super::options::Options;
 use super::rows::{Row, Runner};
 use crate::process::{clean_command, output};
 
-const RUST_CLIENTS: &str = "bench/clients/rust";
+pub(super) const RUST_CLIENTS: &str = "bench/clients/rust";
+pub(super) const GO_CLIENTS: &str = "bench/clients/go";
+const PYTHON_CLIENTS: &str = "bench/clients/python";
 const COPY_DEPENDENCIES: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies";
 
 /// A program that speaks the protocol in `bench/clients/README.md`.
@@ -17,18 +19,26 @@ pub(super) enum Program {
     Rust,
     RustCurrentThread,
     /// The Rust program, built against the library of an earlier commit.
-    Baseline,
+    EarlierCommit,
     Go,
     Java,
     Python,
+    /// The Python program, in an environment that has Tenure's package. Installing that takes minutes.
+    PythonPackage,
 }
 
-fn target_folder(root: &Path) -> PathBuf {
+pub(super) fn target_folder(root: &Path) -> PathBuf {
     root.join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
 
 pub(super) fn work_folder(root: &Path) -> PathBuf {
-    target_folder(root).join("peers")
+    target_folder(root).join("bench")
+}
+
+pub(super) fn build_release(root: &Path, package: &str) -> Result<(), String> {
+    eprintln!("==> building {package}");
+    let arguments = ["build", "--release", "--locked", "--package", package];
+    output(clean_command("cargo").args(arguments).current_dir(root)).map(drop)
 }
 
 pub(super) struct Programs {
@@ -59,9 +69,11 @@ impl Programs {
                 let class_path = format!("{0}/classes:{0}/libraries/*", java.display());
                 command.args(["-cp", &class_path, "Clients", url])
             }
-            Program::Python => command.arg(self.root.join("bench/clients/python/clients.py")).arg(url),
+            Program::Python | Program::PythonPackage => {
+                command.arg(self.root.join(PYTHON_CLIENTS).join("clients.py")).arg(url)
+            }
             Program::RustCurrentThread => command.args([url, "current-thread"]),
-            Program::Rust | Program::Baseline | Program::Go => command.arg(url),
+            Program::Rust | Program::EarlierCommit | Program::Go => command.arg(url),
         };
         command
     }
@@ -69,10 +81,11 @@ impl Programs {
     fn path(&self, program: Program) -> PathBuf {
         match program {
             Program::Rust | Program::RustCurrentThread => self.folder.join("rust-clients"),
-            Program::Baseline => self.folder.join("baseline-clients"),
+            Program::EarlierCommit => self.folder.join("baseline-clients"),
             Program::Go => self.folder.join("go-clients"),
             Program::Java => "java".into(),
             Program::Python => self.folder.join("python/bin/python"),
+            Program::PythonPackage => self.folder.join("python-package/bin/python"),
         }
     }
 
@@ -85,17 +98,20 @@ impl Programs {
         };
         self.build_rust()?;
         if let Some(commit) = &self.baseline {
-            self.build_clients(&self.check_out(commit)?, Program::Baseline)?;
+            self.build_clients(&self.check_out(commit)?, Program::EarlierCommit)?;
         }
         if self.builds_command && runners.iter().any(|runner| !matches!(runner, Runner::Worker(..))) {
-            eprintln!("==> building the command");
-            let arguments = ["build", "--release", "--locked", "--package", "tenure-cli"];
-            output(clean_command("cargo").args(arguments).current_dir(&self.root))?;
+            build_release(&self.root, "tenure-cli")?;
+        }
+        if needs(Program::PythonPackage) {
+            let package = self.root.join("python").display().to_string();
+            self.pip_install("python-package", &["--requirement", "package-requirements.txt", &package])?;
         }
         let outcomes = [
             needs(Program::Go).then(|| self.build_go()),
             needs(Program::Java).then(|| self.build_java()),
-            needs(Program::Python).then(|| self.build_python()),
+            needs(Program::Python)
+                .then(|| self.pip_install("python", &["--requirement", "requirements.txt"])),
         ];
         for error in outcomes.into_iter().flatten().filter_map(Result::err) {
             eprintln!("==> a peer cannot be built, so its measurements will fail: {error}");
@@ -113,7 +129,7 @@ impl Programs {
         let target = target_folder(&self.root);
         let mut cargo = clean_command("cargo");
         cargo.args(["build", "--release", "--target-dir"]).arg(&target).current_dir(tree.join(RUST_CLIENTS));
-        if program == Program::Baseline {
+        if program == Program::EarlierCommit {
             cargo.arg("--no-default-features");
         }
         output(&mut cargo)?;
@@ -140,10 +156,10 @@ impl Programs {
     }
 
     fn build_go(&self) -> Result<(), String> {
-        eprintln!("==> building bench/clients/go");
+        eprintln!("==> building {GO_CLIENTS}");
         let mut go = Command::new("go");
         go.args(["build", "-buildvcs=false", "-o"]).arg(self.path(Program::Go));
-        output(go.current_dir(self.root.join("bench/clients/go"))).map(drop)
+        output(go.current_dir(self.root.join(GO_CLIENTS))).map(drop)
     }
 
     fn build_java(&self) -> Result<(), String> {
@@ -165,15 +181,17 @@ impl Programs {
         output(javac.current_dir(&source)).map(drop)
     }
 
-    fn build_python(&self) -> Result<(), String> {
-        eprintln!("==> installing the requirements of bench/clients/python");
-        let python = self.path(Program::Python);
+    /// Installs into the named virtual environment, and creates it if necessary.
+    fn pip_install(&self, environment: &str, arguments: &[&str]) -> Result<(), String> {
+        eprintln!("==> pip install {}", arguments.join(" "));
+        let environment = self.folder.join(environment);
+        let python = environment.join("bin/python");
         if !python.exists() {
-            output(Command::new("python3").args(["-m", "venv"]).arg(self.folder.join("python")))?;
+            output(Command::new("python3").args(["-m", "venv"]).arg(environment))?;
         }
-        let mut pip = Command::new(python);
-        pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--requirement"]);
-        output(pip.arg(self.root.join("bench/clients/python/requirements.txt"))).map(drop)
+        let mut pip = clean_command(python);
+        pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check"]).args(arguments);
+        output(pip.current_dir(self.root.join(PYTHON_CLIENTS))).map(drop)
     }
 }
 

@@ -10,10 +10,10 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::{Value, json};
+use tenure_measure::format::number;
 
 use super::options::Options;
 use super::store::file_system;
-use super::table::number;
 
 pub(super) type Figures = BTreeMap<String, f64>;
 

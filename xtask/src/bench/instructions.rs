@@ -3,7 +3,6 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use super::build::{Program, Programs};
 use super::options::{Action, Options};
@@ -17,14 +16,12 @@ const MAX_INSTRUCTIONS_PER_CYCLE: u64 = 44_000;
 /// The difference between two runs of these lengths excludes the cost of starting and connecting.
 const CYCLES: [u64; 2] = [200, 2_200];
 
-/// Runs `cargo xtask instructions`.
-pub(crate) fn check(root: &Path, arguments: &[&str]) -> Result<(), String> {
-    let options = Options::parse(root, "instructions", arguments)?;
-    let programs = Programs::new(root, &options);
+pub(super) fn check(root: &Path, options: &Options) -> Result<(), String> {
+    let programs = Programs::new(root, options);
     if options.action != Action::Measure {
         programs.build_rust()?;
     }
-    let store = Store::start(&programs, "redis", Duration::ZERO)?;
+    let store = Store::start(root, "redis")?;
     let [short, long] = CYCLES;
     let difference = count(&programs, &store, long)?.saturating_sub(count(&programs, &store, short)?);
     let per_cycle = difference / (long - short);

@@ -6,9 +6,11 @@ use super::build::{Program, Programs};
 use super::store::{self, STORES};
 
 pub(super) const TENURE: &str = "Tenure";
-pub(super) const TENURE_ON_CALLER: &str = "Tenure, caller's runtime";
-pub(super) const RAW_LIMIT: &str = "Raw limit";
-pub(super) const FLOCK: &str = "flock";
+const TENURE_ON_CALLER: &str = "Tenure, caller's runtime";
+/// The baseline on Redis and Redlock, which always sends pipelines of 64 requests.
+pub(super) const PIPELINED_BASELINE: &str = "Pipelined baseline";
+/// The baseline on the other stores, which sends each request by itself.
+pub(super) const UNBATCHED_BASELINE: &str = "Unbatched baseline";
 
 /// The number of clients that contend for one key.
 pub(super) const CONTENDING_CLIENTS: u32 = 8;
@@ -18,15 +20,27 @@ const DEFAULT_ROWS: &str = "redis/1 redis/64 redis/256 redis/contended redis/han
     redlock/1 redlock/64 redlock/contended etcd/1 etcd/64 etcd/contended etcd-3/256 zookeeper/64 zookeeper/contended \
     postgres/32 postgres/contended postgres-session/32 mysql/32 sqlite/64 command/run command/hold";
 
+/// The names that stand for several rows.
+const GROUPS: [(&str, &str); 4] = [
+    ("command", "command/run command/hold"),
+    ("fence", "sqlite/fence postgres/fence mysql/fence"),
+    (
+        "handoff",
+        "redis/handoff sqlite/handoff postgres/handoff postgres-session/handoff mysql/handoff etcd/handoff \
+         zookeeper/handoff",
+    ),
+    ("python", "python/threads-1 python/threads-16 python/tasks-64"),
+];
+
 /// Another lock library.
-pub(super) struct Peer {
-    pub(super) label: &'static str,
+struct Peer {
+    label: &'static str,
     program: Program,
     library: &'static str,
     stores: &'static [&'static str],
 }
 
-pub(super) const PEERS: [Peer; 10] = [
+const PEERS: [Peer; 10] = [
     Peer { label: "rslock", program: Program::Rust, library: "rslock", stores: &["redis", "redlock"] },
     Peer { label: "redsync", program: Program::Go, library: "redsync", stores: &["redis", "redlock"] },
     Peer { label: "bsm/redislock", program: Program::Go, library: "redislock", stores: &["redis"] },
@@ -60,10 +74,16 @@ pub(super) enum Workload {
     Tasks(u32),
     Contended,
     Handoff,
+    /// A transaction with and without a fence.
+    Fence,
     /// `tenure run k -- true`.
     Run,
     /// `tenure hold --many`.
     Hold,
+    /// This many Python threads lock one key each.
+    PythonThreads(u32),
+    /// This many asyncio tasks lock one key each.
+    PythonTasks(u32),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,9 +96,11 @@ pub(super) struct Row {
 pub(super) enum Runner {
     /// A program of `bench/clients`, and a library that it knows.
     Worker(Program, &'static str),
-    RawLimit,
+    /// The hand-written client of `tenure bench`.
+    Baseline,
     /// The handoff part of `tenure bench`, with these further options.
     Handoff(&'static [&'static str]),
+    Fence,
     Flock,
     Run(PathBuf),
     Hold(PathBuf),
@@ -100,8 +122,8 @@ pub(super) fn select(names: &[String]) -> Result<Vec<Row>, String> {
     let names = if names.is_empty() { DEFAULT_ROWS.to_owned() } else { names.join(" ") };
     let mut rows = Vec::new();
     for name in names.split_whitespace() {
-        let unknown = || format!("there is no row {name}; `cargo xtask peers --help` explains the names");
-        for row in parse(name).ok_or_else(unknown)? {
+        let unknown = || format!("there is no row {name}; `cargo xtask bench --help` explains the names");
+        for row in expand(name).ok_or_else(unknown)? {
             if !rows.contains(&row) {
                 rows.push(row);
             }
@@ -110,23 +132,34 @@ pub(super) fn select(names: &[String]) -> Result<Vec<Row>, String> {
     Ok(rows)
 }
 
-fn parse(name: &str) -> Option<Vec<Row>> {
-    let run = Row { store: "sqlite", workload: Workload::Run };
-    let hold = Row { store: "redis", workload: Workload::Hold };
-    let (store, workload) = match name {
-        "command" => return Some(vec![run, hold]),
-        "command/run" => return Some(vec![run]),
-        "command/hold" => return Some(vec![hold]),
-        _ => name.split_once('/').unwrap_or((name, "")),
+/// Returns the rows of a group or of a store, or the one row that has this name.
+fn expand(name: &str) -> Option<Vec<Row>> {
+    if let Some((_, rows)) = GROUPS.iter().find(|(group, _)| *group == name) {
+        return rows.split_whitespace().map(parse).collect();
+    }
+    if name.contains('/') {
+        return Some(vec![parse(name)?]);
+    }
+    ["1", "64", "256", "contended"].iter().map(|workload| parse(&format!("{name}/{workload}"))).collect()
+}
+
+fn parse(name: &str) -> Option<Row> {
+    let positive = |count: &str| count.parse().ok().filter(|count: &u32| *count > 0);
+    let (store, workload) = match name.split_once('/')? {
+        ("command", "run") => ("sqlite", Workload::Run),
+        ("command", "hold") => ("redis", Workload::Hold),
+        ("python", workers) => match workers.split_once('-')? {
+            ("threads", count) => ("redis", Workload::PythonThreads(positive(count)?)),
+            ("tasks", count) => ("redis", Workload::PythonTasks(positive(count)?)),
+            _ => return None,
+        },
+        (store, "contended") => (store, Workload::Contended),
+        (store, "handoff") => (store, Workload::Handoff),
+        (store @ ("sqlite" | "postgres" | "mysql"), "fence") => (store, Workload::Fence),
+        (store, tasks) => (store, Workload::Tasks(positive(tasks)?)),
     };
     let (store, _) = STORES.iter().find(|(known, _)| *known == store)?;
-    let workloads = match workload {
-        "" => vec![Workload::Tasks(1), Workload::Tasks(64), Workload::Tasks(256), Workload::Contended],
-        "contended" => vec![Workload::Contended],
-        "handoff" if *store == "redis" => vec![Workload::Handoff],
-        tasks => vec![Workload::Tasks(tasks.parse().ok().filter(|tasks| *tasks > 0)?)],
-    };
-    Some(workloads.into_iter().map(|workload| Row { store, workload }).collect())
+    Some(Row { store, workload })
 }
 
 impl Row {
@@ -135,8 +168,11 @@ impl Row {
             Workload::Tasks(tasks) => format!("{}/{tasks}", self.store),
             Workload::Contended => format!("{}/contended", self.store),
             Workload::Handoff => format!("{}/handoff", self.store),
+            Workload::Fence => format!("{}/fence", self.store),
             Workload::Run => "command/run".to_owned(),
             Workload::Hold => "command/hold".to_owned(),
+            Workload::PythonThreads(threads) => format!("python/threads-{threads}"),
+            Workload::PythonTasks(tasks) => format!("python/tasks-{tasks}"),
         }
     }
 
@@ -147,8 +183,11 @@ impl Row {
             Workload::Tasks(tasks) => format!("{store}, {tasks} tasks"),
             Workload::Contended => format!("{store}, contended"),
             Workload::Handoff => format!("{store}, handoff"),
+            Workload::Fence => format!("{store}, fence"),
             Workload::Run => format!("`tenure run k -- true` on {store}"),
             Workload::Hold => format!("`tenure hold --many` on {store}"),
+            Workload::PythonThreads(threads) => format!("Python on {store}, threads: {threads}"),
+            Workload::PythonTasks(tasks) => format!("Python on {store}, asyncio tasks: {tasks}"),
         }
     }
 
@@ -165,8 +204,13 @@ impl Row {
                 Contender::new(TENURE, Runner::Handoff(&[])),
                 Contender::new(TENURE_ON_CALLER, Runner::Handoff(&["--beside"])),
             ],
-            Workload::Run => builds(Runner::Run).chain([Contender::new(FLOCK, Runner::Flock)]).collect(),
+            Workload::Fence => vec![Contender::new(TENURE, Runner::Fence)],
+            Workload::Run => builds(Runner::Run).chain([Contender::new("flock", Runner::Flock)]).collect(),
             Workload::Hold => builds(Runner::Hold).collect(),
+            Workload::PythonThreads(_) | Workload::PythonTasks(_) => vec![
+                Contender::new(TENURE, Runner::Worker(Program::PythonPackage, "tenure")),
+                Contender::new("redis-py", Runner::Worker(Program::PythonPackage, "redis-py")),
+            ],
         }
     }
 
@@ -178,7 +222,7 @@ impl Row {
             worker(TENURE_ON_CALLER, Program::Rust, "tenure-caller"),
         ];
         if let Some(commit) = &programs.baseline {
-            contenders.push(worker(&format!("{TENURE} at {commit}"), Program::Baseline, "tenure"));
+            contenders.push(worker(&format!("{TENURE} at {commit}"), Program::EarlierCommit, "tenure"));
         }
         // The fair lock is slower than Redisson's default lock, and only contention shows what it gains.
         let takes_part = |peer: &&Peer| {
@@ -195,9 +239,11 @@ impl Row {
             ));
             contenders.push(worker("rslock, single thread", Program::RustCurrentThread, "rslock"));
         }
-        // `tenure bench` has no raw limit for these stores.
+        // `tenure bench` has no baseline for these stores.
         if !is_contended && !["cluster", "cluster-6", "sqlite"].contains(&self.store) {
-            contenders.push(Contender::new(RAW_LIMIT, Runner::RawLimit));
+            let is_pipelined = matches!(self.store, "redis" | "redlock");
+            let label = if is_pipelined { PIPELINED_BASELINE } else { UNBATCHED_BASELINE };
+            contenders.push(Contender::new(label, Runner::Baseline));
         }
         contenders
     }
@@ -215,7 +261,10 @@ mod tests {
         };
         assert_eq!(names(&[]).unwrap(), DEFAULT_ROWS);
         assert_eq!(names(&["etcd/64", "etcd"]).unwrap(), "etcd/64 etcd/1 etcd/256 etcd/contended");
-        for name in ["redis/0", "redis/many", "etcd/handoff", "memcached"] {
+        for (group, rows) in GROUPS {
+            assert_eq!(names(&[group]).unwrap(), rows);
+        }
+        for name in ["redis/0", "redis/many", "etcd/fence", "python/tasks-0", "memcached"] {
             assert!(names(&[name]).unwrap_err().contains(name));
         }
     }

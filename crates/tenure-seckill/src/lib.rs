@@ -11,6 +11,11 @@
 //! | the database ([`books`]) | every buyer, once nothing is left | there is no sale |
 //!
 //! [`service`] combines the layers, [`http`] exposes them, and [`reconcile`] repairs the cache after a crash.
+//!
+//! # Stability
+//!
+//! The public items of version 0.1.1 stay compatible. Items added after it are internal to the `seckill` command
+//! and its tests. They are hidden from this documentation, and may change in any release.
 
 pub mod admission;
 mod batcher;

@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn buyers_are_called_as_login_services_call_them() {
+    fn the_buyer_names_of_login_services_are_accepted() {
         for name in ["ann@example.com", "auth0|5f7c8ec7", "f:1b2c:o'brien", "ann+tea@example.com", "a-1.b_C"]
         {
             assert!(name.parse::<Name>().is_ok(), "{name}");

@@ -117,7 +117,8 @@ impl Books {
              join seckill_lines n on n.number = o.number where o.sale = ? and o.live is not null),
             (select cast(count(*) as {int}) from seckill_orders where sale = ? and live is not null)";
         let read = |row: &AnyRow| {
-            let (given, left) = (row.try_get(0)?, row.try_get(1)?);
+            let given = row.try_get(0)?;
+            let left = row.try_get(1)?;
             Ok(Totals { given, left, sold: row.try_get(2)?, orders: row.try_get(3)? })
         };
         let mut totals = self.with_timeout(self.fetch(self.query_for_sale(sale, text), read)).await?;

@@ -68,7 +68,8 @@ impl Endpoints {
                     MySqlSslMode::Required => "required",
                     _ => "verify_identity",
                 };
-                let (user, socket) = (login.get_username().to_owned(), login.get_socket().cloned());
+                let user = login.get_username().to_owned();
+                let socket = login.get_socket().cloned();
                 let mut url = login.username("user").to_url_lossy();
                 complete_url(&mut url, &user, mode);
                 if let Some(path) = socket {
@@ -113,7 +114,8 @@ fn postgres(server: PgConnectOptions) -> Result<AnyConnectOptions, Error> {
         PgSslMode::Require => "require",
         _ => "verify-full",
     };
-    let (user, host) = (server.get_username().to_owned(), server.get_host().to_owned());
+    let user = server.get_username().to_owned();
+    let host = server.get_host().to_owned();
     let server = if host.contains(':') { server.host(&format!("[{host}]")) } else { server };
     let mut url = server.username("user").to_url_lossy();
     complete_url(&mut url, &user, mode);
@@ -135,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_mean_what_they_meant_and_certificates_are_read_as_for_locks() {
+    fn released_urls_keep_their_meaning_and_certificate_parameters_work_as_in_lock_urls() {
         for (url, read) in [
             ("sqlite:seckill.sqlite", &["sqlite:seckill.sqlite?mode=rwc"][..]),
             ("sqlite:mode=a?cache=private", &["sqlite:mode=a?cache=private&mode=rwc"]),
@@ -158,7 +160,8 @@ mod tests {
             assert!(!name.contains("pw") && !name.contains("shop"), "{name}");
         }
         let server = RedisServer::start(RedisOptions { tls: true, ..Default::default() }).unwrap();
-        let (cert, key) = (server.certificate(), server.folder().join("key.pem"));
+        let cert = server.certificate();
+        let key = server.folder().join("key.pem");
         let endpoints =
             Endpoints::of(&format!("mysql://db/shop?cert={}&key={}", cert.display(), key.display())).unwrap();
         let parameters: Vec<_> = endpoints.servers[0].database_url.query_pairs().skip(1).collect();

@@ -9,11 +9,11 @@ use serde_json::{Value, json};
 use tenure_seckill::cache::{Cache, RedisCache, Taken};
 
 use crate::support::served::{
-    LATE, Served, assert_failed, free_port, items, new_sale, report, seckill, serve, wait_until,
+    FAR_FUTURE, Served, assert_failed, free_port, items, new_sale, report, seckill, serve, wait_until,
 };
 use crate::support::{Database, basket, name, redis, redis_url, tea};
 
-fn new(id: &str, stock: &[(&str, u32)], closes_at: i64) -> String {
+fn sale_body(id: &str, stock: &[(&str, u32)], closes_at: i64) -> String {
     new_sale(id, (0, closes_at), stock).to_string()
 }
 
@@ -24,25 +24,29 @@ fn served() -> (Database, Served) {
 }
 
 #[test]
-fn answers_tell_what_is() {
+fn invalid_and_conflicting_requests_get_specific_errors() {
     let (_database, served) = served();
     let create = |body: String| served.send("POST", "/sales", &[], &body);
-    assert_eq!(create(new("s", &[("tea", 5)], LATE)).0, 201);
-    assert_eq!(create(new("s", &[("tea", 5)], LATE)).0, 200, "the same again");
-    for other in [new("s", &[("tea", 50)], LATE), new("s", &[("tea", 5)], LATE - 1)] {
+    assert_eq!(create(sale_body("s", &[("tea", 5)], FAR_FUTURE)).0, 201);
+    assert_eq!(
+        create(sale_body("s", &[("tea", 5)], FAR_FUTURE)).0,
+        200,
+        "an identical request is idempotent"
+    );
+    for other in [sale_body("s", &[("tea", 50)], FAR_FUTURE), sale_body("s", &[("tea", 5)], FAR_FUTURE - 1)] {
         let (status, problem) = create(other);
         assert_eq!((status, &problem["code"]), (409, &"exists".into()), "{problem}");
-        assert_eq!(problem["sale"]["closes_at"], LATE, "{problem}");
+        assert_eq!(problem["sale"]["closes_at"], FAR_FUTURE, "{problem}");
     }
-    let (status, problem) = create(new("old", &[("tea", 5)], 1_796_119_200));
+    let (status, problem) = create(sale_body("old", &[("tea", 5)], 1_796_119_200));
     assert!(status == 400 && problem["detail"].as_str().unwrap().contains("1970-01-21"), "{problem}");
-    let (status, problem) = create(new("over", &[("tea", 5)], 1_600_000_000_000));
+    let (status, problem) = create(sale_body("over", &[("tea", 5)], 1_600_000_000_000));
     assert!(status == 400 && problem["detail"].as_str().unwrap().contains("2020-09-13"), "{problem}");
-    assert_eq!(create(new("a|b", &[("tea", 5)], LATE)).0, 400, "it could not stand in a path");
+    assert_eq!(create(sale_body("a|b", &[("tea", 5)], FAR_FUTURE)).0, 400, "the ID is not valid in a path");
 
     let items: Vec<String> = (0..60).map(|item| format!("item-{item}")).collect();
     let items: Vec<(&str, u32)> = items.iter().map(|item| (item.as_str(), 1)).collect();
-    assert_eq!(create(new("many", &items, LATE)).0, 201);
+    assert_eq!(create(sale_body("many", &items, FAR_FUTURE)).0, 201);
 
     let (status, problem) = served.buy_of("s", &[("taa", 1)], "x-buyer: ann").unwrap();
     assert_eq!((status, &problem["code"]), (404, &"unknown".into()), "{problem}");
@@ -53,7 +57,7 @@ fn answers_tell_what_is() {
 }
 
 #[test]
-fn a_key_stands_for_one_basket() {
+fn an_idempotency_key_cannot_be_reused_with_another_body() {
     let (_database, served) = served();
     served.open(9);
     let buy = |key: &str, quantity: u32| {
@@ -63,7 +67,7 @@ fn a_key_stands_for_one_basket() {
     };
     let (status, order) = buy("\"r-1\"", 1);
     assert_eq!((status, &order["buyer"]), (201, &"auth0|ann@example.com".into()), "{order}");
-    assert_eq!(buy("r-1", 1).1["number"], order["number"], "with quotes or without");
+    assert_eq!(buy("r-1", 1).1["number"], order["number"], "quotes around the key are ignored");
     let (status, problem) = buy("r-1", 2);
     assert_eq!((status, &problem["code"]), (422, &"key-reused".into()), "{problem}");
     let more = |quantity: i32| {
@@ -88,7 +92,7 @@ fn the_operator_lists_orders_and_ends_them() {
     assert_eq!((status, &problem["code"]), (409, &"settled".into()), "{problem}");
     assert_eq!(operator("GET", &paths[0]).1["state"], "paid");
     assert_eq!(operator("DELETE", &paths[0]).1["state"], "refund-due");
-    assert_eq!(operator("GET", "/sales/s/stock").1["tea"], 3, "its unit is back");
+    assert_eq!(operator("GET", "/sales/s/stock").1["tea"], 3, "the order's unit is back in stock");
     assert_eq!(operator("DELETE", &paths[2]).1["state"], "cancelled");
 
     let list = |query: &str| operator("GET", &format!("/sales/s/orders?{query}")).1;
@@ -107,8 +111,12 @@ fn the_operator_lists_orders_and_ends_them() {
     assert_eq!(buyers(&list("state=refund-due")), [] as [Value; 0]);
     assert_eq!(buyers(&list("state=paid")), ["bob"]);
     assert_eq!(operator("POST", &format!("{}/shipment", paths[1])).1["state"], "shipped");
-    assert_eq!(operator("POST", &format!("{}/shipment", paths[1])).1["state"], "shipped", "again");
-    assert_eq!(operator("DELETE", &paths[1]).0, 409, "it is on its way");
+    assert_eq!(
+        operator("POST", &format!("{}/shipment", paths[1])).1["state"],
+        "shipped",
+        "a shipment is idempotent"
+    );
+    assert_eq!(operator("DELETE", &paths[1]).0, 409, "a shipped order cannot be cancelled");
     assert_eq!(operator("POST", &format!("{}/refund", paths[1])).0, 409);
     assert_eq!(operator("GET", "/sales/s/orders?state=lost").0, 400);
     let audit = operator("GET", "/sales/s/audit").1;
@@ -134,30 +142,31 @@ fn an_order_gets_the_same_answer_with_and_without_the_router() {
     }
 }
 
-/// An incomplete request delays neither the shutdown nor the release of the office.
+/// An incomplete request delays neither the shutdown nor the release of the leadership.
 #[test]
-fn half_a_request_does_not_keep_it_from_ending() {
-    let (database, lock) = (Database::postgres(), redis());
+fn an_incomplete_request_does_not_block_the_shutdown() {
+    let database = Database::postgres();
+    let lock = redis();
     let lock = redis_url(&lock);
     let mut served =
         Served::ready(serve(&database.url(), &lock).args(["--dev", "--patience", "5", "--lock", &lock]));
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let tenure = runtime.block_on(tenure::connect(&lock)).unwrap();
     let holders = || runtime.block_on(tenure.look("seckill/reconciler")).unwrap().holders.len();
-    wait_until("the repair runs", || holders() > 0);
+    wait_until("the reconciler is elected", || holders() > 0);
     let send = |text: &str| {
         let mut stream = TcpStream::connect(("127.0.0.1", served.port)).unwrap();
         stream.write_all(text.as_bytes()).unwrap();
         stream
     };
     let head = "POST /sales HTTP/1.1\r\nhost: x\r\n";
-    let halves =
+    let incomplete_requests =
         [send(head), send(&format!("{head}content-type: application/json\r\ncontent-length: 99\r\n\r\n{{"))];
     assert_eq!(served.get("/health").0, 200);
     served.signal(Signal::TERM);
     assert!(served.child.wait().unwrap().success());
-    assert_eq!(holders(), 0, "another node can repair at once");
-    drop(halves);
+    assert_eq!(holders(), 0, "another node can become the reconciler immediately");
+    drop(incomplete_requests);
 }
 
 fn run(words: &[&str], database: &str, cache: &str) -> Output {
@@ -165,8 +174,9 @@ fn run(words: &[&str], database: &str, cache: &str) -> Output {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_audit_gives_no_false_alarm_while_somebody_buys() {
-    let (database, server) = (Database::sqlite(), redis());
+async fn an_audit_gives_no_false_alarm_during_a_purchase() {
+    let database = Database::sqlite();
+    let server = redis();
     let url = redis_url(&server);
     let books = database.selling(&[("tea", 5)]).await;
     let cache = RedisCache::connect(&url).await.unwrap();
@@ -175,8 +185,9 @@ async fn an_audit_gives_no_false_alarm_while_somebody_buys() {
         let end = run(&["audit", "s"], &database.url(), &url);
         (end.status.code(), report(&end))
     };
-    assert_eq!(audit().1["cache_agrees"], Value::Null, "it knows nothing yet");
-    let (sale, truth) = (books.sale(&id).await.unwrap(), books.truth(&id).await.unwrap());
+    assert_eq!(audit().1["cache_agrees"], Value::Null, "the cache has not loaded the sale yet");
+    let sale = books.sale(&id).await.unwrap();
+    let truth = books.truth(&id).await.unwrap();
     assert!(cache.load(&sale, &truth, None).await.unwrap());
     assert_eq!(audit().1["cache_agrees"], true);
     assert_eq!(cache.take(&tea("ann:1")).await.unwrap(), Taken::Held);
@@ -194,16 +205,16 @@ async fn an_audit_gives_no_false_alarm_while_somebody_buys() {
 }
 
 #[test]
-fn load_takes_its_sale_away_and_says_at_once_that_nobody_listens() {
-    let nobody = format!("http://127.0.0.1:{}", free_port());
-    assert_failed(&run(&["load", &nobody], "", ""), "no server listens");
+fn load_removes_its_sale_and_reports_an_unreachable_server() {
+    let unreachable = format!("http://127.0.0.1:{}", free_port());
+    assert_failed(&run(&["load", &unreachable], "", ""), "no server listens");
 
     let (_database, served) = served();
     let end = run(&["load", &served.url, "--stock", "5", "--buyers", "50", "--rate", "1000"], "", "");
     let printed = report(&end);
     assert!(end.status.success(), "{printed}");
     let path = format!("/sales/{}", printed["sale"].as_str().unwrap());
-    assert_eq!(served.get(&path).0, 404, "it left nothing behind");
+    assert_eq!(served.get(&path).0, 404, "the sale was removed");
 }
 
 /// The service starts before its database, and sells as soon as that is up. A command that cannot wait names the address.
@@ -215,7 +226,7 @@ fn the_service_waits_for_its_database() {
 
         let served = Served::spawn(serve(&database.url(), "memory").arg("--dev"), free_port());
         let status = |path| served.answer("GET", path, &[], "").map(|answer| answer.status);
-        wait_until("it listens", || status("/health") == Some(200));
+        wait_until("the service listens", || status("/health") == Some(200));
         assert_eq!(status("/ready"), Some(503));
         database.restart();
         served.until_ready();
@@ -224,7 +235,7 @@ fn the_service_waits_for_its_database() {
     }
 }
 
-/// The very lines of the manual.
+/// Runs the code blocks of the manual verbatim.
 #[test]
 fn signatures_made_as_the_manual_shows_are_accepted() {
     let database = Database::sqlite();

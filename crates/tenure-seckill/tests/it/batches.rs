@@ -10,7 +10,7 @@ use crate::support::{Database, assert_sound, basket, buy, layers, name, new_orde
 const GUARDS: [(Guard, &str); 2] = [(Guard::Decrement, "decrement"), (Guard::Version, "version")];
 
 async fn selling(database: &Database, guard: Guard, id: &str, stock: &[(&str, u32)]) -> Books {
-    let books = database.books_by(guard).await;
+    let books = database.books_with(guard).await;
     books.create(&sale(id), &basket(stock), "test").await.unwrap();
     books
 }
@@ -145,7 +145,7 @@ async fn an_order_whose_row_stays_locked_fails_alone() {
     let check = async |database: Database| {
         drop(database.selling(&[("tea", 20)]).await);
         let books =
-            Books::open(&format!("{}?timeout=8s", database.hasty_url()), Guard::Decrement, 4).await.unwrap();
+            Books::open(&format!("{}?timeout=8s", database.plain_url()), Guard::Decrement, 4).await.unwrap();
         // A paused node has begun ann's order.
         let _paused = database.hold("insert into seckill_turns (sale, buyer, token) values ('s', 'ann', 1)");
         let batch = [(tea("bob"), Some(2)), (tea("ann"), Some(2)), (tea("eve"), Some(2))];

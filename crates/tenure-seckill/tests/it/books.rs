@@ -1,4 +1,4 @@
-//! The database alone.
+//! Tests the database layer without the other layers.
 
 use std::time::Duration;
 
@@ -10,17 +10,19 @@ use tokio::time::timeout;
 
 use crate::support::{Database, assert_sound, basket, name, new_order, sale, tea, until, wish};
 
-/// Also for the choice of versions. MariaDB's transactions read what was true when they began; stock is not read in them.
+/// A MariaDB transaction reads from a snapshot, so `Guard::Version` must read the stock outside of it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_want_few_units_and_none_is_sold_twice() {
+async fn no_unit_is_sold_twice_under_contention() {
     for database in Database::all() {
         for (guard, id) in [(Guard::Decrement, "by-decrement"), (Guard::Version, "by-version")] {
-            let (books, sale) = (database.books_by(guard).await, sale(id));
+            let books = database.books_with(guard).await;
+            let sale = sale(id);
             books.create(&sale, &basket(&[("tea", 5)]), "test").await.unwrap();
             let wishes: Vec<_> =
                 (0..40).map(|buyer| wish(id, &format!("b{buyer}"), "r", &[("tea", 1)])).collect();
             let bought = join_all(wishes.iter().map(|wish| books.buy(wish, None))).await;
-            let (mut sold, mut contended) = (0, 0);
+            let mut sold = 0;
+            let mut contended = 0;
             for one in &bought {
                 match one {
                     Ok(_) => sold += 1,
@@ -35,10 +37,13 @@ async fn many_want_few_units_and_none_is_sold_twice() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_has_one_order_and_a_buyer_one_live_one() {
+async fn a_request_creates_one_order_and_a_buyer_has_one_live_order() {
     for database in Database::all() {
         let books = database.selling(&[("tea", 9), ("cup", 9)]).await;
-        assert!(!books.create(&sale("s"), &basket(&[("tea", 99)]), "test").await.unwrap(), "it is there");
+        assert!(
+            !books.create(&sale("s"), &basket(&[("tea", 99)]), "test").await.unwrap(),
+            "the sale already exists"
+        );
         let first = wish("s", "ann", "r1", &[("tea", 2), ("cup", 1)]);
         let (one, other) = tokio::join!(books.buy(&first, None), books.buy(&first, None));
         let number = |bought: Bought| match bought {
@@ -53,7 +58,7 @@ async fn a_request_has_one_order_and_a_buyer_one_live_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_order_of_several_items_is_whole_or_not_at_all() {
+async fn an_order_of_several_items_is_atomic() {
     for database in Database::all() {
         let books = database.selling(&[("a", 100), ("b", 100), ("c", 1)]).await;
         let all = |buyer: u32| wish("s", &format!("b{buyer}"), "r", &[("c", 1), ("a", 2), ("b", 1)]);
@@ -64,48 +69,51 @@ async fn an_order_of_several_items_is_whole_or_not_at_all() {
         assert_eq!(truth.available.into_values().collect::<Vec<_>>(), [98, 99, 0]);
         let failed = bought.iter().position(Result::is_err).unwrap();
         let order = books.order_of(&name("s"), &wishes[failed].buyer, &wishes[failed].request).await;
-        assert_eq!(order.unwrap(), None, "what was never taken cannot be returned");
+        assert_eq!(order.unwrap(), None, "a failed purchase leaves no order");
         assert_sound(&books, "s", 4, 1).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn units_come_back_once_and_late_money_takes_them_again_or_is_due_back() {
+async fn units_return_once_and_a_late_payment_retakes_them_or_is_due_a_refund() {
     for database in Database::all() {
         let books = database.selling(&[("tea", 1)]).await;
         let buy = async |buyer: &str, request: &str| {
             new_order(books.buy(&wish("s", buyer, request, &[("tea", 1)]), None).await)
         };
         let order = buy("ann", "r1").await;
-        assert!(!books.end(&order, State::Expired).await.unwrap(), "its time is not over");
+        assert!(!books.end(&order, State::Expired).await.unwrap(), "the payment is not overdue yet");
         let ended = tokio::join!(books.end(&order, State::Cancelled), books.end(&order, State::Cancelled));
-        assert!(ended.0.unwrap() ^ ended.1.unwrap(), "once");
+        assert!(ended.0.unwrap() ^ ended.1.unwrap(), "exactly one cancellation takes effect");
         let other = buy("joe", "r1").await;
-        assert_eq!(books.pay(&order.number).await.unwrap().state, State::RefundDue, "it was resold");
+        assert_eq!(books.pay(&order.number).await.unwrap().state, State::RefundDue, "the unit was resold");
         assert!(books.end(&other, State::Cancelled).await.unwrap());
 
-        let hasty = Sale { pay_within_ms: 1, ..sale("s") };
-        assert!(books.change(&books.sale(&name("s")).await.unwrap(), &hasty).await.unwrap());
+        let short_deadline = Sale { pay_within_ms: 1, ..sale("s") };
+        assert!(books.change(&books.sale(&name("s")).await.unwrap(), &short_deadline).await.unwrap());
         let late = buy("ann", "r2").await;
         tokio::time::sleep(Duration::from_millis(50)).await;
         assert_eq!(books.overdue(10).await.unwrap(), std::slice::from_ref(&late.number));
         assert_eq!(books.pay(&late.number).await.unwrap().state, State::Paid, "the unit was free");
-        assert_eq!(books.pay(&late.number).await.unwrap().state, State::Paid, "again");
+        assert_eq!(books.pay(&late.number).await.unwrap().state, State::Paid, "a payment is idempotent");
         assert_sound(&books, "s", 1, 1).await;
 
         assert!(books.restock(&name("s"), &name("tea"), 1, &name("more"), "test").await.unwrap());
-        assert!(!books.restock(&name("s"), &name("tea"), 1, &name("more"), "test").await.unwrap(), "once");
+        assert!(
+            !books.restock(&name("s"), &name("tea"), 1, &name("more"), "test").await.unwrap(),
+            "a restock is idempotent"
+        );
         let later = buy("bob", "r1").await;
         tokio::time::sleep(Duration::from_millis(50)).await;
         assert!(books.end(&later, State::Expired).await.unwrap());
         buy("eve", "r1").await;
-        assert_eq!(books.pay(&later.number).await.unwrap().state, State::RefundDue, "it was resold");
+        assert_eq!(books.pay(&later.number).await.unwrap().state, State::RefundDue, "the unit was resold");
         assert_sound(&books, "s", 2, 2).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_acts_with_an_older_turn_is_refused() {
+async fn a_stale_fencing_token_is_rejected() {
     for database in Database::all() {
         let books = database.selling(&[("tea", 5)]).await;
         let order = new_order(books.buy(&wish("s", "ann", "r1", &[("tea", 1)]), Some(8)).await);
@@ -116,9 +124,9 @@ async fn who_acts_with_an_older_turn_is_refused() {
     }
 }
 
-/// Whichever comes first decides, and the stock follows.
+/// The first operation to commit decides the order's state, and the stock matches that state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn payment_cancellation_and_time_out_race_for_an_order() {
+async fn payment_cancellation_and_expiry_race_for_an_order() {
     for database in Database::all() {
         let books = database.books().await;
         let sale = Sale { pay_within_ms: 400, ..sale("s") };
@@ -127,7 +135,7 @@ async fn payment_cancellation_and_time_out_race_for_an_order() {
         let bought = join_all(wishes.iter().map(|wish| books.buy(wish, None))).await;
         let race = async |bought: Result<Bought, BooksError>| {
             let order = new_order(bought);
-            // Some are paid just in time, some just too late.
+            // Some orders are paid just before their deadline, and some just after it.
             let early = u64::try_from(order.pay_until - now_ms()).unwrap_or(0);
             tokio::time::sleep(Duration::from_millis((early + rand::random_range(0..10)).saturating_sub(5)))
                 .await;
@@ -136,9 +144,10 @@ async fn payment_cancellation_and_time_out_race_for_an_order() {
                 books.end(&order, State::Cancelled),
                 books.end(&order, State::Expired)
             );
-            assert!(!(cancelled.unwrap() && expired.unwrap()), "its units came back twice");
-            let (paid, now) = (paid.unwrap(), books.order(&order.number).await.unwrap());
-            assert_eq!(paid.state, now.state, "what the bank was told stays true");
+            assert!(!(cancelled.unwrap() && expired.unwrap()), "the order's units were returned twice");
+            let paid = paid.unwrap();
+            let now = books.order(&order.number).await.unwrap();
+            assert_eq!(paid.state, now.state, "the state that the payment returned is final");
             assert!(matches!(now.state, State::Paid | State::RefundDue), "{now:?}");
             i64::from(now.state == State::Paid)
         };
@@ -149,9 +158,9 @@ async fn payment_cancellation_and_time_out_race_for_an_order() {
 
 /// Buyers that read an outdated version retry a few times; then they get `Contended`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_loses_against_others_is_not_told_that_it_is_sold_out() {
+async fn a_version_conflict_is_not_reported_as_sold_out() {
     for database in Database::all() {
-        let books = database.books_by(Guard::Version).await;
+        let books = database.books_with(Guard::Version).await;
         books.create(&sale("s"), &basket(&[("tea", 100)]), "test").await.unwrap();
         let wishes: Vec<_> = (0..20).map(tea).collect();
         let mut left: Vec<_> = wishes.iter().collect();
@@ -169,13 +178,13 @@ async fn who_loses_against_others_is_not_told_that_it_is_sold_out() {
 
 /// Order, stock and ledger change together or not at all, on a purchase and on a cancellation.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_its_ledger_nothing_changes() {
+async fn nothing_changes_if_the_ledger_cannot_be_written() {
     for database in Database::production() {
         let books = database.selling(&[("tea", 5)]).await;
         let order = new_order(books.buy(&tea("ann"), None).await);
         database.run("alter table seckill_ledger rename to elsewhere");
-        let refused = books.buy(&tea("bob"), None).await;
-        assert!(matches!(refused, Err(BooksError::Failed(_))), "{refused:?}");
+        let rejected = books.buy(&tea("bob"), None).await;
+        assert!(matches!(rejected, Err(BooksError::Failed(_))), "{rejected:?}");
         let kept = books.end(&order, State::Cancelled).await;
         assert!(matches!(kept, Err(BooksError::Failed(_))), "{kept:?}");
         database.run("alter table elsewhere rename to seckill_ledger");
@@ -186,22 +195,23 @@ async fn without_its_ledger_nothing_changes() {
 /// A cancelled future leaves nothing half done, and no open transaction on a pooled connection: on MariaDB its next user would
 /// read a stale snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_given_up_in_the_middle_harms_nobody_else() {
+async fn a_cancelled_call_does_not_affect_other_calls() {
     for database in Database::all() {
         let books = database.selling(&[("tea", 1000), ("cup", 1000)]).await;
         let wish = |buyer: &str| wish("s", buyer, "r", &[("tea", 2), ("cup", 1)]);
         for round in 0..4 {
-            let hasty = async |buyer: usize| {
-                let patience = Duration::from_micros(rand::random_range(0..[1000, 20_000][buyer % 2]));
+            let buy_and_abandon = async |buyer: usize| {
+                let cancel_after = Duration::from_micros(rand::random_range(0..[1000, 20_000][buyer % 2]));
                 let bought =
-                    timeout(patience, books.buy(&wish(&format!("hasty-{round}-{buyer}")), None)).await;
+                    timeout(cancel_after, books.buy(&wish(&format!("abandoned-{round}-{buyer}")), None))
+                        .await;
                 if let Ok(Ok(Bought::New(order))) = bought {
-                    let _ = timeout(patience, books.end(&order, State::Cancelled)).await;
+                    let _ = timeout(cancel_after, books.end(&order, State::Cancelled)).await;
                 }
             };
-            join_all((0..48).map(hasty)).await;
-            let order = new_order(books.buy(&wish(&format!("patient-{round}")), None).await);
-            // On all connections there are.
+            join_all((0..48).map(buy_and_abandon)).await;
+            let order = new_order(books.buy(&wish(&format!("completed-{round}")), None).await);
+            // The concurrent reads use every connection of the pool.
             for seen in join_all((0..48).map(|_| books.order(&order.number))).await {
                 assert_eq!(seen.unwrap(), order, "{}, round {round}", database.url());
             }
@@ -217,12 +227,12 @@ async fn what_is_given_up_in_the_middle_harms_nobody_else() {
 
 /// Each violation is found when the tables are edited by hand.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_audit_finds_what_is_wrong() {
+async fn an_audit_finds_each_violated_invariant() {
     for database in Database::production() {
         let books = database.selling(&[("tea", 5)]).await;
         books.buy(&wish("s", "ann", "r", &[("tea", 2)]), None).await.unwrap();
         assert_sound(&books, "s", 2, 1).await;
-        for (harm, mends, found) in [
+        for (corruption, repair, found) in [
             (
                 "update seckill_stock set available = available + 1",
                 "update seckill_stock set available = available - 1",
@@ -244,11 +254,11 @@ async fn an_audit_finds_what_is_wrong() {
                 &["pairing", "pairing", "ledger"],
             ),
         ] {
-            database.run(harm);
+            database.run(corruption);
             let findings = books.audit(&name("s")).await.unwrap();
             let invariants: Vec<&str> = findings.iter().map(|finding| finding.invariant).collect();
-            assert_eq!(invariants, found, "{harm}: {findings:?}");
-            database.run(mends);
+            assert_eq!(invariants, found, "{corruption}: {findings:?}");
+            database.run(repair);
             assert_sound(&books, "s", 2, 1).await;
         }
     }
@@ -275,7 +285,7 @@ async fn a_database_that_answers_is_not_ready_before_it_has_its_tables() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn figures_are_those_of_the_books() {
+async fn the_figures_match_the_stored_orders() {
     for database in Database::all() {
         let books = database.selling(&[("cup", 1), ("tea", 999)]).await;
         // Another order is made if the last one has already left the counted period.

@@ -75,7 +75,7 @@ fn a_crash_inside_a_batch_commits_all_of_its_orders_or_none() {
             let answers = buy_in_two_batches(&database, &dying, death);
             assert!(
                 answers[1..].iter().all(Option::is_none),
-                "{death}: no buyer hears of the batch: {answers:?}"
+                "{death}: no buyer in the batch gets a response: {answers:?}"
             );
             drop(dying);
             let orders = database.count("select count(*) from seckill_orders");

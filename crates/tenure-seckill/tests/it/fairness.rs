@@ -17,8 +17,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::served::{Served, items, serve, wait_until};
 use crate::support::{
-    Database, HERE, assert_sound, basket, buy, in_memory, name, new_order, on_redis, open, redis, redis_url,
-    sale, tea, until, wish, with_cache,
+    Database, LOCALHOST, assert_sound, basket, buy, in_memory, name, new_order, on_redis, open, redis,
+    redis_url, sale, tea, until, wish, with_cache,
 };
 
 /// A node that sheds every order.
@@ -27,7 +27,7 @@ async fn overloaded_node(database: &Database, cache: &Arc<dyn Cache>) -> Service
 }
 
 async fn shed(node: &Service, wish: Wish) -> Duration {
-    match node.buy(wish, HERE).await {
+    match node.buy(wish, LOCALHOST).await {
         Err(Refusal::Overloaded(delay)) => delay,
         other => panic!("{other:?}"),
     }
@@ -81,8 +81,8 @@ async fn a_buyer_who_was_shed_keeps_the_units_even_with_another_key_or_basket() 
         assert_eq!(buy(&service, "late").await, Err(Refusal::SoldOut));
         buy(&service, "ann").await.unwrap();
         let more = wish("s", "b:ob", "r2", &[("tea", 2)]);
-        assert_eq!(service.buy(more, HERE).await, Err(Refusal::SoldOut), "the other unit is eve's");
-        service.buy(wish("s", "b:ob", "r3", &[("tea", 1)]), HERE).await.unwrap();
+        assert_eq!(service.buy(more, LOCALHOST).await, Err(Refusal::SoldOut), "the other unit is eve's");
+        service.buy(wish("s", "b:ob", "r3", &[("tea", 1)]), LOCALHOST).await.unwrap();
         buy(&service, "eve").await.unwrap();
         assert_eq!(available(&*cache, "tea").await, 1, "eve has given one unit up");
         assert_eq!(service.cache_agrees(&name("s")).await, Ok(Some(true)));
@@ -168,7 +168,7 @@ async fn repeating_an_ended_order_costs_neither_the_buyers_place_nor_a_right_cou
         assert_eq!(buy(&service, "ann").await.unwrap().state, State::Cancelled);
         reconcile::once(&service, Duration::MAX, true).await.unwrap();
         assert_eq!(buy(&service, "late").await, Err(Refusal::SoldOut));
-        service.buy(newer, HERE).await.unwrap();
+        service.buy(newer, LOCALHOST).await.unwrap();
         assert_eq!(service.cache_agrees(&name("s")).await, Ok(Some(true)));
     }
 }
@@ -189,7 +189,7 @@ async fn a_winner_whom_the_cache_missed_still_gets_the_order_after_the_count_is_
                 reconcile::once(&service, Duration::MAX, true).await.unwrap();
             } else {
                 let late = wish("s", "late", "r", &[("tea", 1), ("cup", 1)]);
-                assert_eq!(service.buy(late, HERE).await, Err(Refusal::SoldOut));
+                assert_eq!(service.buy(late, LOCALHOST).await, Err(Refusal::SoldOut));
             }
             assert_eq!(
                 [available(&*cache, "tea").await, available(&*cache, "cup").await],
@@ -198,7 +198,7 @@ async fn a_winner_whom_the_cache_missed_still_gets_the_order_after_the_count_is_
             );
             assert_eq!(buy(&service, "bob").await, Err(Refusal::SoldOut));
             assert_eq!(buy(&service, "ann").await, Ok(order), "{lowered_by}");
-            service.buy(wish("s", "late", "r", &[("cup", 1)]), HERE).await.unwrap();
+            service.buy(wish("s", "late", "r", &[("cup", 1)]), LOCALHOST).await.unwrap();
         }
     }
 }
@@ -249,7 +249,7 @@ async fn counts_are_repaired_while_reservations_are_open() {
         books.adjust(&name("s"), &name("cup"), -2, &name("broken"), "test").await.unwrap();
         reconcile::once(&service, Duration::MAX, true).await.unwrap();
         assert_eq!([available(&*cache, "tea").await, available(&*cache, "cup").await], [1, 3]);
-        service.buy(wish("s", "bob", "r2", &[("tea", 1)]), HERE).await.unwrap();
+        service.buy(wish("s", "bob", "r2", &[("tea", 1)]), LOCALHOST).await.unwrap();
         assert_eq!(buy(&service, "late").await, Err(Refusal::SoldOut));
         buy(&service, "ann").await.unwrap();
         assert_sound(books, "s", 3, 3).await;
@@ -272,7 +272,7 @@ async fn a_request_that_is_shed_asks_for_no_lock_and_gets_a_random_delay() {
 #[test]
 fn buyers_cannot_take_the_operators_connections() {
     let database = Database::postgres();
-    let url = format!("{}?timeout={}s", database.hasty_url(), HANG.as_secs() * 10);
+    let url = format!("{}?timeout={}s", database.plain_url(), HANG.as_secs() * 10);
     let node = Served::ready(serve(&url, "memory").args(["--dev", "--patience", "600", "--writers", "1"]));
     node.open(100);
     let order = |buyer: u32| {

@@ -15,14 +15,15 @@ use tenure_testkit::patience::HANG;
 use tenure_testkit::server::Data;
 
 use crate::support::{
-    Database, HERE, HOUR, assert_sound, basket, buy, in_memory, layers, name, on_redis, open, redis, sale,
-    tea, until, until_the_cache_agrees, wish, with_cache,
+    Database, HOUR, LOCALHOST, assert_sound, basket, buy, in_memory, layers, name, on_redis, open, redis,
+    sale, tea, until, until_the_cache_agrees, wish, with_cache,
 };
 
-const NOW: Duration = Duration::ZERO;
+/// Makes the reconciler treat every open reservation as abandoned.
+const NO_GRACE: Duration = Duration::ZERO;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_cache_stops_who_comes_too_late_and_learns_what_comes_back() {
+async fn the_cache_rejects_late_buyers_and_counts_returned_units() {
     let server = redis();
     for cache in [in_memory(), on_redis(&server).await] {
         let database = Database::sqlite();
@@ -34,23 +35,23 @@ async fn the_cache_stops_who_comes_too_late_and_learns_what_comes_back() {
         assert_eq!(late.count(), 27, "{bought:?}");
         let again = buy(&service, &orders[0].buyer).await;
         assert_eq!(again.as_ref(), Ok(orders[0]), "the same request has the same order");
-        let more = service.buy(wish("s", orders[0].buyer.as_str(), "r2", &[("tea", 1)]), HERE).await;
+        let more = service.buy(wish("s", orders[0].buyer.as_str(), "r2", &[("tea", 1)]), LOCALHOST).await;
         assert!(matches!(more, Err(Refusal::AlreadyBought(_) | Refusal::SoldOut)), "{more:?}");
 
         service.cancel(&orders[1].number, &orders[1].buyer).await.unwrap();
         service.cancel(&orders[1].number, &orders[1].buyer).await.unwrap();
         let gone = buy(&service, &orders[1].buyer).await.unwrap();
         let cancelled = (&orders[1].number, State::Cancelled);
-        assert_eq!((&gone.number, gone.state), cancelled, "one request, one order");
-        assert!(buy(&service, 77).await.is_ok(), "what came back is for sale at once");
+        assert_eq!((&gone.number, gone.state), cancelled, "a repeated request returns its cancelled order");
+        assert!(buy(&service, 77).await.is_ok(), "a returned unit is for sale immediately");
         assert_sound(service.books(), "s", 3, 3).await;
     }
 }
 
-/// Added units are for sale at once, although a node died while it had reserved the last one and no repair has run; and they
-/// count once, although the cache was filled with them before `add`.
+/// A node has died with the last unit reserved, and no repair has run. Restocked units must still be for sale.
+/// They must not be counted again if the cache was reloaded before `add`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_added_is_for_sale_at_once_and_once() {
+async fn restocked_units_are_for_sale_immediately_and_count_once() {
     let server = redis();
     for cache in [in_memory(), on_redis(&server).await] {
         let database = Database::sqlite();
@@ -59,7 +60,7 @@ async fn what_is_added_is_for_sale_at_once_and_once() {
         assert_eq!(cache.take(&tea("dead")).await.unwrap(), Taken::Held);
         assert_eq!(buy(&service, "ann").await, Err(Refusal::SoldOut));
         assert!(service.restock(&sale.id, &name("tea"), 2, &name("more")).await.unwrap());
-        assert!(buy(&service, "ann").await.is_ok(), "it was added");
+        assert!(buy(&service, "ann").await.is_ok(), "the restocked units are for sale");
         assert!(!service.restock(&sale.id, &name("tea"), 2, &name("more")).await.unwrap());
 
         let filled = cache.filled(&sale.id).await.unwrap().unwrap();
@@ -71,15 +72,15 @@ async fn what_is_added_is_for_sale_at_once_and_once() {
     }
 }
 
-/// The cache is killed without its data, and comes back empty; it is killed for long; it is filled again each time.
+/// The cache first restarts empty, and later misses two orders while it is down. It is reloaded both times.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cache_that_forgets_or_is_away_sells_nothing_twice() {
+async fn nothing_is_sold_twice_if_the_cache_loses_its_data_or_is_unavailable() {
     for database in Database::production() {
-        forgets(&database).await;
+        sell_through_cache_faults(&database).await;
     }
 }
 
-async fn forgets(database: &Database) {
+async fn sell_through_cache_faults(database: &Database) {
     let server = redis();
     let service = open(with_cache(database.books().await, on_redis(&server).await), 6).await;
     for buyer in 0..2 {
@@ -87,41 +88,41 @@ async fn forgets(database: &Database) {
     }
     server.kill();
     server.restart(Data::Dropped).unwrap();
-    let patiently = async |buyer: usize| {
+    let buy_until_decided = async |buyer: usize| {
         let mut bought = Err(Refusal::Unknown);
-        until("it is decided", async || {
+        until("the order is decided", async || {
             bought = buy(&service, buyer).await;
             !matches!(bought, Err(Refusal::Busy(_)))
         })
         .await;
         bought
     };
-    patiently(2).await.unwrap();
-    assert!(patiently(0).await.is_ok(), "its request has an order, whatever the cache knows");
+    buy_until_decided(2).await.unwrap();
+    assert!(buy_until_decided(0).await.is_ok(), "a repeated request gets its order despite the data loss");
     server.kill();
-    patiently(3).await.unwrap();
-    patiently(4).await.unwrap();
+    buy_until_decided(3).await.unwrap();
+    buy_until_decided(4).await.unwrap();
     server.restart(Data::Kept).unwrap();
     until_the_cache_agrees(&service).await;
-    patiently(5).await.unwrap();
-    assert_eq!(patiently(6).await, Err(Refusal::SoldOut));
+    buy_until_decided(5).await.unwrap();
+    assert_eq!(buy_until_decided(6).await, Err(Refusal::SoldOut));
     assert_sound(service.books(), "s", 6, 6).await;
 }
 
-/// Nothing is called sold out because the database does not answer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_database_that_is_away_is_told_as_what_it_is() {
+async fn a_database_outage_is_not_reported_as_sold_out() {
     for database in Database::production() {
         let books = database.selling(&[("tea", 2)]).await;
-        let hasty = Books::later(&database.hasty_url(), Guard::Decrement, 2).unwrap();
-        let service = Service::new(with_cache(hasty, in_memory()));
-        until("an order", async || buy(&service, "ann").await.is_ok()).await;
+        let with_default_timeouts = Books::later(&database.plain_url(), Guard::Decrement, 2).unwrap();
+        let service = Service::new(with_cache(with_default_timeouts, in_memory()));
+        until("an order is accepted", async || buy(&service, "ann").await.is_ok()).await;
         database.kill();
-        // The first failure shows that the unit is put back; then so many fail that the breaker refuses the last request.
+        // The first failure shows that the unit is put back. The next failures open the circuit breaker, which
+        // rejects the last request.
         let first = buy(&service, "bob").await;
         let more = join_all((0..6).map(|_| buy(&service, "bob"))).await;
-        for refused in more.into_iter().chain([first, buy(&service, "bob").await]) {
-            assert!(matches!(refused, Err(Refusal::Busy(_) | Refusal::Away(_))), "{refused:?}");
+        for rejected in more.into_iter().chain([first, buy(&service, "bob").await]) {
+            assert!(matches!(rejected, Err(Refusal::Busy(_) | Refusal::Away(_))), "{rejected:?}");
         }
         database.restart();
         until("the same request gets its order", async || buy(&service, "bob").await.is_ok()).await;
@@ -131,7 +132,7 @@ async fn a_database_that_is_away_is_told_as_what_it_is() {
 
 /// Without a cache every request goes to the database, which also checks the hours of a sale.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_database_alone_is_as_exact() {
+async fn the_database_enforces_stock_and_hours_without_a_cache() {
     for database in Database::all() {
         let books = database.books().await;
         let service = Service::new(Layers { writers: (16, 100), ..layers(books) });
@@ -139,27 +140,28 @@ async fn the_database_alone_is_as_exact() {
         for (sale, sold) in [(early, 0), (sale("s"), 2)] {
             service.create(&sale, &basket(&[("tea", 2)])).await.unwrap();
             let buy = |buyer: usize| {
-                service.buy(wish(sale.id.as_str(), &format!("b{buyer}"), "r", &[("tea", 1)]), HERE)
+                service.buy(wish(sale.id.as_str(), &format!("b{buyer}"), "r", &[("tea", 1)]), LOCALHOST)
             };
             let bought = join_all((0..8).map(buy)).await;
             let refusal = if sold == 0 { Refusal::Closed } else { Refusal::SoldOut };
-            let refused = bought.iter().filter(|bought| **bought == Err(refusal.clone())).count();
-            assert_eq!(refused, 8 - sold, "{bought:?}");
+            let rejected = bought.iter().filter(|bought| **bought == Err(refusal.clone())).count();
+            assert_eq!(rejected, 8 - sold, "{bought:?}");
             let sold = i64::try_from(sold).unwrap();
             assert_sound(service.books(), sale.id.as_str(), sold, sold).await;
         }
-        reconcile::once(&service, NOW, true).await.unwrap();
+        reconcile::once(&service, NO_GRACE, true).await.unwrap();
     }
 }
 
-/// The lock's server is killed in the middle: the database needs no turns to be exact.
+/// The database enforces one order per buyer even without the buyers' locks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_turns_nobody_buys_twice_either() {
-    let (lock, database) = (redis(), Database::mariadb());
+async fn no_buyer_orders_twice_while_the_lock_store_is_unavailable() {
+    let lock = redis();
+    let database = Database::mariadb();
     let tenure = tenure::connect(format!("redis://{}", lock.address())).await.unwrap();
     let turns = Some(Turns::new(tenure.clone()));
     let service = open(Layers { turns, ..with_cache(database.books().await, in_memory()) }, 9).await;
-    let buy = |buyer: &str, request: &str| service.buy(wish("s", buyer, request, &[("tea", 1)]), HERE);
+    let buy = |buyer: &str, request: &str| service.buy(wish("s", buyer, request, &[("tea", 1)]), LOCALHOST);
     let (one, other) = tokio::join!(buy("ann", "r1"), buy("ann", "r2"));
     assert!(one.is_ok() ^ other.is_ok(), "{one:?} {other:?}");
     lock.kill();
@@ -168,30 +170,29 @@ async fn without_turns_nobody_buys_twice_either() {
     assert_sound(service.books(), "s", 2, 2).await;
 }
 
-/// Unpaid orders expire, and their units are sold again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_not_paid_in_time_is_for_sale_again() {
+async fn the_units_of_an_expired_order_are_for_sale_again() {
     let database = Database::sqlite();
     let service = Service::new(with_cache(database.books().await, in_memory()));
     service.create(&Sale { pay_within_ms: 200, ..sale("s") }, &basket(&[("tea", 1)])).await.unwrap();
     buy(&service, "ann").await.unwrap();
     assert_eq!(buy(&service, "bob").await, Err(Refusal::SoldOut));
     tokio::time::sleep(Duration::from_millis(250)).await;
-    reconcile::once(&service, NOW, true).await.unwrap();
+    reconcile::once(&service, NO_GRACE, true).await.unwrap();
     buy(&service, "bob").await.unwrap();
     assert_sound(service.books(), "s", 1, 1).await;
 }
 
 /// A node that sells one unit, and remembers for an hour that it is sold out.
-async fn with_a_long_memory(database: &Database, turns: Option<Turns>) -> Service {
+async fn with_lasting_sold_out_flag(database: &Database, turns: Option<Turns>) -> Service {
     let layers = with_cache(database.books().await, in_memory());
     open(Layers { sold_out_for: Duration::from_secs(3600), turns, ..layers }, 1).await
 }
 
 #[tokio::test]
-async fn a_unit_that_a_repair_finds_is_for_sale_at_once() {
+async fn a_unit_that_a_repair_finds_is_for_sale_immediately() {
     let database = Database::sqlite();
-    let service = with_a_long_memory(&database, None).await;
+    let service = with_lasting_sold_out_flag(&database, None).await;
     let order = buy(&service, "ann").await.unwrap();
     assert_eq!(buy(&service, "bob").await, Err(Refusal::SoldOut));
     // A cancellation that the cache has missed.
@@ -201,46 +202,49 @@ async fn a_unit_that_a_repair_finds_is_for_sale_at_once() {
 }
 
 #[tokio::test]
-async fn the_unit_of_an_abandoned_request_is_for_sale_at_once() {
+async fn the_unit_of_an_abandoned_request_is_for_sale_immediately() {
     let database = Database::sqlite();
-    let service = with_a_long_memory(&database, None).await;
+    let service = with_lasting_sold_out_flag(&database, None).await;
     assert_eq!(service.cache().unwrap().take(&tea("ann")).await.unwrap(), Taken::Held);
     assert_eq!(buy(&service, "bob").await, Err(Refusal::SoldOut));
-    reconcile::once(&service, NOW, true).await.unwrap();
+    reconcile::once(&service, NO_GRACE, true).await.unwrap();
     buy(&service, "bob").await.unwrap();
 }
 
 #[tokio::test]
-async fn the_unit_of_a_refused_request_is_for_sale_at_once() {
-    let (database, turns) = (Database::sqlite(), Turns::new(tenure::connect("memory:").await.unwrap()));
-    let service = with_a_long_memory(&database, Some(turns.clone())).await;
+async fn the_unit_of_a_rejected_request_is_for_sale_immediately() {
+    let database = Database::sqlite();
+    let turns = Turns::new(tenure::connect("memory:").await.unwrap());
+    let service = with_lasting_sold_out_flag(&database, Some(turns.clone())).await;
     // The cache misses a second unit, and that ann has bought it.
     service.books().restock(&name("s"), &name("tea"), 1, &name("more"), "test").await.unwrap();
     service.books().buy(&wish("s", "ann", "before", &[("tea", 1)]), None).await.unwrap();
-    let turn = turns.take(&tea("ann")).await.unwrap();
+    let lease = turns.take(&tea("ann")).await.unwrap();
     let meanwhile = async {
         let known = async || service.cache().unwrap().known(&name("s")).await.unwrap().unwrap();
         until("ann's request has the unit", async || !known().await.open.is_empty()).await;
         assert_eq!(buy(&service, "bob").await, Err(Refusal::SoldOut));
-        drop(turn);
+        drop(lease);
     };
     match tokio::join!(buy(&service, "ann"), meanwhile).0 {
         Err(Refusal::AlreadyBought(_)) => {}
-        // The machine stalled for longer than a request waits for its turn.
-        Err(Refusal::Busy(_)) => reconcile::once(&service, NOW, true).await.unwrap(),
+        // The machine stalled for longer than a request waits for its lock.
+        Err(Refusal::Busy(_)) => reconcile::once(&service, NO_GRACE, true).await.unwrap(),
         other => panic!("{other:?}"),
     }
     buy(&service, "bob").await.unwrap();
 }
 
-/// The reconciler runs repeatedly while many buy and cancel: it disturbs no request in flight.
+/// The reconciler runs repeatedly while buyers order and cancel. It must not disturb a request in flight.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repairs_in_the_middle_of_a_sale_do_no_harm() {
-    let (server, database) = (redis(), Database::postgres());
+    let server = redis();
+    let database = Database::postgres();
     let service = open(with_cache(database.books().await, on_redis(&server).await), 40).await;
     let is_over = Arc::new(AtomicBool::new(false));
     let repairing = {
-        let (service, is_over) = (service.clone(), is_over.clone());
+        let service = service.clone();
+        let is_over = is_over.clone();
         tokio::spawn(async move {
             while !is_over.load(Ordering::SeqCst) {
                 reconcile::once(&service, HANG, true).await.unwrap();
@@ -260,12 +264,12 @@ async fn repairs_in_the_middle_of_a_sale_do_no_harm() {
     until("the cache agrees", async || service.cache_agrees(&name("s")).await == Ok(Some(true))).await;
     is_over.store(true, Ordering::SeqCst);
     repairing.await.unwrap();
-    // Refusals that ask for a retry are retried.
+    // New buyers take the remaining units. Temporary rejections do not end the loop.
     for buyer in 1000.. {
         match buy(&service, buyer).await {
             Err(Refusal::SoldOut) => break,
             Ok(_) | Err(Refusal::Busy(_) | Refusal::Overloaded(_)) => {
-                assert!(buyer < 10_000, "it never ends")
+                assert!(buyer < 10_000, "the item never sells out")
             }
             other => panic!("{other:?}"),
         }
@@ -274,7 +278,7 @@ async fn repairs_in_the_middle_of_a_sale_do_no_harm() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_buys_before_a_sale_or_after_it() {
+async fn orders_are_rejected_outside_the_hours_of_a_sale() {
     let server = redis();
     for cache in [in_memory(), on_redis(&server).await] {
         let database = Database::sqlite();
@@ -282,8 +286,8 @@ async fn nobody_buys_before_a_sale_or_after_it() {
         for (id, from, to) in [("early", HOUR, 2 * HOUR), ("late", -120_000, -60_000)] {
             let sale = Sale { opens_at: now_ms() + from, closes_at: now_ms() + to, ..sale(id) };
             service.create(&sale, &basket(&[("tea", 1)])).await.unwrap();
-            let refused = service.buy(wish(id, "ann", "r", &[("tea", 1)]), HERE).await;
-            assert_eq!(refused, Err(Refusal::Closed));
+            let rejected = service.buy(wish(id, "ann", "r", &[("tea", 1)]), LOCALHOST).await;
+            assert_eq!(rejected, Err(Refusal::Closed));
             assert_sound(service.books(), id, 0, 0).await;
         }
     }

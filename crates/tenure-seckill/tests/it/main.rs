@@ -1,4 +1,4 @@
-//! The service on real databases and caches, while they break.
+//! Tests the service on real databases and caches, with injected faults.
 
 #[path = "../support/mod.rs"]
 mod support;

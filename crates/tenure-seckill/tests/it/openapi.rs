@@ -1,4 +1,4 @@
-//! Compares `src/openapi.json` with the service: names each missing route, and each response that differs.
+//! Compares `src/openapi.json` with the service, and reports each route and each response that differs.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -12,7 +12,7 @@ use tenure_seckill::sale::Name;
 use tenure_seckill::service::Service;
 use tenure_testkit::patience::HANG;
 
-use crate::support::served::{Answer, LATE, OPERATOR, Served, by, items, new_sale};
+use crate::support::served::{Answer, FAR_FUTURE, OPERATOR, Served, buyer_header, items, new_sale};
 use crate::support::{Database, layers};
 
 const METHODS: [&str; 5] = ["GET", "POST", "PUT", "PATCH", "DELETE"];
@@ -34,13 +34,13 @@ async fn each_route_is_described_and_nothing_else() {
             METHODS.into_iter().filter(|method| allowed.split(',').any(|allowed| allowed == *method));
         routes.extend(methods.map(|method| format!("{method} {path}")));
     }
-    assert!(routes.contains("GET /openapi.json"), "the router no longer tells its paths: {debugged}");
+    assert!(routes.contains("GET /openapi.json"), "the router no longer shows its paths: {debugged}");
     let described = Description::of(&served).operations();
-    let lacks: Vec<_> = routes.difference(&described).collect();
-    let invents: Vec<_> = described.difference(&routes).collect();
+    let undescribed: Vec<_> = routes.difference(&described).collect();
+    let unserved: Vec<_> = described.difference(&routes).collect();
     assert!(
-        lacks.is_empty() && invents.is_empty(),
-        "src/openapi.json lacks {lacks:?}, and has {invents:?}, which no route serves"
+        undescribed.is_empty() && unserved.is_empty(),
+        "src/openapi.json lacks {undescribed:?}, and has {unserved:?}, which no route serves"
     );
 }
 
@@ -50,9 +50,9 @@ fn answers_are_as_described() {
     let database = Database::postgres();
     let denied = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(denied.path(), "eve\n").unwrap();
-    let few =
+    let low_limits =
         ["--writers", "4", "--queue", "0", "--per-buyer", "1", "--denied", denied.path().to_str().unwrap()];
-    let served = Served::guarded(&database.hasty_url(), &few);
+    let served = Served::with_auth(&database.plain_url(), &low_limits);
     let api = Description::of(&served);
     let send = |method: &str, path: &str, headers: &[&str], body: Value| {
         let text = if body.is_null() { String::new() } else { body.to_string() };
@@ -60,21 +60,23 @@ fn answers_are_as_described() {
     };
     let get = |path: &str| send("GET", path, &[OPERATOR], Value::Null);
     let buy = |buyer: &str, request: &str, sale: &str, item: &str, quantity: u32| {
-        let (who, request) = (by(buyer), format!("idempotency-key: {request}"));
+        let who = buyer_header(buyer);
+        let request = format!("idempotency-key: {request}");
         send("POST", &format!("/sales/{sale}/orders"), &[&who, &request], items(&[(item, quantity)]))
     };
 
-    send("POST", "/sales", &[OPERATOR], new("s", 0));
-    send("POST", "/sales", &[OPERATOR], new("later", 9_999_999_999_000));
+    send("POST", "/sales", &[OPERATOR], sale_body("s", 0));
+    send("POST", "/sales", &[OPERATOR], sale_body("later", 9_999_999_999_000));
     let more = json!({ "item": "tea", "quantity": 1 });
     send("POST", "/sales/s/stock", &[OPERATOR, "idempotency-key: more"], more);
     let order =
         |buyer: &str| format!("/orders/{}", buy(buyer, "r", "s", "tea", 1)["number"].as_str().unwrap());
-    let (kept, given_up) = (order("ann"), order("bob"));
-    send("GET", &kept, &[&by("ann")], Value::Null);
+    let kept = order("ann");
+    let given_up = order("bob");
+    send("GET", &kept, &[&buyer_header("ann")], Value::Null);
     send("POST", &format!("{kept}/payment"), &[OPERATOR], Value::Null);
-    send("DELETE", &given_up, &[&by("bob")], Value::Null);
-    run_the_sale(send, &kept, &order("cid"));
+    send("DELETE", &given_up, &[&buyer_header("bob")], Value::Null);
+    call_operator_routes(send, &kept, &order("cid"));
     api.until(&["key-reused"], |_| drop(buy("ann", "r", "s", "tea", 2)));
     for path in ["/sales/s/stock", "/sales/s/audit", "/health", "/ready", "/metrics", "/openapi.json"] {
         get(path);
@@ -82,9 +84,9 @@ fn answers_are_as_described() {
     get("/operator");
     get("/operator/figures");
 
-    send("POST", "/sales", &[], new("mine", 0));
-    send("POST", "/sales/s/orders", &[&by("joe"), "idempotency-key: r"], json!([]));
-    send("GET", "/orders/none", &[&by("joe")], Value::Null);
+    send("POST", "/sales", &[], sale_body("mine", 0));
+    send("POST", "/sales/s/orders", &[&buyer_header("joe"), "idempotency-key: r"], json!([]));
+    send("GET", "/orders/none", &[&buyer_header("joe")], Value::Null);
     get("/sales/a%20b/stock");
     for (method, path) in [("GET", "/nowhere"), ("PUT", "/sales")] {
         let (_, problem) = served.send(method, path, &[], "");
@@ -117,8 +119,9 @@ fn the_schema_allows_exactly_the_requests_that_the_service_accepts() {
     let database = Database::sqlite();
     let served = Served::start(&database.url(), "none");
     let api = Description::of(&served).api;
-    let is_allowed =
-        |schema: &str, value: &Value| wrong(&api, &api["components"]["schemas"][schema], value).is_empty();
+    let is_allowed = |schema: &str, value: &Value| {
+        violations(&api, &api["components"]["schemas"][schema], value).is_empty()
+    };
     let line = |item: &str, quantity: u32| json!({ "item": item, "quantity": quantity });
     let variations = [
         ("id", vec![json!("a|b"), json!("a/b"), json!("A.b_c-9"), json!("x".repeat(65))]),
@@ -138,7 +141,7 @@ fn the_schema_allows_exactly_the_requests_that_the_service_accepts() {
     ];
     for (field, values) in variations {
         for (number, value) in values.into_iter().enumerate() {
-            let mut sale = new(&format!("{field}-{number}"), 0);
+            let mut sale = sale_body(&format!("{field}-{number}"), 0);
             sale[field] = value;
             let status = served.send("POST", "/sales", &[], &sale.to_string()).0;
             assert_eq!(is_allowed("NewSale", &sale), status == 201, "{status}: {sale}");
@@ -151,8 +154,8 @@ fn the_schema_allows_exactly_the_requests_that_the_service_accepts() {
     assert!(!is_allowed("OrderNumber", &json!("bla")));
 }
 
-/// The operator's routes: terms, lists, shipments and refunds.
-fn run_the_sale(send: impl Fn(&str, &str, &[&str], Value) -> Value, paid: &str, back: &str) {
+/// Covers the routes for a sale's terms, lists, shipments and refunds.
+fn call_operator_routes(send: impl Fn(&str, &str, &[&str], Value) -> Value, paid: &str, to_refund: &str) {
     let table = [
         ("GET", "/sales", Value::Null),
         ("GET", "/sales/s", Value::Null),
@@ -161,13 +164,13 @@ fn run_the_sale(send: impl Fn(&str, &str, &[&str], Value) -> Value, paid: &str, 
         ("PATCH", "/sales/s", json!({ "most_per_order": 2 })),
         ("GET", "/sales/s/orders?limit=1", Value::Null),
         ("POST", &format!("{paid}/shipment"), Value::Null),
-        ("POST", &format!("{back}/refund"), Value::Null),
-        ("POST", &format!("{back}/payment"), Value::Null),
-        ("DELETE", back, Value::Null),
-        ("POST", &format!("{back}/refund"), Value::Null),
-        ("POST", "/sales", new("s", 9_999_999_999_000)),
+        ("POST", &format!("{to_refund}/refund"), Value::Null),
+        ("POST", &format!("{to_refund}/payment"), Value::Null),
+        ("DELETE", to_refund, Value::Null),
+        ("POST", &format!("{to_refund}/refund"), Value::Null),
+        ("POST", "/sales", sale_body("s", 9_999_999_999_000)),
         ("DELETE", "/sales/s", Value::Null),
-        ("POST", "/sales", new("gone", 0)),
+        ("POST", "/sales", sale_body("gone", 0)),
         ("POST", "/sales/gone/close", Value::Null),
         ("DELETE", "/sales/gone", Value::Null),
     ];
@@ -175,11 +178,11 @@ fn run_the_sale(send: impl Fn(&str, &str, &[&str], Value) -> Value, paid: &str, 
         send(method, path, &[OPERATOR], body);
     }
     // The body is shorter than its `content-length`.
-    send("POST", "/sales", &[OPERATOR, "content-length: 9999"], new("slow", 0));
+    send("POST", "/sales", &[OPERATOR, "content-length: 9999"], sale_body("slow", 0));
 }
 
-fn new(id: &str, opens_at: i64) -> Value {
-    new_sale(id, (opens_at, LATE), &[("tea", 9999), ("last", 1)])
+fn sale_body(id: &str, opens_at: i64) -> Value {
+    new_sale(id, (opens_at, FAR_FUTURE), &[("tea", 9999), ("last", 1)])
 }
 
 /// The service's OpenAPI description, and which parts of it were seen.
@@ -215,7 +218,8 @@ impl Description {
         let (template, described) = paths
             .find(|(template, _)| fits(template))
             .unwrap_or_else(|| panic!("src/openapi.json lacks {path}"));
-        let (operation, status) = (&described[method.to_lowercase()], &answer.status.to_string());
+        let operation = &described[method.to_lowercase()];
+        let status = &answer.status.to_string();
         let kind = answer.header("content-type").split(';').next().unwrap();
         let what = format!("{method} {template}, {status}, {kind}");
         let response = operation["responses"].get(status).unwrap_or(&operation["responses"]["default"]);
@@ -223,9 +227,10 @@ impl Description {
             Some(pointer) => self.api.pointer(&pointer[1..]).unwrap(),
             None => response,
         };
-        let received = match kind.ends_with("json") {
-            true => serde_json::from_str(&answer.body).unwrap(),
-            false => Value::String(answer.body.clone()),
+        let received = if kind.ends_with("json") {
+            serde_json::from_str(&answer.body).unwrap()
+        } else {
+            Value::String(answer.body.clone())
         };
         let is_bare = answer.body.is_empty() && response.is_object() && response["content"].is_null();
         if !is_bare {
@@ -245,20 +250,20 @@ impl Description {
 
     fn check(&self, schema: &Value, value: &Value, what: &str) {
         assert!(schema.is_object(), "src/openapi.json lacks {what}: {value}");
-        let wrong = wrong(&self.api, schema, value);
-        assert!(wrong.is_empty(), "{what} is not as src/openapi.json says: {wrong:?} in {value}");
+        let found = violations(&self.api, schema, value);
+        assert!(found.is_empty(), "{what} does not match src/openapi.json: {found:?} in {value}");
     }
 
     /// Repeats a request until all these codes were seen.
     fn until(&self, codes: &[&str], send: impl Fn(u32)) {
-        let begun = Instant::now();
+        let started = Instant::now();
         for round in 0.. {
             send(round);
             let seen = self.seen.lock().unwrap();
             if codes.iter().all(|code| seen.contains(*code)) {
                 return;
             }
-            assert!(begun.elapsed() < HANG, "not all of {codes:?} came: {seen:?}");
+            assert!(started.elapsed() < HANG, "some of {codes:?} were never returned: {seen:?}");
         }
     }
 
@@ -269,23 +274,26 @@ impl Description {
         let described: BTreeSet<_> = self.operations().into_iter().chain(codes).collect();
         let seen = self.seen.lock().unwrap();
         let missing: Vec<_> = described.difference(&seen).collect();
-        assert!(missing.is_empty(), "ask for these in this test, too: {missing:?}");
+        assert!(missing.is_empty(), "this test must also cover: {missing:?}");
     }
 }
 
-/// Where a value is not as its schema says. Clients must bear more fields than are described; here each is to be.
-fn wrong(api: &Value, schema: &Value, value: &Value) -> Vec<String> {
-    let (fields, parts) = (value.as_object().into_iter().flatten(), value.as_array().into_iter().flatten());
+/// Returns the ways in which a value violates its schema. Clients must tolerate fields that are not described,
+/// but this check reports them, so that the description stays complete.
+fn violations(api: &Value, schema: &Value, value: &Value) -> Vec<String> {
+    let fields = value.as_object().into_iter().flatten();
+    let parts = value.as_array().into_iter().flatten();
     let size = value.as_f64().or(value.as_str().map(|text| text.len() as f64));
     let size = size.or(value.as_array().map(|parts| parts.len() as f64)).unwrap_or_default();
-    let (mut found, mut inside) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut nested = Vec::new();
     for (word, expected) in schema.as_object().unwrap() {
         let listed = expected.as_array().map_or(vec![expected], |expected| expected.iter().collect());
         let holds = match word.as_str() {
             "description" | "format" => true,
-            "type" => listed.iter().any(|kind| is(kind.as_str().unwrap(), value)),
+            "type" => listed.iter().any(|kind| has_type(kind.as_str().unwrap(), value)),
             "const" | "enum" => listed.contains(&value),
-            "oneOf" => listed.iter().filter(|schema| wrong(api, schema, value).is_empty()).count() == 1,
+            "oneOf" => listed.iter().filter(|schema| violations(api, schema, value).is_empty()).count() == 1,
             "minimum" | "minLength" | "minItems" => size >= expected.as_f64().unwrap(),
             "maximum" | "maxLength" | "maxItems" => size <= expected.as_f64().unwrap(),
             "pattern" => {
@@ -300,7 +308,7 @@ fn wrong(api: &Value, schema: &Value, value: &Value) -> Vec<String> {
             "properties" => {
                 for (name, field) in fields.clone() {
                     match expected.get(name) {
-                        Some(schema) => inside.push((schema, field)),
+                        Some(schema) => nested.push((schema, field)),
                         None => found.push(format!("{name} is not described")),
                     }
                 }
@@ -308,23 +316,23 @@ fn wrong(api: &Value, schema: &Value, value: &Value) -> Vec<String> {
             }
             "$ref" | "items" | "additionalProperties" => {
                 match word.as_str() {
-                    "$ref" => inside.push((api.pointer(&expected.as_str().unwrap()[1..]).unwrap(), value)),
-                    "items" => inside.extend(parts.clone().map(|part| (expected, part))),
-                    _ => inside.extend(fields.clone().map(|(_, field)| (expected, field))),
+                    "$ref" => nested.push((api.pointer(&expected.as_str().unwrap()[1..]).unwrap(), value)),
+                    "items" => nested.extend(parts.clone().map(|part| (expected, part))),
+                    _ => nested.extend(fields.clone().map(|(_, field)| (expected, field))),
                 }
                 true
             }
-            _ => panic!("this test cannot check {word}: teach it, or say it in other words"),
+            _ => panic!("this test does not support the schema keyword {word}"),
         };
         if !holds {
             found.push(format!("{value} against {word}: {expected}"));
         }
     }
-    found.extend(inside.into_iter().flat_map(|(schema, value)| wrong(api, schema, value)));
+    found.extend(nested.into_iter().flat_map(|(schema, value)| violations(api, schema, value)));
     found
 }
 
-fn is(kind: &str, value: &Value) -> bool {
+fn has_type(kind: &str, value: &Value) -> bool {
     match kind {
         "object" => value.is_object(),
         "array" => value.is_array(),

@@ -1,6 +1,6 @@
-//! What was written against version 7c6409b still compiles, and oversells nothing.
+//! Code that was written against commit 7c6409b still compiles, and does not oversell.
 
-#![allow(deprecated, reason = "the old names are what is tested")]
+#![allow(deprecated, reason = "this module tests the old names")]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,7 +66,7 @@ impl cache::Cache for Old {
 #[test]
 fn the_names_of_7c6409b_keep_their_types() {
     let _ = Rules { denied: [name("eve")].into(), per_buyer: None, per_address: None };
-    // Without the trait in scope.
+    // The method must resolve without the trait in scope.
     let _ = RedisCache::forget;
     let checked: Result<(), &'static str> = Sale { opens_at: 1, pay_within_ms: 1, ..sale("s") }.check();
     assert_eq!(checked, Ok(()));
@@ -75,10 +75,12 @@ fn the_names_of_7c6409b_keep_their_types() {
 }
 
 #[tokio::test]
-async fn a_cache_of_7c6409b_serves_what_the_operator_can_do_since() {
-    let (database, id, tea) = (Database::sqlite(), name("s"), name("tea"));
+async fn a_cache_of_7c6409b_supports_the_operations_that_were_added_later() {
+    let database = Database::sqlite();
+    let id = name("s");
+    let tea = name("tea");
     let service = open(with_cache(database.books().await, Arc::new(Old(in_memory()))), 1).await;
-    // The parameter's type is what `parse` makes.
+    // `parse` must be able to infer its type from the parameter.
     service.restock(&id, &tea, "2".parse().unwrap(), &name("more")).await.unwrap();
     let first = buy(&service, "ann").await.unwrap();
 

@@ -9,36 +9,36 @@ use crate::support::{
     Database, assert_sound, buy, in_memory, open, redis, tea, until, until_the_cache_agrees, with_cache,
 };
 
-/// Swallows all replies on the first connection whose request contains `text`.
-fn swallow(text: &'static str) -> impl FnMut(&Message<'_>) -> Verdict + Send + 'static {
-    let mut deaf = None;
+/// Drops all replies on the first connection whose request contains `text`.
+fn drop_replies_after(text: &'static str) -> impl FnMut(&Message<'_>) -> Verdict + Send + 'static {
+    let mut muted_connection = None;
     move |message| match message.direction {
         Direction::Request => {
-            if deaf.is_none() && message.holds(text) {
-                deaf = Some(message.connection);
+            if muted_connection.is_none() && message.holds(text) {
+                muted_connection = Some(message.connection);
             }
             Verdict::Pass
         }
-        Direction::Reply if deaf == Some(message.connection) => Verdict::Mute,
+        Direction::Reply if muted_connection == Some(message.connection) => Verdict::Mute,
         Direction::Reply => Verdict::Pass,
     }
 }
 
 /// Opens a database with the default timeouts, which a busy machine may exceed while it connects.
-async fn hasty_books(url: &str, connections: u32) -> Books {
+async fn open_with_default_timeouts(url: &str, connections: u32) -> Books {
     let books = Books::later(url, Guard::Decrement, connections).unwrap();
     until("the database is prepared", async || books.prepare().await.is_ok()).await;
     books
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_order_of_which_nobody_heard_is_found_by_the_same_request() {
+async fn a_repeated_request_finds_the_order_whose_commit_reply_was_lost() {
     for database in Database::production() {
         let (proxy, url) = database.proxy();
-        let books = hasty_books(&url, 4).await;
+        let books = open_with_default_timeouts(&url, 4).await;
         let service = open(with_cache(books, in_memory()), 2).await;
-        proxy.rule(swallow("COMMIT"));
-        assert!(matches!(buy(&service, "ann").await, Err(Refusal::Busy(_))), "it cannot know");
+        proxy.rule(drop_replies_after("COMMIT"));
+        assert!(matches!(buy(&service, "ann").await, Err(Refusal::Busy(_))), "the outcome is unknown");
         let found = buy(&service, "ann").await.unwrap();
         assert_eq!(buy(&service, "ann").await.unwrap().number, found.number);
         buy(&service, "bob").await.unwrap();
@@ -56,9 +56,9 @@ async fn a_lost_reply_to_a_batch_is_an_unknown_outcome_for_each_of_its_orders() 
     {
         let direct = database.selling(&[("tea", 9)]).await;
         let (proxy, url) = database.proxy();
-        let books = hasty_books(&format!("{url}{parameters}"), 2).await;
+        let books = open_with_default_timeouts(&format!("{url}{parameters}"), 2).await;
         let batch: Vec<_> = (0..5).map(|buyer| (tea(format!("buyer-{buyer}")), None)).collect();
-        proxy.rule(swallow(last_request));
+        proxy.rule(drop_replies_after(last_request));
         for outcome in books.buy_batch(&batch).await {
             assert!(matches!(outcome, Err(BooksError::Failed(_))), "{outcome:?}");
         }
@@ -72,15 +72,16 @@ async fn a_lost_reply_to_a_batch_is_an_unknown_outcome_for_each_of_its_orders() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn units_that_the_cache_took_without_a_word_are_not_lost() {
-    let (server, database) = (redis(), Database::postgres());
+async fn a_lost_reply_from_the_cache_loses_no_units() {
+    let server = redis();
+    let database = Database::postgres();
     let proxy = Proxy::start(server.address(), Resp).unwrap();
     let cache = RedisCache::connect(&format!("redis://{}", proxy.address())).await.unwrap();
     let service = open(with_cache(database.books().await, std::sync::Arc::new(cache)), 3).await;
     buy(&service, "ann").await.unwrap();
-    proxy.rule(swallow("EVALSHA"));
+    proxy.rule(drop_replies_after("EVALSHA"));
     buy(&service, "bob").await.unwrap();
-    until("the cache is asked again", async || service.cache().unwrap().ping().await.is_ok()).await;
+    until("the cache is reachable again", async || service.cache().unwrap().ping().await.is_ok()).await;
     until_the_cache_agrees(&service).await;
     buy(&service, "eve").await.unwrap();
     assert_eq!(buy(&service, "joe").await, Err(Refusal::SoldOut));

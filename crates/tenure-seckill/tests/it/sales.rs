@@ -1,4 +1,4 @@
-//! What the operator does with a sale while it sells, on each database and cache.
+//! The operator's changes to a running sale, on each database and cache.
 
 use futures_util::future::join_all;
 use tenure_seckill::books::{Books, BooksError, Bought, Guard};
@@ -9,37 +9,41 @@ use tenure_seckill::service::Refusal;
 use tenure_testkit::server::{PostgresOptions, PostgresServer, RedisOptions, RedisServer};
 
 use crate::support::{
-    Database, HERE, assert_sound, basket, buy, in_memory, name, new_order, on_redis, open, patient, redis,
-    sale, tea, until, wish, with_cache,
+    Database, LOCALHOST, assert_sound, basket, buy, in_memory, name, new_order, on_redis, open, redis, sale,
+    tea, until, wish, with_cache, with_long_timeout,
 };
 
-async fn bought(books: &Books, buyer: &str) -> Order {
+async fn place_order(books: &Books, buyer: &str) -> Order {
     new_order(books.buy(&tea(buyer), None).await)
 }
 
 /// A late payment for a cancelled order takes its units again, if they are left. The operator can still end a paid order.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn late_money_takes_the_units_of_a_cancelled_order_again() {
+async fn a_late_payment_takes_the_units_of_a_cancelled_order_again() {
     for database in Database::all() {
         let books = database.selling(&[("tea", 1)]).await;
-        let order = bought(&books, "ann").await;
+        let order = place_order(&books, "ann").await;
         assert!(books.end(&order, State::Cancelled).await.unwrap());
         assert_eq!(books.pay(&order.number).await.unwrap().state, State::Paid, "the unit was free");
         assert_sound(&books, "s", 1, 1).await;
         let ended = join_all((0..3).map(|_| books.end(&order, State::RefundDue))).await;
-        assert_eq!(ended.into_iter().filter(|ended| *ended.as_ref().unwrap()).count(), 1, "once");
+        assert_eq!(
+            ended.into_iter().filter(|ended| *ended.as_ref().unwrap()).count(),
+            1,
+            "exactly one call ends the order"
+        );
         assert_eq!(books.pay(&order.number).await.unwrap().state, State::RefundDue, "the operator ended it");
-        let other = bought(&books, "bob").await;
+        let other = place_order(&books, "bob").await;
         assert!(books.end(&other, State::Cancelled).await.unwrap());
-        bought(&books, "eve").await;
-        assert_eq!(books.pay(&other.number).await.unwrap().state, State::RefundDue, "it was resold");
+        place_order(&books, "eve").await;
+        assert_eq!(books.pay(&other.number).await.unwrap().state, State::RefundDue, "the unit was resold");
         assert_eq!(books.settle(&other.number, State::Refunded).await.unwrap().state, State::Refunded);
         assert_sound(&books, "s", 1, 1).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sale_is_closed_goes_on_and_gives_stock_back() {
+async fn the_operator_closes_and_reopens_a_sale_and_adjusts_its_stock() {
     let server = redis();
     for (database, cache) in
         Database::all().into_iter().zip([in_memory(), on_redis(&server).await, in_memory()])
@@ -62,26 +66,26 @@ async fn a_sale_is_closed_goes_on_and_gives_stock_back() {
         reconcile::once(&service, std::time::Duration::MAX, false).await.unwrap();
         assert_eq!(cache.hours(&sale.id).await.unwrap(), Some((sale.opens_at, sale.closes_at)));
 
-        let back = async |quantity: i64, request: &str| {
+        let adjust = async |quantity: i64, request: &str| {
             service.adjust(&sale.id, &name("tea"), quantity, &name(request)).await
         };
-        assert_eq!(back(-3, "r1").await, Err(Refusal::SoldOut), "two are left");
-        assert_eq!(back(-1, "r1").await, Ok(true));
-        assert_eq!(back(-1, "r1").await, Ok(false), "once");
+        assert_eq!(adjust(-3, "r1").await, Err(Refusal::SoldOut), "only two units are left");
+        assert_eq!(adjust(-1, "r1").await, Ok(true));
+        assert_eq!(adjust(-1, "r1").await, Ok(false), "an adjustment is idempotent");
         assert_eq!(cache.known(&sale.id).await.unwrap().unwrap().available["tea"], 1);
-        assert_eq!(back(-2, "r1").await, Err(Refusal::Reused));
+        assert_eq!(adjust(-2, "r1").await, Err(Refusal::Reused));
         buy(&service, "eve").await.unwrap();
         assert_eq!(buy(&service, "joe").await, Err(Refusal::SoldOut));
         let cup = wish("s", "joe", "r2", &[("cup", 1)]);
-        assert_eq!(service.buy(cup.clone(), HERE).await, Err(Refusal::NoItem(name("cup"))));
+        assert_eq!(service.buy(cup.clone(), LOCALHOST).await, Err(Refusal::NoItem(name("cup"))));
         service.offer(&sale.id, &name("cup")).await.unwrap();
         service.restock(&sale.id, &name("cup"), 1, &name("r1")).await.unwrap();
-        service.buy(cup, HERE).await.unwrap();
+        service.buy(cup, LOCALHOST).await.unwrap();
         assert_sound(service.books(), "s", 4, 4).await;
     }
 }
 
-/// An order that involves money is never removed, also under concurrent purchases.
+/// An order that involves money is never removed, even under concurrent purchases.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sale_is_removed_only_without_orders() {
     for database in Database::all() {
@@ -118,9 +122,9 @@ async fn a_sale_is_removed_only_without_orders() {
     }
 }
 
-/// The first of two servers is a replica; then the other one dies, and it is promoted.
+/// The first of two servers is a standby. It is promoted after the primary is killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_several_servers_the_one_that_takes_writes_is_asked() {
+async fn a_url_with_several_hosts_follows_the_primary() {
     let primary = PostgresServer::start(Default::default()).unwrap();
     let standby = primary.standby().unwrap();
     let url = primary.url();
@@ -129,30 +133,30 @@ async fn of_several_servers_the_one_that_takes_writes_is_asked() {
     assert_ne!(url, both);
     let books = Books::open(&both, Guard::Decrement, 4).await.unwrap();
     books.create(&sale("s"), &basket(&[("tea", 9)]), "test").await.unwrap();
-    bought(&books, "ann").await;
+    place_order(&books, "ann").await;
     let follower = books.clone();
     let following = tokio::spawn(async move { follower.follow().await });
     standby.catch_up(&primary).unwrap();
     primary.kill();
     standby.promote().unwrap();
-    until("the other one sells", async || books.buy(&tea("bob"), None).await.is_ok()).await;
+    until("the promoted standby accepts an order", async || books.buy(&tea("bob"), None).await.is_ok()).await;
     following.abort();
     assert_sound(&books, "s", 2, 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn certificates_are_read_as_for_locks() {
+async fn certificate_parameters_work_as_in_lock_urls() {
     let options = PostgresOptions { tls: true, password: Some("p/w".to_owned()), ..Default::default() };
     let server = PostgresServer::start(options).unwrap();
     let ca = format!("{}?sslmode=verify-full&ca={}", server.url(), server.certificate().display());
     for url in [ca, format!("{}?sslmode=verify-full&verify=no", server.url())] {
-        let books = Books::open(&patient(&url), Guard::Decrement, 2).await;
+        let books = Books::open(&with_long_timeout(&url), Guard::Decrement, 2).await;
         books.unwrap_or_else(|error| panic!("{url}: {error}")).ping().await.unwrap();
     }
     let server = RedisServer::start(RedisOptions { tls: true, ..Default::default() }).unwrap();
     let url = format!("rediss://{}", server.tls_address().unwrap());
-    let stranger = RedisCache::connect(&url).await.unwrap();
-    assert!(stranger.ping().await.is_err(), "the server's certificate is not trusted");
-    let trusting = format!("{url}?timeout=60s&ca={}", server.certificate().display());
-    RedisCache::connect(&trusting).await.unwrap().ping().await.unwrap();
+    let without_ca = RedisCache::connect(&url).await.unwrap();
+    assert!(without_ca.ping().await.is_err(), "the server's certificate is not trusted");
+    let with_ca = format!("{url}?timeout=60s&ca={}", server.certificate().display());
+    RedisCache::connect(&with_ca).await.unwrap().ping().await.unwrap();
 }

@@ -8,19 +8,19 @@ use tenure_testkit::patience::HANG;
 use tenure_testkit::server::{PgBouncer, PostgresOptions, PostgresServer};
 
 use crate::support::served::{
-    LATE, OPERATOR, Served, assert_failed, by, new_sale, report, seckill, serve, wait_until,
+    FAR_FUTURE, OPERATOR, Served, assert_failed, buyer_header, new_sale, report, seckill, serve, wait_until,
 };
-use crate::support::{Database, patient, redis, redis_url};
+use crate::support::{Database, redis, redis_url, with_long_timeout};
 
 #[test]
-fn an_order_over_http_from_its_beginning_to_its_end() {
+fn an_order_and_a_load_run_work_end_to_end_over_http() {
     let database = Database::sqlite();
     let served = Served::start(&database.url(), "memory");
     served.open(5);
     let (status, order) = served.buy("ann").unwrap();
     assert_eq!(status, 201, "{order}");
     let path = format!("/orders/{}", order["number"].as_str().unwrap());
-    assert_eq!(served.send("GET", &path, &["x-buyer: eve"], "").0, 404, "it is not hers");
+    assert_eq!(served.send("GET", &path, &["x-buyer: eve"], "").0, 404, "the order belongs to another buyer");
     let paid = served.send("POST", &format!("{path}/payment"), &["x-buyer: ann"], "").1;
     assert_eq!(paid["state"], "paid");
     let (status, problem) = served.send("POST", "/sales/s/orders", &["x-buyer: bob"], "[]");
@@ -29,24 +29,24 @@ fn an_order_over_http_from_its_beginning_to_its_end() {
     let metrics = served.answer("GET", "/metrics", &[], "").unwrap().body;
     assert!(metrics.contains("seckill_orders_total{outcome=\"accepted\"} 1"), "{metrics}");
 
-    let picture = tempfile::NamedTempFile::new().unwrap();
+    let plot = tempfile::NamedTempFile::new().unwrap();
     let mut load = seckill(&["load", &served.url, "--stock", "20", "--items", "3", "--buyers", "400"]);
-    let end = load.args(["--rate", "400", "--plot"]).arg(picture.path()).output().unwrap();
+    let end = load.args(["--rate", "400", "--plot"]).arg(plot.path()).output().unwrap();
     let printed = report(&end);
     assert!(end.status.success(), "{printed}");
     assert!(printed["audit"]["units_sold"] == 60 && printed["audit"]["sound"] == true, "{printed}");
-    // The database refuses no buyer for good. On a busy machine it may time out.
+    // No final rejection comes from the database, but it may time out on a busy machine.
     let count = |of: &str, what: &str| printed[of][what].as_u64().unwrap_or(0);
     assert!(count("stopped_by", "database") <= count("asked_again", "busy"), "{printed}");
     assert!(printed["stopped_before_database"].as_f64().unwrap() > 0.0, "{printed}");
     assert!(printed["early_buyers"] == 60 && printed["early_buyers_lost"].is_u64(), "{printed}");
-    assert!(printed["accepted_p50_us"].as_u64().unwrap() > 100, "nothing is as fast: {printed}");
-    let picture = std::fs::read_to_string(picture.path()).unwrap();
-    assert!(picture.starts_with("<svg") && picture.contains("sold out"), "{picture}");
+    assert!(printed["accepted_p50_us"].as_u64().unwrap() > 100, "the latency is implausibly low: {printed}");
+    let plot = std::fs::read_to_string(plot.path()).unwrap();
+    assert!(plot.starts_with("<svg") && plot.contains("sold out"), "{plot}");
 }
 
 #[test]
-fn a_crowd_that_comes_at_once_is_not_dropped_at_the_door() {
+fn the_listen_backlog_holds_a_burst_of_connections() {
     let database = Database::sqlite();
     let served = Served::start(&database.url(), "memory");
     let allowed = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
@@ -58,23 +58,23 @@ fn a_crowd_that_comes_at_once_is_not_dropped_at_the_door() {
     served.signal(Signal::CONT);
 }
 
-/// On SIGTERM the service finishes the order in flight first. The books can be audited after that.
+/// On SIGTERM the service finishes the order in flight first. An audit then finds that order.
 #[test]
-fn what_was_accepted_is_finished_before_it_ends() {
+fn a_shutdown_finishes_the_orders_in_flight() {
     let database = Database::postgres();
     let mut served = Served::start(&database.url(), "memory");
     served.open(3);
-    let hasty = Served::start(&database.hasty_url(), "none");
+    let with_default_timeouts = Served::start(&database.plain_url(), "none");
     database.pause();
-    assert_eq!(hasty.get("/ready").0, 503, "it cannot sell now");
+    assert_eq!(with_default_timeouts.get("/ready").0, 503, "the database is paused");
     database.resume();
-    hasty.until_ready();
+    with_default_timeouts.until_ready();
     assert_eq!(served.buy("bob").unwrap().0, 201);
     database.pause();
     std::thread::scope(|scope| {
         let buying = scope.spawn(|| served.buy("ann"));
-        // Her request has passed the cache, and waits for the database.
-        wait_until("she is served", || served.get("/sales/s/stock").1["tea"] == 1);
+        // Ann's request has passed the cache, and waits for the database.
+        wait_until("ann's unit is reserved", || served.get("/sales/s/stock").1["tea"] == 1);
         served.signal(Signal::TERM);
         database.resume();
         let (status, order) = buying.join().unwrap().unwrap();
@@ -93,34 +93,38 @@ fn what_was_accepted_is_finished_before_it_ends() {
 }
 
 #[test]
-fn only_the_operator_says_that_an_order_is_paid() {
+fn only_the_operator_can_record_a_payment() {
     let database = Database::sqlite();
-    let (served, ann) = (Served::guarded(&database.url(), &[]), by("ann"));
-    let new = new_sale("s", (0, LATE), &[("tea", 1)]).to_string();
+    let served = Served::with_auth(&database.url(), &[]);
+    let ann = buyer_header("ann");
+    let new = new_sale("s", (0, FAR_FUTURE), &[("tea", 1)]).to_string();
     assert_eq!(served.send("POST", "/sales", &[&ann], &new).0, 401);
     served.open(1);
-    assert_eq!(served.buy("ann").unwrap().0, 401, "her name is not proved");
+    assert_eq!(served.buy("ann").unwrap().0, 401, "the buyer is not authenticated");
     let order = served.buy_of("s", &[("tea", 1)], &ann).unwrap().1;
     let path = format!("/orders/{}/payment", order["number"].as_str().unwrap());
-    assert_eq!(served.send("POST", &path, &[&ann], "").0, 401, "a buyer would never have to pay");
+    assert_eq!(served.send("POST", &path, &[&ann], "").0, 401, "a buyer must not record a payment");
     assert_eq!(served.send("POST", &path, &[OPERATOR], "").1["state"], "paid");
 }
 
 #[test]
-fn it_serves_nobody_without_secrets_unless_told_to() {
+fn serve_requires_secrets_or_the_dev_flag() {
     assert_failed(&seckill(&["serve"]).output().unwrap(), "--dev");
 }
 
 #[test]
-fn it_sells_behind_a_pooler_of_transactions() {
+fn the_service_works_behind_a_transaction_pooler() {
     let server = PostgresServer::start(Default::default()).unwrap();
     let strict = PgBouncer::start(&server, HANG).unwrap();
-    let end = seckill(&["audit", "s", "--db", &patient(server.url_at(strict.address()))]).output().unwrap();
+    let end = seckill(&["audit", "s", "--db", &with_long_timeout(server.url_at(strict.address()))])
+        .output()
+        .unwrap();
     let setting = "ignore_startup_parameters = extra_float_digits";
     assert_failed(&end, setting);
 
     let pooler = PgBouncer::start_with(&server, HANG, &format!("{setting}\nserver_round_robin = 1")).unwrap();
-    let served = Served::ready(serve(&patient(server.url_at(pooler.address())), "memory").arg("--dev"));
+    let served =
+        Served::ready(serve(&with_long_timeout(server.url_at(pooler.address())), "memory").arg("--dev"));
     let end = seckill(&["load", &served.url, "--stock", "10", "--buyers", "30"]).output().unwrap();
     assert!(end.status.success(), "{end:?}");
     let printed = report(&end);
@@ -129,9 +133,9 @@ fn it_sells_behind_a_pooler_of_transactions() {
 }
 
 #[test]
-fn a_load_that_is_interrupted_or_refused_says_so_and_leaves_nothing() {
+fn an_interrupted_or_unauthorized_load_fails_and_removes_its_sale() {
     let database = Database::postgres();
-    let served = Served::guarded(&database.url(), &[]);
+    let served = Served::with_auth(&database.url(), &[]);
     let load = |secret: &str, buyers: &str| {
         let mut load = seckill(&["load", &served.url, "--rate", "10", "--buyers", buyers]);
         load.env("SECKILL_SECRET", secret).env("SECKILL_ADMIN_TOKEN", "boss");
@@ -145,17 +149,22 @@ fn a_load_that_is_interrupted_or_refused_says_so_and_leaves_nothing() {
     assert_eq!(database.value("select id from seckill_sales"), None);
 }
 
-/// The first would win an election, and knows nothing of the other's sale.
+/// The node on SQLite starts first, so it would win a shared election. It does not know the other node's sale.
 #[test]
-fn a_node_with_books_of_its_own_keeps_nobody_from_repairing() {
+fn a_node_with_a_private_database_does_not_block_the_reconciler() {
     let redis = redis();
-    let (url, file, database) = (redis_url(&redis), Database::sqlite(), Database::postgres());
+    let url = redis_url(&redis);
+    let file = Database::sqlite();
+    let database = Database::postgres();
     let node = |books: &Database| Served::ready(serve(&books.url(), &url).args(["--dev", "--lock", &url]));
-    let (_stray, served) = (node(&file), node(&database));
+    let _stray = node(&file);
+    let served = node(&database);
     served.open(1);
     assert_eq!(served.buy("ann").unwrap().0, 201);
     database.run("update seckill_orders set pay_until = 0");
-    wait_until("the order ends", || database.value("select state from seckill_orders").unwrap() == "expired");
+    wait_until("the order expires", || {
+        database.value("select state from seckill_orders").unwrap() == "expired"
+    });
 }
 
 #[test]
@@ -170,16 +179,16 @@ fn an_audit_creates_no_file_however_its_url_is_written() {
 }
 
 #[test]
-fn slips_of_the_pen_are_refused() {
+fn an_unknown_query_parameter_and_an_expiry_in_milliseconds_are_rejected() {
     let database = Database::sqlite();
-    let served = Served::guarded(&database.url(), &[]);
+    let served = Served::with_auth(&database.url(), &[]);
     assert_eq!(served.send("GET", "/sales/s/orders?status=paid", &[OPERATOR], "").0, 400);
     let in_milliseconds = tenure_seckill::http::signed("hush", "ann", tenure_seckill::now_ms());
     assert_eq!(served.send("GET", "/orders/1", &[&format!("authorization: {in_milliseconds}")], "").0, 401);
 }
 
 #[test]
-fn a_node_that_gets_too_few_connections_sells_all_the_same() {
+fn a_node_sells_even_if_it_cannot_fill_its_connection_pool() {
     let options = PostgresOptions { extra: vec!["max_connections=8".to_owned()], ..Default::default() };
     let server = PostgresServer::start(options).unwrap();
     let served = Served::start(&server.url(), "memory");

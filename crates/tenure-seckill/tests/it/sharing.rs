@@ -3,7 +3,7 @@
 use tenure_testkit::server::{ReplicatedMariadb, ReplicatedRedis};
 
 use crate::support::served::{Log, Served, report, seckill, serve, wait_until};
-use crate::support::{Database, patient, redis, redis_url};
+use crate::support::{Database, redis, redis_url, with_long_timeout};
 
 const WITHOUT_CACHE: &str = "seckill_degraded_total{without=\"cache\"}";
 
@@ -11,7 +11,7 @@ const WITHOUT_CACHE: &str = "seckill_degraded_total{without=\"cache\"}";
 fn a_node_follows_a_failover_of_its_cache() {
     let database = Database::sqlite();
     let pair = ReplicatedRedis::start().unwrap();
-    let node = Served::start(&database.url(), &patient(pair.url()));
+    let node = Served::start(&database.url(), &with_long_timeout(pair.url()));
     node.open(10_000);
     assert_eq!(node.buy("first").unwrap().0, 201);
     pair.fail_over().unwrap();
@@ -29,7 +29,8 @@ fn a_node_follows_a_failover_of_its_cache() {
 #[test]
 fn a_cache_that_is_a_replica_is_reported_and_its_counts_are_not_used() {
     let database = Database::sqlite();
-    let (cache, primary) = (redis(), redis());
+    let cache = redis();
+    let primary = redis();
     let node = Served::start(&database.url(), &redis_url(&cache));
     node.open(5);
     // The cache keeps its counts, because its primary never answers.
@@ -44,7 +45,7 @@ fn a_cache_that_is_a_replica_is_reported_and_its_counts_are_not_used() {
 #[test]
 fn a_node_follows_a_switchover_of_mariadb() {
     let pair = ReplicatedMariadb::start().unwrap();
-    let node = Served::start(&patient(pair.url()), "memory");
+    let node = Served::start(&with_long_timeout(pair.url()), "memory");
     node.open(2);
     assert_eq!(node.buy("ann").unwrap().0, 201);
     pair.switch_over(|| ()).unwrap();

@@ -6,7 +6,9 @@ use std::process::Command;
 use serde_json::{Value, json};
 use tenure_seckill::now_ms;
 
-use crate::support::served::{LATE, Log, OPERATOR, Served, by, items, new_sale, serve, wait_until};
+use crate::support::served::{
+    FAR_FUTURE, Log, OPERATOR, Served, buyer_header, items, new_sale, serve, wait_until,
+};
 use crate::support::{Database, HOUR, redis, redis_url};
 
 type Reply = (u16, Value);
@@ -79,7 +81,7 @@ fn a_winner_who_reloads_finds_the_order() {
 #[test]
 fn sold_out_names_the_item_and_what_is_left() {
     with_each_cache(|node| {
-        let mut sale = new_sale("s", (0, LATE), &[("x", 2), ("y", 5), ("z", 0)]);
+        let mut sale = new_sale("s", (0, FAR_FUTURE), &[("x", 2), ("y", 5), ("z", 0)]);
         sale["most_per_order"] = json!(9);
         assert_eq!(node.operate("POST", "/sales", &sale).0, 201);
         // The second rejection of z comes from the node's flag.
@@ -177,7 +179,7 @@ fn a_rejected_restock_changes_nothing() {
     with_each_cache(|node| {
         let names: Vec<String> = (0..999).map(|item| format!("i{item}")).collect();
         let stock: Vec<(&str, u32)> = names.iter().map(|item| (item.as_str(), 1)).collect();
-        assert_eq!(node.operate("POST", "/sales", &new_sale("s", (0, LATE), &stock)).0, 201);
+        assert_eq!(node.operate("POST", "/sales", &new_sale("s", (0, FAR_FUTURE), &stock)).0, 201);
         let new = |item: &str, quantity: i32| json!({ "item": item, "quantity": quantity, "new": true });
         assert_eq!(node.restock("k1", &json!({ "item": "i0", "quantity": 2 })).1["added"], 2);
         assert_eq!(node.restock("k1", &json!({ "item": "i1", "quantity": 2 })).1["code"], "key-reused");
@@ -197,7 +199,10 @@ fn a_rejected_restock_changes_nothing() {
 fn a_sale_says_when_it_is_open_and_stays_editable_after_an_early_close() {
     with_each_cache(|node| {
         let opens_at = now_ms() + HOUR;
-        assert_eq!(node.operate("POST", "/sales", &new_sale("s", (opens_at, LATE), &[("tea", 1)])).0, 201);
+        assert_eq!(
+            node.operate("POST", "/sales", &new_sale("s", (opens_at, FAR_FUTURE), &[("tea", 1)])).0,
+            201
+        );
         let basket = items(&[("tea", 1)]).to_string();
         let order = || {
             node.answer("POST", "/sales/s/orders", &["x-buyer: ann", "idempotency-key: r"], &basket).unwrap()
@@ -224,7 +229,7 @@ fn a_sale_says_when_it_is_open_and_stays_editable_after_an_early_close() {
 fn sales_are_listed_in_pages() {
     with_each_cache(|node| {
         for id in ["b", "c", "a"] {
-            node.operate("POST", "/sales", &new_sale(id, (0, LATE), &[("tea", 1)]));
+            node.operate("POST", "/sales", &new_sale(id, (0, FAR_FUTURE), &[("tea", 1)]));
         }
         let first = node.get("/sales?limit=2").1;
         assert!(first["sales"][0]["id"] == "a" && first["next"] == "b", "{first}");
@@ -308,7 +313,7 @@ fn polling_and_mistakes_of_buyers_do_not_reach_the_database() {
     let [lookups, inserts] = *seen.lock().unwrap();
     assert!((1..=start.elapsed().as_secs() + 1).contains(&lookups), "{lookups} in {:?}", start.elapsed());
     assert_eq!(inserts, 0, "a repeated order is read, not inserted");
-    assert_eq!(node.operate("POST", "/sales", &new_sale("typo", (0, LATE), &[("tea", 1)])).0, 201);
+    assert_eq!(node.operate("POST", "/sales", &new_sale("typo", (0, FAR_FUTURE), &[("tea", 1)])).0, 201);
     assert_eq!(node.buy_of("typo", &[("tea", 1)], "x-buyer: ann").unwrap().0, 201);
     assert!(seen.lock().unwrap()[1] > 0, "the proxy does not recognize an insert");
 }
@@ -316,16 +321,16 @@ fn polling_and_mistakes_of_buyers_do_not_reach_the_database() {
 #[test]
 fn reads_have_their_own_limit_for_each_client_behind_a_proxy() {
     let database = Database::sqlite();
-    let node = Served::guarded(&database.url(), &["--per-address", "1", "--trusted-proxy", "127.0.0.1"]);
+    let node = Served::with_auth(&database.url(), &["--per-address", "1", "--trusted-proxy", "127.0.0.1"]);
     node.open(5);
     let read = |header: &str| node.send("GET", "/sales/s", &[header], "").0;
     wait_until("polling is limited", || (0..20).any(|_| read("x-real-ip: 2001:db8::1") == 429));
     assert_eq!(read("forwarded: for=192.0.2.7"), 200);
     assert_eq!(read(OPERATOR), 200);
-    let headers = [&by("ann"), "x-real-ip: 2001:db8::1", "idempotency-key: r"];
+    let headers = [&buyer_header("ann"), "x-real-ip: 2001:db8::1", "idempotency-key: r"];
     assert_eq!(node.send("POST", "/sales/s/orders", &headers, &items(&[("tea", 1)]).to_string()).0, 201);
     assert_eq!(node.send("GET", "/sales", &["authorization: bearer boss"], "").0, 200);
-    assert_eq!(node.send("GET", "/sales", &[&by("ann")], "").0, 401);
+    assert_eq!(node.send("GET", "/sales", &[&buyer_header("ann")], "").0, 401);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Turns of buyers, by the locks of every engine.
+//! The lock for each buyer, on several engines.
 
 use futures_util::future::join_all;
 use tenure_seckill::service::{Layers, Refusal, Service};
@@ -7,35 +7,38 @@ use tenure_testkit::harness::RedlockHarness;
 use tenure_testkit::server::{EtcdServer, ZookeeperServer};
 
 use crate::support::{
-    Database, HERE, assert_sound, basket, in_memory, patient, redis, sale, wish, with_cache,
+    Database, LOCALHOST, assert_sound, basket, in_memory, redis, sale, wish, with_cache, with_long_timeout,
 };
 
-/// Each buyer sends two requests at once: all units are sold, and each buyer has one at most.
+/// Each buyer sends two requests concurrently.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_turns_of_any_engine_all_is_sold_and_nobody_has_two() {
-    let (redis, redlock) = (redis(), RedlockHarness::of(3));
+async fn on_each_engine_all_units_are_sold_and_no_buyer_gets_two() {
+    let redis = redis();
+    let redlock = RedlockHarness::of(3);
     let etcd = EtcdServer::start(Default::default()).unwrap();
     let zookeeper = ZookeeperServer::start(Default::default()).unwrap();
-    let (postgres, mariadb) = (Database::postgres(), Database::mariadb());
+    let postgres = Database::postgres();
+    let mariadb = Database::mariadb();
     let urls = [
         format!("redis://{}", redis.address()),
         redlock.url(),
         format!("etcd://{}", etcd.address()),
         format!("zk://{}/locks", zookeeper.address()),
-        postgres.hasty_url(),
-        mariadb.hasty_url(),
+        postgres.plain_url(),
+        mariadb.plain_url(),
     ];
     let books = postgres.books().await;
-    for (number, url) in urls.map(patient).iter().enumerate() {
+    for (number, url) in urls.map(with_long_timeout).iter().enumerate() {
         tenure::init(url).await.unwrap();
         let tenure = tenure::connect(url).await.unwrap();
-        // A buyer waits only three seconds for a turn, which must not include the warm-up of a new server.
+        // A buyer waits only three seconds for the lock, which must not include the warm-up of a new server.
         tenure.mutex("first").acquire().await.unwrap().release().await.unwrap().or_lost().unwrap();
-        let (turns, id) = (Some(Turns::new(tenure.clone())), format!("s{number}"));
+        let turns = Some(Turns::new(tenure.clone()));
+        let id = format!("s{number}");
         let service = Service::new(Layers { turns, ..with_cache(books.clone(), in_memory()) });
         service.create(&sale(&id), &basket(&[("tea", 3)])).await.unwrap();
         let buy = |buyer: usize, request: &str| {
-            service.buy(wish(&id, &format!("b{buyer}"), request, &[("tea", 1)]), HERE)
+            service.buy(wish(&id, &format!("b{buyer}"), request, &[("tea", 1)]), LOCALHOST)
         };
         let bought =
             join_all((0..10).map(async |buyer| tokio::join!(buy(buyer, "r1"), buy(buyer, "r2")))).await;
@@ -49,7 +52,7 @@ async fn with_turns_of_any_engine_all_is_sold_and_nobody_has_two() {
         });
         assert_eq!(orders.sum::<usize>(), 3, "{url}: {bought:?}");
         let turns = format!("select count(*) from seckill_turns where sale = '{id}' and token > 0");
-        assert_eq!(postgres.value(&turns).as_deref(), Some("3"), "{url}: each order was made in a turn");
+        assert_eq!(postgres.value(&turns).as_deref(), Some("3"), "{url}: each order has a fencing token");
         assert_sound(service.books(), &id, 3, 3).await;
         tenure.close().await.unwrap();
     }

@@ -1,4 +1,4 @@
-//! `seckill bench` runs to its end and leaves nothing behind. Its figures are not judged here.
+//! `seckill bench` runs to its end and leaves nothing behind. Its figures are not checked against goals.
 
 use crate::support::served::{report, seckill};
 use crate::support::{Database, redis};
@@ -8,7 +8,7 @@ fn the_benchmark_reports_its_figures_and_removes_its_sales() {
     let database = Database::postgres();
     let redis = redis();
     let url = format!("redis://{}", redis.address());
-    let mut bench = seckill(&["bench", "--cache", &url, "--db", &database.hasty_url()]);
+    let mut bench = seckill(&["bench", "--cache", &url, "--db", &database.plain_url()]);
     let end = bench.args(["--only", "fairness,rejections,orders,deductions"]).output().unwrap();
     let printed = report(&end);
     assert!(end.status.success(), "{end:?}");

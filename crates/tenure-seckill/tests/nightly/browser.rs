@@ -24,7 +24,7 @@ pub(crate) struct Browser {
 impl Browser {
     pub(crate) fn start() -> Browser {
         let profile = tempfile::TempDir::new().unwrap();
-        // Chromium reads from 3 and writes to 4. No host name resolves, so that it reaches only the service.
+        // Chromium reads from descriptor 3 and writes to descriptor 4. No host name resolves, so that it reaches only the service.
         let script = "exec chromium --headless --no-sandbox --disable-gpu --no-first-run --remote-debugging-pipe \
                       --disable-background-networking \"$@\" 3<&0 4>&1 </dev/null >&2";
         let mut shell = Command::new("timeout");
@@ -33,7 +33,8 @@ impl Browser {
         shell.arg(format!("--user-data-dir={}", profile.path().display()));
         let mut child =
             shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-        let (to, from) = (child.stdin.take(), BufReader::new(child.stdout.take().unwrap()));
+        let to = child.stdin.take();
+        let from = BufReader::new(child.stdout.take().unwrap());
         let mut browser = Browser {
             child,
             to,
@@ -94,10 +95,10 @@ impl Browser {
     }
 
     pub(crate) fn until(&mut self, what: &str, script: &str) {
-        let begun = Instant::now();
+        let started = Instant::now();
         while self.evaluate(script) != true {
             let page = self.evaluate("document.body.innerText");
-            assert!(begun.elapsed() < HANG, "timed out waiting until {what}. The page reads: {page}");
+            assert!(started.elapsed() < HANG, "timed out waiting until {what}. The page reads: {page}");
             std::thread::sleep(Duration::from_millis(50));
         }
     }

@@ -4,7 +4,7 @@ use serde_json::json;
 use tenure_seckill::now_ms;
 
 use crate::browser::Browser;
-use crate::support::served::{LATE, OPERATOR, Served, by, new_sale};
+use crate::support::served::{FAR_FUTURE, OPERATOR, Served, buyer_header, new_sale};
 use crate::support::{Database, HOUR};
 
 const CARD: &str = "document.querySelector('[data-sale=s]')";
@@ -45,9 +45,14 @@ fn log_in(node: &Served) -> Browser {
 #[test]
 fn the_dashboard_follows_a_sale_and_controls_it() {
     let database = Database::sqlite();
-    let node = Served::guarded(&database.url(), &[]);
+    let node = Served::with_auth(&database.url(), &[]);
     for (id, opens_at) in [("a-closed", 0), ("b-upcoming", now_ms() + HOUR)] {
-        node.send("POST", "/sales", &[OPERATOR], &new_sale(id, (opens_at, LATE), &[("cup", 1)]).to_string());
+        node.send(
+            "POST",
+            "/sales",
+            &[OPERATOR],
+            &new_sale(id, (opens_at, FAR_FUTURE), &[("cup", 1)]).to_string(),
+        );
     }
     node.send("POST", "/sales/a-closed/close", &[OPERATOR], "");
     node.open(3);
@@ -57,7 +62,7 @@ fn the_dashboard_follows_a_sale_and_controls_it() {
     let order_of_sales = "[...document.querySelectorAll('h2')].map(name => name.textContent)";
     assert_eq!(browser.evaluate(order_of_sales), json!(["s", "b-upcoming", "a-closed"]));
 
-    let buy = |buyer: &str, units| node.buy_of("s", &[("tea", units)], &by(buyer)).unwrap().1;
+    let buy = |buyer: &str, units| node.buy_of("s", &[("tea", units)], &buyer_header(buyer)).unwrap().1;
     let pay = |order: &str| node.send("POST", &format!("/orders/{order}/payment"), &[OPERATOR], "");
     let [ann, bob] = [("ann", 2), ("bob", 1)]
         .map(|(buyer, units)| buy(buyer, units)["number"].as_str().unwrap().to_owned());
@@ -104,8 +109,8 @@ fn restock_and_close(browser: &mut Browser, node: &Served) {
 
     browser.evaluate(&format!("window.confirm = () => false; {}.click()", part("close")));
     assert_eq!(browser.evaluate(&format!("{}.textContent", part("result"))), "Added 5 of tea.");
-    assert_eq!(node.get("/sales/s").1["closes_at"], LATE);
+    assert_eq!(node.get("/sales/s").1["closes_at"], FAR_FUTURE);
     browser.evaluate(&format!("window.confirm = () => true; {}.click()", part("close")));
     browser.until("the sale is closed", &format!("{}.textContent === 'Closed'", part("phase")));
-    assert_eq!(node.buy_of("s", &[("tea", 1)], &by("joe")).unwrap().1["code"], "closed");
+    assert_eq!(node.buy_of("s", &[("tea", 1)], &buyer_header("joe")).unwrap().1["code"], "closed");
 }

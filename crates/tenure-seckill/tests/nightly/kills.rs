@@ -24,8 +24,10 @@ fn many_buyers_while_everything_is_killed() {
 }
 
 fn sell_while_everything_is_killed(program: &Path, database: &Database) {
-    let (cache, lock) = (redis(), redis());
-    let (db, counts) = (database.hasty_url(), format!("redis://{}", cache.address()));
+    let cache = redis();
+    let lock = redis();
+    let db = database.plain_url();
+    let counts = format!("redis://{}", cache.address());
     let lock_url = format!("redis://{}", lock.address());
     let node = |port, dies_at: Option<&str>| {
         let mut node = serve_with(program, &db, &counts);
@@ -36,7 +38,7 @@ fn sell_while_everything_is_killed(program: &Path, database: &Database) {
     let mut deaths = ["before-commit:2", "after-commit:2"].into_iter();
     let mut dies = node(free_port(), Some("after-cache:5"));
     stays.until_ready();
-    // Only now: under load the node may die again before a poll sees it ready.
+    // Only the first start is awaited. Under load, the node may die again before a poll sees it ready.
     dies.until_ready();
 
     let mut load =
@@ -47,13 +49,14 @@ fn sell_while_everything_is_killed(program: &Path, database: &Database) {
     let sold = || -> u32 {
         database.value("select count(*) from seckill_orders where live is not null").unwrap().parse().unwrap()
     };
-    let (mut died, mut troubles) = (0, 0);
+    let mut died = 0;
+    let mut faults = 0;
     while load.try_wait().unwrap().is_none() {
         if dies.child.try_wait().unwrap().is_some() {
             died += 1;
             dies = node(dies.port, deaths.next());
         }
-        match (troubles, sold() * 100 / UNITS) {
+        match (faults, sold() * 100 / UNITS) {
             (0, 30..) => {
                 cache.kill();
                 cache.restart(Data::Dropped).unwrap();
@@ -65,12 +68,12 @@ fn sell_while_everything_is_killed(program: &Path, database: &Database) {
                 continue;
             }
         }
-        troubles += 1;
+        faults += 1;
     }
     let end = load.wait_with_output().unwrap();
     let printed = report(&end);
     assert!(end.status.success(), "{printed}");
-    assert_eq!((died, troubles), (3, 3), "everything was killed while it sold: {printed}");
+    assert_eq!((died, faults), (3, 3), "all faults were injected during the sale: {printed}");
 
     // Units that came back after the last buyer are for sale.
     let sale = database.value("select id from seckill_sales").unwrap();

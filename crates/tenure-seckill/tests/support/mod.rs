@@ -1,4 +1,4 @@
-//! Servers, a service within the test, and one as a process. Not every test binary uses all of it.
+//! Test servers, and the service both in-process and as a child process. No test binary uses all of this.
 
 #![allow(dead_code)]
 
@@ -22,9 +22,9 @@ use tenure_testkit::server::{Data, MariadbServer, PostgresServer, RedisServer};
 
 use self::session::Session;
 
-pub(crate) const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+pub(crate) const LOCALHOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-/// In milliseconds.
+/// One hour in milliseconds.
 pub(crate) const HOUR: i64 = 3_600_000;
 
 /// A database that lasts as long as the test.
@@ -34,19 +34,19 @@ pub(crate) enum Database {
     Sqlite(tempfile::TempDir),
 }
 
-/// The same for each server, whose types differ.
+/// Evaluates an expression on the database's server, whichever type that has.
 macro_rules! server {
     ($database:expr, $server:ident => $call:expr) => {
         match $database {
             Database::Postgres($server) => $call,
             Database::Mariadb($server) => $call,
-            Database::Sqlite(_) => panic!("a file is no server"),
+            Database::Sqlite(_) => panic!("SQLite has no server"),
         }
     };
 }
 
 impl Database {
-    /// One of each kind.
+    /// Starts one database of each kind.
     pub(crate) fn all() -> [Database; 3] {
         [Database::sqlite(), Database::postgres(), Database::mariadb()]
     }
@@ -63,18 +63,18 @@ impl Database {
         Database::Mariadb(MariadbServer::start(Default::default()).unwrap())
     }
 
-    /// Those that are for production.
+    /// Starts the databases that have a server.
     pub(crate) fn production() -> [Database; 2] {
         [Database::postgres(), Database::mariadb()]
     }
 
-    /// The URL with a long time limit, for a database that is not broken on purpose.
+    /// Returns the URL with a long timeout, for a database into which the test injects no fault.
     pub(crate) fn url(&self) -> String {
-        patient(self.hasty_url())
+        with_long_timeout(self.plain_url())
     }
 
-    /// The URL with the default time limits, for a database that the test makes unresponsive.
-    pub(crate) fn hasty_url(&self) -> String {
+    /// Returns the URL with the default timeouts, for a database that the test makes unresponsive.
+    pub(crate) fn plain_url(&self) -> String {
         match self {
             Database::Postgres(server) => server.url(),
             Database::Mariadb(server) => server.url(),
@@ -82,7 +82,7 @@ impl Database {
         }
     }
 
-    /// A proxy in front of the database, and the URL through it.
+    /// Starts a proxy in front of the database. Returns it with the URL that connects through it.
     pub(crate) fn proxy(&self) -> (Proxy, String) {
         server!(self, server => {
             let proxy = Proxy::start(server.address(), Opaque).unwrap();
@@ -137,14 +137,14 @@ impl Database {
     }
 
     pub(crate) async fn books(&self) -> Books {
-        self.books_by(Guard::Decrement).await
+        self.books_with(Guard::Decrement).await
     }
 
-    pub(crate) async fn books_by(&self, guard: Guard) -> Books {
+    pub(crate) async fn books_with(&self, guard: Guard) -> Books {
         Books::open(&self.url(), guard, 6).await.unwrap()
     }
 
-    /// Its books with a sale named `s`.
+    /// Opens the database, and creates the sale named `s`.
     pub(crate) async fn selling(&self, stock: &[(&str, u32)]) -> Books {
         let books = self.books().await;
         books.create(&sale("s"), &basket(stock), "test").await.unwrap();
@@ -156,22 +156,22 @@ pub(crate) fn redis() -> RedisServer {
     RedisServer::start(Default::default()).unwrap()
 }
 
-/// Where a server is not broken on purpose, a time limit would only judge the machine.
-pub(crate) fn patient(url: impl Display) -> String {
+/// Adds a long timeout to a URL. Without an injected fault, a timeout would show only that the machine is slow.
+pub(crate) fn with_long_timeout(url: impl Display) -> String {
     let url = url.to_string();
     format!("{url}{}timeout=60s", if url.contains('?') { '&' } else { '?' })
 }
 
 pub(crate) fn redis_url(server: &RedisServer) -> String {
-    patient(format!("redis://{}", server.address()))
+    with_long_timeout(format!("redis://{}", server.address()))
 }
 
 /// Buys one unit of tea.
 pub(crate) async fn buy(service: &Service, buyer: impl Display) -> Result<Order, Refusal> {
-    service.buy(tea(buyer), HERE).await
+    service.buy(tea(buyer), LOCALHOST).await
 }
 
-/// The order that a purchase must have made.
+/// Asserts that a purchase has created an order, and returns the order.
 #[track_caller]
 pub(crate) fn new_order(bought: Result<Bought, BooksError>) -> Order {
     let Ok(Bought::New(order)) = bought else { panic!("{bought:?}") };
@@ -184,7 +184,8 @@ pub(crate) fn name(text: &str) -> Name {
 
 /// A sale in which no order expires during a test.
 pub(crate) fn sale(id: &str) -> Sale {
-    let (opens_at, closes_at) = (now_ms() - HOUR, now_ms() + HOUR);
+    let opens_at = now_ms() - HOUR;
+    let closes_at = now_ms() + HOUR;
     Sale { id: name(id), opens_at, closes_at, most_per_order: 10, pay_within_ms: HOUR }
 }
 
@@ -210,7 +211,7 @@ pub(crate) fn in_memory() -> Arc<dyn Cache> {
     Arc::new(MemoryCache::default())
 }
 
-/// Only the database: tests add the other layers.
+/// Returns layers that consist of the database alone. Tests add the others.
 pub(crate) fn layers(books: Books) -> Layers {
     Layers {
         admission: Admission::new(Rules::default()),
@@ -227,15 +228,15 @@ pub(crate) fn with_cache(books: Books, cache: Arc<dyn Cache>) -> Layers {
     Layers { cache: Some(cache), sold_out_for: Duration::from_millis(300), ..layers(books) }
 }
 
-/// A service that has opened the sale named `s`, with so many units of tea.
+/// Starts a service, and opens the sale named `s` with `units` units of tea.
 pub(crate) async fn open(layers: Layers, units: u32) -> Service {
     let service = Service::new(layers);
     service.create(&sale("s"), &basket(&[("tea", units)])).await.unwrap();
     service
 }
 
-pub(crate) async fn until(what: &str, is_so: impl AsyncFnMut() -> bool) {
-    tenure_testkit::patience::until(what, HANG, is_so).await;
+pub(crate) async fn until(what: &str, condition: impl AsyncFnMut() -> bool) {
+    tenure_testkit::patience::until(what, HANG, condition).await;
 }
 
 /// Reconciles until the cache agrees with the database.
@@ -247,7 +248,7 @@ pub(crate) async fn until_the_cache_agrees(service: &Service) {
     .await;
 }
 
-/// Nothing is wrong, and so much was sold.
+/// Asserts that the audit finds no violation, and that the sale has these totals.
 pub(crate) async fn assert_sound(books: &Books, sale: &str, units: i64, orders: i64) {
     let sale = name(sale);
     assert_eq!(books.audit(&sale).await.unwrap(), []);

@@ -12,13 +12,13 @@ use tenure_seckill::http::signed;
 use tenure_seckill::now_ms;
 use tenure_testkit::patience::{HANG, pause};
 
-/// The operator's header for a [guarded](Served::guarded) server.
+/// The operator's header for a server [with authentication](Served::with_auth).
 pub(crate) const OPERATOR: &str = "authorization: Bearer boss";
 /// A closing time that is never reached.
-pub(crate) const LATE: i64 = 9_999_999_999_999;
+pub(crate) const FAR_FUTURE: i64 = 9_999_999_999_999;
 
-/// A buyer's header for a guarded server.
-pub(crate) fn by(buyer: &str) -> String {
+/// Returns a buyer's signed header for a server with authentication.
+pub(crate) fn buyer_header(buyer: &str) -> String {
     format!("authorization: {}", signed("hush", buyer, now_ms() / 1000 + 3600))
 }
 
@@ -38,11 +38,11 @@ pub(crate) fn free_port() -> u16 {
 }
 
 /// Polls until the condition holds.
-pub(crate) fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !is_so() {
-        assert!(begun.elapsed() < HANG, "in vain: {what}");
-        std::thread::sleep(pause(begun));
+pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < HANG, "timed out waiting until {what}");
+        std::thread::sleep(pause(started));
     }
 }
 
@@ -63,7 +63,7 @@ pub(crate) fn report(end: &Output) -> Value {
     serde_json::from_slice(&end.stdout).unwrap_or_else(|_| panic!("{end:?}"))
 }
 
-/// Asserts that a command has failed, and says so.
+/// Asserts that a command has exited with status 69, and that its error message contains `why`.
 #[track_caller]
 pub(crate) fn assert_failed(end: &Output, why: &str) {
     assert!(end.status.code() == Some(69) && String::from_utf8_lossy(&end.stderr).contains(why), "{end:?}");
@@ -134,20 +134,20 @@ impl Served {
         served
     }
 
-    /// A patient server that believes everybody.
+    /// Starts a server with a long timeout and without authentication.
     pub(crate) fn start(database: &str, cache: &str) -> Served {
         Served::ready(serve(database, cache).args(["--dev", "--patience", "60", "--writers", "2"]))
     }
 
-    /// A server that authenticates: `hush` signs buyers, `boss` is the operator's token.
-    pub(crate) fn guarded(database: &str, more: &[&str]) -> Served {
+    /// Starts a server with authentication. The secret `hush` signs buyers, and `boss` is the operator's token.
+    pub(crate) fn with_auth(database: &str, more: &[&str]) -> Served {
         let secrets = [("SECKILL_SECRET", "hush"), ("SECKILL_ADMIN_TOKEN", "boss")];
         Served::ready(serve(database, "memory").envs(secrets).args(more))
     }
 
     pub(crate) fn until_ready(&self) {
         let is_ready = || self.answer("GET", "/ready", &[], "").is_some_and(|answer| answer.status == 200);
-        wait_until("it is ready", is_ready);
+        wait_until("the service is ready", is_ready);
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -181,9 +181,9 @@ impl Served {
         self.send("GET", path, &[], "")
     }
 
-    /// Opens the sale named `s`, with so many units of tea.
+    /// Opens the sale named `s`, with `units` units of tea.
     pub(crate) fn open(&self, units: u32) {
-        let new = new_sale("s", (0, LATE), &[("tea", units)]).to_string();
+        let new = new_sale("s", (0, FAR_FUTURE), &[("tea", units)]).to_string();
         assert_eq!(self.send("POST", "/sales", &[OPERATOR], &new).0, 201);
     }
 
@@ -209,7 +209,8 @@ impl Served {
 
     /// `proof` is the header that names the buyer.
     pub(crate) fn buy_of(&self, sale: &str, basket: &[(&str, u32)], proof: &str) -> Option<(u16, Value)> {
-        let (path, basket) = (format!("/sales/{sale}/orders"), items(basket).to_string());
+        let path = format!("/sales/{sale}/orders");
+        let basket = items(basket).to_string();
         self.answer("POST", &path, &[proof, "idempotency-key: r"], &basket).map(Answer::json)
     }
 }

@@ -16,7 +16,7 @@ pub(crate) struct Session {
 
 impl Session {
     pub(super) fn open(database: &Database) -> Session {
-        let url = database.hasty_url();
+        let url = database.plain_url();
         let is_file = matches!(database, Database::Sqlite(_));
         let (statements, inbox) = channel::<String>();
         let (outbox, values) = channel();

@@ -422,7 +422,8 @@ impl Voters {
 /// The offsets of the ballots: numbers of [`BALLOT_DIGITS`] digits at the end of an argument.
 fn ballots(bytes: &[u8]) -> Vec<usize> {
     let is_one = |at: &usize| {
-        let (before, after) = (bytes[*at], bytes[at + 1 + BALLOT_DIGITS]);
+        let before = bytes[*at];
+        let after = bytes[at + 1 + BALLOT_DIGITS];
         [b'\n', b':'].contains(&before)
             && after == b'\r'
             && bytes[at + 1..=at + BALLOT_DIGITS].iter().all(u8::is_ascii_digit)
@@ -458,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn names_in_patterns_stand_for_themselves() {
+    fn names_are_escaped_in_patterns() {
         assert_eq!(escape_glob("a*[b]\\"), r"a\*\[b\]\\");
     }
 

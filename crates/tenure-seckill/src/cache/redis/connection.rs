@@ -154,7 +154,9 @@ pub(super) fn client_of(text: &str) -> Result<Client, CacheError> {
             find(name).map(|path| std::fs::read(path).map_err(|error| failed(&format!("{path}: {error}"))));
         file.transpose()
     };
-    let (root_cert, cert, key) = (read("ca")?, read("cert")?, read("key")?);
+    let root_cert = read("ca")?;
+    let cert = read("cert")?;
+    let key = read("key")?;
     if root_cert.is_none() && cert.is_none() {
         return Client::open(text).map_err(unusable_url);
     }

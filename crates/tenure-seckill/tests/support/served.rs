@@ -147,7 +147,7 @@ impl Served {
 
     pub(crate) fn until_ready(&self) {
         let is_ready = || self.answer("GET", "/ready", &[], "").is_some_and(|answer| answer.status == 200);
-        wait_until("the service is ready", is_ready);
+        wait_until("the server is ready", is_ready);
     }
 
     pub(crate) fn signal(&self, signal: Signal) {

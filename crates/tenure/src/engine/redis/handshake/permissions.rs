@@ -41,7 +41,7 @@ pub(crate) fn check_probe(prefix: &str, reply: Value) -> Result<()> {
 /// Checks that a cluster node permits renewals. Each node has its own users, and the probe script reaches only one node.
 pub(super) async fn check_node_renews(dialog: &mut Dialog<'_>) -> Result<()> {
     let options = dialog.options;
-    let source = include_bytes!("../lua/may_renew.lua");
+    let source = include_bytes!("../lua/permissions/may_renew.lua");
     let reply =
         dialog.request(&resp::command(&[b"EVAL", source, b"0", &names::unused(&options.prefix)])).await?;
     // An error means that the node cannot tell.

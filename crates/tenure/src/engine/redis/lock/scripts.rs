@@ -1,4 +1,7 @@
 //! The Lua scripts, and how they are called. Each script documents its keys, arguments and reply in `../lua/`.
+//!
+//! Redis scripts cannot import code, so a script is a concatenation of files. A file's header lists what it
+//! needs from earlier files and what it defines for later ones. No file modifies another file's variables.
 
 use std::sync::OnceLock;
 
@@ -23,53 +26,69 @@ macro_rules! script {
     };
 }
 
-script!(CLAIM, "claim", "lua/common.lua", "lua/shared.lua", "lua/waiting.lua", "lua/claim.lua");
+script!(
+    CLAIM,
+    "claim",
+    "lua/common/constants.lua",
+    "lua/common/grant.lua",
+    "lua/common/read_and_remove.lua",
+    "lua/common/waiting.lua",
+    "lua/lock/acquire.lua"
+);
 script!(
     RELEASE,
     "release",
-    "lua/release_free.lua",
-    "lua/common.lua",
-    "lua/release_alone.lua",
-    "lua/shared.lua",
-    "lua/release.lua"
+    "lua/common/constants.lua",
+    "lua/lock/release.lua",
+    "lua/common/grant.lua",
+    "lua/lock/release_handoff.lua",
+    "lua/common/read_and_remove.lua",
+    "lua/lock/release_shared_or_queued.lua"
 );
 script!(
     RENEW,
     "renew",
-    "lua/renew_held.lua",
-    "lua/common.lua",
-    "lua/shared.lua",
-    "lua/waiting.lua",
-    "lua/renew.lua"
+    "lua/common/constants.lua",
+    "lua/lock/renew.lua",
+    "lua/common/grant.lua",
+    "lua/common/read_and_remove.lua",
+    "lua/common/waiting.lua",
+    "lua/lock/renew_shared_or_queued.lua"
 );
-script!(RELEASE_MANY, "release_many", "lua/release_many.lua");
-script!(RENEW_MIGRATING, "renew_migrating", "lua/renew_held.lua", "lua/renew_migrating.lua");
-script!(NOTE, "note", "lua/record.lua", "lua/note.lua");
-script!(PRUNE, "prune", "lua/record.lua", "lua/prune.lua");
-script!(LOOK, "look", "lua/look.lua");
-script!(RAISE, "raise", "lua/raise.lua");
-script!(PROBE, "probe", "lua/probe.lua");
-script!(STEP, "step", "lua/step.lua");
+script!(RELEASE_MANY, "release_many", "lua/lock/release_many.lua");
+script!(
+    RENEW_MIGRATING,
+    "renew_migrating",
+    "lua/common/constants.lua",
+    "lua/lock/renew.lua",
+    "lua/lock/renew_migrating.lua"
+);
+script!(NOTE, "note", "lua/common/constants.lua", "lua/record/expiry.lua", "lua/record/write.lua");
+script!(PRUNE, "prune", "lua/record/expiry.lua", "lua/record/prune.lua");
+script!(LOOK, "look", "lua/common/constants.lua", "lua/lock/inspect.lua");
+script!(RAISE, "raise", "lua/counter/raise.lua");
+script!(PROBE, "probe", "lua/permissions/probe.lua");
+script!(STEP, "step", "lua/counter/touch.lua");
 
 script!(
     /// The first call to a Redlock voter.
-    VOTE_OPEN, "vote_open", "lua/voter.lua", "lua/vote_open.lua"
+    VOTE_OPEN, "vote_open", "lua/redlock/voter.lua", "lua/redlock/handshake.lua"
 );
 script!(
     /// Takes the voter's key, and two keys for each bid.
-    VOTE, "vote", "lua/voter.lua", "lua/vote.lua"
+    VOTE, "vote", "lua/redlock/voter.lua", "lua/redlock/vote.lua"
 );
 script!(
     /// Takes the voter's key, and one key for each lock.
-    VOTE_RENEW, "vote_renew", "lua/voter.lua", "lua/vote_renew.lua"
+    VOTE_RENEW, "vote_renew", "lua/redlock/voter.lua", "lua/redlock/renew.lua"
 );
 script!(
     /// Takes the voter's key, and two keys for each lock.
-    VOTE_RELEASE, "vote_release", "lua/vote_release.lua", "lua/voter.lua", "lua/vote_release_ballots.lua"
+    VOTE_RELEASE, "vote_release", "lua/redlock/release.lua", "lua/redlock/voter.lua", "lua/redlock/release_ballots.lua"
 );
-script!(VOTE_LOOK, "vote_look", "lua/vote_look.lua");
-script!(VOTE_LIST, "vote_list", "lua/vote_list.lua");
-script!(VOTE_FORGOT, "vote_forgot", "lua/voter.lua", "lua/vote_forgot.lua");
+script!(VOTE_LOOK, "vote_look", "lua/redlock/inspect.lua");
+script!(VOTE_LIST, "vote_list", "lua/redlock/value_prefix.lua");
+script!(VOTE_FORGOT, "vote_forgot", "lua/redlock/voter.lua", "lua/redlock/shorten_quarantine.lua");
 
 impl Script {
     /// Begins a call by hash. The caller appends the keys and arguments.

@@ -134,7 +134,7 @@ impl Server {
 
     /// Finds out whether the user may use hints. If the server cannot tell, its first rejection decides.
     async fn check_hint_permissions(&self) {
-        let source = include_bytes!("../lua/vote_may_hint.lua");
+        let source = include_bytes!("../lua/redlock/may_hint.lua");
         let request = Request::command(&[b"EVAL", source, b"0", &self.subscriber.channel("")]);
         if matches!(self.commands.request(request).await, Ok(Value::Int(0))) {
             self.subscriber.forbid("the user lacks a permission");
@@ -144,7 +144,7 @@ impl Server {
     /// Fails unless the user may renew locks on this server.
     async fn check_renewals(&self) -> Result<()> {
         let probe = || async {
-            let source = include_bytes!("../lua/vote_probe.lua");
+            let source = include_bytes!("../lua/redlock/probe.lua");
             let request = Request::command(&[b"EVAL", source, b"1", &names::unused(&self.prefix)]);
             check_probe(&self.prefix, self.commands.request(request).await?)
         };

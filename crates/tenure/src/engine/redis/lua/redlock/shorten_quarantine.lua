@@ -1,0 +1,29 @@
+-- Shortens a quarantine, after the client has established a minimum age for all grants that may have been
+-- lost.
+--
+-- KEYS[1]  the voter's state
+-- ARGV[1]  the state that the client saw
+-- ARGV[2]  the minimum age
+-- ARGV[3]  the length of a quarantine
+-- ARGV[4]  the tolerated clock skew
+--
+-- Reply: always 1.
+--
+-- Needs: voter.lua
+--
+-- Invariant: only the quarantine that the client saw is changed, and it never becomes longer.
+local expected_state = ARGV[1]
+local min_age = tonumber(ARGV[2])
+local quarantine_length = tonumber(ARGV[3])
+local max_skew = tonumber(ARGV[4])
+
+if call('GET', KEYS[1]) == expected_state then
+  local latest_grant = now - min_age
+  -- A ballot may have been ahead of its voter's clock, and that clock may have been ahead of this one.
+  local max_ballot_lead = 2 * max_skew
+  local floor = math.min(stored_floor, latest_grant + max_ballot_lead)
+  local safe_from = latest_grant + math.max(quarantine_length, max_ballot_lead)
+  local quarantine_end = math.min(stored_quarantine_end, safe_from)
+  call('SET', KEYS[1], stored_run_id .. ':' .. string.format('%.0f:%.0f', floor, quarantine_end))
+end
+return 1

@@ -1,5 +1,5 @@
-//! A holder for the test of all guards: takes the lock, prints `holding`, waits for a line of input, writes behind the guard of
-//! its kind (or without), and prints the outcome.
+//! A holder for the test of all fences. It acquires the lock, prints `holding` and waits for a line of input.
+//! Then it writes to a resource, with or without its fence, and prints the outcome.
 //!
 //! `guarded_writer KIND URL LOCK-URL VALUE guarded|bare`
 
@@ -9,33 +9,35 @@ use std::time::Duration;
 use tenure::Lease;
 use tenure::fence::FenceError;
 use tenure::fence::sql::Fence;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tenure_raw::http::Request;
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// What the lock protects.
+/// The name of the resource that the lock protects.
 const NAME: &str = "register";
 
 #[tokio::main]
 async fn main() -> Result<(), Failure> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [kind, url, locks, value, how] = &arguments[..] else { return Err("five words are needed".into()) };
-    let tenure = tenure::connect(locks).await?;
+    let [kind, url, lock_url, value, mode] = &arguments[..] else {
+        return Err("expected five arguments".into());
+    };
+    let tenure = tenure::connect(lock_url).await?;
     let lease = tenure.mutex("guards").ttl(Duration::from_millis(500)).acquire().await?;
     report("holding");
     let mut line = String::new();
     std::io::stdin().lock().read_line(&mut line)?;
-    let guarded = how == "guarded";
+    let guarded = mode == "guarded";
     let value: i64 = value.parse()?;
-    let wrote = match kind.as_str() {
+    let outcome = match kind.as_str() {
         "sqlite" => sqlite(url, &lease, value, guarded).await,
         "postgres" => postgres(url, &lease, value, guarded).await,
         "mysql" => mysql(url, &lease, value, guarded).await,
         "redis" => redis(url, &lease, value, guarded).await,
         "http" => http(url, &lease, value).await,
-        _ => Err("that is no guard".into()),
+        _ => Err("unknown kind of fence".into()),
     };
-    match wrote {
+    match outcome {
         Ok(()) => report("written"),
         Err(error) if error.downcast_ref().is_some_and(FenceError::is_stale) => report("stale"),
         Err(error) => report(&format!("failed: {error}")),
@@ -43,8 +45,8 @@ async fn main() -> Result<(), Failure> {
     Ok(())
 }
 
-fn report(what: &str) {
-    println!("{what}");
+fn report(line: &str) {
+    println!("{line}");
     let _ = std::io::stdout().flush();
 }
 
@@ -70,31 +72,30 @@ sql!(mysql, sqlx::MySqlConnection, Fence::mysql(), "update registers set value =
 
 async fn redis(url: &str, lease: &Lease, value: i64, guarded: bool) -> Result<(), Failure> {
     let mut connection = redis::Client::open(url)?.get_multiplexed_async_connection().await?;
-    match guarded {
-        true => tenure::fence::redis::Fence::new().set(&mut connection, NAME, value, lease).await?,
-        false => redis::cmd("SET").arg(NAME).arg(value).query_async(&mut connection).await?,
+    if guarded {
+        tenure::fence::redis::Fence::new().set(&mut connection, NAME, value, lease).await?
+    } else {
+        redis::cmd("SET").arg(NAME).arg(value).query_async(&mut connection).await?
     }
     Ok(())
 }
 
-/// `PUT /register` with the header; whether it counts is up to the server.
+/// Sends the value with the fencing token in a header. The server decides whether to check the token.
 async fn http(address: &str, lease: &Lease, value: i64) -> Result<(), Failure> {
     let mut headers = http::HeaderMap::new();
     tenure::fence::http::add_header(&mut headers, lease)?;
     let token = headers[tenure::fence::http::FENCING_TOKEN].to_str()?;
-    let mut stream = tokio::net::TcpStream::connect(address).await?;
-    let request = format!(
-        "PUT /{NAME}/{value} HTTP/1.1\r\nHost: localhost\r\nFencing-Token: {token}\r\nConnection: close\r\n\r\n"
-    );
-    stream.write_all(request.as_bytes()).await?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await?;
-    match answer.split(' ').nth(1) {
-        Some("200") => Ok(()),
-        Some("412") if answer.contains("application/problem+json") => {
+    let request = Request::new("PUT", &format!("/{NAME}/{value}"))
+        .header("Host", "localhost")
+        .header("Fencing-Token", token);
+    // The lease is renewed on another thread, so this one may block.
+    let reply = request.send(std::net::TcpStream::connect(address)?)?;
+    match reply.status {
+        200 => Ok(()),
+        412 if reply.header("Content-Type") == Some("application/problem+json") => {
             report("stale");
             std::process::exit(0)
         }
-        _ => Err(format!("the server answered {answer:?}").into()),
+        _ => Err(format!("the server replied {reply:?}").into()),
     }
 }

@@ -1,13 +1,14 @@
 //! The command `seckill serve`, and a client for it.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Instant;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
+use tenure_raw::dial;
+use tenure_raw::http::{Reply, Request};
 use tenure_seckill::http::signed;
 use tenure_seckill::now_ms;
 use tenure_testkit::patience::{HANG, pause};
@@ -154,20 +155,17 @@ impl Served {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
-    /// `None` without a response. The length of the body is added, unless a header states one.
+    /// Sends a request, and returns `None` if there is no response. The length of the body is added, unless a
+    /// header states one.
     pub(crate) fn answer(&self, method: &str, path: &str, headers: &[&str], body: &str) -> Option<Answer> {
-        let mut stream = TcpStream::connect(("127.0.0.1", self.port)).ok()?;
-        stream.set_read_timeout(Some(HANG)).unwrap();
-        let mut head = format!("{method} {path} HTTP/1.0\r\ncontent-type: application/json");
-        if !headers.iter().any(|header| header.starts_with("content-length")) {
-            head += &format!("\r\ncontent-length: {}", body.len());
+        let mut request = Request::new(method, path).header("content-type", "application/json").body(body);
+        for header in headers {
+            let (name, value) = header.split_once(':').expect("a header must contain a colon");
+            request = request.header(name, value.trim_start_matches(' '));
         }
-        stream.write_all([&[&*head], headers, &["", body]].concat().join("\r\n").as_bytes()).ok()?;
-        let mut response = String::new();
-        // A server that refuses a body unread resets the connection after its response.
-        let _ = stream.read_to_string(&mut response);
-        let (head, body) = response.split_once("\r\n\r\n")?;
-        Some(Answer { status: head.split(' ').nth(1)?.parse().ok()?, head: head.into(), body: body.into() })
+        let stream = dial(SocketAddr::from(([127, 0, 0, 1], self.port)), HANG).ok()?;
+        let Reply { status, head, body } = request.allow_abrupt_close().send(stream).ok()?;
+        Some(Answer { status, head, body })
     }
 
     /// Returns status and body.

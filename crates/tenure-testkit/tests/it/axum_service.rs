@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use sqlx::PgPool;
 use tenure::{Builder, LastRun, RunState, Tenure};
+use tenure_raw::dial;
+use tenure_raw::http::Request;
 use tenure_testkit::patience::{HANG, until};
 use tenure_testkit::server::{PostgresOptions, PostgresServer};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::support::in_time;
 
@@ -46,15 +47,14 @@ fn locks(database: &PgPool) -> Builder {
 
 /// Returns the status and the body. On a busy machine the service may report an outage, so that reply is retried.
 async fn ask(address: SocketAddr, request: &str) -> String {
+    let (method, path) = request.split_once(' ').unwrap();
     in_time(async {
         loop {
-            let mut stream = TcpStream::connect(address).await.unwrap();
-            stream.write_all(format!("{request} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
-            let mut reply = String::new();
-            stream.read_to_string(&mut reply).await.unwrap();
-            let status = reply.split(' ').nth(1).unwrap();
-            if status != "503" {
-                return format!("{status} {}", reply.split_once("\r\n\r\n").unwrap().1.trim_end());
+            let request = Request::new(method, path);
+            // The service runs on this thread, so the client must block another one.
+            let reply = spawn_blocking(move || request.send(dial(address, HANG)?)).await.unwrap().unwrap();
+            if reply.status != 503 {
+                return format!("{} {}", reply.status, reply.body.trim_end());
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

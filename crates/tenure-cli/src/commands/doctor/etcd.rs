@@ -1,11 +1,11 @@
 //! Checks etcd through its JSON gateway.
 
-use std::io::Read as _;
 use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::{Value, json};
 use tenure::engine::Url;
 use tenure::{ErrorKind, Key, Tenure};
+use tenure_raw::http::{Reply, Request};
 
 use super::finding::{Finding, Level};
 use super::server::Server;
@@ -79,7 +79,7 @@ fn examine_members(url: &str) -> Result<Vec<Finding>> {
     for (status, member) in &reachable {
         let mut found = check_member(status);
         found.extend(check_metrics(
-            &Settings::parse(&member.get("/metrics").unwrap_or_default(), ' '),
+            &Settings::parse(&member.get("/metrics").map(|reply| reply.body).unwrap_or_default(), ' '),
             status,
         ));
         findings.extend(found.into_iter().map(|finding| finding.on_server(&member.server, reachable.len())));
@@ -100,48 +100,34 @@ impl<'a> Member<'a> {
     }
 
     fn post(&self, method: &str, body: &Value) -> Result<Value> {
-        let body = body.to_string();
+        let mut request = Request::new("POST", &format!("/v3/{method}"))
+            .header("Content-Type", "application/json")
+            .body(body.to_string());
         // etcd rejects an empty token, even if it needs none.
-        let token = self.token.as_ref().map_or(String::new(), |token| format!("Authorization: {token}\r\n"));
-        let (_, reply) = self.round_trip(&format!(
-            "POST /v3/{method} HTTP/1.0\r\nHost: {}\r\n{token}Content-Type: application/json\r\n\
-             Content-Length: {}\r\n\r\n{body}",
-            self.server,
-            body.len()
-        ))?;
-        let reply: Value = serde_json::from_str(&reply)?;
+        if let Some(token) = &self.token {
+            request = request.header("Authorization", token);
+        }
+        let reply: Value = serde_json::from_str(&self.send(request)?.body)?;
         match reply["error"].as_str() {
             Some(error) => Err(error.to_owned().into()),
             None => Ok(reply),
         }
     }
 
-    fn get(&self, path: &str) -> Result<String> {
-        Ok(self.round_trip(&self.get_request(path))?.1)
-    }
-
-    fn get_request(&self, path: &str) -> String {
-        format!("GET {path} HTTP/1.0\r\nHost: {}\r\n\r\n", self.server)
+    fn get(&self, path: &str) -> Result<Reply> {
+        self.send(Request::new("GET", path))
     }
 
     fn clock(&self) -> Result<ClockSample> {
         let sent = Instant::now();
-        let (head, _) = self.round_trip(&self.get_request("/version"))?;
-        let mut headers = head.lines().filter_map(|line| line.split_once(':'));
-        let (_, date) =
-            headers.find(|(name, _)| name.eq_ignore_ascii_case("date")).ok_or("no Date header")?;
-        Ok(ClockSample { date: httpdate::parse_http_date(date.trim())?, sent, received: Instant::now() })
+        let reply = self.get("/version")?;
+        let date = reply.header("Date").ok_or("no Date header")?;
+        Ok(ClockSample { date: httpdate::parse_http_date(date)?, sent, received: Instant::now() })
     }
 
-    /// Returns the head and the body of the reply. Each request has its own connection, because HTTP 1.0 closes it after
-    /// the reply, and has no chunked encoding.
-    fn round_trip(&self, request: &str) -> Result<(String, String)> {
-        let mut stream = self.server.connect()?;
-        stream.write_all(request.as_bytes())?;
-        let mut reply = String::new();
-        stream.take(MAX_REPLY_BYTES).read_to_string(&mut reply)?;
-        let (head, body) = reply.split_once("\r\n\r\n").ok_or("the reply is not HTTP")?;
-        Ok((head.to_owned(), body.to_owned()))
+    fn send(&self, request: Request) -> Result<Reply> {
+        let request = request.header("Host", &self.server).max_reply_bytes(MAX_REPLY_BYTES);
+        Ok(request.send(self.server.connect()?)?)
     }
 }
 

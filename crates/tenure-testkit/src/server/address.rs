@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 
 use super::free_port;
-use super::process::loopback;
+use super::ports::loopback;
 
 /// The pause after a failed `accept` or `connect`.
 const RETRY_DELAY: Duration = Duration::from_millis(10);

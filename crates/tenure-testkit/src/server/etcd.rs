@@ -2,7 +2,7 @@
 
 mod cluster;
 
-use std::io::{self, Read, Write};
+use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
@@ -12,10 +12,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use tenure_raw::http::Request;
 
 pub use self::cluster::EtcdCluster;
 use super::Data;
-use super::process::{Server, Store, is_installed, loopback};
+use super::instance::{Server, Store};
+use super::ports::loopback;
+use super::process::is_installed;
 use crate::patience::HANG;
 use crate::raw::dial;
 
@@ -24,18 +27,19 @@ const LISTENERS: usize = 2;
 /// The password of the operator.
 const ROOT: &str = "root";
 
-/// How a server is set up. The default: no users, no TLS, no writes to disk, terms from one second.
+/// The options of a server. By default it has no users and no TLS, and keeps its data in memory. Its minimum
+/// TTL is one second.
 #[derive(Clone, Debug, Default)]
 pub struct EtcdOptions {
-    /// A user `app` with this password, who may do everything with keys that begin with the prefix. Others may not.
+    /// Enables authentication, and creates the user `app` with this password.
     pub password: Option<String>,
-    /// That prefix.
+    /// The prefix of the keys that `app` may read and write.
     pub prefix: String,
-    /// Whether clients speak TLS, with a certificate made for `localhost` and `127.0.0.1`.
+    /// Whether clients use TLS. The certificate is valid for `localhost` and `127.0.0.1`.
     pub tls: bool,
     /// Whether a commit waits for the disk. Commits survive a crash of the server process in either case.
     pub durable: bool,
-    /// Further arguments, such as `--auth-token-ttl 2`.
+    /// Additional arguments, such as `--auth-token-ttl 2`.
     pub extra: Vec<String>,
 }
 
@@ -43,7 +47,7 @@ pub struct EtcdOptions {
 #[derive(Debug)]
 pub struct Etcd {
     options: EtcdOptions,
-    /// Made at its first use, since the ports are chosen after this is made.
+    /// Created on first use, because the ports are not yet known when this struct is built.
     gateway: OnceLock<Gateway>,
     /// The members of its cluster, as `name=URL`, if it is not alone.
     members: Option<String>,
@@ -61,7 +65,7 @@ impl Store for Etcd {
         self.options.tls
     }
 
-    /// etcd syncs each commit, and 3.4 has no option against that; in memory a sync takes no time.
+    /// etcd syncs each commit, and 3.4 has no option to disable that. In memory, a sync takes no time.
     fn in_memory(&self) -> bool {
         !self.options.durable
     }
@@ -73,7 +77,7 @@ impl Store for Etcd {
             command.arg(format!("--{name}={value}"));
         };
         let scheme = if options.tls { "https" } else { "http" };
-        let clients = format!("{scheme}://{},http://{}", server.address(), server.of_operator());
+        let clients = format!("{scheme}://{},http://{}", server.address(), server.operator_address());
         let (name, member) = server.member();
         set("name", &name);
         set("data-dir", &server.folder().join(Etcd::DATA).to_string_lossy());
@@ -83,7 +87,7 @@ impl Store for Etcd {
         set("initial-advertise-peer-urls", &member);
         set("initial-cluster", server.store.members.as_ref().unwrap_or(&format!("{name}={member}")));
         set("logger", "zap");
-        // The shortest term follows from these: 1.5 times the election timeout, rounded up.
+        // These settings determine the minimum TTL, which is 1.5 times the election timeout, rounded up.
         set("heartbeat-interval", "50");
         set("election-timeout", "500");
         set("bcrypt-cost", "4");
@@ -113,13 +117,13 @@ impl Etcd {
 }
 
 impl EtcdServer {
-    /// The program.
+    /// Returns the path of the server's program.
     #[must_use]
     pub fn program() -> PathBuf {
         std::env::var_os("TENURE_ETCD").map_or_else(|| "etcd".into(), PathBuf::from)
     }
 
-    /// Why no server can be started here; `None` if one can.
+    /// Returns the reason why no server can be started on this machine, if there is one.
     #[must_use]
     pub fn missing() -> Option<String> {
         let missing = !is_installed(EtcdServer::program(), "--version");
@@ -129,10 +133,10 @@ impl EtcdServer {
     /// Starts a server and waits until it replies.
     ///
     /// # Errors
-    /// If the server does not start or does not reply in time; the message carries the end of its log.
+    /// If the server does not start or does not reply in time. The error includes the end of its log.
     pub fn start(options: EtcdOptions) -> io::Result<EtcdServer> {
         let server = Server::started(|| Server::new(Etcd::new(&options)))?;
-        server.make_users()?;
+        server.create_users()?;
         Ok(server)
     }
 
@@ -150,7 +154,7 @@ impl EtcdServer {
     /// Starts servers that have never run as the members of one cluster.
     fn form_cluster(members: &mut [EtcdServer]) -> io::Result<()> {
         let all: Vec<String> =
-            members.iter().map(EtcdServer::member).map(|(name, at)| format!("{name}={at}")).collect();
+            members.iter().map(EtcdServer::member).map(|(name, url)| format!("{name}={url}")).collect();
         for server in members.iter_mut() {
             server.store.members = Some(all.join(","));
             server.spawn()?;
@@ -164,13 +168,14 @@ impl EtcdServer {
         (format!("m{port}"), format!("http://{}", self.store.advertised.unwrap_or(loopback(port))))
     }
 
-    fn of_operator(&self) -> SocketAddr {
+    fn operator_address(&self) -> SocketAddr {
         loopback(self.ports[1])
     }
 
-    fn make_users(&self) -> io::Result<()> {
+    fn create_users(&self) -> io::Result<()> {
         let Some(password) = &self.store.options.password else { return Ok(()) };
-        let (key, end) = (bytes(&self.store.options.prefix), bytes(&end_of(&self.store.options.prefix)));
+        let key = bytes(&self.store.options.prefix);
+        let end = bytes(&end_of(&self.store.options.prefix));
         for (path, body) in [
             ("user/add", json!({"name": ROOT, "password": ROOT})),
             ("role/add", json!({"name": ROOT})),
@@ -189,20 +194,20 @@ impl EtcdServer {
         Ok(())
     }
 
-    /// The operator's way to the server. A clone can be moved to another thread.
+    /// Returns the operator's client. A clone can be moved to another thread.
     #[must_use]
     pub fn gateway(&self) -> &Gateway {
         self.store.gateway.get_or_init(|| Gateway {
-            address: self.of_operator(),
+            address: self.operator_address(),
             has_users: self.store.options.password.is_some(),
             token: Arc::default(),
         })
     }
 
-    /// Sends a request as the operator, by [`Gateway::ask`].
+    /// Sends a request as the operator, with [`Gateway::ask`].
     ///
     /// # Errors
-    /// If the server does not reply, or refuses.
+    /// If the server does not reply, or rejects the request.
     pub fn try_ask(&self, path: &str, body: &Value) -> io::Result<Value> {
         self.gateway().ask(path, body)
     }
@@ -210,14 +215,14 @@ impl EtcdServer {
     /// As [`try_ask`](EtcdServer::try_ask), for requests that must succeed.
     ///
     /// # Panics
-    /// If the server does not reply, or refuses.
+    /// If the server does not reply, or rejects the request.
     pub fn ask(&self, path: &str, body: &Value) -> Value {
         self.try_ask(path, body).unwrap_or_else(|error| panic!("{path} {body}: {error}"))
     }
 
     /// Shuts the server down (SIGTERM), as an operator does: a leader transfers leadership first.
     pub fn stop(&self) {
-        self.end_by(Signal::TERM);
+        self.stop_with(Signal::TERM);
     }
 
     /// Kills the server if it runs, and restarts it on the same ports. Even if the data is dropped, the revision keeps
@@ -227,13 +232,13 @@ impl EtcdServer {
     /// If the server does not start.
     pub fn restart(&self, data: Data) -> io::Result<()> {
         if data == Data::Kept {
-            return self.start_again(data);
+            return self.relaunch(data);
         }
         let before = self.revision()?;
         // A new cluster blocks a request with an earlier cluster's token until it has reached that token's index.
         self.gateway().token().clear();
-        self.start_again(data)?;
-        self.make_users()?;
+        self.relaunch(data)?;
+        self.create_users()?;
         while self.revision()? <= before {
             self.try_ask("/v3/kv/put", &json!({"key": bytes("revision"), "value": ""}))?;
             self.try_ask("/v3/kv/deleterange", &json!({"key": bytes("revision")}))?;
@@ -246,9 +251,9 @@ impl EtcdServer {
     /// # Errors
     /// If the server does not reply, or its revision is so high that a new cluster would take long to reach it.
     pub(crate) fn empty(&self) -> io::Result<()> {
-        const MOST: i64 = 1000;
-        if self.revision()? > MOST {
-            return Err(io::Error::other("it is worn out"));
+        const MAX_REVISION: i64 = 1000;
+        if self.revision()? > MAX_REVISION {
+            return Err(io::Error::other("the revision is too high to reuse the server"));
         }
         let leases = self.try_ask("/v3/lease/leases", &json!({}))?;
         for lease in leases["leases"].as_array().into_iter().flatten() {
@@ -259,13 +264,13 @@ impl EtcdServer {
     }
 
     fn revision(&self) -> io::Result<i64> {
-        let answer = self.try_ask("/v3/kv/range", &json!({"key": bytes("revision")}))?;
-        Ok(number(&answer["header"]["revision"]))
+        let reply = self.try_ask("/v3/kv/range", &json!({"key": bytes("revision")}))?;
+        Ok(number(&reply["header"]["revision"]))
     }
 }
 
-/// Sends the operator's requests to one server, on a separate port and through the JSON interface over HTTP, which no
-/// client of ours uses.
+/// Sends the operator's requests to one server. It uses a separate port and the JSON gateway, which the
+/// engine does not use.
 #[derive(Clone, Debug)]
 pub struct Gateway {
     address: SocketAddr,
@@ -275,29 +280,29 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Sends a POST. Names and values are in base64, numbers are strings.
+    /// Sends a POST request. Keys and values are in base64, and numbers are strings.
     ///
     /// # Errors
-    /// If the server does not reply, or refuses.
+    /// If the server does not reply, or rejects the request.
     pub fn ask(&self, path: &str, body: &Value) -> io::Result<Value> {
         let body = body.to_string();
         let token = self.token().clone();
         match self.send("POST", path, &body, &token) {
-            Err(refused) if self.has_users && refused.to_string().contains("etcdserver") => {
+            Err(error) if self.has_users && error.to_string().contains("etcdserver") => {
                 let login = json!({"name": ROOT, "password": ROOT}).to_string();
-                let answer = self.send("POST", "/v3/auth/authenticate", &login, "")?;
-                let token = answer["token"].as_str().unwrap_or_default().to_owned();
+                let reply = self.send("POST", "/v3/auth/authenticate", &login, "")?;
+                let token = reply["token"].as_str().unwrap_or_default().to_owned();
                 self.token().clone_from(&token);
                 self.send("POST", path, &body, &token)
             }
-            answer => answer,
+            reply => reply,
         }
     }
 
     /// Sends a GET.
     ///
     /// # Errors
-    /// If the server does not reply, or refuses.
+    /// If the server does not reply, or rejects the request.
     pub fn get(&self, path: &str) -> io::Result<Value> {
         self.send("GET", path, "", "")
     }
@@ -307,42 +312,35 @@ impl Gateway {
     }
 
     fn send(&self, method: &str, path: &str, body: &str, token: &str) -> io::Result<Value> {
-        let mut stream = dial(self.address, HANG)?;
-        let token = if token.is_empty() { String::new() } else { format!("Authorization: {token}\r\n") };
-        let head = format!(
-            "{method} {path} HTTP/1.0\r\nHost: etcd\r\n{token}Content-Length: {}\r\n\r\n",
-            body.len()
-        );
-        stream.write_all((head + body).as_bytes())?;
-        let mut reply = String::new();
-        // In HTTP/1.0 a reply ends when the connection closes.
-        stream.read_to_string(&mut reply)?;
-        let status = reply.lines().next().unwrap_or_default();
-        let (_, body) = reply.split_once("\r\n\r\n").unwrap_or_default();
-        match status.split(' ').nth(1) {
-            Some("200") => serde_json::from_str(body).map_err(io::Error::other),
-            _ => Err(io::Error::other(format!("{status} {body}"))),
+        let mut request = Request::new(method, path).header("Host", "etcd").body(body);
+        if !token.is_empty() {
+            request = request.header("Authorization", token);
         }
+        let reply = request.send(dial(self.address, HANG)?)?;
+        if reply.status != 200 {
+            return Err(io::Error::other(format!("HTTP status {}: {}", reply.status, reply.body)));
+        }
+        serde_json::from_str(&reply.body).map_err(io::Error::other)
     }
 }
 
-/// The end of the range of names that begin with a text.
+/// Returns the exclusive end of the range of keys that begin with `start`.
 #[must_use]
 pub fn end_of(start: &str) -> String {
     match start.strip_suffix(|_: char| true).zip(start.chars().last()) {
-        // Texts of tests end with ASCII.
+        // The prefixes that tests use end with an ASCII character.
         Some((rest, last)) => format!("{rest}{}", char::from(last as u8 + 1)),
         None => "\0".to_owned(),
     }
 }
 
-/// Encodes a name or value for a request.
+/// Encodes a key or a value for a request.
 #[must_use]
 pub fn bytes(text: &str) -> String {
     STANDARD.encode(text)
 }
 
-/// Decodes a name or value of a reply.
+/// Decodes a key or a value of a reply.
 #[must_use]
 pub fn text(value: &Value) -> String {
     let bytes = value.as_str().and_then(|text| STANDARD.decode(text).ok()).unwrap_or_default();

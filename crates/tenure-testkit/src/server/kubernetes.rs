@@ -4,7 +4,6 @@
 
 mod access;
 mod audit;
-mod http;
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,10 +13,15 @@ use std::sync::OnceLock;
 
 use rcgen::{Issuer, KeyPair};
 use serde_json::{Value, json};
+use tenure_raw::http::Request;
 
 pub use self::audit::AuditedRequest;
-use super::process::{Server, Store, is_installed, until};
+use super::instance::{Server, Store};
+use super::process::is_installed;
+use super::wait::until;
 use super::{Data, EtcdOptions, EtcdServer};
+use crate::patience::HANG;
+use crate::raw::{dial, tls};
 
 /// The administrator's bearer token.
 const ADMIN_TOKEN: &str = "admin-token-of-the-test-kit";
@@ -74,13 +78,23 @@ impl Store for ApiServer {
     }
 }
 
+/// Sends a request as the administrator, and returns the status and the body of the reply.
 fn send(
     server: &Server<ApiServer>,
     method: &str,
     path: &str,
     body: Option<&Value>,
 ) -> io::Result<(u16, Value)> {
-    http::send(server.address(), &server.certificate(), method, path, body)
+    let content_type = if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
+    let stream = tls::secure(dial(server.address(), HANG)?, "localhost", Some(&server.certificate()))?;
+    let reply = Request::new(method, path)
+        .header("Host", server.address())
+        .header("User-Agent", "administrator")
+        .header("Authorization", format!("Bearer {ADMIN_TOKEN}"))
+        .header("Content-Type", content_type)
+        .body(body.map(Value::to_string).unwrap_or_default())
+        .send(stream)?;
+    Ok((reply.status, serde_json::from_str(&reply.body).unwrap_or_default()))
 }
 
 /// Returns a command for a Kubernetes program that sees none of this machine's clusters, credentials or proxies.
@@ -203,7 +217,7 @@ impl KubernetesServer {
             let range = json!({"key": super::etcd::bytes(leases), "range_end": range_end});
             self.etcd.try_ask("/v3/kv/deleterange", &range)?;
         }
-        self.api.start_again(Data::Kept)
+        self.api.relaunch(Data::Kept)
     }
 
     /// Sends a request as the administrator. Returns the status and the body, which is `Null` if it is not JSON. A

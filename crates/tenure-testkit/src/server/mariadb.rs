@@ -7,10 +7,11 @@ use std::process::Command;
 use sqlx::mysql::{MySqlConnectOptions, MySqlConnection, MySqlSslMode};
 use sqlx::{AssertSqlSafe, Executor as _, Row as _, ValueRef as _};
 
-use super::process::{Server, until};
+use super::instance::Server;
 use super::sql::{Database, Dialect, Rows, Shared, Sql, SqlOptions, USER, texts};
+use super::wait::until;
 
-/// Settings of all servers: small, and quick to start.
+/// The settings of all servers, which keep them small and quick to start.
 const SETTINGS: &[&str] = &[
     "bind-address=127.0.0.1",
     "max-connections=600",
@@ -28,7 +29,7 @@ const SETTINGS: &[&str] = &[
 #[derive(Debug)]
 pub struct Mariadb;
 
-/// How a server is set up.
+/// The options of a server.
 pub type MariadbOptions = SqlOptions<'m'>;
 
 /// A running server, and a database in it that no other test uses.
@@ -41,8 +42,8 @@ impl Dialect for Mariadb {
     const PROGRAM: [&'static str; 2] = ["mariadbd", "mariadb-server"];
     const SCHEME: &'static str = "mysql";
     const ACCOUNT: &'static str = "mysql";
-    const ANYBODY: &'static str = USER;
-    const FIRST: &'static str = "mysql";
+    const DEFAULT_USER: &'static str = USER;
+    const SYSTEM_DATABASE: &'static str = "mysql";
 
     fn shared() -> &'static Shared<Mariadb> {
         static SHARED: Shared<Mariadb> = Shared::new();
@@ -52,10 +53,11 @@ impl Dialect for Mariadb {
     /// Looks in the folder `TENURE_MARIADB_BIN`, which may be MySQL's, or else among the system's programs.
     fn program(name: &str) -> PathBuf {
         if let Some(folder) = std::env::var_os("TENURE_MARIADB_BIN").map(PathBuf::from) {
-            let (program, other) = (folder.join(name), folder.join("mysqld"));
-            return if program.is_file() { program } else { other };
+            let program = folder.join(name);
+            let mysqld = folder.join("mysqld");
+            return if program.is_file() { program } else { mysqld };
         }
-        // Not on the path of every user.
+        // This folder is not on every user's path.
         let system = Path::new("/usr/sbin").join(name);
         if system.is_file() { system } else { name.into() }
     }
@@ -78,10 +80,11 @@ impl Dialect for Mariadb {
     }
 
     fn command(server: &Server<Sql<Mariadb>>) -> io::Result<Command> {
-        let (options, folder, temporary) =
-            (&server.store.options, server.folder(), server.folder().join("tmp"));
+        let options = &server.store.options;
+        let folder = server.folder();
+        let temporary = server.folder().join("tmp");
         std::fs::create_dir_all(&temporary)?;
-        server.give(&temporary)?;
+        server.chown(&temporary)?;
         // MySQL keeps its UUID there. All copies of the template would share one, and could not replicate from each other.
         let _ = std::fs::remove_file(server.data().join("auto.cnf"));
         let mut command = Command::new(Mariadb::program("mariadbd"));
@@ -123,24 +126,24 @@ impl Dialect for Mariadb {
 
     async fn ask(connection: &mut MySqlConnection, sql: String) -> sqlx::Result<Rows> {
         let rows = connection.fetch_all(sqlx::raw_sql(AssertSqlSafe(sql))).await?;
-        texts(&rows, |row, at| {
-            if row.try_get_raw(at)?.is_null() {
+        texts(&rows, |row, column| {
+            if row.try_get_raw(column)?.is_null() {
                 return Ok(None);
             }
-            let bytes = row.try_get_unchecked::<Vec<u8>, _>(at)?;
+            let bytes = row.try_get_unchecked::<Vec<u8>, _>(column)?;
             Ok(Some(String::from_utf8_lossy(&bytes).into_owned()))
         })
     }
 
     /// The user gets all privileges on the databases of tests.
-    fn make_user(server: &Server<Sql<Mariadb>>) -> io::Result<()> {
+    fn create_user(server: &Server<Sql<Mariadb>>) -> io::Result<()> {
         let password = server.store.options.password.as_deref().unwrap_or_default();
         let password = password.replace('\\', "\\\\").replace('\'', "''");
         // MySQL's default authentication needs TLS, and old servers support only obsolete TLS versions. Without a password
         // MySQL accepts no other method.
-        let create = |how: &str| {
+        let create = |method: &str| {
             server
-                .administer(&format!("create user {USER}@'127.0.0.1' identified {how} '{password}'"))
+                .administer(&format!("create user {USER}@'127.0.0.1' identified {method} '{password}'"))
                 .map(drop)
         };
         if is_mysql() && !password.is_empty() {
@@ -156,7 +159,8 @@ impl Dialect for Mariadb {
     }
 
     fn empty(database: &MariadbServer) {
-        until("its clients are gone", || database.kill_and_count() == 0).expect("they end");
+        until("all clients have disconnected", || database.kill_and_count() == 0)
+            .expect("failed to empty the database");
         database.sql(
             &["holds", "places", "notes", "keys"]
                 .map(|table| format!("delete from tenure_{table}"))
@@ -166,8 +170,9 @@ impl Dialect for Mariadb {
 
     fn drop_database(server: &Server<Sql<Mariadb>>, name: &str) -> io::Result<()> {
         // The drop would wait for a transaction that a test left open.
-        let left = format!("select cast(id as char) from information_schema.processlist where db = '{name}'");
-        for id in server.administer(&left)?.into_iter().flatten().flatten() {
+        let sessions_query =
+            format!("select cast(id as char) from information_schema.processlist where db = '{name}'");
+        for id in server.administer(&sessions_query)?.into_iter().flatten().flatten() {
             // The connection may have closed meanwhile.
             let _ = server.administer(&format!("kill {id}"));
         }
@@ -182,20 +187,21 @@ fn is_mysql() -> bool {
 }
 
 impl MariadbServer {
-    /// Returns a server for the caller alone, with an empty database: from the pool, or a new one.
+    /// Returns a dedicated server with an empty database. It reuses an idle server if possible.
     ///
     /// # Errors
-    /// If the server does not start; the message carries the end of its log.
+    /// If the server does not start. The error includes the end of its log.
     pub fn start(options: MariadbOptions) -> io::Result<MariadbServer> {
-        MariadbServer::start_and(options, "", Mariadb::create_database)
+        MariadbServer::reuse_or_create(options, "", Mariadb::create_database)
     }
 
-    /// As [`start`](MariadbServer::start), with the empty tables of locks if a test has left them.
+    /// Like [`start`](MariadbServer::start), but reuses the emptied lock tables of an earlier test if
+    /// possible.
     pub(crate) fn for_locks(options: MariadbOptions) -> io::Result<MariadbServer> {
-        MariadbServer::start_and(options, "init", Mariadb::create_database)
+        MariadbServer::reuse_or_create(options, "init", Mariadb::create_database)
     }
 
-    /// How the superuser connects with `sqlx`, by the socket.
+    /// Returns the `sqlx` options with which the superuser connects through the Unix socket.
     #[must_use]
     pub fn superuser(&self) -> MySqlConnectOptions {
         Mariadb::superuser(self, self.database())

@@ -14,7 +14,8 @@ use std::process::Command;
 pub(super) use self::signed::Request;
 pub use self::signed::S3Reply;
 use super::Data;
-use super::process::{Server, Store, is_installed};
+use super::instance::{Server, Store};
+use super::process::is_installed;
 use crate::harness::percent;
 
 pub(super) const ACCESS_KEY_ID: &str = "tenure-test-key";
@@ -23,7 +24,7 @@ pub(super) const DEFAULT_REGION: &str = "us-east-1";
 /// The variable that marks a process whose environment is already isolated.
 const ISOLATED: &str = "TENURE_S3_ISOLATED";
 
-/// How a server is set up.
+/// The options of a server.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct MinioOptions {
@@ -135,7 +136,7 @@ impl MinioServer {
     /// # Errors
     /// If the server does not start.
     pub fn restart(&self, data: Data) -> io::Result<()> {
-        self.start_again(data)
+        self.relaunch(data)
     }
 
     /// Returns the URL for the locks below a prefix of the bucket.

@@ -4,8 +4,12 @@
 //! folder. It is killed by its process ID when it is dropped, and also when the test process is killed. Servers that start slowly,
 //! such as [`PostgresServer`], are pooled and reused.
 
+mod account;
 mod address;
+mod certificate;
+mod clock;
 pub mod etcd;
+mod instance;
 mod kubernetes;
 mod mariadb;
 mod minio;
@@ -21,10 +25,14 @@ mod replicated_postgres;
 mod seaweedfs;
 mod sql;
 mod sqlite;
+mod wait;
+mod watchdog;
 mod zookeeper;
 
 pub use address::MovingAddress;
+pub use clock::{clock_library, set_clock, use_clock};
 pub use etcd::{EtcdCluster, EtcdOptions, EtcdServer};
+pub use instance::{Server, Store};
 pub use kubernetes::{AuditedRequest, KubernetesServer};
 pub use mariadb::{MariadbOptions, MariadbServer};
 pub use minio::{MinioOptions, MinioServer, S3Reply};
@@ -32,8 +40,8 @@ pub use pair::{OperationError, Replicated};
 pub use pgbouncer::PgBouncer;
 pub use ports::free_port;
 pub use postgres::{PostgresOptions, PostgresServer};
+pub use process::Process;
 pub(crate) use process::tail;
-pub use process::{Process, Server, Store, clock_library, set_clock, use_clock};
 pub use redis::{
     Member, NODE_TIMEOUT, PRIMARY, RedisCluster, RedisOptions, RedisServer, ReplicatedRedis, Sentinel,
     SlotMigration, WatchedRedis,
@@ -52,10 +60,11 @@ pub fn all_are_required() -> bool {
     std::env::var_os("TENURE_REQUIRE_ALL").is_some_and(|value| value != "0")
 }
 
-/// Whether a test can run, given the reason why it cannot, if any.
+/// Returns whether a test can run. `missing` describes a missing prerequisite, and is printed if there is
+/// one.
 ///
 /// # Panics
-/// If it cannot, and [all are required](all_are_required).
+/// If a prerequisite is missing and [all tests are required](all_are_required).
 #[must_use]
 pub fn can_run(missing: Option<String>) -> bool {
     let Some(reason) = missing else { return true };

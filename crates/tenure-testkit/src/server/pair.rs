@@ -9,7 +9,7 @@ use super::MovingAddress;
 /// Two servers, and an address that follows the primary.
 #[derive(Debug)]
 pub struct Replicated<S> {
-    // Before the servers, so that its connections close first.
+    // Declared before the servers, so that its connections close first.
     address: MovingAddress,
     servers: [S; 2],
     /// The index of the primary.

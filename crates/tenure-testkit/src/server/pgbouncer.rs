@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use super::instance::{Server, Store};
 use super::postgres::PostgresServer;
-use super::process::{Server, Store, is_installed};
+use super::process::is_installed;
 
 /// The server behind the pooler, and the age at which the pooler closes a connection to it.
 #[derive(Clone, Debug)]
@@ -26,7 +27,8 @@ impl Store for Pooler {
     const ACCOUNT: Option<&'static str> = Some("postgres");
 
     fn command(server: &PgBouncer) -> io::Result<Command> {
-        let (settings, users) = (server.folder().join("pgbouncer.ini"), server.folder().join("users"));
+        let settings = server.folder().join("pgbouncer.ini");
+        let users = server.folder().join("users");
         std::fs::write(&users, "\"postgres\" \"\"\n\"app\" \"\"\n")?;
         let Pooler { socket, port, lifetime, extra } = &server.store;
         let text = format!(
@@ -60,28 +62,29 @@ impl Store for Pooler {
 }
 
 impl PgBouncer {
-    /// Why no pooler can be started here; `None` if one can.
+    /// Returns the reason why no pooler can be started on this machine, if there is one.
     #[must_use]
     pub fn missing() -> Option<String> {
         let missing = !is_installed(program(), "--version");
         missing.then(|| "pgbouncer is not installed (package pgbouncer)".to_owned())
     }
 
-    /// Starts a pooler. `lifetime`: the age at which it closes a connection to the server, in whole seconds; 0: at once
-    /// when it is idle.
+    /// Starts a pooler. `lifetime` is the age, in whole seconds, at which it closes a connection to the
+    /// server. With zero, it closes a connection as soon as that is idle.
     ///
     /// # Errors
-    /// If the server does not start; the message carries the end of its log.
+    /// If the server does not start. The error includes the end of its log.
     pub fn start(server: &PostgresServer, lifetime: Duration) -> io::Result<PgBouncer> {
         PgBouncer::start_with(server, lifetime, "")
     }
 
-    /// The same with further lines of settings.
+    /// Like [`start`](PgBouncer::start), with additional lines for the configuration file.
     ///
     /// # Errors
     /// As [`start`](PgBouncer::start).
     pub fn start_with(server: &PostgresServer, lifetime: Duration, extra: &str) -> io::Result<PgBouncer> {
-        let (socket, port) = (server.folder().to_owned(), server.address().port());
+        let socket = server.folder().to_owned();
+        let port = server.address().port();
         Server::started(|| {
             Server::new(Pooler { socket: socket.clone(), port, lifetime, extra: extra.to_owned() })
         })

@@ -12,12 +12,12 @@ impl<T> Pool<T> {
 
     /// Takes the most recently used match, which is the warmest.
     pub(crate) fn take(&self, fits: impl FnMut(&T) -> bool) -> Option<T> {
-        let mut free = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let at = free.iter().rposition(fits)?;
-        Some(free.remove(at))
+        let mut idle = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let index = idle.iter().rposition(fits)?;
+        Some(idle.remove(index))
     }
 
-    pub(crate) fn give(&self, one: T) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(one);
+    pub(crate) fn give(&self, item: T) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(item);
     }
 }

@@ -2,42 +2,47 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::{Mutex, PoisonError};
 
 use rand::Rng;
 
-/// Below the range from which the kernel takes ports for outgoing connections.
+/// These ports are below the range that the kernel uses for outgoing connections.
 const PORTS: Range<u16> = 20_000..32_000;
 /// A block belongs to the process that listens on its first port.
-const BLOCK: u16 = 100;
+const BLOCK_SIZE: u16 = 100;
 /// A process with more blocks releases its oldest.
-const MOST_BLOCKS: usize = 30;
-const TRIES: usize = 1000;
+const MAX_BLOCKS: usize = 30;
+const MAX_ATTEMPTS: usize = 1000;
 
 /// The blocks of this process, and the unused ports of the newest block.
-static OURS: Mutex<(VecDeque<TcpListener>, Range<u16>)> = Mutex::new((VecDeque::new(), 0..0));
+static RESERVED: Mutex<(VecDeque<TcpListener>, Range<u16>)> = Mutex::new((VecDeque::new(), 0..0));
 
-/// A loopback port that was free a moment ago, and that no other test is given soon, in whichever process.
+/// Returns a loopback port that was free a moment ago. No other test receives it soon, even in another
+/// process.
 ///
 /// # Errors
-/// If none is found.
+/// If no free port is found.
 pub fn free_port() -> io::Result<u16> {
-    let (blocks, left) = &mut *OURS.lock().unwrap_or_else(PoisonError::into_inner);
+    let (blocks, unused) = &mut *RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
     let bind = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port));
-    for _ in 0..TRIES {
-        if let Some(port) = left.find(|port| bind(*port).map(close).is_ok()) {
+    for _ in 0..MAX_ATTEMPTS {
+        if let Some(port) = unused.find(|port| bind(*port).map(close).is_ok()) {
             return Ok(port);
         }
-        let first = rand::rng().random_range(PORTS) / BLOCK * BLOCK;
+        let first = rand::rng().random_range(PORTS) / BLOCK_SIZE * BLOCK_SIZE;
         let Ok(block) = bind(first) else { continue };
         blocks.push_front(block);
-        blocks.truncate(MOST_BLOCKS);
-        *left = first + 1..first + BLOCK;
+        blocks.truncate(MAX_BLOCKS);
+        *unused = first + 1..first + BLOCK_SIZE;
     }
     Err(io::Error::other(format!("no port of {PORTS:?} is free")))
+}
+
+pub(super) fn loopback(port: u16) -> SocketAddr {
+    SocketAddr::from((Ipv4Addr::LOCALHOST, port))
 }
 
 /// A child that another thread has just forked has a copy of the socket, which would keep listening until the child's exec.

@@ -9,21 +9,23 @@ use rustix::process::Signal;
 use sqlx::postgres::{PgConnectOptions, PgConnection, PgSslMode};
 use sqlx::{AssertSqlSafe, Executor as _, Row as _, ValueRef as _};
 
-use super::process::{Server, run, until, wait_for};
+use super::instance::Server;
+use super::process::run;
 use super::sql::{Database, Dialect, Rows, Shared, Sql, SqlOptions, USER, texts};
+use super::wait::{until, wait_for};
 
 /// The superuser, which needs no password.
 const SUPERUSER: &str = "postgres";
-/// The application name of the operator's connections, which tells them from those of the tests.
+/// The application name that distinguishes the operator's connections from those under test.
 const OPERATOR: &str = "tenure-operator";
 
-/// Settings of all servers: small, and quick to start.
+/// The settings of all servers, which keep them small and quick to start.
 const SETTINGS: &[&str] = &[
     "listen_addresses=127.0.0.1",
     "max_connections=300",
     "max_pred_locks_per_transaction=10",
     "shared_buffers=32MB",
-    // Beside the data, so that a killed server leaves nothing in the memory of the machine.
+    // The segments are files in the data folder, so a killed server does not leak them.
     "dynamic_shared_memory_type=mmap",
     "log_line_prefix=%m [%p] ",
     "timezone=UTC",
@@ -38,7 +40,7 @@ const SETTINGS: &[&str] = &[
 #[derive(Debug)]
 pub struct Postgres;
 
-/// How a server is set up.
+/// The options of a server.
 pub type PostgresOptions = SqlOptions<'p'>;
 
 /// A running server, and a database in it that no other test uses.
@@ -51,8 +53,8 @@ impl Dialect for Postgres {
     const PROGRAM: [&'static str; 2] = ["postgres", "postgresql"];
     const SCHEME: &'static str = "postgres";
     const ACCOUNT: &'static str = SUPERUSER;
-    const ANYBODY: &'static str = SUPERUSER;
-    const FIRST: &'static str = SUPERUSER;
+    const DEFAULT_USER: &'static str = SUPERUSER;
+    const SYSTEM_DATABASE: &'static str = SUPERUSER;
     /// The fastest shutdown that still cleans up: shared memory would outlive a kill.
     const ENDS_BY: Option<Signal> = Some(Signal::QUIT);
 
@@ -77,19 +79,21 @@ impl Dialect for Postgres {
         let mut command = Command::new(Postgres::program("initdb"));
         command.arg("-D").arg(data);
         command.args(["-A", "trust", "-U", SUPERUSER, "--no-locale", "-E", "UTF8", "--no-sync"]);
-        // Each server gets a copy.
+        // Small WAL segments make the template quick to copy.
         command.arg("--wal-segsize=1");
         command
     }
 
     fn command(server: &Server<Sql<Postgres>>) -> io::Result<Command> {
-        let (options, folder, data) = (&server.store.options, server.folder().display(), server.data());
-        let over = if options.tls { "hostssl" } else { "host" };
+        let options = &server.store.options;
+        let folder = server.folder().display();
+        let data = server.data();
+        let connection_type = if options.tls { "hostssl" } else { "host" };
         let rules = format!(
             "local all all trust\n\
              local replication all trust\n\
-             {over} all {SUPERUSER} 127.0.0.1/32 trust\n\
-             {over} all all 127.0.0.1/32 scram-sha-256\n"
+             {connection_type} all {SUPERUSER} 127.0.0.1/32 trust\n\
+             {connection_type} all all 127.0.0.1/32 scram-sha-256\n"
         );
         std::fs::write(data.join("pg_hba.conf"), rules)?;
         let mut command = Command::new(Postgres::program("postgres"));
@@ -124,16 +128,17 @@ impl Dialect for Postgres {
 
     async fn ask(connection: &mut PgConnection, sql: String) -> sqlx::Result<Rows> {
         let rows = connection.fetch_all(sqlx::raw_sql(AssertSqlSafe(sql))).await?;
-        texts(&rows, |row, at| {
-            let value = row.try_get_raw(at)?;
-            match value.is_null() {
-                true => Ok(None),
-                false => value.as_str().map(|text| Some(text.to_owned())).map_err(sqlx::Error::Decode),
+        texts(&rows, |row, column| {
+            let value = row.try_get_raw(column)?;
+            if value.is_null() {
+                Ok(None)
+            } else {
+                value.as_str().map(|text| Some(text.to_owned())).map_err(sqlx::Error::Decode)
             }
         })
     }
 
-    fn make_user(server: &Server<Sql<Postgres>>) -> io::Result<()> {
+    fn create_user(server: &Server<Sql<Postgres>>) -> io::Result<()> {
         let Some(password) = &server.store.options.password else { return Ok(()) };
         let password = password.replace('\'', "''");
         server.administer(&format!("create role {USER} login password '{password}'")).map(drop)
@@ -144,7 +149,8 @@ impl Dialect for Postgres {
     }
 
     fn empty(database: &PostgresServer) {
-        until("its clients are gone", || database.kill_and_count() == 0).expect("they end");
+        until("all clients have disconnected", || database.kill_and_count() == 0)
+            .expect("failed to empty the database");
         database.sql(
             "do $$ declare name text; begin
                for name in select format('%I.%I', schemaname, tablename) from pg_tables
@@ -159,7 +165,7 @@ impl Dialect for Postgres {
     }
 }
 
-/// The user that clients log in as owns the database.
+/// Returns the owner of test databases, which is the user that clients log in as.
 fn owner(server: &Server<Sql<Postgres>>) -> &'static str {
     if server.store.options.password.is_some() { USER } else { SUPERUSER }
 }
@@ -167,7 +173,7 @@ fn owner(server: &Server<Sql<Postgres>>) -> &'static str {
 fn create_from(server: &Server<Sql<Postgres>>, name: &str, template: &str) -> io::Result<()> {
     let owner = owner(server);
     let create = format!("create database {name} owner {owner} template {template}");
-    // The cheaper strategy; servers before 15 always use it, and reject the option.
+    // `file_copy` is the faster strategy. Servers before version 15 always use it, and reject the option.
     server
         .administer(&format!("{create} strategy file_copy"))
         .or_else(|_| server.administer(&create))
@@ -176,23 +182,23 @@ fn create_from(server: &Server<Sql<Postgres>>, name: &str, template: &str) -> io
 
 /// Creates a database on which its owner has run `script`, by copying a cached template: running the script takes longer.
 fn create_with(server: &Server<Sql<Postgres>>, name: &str, script: &str) -> io::Result<()> {
-    let number = format!("select 'made_by_' || md5('{}')", script.replace('\'', "''"));
-    let model = server.administer(&number)?.into_iter().flatten().flatten().next().unwrap_or_default();
-    if server.administer(&format!("select 1 from pg_database where datname = '{model}'"))?.is_empty() {
-        Postgres::create_database(server, &model)?;
+    let name_query = format!("select 'made_by_' || md5('{}')", script.replace('\'', "''"));
+    let template = server.administer(&name_query)?.into_iter().flatten().flatten().next().unwrap_or_default();
+    if server.administer(&format!("select 1 from pg_database where datname = '{template}'"))?.is_empty() {
+        Postgres::create_database(server, &template)?;
         let script = format!("set session authorization {}; {script}", owner(server));
-        server.ask(&Mutex::default(), &model, &script)?;
+        server.ask(&Mutex::default(), &template, &script)?;
     }
-    create_from(server, name, &model)
+    create_from(server, name, &template)
 }
 
 impl PostgresServer {
-    /// Returns a server for the caller alone, with an empty database: from the pool, or a new one.
+    /// Returns a dedicated server with an empty database. It reuses an idle server if possible.
     ///
     /// # Errors
-    /// If the server does not start; the message carries the end of its log.
+    /// If the server does not start. The error includes the end of its log.
     pub fn start(options: PostgresOptions) -> io::Result<PostgresServer> {
-        PostgresServer::start_and(options, "", Postgres::create_database)
+        PostgresServer::reuse_or_create(options, "", Postgres::create_database)
     }
 
     /// As [`start`](PostgresServer::start), with `script` run in the database as its owner.
@@ -200,10 +206,11 @@ impl PostgresServer {
     /// # Errors
     /// As [`start`](PostgresServer::start), and if the script fails.
     pub fn start_with(options: PostgresOptions, script: &str) -> io::Result<PostgresServer> {
-        PostgresServer::start_and(options, script, |server, name| create_with(server, name, script))
+        PostgresServer::reuse_or_create(options, script, |server, name| create_with(server, name, script))
     }
 
-    /// A hot standby of this server, which follows it until it is [detached](PostgresServer::detach) or
+    /// Starts a hot standby of this server, which follows it until it is [detached](PostgresServer::detach)
+    /// or
     /// [promoted](PostgresServer::promote).
     ///
     /// # Errors
@@ -219,7 +226,7 @@ impl PostgresServer {
             run(copy)?;
             Ok(server)
         })?;
-        let standby = Database::of(server, self.database().to_owned(), "");
+        let standby = Database::new(server, self.database().to_owned(), "");
         standby.spoil();
         Ok(standby)
     }
@@ -237,7 +244,7 @@ impl PostgresServer {
     /// Waits until a standby has replayed all writes to the primary so far.
     ///
     /// # Errors
-    /// If one of them does not answer, or the standby does not catch up in time.
+    /// If a server does not reply, or the standby does not catch up in time.
     pub fn catch_up(&self, primary: &PostgresServer) -> io::Result<()> {
         let written = primary.value("select pg_current_wal_lsn()").unwrap_or_default();
         self.until("the standby catches up", &format!("pg_last_wal_replay_lsn() >= '{written}'"))
@@ -257,14 +264,14 @@ impl PostgresServer {
         self.try_sql("select pg_promote(true, 60)").map(drop)
     }
 
-    /// The folder with its socket.
+    /// Returns the folder that contains the server's socket.
     #[deprecated(note = "use `folder`")]
     #[must_use]
     pub fn socket_folder(&self) -> &Path {
         self.folder()
     }
 
-    /// How the superuser connects with `sqlx`, by the socket.
+    /// Returns the `sqlx` options with which the superuser connects through the Unix socket.
     #[must_use]
     pub fn superuser(&self) -> PgConnectOptions {
         Postgres::superuser(self, self.database()).application_name("tenure-superuser")

@@ -3,9 +3,11 @@
 use std::io;
 use std::process::Command;
 
+use super::instance::Server;
 use super::mariadb::Mariadb;
-use super::process::{Server, run, until, wait_for};
+use super::process::run;
 use super::sql::{Database, Dialect as _, Sql, SqlOptions, USER};
+use super::wait::{until, wait_for};
 use super::{MariadbServer, MovingAddress, OperationError, Replicated};
 use crate::harness::percent;
 
@@ -45,7 +47,7 @@ impl ReplicatedMariadb {
         let mut read_only = options(2);
         read_only.extra.push("read-only=ON".to_owned());
         let replica = Server::started(|| Server::new(Sql::<Mariadb>::new(read_only.clone())))?;
-        let replica = Database::of(replica, primary.database().to_owned(), "");
+        let replica = Database::new(replica, primary.database().to_owned(), "");
         follow(&replica, &primary)?;
         let address = MovingAddress::start(primary.address())?;
         let pair = Replicated::new(primary, replica, address);
@@ -150,8 +152,8 @@ impl MariadbServer {
     /// # Errors
     /// If `mariadb-dump` fails.
     pub fn back_up(&self) -> io::Result<()> {
-        let beside_the_server = Mariadb::program("mariadbd").with_file_name("mariadb-dump");
-        let program = if beside_the_server.is_file() { beside_the_server } else { "mariadb-dump".into() };
+        let bundled = Mariadb::program("mariadbd").with_file_name("mariadb-dump");
+        let program = if bundled.is_file() { bundled } else { "mariadb-dump".into() };
         for consistency in ["--single-transaction", "--lock-all-tables"] {
             let mut dump = Command::new(&program);
             dump.args(["--no-defaults", "--user=root", "--routines", consistency]);

@@ -7,8 +7,9 @@ use std::process::Command;
 use rustix::process::Signal;
 
 use super::postgres::Postgres;
-use super::process::{poll, run, tail};
+use super::process::{run, tail};
 use super::sql::Dialect as _;
+use super::wait::poll;
 use super::{Data, MovingAddress, OperationError, PostgresOptions, PostgresServer, Replicated};
 use crate::patience::HANG;
 
@@ -76,10 +77,10 @@ fn follow(server: &PostgresServer, primary: &PostgresServer) -> io::Result<()> {
     let mut settings = File::options().append(true).open(server.data().join("postgresql.auto.conf"))?;
     let host = primary.folder().display();
     let port = primary.address().port();
-    writeln!(settings, "primary_conninfo = 'host={host} port={port} user={}'", Postgres::ANYBODY)?;
+    writeln!(settings, "primary_conninfo = 'host={host} port={port} user={}'", Postgres::DEFAULT_USER)?;
     let marker = server.data().join("standby.signal");
     File::create(&marker)?;
-    server.give(&marker)?;
+    server.chown(&marker)?;
     server.restart(Data::Kept)
 }
 
@@ -92,7 +93,7 @@ impl PostgresServer {
         let client = |program| {
             let mut command = Command::new(Postgres::program(program));
             command.arg("-h").arg(self.folder());
-            command.args(["-p", &self.address().port().to_string(), "-U", Postgres::ANYBODY]);
+            command.args(["-p", &self.address().port().to_string(), "-U", Postgres::DEFAULT_USER]);
             command
         };
         let folder = tempfile::Builder::new().prefix("tenure-backup-").tempdir()?;

@@ -5,8 +5,8 @@ use std::io;
 use std::path::PathBuf;
 use std::process::Command;
 
+use super::instance::{Server, Store};
 use super::minio::{ACCESS_KEY_ID, DEFAULT_REGION, Request, SECRET_ACCESS_KEY};
-use super::process::{Server, Store};
 use super::{MinioServer, free_port};
 
 /// The services of the process, in the order of their ports.

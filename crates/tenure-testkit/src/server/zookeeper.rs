@@ -10,7 +10,9 @@ use std::time::Duration;
 
 pub use self::ensemble::ZookeeperEnsemble;
 use super::Data;
-use super::process::{Server, Store, is_installed, loopback};
+use super::instance::{Server, Store};
+use super::ports::loopback;
+use super::process::is_installed;
 use crate::patience::HANG;
 use crate::raw::dial;
 use crate::raw::tls::secure;
@@ -19,19 +21,20 @@ use crate::raw::zookeeper::{Zk, word, word_over};
 /// Debian's jar file; its manifest names the other jars that it needs.
 const PROGRAM: &str = "/usr/share/java/zookeeper.jar";
 
-/// How servers are set up.
+/// The options of a server.
 #[derive(Clone, Debug)]
 pub struct ZookeeperOptions {
     /// The server's unit of time: a session lasts at least two ticks.
     pub tick: Duration,
-    /// Whether the server also listens for TLS, with a certificate made for `localhost` and `127.0.0.1`.
+    /// Whether the server also listens for TLS, with a certificate for `localhost` and `127.0.0.1`.
     pub tls: bool,
-    /// Further lines of its settings.
+    /// Additional lines for the configuration file.
     pub extra: Vec<String>,
 }
 
 impl Default for ZookeeperOptions {
-    /// The tick is short, so that short terms can be tested. Clients that hold a key send a heartbeat each tick.
+    /// The tick is short, so that short TTLs can be tested. Clients that hold a key send a heartbeat each
+    /// tick.
     fn default() -> ZookeeperOptions {
         ZookeeperOptions {
             tick: Duration::from_millis(150),
@@ -41,7 +44,7 @@ impl Default for ZookeeperOptions {
     }
 }
 
-/// A server, alone or one of an ensemble.
+/// A standalone server or a member of an ensemble.
 #[derive(Clone, Debug)]
 pub struct Zookeeper {
     options: ZookeeperOptions,
@@ -49,7 +52,7 @@ pub struct Zookeeper {
     member: Option<(usize, Vec<String>)>,
 }
 
-/// A running server, of Debian's package or the one named by `TENURE_ZOOKEEPER_JAR`.
+/// A running server. It uses the jar file that `TENURE_ZOOKEEPER_JAR` names, or Debian's by default.
 pub type ZookeeperServer = Server<Zookeeper>;
 
 impl Store for Zookeeper {
@@ -71,8 +74,8 @@ impl Store for Zookeeper {
             "-XX:-BytecodeVerificationRemote",
         ]);
         command.args(["-Dzookeeper.nio.numWorkerThreads=0"]);
-        // A write that reached the kernel survives the death of the process; and a preallocated log of 64 MB for
-        // each test would be written for nothing.
+        // A write that reached the kernel survives a kill, so no sync is needed. The default preallocation
+        // would write 64 MB for each test.
         command.args(["-Dzookeeper.forceSync=no", "-Dzookeeper.preAllocSize=4096"]);
         // Empty directories are deleted soon instead of after a minute, so that clients encounter the deletion.
         command.args(["-Dznode.container.checkIntervalMs=500", "-cp"]);
@@ -87,19 +90,19 @@ impl Store for Zookeeper {
 
     /// The first TLS handshake is slow. A request that arrives while the server starts may never get a reply.
     fn serves(server: &ZookeeperServer) -> bool {
-        let patience = Duration::from_millis(if server.store.options.tls { 1000 } else { 300 });
-        server.word_within("srvr", patience).is_ok_and(|reply| reply.contains("Mode:"))
+        let timeout = Duration::from_millis(if server.store.options.tls { 1000 } else { 300 });
+        server.word_within("srvr", timeout).is_ok_and(|reply| reply.contains("Mode:"))
     }
 }
 
 impl ZookeeperServer {
-    /// The program.
+    /// Returns the path of the server's program.
     #[must_use]
     pub fn program() -> PathBuf {
         std::env::var_os("TENURE_ZOOKEEPER_JAR").map_or_else(|| PROGRAM.into(), PathBuf::from)
     }
 
-    /// Why no server can be started here; `None` if one can.
+    /// Returns the reason why no server can be started on this machine, if there is one.
     #[must_use]
     pub fn missing() -> Option<String> {
         let program = ZookeeperServer::program();
@@ -112,7 +115,7 @@ impl ZookeeperServer {
     /// Starts a server and waits until it replies.
     ///
     /// # Errors
-    /// If the server does not start or does not reply in time; the message carries the end of its log.
+    /// If the server does not start or does not reply in time. The error includes the end of its log.
     pub fn start(options: ZookeeperOptions) -> io::Result<ZookeeperServer> {
         Server::started(|| Server::new(Zookeeper { options: options.clone(), member: None }))
     }
@@ -127,9 +130,9 @@ impl ZookeeperServer {
         let setting = |(id, server): (usize, &ZookeeperServer)| {
             format!("server.{id}=127.0.0.1:{}:{}", server.ports[2], server.ports[3])
         };
-        let all: Vec<String> = (1..).zip(&servers).map(setting).collect();
+        let members: Vec<String> = (1..).zip(&servers).map(setting).collect();
         for (id, server) in (1..).zip(&mut servers) {
-            server.store.member = Some((id, all.clone()));
+            server.store.member = Some((id, members.clone()));
             server.spawn()?;
         }
         // No server replies before a majority is running.
@@ -144,7 +147,8 @@ impl ZookeeperServer {
     }
 
     fn settings(&self) -> io::Result<Vec<String>> {
-        let (options, data) = (&self.store.options, self.folder().join(Zookeeper::DATA));
+        let options = &self.store.options;
+        let data = self.folder().join(Zookeeper::DATA);
         let mut lines = vec![
             format!("tickTime={}", options.tick.as_millis()),
             format!("dataDir={}", data.display()),
@@ -156,20 +160,23 @@ impl ZookeeperServer {
         ];
         if let Some(address) = self.tls_address() {
             // ZooKeeper expects the key and the certificate in one file.
-            let both = self.folder().join("both.pem");
-            std::fs::write(&both, [std::fs::read(self.key())?, std::fs::read(self.certificate())?].concat())?;
+            let key_store = self.folder().join("both.pem");
+            std::fs::write(
+                &key_store,
+                [std::fs::read(self.key())?, std::fs::read(self.certificate())?].concat(),
+            )?;
             lines.extend([
                 format!("secureClientPort={}", address.port()),
                 "secureClientPortAddress=127.0.0.1".to_owned(),
                 "serverCnxnFactory=org.apache.zookeeper.server.NettyServerCnxnFactory".to_owned(),
-                format!("ssl.keyStore.location={}", both.display()),
+                format!("ssl.keyStore.location={}", key_store.display()),
                 "ssl.clientAuth=none".to_owned(),
             ]);
         }
         lines.extend(options.extra.iter().cloned());
-        if let Some((id, all)) = &self.store.member {
+        if let Some((id, members)) = &self.store.member {
             lines.extend(["initLimit=100".to_owned(), "syncLimit=100".to_owned()]);
-            lines.extend(all.iter().cloned());
+            lines.extend(members.iter().cloned());
             std::fs::create_dir_all(&data)?;
             std::fs::write(data.join("myid"), id.to_string())?;
         }
@@ -182,7 +189,7 @@ impl ZookeeperServer {
         self.store.options.tls.then(|| loopback(self.ports[1]))
     }
 
-    /// A raw connection.
+    /// Opens a connection with the raw client.
     ///
     /// # Errors
     /// If the server does not reply.
@@ -194,14 +201,14 @@ impl ZookeeperServer {
     ///
     /// # Errors
     /// If the server does not reply.
-    pub fn word(&self, asked: &str) -> io::Result<String> {
-        self.word_within(asked, HANG)
+    pub fn word(&self, command: &str) -> io::Result<String> {
+        self.word_within(command, HANG)
     }
 
-    fn word_within(&self, asked: &str, limit: Duration) -> io::Result<String> {
+    fn word_within(&self, command: &str, timeout: Duration) -> io::Result<String> {
         // Uses the port that clients use: each listener reports only its own connections.
-        let Some(address) = self.tls_address() else { return word(self.address(), asked, limit) };
-        word_over(secure(dial(address, limit)?, "127.0.0.1", Some(&self.certificate()))?, asked)
+        let Some(address) = self.tls_address() else { return word(self.address(), command, timeout) };
+        word_over(secure(dial(address, timeout)?, "127.0.0.1", Some(&self.certificate()))?, command)
     }
 
     /// Kills the server if it runs, and restarts it on the same port.
@@ -209,6 +216,6 @@ impl ZookeeperServer {
     /// # Errors
     /// If the server does not start.
     pub fn restart(&self, data: Data) -> io::Result<()> {
-        self.start_again(data)
+        self.relaunch(data)
     }
 }

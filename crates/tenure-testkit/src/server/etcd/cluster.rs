@@ -9,7 +9,9 @@ use serde_json::{Value, json};
 
 use super::{Etcd, EtcdOptions, EtcdServer, bytes, end_of};
 use crate::proxy::{Direction, Message, Opaque, Proxy, Verdict};
-use crate::server::process::{Server, loopback, until, wait_for};
+use crate::server::instance::Server;
+use crate::server::ports::loopback;
+use crate::server::wait::{until, wait_for};
 
 /// The prefix of the keys that use up the quota.
 const FILLER: &str = "filler/";
@@ -71,7 +73,7 @@ impl EtcdCluster {
         until("the leadership is transferred", || {
             let Ok(leader) = self.leader() else { return false };
             if leader != to {
-                // An election may intervene, so only the next look at the leader counts.
+                // An election may intervene, so success is decided by reading the leader again.
                 let _ = self.members[leader].try_ask("/v3/maintenance/transfer-leadership", &request);
             }
             leader == to
@@ -153,7 +155,7 @@ fn alarms(member: &EtcdServer) -> io::Result<Vec<Value>> {
     Ok(reply["alarms"].as_array().cloned().unwrap_or_default())
 }
 
-/// A member receives Raft messages as the endless reply to a request of its own, whose path ends with its id.
+/// A member receives Raft messages as the endless reply to one of its requests, whose path ends with its ID.
 fn delay_rule(lag: Lag) -> impl FnMut(&Message<'_>) -> Verdict + Send + 'static {
     let mut receivers: HashMap<u64, String> = HashMap::new();
     move |message: &Message<'_>| {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::{ADMIN_TOKEN, KubernetesServer};
 use crate::harness::percent;
-use crate::server::process::until;
+use crate::server::wait::until;
 
 pub(super) const TOKENS: &str = "tokens.csv";
 pub(super) const CLIENT_CA: &str = "client-ca.pem";

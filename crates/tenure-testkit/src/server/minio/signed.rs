@@ -1,11 +1,12 @@
 //! A minimal blocking S3 client, which reads the ground truth without the engine's code.
 
-use std::io::{self, Read, Write};
+use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::{Digest, Sha256};
+use tenure_raw::http;
 
 use super::{ACCESS_KEY_ID, SECRET_ACCESS_KEY};
 use crate::patience::HANG;
@@ -40,34 +41,23 @@ impl S3Reply {
         let start = format!("<{name}>");
         self.body.split(&start).skip(1).filter_map(|rest| rest.split('<').next()).map(str::to_owned).collect()
     }
-
-    fn parse(bytes: &[u8]) -> Option<S3Reply> {
-        let text = String::from_utf8_lossy(bytes);
-        let (head, body) = text.split_once("\r\n\r\n")?;
-        let mut headers = head.lines().filter_map(|line| line.split_once(": "));
-        let etag = headers.find(|(name, _)| name.eq_ignore_ascii_case("etag")).map_or("", |(_, value)| value);
-        Some(S3Reply {
-            status: head.split(' ').nth(1)?.parse().ok()?,
-            etag: etag.to_owned(),
-            body: body.to_owned(),
-        })
-    }
 }
 
 impl Request<'_> {
     /// Sends the request on a new connection, which uses TLS if there is a certificate to trust.
     pub(crate) fn send(&self, address: SocketAddr, region: &str, ca: Option<&Path>) -> io::Result<S3Reply> {
-        let message = [self.head(address, region).as_bytes(), self.body].concat();
+        let request = self.sign(address, region).allow_abrupt_close();
         let stream = dial(address, HANG)?;
         let reply = match ca {
-            Some(ca) => exchange(secure(stream, "127.0.0.1", Some(ca))?, &message)?,
-            None => exchange(stream, &message)?,
+            Some(ca) => request.send(secure(stream, "127.0.0.1", Some(ca))?)?,
+            None => request.send(stream)?,
         };
-        S3Reply::parse(&reply).ok_or_else(|| io::Error::other("the reply is not HTTP"))
+        let etag = reply.header("ETag").unwrap_or_default().to_owned();
+        Ok(S3Reply { status: reply.status, etag, body: reply.body })
     }
 
-    /// Returns the head with its Signature Version 4. With HTTP/1.0, the reply ends where the connection does.
-    fn head(&self, address: SocketAddr, region: &str) -> String {
+    /// Returns the HTTP request with its Signature Version 4.
+    fn sign(&self, address: SocketAddr, region: &str) -> http::Request {
         let Request { method, target, headers, body } = self;
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         // MinIO serves STS at its root.
@@ -84,23 +74,18 @@ impl Request<'_> {
         let signature =
             hex(&scope.split('/').chain([text.as_str()]).fold(secret, |key, part| hmac(&key, part)));
 
-        let others: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
-        format!(
-            "{method} {target} HTTP/1.0\r\n{}{others}content-length: {}\r\nauthorization: AWS4-HMAC-SHA256 \
-             Credential={ACCESS_KEY_ID}/{scope}, SignedHeaders={signed_names}, Signature={signature}\r\n\r\n",
-            signed.replace('\n', "\r\n"),
-            body.len(),
-        )
-    }
-}
-
-fn exchange(mut stream: impl Read + Write, message: &[u8]) -> io::Result<Vec<u8>> {
-    stream.write_all(message)?;
-    let mut reply = Vec::new();
-    match stream.read_to_end(&mut reply) {
-        // A server that rejects a request without reading its body may reset the connection after the reply.
-        Err(error) if reply.is_empty() => Err(error),
-        _ => Ok(reply),
+        let authorization = format!(
+            "AWS4-HMAC-SHA256 Credential={ACCESS_KEY_ID}/{scope}, SignedHeaders={signed_names}, \
+             Signature={signature}"
+        );
+        let mut request = http::Request::new(method, target)
+            .header("host", address)
+            .header("x-amz-content-sha256", payload)
+            .header("x-amz-date", time);
+        for (name, value) in *headers {
+            request = request.header(name, value);
+        }
+        request.header("authorization", authorization).body(*body)
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{NODE_TIMEOUT, PRIMARY, REPLICATION, RedisCluster, RedisServer, WatchedRedis};
 use crate::raw::Value;
-use crate::server::process::{poll, until, wait_for};
+use crate::server::wait::{poll, until, wait_for};
 
 /// How long a server may be unresponsive before it is replaced, in milliseconds, if only planned failovers are wanted.
 const LONG_NODE_TIMEOUT: &str = "30000";

@@ -3,7 +3,7 @@
 use std::io;
 
 use super::{REPLICATION, RedisOptions, RedisServer};
-use crate::server::process::until;
+use crate::server::wait::until;
 use crate::server::{MovingAddress, Replicated};
 
 /// A Redis primary and its replica behind an address that follows the primary.

@@ -7,7 +7,9 @@ use std::time::Duration;
 use super::{Zookeeper, ZookeeperOptions, ZookeeperServer};
 use crate::proxy::{Direction, Opaque, Proxy};
 use crate::server::MovingAddress;
-use crate::server::process::{Server, loopback, wait_for};
+use crate::server::instance::Server;
+use crate::server::ports::loopback;
+use crate::server::wait::wait_for;
 
 /// How long a follower's connection waits for a new leader to listen. A follower retries a refused connection, but starts
 /// another election if a proxy accepts the connection and then closes it.

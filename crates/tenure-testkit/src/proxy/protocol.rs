@@ -2,15 +2,15 @@
 
 use super::{Direction, Kind};
 
-/// What a proxy has to know of a store's protocol.
+/// The parts of a store's protocol that the proxy must know.
 pub trait Protocol: Send + Sync + 'static {
-    /// How many bytes the first message of `bytes` has, which go this way; `None` while it is incomplete.
+    /// Returns the length of the first message in `bytes`, or `None` if that message is incomplete.
     fn first(&self, direction: Direction, bytes: &[u8]) -> Option<usize>;
 
     /// Whether a message of the server answers no request.
     fn is_push(&self, reply: &[u8]) -> bool;
 
-    /// How many replies answer a request, if replies come in the order of requests; else 0.
+    /// Returns the number of replies to a request, or 0 if the protocol does not keep replies in order.
     fn answers(&self, request: &[u8]) -> usize;
 
     /// Whether a message of the client is a request, and not only a heartbeat.
@@ -25,7 +25,8 @@ pub trait Protocol: Send + Sync + 'static {
     }
 }
 
-/// No protocol: whatever arrives together is a message. For TLS, and for stores without an own one.
+/// Treats the bytes of each read as one message. Use it for TLS, and for protocols that the proxy does not
+/// know.
 #[derive(Clone, Copy, Debug)]
 pub struct Opaque;
 
@@ -53,8 +54,8 @@ impl Protocol for Resp {
     }
 
     fn is_push(&self, reply: &[u8]) -> bool {
-        // Version 3 has a type for them, but answers to SUBSCRIBE have that type too; in version 2
-        // they are lists that begin with a word.
+        // RESP3 has a type for push messages, but replies to SUBSCRIBE have that type too. In RESP2, a push
+        // message is an array whose first element names its kind.
         let kind = reply.split(|byte| *byte == b'\n').nth(2).unwrap_or_default().trim_ascii();
         match reply.first() {
             Some(b'>') => !kind.ends_with(b"subscribe"),
@@ -69,45 +70,43 @@ impl Protocol for Resp {
             words.next().and_then(|head| std::str::from_utf8(head.get(1..)?).ok()?.trim().parse().ok());
         let command = words.next().unwrap_or_default().trim_ascii().to_ascii_uppercase();
         let subscribes = command.ends_with(b"SUBSCRIBE");
-        // One answer for each channel.
+        // The server sends one reply for each channel.
         if subscribes { count.map_or(1, |count: usize| count.saturating_sub(1).max(1)) } else { 1 }
     }
 }
 
-/// Walks over one value, nested ones included, with a count of what is still to come instead of
-/// recursion.
+/// Returns the length of the first value, including nested values. It counts the outstanding values instead
+/// of recursing.
 fn value_length(bytes: &[u8]) -> Option<usize> {
-    let mut at = 0;
-    let mut missing: usize = 1;
-    while missing > 0 {
-        let end = at + bytes.get(at..)?.windows(2).position(|pair| pair == b"\r\n")?;
-        let kind = *bytes.get(at)?;
+    let mut offset = 0;
+    let mut outstanding: usize = 1;
+    while outstanding > 0 {
+        let end = offset + bytes.get(offset..)?.windows(2).position(|pair| pair == b"\r\n")?;
+        let kind = *bytes.get(offset)?;
         let number =
-            std::str::from_utf8(bytes.get(at + 1..end)?).ok().and_then(|text| text.parse::<i64>().ok());
-        at = end + 2;
-        missing -= 1;
-        // A negative length stands for nothing.
+            std::str::from_utf8(bytes.get(offset + 1..end)?).ok().and_then(|text| text.parse::<i64>().ok());
+        offset = end + 2;
+        outstanding -= 1;
+        // A negative length denotes null.
         let length = number.and_then(|number| usize::try_from(number).ok());
         match kind {
-            b'$' | b'!' | b'=' => at += length.map_or(0, |length| length + 2),
-            b'*' | b'~' | b'>' => missing += length.unwrap_or(0),
-            b'%' | b'|' => missing += 2 * length.unwrap_or(0),
+            b'$' | b'!' | b'=' => offset += length.map_or(0, |length| length + 2),
+            b'*' | b'~' | b'>' => outstanding += length.unwrap_or(0),
+            b'%' | b'|' => outstanding += 2 * length.unwrap_or(0),
             _ => {}
         }
         // Attributes come before the value they belong to.
         if kind == b'|' {
-            missing += 1;
+            outstanding += 1;
         }
     }
-    (at <= bytes.len()).then_some(at)
+    (offset <= bytes.len()).then_some(offset)
 }
 
-// PostgreSQL's protocol, version 3.
-//
-// A request is what a client sends until it expects an answer, and its answer all that the server sends until it
-// expects another request. A notification between two answers is a message of its own.
-
-/// PostgreSQL's protocol, as clients and servers and poolers speak it without TLS.
+/// PostgreSQL's protocol, version 3, without TLS.
+///
+/// A request is everything that a client sends before it waits for a reply. The reply is everything that the
+/// server sends before it waits for the next request. A notification between two replies is a separate message.
 #[derive(Clone, Copy, Debug)]
 pub struct Pg;
 
@@ -130,35 +129,35 @@ impl Protocol for Pg {
         match request {
             // Terminate and cancel requests get no reply.
             [b'X', ..] => 0,
-            [0, _, _, _, code @ ..] if number(code) == Some(CANCEL) => 0,
+            [0, _, _, _, code @ ..] if read_u32(code) == Some(CANCEL) => 0,
             _ => 1,
         }
     }
 }
 
-fn number(bytes: &[u8]) -> Option<u32> {
+fn read_u32(bytes: &[u8]) -> Option<u32> {
     bytes.first_chunk().map(|bytes| u32::from_be_bytes(*bytes))
 }
 
-/// Kind, body and length of the message at the beginning.
+/// Returns the type, the body and the total length of the first message.
 fn message(bytes: &[u8]) -> Option<(u8, &[u8], usize)> {
     let (kind, rest) = bytes.split_first()?;
-    let length = usize::try_from(number(rest)?).ok()?;
+    let length = usize::try_from(read_u32(rest)?).ok()?;
     Some((*kind, rest.get(4..length)?, length + 1))
 }
 
 fn request_length(bytes: &[u8]) -> Option<usize> {
     if bytes.first() == Some(&0) {
-        let length = usize::try_from(number(bytes)?).ok()?;
+        let length = usize::try_from(read_u32(bytes)?).ok()?;
         return (bytes.len() >= length).then_some(length);
     }
-    let mut at = 0;
+    let mut offset = 0;
     loop {
-        let (kind, _, length) = message(&bytes[at..])?;
-        at += length;
-        // Sync, a query in one message, a password, the end.
+        let (kind, _, length) = message(&bytes[offset..])?;
+        offset += length;
+        // Sync, Query, PasswordMessage and Terminate each end a request.
         if matches!(kind, b'S' | b'Q' | b'p' | b'X') {
-            return Some(at);
+            return Some(offset);
         }
     }
 }
@@ -168,44 +167,44 @@ fn reply_length(bytes: &[u8]) -> Option<usize> {
     if matches!(bytes, b"S" | b"N") {
         return Some(1);
     }
-    let mut at = 0;
+    let mut offset = 0;
     loop {
-        let (kind, body, length) = message(&bytes[at..])?;
-        at += length;
+        let (kind, body, length) = message(&bytes[offset..])?;
+        offset += length;
         let ends = match kind {
             b'Z' => true,
-            b'A' => at == length,
+            b'A' => offset == length,
             // The server asks for a password, or continues that exchange; 0 and 12 mean that it is over.
-            b'R' => !matches!(number(body), Some(0 | 12)),
+            b'R' => !matches!(read_u32(body), Some(0 | 12)),
             // Nothing follows a fatal error.
-            b'E' => [&b"VFATAL\0"[..], b"VPANIC\0", b"SFATAL\0"].iter().any(|fatal| holds(body, fatal)),
+            b'E' => [&b"VFATAL\0"[..], b"VPANIC\0", b"SFATAL\0"].iter().any(|fatal| contains(body, fatal)),
             _ => false,
         };
         if ends {
-            return Some(at);
+            return Some(offset);
         }
     }
 }
 
-pub(super) fn holds(body: &[u8], part: &[u8]) -> bool {
+pub(super) fn contains(body: &[u8], part: &[u8]) -> bool {
     body.windows(part.len()).any(|window| window == part)
 }
 
-/// ZooKeeper's protocol: each message has its length before it, and requests are answered in order.
+/// ZooKeeper's protocol. Each message has a length prefix, and requests are answered in order.
 #[derive(Clone, Copy, Debug)]
 pub struct Jute;
 
 const EVENT: i32 = -1;
 const PING: i32 = -2;
 
-/// The number of a message.
+/// Returns the ID that matches a reply to its request.
 fn xid(message: &[u8]) -> Option<i32> {
     Some(i32::from_be_bytes(message.get(4..8)?.try_into().ok()?))
 }
 
 impl Protocol for Jute {
     fn first(&self, _direction: Direction, bytes: &[u8]) -> Option<usize> {
-        Some(number(bytes)? as usize + 4).filter(|length| *length <= bytes.len())
+        Some(read_u32(bytes)? as usize + 4).filter(|length| *length <= bytes.len())
     }
 
     fn is_push(&self, reply: &[u8]) -> bool {

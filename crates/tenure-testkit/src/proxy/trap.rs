@@ -1,6 +1,6 @@
 //! Single messages that are held back, and delivered one by one in the order that the test chooses.
 //!
-//! A trap is *set* until it is stopped. Each message that it has caught has a [`Stall`] of its own, and stays held until it is
+//! A trap is *set* until it is stopped. Each message that it has caught has a dedicated [`Stall`], and stays held until it is
 //! delivered or its connection ends.
 //!
 //! The proxy's thread takes the lock of [`Traps`], and then that of one trap at a time. It calls a trap's closure with only the

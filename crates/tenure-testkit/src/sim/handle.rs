@@ -23,7 +23,8 @@ pub(crate) enum How {
 
 impl How {
     pub(super) fn draw(random: &mut StdRng) -> How {
-        let span = |random: &mut StdRng, most: u64| Duration::from_micros(random.random_range(0..most));
+        let span =
+            |random: &mut StdRng, max_micros: u64| Duration::from_micros(random.random_range(0..max_micros));
         match random.random_range(0..10) {
             0 => How::Try,
             1 => How::CancelAtPoll(random.random_range(1..6)),

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 pub(super) use super::handle::How;
 use super::handle::{Attempted, Handle, Primitive};
-use super::{Client, World};
+use super::world::{Client, World};
 use crate::judge::{Annotation, Attempt, LeaseId, Outcome, What};
 
 /// The longest step of work under a lease, unless the [`Mix`] or a storm makes it longer.
@@ -26,7 +26,7 @@ const SHORT_WORK: Duration = Duration::from_millis(60);
 pub(crate) struct Mix {
     /// The longest pause between two attempts of a task.
     pub(crate) pause: Duration,
-    /// The same while the effects of faults end, when there is little to learn.
+    /// The longest pause in the settling phase, in which attempts reveal little.
     pub(crate) settling_pause: Duration,
     /// The longest usual step of work under a lease while faults are injected.
     pub(crate) work: Duration,
@@ -104,7 +104,7 @@ pub(crate) enum LeaseEnd {
 }
 
 impl World {
-    /// How a task wants to hold a key. Draws only where there is a choice.
+    /// Chooses the mode for a key. It draws a random number only if there is a choice.
     fn mode(&self, key: usize, random: &mut StdRng) -> Mode {
         match self.setup.permits.filter(|_| key + 1 == self.keys.len()) {
             Some(of) => Mode::Permits { take: random.random_range(1..=of), of },
@@ -264,7 +264,7 @@ impl<'a> Entry<'a> {
         self.world.lease_ends.lock().unwrap_or_else(PoisonError::into_inner).entry(self.id).or_insert(end);
     }
 
-    /// Does some work or makes a call, after which the lease states its validity. False if it was lost meanwhile.
+    /// Awaits `work`, and then records the lease's validity. Returns false if the lease was lost meanwhile.
     async fn during(&self, lease: &Lease, work: impl Future) -> bool {
         let loss = tokio::select! {
             biased;
@@ -289,7 +289,7 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// A lease in a task's hands.
+/// A lease that a task holds.
 pub(super) struct Held<'a> {
     entry: Entry<'a>,
     handle: Handle,
@@ -304,14 +304,14 @@ impl Held<'_> {
         self.entry.during(self.lease(), work).await
     }
 
-    /// A write, with the lease's token, to what the key protects.
+    /// Writes to the protected resource with the lease's fencing token.
     fn write(&self) {
         let Entry { world, key, id, .. } = &self.entry;
         let mut registers = world.registers.lock().unwrap_or_else(PoisonError::into_inner);
         let mark = registers.entry(key.clone()).or_default();
         let token = self.lease().token();
         let entered = match mark.enter(self.lease().mode(), token) {
-            // No mark tells which of several takers is late.
+            // A high-water mark cannot tell which of several permit holders is stale.
             Err(FenceError::Unsupported { .. }) => return,
             entered => entered,
         };
@@ -341,7 +341,7 @@ impl Held<'_> {
     }
 }
 
-/// One task of a client: acquires, works, writes and releases until time is over.
+/// Runs one task of a client, which acquires, works, writes and releases until the run ends.
 pub(crate) async fn work(world: Arc<World>, client: u32, task: u32, times: Times) {
     let seed = world.seed.wrapping_mul(7919).wrapping_add(u64::from(client * 64 + task));
     let random = &mut StdRng::seed_from_u64(seed);
@@ -380,7 +380,7 @@ async fn use_lease(world: &World, mut held: Held<'_>, random: &mut StdRng, storm
     let longest_work = if !stormy {
         SHORT_WORK
     } else if random.random_bool(world.mix.long_work) {
-        // Long enough that some are lost while they are used, which is what validity is about.
+        // Some leases must be lost while they are in use, or their validity would not be tested.
         (setup.term * 2).min(Duration::from_secs(5))
     } else {
         world.mix.work
@@ -403,7 +403,7 @@ async fn use_lease(world: &World, mut held: Held<'_>, random: &mut StdRng, storm
         if random.random_bool(0.7) {
             held.write();
         }
-        // The writer goes on as a reader.
+        // The writer continues as a reader.
         if setup.readers > 0 && held.lease().mode() == Mode::Exclusive && random.random_bool(0.3) {
             let Some(reader) = held.downgrade().await else { return };
             held = reader;

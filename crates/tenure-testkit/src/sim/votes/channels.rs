@@ -1,4 +1,4 @@
-//! The pub/sub channels of a simulated server, on which releases are announced as in `lua/vote_release.lua`.
+//! The pub/sub channels of a simulated server, on which releases are announced as the engine's script does.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

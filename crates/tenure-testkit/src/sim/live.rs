@@ -1,0 +1,125 @@
+//! Runs the simulator's workload against a real Redis server, in real time.
+//!
+//! The seed selects the setup and the faults. The timing varies, so a run cannot be replayed exactly.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use rand::Rng;
+use tenure::engine::Engine;
+use tenure::engine::memory::Census;
+use tenure::engine::redis::Redis;
+use tenure::{Background, Key, Owner, Result, refresh_interval};
+
+use super::clock::SimClock;
+use super::phases::run;
+use super::world::{Store, World};
+use super::{Report, Setup};
+use crate::broken::Broken;
+use crate::judge::{Expectations, judge};
+
+/// The durations are shorter than in virtual time, where waiting costs nothing.
+const TTL: Duration = Duration::from_secs(1);
+const FAULT_DURATION: Duration = Duration::from_secs(4);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(250);
+/// The rate of the clients' clocks, in thousandths. The server's clock appears fast to them, but within the
+/// drift allowance.
+const CLIENT_CLOCK_RATE: u64 = 985;
+/// How long the census is retried.
+const CENSUS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Reads the ground truth from the server through a dedicated client.
+struct Server {
+    redis: Redis,
+    /// The prefix of the run's keys.
+    prefix: String,
+}
+
+#[async_trait]
+impl Store for Server {
+    async fn holders(&self, key: &Key) -> Vec<Owner> {
+        let view = self.redis.look(key).await;
+        view.map(|view| view.holders.iter().filter_map(|holder| holder.owner).collect()).unwrap_or_default()
+    }
+
+    async fn census(&self) -> Census {
+        let started = tokio::time::Instant::now();
+        loop {
+            match self.redis.list(&self.prefix, None).await {
+                Ok(page) => return Census { holders: page.keys.len(), ..Census::default() },
+                Err(error) => {
+                    assert!(started.elapsed() < CENSUS_TIMEOUT, "failed to list the remaining keys: {error}")
+                }
+            }
+        }
+    }
+}
+
+impl Setup {
+    /// Returns the setup of a seed for a run on a real server. It is adapted to `broken`, because some mistakes show only
+    /// under specific conditions.
+    #[must_use]
+    pub fn live(seed: u64, broken: Option<Broken>) -> Setup {
+        let mut setup = Setup { term: TTL, storm: FAULT_DURATION, store_rate: 1000, ..Setup::of(seed) };
+        setup.faults.limit = REQUEST_TIMEOUT;
+        match broken {
+            // The drift allowance grows with the TTL, and matters only if a lease is used until it expires.
+            Some(Broken::NoAllowance) => Setup {
+                term: TTL * 5,
+                storm: FAULT_DURATION * 5,
+                renewal: false,
+                readers: 0,
+                permits: None,
+                ..setup
+            },
+            // These mistakes show only if a reply is delayed by much of the TTL, or by more than the TTL.
+            Some(Broken::ValidityAfterReply | Broken::RenewalAlwaysKept) => {
+                setup.faults.limit = Duration::from_secs(2);
+                setup.storm = FAULT_DURATION * 3;
+                if broken == Some(Broken::ValidityAfterReply) {
+                    setup.renewal = false;
+                } else {
+                    setup.term = TTL * 3 / 10;
+                }
+                setup
+            }
+            // FIFO order is checked only if no notification is lost.
+            Some(Broken::ReadersPassWriter) => {
+                setup.faults.lost_push = 0;
+                Setup { clients: 4, tasks: 3, readers: 50, permits: None, ..setup }
+            }
+            // A handoff grants at most three seconds, so it shortens only a longer TTL.
+            Some(Broken::PushedGrantWithoutShortTerm) => Setup { term: TTL * 5, storm: TTL, ..setup },
+            _ => setup,
+        }
+    }
+}
+
+/// Runs clients against a Redis server, on dedicated keys, while their requests and replies are delayed, lost and
+/// duplicated. `setup` must come from [`Setup::live`].
+///
+/// # Errors
+/// If the server cannot be reached.
+pub async fn on_redis(url: &str, seed: u64, setup: Setup, broken: Option<Broken>) -> Result<Report> {
+    let prefix = format!("tenure-torture/{:08x}/", rand::rng().random::<u32>());
+    let options = Redis::options(url)?;
+    let mut world = World::new(seed, setup.clone(), broken, SimClock::new(CLIENT_CLOCK_RATE), prefix.clone());
+    for _ in 0..setup.clients {
+        // Other runs use the same server, perhaps with the same seed, so owners must not come from it.
+        let background = world.background(rand::random());
+        let engine = Arc::new(options.clone().connect(&background).await?);
+        world.add_behind_chaos(engine, background);
+    }
+    let redis = options.connect(&Background::on_this_runtime(rand::random())).await?;
+    let history = run(world, Arc::new(Server { redis, prefix })).await;
+    // A notification that is lost, or that arrives after its grant has expired, acts like one without a
+    // listener. The client releases the grant and the next waiter receives it, so FIFO order cannot be
+    // expected.
+    let in_time = setup.faults.late_push == 0 || setup.faults.limit / 2 < refresh_interval(setup.term) * 3;
+    let expected = setup.expectations(setup.faults.lost_push == 0 && in_time);
+    // The timeout appears slightly shorter on the clients' slow clocks.
+    let expected = Expectations { request_limit: setup.faults.limit * 9 / 10, ..expected };
+    let verdict = judge(&history, &expected);
+    Ok(Report { seed, broken, setup, history, verdict })
+}

@@ -1,0 +1,350 @@
+//! An in-memory Redlock server, which follows the engine's Lua scripts step by step.
+//!
+//! A server is down, quarantined or voting. It is quarantined after it may have lost data, until the locks
+//! that it granted earlier have expired. Times are microseconds on the server's own clock.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tenure::engine::redis::redlock::protocol::{
+    AHEAD, Bid, Held, Return, Says, Silent, Voter, Votes, silence,
+};
+use tenure::engine::{Holder, Mode, Page};
+use tenure::{Error, ErrorKind, Key, Owner, Result};
+use tokio::time::Instant;
+
+use super::Wrong;
+
+/// The time at which a run begins, in microseconds since the Unix epoch.
+const EPOCH: u64 = 1_700_000_000_000_000;
+
+/// The effect of a crash on a server's data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Crash {
+    /// The server restarts with all its data.
+    Kept,
+    /// The server restarts from an old snapshot.
+    Stale,
+    /// The server restarts without data.
+    Wiped,
+    /// The server is flushed, and does not restart.
+    Flushed,
+    /// An empty server with a long uptime takes the server's place.
+    Replaced,
+}
+
+pub(super) struct Node(Mutex<State>);
+
+pub(super) struct State {
+    clock_origin: Instant,
+    /// The rate of the server's clock, in thousandths.
+    rate: u64,
+    max_ttl: Duration,
+    /// How long the server keeps the last ballot of a key.
+    ballot_retention: Duration,
+    wrong: Option<Wrong>,
+    /// How far the server's clock is ahead.
+    pub(super) ahead: u64,
+    /// The server's time when the state was locked.
+    now: u64,
+    pub(super) down: bool,
+    data: Data,
+    /// The data that [`Crash::Stale`] restores.
+    snapshot: Data,
+    /// The time at which the server started.
+    started_at: u64,
+    /// Whether `INFO` would show that the server has lost data since its start.
+    has_lost_data: bool,
+    /// The marker that identifies this incarnation of the server. It is the time of its first request.
+    mark: Option<u64>,
+    /// The server rejects ballots up to and including this one.
+    ballot_floor: u64,
+    /// The server does not vote before this time.
+    quarantine_end: u64,
+    /// The owners whose final release this server has executed. None of them may be granted a lock again.
+    pub(super) released: BTreeSet<Owner>,
+}
+
+#[derive(Clone, Default)]
+struct Data {
+    locks: BTreeMap<Key, Lock>,
+    /// The highest ballot of each key, and the time at which that entry expires.
+    last: BTreeMap<Key, (u64, u64)>,
+}
+
+#[derive(Clone, Copy)]
+struct Lock {
+    owner: Owner,
+    ballot: u64,
+    expires_at: u64,
+}
+
+impl Node {
+    pub(super) fn new(
+        ahead: Duration,
+        rate: u64,
+        max_ttl: Duration,
+        ballot_retention: Duration,
+        wrong: Option<Wrong>,
+    ) -> Node {
+        Node(Mutex::new(State {
+            clock_origin: Instant::now(),
+            rate,
+            max_ttl,
+            ballot_retention,
+            wrong,
+            ahead: micros(ahead),
+            now: 0,
+            down: false,
+            data: Data::default(),
+            snapshot: Data::default(),
+            started_at: EPOCH,
+            has_lost_data: false,
+            mark: Some(0),
+            ballot_floor: 0,
+            quarantine_end: 0,
+            released: BTreeSet::new(),
+        }))
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        state.now = EPOCH + state.ahead + micros(state.clock_origin.elapsed()) / 1000 * state.rate;
+        state
+    }
+
+    /// Returns the state for a request, or an error if the server is down. The first request after a start
+    /// begins the quarantine.
+    fn begin_request(&self) -> Result<MutexGuard<'_, State>> {
+        let mut state = self.state();
+        if state.down {
+            return Err(Error::new(ErrorKind::Unavailable, "the server is down"));
+        }
+        if state.mark.is_none() {
+            let silence = match state.wrong {
+                Some(Wrong::NoSilence) => Duration::ZERO,
+                Some(Wrong::ShortSilence) => state.max_ttl / 8,
+                _ => silence(state.max_ttl),
+            };
+            state.mark = Some(state.now);
+            state.ballot_floor = state.after(AHEAD);
+            state.quarantine_end = state.after(silence);
+        }
+        Ok(state)
+    }
+}
+
+impl State {
+    fn has_mistake(&self, wrong: Wrong) -> bool {
+        self.wrong == Some(wrong)
+    }
+
+    /// Returns the server's time after `span` has passed.
+    fn after(&self, span: Duration) -> u64 {
+        self.now + micros(span)
+    }
+
+    /// Takes the snapshot that a later crash may restore.
+    pub(super) fn take_snapshot(&mut self) {
+        self.snapshot = self.data.clone();
+    }
+
+    /// Turns this into a server with the uptime `span` that has not yet received a request.
+    pub(super) fn reset_uptime(&mut self, span: Duration) {
+        self.started_at = self.now - micros(span);
+        self.has_lost_data = false;
+        self.mark = None;
+    }
+
+    /// Brings the server back as a new incarnation, which may have lost locks that it granted.
+    pub(super) fn start(&mut self, crash: Crash) {
+        match crash {
+            Crash::Kept => {}
+            Crash::Stale => self.data = self.snapshot.clone(),
+            Crash::Wiped | Crash::Flushed | Crash::Replaced => self.data = Data::default(),
+        }
+        match crash {
+            Crash::Flushed => {
+                self.has_lost_data = true;
+                self.mark = None;
+            }
+            Crash::Replaced => self.reset_uptime(Duration::from_secs(3600)),
+            _ => self.reset_uptime(Duration::ZERO),
+        }
+        self.down = false;
+    }
+
+    /// The lock of a key, unless it has expired.
+    fn lock_of(&self, key: &Key) -> Option<Lock> {
+        self.data.locks.get(key).copied().filter(|lock| lock.expires_at > self.now)
+    }
+
+    /// The holder of a key on this server.
+    pub(super) fn holder(&self, key: &Key) -> Option<Owner> {
+        let votes = !self.down && self.mark.is_some() && self.now >= self.quarantine_end;
+        self.lock_of(key).filter(|_| votes).map(|lock| lock.owner)
+    }
+
+    /// Returns the number of unexpired locks.
+    pub(super) fn lock_count(&self) -> usize {
+        self.data.locks.values().filter(|lock| lock.expires_at > self.now).count()
+    }
+
+    /// Returns an upper bound of the ballots that were accepted for a key, including those whose entries have
+    /// expired or were lost.
+    fn last_ballot(&self, key: &Key) -> u64 {
+        let known = self
+            .data
+            .last
+            .get(key)
+            .filter(|(_, expires_at)| *expires_at > self.now)
+            .map_or(0, |(last, _)| *last);
+        known.max(self.ballot_floor).max(self.after(AHEAD) - micros(self.ballot_retention))
+    }
+
+    fn vote(&mut self, bid: &Bid) -> Says {
+        if self.now < self.quarantine_end {
+            return Says::Silent { remaining: Duration::from_micros(self.quarantine_end - self.now) };
+        }
+        let held = self.lock_of(&bid.key);
+        match held {
+            Some(other) if other.owner != bid.owner => {
+                return Says::Held {
+                    remaining: Duration::from_micros(other.expires_at - self.now),
+                    holder: None,
+                };
+            }
+            Some(own) if own.ballot == bid.ballot => return Says::Yes,
+            None if bid.again => return Says::Held { remaining: Duration::ZERO, holder: None },
+            _ => {}
+        }
+        let last = self.last_ballot(&bid.key);
+        if bid.ballot < last || (bid.ballot == last && !self.has_mistake(Wrong::SameBallotTwice)) {
+            return Says::Old { last };
+        }
+        if bid.ballot > self.after(AHEAD) {
+            return Says::Far;
+        }
+        let expires_at = held.filter(|_| bid.again).map_or(self.after(bid.term), |own| own.expires_at);
+        self.data.locks.insert(bid.key.clone(), Lock { owner: bid.owner, ballot: bid.ballot, expires_at });
+        if !self.has_mistake(Wrong::BallotForgotten) {
+            self.data.last.insert(bid.key.clone(), (bid.ballot, self.after(self.ballot_retention)));
+        }
+        Says::Yes
+    }
+
+    fn renew(&mut self, held: &Held) -> Option<Duration> {
+        let ballot = held.ballot.unwrap_or(0);
+        let expires_at = self.after(held.term);
+        let current = self.lock_of(&held.key);
+        if self.has_mistake(Wrong::RenewalOverwrites)
+            || (current.is_none() && self.has_mistake(Wrong::RenewalRecreates))
+        {
+            self.data.locks.insert(held.key.clone(), Lock { owner: held.owner, ballot, expires_at });
+            return Some(held.term);
+        }
+        let lock = current.filter(|lock| lock.owner == held.owner && lock.ballot >= ballot)?;
+        let expires_at = lock.expires_at.max(expires_at);
+        self.data.locks.insert(held.key.clone(), Lock { expires_at, ..lock });
+        Some(Duration::from_micros(expires_at - self.now))
+    }
+
+    fn release(&mut self, held: &Held, last: u64) -> bool {
+        let is_own = |lock: Lock| {
+            lock.owner == held.owner
+                && (held.ballot.is_none_or(|ballot| lock.ballot <= ballot)
+                    || self.has_mistake(Wrong::ReleaseOfLaterBids))
+        };
+        let removes_lock = self
+            .lock_of(&held.key)
+            .is_some_and(|lock| is_own(lock) || self.has_mistake(Wrong::ReleaseOfAnybody));
+        if removes_lock {
+            self.data.locks.remove(&held.key);
+        }
+        if held.ballot.is_none() {
+            self.released.insert(held.owner);
+        }
+        if self.has_mistake(Wrong::ReleaseForgets) {
+            self.data.last.remove(&held.key);
+        } else if last <= self.after(AHEAD)
+            && last > self.last_ballot(&held.key)
+            && !self.has_mistake(Wrong::ReleaseRaisesNothing)
+        {
+            self.data.last.insert(held.key.clone(), (last, self.after(self.ballot_retention)));
+        }
+        removes_lock
+    }
+}
+
+impl fmt::Debug for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Node({} ahead)", self.state().ahead)
+    }
+}
+
+#[async_trait]
+impl Voter for Node {
+    async fn bid(&self, bids: &[Bid]) -> Result<Votes> {
+        let mut state = self.begin_request()?;
+        Ok(Votes { clock: state.now, says: bids.iter().map(|bid| state.vote(bid)).collect() })
+    }
+
+    async fn renew(&self, locks: &[Held]) -> Result<Vec<Option<Duration>>> {
+        let mut state = self.begin_request()?;
+        if state.now < state.quarantine_end {
+            return Err(Error::new(ErrorKind::Unavailable, "the server is quarantined"));
+        }
+        Ok(locks.iter().map(|held| state.renew(held)).collect())
+    }
+
+    async fn release(&self, releases: &[Return]) -> Result<Vec<Option<bool>>> {
+        let mut state = self.begin_request()?;
+        Ok(releases.iter().map(|release| Some(state.release(&release.held, release.last))).collect())
+    }
+
+    async fn silent(&self) -> Result<Option<Silent>> {
+        let state = self.begin_request()?;
+        let mark = state.mark.unwrap_or_default().to_be_bytes().to_vec();
+        let remembers = (!state.has_lost_data || state.has_mistake(Wrong::LossUnseen))
+            .then(|| Duration::from_micros(state.now - state.started_at));
+        Ok((state.now < state.quarantine_end).then_some(Silent { mark, remembers }))
+    }
+
+    async fn forgot(&self, mark: &[u8], age: Duration) -> Result<()> {
+        let mut state = self.begin_request()?;
+        if state.mark.is_some_and(|own| own.to_be_bytes() == mark) {
+            let since = state.now - micros(age);
+            let max_skew = 2 * micros(AHEAD);
+            let silence = micros(silence(state.max_ttl)).max(max_skew);
+            state.ballot_floor = state.ballot_floor.min(since + max_skew);
+            state.quarantine_end = state.quarantine_end.min(since + silence);
+        }
+        Ok(())
+    }
+
+    async fn look(&self, key: &Key) -> Result<Option<Holder>> {
+        let state = self.begin_request()?;
+        Ok(state.lock_of(key).map(|lock| Holder {
+            owner: Some(lock.owner),
+            mode: Mode::Exclusive,
+            remaining: Duration::from_micros(lock.expires_at - state.now),
+            raw: Some(lock.ballot),
+            host: None,
+            since_unix_ms: None,
+            value: Vec::new(),
+        }))
+    }
+
+    async fn list(&self, starts_with: &str, _: Option<&str>) -> Result<Page> {
+        let state = self.begin_request()?;
+        let keys = state.data.locks.keys().filter(|key| key.as_str().starts_with(starts_with));
+        Ok(Page { keys: keys.cloned().collect(), next: None })
+    }
+}
+
+pub(super) fn micros(span: Duration) -> u64 {
+    u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
+}

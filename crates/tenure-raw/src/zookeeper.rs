@@ -144,7 +144,7 @@ impl<S: Read + Write> Zk<S> {
     /// Gives every client exactly these permissions on a node, as letters of `rwcda`.
     ///
     /// # Errors
-    /// If the server does not answer, or rejects the request.
+    /// If the server does not reply, or rejects the request.
     pub fn set_permissions(&mut self, path: &str, letters: &str) -> io::Result<()> {
         const ANY_VERSION: i32 = -1;
         let granted = "rwcda".chars().enumerate().filter(|(_, letter)| letters.contains(*letter));

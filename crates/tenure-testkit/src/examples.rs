@@ -23,11 +23,11 @@ pub fn folder() -> &'static Path {
                 cargo.env_remove(&name);
             }
         }
-        // The examples are beside the folder of the tests.
-        let tests = std::env::current_exe().expect("a test is a file");
-        let built = tests.parent().and_then(Path::parent).expect("it lies in a folder");
+        // The folders of the examples and of the test programs have the same parent.
+        let tests = std::env::current_exe().expect("failed to locate the test program");
+        let built = tests.parent().and_then(Path::parent).expect("the test must be in a target folder");
         cargo.arg(if built.ends_with("release") { "--release" } else { "--profile=test" });
-        assert!(cargo.stdin(Stdio::null()).status().expect("cargo is there").success());
+        assert!(cargo.stdin(Stdio::null()).status().expect("failed to start cargo").success());
         built.join("examples")
     })
 }

@@ -14,13 +14,13 @@ use rustix::fs::{FlockOperation, flock};
 pub struct Counter(PathBuf);
 
 impl Counter {
-    /// The counter in a folder. A missing file stands for 0.
+    /// Returns the counter in a folder. A missing file counts as 0.
     #[must_use]
     pub fn within(folder: &Path) -> Counter {
         Counter(folder.join("counter"))
     }
 
-    /// The number.
+    /// Reads the number.
     ///
     /// # Errors
     /// If the file cannot be read or holds no number.
@@ -48,10 +48,10 @@ impl Counter {
 pub struct Journal(File);
 
 impl Journal {
-    /// Opens or creates it.
+    /// Opens the journal, and creates its file if necessary.
     ///
     /// # Errors
-    /// If that fails.
+    /// If the file cannot be opened.
     pub fn open(path: &Path) -> io::Result<Journal> {
         Ok(Journal(File::options().create(true).append(true).open(path)?))
     }
@@ -59,7 +59,7 @@ impl Journal {
     /// Appends a line.
     ///
     /// # Errors
-    /// If that fails.
+    /// If the file cannot be written.
     pub fn note(&mut self, line: &str) -> io::Result<()> {
         self.0.write_all(format!("{line}\n").as_bytes())
     }
@@ -93,7 +93,7 @@ impl Register {
     /// Returns the register's current state.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// If the file cannot be read.
     pub fn read(&self) -> io::Result<Registered> {
         self.step(|state| *state)
     }
@@ -102,7 +102,7 @@ impl Register {
     /// the token is stale.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// If the file cannot be written.
     pub fn enter(&self, token: u64) -> io::Result<Option<u64>> {
         self.step(|state| {
             if token < state.mark {
@@ -113,19 +113,20 @@ impl Register {
         })
     }
 
-    /// Writes, unless the token is stale. Returns whether it did.
+    /// Writes a value, unless the token is stale. Returns whether the write was accepted.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// If the file cannot be written.
     pub fn write(&self, token: u64, value: u64) -> io::Result<bool> {
         self.write_and(token, value, |_| ())
     }
 
-    /// As [`write`](Register::write); `tell` is called with the result while the register is still locked.
+    /// Like [`write`](Register::write), but calls `report` with the result while the register is still
+    /// locked.
     ///
     /// # Errors
-    /// If it cannot be written.
-    pub fn write_and(&self, token: u64, value: u64, tell: impl FnOnce(bool)) -> io::Result<bool> {
+    /// If the file cannot be written.
+    pub fn write_and(&self, token: u64, value: u64, report: impl FnOnce(bool)) -> io::Result<bool> {
         self.step(|state| {
             let accepted = token >= state.mark;
             if accepted {
@@ -133,7 +134,7 @@ impl Register {
             } else {
                 state.refused += 1;
             }
-            tell(accepted);
+            report(accepted);
             accepted
         })
     }
@@ -142,12 +143,12 @@ impl Register {
         let guard = File::options().create(true).append(true).open(self.0.with_extension("lock"))?;
         flock(&guard, FlockOperation::LockExclusive)?;
         let mut state = self.load()?;
-        let answer = step(&mut state);
+        let result = step(&mut state);
         let new = self.0.with_extension("new");
         let Registered { mark, value, accepted, refused } = state;
         std::fs::write(&new, format!("{mark} {value} {accepted} {refused}"))?;
         std::fs::rename(new, &self.0)?;
-        Ok(answer)
+        Ok(result)
     }
 
     fn load(&self) -> io::Result<Registered> {
@@ -158,7 +159,7 @@ impl Register {
         let numbers: Vec<u64> = text.split(' ').filter_map(|word| word.parse().ok()).collect();
         match numbers[..] {
             [mark, value, accepted, refused] => Ok(Registered { mark, value, accepted, refused }),
-            _ => Err(io::Error::other(format!("no register: {text:?}"))),
+            _ => Err(io::Error::other(format!("invalid register file: {text:?}"))),
         }
     }
 }

@@ -17,12 +17,12 @@ use crate::judge::{Annotation, Attempt, LeaseId, Outcome, Recorder, What};
 use crate::register::{Counter, Register};
 
 /// The delay after a failed attempt.
-const AFTER_AN_ERROR: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The share of leases that are extended. Some stores recreate the lock for that, and no waiter may be admitted
 /// meanwhile.
-const LONGER: f64 = 0.1;
+const EXTENDED_SHARE: f64 = 0.1;
 /// The maximum time for which a worker holds a lease.
-const LONGEST_TURN: Duration = Duration::from_millis(6);
+const MAX_WORK_TIME: Duration = Duration::from_millis(6);
 
 /// The resource that a lock protects.
 #[derive(Clone, Debug)]
@@ -34,35 +34,37 @@ pub enum Protected {
 }
 
 impl Protected {
-    /// Reads, waits, writes: a concurrent update is lost, unless it is refused.
+    /// Increments the resource with a pause between the read and the write. Without a fence, a concurrent
+    /// update is lost.
     ///
     /// A paused process can keep the file locked. So the worker waits for the file on another thread, and still notices a lost
     /// lease meanwhile.
-    async fn add_one(
+    async fn increment(
         &self,
         lease: LeaseId,
         token: u64,
-        note: impl Fn(What) + Clone + Send + 'static,
+        record: impl Fn(What) + Clone + Send + 'static,
     ) -> io::Result<()> {
         let wrote = {
-            let note = note.clone();
-            move |accepted| note(What::Wrote { lease, token, accepted })
+            let record = record.clone();
+            move |accepted| record(What::Wrote { lease, token, accepted })
         };
         match self {
             Protected::Fenced(register) => {
-                note(What::Enters { lease, token });
-                let value = aside(register, move |register| register.enter(token)).await?;
-                note(What::Entered { lease, value });
+                record(What::Enters { lease, token });
+                let value = on_blocking_thread(register, move |register| register.enter(token)).await?;
+                record(What::Entered { lease, value });
                 let Some(value) = value else {
                     wrote(false);
                     return Ok(());
                 };
                 pause().await;
                 let value = value + 1;
-                note(What::Writes { lease, token, value });
+                record(What::Writes { lease, token, value });
                 let accepted =
-                    aside(register, move |register| register.write_and(token, value, wrote)).await?;
-                note(What::Written { lease, accepted });
+                    on_blocking_thread(register, move |register| register.write_and(token, value, wrote))
+                        .await?;
+                record(What::Written { lease, accepted });
             }
             Protected::Plain(counter) => {
                 let value = counter.read()?;
@@ -75,7 +77,7 @@ impl Protected {
     }
 }
 
-async fn aside<T: Send + 'static>(
+async fn on_blocking_thread<T: Send + 'static>(
     register: &Register,
     step: impl FnOnce(&Register) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
@@ -84,15 +86,15 @@ async fn aside<T: Send + 'static>(
 }
 
 async fn pause() {
-    let most = u64::try_from(LONGEST_TURN.as_micros()).unwrap_or(u64::MAX);
-    let micros = rand::rng().random_range(0..most);
+    let max_micros = u64::try_from(MAX_WORK_TIME.as_micros()).unwrap_or(u64::MAX);
+    let micros = rand::rng().random_range(0..max_micros);
     tokio::time::sleep(Duration::from_micros(micros)).await;
 }
 
-/// Returns the longest TTL to which a worker extends a lease with the TTL `term`.
+/// Returns the longest TTL to which a worker extends a lease with the TTL `ttl`.
 #[must_use]
-pub fn longest_term(term: Duration) -> Duration {
-    term * 3 / 2
+pub fn longest_term(ttl: Duration) -> Duration {
+    ttl * 3 / 2
 }
 
 /// One of the clients in a run.
@@ -111,7 +113,7 @@ impl Worker {
     /// lock for each round, and must always use the same key.
     ///
     /// # Errors
-    /// If the key is invalid, or what it protects cannot be read or written.
+    /// If the key is invalid, or the resource cannot be read or written.
     pub async fn work(
         &self,
         lock: impl Fn() -> Lock,
@@ -134,7 +136,8 @@ impl Worker {
     ) -> io::Result<()> {
         let key = lock().key().map_err(io::Error::other)?.clone();
         while !is_over() {
-            let (lock, attempt) = (lock(), self.recorder.next_id());
+            let lock = lock();
+            let attempt = self.recorder.next_id();
             let mode = lock.mode();
             self.record(&key, What::AcquireBegins { attempt, mode });
             match pace.acquire(&lock, self.longest_term).await {
@@ -142,7 +145,7 @@ impl Worker {
                 Ok(Err(outcome)) => self.record(&key, What::AcquireEnds { attempt, outcome }),
                 Err(error) => {
                     self.record_error(&key, attempt, &error);
-                    tokio::time::sleep(AFTER_AN_ERROR).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
@@ -160,18 +163,19 @@ impl Worker {
         let id = self.record_grant(key, attempt, &lease);
         let token = lease.token().get();
         // The worker writes without checking that it still holds the key, like a process that paused at the wrong moment.
-        let note = {
-            let (worker, key) = (self.clone(), key.clone());
+        let record = {
+            let worker = self.clone();
+            let key = key.clone();
             move |what| worker.record(&key, what)
         };
         let work = async {
-            if rand::rng().random_bool(LONGER) && lease.extend(self.longest_term).await.is_ok() {
+            if rand::rng().random_bool(EXTENDED_SHARE) && lease.extend(self.longest_term).await.is_ok() {
                 self.record(key, What::Stated { lease: id, valid_until: lease.valid_until() });
             }
             pace.linger(self.longest_term).await;
             match lease.mode() {
-                Mode::Exclusive => protected.add_one(id, token, note).await,
-                // These holders would fence each other out, though all hold rightly.
+                Mode::Exclusive => protected.increment(id, token, record).await,
+                // These holders legitimately overlap, so their writes would fence each other out.
                 Mode::Shared | Mode::Permits { .. } => {
                     pause().await;
                     Ok(())

@@ -1,6 +1,6 @@
 //! A process that works under a lock until a file named `stop` appears, or until it is killed.
 //!
-//! Usage: `tenure-worker TASK URL KEY FOLDER TERM_MS`. `TASK` is `counter`, `hold`, `watch` or `full`, and `TERM_MS` is the TTL.
+//! Usage: `tenure-worker TASK URL KEY FOLDER TTL_MS`. `TASK` is `counter`, `hold`, `watch` or `full`.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -15,17 +15,17 @@ type Outcome = Result<(), Box<dyn Error>>;
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Outcome {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [task, url, key, folder, term] = &arguments[..] else {
-        return Err("usage: tenure-worker TASK URL KEY FOLDER TERM_MS".into());
+    let [task, url, key, folder, ttl_ms] = &arguments[..] else {
+        return Err("usage: tenure-worker TASK URL KEY FOLDER TTL_MS".into());
     };
     let folder = PathBuf::from(folder);
     let tenure = tenure::connect(url).await?;
-    let lock = tenure.mutex(key).ttl(Duration::from_millis(term.parse()?));
+    let lock = tenure.mutex(key).ttl(Duration::from_millis(ttl_ms.parse()?));
     match task.as_str() {
         "counter" => count(&lock, &folder).await?,
         "hold" => hold(&lock, &folder).await?,
         "watch" => watch(&lock, &folder).await?,
-        "full" => full(&tenure, &lock, &folder).await?,
+        "full" => fill_disk(&tenure, &lock, &folder).await?,
         other => return Err(format!("unknown task {other}").into()),
     }
     drop(lock);
@@ -33,7 +33,7 @@ async fn main() -> Outcome {
     Ok(())
 }
 
-fn stopped(folder: &Path) -> bool {
+fn should_stop(folder: &Path) -> bool {
     folder.join("stop").exists()
 }
 
@@ -43,17 +43,18 @@ fn journal(folder: &Path) -> std::io::Result<Journal> {
 
 async fn count(lock: &Lock, folder: &Path) -> Outcome {
     let mut journal = journal(folder)?;
-    while !stopped(folder) {
+    while !should_stop(folder) {
         let lease = lock.acquire().await?;
         let held = || lease.is_held();
-        add_one(folder, &mut journal, held).await?;
+        increment(folder, &mut journal, held).await?;
         let _ = lease.release().await?;
     }
     Ok(())
 }
 
-/// Reads, waits, writes: a concurrent update is lost.
-async fn add_one(folder: &Path, journal: &mut Journal, held: impl Fn() -> bool) -> Outcome {
+/// Increments the counter with a pause between the read and the write, so that a concurrent update would be
+/// lost.
+async fn increment(folder: &Path, journal: &mut Journal, held: impl Fn() -> bool) -> Outcome {
     let counter = Counter::within(folder);
     let next = counter.read()? + 1;
     pause(0..2_000).await;
@@ -71,7 +72,7 @@ async fn add_one(folder: &Path, journal: &mut Journal, held: impl Fn() -> bool) 
 async fn hold(lock: &Lock, folder: &Path) -> Outcome {
     let lease = lock.acquire().await?;
     std::fs::write(folder.join("held"), lease.token().to_string())?;
-    while !stopped(folder) {
+    while !should_stop(folder) {
         pause(5_000..10_000).await;
     }
     let _ = lease.release().await?;
@@ -84,15 +85,15 @@ async fn watch(lock: &Lock, folder: &Path) -> Outcome {
     std::fs::write(folder.join("held"), lease.token().to_string())?;
     let cause = lease.lost().await;
     if tenure::Moment::now() > lease.valid_until() {
-        return Err(format!("told too late: {cause:?}").into());
+        return Err(format!("the holder was told too late of its loss: {cause:?}").into());
     }
     println!("lost in time: {cause:?}");
     Ok(())
 }
 
-/// Fills the folder's disk while holding the lock: failed requests say so, the lease is either kept or reported lost, and
-/// everything works again once there is room.
-async fn full(tenure: &Tenure, lock: &Lock, folder: &Path) -> Outcome {
+/// Fills the folder's disk while holding the lock. A failed request must report that it had no effect, and
+/// the lease must be either held or reported lost. Locking must work again once space is freed.
+async fn fill_disk(tenure: &Tenure, lock: &Lock, folder: &Path) -> Outcome {
     let lease = lock.acquire().await?;
     let filler = folder.join("filler");
     let mut file = std::fs::File::create(&filler)?;
@@ -102,21 +103,21 @@ async fn full(tenure: &Tenure, lock: &Lock, folder: &Path) -> Outcome {
         let another = format!("full/{}", rand::rng().random::<u64>());
         let value = vec![1; tenure::MAX_VALUE_BYTES];
         match tenure.mutex(another).value(value).try_acquire().await {
-            // Room that was in the log already.
+            // The database's log still had space for this request.
             Ok(lease) => std::mem::forget(lease),
             Err(error) => break error,
         }
     };
     println!("refused: {error:?}");
     if error.may_have_taken_effect() {
-        return Err("nothing can have taken effect on a full disk".into());
+        return Err("a request that fails on a full disk must report that it had no effect".into());
     }
-    // Two terms: renewals fail, or find room in the log.
+    // Wait for about two TTLs, during which renewals either fail or find space in the log.
     let lost = tokio::time::timeout(lease.remaining() * 2, lease.lost()).await.is_ok();
-    let still = lease.is_held();
-    println!("held: {still}, lost: {lost}");
-    if still == lost {
-        return Err("held and lost at once".into());
+    let is_held = lease.is_held();
+    println!("held: {is_held}, lost: {lost}");
+    if is_held == lost {
+        return Err("the lease must be either held or reported lost".into());
     }
     drop(file);
     std::fs::remove_file(filler)?;

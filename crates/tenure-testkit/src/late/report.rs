@@ -10,12 +10,12 @@ use super::{TIMEOUT, extended_ttl, ttl};
 use crate::judge::{Event, Expectations, History, INVARIANTS, Verdict, Violation};
 use crate::proxy::{Delivery, Direction};
 
-/// The invariants that judge speed or the order of waiters, which a stalled connection or a busy machine may break.
+/// The invariants that concern speed or the order of waiters, which a stalled connection or a busy machine may break.
 const NOT_ABOUT_SAFETY: [&str; 4] = ["loss_told", "fifo", "served", "no_herd"];
 /// How many failures are shown with their history.
 const HISTORIES_SHOWN: usize = 2;
 
-/// Judges a history by the safety invariants. The verdict has all events of the violation's key, since a history is short.
+/// Checks a history against the safety invariants. The verdict has all events of the violation's key, since a history is short.
 pub(super) fn judge_safety(history: &History, promises: &Guarantees) -> Verdict {
     let expectations = Expectations {
         fifo: false,

@@ -45,7 +45,7 @@ struct State {
     stall: Option<Stall>,
 }
 
-/// A call in flight. Dropping it ends the call, also if the caller was cancelled.
+/// A call in flight. Dropping it ends the call, even if the caller was cancelled.
 struct InFlight<'a> {
     tap: &'a Tap,
     write: Write,

@@ -6,8 +6,8 @@
 //!
 //! | Module | Job |
 //! | --- | --- |
-//! | `plan` | What a seed decides before a run begins |
-//! | `run` | The course of one run |
+//! | `plan` | The parameters that a seed selects before a run begins |
+//! | `run` | The phases of one run |
 //! | `network` | Connections, and the faults that strike their messages |
 //! | `pause` | The clock of a client, and its pauses |
 //! | `store`, `redis`, `postgres` | The servers, and how their ground truth is read |

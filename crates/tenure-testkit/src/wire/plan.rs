@@ -1,4 +1,4 @@
-//! What a seed decides before a run begins.
+//! The parameters that a seed selects before a run begins.
 //!
 //! Each run has only some of the faults and calls, because one that is always present hides the executions that happen only
 //! without it.
@@ -208,16 +208,16 @@ fn draw_faults(deployment: Deployment, random: &mut StdRng) -> Vec<Fault> {
 }
 
 fn draw_setup(deployment: Deployment, random: &mut StdRng) -> Setup {
-    let term = Duration::from_millis(pick(random, &[300, 600, 600, 1000, 1000, 2000, 5000, 30_000]));
+    let ttl = Duration::from_millis(pick(random, &[300, 600, 600, 1000, 1000, 2000, 5000, 30_000]));
     let can_share = deployment != Deployment::Redlock;
     Setup {
         clients: random.random_range(2..=3),
         tasks: pick(random, &[1, 1, 2, 3, 4]),
         keys: pick(random, &[1, 1, 2, 3]),
-        term,
+        term: ttl,
         renewal: random.random_bool(0.85),
         store_rate: pick(random, &[990, 1000, 1010]),
-        storm: pace(term) * random.random_range(6..=12),
+        storm: pace(ttl) * random.random_range(6..=12),
         faults: Faults {
             limit: Duration::from_millis(pick(random, &[800, 2000, 2000, 2000])),
             ..Faults::none()

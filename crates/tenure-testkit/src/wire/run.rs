@@ -1,4 +1,4 @@
-//! The course of one run: the clients connect, work while faults are injected, finish without faults, and close.
+//! The phases of one run: the clients connect, work while faults are injected, finish without faults, and close.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

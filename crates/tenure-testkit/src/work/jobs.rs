@@ -24,7 +24,7 @@ pub enum FailedRuns {
 }
 
 impl Worker {
-    /// Asks to run the current tick of `job`, whose key is `key`, again and again until the run is over.
+    /// Repeatedly tries to run the current tick of `job`, whose key is `key`, until the run is over.
     pub async fn run_jobs(&self, job: &Once, key: &Key, failed_runs: FailedRuns, is_over: impl Fn() -> bool) {
         let retry_failed = failed_runs == FailedRuns::AreRetried;
         while !is_over() {

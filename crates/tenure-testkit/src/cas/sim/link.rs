@@ -1,4 +1,4 @@
-//! One process's way to the store, which can fail while the other processes keep working.
+//! One process's connection to the store, which can fail while the other processes keep working.
 
 use std::future::pending;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -38,7 +38,7 @@ pub enum Mistake {
     EarlierHeartbeatCounts,
     /// A waiter counts a heartbeat's TTL from before the read that showed it.
     WatchStartsBeforeRead,
-    /// A read is believed even if it is older than the client's own write.
+    /// A read is trusted even if it is older than the client's own write.
     ReadsGoBack,
     /// The store's clock never ends a lock, so processes that only try cannot take over.
     NoDatedExpiry,
@@ -231,7 +231,7 @@ impl BrokenEngine {
         renewed
     }
 
-    /// Returns whether the store shows the last heartbeat that was sent for a stake.
+    /// Returns whether the store shows the last heartbeat that was sent for a lock entry.
     async fn has_recent_heartbeat(&self, stake: &Stake) -> bool {
         let sent = self.store.memory().entries[&format!("\"{}\"", stake.owner)].1["heartbeat"].to_string();
         let reading =

@@ -36,7 +36,7 @@ pub(super) struct World {
     clients: AtomicU32,
 }
 
-/// A client, with its own clock and its own way to the store.
+/// A client, with its own clock and its own connection to the store.
 pub(super) struct Process {
     pub(super) number: u32,
     pub(super) tenure: Tenure,

@@ -1,6 +1,6 @@
 //! The sweep over pairs of messages, with a TTL below the request timeout.
 //!
-//! A message that is late but not timed out is still believed, although the lock that it reports may have expired. A case
+//! A message that is late but not timed out is still trusted, although the lock that it reports may have expired. A case
 //! holds two requests, replies or pushes of the subject at the same time, and delivers them in either order. Messages are
 //! chosen by their kind and number, so the sweep knows nothing about a store's commands.
 //!
@@ -37,7 +37,7 @@ const MAX_EXTRA_CASES: usize = 30;
 /// How many of the cases a sweep over pairs runs.
 #[derive(Clone, Copy, Debug)]
 pub enum Extent {
-    /// This many.
+    /// A fixed number of cases.
     Cases(usize),
     /// As many as start within this time.
     Time(Duration),
@@ -155,7 +155,7 @@ impl fmt::Display for PairReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "{} cases: {} held two messages at once ({} with a request, {} with a reply, {} with a push, {} with a freeze)",
+            "{} cases: {} held two messages concurrently ({} with a request, {} with a reply, {} with a push, {} with a freeze)",
             self.results.len(),
             self.results.iter().filter(|result| result.held_both).count(),
             self.times_held(Hold::Request),

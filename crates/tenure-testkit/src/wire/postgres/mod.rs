@@ -69,7 +69,7 @@ pub(super) struct Postgres {
     is_demoted: bool,
     /// The entries after the last statement.
     entries: Vec<Entry>,
-    // After the connections, so that it is dropped after them.
+    // Declared after the connections, because fields are dropped in order.
     server: PostgresServer,
 }
 

@@ -86,7 +86,7 @@ pub(super) struct Server {
     clock: File,
     pub(super) version: String,
     _process: Process,
-    // After the process, so that it is dropped after it.
+    // Declared after the process, because fields are dropped in order.
     folder: TempDir,
 }
 

@@ -4,6 +4,7 @@ mod front;
 mod full_or_shared;
 mod late_requests;
 mod logins;
+mod many_waiters;
 mod relay;
 mod run_once;
 mod uncontended;

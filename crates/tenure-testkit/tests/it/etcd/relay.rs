@@ -1,7 +1,10 @@
 //! An HTTP/2 relay that withholds one gRPC request, and delivers it after its client has given up on it.
+//! It also counts the calls that are open concurrently.
 
+use std::collections::HashSet;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use tenure_testkit::server::free_port;
@@ -16,6 +19,7 @@ const PREFACE_BYTES: usize = 24;
 const HEADER_BYTES: usize = 9;
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
 const END_STREAM: u8 = 1;
 
 /// The bytes that identify the request to withhold, and where to put that request.
@@ -24,6 +28,7 @@ type Trap = Arc<Mutex<Option<(Vec<u8>, oneshot::Sender<LateRequest>)>>>;
 pub(super) struct Relay {
     pub(super) address: SocketAddr,
     trap: Trap,
+    peak_calls: Arc<AtomicUsize>,
 }
 
 /// A request that the server has not received yet. The client's side of its connection is closed.
@@ -36,14 +41,24 @@ pub(super) struct LateRequest {
 impl Relay {
     pub(super) async fn start(server: SocketAddr) -> Relay {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, free_port().unwrap())).await.unwrap();
-        let relay = Relay { address: listener.local_addr().unwrap(), trap: Trap::default() };
+        let relay = Relay {
+            address: listener.local_addr().unwrap(),
+            trap: Trap::default(),
+            peak_calls: Arc::default(),
+        };
+        let peak_calls = relay.peak_calls.clone();
         let trap = relay.trap.clone();
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                tokio::spawn(relay_connection(client, server, trap.clone()));
+                tokio::spawn(relay_connection(client, server, trap.clone(), peak_calls.clone()));
             }
         });
         relay
+    }
+
+    /// Returns the largest number of calls that one connection has had open.
+    pub(super) fn peak_calls(&self) -> usize {
+        self.peak_calls.load(Ordering::SeqCst)
     }
 
     /// Runs `action`, and withholds the first request that contains `pattern`.
@@ -89,7 +104,12 @@ fn frames_of(mut socket: OwnedReadHalf) -> mpsc::UnboundedReceiver<Vec<u8>> {
     frames
 }
 
-async fn relay_connection(mut client: TcpStream, server: SocketAddr, trap: Trap) -> io::Result<()> {
+async fn relay_connection(
+    mut client: TcpStream,
+    server: SocketAddr,
+    trap: Trap,
+    peak_calls: Arc<AtomicUsize>,
+) -> io::Result<()> {
     let mut server = TcpStream::connect(server).await?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
@@ -104,11 +124,24 @@ async fn relay_connection(mut client: TcpStream, server: SocketAddr, trap: Trap)
     let (from_server, mut to_server) = server.into_split();
     let mut from_client = frames_of(from_client);
     let mut from_server = frames_of(from_server);
+    let mut open_calls = HashSet::new();
     loop {
         tokio::select! {
-            frame = from_server.recv() => to_client.write_all(&frame.ok_or(io::ErrorKind::BrokenPipe)?).await?,
+            frame = from_server.recv() => {
+                let frame = frame.ok_or(io::ErrorKind::BrokenPipe)?;
+                if frame[3] == HEADERS && frame[4] & END_STREAM != 0 {
+                    open_calls.remove(&frame[5..HEADER_BYTES]);
+                }
+                to_client.write_all(&frame).await?;
+            }
             frame = from_client.recv() => {
                 let frame = frame.ok_or(io::ErrorKind::BrokenPipe)?;
+                if frame[3] == HEADERS {
+                    open_calls.insert(frame[5..HEADER_BYTES].to_vec());
+                    peak_calls.fetch_max(open_calls.len(), Ordering::SeqCst);
+                } else if frame[3] == RST_STREAM {
+                    open_calls.remove(&frame[5..HEADER_BYTES]);
+                }
                 let matches = |pattern: &[u8]| frame.windows(pattern.len()).any(|part| part == pattern);
                 let sprung = trap.lock().unwrap().take_if(|(pattern, _)| frame[3] == DATA && matches(pattern));
                 if let Some((_, sender)) = sprung {

@@ -60,6 +60,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use tokio::sync::Semaphore;
 
 use self::notify::Listeners;
 use self::renew::Moves;
@@ -105,6 +106,8 @@ pub(super) struct Store {
     leases: Leases,
     entries: OwnEntries,
     watches: Watches,
+    /// Limits the concurrent reads of the wait tasks.
+    wait_reads: Arc<Semaphore>,
     listeners: Listeners,
     uncontended: Streak,
     mailboxes: OnceLock<Arc<Mailboxes>>,
@@ -145,6 +148,7 @@ impl Store {
             clock,
             leases: Leases::default(),
             entries: OwnEntries::default(),
+            wait_reads: Arc::new(Semaphore::new(wait::MAX_CONCURRENT_READS)),
             listeners: Listeners::default(),
             uncontended: Streak::default(),
             mailboxes: OnceLock::new(),

@@ -16,6 +16,7 @@ use std::ops::Range;
 use std::sync::Weak;
 use std::time::Duration;
 
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::AbortHandle;
 
 use super::Store;
@@ -37,6 +38,9 @@ const NOTIFICATION_DELAY_PER_ENTRY: Duration = Duration::from_millis(250);
 const FAR_DELAY_PER_ENTRY: Duration = Duration::from_millis(2);
 /// An exclusive waiter with fewer predecessors than this is near the head.
 const NEAR_HEAD: usize = 8;
+/// One deletion can make every waiter of a long queue read that queue. Without a limit, those reads would time out and
+/// be repeated, and would crowd out the releases that shorten the queue (bounded requests, R23).
+pub(super) const MAX_CONCURRENT_READS: usize = 16;
 
 /// How a waiter expects to learn that it has been admitted.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -131,9 +135,11 @@ async fn run(
         }
         let (directory, _) = names::split(&own.name);
         let watch = watches.deletions(directory, prefix_end(directory)).await;
+        let permit = read_permit(&weak_store).await;
         let Some(store) = weak_store.upgrade() else { return };
         let read = store.read_predecessors(&own).await;
         drop(store);
+        drop(permit);
         let outcome = match (watch, read) {
             (_, Ok(None)) => Outcome::Deleted,
             (Some(watch), Ok(Some(current))) => {
@@ -165,8 +171,15 @@ fn far_threshold(mode: Mode) -> usize {
     }
 }
 
+/// Waits until this task may read, without keeping the store alive. Returns `None` if the store is gone.
+async fn read_permit(store: &Weak<Store>) -> Option<OwnedSemaphorePermit> {
+    let reads = store.upgrade()?.wait_reads.clone();
+    reads.acquire_owned().await.ok()
+}
+
 /// Whether a read confirms that `entry` exists. Returns false if the read fails.
 async fn still_exists(store: &Weak<Store>, entry: &Entry) -> bool {
+    let _permit = read_permit(store).await;
     let Some(connection) = store.upgrade().map(|store| store.requests.clone()) else { return false };
     let Ok(response) = connection.send(&RangeRequest::name(&entry.name)).await else { return false };
     // The name may have been reused for a newer entry, which is behind the waiter.

@@ -19,24 +19,24 @@ use super::{Expectations, History, Violation};
 pub fn check(history: &History, _: &Expectations) -> Result<(), Violation> {
     let mut active: HashMap<Key, Vec<Lease>> = HashMap::new();
     for lease in leases(history) {
-        let inside = active.entry(lease.key.clone()).or_default();
-        inside.retain(|other| other.end() > lease.acquired);
+        let holders = active.entry(lease.key.clone()).or_default();
+        holders.retain(|other| other.end() > lease.acquired);
         if lease.end() > lease.acquired {
-            if let Some(what) = excludes(inside, &lease) {
+            if let Some(what) = describe_conflict(holders, &lease) {
                 return Err(Violation::new(lease.acquired_at, what));
             }
-            inside.push(lease);
+            holders.push(lease);
         }
     }
     Ok(())
 }
 
-fn excludes(inside: &[Lease], lease: &Lease) -> Option<String> {
-    if fits(lease.mode, inside.iter().map(|other| other.mode)) {
+fn describe_conflict(holders: &[Lease], lease: &Lease) -> Option<String> {
+    if fits(lease.mode, holders.iter().map(|other| other.mode)) {
         return None;
     }
-    // Takers of permits may each fit beside the lease, but not all together.
-    let other = inside.iter().find(|other| !fits(lease.mode, [other.mode])).or(inside.first())?;
+    // Holders of permits can each be compatible with the lease, although together they exceed the total.
+    let other = holders.iter().find(|other| !fits(lease.mode, [other.mode])).or(holders.first())?;
     Some(format!(
         "client {} was granted lease {} of {:?} (token {}) at {:?}, while client {} was inside the stated \
          validity of lease {} (token {}, until {:?})",
@@ -52,14 +52,14 @@ fn excludes(inside: &[Lease], lease: &Lease) -> Option<String> {
     ))
 }
 
-/// Whether a key can be held in this mode beside the other holds.
+/// Returns whether a key can be held in `mode` while it is also held in all the other modes.
 pub fn fits(mode: Mode, others: impl IntoIterator<Item = Mode>) -> bool {
     let mut others = others.into_iter();
     match mode {
         Mode::Exclusive => others.next().is_none(),
         Mode::Shared => others.all(|other| other == Mode::Shared),
         Mode::Permits { take, of } => {
-            // One key has one total; a hold in another mode takes all of it.
+            // A key has one total. A holder with another total or another mode counts as taking all permits.
             let taken = |other| match other {
                 Mode::Permits { take, of: total } if total == of => u64::from(take),
                 _ => u64::from(of),

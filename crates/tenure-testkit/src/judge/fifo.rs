@@ -18,15 +18,16 @@ use super::{Expectations, History, Violation, What};
 #[derive(Clone, Copy, Debug)]
 struct Acquisition {
     mode: Mode,
-    asked_at: usize,
+    requested_at: usize,
     queued_at: Option<usize>,
-    /// When the last request was sent that was answered *you wait*.
+    /// When the client sent the last request whose reply confirmed the queue entry.
     refreshed: Moment,
-    /// It may be passed: granted, gone, left, or deaf.
-    over: bool,
-    /// Later `Granted` events are renewals.
+    /// Whether the acquisition has been granted, or has stopped listening for its wakeup.
+    may_be_overtaken: bool,
+    /// Whether the acquisition has been granted. If so, further `Granted` events are renewals.
     granted: bool,
-    /// A later acquisition that was notified of a grant, and when: this one may hold, too.
+    /// A later, compatible acquisition that was notified first, and when. This acquisition must have been
+    /// granted by then.
     notified_before: Option<(Owner, Moment)>,
 }
 
@@ -46,10 +47,10 @@ pub fn check(history: &History, expectations: &Expectations) -> Result<(), Viola
             What::ClaimBegins { owner, mode } => {
                 acquisitions.entry(*owner).or_insert(Acquisition {
                     mode: *mode,
-                    asked_at: at,
+                    requested_at: at,
                     queued_at: None,
                     refreshed: event.at,
-                    over: false,
+                    may_be_overtaken: false,
                     granted: false,
                     notified_before: None,
                 });
@@ -60,17 +61,18 @@ pub fn check(history: &History, expectations: &Expectations) -> Result<(), Viola
                 acquisition.refreshed = acquisition.refreshed.max(*sent);
                 if let Some((other, since)) = acquisition.notified_before.filter(|(_, since)| sent > since) {
                     let what = format!(
-                        "{other} was granted {key:?} at {since:?}, and {owner}, who came before it, still waits"
+                        "{other} was granted {key:?} at {since:?}, and {owner}, which was queued first, still waits"
                     );
                     return Err(Violation::new(at, what));
                 }
             }
             What::Granted { owner } => {
-                if let Some(what) = passed(acquisitions, *owner, event.at, key, expectations) {
+                if let Some(what) = find_overtaken(acquisitions, *owner, event.at, key, expectations) {
                     return Err(Violation::new(at, what));
                 }
                 if let Some(acquisition) = acquisitions.get_mut(owner) {
-                    (acquisition.over, acquisition.granted) = (true, true);
+                    acquisition.may_be_overtaken = true;
+                    acquisition.granted = true;
                 }
             }
             What::Gone { owner } | What::GiveBegins { owner } | What::ClaimUnknown { owner, .. } => {
@@ -78,7 +80,7 @@ pub fn check(history: &History, expectations: &Expectations) -> Result<(), Viola
             }
             What::StoppedListening { owner } => {
                 if let Some(acquisition) = acquisitions.get_mut(owner) {
-                    acquisition.over = true;
+                    acquisition.may_be_overtaken = true;
                 }
             }
             _ => {}
@@ -87,7 +89,8 @@ pub fn check(history: &History, expectations: &Expectations) -> Result<(), Viola
     Ok(())
 }
 
-fn passed(
+/// Describes the violation if this grant overtakes a conflicting waiter. Compatible earlier waiters are marked instead.
+fn find_overtaken(
     acquisitions: &mut HashMap<Owner, Acquisition>,
     granted: Owner,
     now: Moment,
@@ -95,13 +98,17 @@ fn passed(
     expectations: &Expectations,
 ) -> Option<String> {
     let newcomer = acquisitions.get(&granted).filter(|acquisition| !acquisition.granted)?;
-    // The store judges by its own clock, which may run a little faster than ours.
-    let lasts = expectations.refresh * 3;
-    let lasts = lasts.saturating_sub(drift(lasts));
-    let (mode, asked_at) = (newcomer.mode, newcomer.asked_at);
+    // The store expires a queue entry by its own clock, which may run slightly faster than the history's.
+    let entry_ttl = expectations.refresh * 3;
+    let entry_ttl = entry_ttl.saturating_sub(drift(entry_ttl));
+    let mode = newcomer.mode;
+    let requested_at = newcomer.requested_at;
     let before = acquisitions.iter_mut().filter(|(owner, acquisition)| {
-        let before = acquisition.queued_at.is_some_and(|queued| queued < asked_at);
-        **owner != granted && before && !acquisition.over && now < acquisition.refreshed + lasts
+        let before = acquisition.queued_at.is_some_and(|queued| queued < requested_at);
+        **owner != granted
+            && before
+            && !acquisition.may_be_overtaken
+            && now < acquisition.refreshed + entry_ttl
     });
     for (owner, acquisition) in before {
         if fits(mode, [acquisition.mode]) {
@@ -109,8 +116,8 @@ fn passed(
             continue;
         }
         return Some(format!(
-            "{granted} was granted {key:?} before {owner}, which waited when {granted} asked and had refreshed its \
-             place at {:?}",
+            "{granted} was granted {key:?} before {owner}, which was queued first and had refreshed its \
+             queue entry at {:?}",
             acquisition.refreshed
         ));
     }

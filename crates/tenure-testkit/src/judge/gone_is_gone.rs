@@ -15,31 +15,32 @@ use super::{Expectations, History, Violation, What};
 /// # Errors
 /// The first violation.
 pub fn check(history: &History, expectations: &Expectations) -> Result<(), Violation> {
-    // Until when a claim may still reach the store, and when the release that counts was answered.
-    let mut may_come_until: HashMap<Owner, Moment> = HashMap::new();
-    let mut given: HashMap<Owner, Moment> = HashMap::new();
+    // The last moment at which each owner's acquire request may still reach the store.
+    let mut may_arrive_until: HashMap<Owner, Moment> = HashMap::new();
+    // When each owner's final release was confirmed.
+    let mut released: HashMap<Owner, Moment> = HashMap::new();
     let mut outstanding: HashMap<Owner, usize> = HashMap::new();
     for (at, event) in history.events().iter().enumerate() {
         match &event.what {
             What::ClaimBegins { owner, .. } => *outstanding.entry(*owner).or_default() += 1,
             What::ClaimUnknown { owner, sent } => {
                 let until = *sent + expectations.request_limit;
-                let known = may_come_until.entry(*owner).or_insert(until);
+                let known = may_arrive_until.entry(*owner).or_insert(until);
                 *known = (*known).max(until);
-                answered(&mut outstanding, owner);
+                count_reply(&mut outstanding, owner);
             }
             What::Granted { owner } | What::Queued { owner, .. } | What::Gone { owner } => {
-                answered(&mut outstanding, owner);
+                count_reply(&mut outstanding, owner);
             }
             What::Given { owner, sent, .. } => {
-                let overtaken = may_come_until.get(owner).is_some_and(|until| sent < until)
+                let overtaken = may_arrive_until.get(owner).is_some_and(|until| sent < until)
                     || outstanding.get(owner).is_some_and(|count| *count > 0);
                 if !overtaken {
-                    given.entry(*owner).or_insert(event.at);
+                    released.entry(*owner).or_insert(event.at);
                 }
             }
             What::Seen { holders } => {
-                if let Some((owner, since)) = holders.iter().find_map(|owner| given.get_key_value(owner)) {
+                if let Some((owner, since)) = holders.iter().find_map(|owner| released.get_key_value(owner)) {
                     let what =
                         format!("the store shows {owner} as holder, whose release was answered at {since:?}");
                     return Err(Violation::new(at, what));
@@ -51,7 +52,7 @@ pub fn check(history: &History, expectations: &Expectations) -> Result<(), Viola
     Ok(())
 }
 
-fn answered(outstanding: &mut HashMap<Owner, usize>, owner: &Owner) {
+fn count_reply(outstanding: &mut HashMap<Owner, usize>, owner: &Owner) {
     if let Some(count) = outstanding.get_mut(owner) {
         *count = count.saturating_sub(1);
     }

@@ -10,21 +10,21 @@ use super::history::{Attempt, History, LeaseId, What};
 /// One task's lease, as the history shows it.
 #[derive(Clone, Debug)]
 pub struct Lease {
-    /// Its id.
+    /// The lease's ID.
     pub id: LeaseId,
-    /// Whose it is.
+    /// The client that holds the lease.
     pub client: u32,
     /// The key.
     pub key: Key,
-    /// How it is held.
+    /// The mode in which the key is held.
     pub mode: Mode,
     /// The acquisition it belongs to.
     pub owner: Owner,
     /// The fencing token.
     pub token: u64,
-    /// The index of the event that asked for it.
+    /// The index of the event that began the attempt.
     pub asked_at: usize,
-    /// The index of the event that granted it, or that began the conversion it came of.
+    /// The index of the event that granted the lease, or that began the conversion that produced it.
     pub acquired_at: usize,
     /// When it was granted.
     pub acquired: Moment,
@@ -37,18 +37,19 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// When it stops counting: at its release, its reported loss, or the end of its stated validity.
+    /// Returns when the lease stops counting as held: at its release, its reported loss, or the end of its
+    /// stated validity.
     #[must_use]
     pub fn end(&self) -> Moment {
         [self.told, self.given_back].into_iter().flatten().fold(self.valid_until, Moment::min)
     }
 }
 
-/// All leases of a history, in the order in which they were granted.
+/// Returns all leases of a history, in the order in which they were granted.
 #[must_use]
 pub fn leases(history: &History) -> Vec<Lease> {
-    let mut asked: HashMap<Attempt, (usize, Mode)> = HashMap::new();
-    // Since when a lease counts that was another one before.
+    let mut attempts: HashMap<Attempt, (usize, Mode)> = HashMap::new();
+    // The start of each conversion, from which the resulting lease counts as held.
     let mut converted: HashMap<Attempt, (usize, Moment)> = HashMap::new();
     let mut index: HashMap<LeaseId, usize> = HashMap::new();
     let mut leases: Vec<Lease> = Vec::new();
@@ -61,10 +62,10 @@ pub fn leases(history: &History) -> Vec<Lease> {
         };
         match &event.what {
             What::AcquireBegins { attempt, mode } => {
-                asked.insert(*attempt, (at, *mode));
+                attempts.insert(*attempt, (at, *mode));
             }
             What::ConversionBegins { attempt, lease, mode } => {
-                asked.insert(*attempt, (at, *mode));
+                attempts.insert(*attempt, (at, *mode));
                 converted.insert(*attempt, (at, event.at));
                 change(lease, &|lease| {
                     lease.given_back.get_or_insert(event.at);
@@ -80,7 +81,7 @@ pub fn leases(history: &History) -> Vec<Lease> {
                 lease.given_back.get_or_insert(event.at);
             }),
             What::Acquired { attempt, lease, owner, token, valid_until } => {
-                let (asked_at, mode) = asked.get(attempt).copied().unwrap_or((at, Mode::Exclusive));
+                let (asked_at, mode) = attempts.get(attempt).copied().unwrap_or((at, Mode::Exclusive));
                 let (acquired_at, acquired) = converted.remove(attempt).unwrap_or((at, event.at));
                 index.insert(*lease, leases.len());
                 leases.push(Lease {

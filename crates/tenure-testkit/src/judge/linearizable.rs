@@ -10,7 +10,7 @@ use tenure::Key;
 
 use super::{Expectations, History, LeaseId, Violation, What};
 
-/// What a register remembers.
+/// The state of a register: its high-water mark and its value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct State {
     mark: u64,
@@ -29,12 +29,13 @@ struct Operation {
     token: u64,
     step: Step,
     /// The indices of the events of request and reply.
-    asked: usize,
-    answered: usize,
+    sent: usize,
+    replied: usize,
 }
 
 impl Operation {
-    /// The register's state after the operation, if it ran alone and was not refused.
+    /// Returns the register's state after the operation, assuming that it ran alone. Only an accepted
+    /// operation reveals it.
     fn state_after(&self) -> Option<State> {
         let value = match self.step {
             Step::Enter(Some(Some(value))) | Step::Write(value, Some(true)) => value,
@@ -49,19 +50,20 @@ impl Operation {
 }
 
 impl State {
-    /// Whether a register that refuses older tokens would answer so, and what it remembers then.
+    /// Returns whether a register that rejects stale tokens would give the operation's reply, and its state
+    /// afterwards.
     fn apply(operation: &Operation, before: &State) -> (bool, State) {
         let token = operation.token;
-        let is_let_in = token >= before.mark;
+        let is_accepted = token >= before.mark;
         match operation.step {
-            Step::Enter(answer) => {
-                let expected = is_let_in.then_some(before.value);
-                let after = if is_let_in { State { mark: token, ..*before } } else { *before };
-                (answer.is_none_or(|answer| answer == expected), after)
+            Step::Enter(reply) => {
+                let expected = is_accepted.then_some(before.value);
+                let after = if is_accepted { State { mark: token, ..*before } } else { *before };
+                (reply.is_none_or(|reply| reply == expected), after)
             }
-            Step::Write(value, answer) => {
-                let after = if is_let_in { State { mark: token, value } } else { *before };
-                (answer.is_none_or(|answer| answer == is_let_in), after)
+            Step::Write(value, reply) => {
+                let after = if is_accepted { State { mark: token, value } } else { *before };
+                (reply.is_none_or(|reply| reply == is_accepted), after)
             }
         }
     }
@@ -73,16 +75,13 @@ impl State {
 /// The first violation.
 pub fn check(history: &History, _: &Expectations) -> Result<(), Violation> {
     let violations = operations(history).into_iter().filter_map(|(key, operations)| {
-        let at = first_unexplained(&operations)?;
-        Some(Violation::new(
-            at,
-            format!("no order of what was asked of {key:?} explains all answers up to here"),
-        ))
+        let at = first_violation(&operations)?;
+        Some(Violation::new(at, format!("no order of the operations on {key:?} explains all replies so far")))
     });
     violations.min_by_key(|violation| violation.at).map_or(Ok(()), Err)
 }
 
-/// The operations on each register, in the order of their requests.
+/// Returns the operations on each register, in the order of their requests.
 fn operations(history: &History) -> HashMap<&Key, Vec<Operation>> {
     let mut all: HashMap<&Key, Vec<Operation>> = HashMap::new();
     // A lease has one operation in flight at a time.
@@ -93,12 +92,12 @@ fn operations(history: &History) -> HashMap<&Key, Vec<Operation>> {
             What::Enters { lease, token } => (lease, token, Step::Enter(None)),
             What::Writes { lease, token, value } => (lease, token, Step::Write(value, None)),
             What::Entered { lease, .. } | What::Written { lease, .. } => {
-                let asked = open.remove(&lease).and_then(|index| all.get_mut(key)?.get_mut(index));
-                let Some(operation) = asked else { continue };
-                operation.answered = at;
+                let sent = open.remove(&lease).and_then(|index| all.get_mut(key)?.get_mut(index));
+                let Some(operation) = sent else { continue };
+                operation.replied = at;
                 match (&mut operation.step, &event.what) {
-                    (Step::Enter(answer), What::Entered { value, .. }) => *answer = Some(*value),
-                    (Step::Write(_, answer), What::Written { accepted, .. }) => *answer = Some(*accepted),
+                    (Step::Enter(reply), What::Entered { value, .. }) => *reply = Some(*value),
+                    (Step::Write(_, reply), What::Written { accepted, .. }) => *reply = Some(*accepted),
                     _ => {}
                 }
                 continue;
@@ -107,7 +106,7 @@ fn operations(history: &History) -> HashMap<&Key, Vec<Operation>> {
         };
         let operations = all.entry(key).or_default();
         open.insert(lease, operations.len());
-        operations.push(Operation { token, step, asked: at, answered: usize::MAX });
+        operations.push(Operation { token, step, sent: at, replied: usize::MAX });
     }
     all.values_mut().for_each(|operations| end_unanswered(operations));
     all
@@ -117,52 +116,56 @@ fn operations(history: &History) -> HashMap<&Key, Vec<Operation>> {
 /// so it ends when an operation with such a token is answered.
 fn end_unanswered(operations: &mut [Operation]) {
     for index in 0..operations.len() {
-        let Operation { token, asked, .. } = operations[index];
+        let Operation { token, sent, .. } = operations[index];
         if !operations[index].is_answered() {
-            let knows = |later: &&Operation| {
-                later.state_after().is_some() && later.token > token && later.answered > asked
+            let supersedes = |later: &&Operation| {
+                later.state_after().is_some() && later.token > token && later.replied > sent
             };
-            operations[index].answered =
-                operations.iter().filter(knows).map(|later| later.answered).min().unwrap_or(usize::MAX);
+            operations[index].replied =
+                operations.iter().filter(supersedes).map(|later| later.replied).min().unwrap_or(usize::MAX);
         }
     }
 }
 
-/// The last event of the first part that cannot be explained.
-fn first_unexplained(operations: &[Operation]) -> Option<usize> {
-    let (mut state, mut from, mut last_answer) = (State::default(), 0, None);
+/// Returns the index of the last reply in the first part of the history that is not linearizable.
+fn first_violation(operations: &[Operation]) -> Option<usize> {
+    let mut state = State::default();
+    let mut from = 0;
+    let mut last_reply = None;
     for (index, operation) in operations.iter().enumerate() {
-        let was_alone_before = last_answer.is_none_or(|last| last < operation.asked);
-        let is_alone_after = operations.get(index + 1).is_none_or(|next| operation.answered < next.asked);
-        last_answer = last_answer.max(Some(operation.answered));
+        let was_alone_before = last_reply.is_none_or(|last| last < operation.sent);
+        let is_alone_after = operations.get(index + 1).is_none_or(|next| operation.replied < next.sent);
+        last_reply = last_reply.max(Some(operation.replied));
         let known = operation.state_after().filter(|_| was_alone_before && is_alone_after);
         if known.is_some() || index + 1 == operations.len() {
             let part = &operations[from..=index];
-            if !is_explained(state, part) {
-                return part.iter().filter(|it| it.is_answered()).map(|it| it.answered).max();
+            if !is_linearizable(state, part) {
+                return part.iter().filter(|it| it.is_answered()).map(|it| it.replied).max();
             }
-            (state, from) = (known.unwrap_or_default(), index + 1);
+            state = known.unwrap_or_default();
+            from = index + 1;
         }
     }
     None
 }
 
-fn is_explained(state: State, part: &[Operation]) -> bool {
-    // Where the search stands: how many were asked, which of those have not taken effect, and the register.
+fn is_linearizable(state: State, part: &[Operation]) -> bool {
+    // A search node has the number of operations sent, those that have not taken effect yet, and the
+    // register's state.
     let mut open = vec![(0, Vec::<usize>::new(), state)];
     let mut seen = HashSet::new();
-    while let Some((mut asked, mut pending, state)) = open.pop() {
+    while let Some((mut sent, mut pending, state)) = open.pop() {
         // An operation can take effect next unless another one was answered before it was sent.
-        while asked < part.len() && pending.iter().all(|other| part[asked].asked < part[*other].answered) {
-            pending.push(asked);
-            asked += 1;
+        while sent < part.len() && pending.iter().all(|other| part[sent].sent < part[*other].replied) {
+            pending.push(sent);
+            sent += 1;
         }
         if pending.is_empty() {
             return true;
         }
         for next in pending.iter().rev() {
             let (fits, after) = State::apply(&part[*next], &state);
-            let step = (asked, pending.iter().copied().filter(|other| other != next).collect(), after);
+            let step = (sent, pending.iter().copied().filter(|other| other != next).collect(), after);
             if fits && seen.insert(step.clone()) {
                 open.push(step);
             }

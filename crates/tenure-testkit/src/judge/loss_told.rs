@@ -10,7 +10,7 @@ use super::leases::{Lease, leases};
 use super::{Annotation, Expectations, History, Violation, What};
 
 /// A resumed process needs a moment to read the clock.
-const AWAKE: Duration = Duration::from_millis(100);
+const RESUME_DELAY: Duration = Duration::from_millis(100);
 
 /// Looks for a lease whose validity ended before it was released or reported lost.
 ///
@@ -29,7 +29,7 @@ pub fn check(history: &History, _: &Expectations) -> Result<(), Violation> {
         let known = [lease.told, lease.given_back].into_iter().flatten().min();
         if !is_in_time(lease.acquired) {
             let what =
-                format!("lease {} of {:?} was handed out when its validity had ended", lease.id, lease.key);
+                format!("lease {} of {:?} was delivered after its validity had ended", lease.id, lease.key);
             return Err(Violation::new(lease.acquired_at, what));
         }
         if is_in_time(known.unwrap_or(last.at)) {
@@ -40,9 +40,9 @@ pub fn check(history: &History, _: &Expectations) -> Result<(), Violation> {
             lease.id,
             lease.key,
             lease.valid_until,
-            lease.told.map_or("never told".to_owned(), |told| format!("told at {told:?}")),
+            lease.told.map_or("never notified".to_owned(), |told| format!("notified at {told:?}")),
         );
-        return Err(Violation::new(shown_at(history, &lease), what));
+        return Err(Violation::new(violation_index(history, &lease), what));
     }
     Ok(())
 }
@@ -56,7 +56,7 @@ fn slack(history: &History) -> Duration {
     history.annotations().iter().find_map(allowed).unwrap_or_default()
 }
 
-/// Which client could report nothing, from when to when: its process was paused, or dead.
+/// Returns the intervals in which a client could report nothing, because its process was paused or dead.
 fn pauses(history: &History) -> Vec<(u32, Moment, Option<Moment>)> {
     let mut pauses = Vec::new();
     for event in history.events() {
@@ -65,14 +65,14 @@ fn pauses(history: &History) -> Vec<(u32, Moment, Option<Moment>)> {
         } else if event.what == What::GoesOn
             && let Some((.., until)) = pauses.iter_mut().rfind(|(client, ..)| *client == event.client)
         {
-            *until = Some(event.at + AWAKE);
+            *until = Some(event.at + RESUME_DELAY);
         }
     }
     pauses
 }
 
-/// The event of the late report, or the first one after the validity ended.
-fn shown_at(history: &History, lease: &Lease) -> usize {
+/// Returns the index of the late report, or else of the first event after the validity ended.
+fn violation_index(history: &History, lease: &Lease) -> usize {
     let shows = |what: &What| matches!(what, What::ToldLost { lease: told } if *told == lease.id);
     let events = history.events();
     let after = events.iter().position(|event| event.at > lease.valid_until);

@@ -135,7 +135,7 @@ pub const INVARIANTS: &[Invariant] = &[
 ];
 
 /// How many events before and after a violation are shown.
-const AROUND: usize = 24;
+const CONTEXT_EVENTS: usize = 24;
 
 /// Checks a history against all invariants, and reports the earliest violation.
 #[must_use]
@@ -152,9 +152,10 @@ fn around(history: &History, at: usize) -> Vec<Event> {
     let events = history.events();
     let Some(center) = events.get(at) else { return Vec::new() };
     let concerns = |event: &&Event| event.key.is_none() || center.key.is_none() || event.key == center.key;
-    let mut before: Vec<Event> = events[..at].iter().rev().filter(concerns).take(AROUND).cloned().collect();
+    let mut before: Vec<Event> =
+        events[..at].iter().rev().filter(concerns).take(CONTEXT_EVENTS).cloned().collect();
     before.reverse();
     before.push(center.clone());
-    before.extend(events[at + 1..].iter().filter(concerns).take(AROUND / 4).cloned());
+    before.extend(events[at + 1..].iter().filter(concerns).take(CONTEXT_EVENTS / 4).cloned());
     before
 }

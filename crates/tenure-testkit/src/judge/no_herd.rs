@@ -8,7 +8,7 @@ use tenure::Key;
 
 use super::{Expectations, History, Violation, What};
 
-/// Looks for more wakes in vain than the departures of a key allow.
+/// Looks for more spurious wakeups than the departures from a key allow.
 ///
 /// # Errors
 /// The first violation.
@@ -23,11 +23,11 @@ pub fn check(history: &History, expectations: &Expectations) -> Result<(), Viola
             What::Granted { owner } | What::Gone { owner } => count.woken.retain(|woken| woken != owner),
             What::Queued { owner, .. } if count.woken.contains(owner) => {
                 count.woken.retain(|woken| woken != owner);
-                count.in_vain += 1;
-                if count.in_vain > count.departures * expectations.woken_in_vain {
+                count.spurious += 1;
+                if count.spurious > count.departures * expectations.woken_in_vain {
                     let what = format!(
                         "{} waiters of {key:?} were woken and found it busy, after {} departures",
-                        count.in_vain, count.departures
+                        count.spurious, count.departures
                     );
                     return Err(Violation::new(at, what));
                 }
@@ -41,6 +41,6 @@ pub fn check(history: &History, expectations: &Expectations) -> Result<(), Viola
 #[derive(Default)]
 struct Count {
     departures: usize,
-    in_vain: usize,
+    spurious: usize,
     woken: Vec<tenure::Owner>,
 }

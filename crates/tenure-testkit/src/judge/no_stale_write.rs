@@ -10,7 +10,7 @@ use tenure::engine::Mode;
 use super::leases::leases;
 use super::{Expectations, History, LeaseId, Violation, What};
 
-/// Looks for a stale write that got through, and for a valid holder that was refused.
+/// Looks for a stale write that was accepted, and for a valid holder that was rejected.
 ///
 /// # Errors
 /// The first violation.
@@ -29,8 +29,9 @@ pub fn check(history: &History, _: &Expectations) -> Result<(), Violation> {
         }
         let valid = leases.get(lease).is_some_and(|lease| event.at < lease.end());
         if !accepted && valid {
-            let what =
-                format!("{key:?} refused token {token} of lease {lease}, which was valid; mark {mark}");
+            let what = format!(
+                "{key:?} rejected token {token} of lease {lease}, which was valid; the high-water mark is {mark}"
+            );
             return Err(Violation::new(at, what));
         }
         if *accepted {

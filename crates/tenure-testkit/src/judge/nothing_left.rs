@@ -2,7 +2,7 @@
 
 use super::{Expectations, History, Violation, What};
 
-/// Looks for what is left at the end.
+/// Looks for holders, waiters and listeners that remain at the end of the run.
 ///
 /// # Errors
 /// The first violation.

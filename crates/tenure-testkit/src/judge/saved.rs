@@ -11,10 +11,10 @@ use tenure::{Key, Moment, Owner};
 
 use super::{Annotation, Event, History, Outcome, What};
 
-/// A line, without its end. `None` for an event that is not kept.
+/// Encodes an event as a line without a newline. Returns `None` for a kind of event that is not saved.
 #[must_use]
 pub fn line(event: &Event) -> Option<String> {
-    let (name, fields) = described(&event.what)?;
+    let (name, fields) = encode_event(&event.what)?;
     let mut all = json!({"v": 1, "at_ns": event.at.as_nanos(), "client": event.client});
     if let Some(key) = &event.key {
         all["key"] = json!(key.as_str());
@@ -24,7 +24,7 @@ pub fn line(event: &Event) -> Option<String> {
     Some(all.to_string())
 }
 
-/// The line of an annotation, without its end.
+/// Encodes an annotation as a line without a newline.
 #[must_use]
 pub fn annotation_line(annotation: &Annotation) -> String {
     let fields = match annotation {
@@ -45,15 +45,15 @@ pub fn annotation_line(annotation: &Annotation) -> String {
     fields.to_string()
 }
 
-/// All lines of a history, which [`read`] accepts.
+/// Encodes a history as the lines that [`read`] accepts.
 pub fn lines(history: &History) -> impl Iterator<Item = String> {
     history.events().iter().filter_map(line).chain(history.annotations().iter().map(annotation_line))
 }
 
-fn described(what: &What) -> Option<(&'static str, Value)> {
+fn encode_event(what: &What) -> Option<(&'static str, Value)> {
     Some(match what {
         What::AcquireBegins { attempt, mode } => {
-            ("asks", json!({"attempt": attempt, "mode": written(*mode)}))
+            ("asks", json!({"attempt": attempt, "mode": encode_mode(*mode)}))
         }
         What::Acquired { attempt, lease, owner, token, valid_until } => (
             "acquired",
@@ -102,8 +102,8 @@ fn described(what: &What) -> Option<(&'static str, Value)> {
     })
 }
 
-/// `x` is alone, `s` shares, `2/5` takes two permits of five.
-fn written(mode: Mode) -> String {
+/// Encodes a mode: `x` is exclusive, `s` is shared, and `2/5` is two permits out of five.
+fn encode_mode(mode: Mode) -> String {
     match mode {
         Mode::Exclusive => "x".to_owned(),
         Mode::Shared => "s".to_owned(),
@@ -111,10 +111,11 @@ fn written(mode: Mode) -> String {
     }
 }
 
-/// The history of lines from one or more processes of a machine, in the order of time.
+/// Decodes the lines of one or more processes of a machine, and sorts their events by time.
 ///
 /// # Errors
-/// The number of the first invalid line, and why. The last line of a process may be truncated: leave it out.
+/// The number of the first invalid line, and the reason. The caller must omit a process's last line if it is
+/// truncated.
 pub fn read<'a>(lines: impl IntoIterator<Item = &'a str>) -> Result<History, String> {
     read_stream(lines)
 }
@@ -136,7 +137,7 @@ pub fn read_stream(lines: impl IntoIterator<Item: AsRef<str>>) -> Result<History
         let event = event(&fields).ok_or_else(|| format!("line {}: no event of version 1", number + 1))?;
         events.push(event);
     }
-    // Those of one process are in order, also where two have the same time.
+    // The sort is stable, so the events of one process stay in order even if their times are equal.
     events.sort_by_key(|event: &Event| event.at);
     Ok(History::new(events).annotated(annotations))
 }

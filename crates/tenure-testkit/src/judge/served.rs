@@ -13,18 +13,19 @@ use tenure::{Key, Moment, Owner};
 use super::exclusion::fits;
 use super::{Attempt, Event, Expectations, History, Outcome, Violation, What};
 
-/// Looks for an attempt or a waiter that was forgotten.
+/// Looks for an attempt that did not end in time, and for a waiter that was not admitted in time.
 ///
 /// # Errors
 /// The first violation.
 pub fn check(history: &History, expectations: &Expectations) -> Result<(), Violation> {
     every_attempt_ends(history, expectations)?;
-    every_key_goes_on(history, expectations)
+    every_waiter_is_admitted(history, expectations)
 }
 
 fn every_attempt_ends(history: &History, expectations: &Expectations) -> Result<(), Violation> {
-    let (events, patience) = (history.events(), expectations.patience);
-    let calm_at = events.iter().position(|event| event.what == What::Calm).unwrap_or(usize::MAX);
+    let events = history.events();
+    let max_wait = expectations.patience;
+    let faults_end_at = events.iter().position(|event| event.what == What::Calm).unwrap_or(usize::MAX);
     // The index of the event that began each open attempt.
     let mut open: HashMap<Attempt, usize> = HashMap::new();
     let mut dead: HashSet<u32> = HashSet::new();
@@ -42,15 +43,15 @@ fn every_attempt_ends(history: &History, expectations: &Expectations) -> Result<
             What::AcquireEnds { attempt, outcome } => (attempt, Some(outcome)),
             _ => continue,
         };
-        let Some(begun) = open.remove(attempt).filter(|begun| *begun > calm_at) else { continue };
+        let Some(begun) = open.remove(attempt).filter(|begun| *begun > faults_end_at) else { continue };
         let waited = event.at.since(events[begun].at);
         let what = match outcome {
             Some(_) if dead.contains(&event.client) => continue,
             Some(Outcome::Failed(error) | Outcome::Unknown(error)) => format!("failed: {error}"),
-            _ if waited > patience => format!("took {waited:?}; patience is {patience:?}"),
+            _ if waited > max_wait => format!("took {waited:?}, but the maximum wait is {max_wait:?}"),
             _ => continue,
         };
-        return Err(Violation::new(at, format!("nothing is broken, and an attempt {what}")));
+        return Err(Violation::new(at, format!("while no fault was active, an attempt {what}")));
     }
     let Some(at) = open.into_values().filter(|at| !dead.contains(&events[*at].client)).min() else {
         return Ok(());
@@ -62,26 +63,26 @@ fn every_attempt_ends(history: &History, expectations: &Expectations) -> Result<
 /// What is known of one key's queue.
 #[derive(Default)]
 struct KeyState {
-    /// The mode of each acquisition's last claim.
+    /// The mode of each acquisition's last acquire request.
     modes: HashMap<Owner, Mode>,
     /// The waiters, and their clients.
     waiting: HashMap<Owner, u32>,
     holding: HashMap<Owner, Mode>,
     /// Owners that stopped waiting: a late reply does not make them wait again.
-    over: HashSet<Owner>,
+    stopped_waiting: HashSet<Owner>,
     /// Owners that released: a late reply does not make them hold again.
     gone: HashSet<Owner>,
-    /// Since when the key could go on, and the event that says so.
+    /// Since when a waiter could have been admitted, and the index of that event.
     free: Option<(Moment, usize)>,
 }
 
 impl KeyState {
-    fn take_in(&mut self, event: &Event) {
+    fn apply(&mut self, event: &Event) {
         match &event.what {
             What::ClaimBegins { owner, mode } => {
                 self.modes.insert(*owner, *mode);
             }
-            What::Queued { owner, .. } if !self.over.contains(owner) => {
+            What::Queued { owner, .. } if !self.stopped_waiting.contains(owner) => {
                 self.waiting.insert(*owner, event.client);
             }
             What::Granted { owner } if !self.gone.contains(owner) => {
@@ -105,37 +106,38 @@ impl KeyState {
 
     fn stops_waiting(&mut self, owner: Owner) {
         self.waiting.remove(&owner);
-        self.over.insert(owner);
+        self.stopped_waiting.insert(owner);
     }
 
-    /// Whether the head of the queue can enter, whichever waiter that is.
-    fn could_go_on(&self, dead: &HashSet<u32>) -> bool {
-        let enters = |owner| fits(self.mode_of(owner), self.holding.values().copied());
-        self.waiting.values().any(|client| !dead.contains(client)) && self.waiting.keys().all(enters)
+    /// Returns whether the head of the queue can be admitted, whichever waiter that is.
+    fn can_admit(&self, dead: &HashSet<u32>) -> bool {
+        let is_compatible = |owner| fits(self.mode_of(owner), self.holding.values().copied());
+        self.waiting.values().any(|client| !dead.contains(client)) && self.waiting.keys().all(is_compatible)
     }
 }
 
-fn every_key_goes_on(history: &History, expectations: &Expectations) -> Result<(), Violation> {
+fn every_waiter_is_admitted(history: &History, expectations: &Expectations) -> Result<(), Violation> {
     let mut keys: HashMap<&Key, KeyState> = HashMap::new();
     let mut dead: HashSet<u32> = HashSet::new();
-    let mut calm = false;
+    let mut is_fault_free = false;
     for (at, event) in history.events().iter().enumerate() {
-        if calm {
-            overdue(&keys, &dead, event.at, expectations)?;
+        if is_fault_free {
+            check_overdue(&keys, &dead, event.at, expectations)?;
         }
-        calm |= event.what == What::Calm;
+        is_fault_free |= event.what == What::Calm;
         if event.what == What::Died {
             dead.insert(event.client);
         }
         let Some(key) = &event.key else { continue };
         let state = keys.entry(key).or_default();
-        state.take_in(event);
-        state.free = (calm && state.could_go_on(&dead)).then_some(state.free.unwrap_or((event.at, at)));
+        state.apply(event);
+        state.free =
+            (is_fault_free && state.can_admit(&dead)).then_some(state.free.unwrap_or((event.at, at)));
     }
     Ok(())
 }
 
-fn overdue(
+fn check_overdue(
     keys: &HashMap<&Key, KeyState>,
     dead: &HashSet<u32>,
     now: Moment,
@@ -149,7 +151,7 @@ fn overdue(
         let free = now.since(since);
         if free > limit {
             let what = format!(
-                "{key:?} could go on at {since:?}, and no waiter knows of a grant {free:?} later; \
+                "{key:?} could be granted at {since:?}, but no waiter knows of a grant {free:?} later; \
                  {dead_waiters} dead waiters allow {limit:?}"
             );
             return Err(Violation::new(at, what));

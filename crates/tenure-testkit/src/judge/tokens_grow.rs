@@ -20,21 +20,22 @@ pub fn check(history: &History, _: &Expectations) -> Result<(), Violation> {
     let mut earlier: HashMap<Key, Vec<Lease>> = HashMap::new();
     for lease in leases(history) {
         let before = earlier.entry(lease.key.clone()).or_default();
-        // Token 0 is no token: a degraded lease has it, and every guard refuses it.
+        // A degraded lease has token 0, which every fence rejects, so it is exempt.
         let late = lease.valid_until < lease.acquired;
-        let bad = before.iter().find(|other| {
-            let alone = !late && (lease.mode == Mode::Exclusive || other.mode == Mode::Exclusive);
-            let after = alone || other.acquired_at < lease.asked_at;
+        let conflict = before.iter().find(|other| {
+            let is_exclusive = !late && (lease.mode == Mode::Exclusive || other.mode == Mode::Exclusive);
+            let after = is_exclusive || other.acquired_at < lease.asked_at;
             after && lease.token != 0 && lease.token <= other.token
         });
-        if let Some(other) = bad {
+        if let Some(other) = conflict {
             let what = format!(
                 "lease {} of {:?} has token {}, lease {} before it had {}",
                 lease.id, lease.key, lease.token, other.id, other.token
             );
             return Err(Violation::new(lease.acquired_at, what));
         }
-        // A token after an exclusive holder's is larger than that one, and so than all earlier ones.
+        // An exclusive holder's token exceeds all earlier ones, so later tokens need to be compared only with
+        // it.
         if lease.mode == Mode::Exclusive && lease.token != 0 && !late {
             before.clear();
         }

@@ -14,7 +14,7 @@ use tenure::{Guarantees, Key, Moment, Owner, Result};
 
 use super::history::{Recorder, Renewal, What};
 
-/// Records the requests of one client and their answers, as this client sees them.
+/// Records the requests of one client and their replies, as this client sees them.
 ///
 /// Put it outermost, around everything that delays or breaks requests.
 #[derive(Debug)]
@@ -85,9 +85,10 @@ impl Engine for Watched {
         self.record(&claim.key, what);
         match answer? {
             Answer::Busy(busy) if busy.ahead.is_some() => {
-                let (recorder, key) = (self.recorder.clone(), claim.key.clone());
+                let recorder = self.recorder.clone();
+                let key = claim.key.clone();
                 let listener = Listener { recorder, client: self.client, key, owner, woken: None };
-                // A wake that has fired may be polled again: it stays pending.
+                // A wakeup that has fired may be polled again, and must then stay pending.
                 Ok(Answer::Busy(Busy { wake: Wake::new(listener.listen(busy.wake).fuse()), ..busy }))
             }
             answer => Ok(answer),
@@ -167,7 +168,7 @@ impl Engine for Watched {
     }
 }
 
-/// Records what a wake returned, or that it was dropped before that.
+/// Records the result of a wakeup, or that it was dropped before it fired.
 struct Listener {
     recorder: Recorder,
     client: u32,

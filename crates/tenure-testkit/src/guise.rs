@@ -132,8 +132,8 @@ impl Harness for Disguised {
         self.inner.evict(key).await;
     }
 
-    async fn usurp(&self, key: &Key, term: Duration) {
-        self.inner.usurp(key, term).await;
+    async fn usurp(&self, key: &Key, ttl: Duration) {
+        self.inner.usurp(key, ttl).await;
     }
 
     fn store_in_bulk(&self, jobs: &[OldJob]) -> bool {

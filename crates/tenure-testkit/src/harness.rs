@@ -94,7 +94,7 @@ pub trait Harness: Send + Sync {
     async fn evict(&self, key: &Key);
 
     /// Replaces the current lock with a foreign one that has the given TTL.
-    async fn usurp(&self, key: &Key, term: Duration);
+    async fn usurp(&self, key: &Key, ttl: Duration);
 
     /// Writes what these jobs would have left in the store, without the engine. Returns `false` if the harness cannot.
     #[doc(hidden)]
@@ -164,7 +164,7 @@ pub trait Faults: Send + Sync {
     fn is_readable(&self) -> bool;
 
     /// Returns the encoding of a TTL in a request, if requests are readable.
-    fn term_on_the_line(&self, term: Duration) -> Vec<u8>;
+    fn term_on_the_line(&self, ttl: Duration) -> Vec<u8>;
 
     /// Whether the store notices that a client is gone when its connections close, and skips its queue entries.
     fn notices_the_dead(&self) -> bool {
@@ -249,7 +249,7 @@ impl Need {
 }
 
 /// Returns the guarantees of a built-in engine.
-fn promises(engine: &str) -> Guarantees {
+fn guarantees_of(engine: &str) -> Guarantees {
     let known = tenure::engine::known().into_iter().map(|known| known.promises);
     known.into_iter().find(|promises| promises.engine == engine).expect("an engine of this build")
 }
@@ -265,7 +265,7 @@ tokio::task_local! {
 }
 
 /// Adds a long timeout to the URL if the case drops no message. A shorter timeout would only test the machine's speed.
-pub(crate) fn patient(url: &str) -> String {
+pub(crate) fn with_case_timeout(url: &str) -> String {
     match IS_ANSWERED.try_get() {
         Ok(true) if !url.starts_with("sqlite:") => {
             format!("{url}{}timeout=60s", if url.contains('?') { '&' } else { '?' })
@@ -275,15 +275,15 @@ pub(crate) fn patient(url: &str) -> String {
 }
 
 /// Connects a client. It retries, because a server that has just started on a busy machine may reply late.
-async fn connected(url: &str) -> Tenure {
+async fn connect_client(url: &str) -> Tenure {
     let retry = tenure::Retry::default();
-    tenure::connect_retrying(patient(url), &retry).await.unwrap_or_else(|error| panic!("{error}"))
+    tenure::connect_retrying(with_case_timeout(url), &retry).await.unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// Connects a client through a dedicated proxy.
-async fn alone_on(proxy: Proxy, url_over: impl FnOnce(&Proxy) -> String) -> LoneClient {
-    let url = url_over(&proxy);
-    LoneClient { line: proxy, tenure: connected(&url).await }
+async fn connect_lone_client(proxy: Proxy, url_through: impl FnOnce(&Proxy) -> String) -> LoneClient {
+    let url = url_through(&proxy);
+    LoneClient { line: proxy, tenure: connect_client(&url).await }
 }
 
 /// Percent-encodes everything except ASCII letters, digits and `-_.`.

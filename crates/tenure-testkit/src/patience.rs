@@ -19,12 +19,12 @@ pub fn promised(figure: Duration) -> Duration {
     if figures_count() { figure } else { HANG.max(figure) }
 }
 
-/// Returns how often a test repeats its scenario: `most` times in the nightly run (`TENURE_NIGHT=1`), and otherwise a
-/// third as often.
+/// Returns how often a test repeats its scenario: `nightly_rounds` times in the nightly run
+/// (`TENURE_NIGHT=1`), and otherwise a third as often.
 #[must_use]
-pub fn rounds<T: From<u8> + std::ops::Div<Output = T> + Ord>(most: T) -> T {
+pub fn rounds<T: From<u8> + std::ops::Div<Output = T> + Ord>(nightly_rounds: T) -> T {
     let is_nightly = std::env::var_os("TENURE_NIGHT").is_some_and(|value| value == "1");
-    if is_nightly { most } else { (most / T::from(3)).max(T::from(1)) }
+    if is_nightly { nightly_rounds } else { (nightly_rounds / T::from(3)).max(T::from(1)) }
 }
 
 /// Returns the delay between two polls of a condition that has been awaited since `begun`. Frequent polling would take
@@ -39,9 +39,9 @@ pub fn pause(begun: Instant) -> Duration {
 ///
 /// # Panics
 /// If the condition does not hold within the limit.
-pub async fn until(what: &str, limit: Duration, mut is_so: impl AsyncFnMut() -> bool) {
+pub async fn until(what: &str, limit: Duration, mut condition: impl AsyncFnMut() -> bool) {
     let begun = Instant::now();
-    while !is_so().await {
+    while !condition().await {
         assert!(begun.elapsed() < limit, "not within {limit:?}: {what}");
         tokio::time::sleep(pause(begun)).await;
     }

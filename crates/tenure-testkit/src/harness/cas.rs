@@ -16,7 +16,7 @@ use tenure::engine::cas::cell_name;
 use tenure::engine::{Connect, Engine};
 use tenure::{Background, ErrorKind, Guarantees, Key, Tenure};
 
-use super::{Faults, Harness, LoneClient, background, patient};
+use super::{Faults, Harness, LoneClient, background, with_case_timeout};
 use crate::late::{Report, Sweep};
 use crate::patience::{HANG, pause};
 use crate::proxy::{Opaque, Proxy};
@@ -176,7 +176,7 @@ impl<D: CasDeployment> CasHarness<D> {
 
     /// Opens an engine. It retries, because a server that has just started on a busy machine may reply late.
     async fn open_over(&self, proxy: &Proxy, background: &Background) -> Arc<dyn Engine> {
-        let url = patient(&self.deployment.url(proxy.address()));
+        let url = with_case_timeout(&self.deployment.url(proxy.address()));
         let begun = Instant::now();
         loop {
             match self.deployment.open()(&url, background).await {
@@ -321,8 +321,8 @@ impl<D: CasDeployment> Harness for CasHarness<D> {
         self.replace_holders(key, None);
     }
 
-    async fn usurp(&self, key: &Key, term: Duration) {
-        self.replace_holders(key, Some(term));
+    async fn usurp(&self, key: &Key, ttl: Duration) {
+        self.replace_holders(key, Some(ttl));
     }
 
     /// A cell without a holder is meant to stay, because it has the last token.
@@ -383,8 +383,8 @@ impl<D: CasDeployment> Faults for CasHarness<D> {
         self.deployment.is_readable()
     }
 
-    fn term_on_the_line(&self, term: Duration) -> Vec<u8> {
-        format!("\"ttl\":{},", term.as_micros()).into_bytes()
+    fn term_on_the_line(&self, ttl: Duration) -> Vec<u8> {
+        format!("\"ttl\":{},", ttl.as_micros()).into_bytes()
     }
 
     async fn lone_client(&self) -> LoneClient {

@@ -12,17 +12,18 @@ use tenure::{Guarantees, Key, Tenure};
 
 use super::permissions::{self, Permission};
 use super::{
-    Faults, Harness, LoneClient, OldJob, alone_on, background, connected, patient, percent, promises,
+    Faults, Harness, LoneClient, OldJob, background, connect_client, connect_lone_client, guarantees_of,
+    percent, with_case_timeout,
 };
 use crate::proxy::{Opaque, Proxy};
 use crate::server::etcd::{bytes, end_of, number, text};
 use crate::server::pool::Pool;
 use crate::server::{Data, EtcdOptions, EtcdServer};
 
-/// Empty servers that are not in use; only plain ones, without TLS and users.
+/// Idle, empty servers for reuse. Only servers without TLS and users are pooled.
 static POOL: Pool<EtcdServer> = Pool::new();
 
-/// A server of its own, and a proxy to it.
+/// A dedicated etcd server behind a proxy.
 #[derive(Debug)]
 pub struct EtcdHarness {
     name: &'static str,
@@ -38,7 +39,7 @@ pub struct EtcdHarness {
 /// Empties the server and returns it to the pool, if it still answers.
 impl Drop for EtcdHarness {
     fn drop(&mut self) {
-        // From here on no client gets through.
+        // No client may write while the server is emptied, or afterwards.
         self.proxy.refuse(true);
         self.proxy.cut();
         if *self.is_filled.get_mut() {
@@ -56,19 +57,19 @@ impl Drop for EtcdHarness {
 struct Entry {
     name: String,
     lease: i64,
-    /// How many such fit in together.
-    room: u32,
+    /// How many entries of this mode can hold the key together.
+    capacity: u32,
     owner: String,
 }
 
 impl EtcdHarness {
-    /// Plain TCP, no users, no prefix.
+    /// Starts a deployment with plain TCP, and without users or a prefix.
     #[must_use]
     pub fn plain() -> EtcdHarness {
         EtcdHarness::start("etcd", EtcdOptions::default())
     }
 
-    /// TLS, a user who may use a prefix only, and that prefix.
+    /// Starts a deployment with TLS, a prefix, and a user who is restricted to that prefix.
     #[must_use]
     pub fn dressed() -> EtcdHarness {
         let password = Some("open:sesame/%".to_owned());
@@ -88,24 +89,21 @@ impl EtcdHarness {
     /// The server.
     #[must_use]
     pub fn server(&self) -> &EtcdServer {
-        self.server.as_ref().expect("it is there until this is dropped")
+        self.server.as_ref().expect("the server exists until the harness is dropped")
     }
 
     /// The URL by which clients connect through the proxy.
     #[must_use]
     pub fn url(&self) -> String {
-        self.url_over(&self.proxy)
+        self.url_through(&self.proxy)
     }
 
-    fn url_over(&self, proxy: &Proxy) -> String {
+    fn url_through(&self, proxy: &Proxy) -> String {
         let EtcdOptions { password, prefix, tls, .. } = &self.options;
         let login =
             password.as_ref().map(|password| format!("app:{}@", percent(password))).unwrap_or_default();
         let rest = format!("{login}{}?prefix={}", proxy.address(), percent(prefix));
-        match tls {
-            true => format!("etcds://{rest}&ca={}", self.server().ca()),
-            false => format!("etcd://{rest}"),
-        }
+        if *tls { format!("etcds://{rest}&ca={}", self.server().ca()) } else { format!("etcd://{rest}") }
     }
 
     /// The prefix of the entries of a key's holders and waiters.
@@ -114,7 +112,7 @@ impl EtcdHarness {
         format!("{}{key}/", self.options.prefix)
     }
 
-    /// The holders of a key: the oldest entry, and the following ones that fit beside it.
+    /// Returns the holders of a key: the oldest entry, and the following ones that are compatible with it.
     fn holders(&self, key: &Key) -> Vec<Entry> {
         let prefix = self.physical(key);
         let range = json!({"key": bytes(&prefix), "range_end": bytes(&end_of(&prefix)), "sort_target": "CREATE", "sort_order": "ASCEND"});
@@ -122,7 +120,7 @@ impl EtcdHarness {
         let entries = found["kvs"].as_array().into_iter().flatten().filter_map(|kv| entry(&prefix, kv));
         let mut holders: Vec<Entry> = Vec::new();
         for entry in entries {
-            if entry.room as usize <= holders.len() || holders.iter().any(|holder| holder.room == 1) {
+            if entry.capacity as usize <= holders.len() || holders.iter().any(|holder| holder.capacity == 1) {
                 break;
             }
             holders.push(entry);
@@ -144,13 +142,13 @@ fn entry(prefix: &str, kv: &Value) -> Option<Entry> {
         Some(owner) => owner,
     };
     let owner = owner.to_owned();
-    let room = match parts.next() {
+    let capacity = match parts.next() {
         None | Some("x") => 1,
         Some("s") => u32::MAX,
-        // The suite takes one of a few.
+        // This assumes that each holder takes one permit.
         Some(permits) => permits.split_once("of")?.1.parse().ok()?,
     };
-    Some(Entry { lease: number(&kv["lease"]), name, room, owner })
+    Some(Entry { lease: number(&kv["lease"]), name, capacity, owner })
 }
 
 fn proxy_to(server: &EtcdServer) -> Proxy {
@@ -164,15 +162,17 @@ impl Harness for EtcdHarness {
     }
 
     fn promises(&self) -> Guarantees {
-        promises("etcd")
+        guarantees_of("etcd")
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
-        etcd::open(&patient(&self.url()), &background()).await.unwrap_or_else(|error| panic!("{error}"))
+        etcd::open(&with_case_timeout(&self.url()), &background())
+            .await
+            .unwrap_or_else(|error| panic!("{error}"))
     }
 
     async fn tenure(&self) -> Tenure {
-        connected(&self.url()).await
+        connect_client(&self.url()).await
     }
 
     fn client_url(&self) -> Option<String> {
@@ -204,12 +204,12 @@ impl Harness for EtcdHarness {
         }
     }
 
-    /// As a program in Go would hold it.
-    async fn usurp(&self, key: &Key, term: Duration) {
+    /// Writes the entry that the mutex of etcd's Go client would write.
+    async fn usurp(&self, key: &Key, ttl: Duration) {
         self.evict(key).await;
         let lease = rand::rng().random_range(1..i64::MAX);
         self.server()
-            .ask("/v3/lease/grant", &json!({"ID": lease.to_string(), "TTL": term.as_secs().to_string()}));
+            .ask("/v3/lease/grant", &json!({"ID": lease.to_string(), "TTL": ttl.as_secs().to_string()}));
         let name = format!("{}{lease:x}", self.physical(key));
         self.server().ask("/v3/kv/put", &json!({"key": bytes(&name), "lease": lease.to_string()}));
     }
@@ -274,11 +274,11 @@ impl Faults for EtcdHarness {
         false
     }
 
-    fn term_on_the_line(&self, term: Duration) -> Vec<u8> {
-        term.as_secs().to_string().into_bytes()
+    fn term_on_the_line(&self, ttl: Duration) -> Vec<u8> {
+        ttl.as_secs().to_string().into_bytes()
     }
 
     async fn lone_client(&self) -> LoneClient {
-        alone_on(proxy_to(self.server()), |proxy| self.url_over(proxy)).await
+        connect_lone_client(proxy_to(self.server()), |proxy| self.url_through(proxy)).await
     }
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tenure::Guarantees;
 use tenure::engine::Connect;
 
-use super::{CasDeployment, RawCell, RawHolder, promises};
+use super::{CasDeployment, RawCell, RawHolder, guarantees_of};
 use crate::server::{Data, KubernetesServer};
 use crate::suite::disrupts_server;
 
@@ -142,7 +142,7 @@ impl CasDeployment for KubernetesDeployment {
     }
 
     fn promises(&self) -> Guarantees {
-        promises("kubernetes")
+        guarantees_of("kubernetes")
     }
 
     fn address(&self) -> SocketAddr {

@@ -9,9 +9,9 @@ use tenure::engine::memory::Memory;
 use tenure::engine::{Claim, Engine, Holder, Mode, Stake};
 use tenure::{Background, Guarantees, Key, Owner, Tenure};
 
-use super::{Harness, background, promises};
+use super::{Harness, background, guarantees_of};
 
-/// A store of its own.
+/// A dedicated in-memory store.
 #[derive(Debug)]
 pub struct MemoryHarness {
     store: Memory,
@@ -27,7 +27,7 @@ impl Default for MemoryHarness {
 }
 
 impl MemoryHarness {
-    /// The engine is the only way into this store; a client that no case uses reads it.
+    /// Reads the holders through a client that no case uses, because only the engine can access this store.
     async fn holders(&self, key: &Key) -> Vec<Holder> {
         self.store.look(key).await.expect("the memory engine answers").holders
     }
@@ -40,7 +40,7 @@ impl Harness for MemoryHarness {
     }
 
     fn promises(&self) -> Guarantees {
-        promises("memory")
+        guarantees_of("memory")
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
@@ -73,11 +73,17 @@ impl Harness for MemoryHarness {
         }
     }
 
-    async fn usurp(&self, key: &Key, term: Duration) {
+    async fn usurp(&self, key: &Key, ttl: Duration) {
         self.evict(key).await;
         let owner = Owner::from_id(rand::rng().random());
-        let claim =
-            Claim { key: key.clone(), owner, mode: Mode::Exclusive, term, value: Vec::new(), join: false };
+        let claim = Claim {
+            key: key.clone(),
+            owner,
+            mode: Mode::Exclusive,
+            term: ttl,
+            value: Vec::new(),
+            join: false,
+        };
         self.store.claim(&claim).await.expect("the memory engine answers");
     }
 

@@ -11,15 +11,16 @@ use tenure::{Guarantees, Key, Tenure};
 
 use super::permissions::{self, Permission};
 use super::{
-    Faults, Harness, LoneClient, OldJob, alone_on, background, connected, patient, percent, promises,
+    Faults, Harness, LoneClient, OldJob, background, connect_client, connect_lone_client, guarantees_of,
+    percent, with_case_timeout,
 };
 use crate::proxy::{Opaque, Proxy};
 use crate::server::{Data, MariadbOptions, MariadbServer};
 
-/// The database's clock, as the tables have it.
+/// The database's current time in microseconds, as the tables store it.
 const NOW: &str = "timestampdiff(microsecond, timestamp'1970-01-01 00:00:00', utc_timestamp(6))";
 
-/// A server, a database in it, and a proxy to it.
+/// A database on a MariaDB or MySQL server behind a proxy.
 #[derive(Debug)]
 pub struct MysqlHarness {
     name: &'static str,
@@ -30,13 +31,13 @@ pub struct MysqlHarness {
 }
 
 impl MysqlHarness {
-    /// Plain TCP, without a password.
+    /// Starts a deployment with plain TCP and no password.
     #[must_use]
     pub fn plain() -> MysqlHarness {
         MysqlHarness::start("mysql", MariadbOptions::default(), "")
     }
 
-    /// TLS, a password, and a prefix.
+    /// Starts a deployment with TLS, a password and a prefix.
     #[must_use]
     pub fn dressed() -> MysqlHarness {
         let password = Some("open:sesame/%'\\".to_owned());
@@ -72,7 +73,7 @@ impl MysqlHarness {
         &self.server
     }
 
-    /// The name of a key in the tables, as a literal of SQL.
+    /// Returns the name of a key in the tables, as an SQL literal.
     #[must_use]
     pub fn literal(&self, key: &Key) -> String {
         let name = format!("{}{}", self.prefix, key.as_str());
@@ -101,15 +102,17 @@ impl Harness for MysqlHarness {
     }
 
     fn promises(&self) -> Guarantees {
-        promises("mysql")
+        guarantees_of("mysql")
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
-        mysql::open(&patient(&self.url()), &background()).await.unwrap_or_else(|error| panic!("{error}"))
+        mysql::open(&with_case_timeout(&self.url()), &background())
+            .await
+            .unwrap_or_else(|error| panic!("{error}"))
     }
 
     async fn tenure(&self) -> Tenure {
-        connected(&self.url()).await
+        connect_client(&self.url()).await
     }
 
     fn client_url(&self) -> Option<String> {
@@ -142,9 +145,10 @@ impl Harness for MysqlHarness {
         self.server.sql(&format!("delete from tenure_holds where name = {name}"));
     }
 
-    async fn usurp(&self, key: &Key, term: Duration) {
-        let (owner, name) = (rand::rng().random::<u128>(), self.literal(key));
-        let micros = term.as_micros();
+    async fn usurp(&self, key: &Key, ttl: Duration) {
+        let owner = rand::rng().random::<u128>();
+        let name = self.literal(key);
+        let micros = ttl.as_micros();
         self.server
             .sql(&format!("insert ignore into tenure_keys (name, raw, used_us) values ({name}, 1, {NOW})"));
         self.server.sql(&format!("delete from tenure_holds where name = {name}"));
@@ -167,8 +171,8 @@ impl Harness for MysqlHarness {
 
     async fn leftovers(&self) -> Vec<String> {
         self.server.column(&format!(
-            "select concat('hold of ', hex(name)) from tenure_held where until_us > {NOW}
-             union all select concat('place at ', hex(name)) from tenure_places where deadline_us > {NOW}"
+            "select concat('lock on ', hex(name)) from tenure_held where until_us > {NOW}
+             union all select concat('queue entry for ', hex(name)) from tenure_places where deadline_us > {NOW}"
         ))
     }
 
@@ -202,7 +206,7 @@ impl Faults for MysqlHarness {
     async fn restart(&self, data: Data) {
         self.server.restart(data).unwrap_or_else(|error| panic!("{error}"));
         if data == Data::Dropped {
-            // An empty database that was made for locks, as that of an operator would be.
+            // The tables are gone too, so they are installed again, as an operator would do.
             self.init();
         }
     }
@@ -211,16 +215,16 @@ impl Faults for MysqlHarness {
         self.server.kill_connections();
     }
 
-    /// Names are hexadecimal in what is sent.
+    /// Requests contain keys in hexadecimal, so a case cannot recognize them.
     fn is_readable(&self) -> bool {
         false
     }
 
-    fn term_on_the_line(&self, term: Duration) -> Vec<u8> {
-        term.as_micros().to_string().into_bytes()
+    fn term_on_the_line(&self, ttl: Duration) -> Vec<u8> {
+        ttl.as_micros().to_string().into_bytes()
     }
 
     async fn lone_client(&self) -> LoneClient {
-        alone_on(proxy_to(&self.server), |proxy| self.url_at(proxy.address())).await
+        connect_lone_client(proxy_to(&self.server), |proxy| self.url_at(proxy.address())).await
     }
 }

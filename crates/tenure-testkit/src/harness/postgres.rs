@@ -11,7 +11,8 @@ use tenure::{Guarantees, Key, Tenure};
 
 use super::permissions::{self, Permission};
 use super::{
-    Faults, Harness, LoneClient, OldJob, alone_on, background, connected, patient, percent, promises,
+    Faults, Harness, LoneClient, OldJob, background, connect_client, connect_lone_client, guarantees_of,
+    percent, with_case_timeout,
 };
 use crate::proxy::{Opaque, Pg, Proxy};
 use crate::server::{Data, PgBouncer, PostgresOptions, PostgresServer};
@@ -19,7 +20,7 @@ use crate::server::{Data, PgBouncer, PostgresOptions, PostgresServer};
 /// A pooler's connections to the server last as long as a case does.
 const LIFETIME: Duration = Duration::from_secs(3600);
 
-/// A server, a database in it, and a proxy to it.
+/// A database on a PostgreSQL server behind a proxy.
 #[derive(Debug)]
 pub struct PostgresHarness {
     name: &'static str,
@@ -35,13 +36,13 @@ pub struct PostgresHarness {
 type Names = (&'static str, &'static str);
 
 impl PostgresHarness {
-    /// Plain TCP, as the superuser, without a password.
+    /// Starts a deployment with plain TCP. Clients log in as the superuser, without a password.
     #[must_use]
     pub fn plain() -> PostgresHarness {
         PostgresHarness::start("postgres", PostgresOptions::default(), ("tenure", ""), false)
     }
 
-    /// TLS, a user with a password and no rights but its own, another schema, and a prefix.
+    /// Starts a deployment with TLS, an unprivileged user with a password, a custom schema and a prefix.
     #[must_use]
     pub fn dressed() -> PostgresHarness {
         let password = Some("open:sesame/%".to_owned());
@@ -49,7 +50,7 @@ impl PostgresHarness {
         PostgresHarness::start("postgres-tls", options, ("locks", "app:"), false)
     }
 
-    /// Behind a pooler, where one transaction after another may meet another connection.
+    /// Starts a deployment behind a pooler, which may run consecutive transactions on different connections.
     #[must_use]
     pub fn pooled() -> PostgresHarness {
         PostgresHarness::start("postgres-pooled", PostgresOptions::default(), ("tenure", ""), true)
@@ -66,7 +67,8 @@ impl PostgresHarness {
 
     /// Creates the schema, as the user that the clients log in as.
     fn init(&self) {
-        let (script, user) = (script(self.schema), self.server.login());
+        let script = script(self.schema);
+        let user = self.server.login();
         let user = user.split(':').next().unwrap_or_default();
         self.sql(&format!("set session authorization {user}; {script}; reset session authorization"));
     }
@@ -86,17 +88,17 @@ impl PostgresHarness {
     /// Runs statements as the superuser; `@` stands for the schema.
     ///
     /// # Panics
-    /// If the server does not answer, or refuses.
+    /// If the server does not reply, or rejects a statement.
     pub fn sql(&self, sql: &str) -> crate::server::Rows {
         self.server.sql(&sql.replace("@.", &format!("{}.", self.schema)))
     }
 
-    /// The first values of all rows.
+    /// Returns the first column of a query's result.
     fn column(&self, sql: &str) -> Vec<String> {
         self.sql(sql).into_iter().filter_map(|row| row.into_iter().next()?).collect()
     }
 
-    /// The name of a key in the tables, as a literal of SQL.
+    /// Returns the name of a key in the tables, as an SQL literal.
     #[must_use]
     pub fn literal(&self, key: &Key) -> String {
         format!("'{}{}'", self.prefix, key.as_str().replace('\'', "''"))
@@ -105,10 +107,10 @@ impl PostgresHarness {
     /// The URL by which clients connect through the proxy.
     #[must_use]
     pub fn url(&self) -> String {
-        self.url_over(&self.proxy)
+        self.url_through(&self.proxy)
     }
 
-    fn url_over(&self, proxy: &Proxy) -> String {
+    fn url_through(&self, proxy: &Proxy) -> String {
         self.server
             .url_with(proxy.address(), &format!("schema={}&prefix={}", self.schema, percent(self.prefix)))
     }
@@ -126,14 +128,14 @@ pub(super) fn proxy_to(server: &PostgresServer, pooler: Option<&PgBouncer>) -> P
     proxy.expect("a test can start a proxy")
 }
 
-async fn reaches(url: &str) -> sqlx::Result<()> {
-    // A pooler refuses what it does not know.
+async fn probe(url: &str) -> sqlx::Result<()> {
+    // The pooler rejects startup parameters that it does not know.
     let options = url.parse::<sqlx::postgres::PgConnectOptions>()?.extra_float_digits(None);
     let mut connection = sqlx::PgConnection::connect_with(&options).await?;
     sqlx::raw_sql("select 1").execute(&mut connection).await.map(drop)
 }
 
-/// All holds that have not expired: key, owner, until.
+/// The locks that have not expired, with the columns `key`, `owner` and `until`.
 const HOLDS: &str = "(select key, owner, until from @.keys where owner is not null
     union all select key, owner, until from @.holds) as held
     where until > extract(epoch from clock_timestamp()) * 1000000";
@@ -145,15 +147,17 @@ impl Harness for PostgresHarness {
     }
 
     fn promises(&self) -> Guarantees {
-        promises("postgres")
+        guarantees_of("postgres")
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
-        postgres::open(&patient(&self.url()), &background()).await.unwrap_or_else(|error| panic!("{error}"))
+        postgres::open(&with_case_timeout(&self.url()), &background())
+            .await
+            .unwrap_or_else(|error| panic!("{error}"))
     }
 
     async fn tenure(&self) -> Tenure {
-        connected(&self.url()).await
+        connect_client(&self.url()).await
     }
 
     fn client_url(&self) -> Option<String> {
@@ -183,7 +187,7 @@ impl Harness for PostgresHarness {
         left.first()?.parse().ok().map(Duration::from_micros)
     }
 
-    /// The row of the key first, as the engine does: else the two could wait for each other.
+    /// Locks the key's row first, as the engine does. Otherwise the two could deadlock.
     async fn evict(&self, key: &Key) {
         let key = self.literal(key);
         self.sql(&format!(
@@ -191,10 +195,12 @@ impl Harness for PostgresHarness {
         ));
     }
 
-    async fn usurp(&self, key: &Key, term: Duration) {
-        let (owner, key) = (rand::rng().random::<u128>(), self.literal(key));
-        let (owner, term) = (format!("'\\x{owner:032x}'"), term.as_micros());
-        let until = format!("extract(epoch from clock_timestamp()) * 1000000 + {term}");
+    async fn usurp(&self, key: &Key, ttl: Duration) {
+        let owner = rand::rng().random::<u128>();
+        let key = self.literal(key);
+        let owner = format!("'\\x{owner:032x}'");
+        let ttl = ttl.as_micros();
+        let until = format!("extract(epoch from clock_timestamp()) * 1000000 + {ttl}");
         self.sql(&format!(
             "begin;
              insert into @.keys (key, raw) values ({key}, 1) on conflict do nothing;
@@ -213,8 +219,8 @@ impl Harness for PostgresHarness {
 
     async fn leftovers(&self) -> Vec<String> {
         self.column(&format!(
-            "select 'hold of ' || key from {HOLDS}
-             union all select 'place at ' || key from @.places
+            "select 'lock on ' || key from {HOLDS}
+             union all select 'queue entry for ' || key from @.places
                 where deadline > extract(epoch from clock_timestamp()) * 1000000"
         ))
     }
@@ -249,14 +255,14 @@ impl Faults for PostgresHarness {
     async fn restart(&self, data: Data) {
         self.server.restart(data).unwrap_or_else(|error| panic!("{error}"));
         if data == Data::Dropped {
-            // An empty database that was made for locks, as that of an operator would be.
+            // The schema is gone too, so it is installed again, as an operator would do.
             self.init();
         }
         if let Some(pooler) = &self.pooler {
-            // The pooler does not reconnect at once to a server that was gone.
+            // The pooler waits before it reconnects to a server that was down.
             let url = self.server.url_at(pooler.address());
             let begun = std::time::Instant::now();
-            while let Err(error) = reaches(&url).await {
+            while let Err(error) = probe(&url).await {
                 assert!(begun.elapsed() < crate::patience::HANG, "the pooler does not come back: {error}");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
@@ -271,12 +277,12 @@ impl Faults for PostgresHarness {
         !self.server.has_tls()
     }
 
-    fn term_on_the_line(&self, term: Duration) -> Vec<u8> {
-        let micros = u64::try_from(term.as_micros()).expect("a short term");
+    fn term_on_the_line(&self, ttl: Duration) -> Vec<u8> {
+        let micros = u64::try_from(ttl.as_micros()).expect("the TTL fits in 64 bits");
         micros.to_be_bytes().to_vec()
     }
 
     async fn lone_client(&self) -> LoneClient {
-        alone_on(proxy_to(&self.server, self.pooler()), |proxy| self.url_over(proxy)).await
+        connect_lone_client(proxy_to(&self.server, self.pooler()), |proxy| self.url_through(proxy)).await
     }
 }

@@ -12,12 +12,15 @@ use tokio::sync::Mutex;
 
 use super::permissions::{self, Permission};
 use super::postgres::{proxy_to, script};
-use super::{Faults, Harness, LoneClient, OldJob, alone_on, background, connected, patient, promises};
+use super::{
+    Faults, Harness, LoneClient, OldJob, background, connect_client, connect_lone_client, guarantees_of,
+    with_case_timeout,
+};
 use crate::patience::HANG;
 use crate::proxy::Proxy;
 use crate::server::{Data, PostgresOptions, PostgresServer};
 
-/// A server of its own, and a proxy to it.
+/// A dedicated PostgreSQL server behind a proxy, whose clients use session locks.
 #[derive(Debug)]
 pub struct PostgresSessionHarness {
     // Dropped before the server, so that clients see their connections close and not a server that is gone.
@@ -27,7 +30,7 @@ pub struct PostgresSessionHarness {
 }
 
 impl PostgresSessionHarness {
-    /// Plain TCP, the default schema, no prefix.
+    /// Starts a deployment with plain TCP, the default schema and no prefix.
     #[must_use]
     pub fn plain() -> PostgresSessionHarness {
         let server = PostgresServer::start_with(PostgresOptions::default(), &script("tenure"));
@@ -42,11 +45,11 @@ impl PostgresSessionHarness {
         &self.server
     }
 
-    fn url_over(&self, proxy: &Proxy) -> String {
+    fn url_through(&self, proxy: &Proxy) -> String {
         format!("{}?hold=session", self.server.url_at(proxy.address()))
     }
 
-    /// What is known of the lock of a key: the owner and the backend that has it, and until when.
+    /// Returns the owner, the backend's process ID and the remaining microseconds of each holder of a key.
     fn held(&self, key: &Key) -> Vec<(String, String, Option<u64>)> {
         let lock = lock_of(key);
         let rows = self.server.sql(&format!(
@@ -67,7 +70,8 @@ impl PostgresSessionHarness {
     }
 }
 
-/// The number of a key's lock, computed by the server itself.
+/// Returns an SQL expression for the ID of a key's advisory lock, so that the engine's code does not compute
+/// it.
 fn lock_of(key: &Key) -> String {
     lock_of_expression(&format!("'{}'", key.as_str().replace('\'', "''")))
 }
@@ -86,24 +90,24 @@ impl Harness for PostgresSessionHarness {
     }
 
     fn promises(&self) -> Guarantees {
-        promises("postgres-session")
+        guarantees_of("postgres-session")
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
-        let url = patient(&self.url_over(&self.proxy));
+        let url = with_case_timeout(&self.url_through(&self.proxy));
         postgres::open(&url, &background()).await.unwrap_or_else(|error| panic!("{error}"))
     }
 
     async fn tenure(&self) -> Tenure {
-        connected(&self.url_over(&self.proxy)).await
+        connect_client(&self.url_through(&self.proxy)).await
     }
 
     fn client_url(&self) -> Option<String> {
-        Some(self.url_over(&self.proxy))
+        Some(self.url_through(&self.proxy))
     }
 
     fn renewal_permissions(&self) -> Vec<Permission<'_>> {
-        let url = self.url_over(&self.proxy);
+        let url = self.url_through(&self.proxy);
         vec![permissions::postgres(&self.server, &url, "tenure", "execute on function @.session_renew")]
     }
 
@@ -115,7 +119,7 @@ impl Harness for PostgresSessionHarness {
         self.held(key).first().map(|(.., left)| left.map_or(Duration::ZERO, Duration::from_micros))
     }
 
-    /// As an operator does it: the holder's client is asked to release.
+    /// Asks the holder's client to release the lock, as a forced release does.
     async fn evict(&self, key: &Key) {
         let Some((owner, pid, _)) = self.held(key).into_iter().next() else { return };
         if owner.starts_with("backend") {
@@ -130,7 +134,7 @@ impl Harness for PostgresSessionHarness {
         }
     }
 
-    async fn usurp(&self, key: &Key, _term: Duration) {
+    async fn usurp(&self, key: &Key, _ttl: Duration) {
         let mut usurper = PgConnection::connect_with(&self.server.superuser()).await.expect("connected");
         self.evict(key).await;
         let take = format!("select pg_advisory_lock({})", lock_of(key));
@@ -150,13 +154,13 @@ impl Harness for PostgresSessionHarness {
     async fn leftovers(&self) -> Vec<String> {
         self.server.column(
             "select 'lock ' || ((l.classid::bigint << 32) | l.objid::bigint) || ' of '
-                    || coalesce(h.key, 'nothing known') || ' by ' || a.application_name
+                    || coalesce(h.key, 'an unknown key') || ' by ' || a.application_name
              from pg_locks l join pg_stat_activity a using (pid)
              left join tenure.session_holds h on h.lock = ((l.classid::bigint << 32) | l.objid::bigint)
              where l.locktype = 'advisory' and l.objsubid = 1 and l.granted
                and l.database = (select oid from pg_database where datname = current_database())
              union all
-             select 'place of ' || encode(owner, 'hex') from tenure.session_places
+             select 'queue entry of ' || encode(owner, 'hex') from tenure.session_places
              where deadline > (extract(epoch from clock_timestamp()) * 1000000)::bigint",
         )
     }
@@ -203,17 +207,17 @@ impl Faults for PostgresSessionHarness {
         true
     }
 
-    fn term_on_the_line(&self, term: Duration) -> Vec<u8> {
-        let micros = u64::try_from(term.as_micros()).expect("a short term");
+    fn term_on_the_line(&self, ttl: Duration) -> Vec<u8> {
+        let micros = u64::try_from(ttl.as_micros()).expect("the TTL fits in 64 bits");
         micros.to_be_bytes().to_vec()
     }
 
-    /// Each client holds a lock of its own as long as it is there.
+    /// Each client holds a dedicated advisory lock while it is connected, which shows that it is alive.
     fn notices_the_dead(&self) -> bool {
         true
     }
 
     async fn lone_client(&self) -> LoneClient {
-        alone_on(proxy_to(&self.server, None), |proxy| self.url_over(proxy)).await
+        connect_lone_client(proxy_to(&self.server, None), |proxy| self.url_through(proxy)).await
     }
 }

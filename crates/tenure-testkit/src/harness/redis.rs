@@ -9,33 +9,34 @@ use tenure::{Guarantees, Key, Tenure};
 
 use super::permissions::{self, Permission};
 use super::{
-    Faults, Harness, LoneClient, OldJob, alone_on, background, connected, patient, percent, promises,
+    Faults, Harness, LoneClient, OldJob, background, connect_client, connect_lone_client, guarantees_of,
+    percent, with_case_timeout,
 };
 use crate::proxy::{Opaque, Proxy, Resp};
 use crate::raw::{Raw, Value};
 use crate::server::{Data, Member, RedisOptions, RedisServer};
 
-/// A server of its own, and a proxy to it.
+/// A dedicated Redis server behind a proxy.
 #[derive(Debug)]
 pub struct RedisHarness {
     name: &'static str,
     // Dropped before the server, so that clients see their connections close and not a server that is gone.
     proxy: Proxy,
     server: RedisServer,
-    /// Clients get in by what the server was set up for. Its Unix socket bypasses the proxy.
+    /// The server's options, which determine the clients' transport. A Unix socket bypasses the proxy.
     options: RedisOptions,
     database: u8,
     prefix: &'static str,
 }
 
 impl RedisHarness {
-    /// Plain TCP, no password, the first database, no prefix.
+    /// Starts a deployment with plain TCP and database 0, and without a password or a prefix.
     #[must_use]
     pub fn plain() -> RedisHarness {
         RedisHarness::start("redis", RedisOptions::default(), 0, "")
     }
 
-    /// TLS, a password, another database, and a prefix.
+    /// Starts a deployment with TLS, a password, database 3 and a prefix.
     #[must_use]
     pub fn dressed() -> RedisHarness {
         let password = Some("open:sesame/%".to_owned());
@@ -43,14 +44,14 @@ impl RedisHarness {
         RedisHarness::start("redis-tls", options, 3, "app:")
     }
 
-    /// The server's Unix socket, no password, another database.
+    /// Starts a deployment with a Unix socket and database 2, and without a password.
     #[must_use]
     pub fn local() -> RedisHarness {
         let options = RedisOptions { unix: true, ..RedisOptions::default() };
         RedisHarness::start("redis-unix", options, 2, "")
     }
 
-    /// A node that has all slots of its cluster.
+    /// Starts a cluster whose only node has all slots.
     #[must_use]
     pub fn cluster() -> RedisHarness {
         let options = RedisOptions { member: Member::Alone, ..RedisOptions::default() };
@@ -78,24 +79,26 @@ impl RedisHarness {
     /// If the server does not answer.
     #[must_use]
     pub fn raw(&self) -> Raw {
-        self.server.raw(self.database).unwrap_or_else(|error| panic!("the truth cannot be asked: {error}"))
+        self.server
+            .raw(self.database)
+            .unwrap_or_else(|error| panic!("the ground truth cannot be read: {error}"))
     }
 
-    /// Sends one raw command that must not be refused.
+    /// Sends one raw command that must succeed.
     ///
     /// # Panics
-    /// If the server does not answer, or refuses.
-    pub fn command(&self, words: &[&str]) -> Value {
-        self.raw().demand(words).unwrap_or_else(|error| panic!("{words:?}: {error}"))
+    /// If the server does not reply, or rejects the command.
+    pub fn command(&self, arguments: &[&str]) -> Value {
+        self.raw().demand(arguments).unwrap_or_else(|error| panic!("{arguments:?}: {error}"))
     }
 
-    /// The name of a key's lock in the database: prefix and key, nothing else.
+    /// Returns the Redis key of a lock, which is the prefix followed by the key.
     #[must_use]
     pub fn physical(&self, key: &Key) -> String {
         format!("{}{}", self.prefix, key.as_str())
     }
 
-    /// How many requests have passed the proxy. With TLS, how many reads.
+    /// Returns how many requests have passed the proxy. With TLS, the proxy counts socket reads instead.
     #[must_use]
     pub fn line_requests(&self) -> u64 {
         self.proxy.requests()
@@ -104,11 +107,13 @@ impl RedisHarness {
     /// The URL by which clients connect through the proxy.
     #[must_use]
     pub fn url(&self) -> String {
-        self.url_over(&self.proxy)
+        self.url_through(&self.proxy)
     }
 
-    fn url_over(&self, proxy: &Proxy) -> String {
-        let (address, database, prefix) = (proxy.address(), self.database, percent(self.prefix));
+    fn url_through(&self, proxy: &Proxy) -> String {
+        let address = proxy.address();
+        let database = self.database;
+        let prefix = percent(self.prefix);
         let login =
             self.server.password().map(|password| format!(":{}@", percent(password))).unwrap_or_default();
         if self.options.unix {
@@ -123,7 +128,7 @@ impl RedisHarness {
         }
     }
 
-    /// Everything in the database, counters included.
+    /// Returns all Redis keys in the database, including the token counters.
     #[must_use]
     pub fn all_keys(&self) -> Vec<String> {
         let mut names = self.command(&["KEYS", "*"]).texts();
@@ -137,7 +142,7 @@ impl RedisHarness {
         self.all_keys().into_iter().filter(|name| self.is_counter(name)).collect()
     }
 
-    /// Whether a name is that of the counter of tokens or what belongs to it, meant to stay for ever.
+    /// Returns whether a Redis key is a token counter or its metadata. These never expire.
     fn is_counter(&self, name: &str) -> bool {
         let in_slot = |name: &str| self.is_cluster() && name.ends_with("}:token");
         name.strip_prefix(self.prefix).is_some_and(|name| {
@@ -169,20 +174,22 @@ impl Harness for RedisHarness {
     }
 
     fn promises(&self) -> Guarantees {
-        promises(if self.is_cluster() { "cluster" } else { "redis" })
+        guarantees_of(if self.is_cluster() { "cluster" } else { "redis" })
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
-        let (url, background) = (self.url(), background());
-        let engine = match self.is_cluster() {
-            true => redis::cluster::open(&patient(&url), &background).await,
-            false => redis::open(&patient(&url), &background).await,
+        let url = self.url();
+        let background = background();
+        let engine = if self.is_cluster() {
+            redis::cluster::open(&with_case_timeout(&url), &background).await
+        } else {
+            redis::open(&with_case_timeout(&url), &background).await
         };
         engine.unwrap_or_else(|error| panic!("{error}"))
     }
 
     async fn tenure(&self) -> Tenure {
-        connected(&self.url()).await
+        connect_client(&self.url()).await
     }
 
     fn client_url(&self) -> Option<String> {
@@ -215,9 +222,9 @@ impl Harness for RedisHarness {
         self.command(&["DEL", &self.physical(key)]);
     }
 
-    async fn usurp(&self, key: &Key, term: Duration) {
-        let term = term.as_millis().to_string();
-        self.command(&["SET", &self.physical(key), "somebody-else", "PX", &term]);
+    async fn usurp(&self, key: &Key, ttl: Duration) {
+        let ttl = ttl.as_millis().to_string();
+        self.command(&["SET", &self.physical(key), "somebody-else", "PX", &ttl]);
     }
 
     fn store_in_bulk(&self, jobs: &[OldJob]) -> bool {
@@ -227,9 +234,9 @@ impl Harness for RedisHarness {
         for jobs in jobs.chunks(5_000) {
             let names: Vec<_> =
                 jobs.iter().map(|job| format!("{prefix}tenure:{{{prefix}{}}}:note", job.key)).collect();
-            let mut words = vec!["EVAL", SET_ALL, "0"];
-            words.extend(names.iter().zip(jobs).flat_map(|(name, job)| [name.as_str(), job.record()]));
-            self.command(&words);
+            let mut arguments = vec!["EVAL", SET_ALL, "0"];
+            arguments.extend(names.iter().zip(jobs).flat_map(|(name, job)| [name.as_str(), job.record()]));
+            self.command(&arguments);
         }
         true
     }
@@ -279,9 +286,10 @@ impl Faults for RedisHarness {
         !self.options.tls
     }
 
-    fn term_on_the_line(&self, term: Duration) -> Vec<u8> {
-        // A whole word: the time of day, which is in the value, may contain the digits.
-        format!("\n{}\r", term.as_millis()).into_bytes()
+    fn term_on_the_line(&self, ttl: Duration) -> Vec<u8> {
+        // The delimiters match a whole argument, because the timestamp in the lock's value may contain the
+        // same digits.
+        format!("\n{}\r", ttl.as_millis()).into_bytes()
     }
 
     fn notices_the_dead(&self) -> bool {
@@ -289,6 +297,7 @@ impl Faults for RedisHarness {
     }
 
     async fn lone_client(&self) -> LoneClient {
-        alone_on(proxy_to(&self.server, self.options.member), |proxy| self.url_over(proxy)).await
+        connect_lone_client(proxy_to(&self.server, self.options.member), |proxy| self.url_through(proxy))
+            .await
     }
 }

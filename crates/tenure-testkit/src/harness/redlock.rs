@@ -10,15 +10,18 @@ use tenure::engine::redis::redlock;
 use tenure::{Guarantees, Key, Tenure};
 
 use super::permissions::{self, Permission};
-use super::{Faults, Harness, LoneClient, alone_on, background, connected, patient, promises};
+use super::{
+    Faults, Harness, LoneClient, background, connect_client, connect_lone_client, guarantees_of,
+    with_case_timeout,
+};
 use crate::proxy::{Proxy, Resp};
 use crate::raw::{Raw, Value};
 use crate::server::{Data, RedisOptions, RedisServer};
 
-/// What a server that votes knows of itself.
+/// The Redis key under which a server stores its voting state.
 const VOTER: &str = "tenure:voter";
 
-/// Servers of its own, and a proxy to them.
+/// Dedicated Redis servers behind one proxy.
 #[derive(Debug)]
 pub struct RedlockHarness {
     // Dropped before the servers, so that clients see their connections close and not servers that are gone.
@@ -27,16 +30,16 @@ pub struct RedlockHarness {
 }
 
 impl RedlockHarness {
-    /// So many servers. They are new, and say so, which spares the silence after a start.
+    /// Starts `count` servers. They are marked as new, so they vote without the usual wait after a start.
     #[must_use]
     pub fn of(count: usize) -> RedlockHarness {
         RedlockHarness::with(count, &RedisOptions::default())
     }
 
-    /// As [`of`](RedlockHarness::of), set up in another way.
+    /// Like [`of`](RedlockHarness::of), but with the given server options.
     ///
     /// # Panics
-    /// If they do not start.
+    /// If a server does not start.
     #[must_use]
     pub fn with(count: usize, options: &RedisOptions) -> RedlockHarness {
         let start = |_| RedisServer::start(options.clone()).unwrap_or_else(|error| panic!("{error}"));
@@ -48,12 +51,12 @@ impl RedlockHarness {
         harness
     }
 
-    /// Tells a server that it has forgotten nothing.
+    /// Marks a server as new. It cannot have lost any locks, so it may vote immediately.
     pub fn is_new(&self, server: &RedisServer) {
         let mut raw = raw(server);
-        let info = raw.demand(&["INFO", "server"]).expect("it answers").text().unwrap_or_default();
+        let info = raw.demand(&["INFO", "server"]).expect("the server replies").text().unwrap_or_default();
         let run_id = info.lines().find_map(|line| line.strip_prefix("run_id:")).expect("a run id");
-        raw.demand(&["SET", VOTER, &format!("{run_id}:0:0")]).expect("it answers");
+        raw.demand(&["SET", VOTER, &format!("{run_id}:0:0")]).expect("the server replies");
     }
 
     /// The servers.
@@ -62,7 +65,7 @@ impl RedlockHarness {
         &self.servers
     }
 
-    /// The servers alone, without the proxy.
+    /// Stops the proxy, and returns the servers.
     #[must_use]
     pub fn into_servers(self) -> Vec<RedisServer> {
         self.servers
@@ -79,8 +82,9 @@ impl RedlockHarness {
         &self.servers[..=self.servers.len() / 2]
     }
 
-    /// One that may fail without costing a hold. Where a rival's bid came first at one server, the hold rests on all the others.
-    fn dispensable(&self) -> &RedisServer {
+    /// Returns a server that can fail without the loss of a lock. If a competing request won on one server,
+    /// the lock's majority may need all the others.
+    fn redundant_server(&self) -> &RedisServer {
         let names = self.on_all(&["KEYS", "*"]).into_iter().flat_map(Value::texts);
         let lacking = names.filter(|name| is_a_lock(name)).find_map(|name| {
             let values: Vec<_> = self.on_all(&["GET", &name]).into_iter().map(Value::text).collect();
@@ -92,20 +96,21 @@ impl RedlockHarness {
         &self.servers[lacking.unwrap_or(0)]
     }
 
-    fn on_all(&self, words: &[&str]) -> Vec<Value> {
-        let ask = |server| raw(server).demand(words).unwrap_or_else(|error| panic!("{words:?}: {error}"));
+    fn on_all(&self, arguments: &[&str]) -> Vec<Value> {
+        let ask =
+            |server| raw(server).demand(arguments).unwrap_or_else(|error| panic!("{arguments:?}: {error}"));
         self.servers.iter().map(ask).collect()
     }
 }
 
-/// The record of ballots is no lock: it outlives one by an hour.
+/// Returns whether a Redis key is a lock. A ballot record is not one, and outlives its lock by an hour.
 fn is_a_lock(name: &str) -> bool {
     name != VOTER && !name.contains("}:ballot")
 }
 
 fn url(addresses: &[SocketAddr]) -> String {
     let addresses: Vec<String> = addresses.iter().map(SocketAddr::to_string).collect();
-    // As long as the longest term of the suite.
+    // The maximum TTL must cover the longest TTL that a case uses.
     format!("redlock://{}?max_ttl=3h", addresses.join(","))
 }
 
@@ -115,7 +120,7 @@ fn proxy_to(servers: &[RedisServer]) -> Proxy {
 }
 
 fn raw(server: &RedisServer) -> Raw {
-    server.raw(0).unwrap_or_else(|error| panic!("the truth cannot be asked: {error}"))
+    server.raw(0).unwrap_or_else(|error| panic!("the ground truth cannot be read: {error}"))
 }
 
 #[async_trait]
@@ -125,15 +130,17 @@ impl Harness for RedlockHarness {
     }
 
     fn promises(&self) -> Guarantees {
-        promises("redlock")
+        guarantees_of("redlock")
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
-        redlock::open(&patient(&self.url()), &background()).await.unwrap_or_else(|error| panic!("{error}"))
+        redlock::open(&with_case_timeout(&self.url()), &background())
+            .await
+            .unwrap_or_else(|error| panic!("{error}"))
     }
 
     async fn tenure(&self) -> Tenure {
-        connected(&self.url()).await
+        connect_client(&self.url()).await
     }
 
     fn client_url(&self) -> Option<String> {
@@ -148,7 +155,7 @@ impl Harness for RedlockHarness {
         ["pexpire", "pttl", "mget"].map(permission).into()
     }
 
-    /// The owner that holds the key on a majority.
+    /// Returns the owner that holds the key on a majority of the servers.
     async fn truth(&self, key: &Key) -> Vec<String> {
         let found: Vec<String> =
             self.on_all(&["GET", key.as_str()]).into_iter().filter_map(Value::text).collect();
@@ -162,7 +169,7 @@ impl Harness for RedlockHarness {
             .collect()
     }
 
-    /// Until the majority ends.
+    /// Returns the time until fewer than a majority of the servers have the lock.
     async fn remaining(&self, key: &Key) -> Option<Duration> {
         let left = self.on_all(&["PTTL", key.as_str()]);
         let mut left: Vec<u64> =
@@ -172,7 +179,7 @@ impl Harness for RedlockHarness {
     }
 
     async fn spread(&self, key: &Key) {
-        // A server on which a rival's bid came first never gets the key, so the wait is bounded.
+        // A server on which a competing request won never gets the key, so the wait is bounded.
         let begun = Instant::now();
         let is_uneven = || self.on_all(&["EXISTS", key.as_str()]).windows(2).any(|pair| pair[0] != pair[1]);
         while is_uneven() && begun.elapsed() < Duration::from_secs(2) {
@@ -186,8 +193,8 @@ impl Harness for RedlockHarness {
         self.on_all(&["DEL", key.as_str()]);
     }
 
-    async fn usurp(&self, key: &Key, term: Duration) {
-        self.on_all(&["SET", key.as_str(), "somebody-else", "PX", &term.as_millis().to_string()]);
+    async fn usurp(&self, key: &Key, ttl: Duration) {
+        self.on_all(&["SET", key.as_str(), "somebody-else", "PX", &ttl.as_millis().to_string()]);
     }
 
     async fn leftovers(&self) -> Vec<String> {
@@ -211,16 +218,20 @@ impl Faults for RedlockHarness {
     }
 
     async fn pause(&self) {
-        self.majority().iter().for_each(|server| server.pause().expect("the server runs"));
+        for server in self.majority() {
+            server.pause().expect("the server runs");
+        }
     }
 
     async fn resume(&self) {
-        self.majority().iter().for_each(|server| server.resume().expect("the server runs"));
+        for server in self.majority() {
+            server.resume().expect("the server runs");
+        }
     }
 
-    /// Restarts one server: as many as may fail.
+    /// Restarts only one server, because Redlock tolerates the failure of a minority.
     async fn restart(&self, data: Data) {
-        self.dispensable().restart(data).unwrap_or_else(|error| panic!("{error}"));
+        self.redundant_server().restart(data).unwrap_or_else(|error| panic!("{error}"));
     }
 
     async fn kill_connections(&self) {
@@ -232,12 +243,13 @@ impl Faults for RedlockHarness {
         true
     }
 
-    fn term_on_the_line(&self, term: Duration) -> Vec<u8> {
-        // A whole word: the time of day, which is in the value, may contain the digits.
-        format!("\n{}\r", term.as_millis()).into_bytes()
+    fn term_on_the_line(&self, ttl: Duration) -> Vec<u8> {
+        // The delimiters match a whole argument, because the timestamp in the lock's value may contain the
+        // same digits.
+        format!("\n{}\r", ttl.as_millis()).into_bytes()
     }
 
     async fn lone_client(&self) -> LoneClient {
-        alone_on(proxy_to(&self.servers), |proxy| url(proxy.addresses())).await
+        connect_lone_client(proxy_to(&self.servers), |proxy| url(proxy.addresses())).await
     }
 }

@@ -11,12 +11,12 @@ use tempfile::TempDir;
 use tenure::engine::{Engine, sqlite};
 use tenure::{Guarantees, Key, Moment, Tenure};
 
-use super::{Harness, OldJob, background, connected, promises};
+use super::{Harness, OldJob, background, connect_client, guarantees_of};
 
-/// A file of its own.
+/// A dedicated SQLite file.
 #[derive(Debug)]
 pub struct SqliteHarness {
-    // Before the folder: a file is closed before it is deleted.
+    // Dropped before the folder, so that the file is closed before it is deleted.
     raw: Mutex<Option<Connection>>,
     folder: TempDir,
 }
@@ -29,13 +29,13 @@ impl Default for SqliteHarness {
 }
 
 impl SqliteHarness {
-    /// The file.
+    /// Returns the path of the database file.
     #[must_use]
     pub fn path(&self) -> PathBuf {
         self.folder.path().join("locks.sqlite")
     }
 
-    /// The folder it is in.
+    /// Returns the folder that contains the database file.
     #[must_use]
     pub fn folder(&self) -> &Path {
         self.folder.path()
@@ -47,16 +47,17 @@ impl SqliteHarness {
         sqlite::url_of(&self.path())
     }
 
-    /// Every file beside the database, by its name, in order; folders only by what is in them.
+    /// Returns the sorted names of all files in the database's folder and its subfolders.
     #[must_use]
     pub fn files(&self) -> Vec<String> {
         let mut files = Vec::new();
         let mut folders = vec![self.folder.path().to_owned()];
         while let Some(folder) = folders.pop() {
             for entry in std::fs::read_dir(&folder).into_iter().flatten().flatten() {
-                match entry.path().is_dir() {
-                    true => folders.push(entry.path()),
-                    false => files.push(entry.file_name().to_string_lossy().into_owned()),
+                if entry.path().is_dir() {
+                    folders.push(entry.path());
+                } else {
+                    files.push(entry.file_name().to_string_lossy().into_owned());
                 }
             }
         }
@@ -65,19 +66,19 @@ impl SqliteHarness {
     }
 
     /// Queries the file; `None` while it does not exist.
-    fn ask<T>(&self, ask: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Option<T> {
+    fn query<T>(&self, query: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Option<T> {
         let mut raw: MutexGuard<'_, Option<Connection>> =
             self.raw.lock().unwrap_or_else(PoisonError::into_inner);
         if raw.is_none() {
             if !self.path().exists() {
                 return None;
             }
-            let connection = Connection::open(self.path()).expect("the truth can be asked");
-            connection.busy_timeout(crate::patience::HANG).expect("a time limit");
+            let connection = Connection::open(self.path()).expect("the database can be opened");
+            connection.busy_timeout(crate::patience::HANG).expect("the timeout can be set");
             *raw = Some(connection);
         }
         let connection = raw.as_ref()?;
-        Some(ask(connection).unwrap_or_else(|error| panic!("the truth cannot be asked: {error}")))
+        Some(query(connection).unwrap_or_else(|error| panic!("the ground truth cannot be read: {error}")))
     }
 }
 
@@ -96,7 +97,7 @@ impl Harness for SqliteHarness {
     }
 
     fn promises(&self) -> Guarantees {
-        promises("sqlite")
+        guarantees_of("sqlite")
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
@@ -104,7 +105,7 @@ impl Harness for SqliteHarness {
     }
 
     async fn tenure(&self) -> Tenure {
-        connected(&self.url()).await
+        connect_client(&self.url()).await
     }
 
     fn client_url(&self) -> Option<String> {
@@ -112,7 +113,7 @@ impl Harness for SqliteHarness {
     }
 
     async fn truth(&self, key: &Key) -> Vec<String> {
-        let owners = self.ask(|raw| {
+        let owners = self.query(|raw| {
             let mut owners = raw.prepare("SELECT owner FROM holds WHERE key = ?1 AND until > ?2")?;
             owners.query_map((key.as_str(), now()), |row| row.get(0).map(hex))?.collect()
         });
@@ -120,27 +121,29 @@ impl Harness for SqliteHarness {
     }
 
     async fn remaining(&self, key: &Key) -> Option<Duration> {
-        let asked = now();
+        let queried_at = now();
         let longest = "SELECT max(until) FROM holds WHERE key = ?1 AND until > ?2";
-        let until =
-            self.ask(|raw| raw.query_row(longest, (key.as_str(), asked), |row| row.get::<_, Option<i64>>(0)));
+        let until = self.query(|raw| {
+            raw.query_row(longest, (key.as_str(), queried_at), |row| row.get::<_, Option<i64>>(0))
+        });
         let until = until.flatten()?;
-        u64::try_from(until - asked).ok().map(Duration::from_nanos)
+        u64::try_from(until - queried_at).ok().map(Duration::from_nanos)
     }
 
     async fn evict(&self, key: &Key) {
-        self.ask(|raw| raw.execute("DELETE FROM holds WHERE key = ?1", [key.as_str()]));
+        self.query(|raw| raw.execute("DELETE FROM holds WHERE key = ?1", [key.as_str()]));
     }
 
-    async fn usurp(&self, key: &Key, term: Duration) {
-        let until = now() + i64::try_from(term.as_nanos()).expect("a short term");
-        let (owner, client): ([u8; 16], [u8; 16]) = (rand::rng().random(), rand::rng().random());
-        self.ask(|raw| {
-            let whole = raw.unchecked_transaction()?;
-            whole.execute("DELETE FROM holds WHERE key = ?1", [key.as_str()])?;
+    async fn usurp(&self, key: &Key, ttl: Duration) {
+        let until = now() + i64::try_from(ttl.as_nanos()).expect("the TTL fits in 64 bits");
+        let owner: [u8; 16] = rand::rng().random();
+        let client: [u8; 16] = rand::rng().random();
+        self.query(|raw| {
+            let transaction = raw.unchecked_transaction()?;
+            transaction.execute("DELETE FROM holds WHERE key = ?1", [key.as_str()])?;
             let usurper = "INSERT INTO holds VALUES (?1, ?2, 0, 0, 0, ?3, ?4, 1, 'somebody-else', 0, x'')";
-            whole.execute(usurper, (key.as_str(), owner, client, until))?;
-            whole.commit()
+            transaction.execute(usurper, (key.as_str(), owner, client, until))?;
+            transaction.commit()
         });
     }
 
@@ -148,14 +151,14 @@ impl Harness for SqliteHarness {
         let rows = OldJob::rows(jobs, "");
         let insert =
             format!("INSERT INTO notes SELECT column1, CAST(column2 AS BLOB), column3 FROM (VALUES {rows})");
-        self.ask(|raw| raw.execute_batch(&insert)).is_some()
+        self.query(|raw| raw.execute_batch(&insert)).is_some()
     }
 
     async fn leftovers(&self) -> Vec<String> {
-        let left = self.ask(|raw| {
+        let left = self.query(|raw| {
             let mut left = raw.prepare(
-                "SELECT 'hold of ' || key FROM holds WHERE until > ?1
-                 UNION ALL SELECT 'place at ' || key FROM places WHERE deadline > ?1",
+                "SELECT 'lock on ' || key FROM holds WHERE until > ?1
+                 UNION ALL SELECT 'queue entry for ' || key FROM places WHERE deadline > ?1",
             )?;
             left.query_map([now()], |row| row.get(0))?.collect()
         });

@@ -13,29 +13,30 @@ use tenure::{Guarantees, Key, Tenure};
 
 use super::permissions::{self, Permission};
 use super::{
-    Faults, Harness, LoneClient, OldJob, alone_on, background, connected, patient, percent, promises,
+    Faults, Harness, LoneClient, OldJob, background, connect_client, connect_lone_client, guarantees_of,
+    percent, with_case_timeout,
 };
 use crate::proxy::{Jute, Opaque, Proxy};
 use crate::raw::zookeeper::{Lives, Zk};
 use crate::server::pool::Pool;
 use crate::server::{Data, ZookeeperOptions, ZookeeperServer};
 
-/// Names of other programs' entries, in place of one that was taken away.
+/// The name prefix of the foreign entry that [`Harness::usurp`] creates.
 const USURPER: &str = "_c_00000000-0000-0000-0000-000000000001-lock-";
 
 /// No test reads metrics, and each request would be measured a dozen times.
 const NO_METRICS: &str = "metricsProvider.className=org.apache.zookeeper.metrics.impl.NullMetricsProvider";
 
-/// Empty servers that are not in use: starting one takes long.
+/// Idle, empty servers for reuse, because starting one is slow.
 static POOL: Pool<ZookeeperServer> = Pool::new();
 
-/// A server of its own, and a proxy to it.
+/// A dedicated ZooKeeper server behind a proxy.
 #[derive(Debug)]
 pub struct ZookeeperHarness {
     // Dropped before the server, so that clients see their connections close and not a server that is gone.
     proxy: Proxy,
     raw: Mutex<Option<Zk>>,
-    /// Until when the server keeps each session, as far as it has reported.
+    /// The latest known expiry of each session.
     sessions: Mutex<HashMap<i64, Duration>>,
     /// `Some` until the harness is dropped.
     server: Option<ZookeeperServer>,
@@ -46,7 +47,7 @@ pub struct ZookeeperHarness {
 /// Empties the server and returns it to the pool, if it still answers.
 impl Drop for ZookeeperHarness {
     fn drop(&mut self) {
-        // From here on no client gets through.
+        // No client may write while the server is emptied, or afterwards.
         self.proxy.refuse(true);
         self.proxy.cut();
         if *self.is_filled.get_mut() {
@@ -59,7 +60,7 @@ impl Drop for ZookeeperHarness {
     }
 }
 
-/// Removes all below a path, but for what the server keeps there itself.
+/// Deletes all nodes below a path, except ZooKeeper's own.
 fn empty(raw: &mut Zk, path: &str) -> std::io::Result<()> {
     let top = if path.is_empty() { "/" } else { path };
     for name in raw.children(top)?.iter().filter(|name| !(path.is_empty() && *name == "zookeeper")) {
@@ -71,13 +72,13 @@ fn empty(raw: &mut Zk, path: &str) -> std::io::Result<()> {
 }
 
 impl ZookeeperHarness {
-    /// One server, no login, a directory of its own for locks.
+    /// Starts a deployment with one server, no login, and a dedicated directory for locks.
     #[must_use]
     pub fn plain() -> ZookeeperHarness {
         ZookeeperHarness::start(false)
     }
 
-    /// The same over TLS, with a login.
+    /// Like [`plain`](ZookeeperHarness::plain), but with TLS and a login.
     #[must_use]
     pub fn dressed() -> ZookeeperHarness {
         ZookeeperHarness::start(true)
@@ -92,36 +93,40 @@ impl ZookeeperHarness {
             ZookeeperServer::start(options).unwrap_or_else(|error| panic!("{error}"))
         });
         let proxy = proxy_to(&server);
-        let (raw, sessions) = (Mutex::default(), Mutex::default());
-        ZookeeperHarness { proxy, raw, sessions, server: Some(server), is_filled: AtomicBool::new(false) }
+        ZookeeperHarness {
+            proxy,
+            raw: Mutex::default(),
+            sessions: Mutex::default(),
+            server: Some(server),
+            is_filled: AtomicBool::new(false),
+        }
     }
 
     /// The URL by which clients connect through the proxy.
     #[must_use]
     pub fn url(&self) -> String {
-        self.url_over(&self.proxy)
+        self.url_through(&self.proxy)
     }
 
-    fn url_over(&self, proxy: &Proxy) -> String {
-        match self.server().has_tls() {
-            true => {
-                let login = format!("app:{}", percent("open:sesame/%"));
-                format!("zks://{login}@{}/locks?ca={}", proxy.address(), self.server().ca())
-            }
-            false => format!("zk://{}/locks", proxy.address()),
+    fn url_through(&self, proxy: &Proxy) -> String {
+        if self.server().has_tls() {
+            let login = format!("app:{}", percent("open:sesame/%"));
+            format!("zks://{login}@{}/locks?ca={}", proxy.address(), self.server().ca())
+        } else {
+            format!("zk://{}/locks", proxy.address())
         }
     }
 
     /// The server.
     #[must_use]
     pub fn server(&self) -> &ZookeeperServer {
-        self.server.as_ref().expect("it is there until this is dropped")
+        self.server.as_ref().expect("the server exists until the harness is dropped")
     }
 
     /// The directory of a key of the suite.
     #[must_use]
     pub fn directory(&self, key: &Key) -> String {
-        let engine = Zookeeper::options("zk://h/locks").expect("a good URL");
+        let engine = Zookeeper::options("zk://h/locks").expect("a valid URL");
         engine.directory(key)
     }
 
@@ -131,9 +136,9 @@ impl ZookeeperHarness {
         if let Some(answer) = raw.as_mut().and_then(|raw| ask(raw).ok()) {
             return answer;
         }
-        let mut anew = self.server().raw().expect("the server answers");
-        let answer = ask(&mut anew).expect("the server answers");
-        *raw = Some(anew);
+        let mut connection = self.server().raw().expect("the server answers");
+        let answer = ask(&mut connection).expect("the server answers");
+        *raw = Some(connection);
         answer
     }
 
@@ -156,8 +161,8 @@ impl ZookeeperHarness {
         names
     }
 
-    /// Until when the server keeps a session at least, by the machine's clock.
-    fn kept_until(&self, session: i64) -> Option<Duration> {
+    /// Returns the earliest time at which the server can expire a session, by the machine's monotonic clock.
+    fn session_expiry(&self, session: i64) -> Option<Duration> {
         let reply = self.server().word("cons").unwrap_or_default();
         let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
         for line in reply.lines() {
@@ -165,8 +170,8 @@ impl ZookeeperHarness {
             let number = |name: &str| field(name)?.parse::<u64>().ok().map(Duration::from_millis);
             let id = field(",sid=0x").and_then(|id| u64::from_str_radix(&id, 16).ok());
             // A new connection has had no response yet, but opening it was a sign of life.
-            let made = || Some(monotonic().saturating_sub(unix().saturating_sub(number(",est=")?)));
-            let last_seen = number(",lresp=").filter(|last_seen| !last_seen.is_zero()).or_else(made);
+            let established = || Some(monotonic().saturating_sub(unix().saturating_sub(number(",est=")?)));
+            let last_seen = number(",lresp=").filter(|last_seen| !last_seen.is_zero()).or_else(established);
             if let (Some(id), Some(last_seen), Some(timeout)) = (id, last_seen, number(",to=")) {
                 let until = sessions.entry(id.cast_signed()).or_default();
                 *until = (*until).max(last_seen + timeout);
@@ -186,7 +191,7 @@ fn unix() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// How many permits of how many an entry takes.
+/// Returns the number of permits that an entry takes, and their total.
 fn permits(name: &str) -> Option<(u32, u32)> {
     let (take, of) = name.split("-lock-").next()?.rsplit('-').next()?.split_once("of")?;
     Some((take.parse().ok()?, of.parse().ok()?))
@@ -200,7 +205,7 @@ fn proxy_to(server: &ZookeeperServer) -> Proxy {
     proxy.expect("a test can start a proxy")
 }
 
-/// The owner in an entry's name, as the suite writes owners; other names as they are.
+/// Returns the owner ID in an entry's name. The name of a foreign entry is returned unchanged.
 fn owner(name: &str) -> String {
     let id = name.strip_prefix("_c_").and_then(|rest| rest.get(..36)).map(|id| id.replace('-', ""));
     let is_ours = !name.starts_with(USURPER);
@@ -214,15 +219,17 @@ impl Harness for ZookeeperHarness {
     }
 
     fn promises(&self) -> Guarantees {
-        promises("zookeeper")
+        guarantees_of("zookeeper")
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
-        zookeeper::open(&patient(&self.url()), &background()).await.unwrap_or_else(|error| panic!("{error}"))
+        zookeeper::open(&with_case_timeout(&self.url()), &background())
+            .await
+            .unwrap_or_else(|error| panic!("{error}"))
     }
 
     async fn tenure(&self) -> Tenure {
-        connected(&self.url()).await
+        connect_client(&self.url()).await
     }
 
     fn client_url(&self) -> Option<String> {
@@ -237,12 +244,12 @@ impl Harness for ZookeeperHarness {
         self.holders(key).iter().map(|name| owner(name)).collect()
     }
 
-    /// The server keeps ephemeral nodes until their session has been silent for the timeout. Two ticks of that cover what a
-    /// leader may learn late, so they do not count.
+    /// The server keeps ephemeral nodes until their session has been silent for its timeout. Two ticks are
+    /// subtracted, because a leader may learn of the session's activity that late.
     async fn remaining(&self, key: &Key) -> Option<Duration> {
         let holder = self.holders(key).into_iter().next()?;
         let node = self.ask(|raw| raw.node(&format!("{}/{holder}", self.directory(key))))?;
-        let until = self.kept_until(node.session)?.saturating_sub(ZookeeperOptions::default().tick * 2);
+        let until = self.session_expiry(node.session)?.saturating_sub(ZookeeperOptions::default().tick * 2);
         Some(until.saturating_sub(monotonic()))
     }
 
@@ -252,17 +259,16 @@ impl Harness for ZookeeperHarness {
         }
     }
 
-    async fn usurp(&self, key: &Key, _term: Duration) {
+    async fn usurp(&self, key: &Key, _ttl: Duration) {
         let holders = self.holders(key);
         let entry = format!("{}/{USURPER}", self.directory(key));
-        // First, since the server may remove a directory that is empty.
+        // The new entry is created first, because the server may remove an empty directory.
         self.ask(|raw| raw.create(&entry, b"127.0.0.1", Lives::WithSessionNumbered));
         for holder in holders {
             self.ask(|raw| raw.delete(&format!("{}/{holder}", self.directory(key))));
         }
     }
 
-    /// All ephemeral nodes.
     fn store_in_bulk(&self, jobs: &[OldJob]) -> bool {
         const DIRECTORY: &str = "/locks/_tenure/notes";
         const NODES_PER_REQUEST: usize = 1_000;
@@ -279,6 +285,7 @@ impl Harness for ZookeeperHarness {
         true
     }
 
+    /// Lists all ephemeral nodes.
     async fn leftovers(&self) -> Vec<String> {
         let reply = self.server().word("dump").expect("the server answers");
         let after = reply.split_once("Sessions with Ephemerals").map_or("", |(_, after)| after);
@@ -322,11 +329,11 @@ impl Faults for ZookeeperHarness {
         !self.server().has_tls()
     }
 
-    fn term_on_the_line(&self, term: Duration) -> Vec<u8> {
-        format!(":{}:", term.as_millis()).into_bytes()
+    fn term_on_the_line(&self, ttl: Duration) -> Vec<u8> {
+        format!(":{}:", ttl.as_millis()).into_bytes()
     }
 
     async fn lone_client(&self) -> LoneClient {
-        alone_on(proxy_to(self.server()), |proxy| self.url_over(proxy)).await
+        connect_lone_client(proxy_to(self.server()), |proxy| self.url_through(proxy)).await
     }
 }

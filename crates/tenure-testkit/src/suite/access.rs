@@ -5,50 +5,58 @@ use std::time::{Duration, Instant};
 use tenure::{Error, ErrorKind};
 
 use super::redis::redis;
-use super::tools::*;
+use super::tools::assertions::{assert_no_leftovers, release_and_assert_empty};
+use super::tools::clients::{acquiring, pass_on, within};
+use super::tools::keys::{LONG_TTL, SHORT_TTL, key};
+use crate::harness::Harness;
+use crate::patience::{HANG, promised};
 
 /// The commands that `docs/engines/redis.md` asks for; a test compares the two.
 pub const DOCUMENTED: &str = "+hello +select +info +subscribe +ping +evalsha +eval +time +type +get +set +del +incr \
     +exists +pexpire +pttl +publish +zadd +zrem +zrange +zrank +zscore +zcard +zpopmin +hset +hget +hmget \
     +hdel +scan +getrange";
 
-/// Names and channels that go with them, for the keys of the suite.
-const NAMES: &str = "~suite-* ~tenure:* &tenure:*";
+/// The ACL patterns for the keys and channels that the suite uses.
+const KEY_PATTERNS: &str = "~suite-* ~tenure:* &tenure:*";
 
 const PASSWORD: &str = "Tr0ub4dor";
 
 cases! { access:
 
-/// A wrong or missing password fails at once and is not retried for ever.
-async fn a_wrong_password_is_denied_at_once(h) needs [Redis] is [Timed] {
-    user(h, "app", &format!("{NAMES} {DOCUMENTED}"));
+/// A wrong or missing password fails immediately, and is not retried indefinitely.
+#[formerly(a_wrong_password_is_denied_at_once)]
+async fn a_wrong_password_is_denied_immediately(h) needs [Redis] is [Timed] {
+    set_user(h, "app", &format!("{KEY_PATTERNS} {DOCUMENTED}"));
     // The last raw command: from now on the default user has a password too.
     redis(h).command(&["ACL", "SETUSER", "default", "resetpass", &format!(">{PASSWORD}")]);
     for login in ["app:wrong-S3cret@", ":wrong-S3cret@", "nobody:wrong-S3cret@", ""] {
-        let begun = Instant::now();
+        let start = Instant::now();
         let error = connect(h, login).await.expect_err("a wrong password");
         assert_eq!(error.kind(), ErrorKind::Denied, "{login}: {error}");
-        assert!(begun.elapsed() < promised(Duration::from_secs(2)), "{login}: {:?}", begun.elapsed());
-        shows_no_secret(&error, "wrong-S3cret");
+        assert!(start.elapsed() < promised(Duration::from_secs(2)), "{login}: {:?}", start.elapsed());
+        assert_no_secret(&error, "wrong-S3cret");
     }
 }
 
 /// After a client's user is deleted, its new connections are denied, and the error says so.
-async fn a_login_that_is_withdrawn_is_denied(h) needs [Redis] is [Timed] {
-    user(h, "app", &format!("{NAMES} {DOCUMENTED}"));
+#[formerly(a_login_that_is_withdrawn_is_denied)]
+async fn a_deleted_user_is_denied(h) needs [Redis] is [Timed] {
+    set_user(h, "app", &format!("{KEY_PATTERNS} {DOCUMENTED}"));
     let tenure = connect(h, &format!("app:{PASSWORD}@")).await.expect("connected");
-    let lock = tenure.mutex(key("withdrawn")).ttl(LONG);
+    let lock = tenure.mutex(key("withdrawn")).ttl(LONG_TTL);
     let _ = lock.acquire().await.expect("acquired").release().await.expect("released");
     redis(h).command(&["ACL", "DELUSER", "app"]);
-    let begun = Instant::now();
+    let start = Instant::now();
     let error = within(HANG, "an error", lock.acquire()).await.expect_err("withdrawn");
     assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
-    assert!(begun.elapsed() < promised(Duration::from_secs(2)), "{:?}", begun.elapsed());
-    shows_no_secret(&error, PASSWORD);
+    assert!(start.elapsed() < promised(Duration::from_secs(2)), "{:?}", start.elapsed());
+    assert_no_secret(&error, PASSWORD);
 }
 
-/// Rights that are missing are named when connecting, and nothing weaker is done instead.
-async fn missing_rights_are_named(h) needs [Redis] {
+/// Connecting fails with an error that names the missing permission. The engine does not fall back to a
+/// weaker mode.
+#[formerly(missing_rights_are_named)]
+async fn missing_permissions_are_named(h) needs [Redis] {
     for (rules, named) in [
         ("~* &* +@all -evalsha", "evalsha"),
         ("~* &* +@all -info", "info"),
@@ -58,44 +66,48 @@ async fn missing_rights_are_named(h) needs [Redis] {
         ("~* resetchannels +@all", "channel"),
         ("~other:* &* +@all", "key"),
     ] {
-        user(h, "app", rules);
+        set_user(h, "app", rules);
         let error = match connect(h, &format!("app:{PASSWORD}@")).await {
             Err(error) => error,
-            // Which keys are allowed can be seen only where one is used.
-            Ok(tenure) => match tenure.mutex(key("rights")).ttl(LONG).acquire().await {
+            // A missing permission for a key shows only when that key is used.
+            Ok(tenure) => match tenure.mutex(key("rights")).ttl(LONG_TTL).acquire().await {
                 Err(error) if rules.starts_with("~other") => error,
                 other => panic!("{rules}: {other:?}"),
             },
         };
         assert_eq!(error.kind(), ErrorKind::Denied, "{rules}: {error}");
         assert!(error.to_string().to_lowercase().contains(named), "{rules}: {named} is not named: {error}");
-        shows_no_secret(&error, PASSWORD);
-        nothing_is_left(h).await;
+        assert_no_secret(&error, PASSWORD);
+        assert_no_leftovers(h).await;
     }
 }
 
-/// The rights of the documentation are enough.
-async fn the_documented_rights_are_enough(h) needs [Redis] {
-    user(h, "app", &format!("{NAMES} {DOCUMENTED}"));
-    let (one, two) = (connect(h, &format!("app:{PASSWORD}@")).await, connect(h, &format!("app:{PASSWORD}@")).await);
-    let (one, two, key) = (one.expect("connected"), two.expect("connected"), key("rights"));
-    let lease = one.mutex(&key).ttl(SHORT).acquire().await.expect("acquired");
-    let waiting = acquiring(two.mutex(&key).ttl(LONG));
-    tokio::time::sleep(SHORT * 3 / 2).await;
+/// The documented permissions are sufficient.
+#[formerly(the_documented_rights_are_enough)]
+async fn the_documented_permissions_are_sufficient(h) needs [Redis] {
+    set_user(h, "app", &format!("{KEY_PATTERNS} {DOCUMENTED}"));
+    let one = connect(h, &format!("app:{PASSWORD}@")).await;
+    let two = connect(h, &format!("app:{PASSWORD}@")).await;
+    let one = one.expect("connected");
+    let two = two.expect("connected");
+    let key = key("rights");
+    let lease = one.mutex(&key).ttl(SHORT_TTL).acquire().await.expect("acquired");
+    let waiting = acquiring(two.mutex(&key).ttl(LONG_TTL));
+    tokio::time::sleep(SHORT_TTL * 3 / 2).await;
     assert!(lease.is_held());
-    lease.extend(LONG).await.expect("extended");
+    lease.extend(LONG_TTL).await.expect("extended");
     two.engine().look(&key).await.expect("a view");
     two.engine().list("suite-", None).await.expect("a page");
-    leaves_nothing(h, pass_on(lease, waiting).await).await;
+    release_and_assert_empty(h, pass_on(lease, waiting).await).await;
 }
 
 /// No message and no `Debug` shows the password, whatever goes wrong.
 async fn r12_secrets_never_appear(h) needs [Redis] {
-    user(h, "app", &format!("{NAMES} {DOCUMENTED}"));
-    // With the usual time limit, since the server is killed below.
+    set_user(h, "app", &format!("{KEY_PATTERNS} {DOCUMENTED}"));
+    // This client has the default timeout, because the server is killed below.
     let url = plain_url(h, &format!("app:{PASSWORD}@"));
     let tenure = tenure::connect(&url).await.expect("connected");
-    let lock = tenure.mutex(key("secret")).ttl(LONG);
+    let lock = tenure.mutex(key("secret")).ttl(LONG_TTL);
     let lease = lock.acquire().await.expect("acquired");
     for text in [
         format!("{tenure:?} {tenure:#?}"),
@@ -106,39 +118,46 @@ async fn r12_secrets_never_appear(h) needs [Redis] {
         assert!(!text.contains(PASSWORD), "{text}");
     }
     redis(h).server().kill();
-    let other = tenure.mutex(key("secret")).ttl(LONG);
+    let other = tenure.mutex(key("secret")).ttl(LONG_TTL);
     let error = other.acquire().await.expect_err("the server is gone");
-    shows_no_secret(&error, PASSWORD);
+    assert_no_secret(&error, PASSWORD);
     let error = tenure::connect(&url).await.expect_err("the server is gone");
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    shows_no_secret(&error, PASSWORD);
-    for bad in ["redis://app:PW@/", "redis://app:PW@h:99999", "redis://app:PW@h/x", "redis://app:PW@h/?no=1", "nope://app:PW@h", "redis:app:PW"] {
+    assert_no_secret(&error, PASSWORD);
+    for bad in [
+        "redis://app:PW@/",
+        "redis://app:PW@h:99999",
+        "redis://app:PW@h/x",
+        "redis://app:PW@h/?no=1",
+        "nope://app:PW@h",
+        "redis:app:PW",
+    ] {
         let error = tenure::connect(bad.replace("PW", PASSWORD)).await.expect_err("a bad URL");
         assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
-        shows_no_secret(&error, PASSWORD);
+        assert_no_secret(&error, PASSWORD);
     }
 }
 
 }
 
-/// Makes a user, or gives it other rights.
-fn user(h: &dyn crate::harness::Harness, name: &str, rules: &str) {
+/// Creates a user, or replaces its permissions.
+fn set_user(h: &dyn Harness, name: &str, rules: &str) {
     let password = format!(">{PASSWORD}");
-    let mut words = vec!["ACL", "SETUSER", name, "reset", "resetchannels", "on", &password];
-    words.extend(rules.split_whitespace());
-    redis(h).command(&words);
+    let mut arguments = vec!["ACL", "SETUSER", name, "reset", "resetchannels", "on", &password];
+    arguments.extend(rules.split_whitespace());
+    redis(h).command(&arguments);
 }
 
-fn plain_url(h: &dyn crate::harness::Harness, login: &str) -> String {
+fn plain_url(h: &dyn Harness, login: &str) -> String {
     format!("redis://{login}{}", redis(h).server().address())
 }
 
-async fn connect(h: &dyn crate::harness::Harness, login: &str) -> tenure::Result<tenure::Tenure> {
+async fn connect(h: &dyn Harness, login: &str) -> tenure::Result<tenure::Tenure> {
     tenure::connect(plain_url(h, login) + "/0?timeout=60s").await
 }
 
 #[track_caller]
-fn shows_no_secret(error: &Error, secret: &str) {
+fn assert_no_secret(error: &Error, secret: &str) {
     let mut text = format!("{error} {error:?} {error:#?}");
     let mut source = std::error::Error::source(error);
     while let Some(error) = source {

@@ -4,7 +4,11 @@
 
 use tenure::engine::{Answer, Claim, Engine, Mode, Renewed, Stake};
 
-use super::tools::*;
+use super::tools::assertions::assert_no_leftovers;
+use super::tools::keys::{LONG_TTL, key};
+use super::tools::polling::{eventually, settle};
+use super::tools::requests::{release, wait_for_handoff, waiting_request};
+use crate::patience::HANG;
 
 const X: Mode = Mode::Exclusive;
 const S: Mode = Mode::Shared;
@@ -13,7 +17,8 @@ const fn of_three(take: u32) -> Mode {
     Mode::Permits { take, of: 3 }
 }
 
-/// Claims in the order in which they come; how many enter; which one leaves; how many hold after that.
+/// Each row has the requested modes in order of arrival, the number of immediate grants, the index of the
+/// owner that then leaves, and the number of holders afterwards.
 const TABLE: &[(&[Mode], usize, usize, usize)] = &[
     (&[X, X, X], 1, 0, 1),
     (&[X, S, S, X], 1, 0, 2),
@@ -26,10 +31,10 @@ const TABLE: &[(&[Mode], usize, usize, usize)] = &[
     (&[of_three(3), of_three(1), of_three(2), of_three(1)], 1, 0, 2),
 ];
 
-/// Whether each stake holds. Retries until the store answers for all.
+/// Returns whether each entry holds the lock. It retries until the outcome of every renewal is known.
 async fn holding(engine: &dyn Engine, stakes: &[Stake]) -> Vec<bool> {
     loop {
-        let holds = |answer| match answer {
+        let holds = |reply| match reply {
             Renewed::Kept(_) => Some(true),
             Renewed::Waiting(_) => Some(false),
             Renewed::Unknown(_) => None,
@@ -44,34 +49,38 @@ async fn holding(engine: &dyn Engine, stakes: &[Stake]) -> Vec<bool> {
 
 cases! { admission:
 
-/// A claim enters when it fits beside all that came before it, on arrival and after a departure.
-async fn the_table_of_who_may_enter(h) needs [Queue, Shared, Permits] {
+/// A request is granted if it is compatible with all earlier ones, both on arrival and after a departure.
+#[formerly(the_table_of_who_may_enter)]
+async fn grants_follow_the_admission_rule(h) needs [Queue, Shared, Permits] {
     let engine = h.engine().await;
-    for &(modes, enter, leaves, hold) in TABLE {
-        // The answers are kept: dropping a wake releases its grant.
-        let (key, mut stakes, mut answers) = (key("admission"), Vec::new(), Vec::new());
-        for (at, &mode) in modes.iter().enumerate() {
-            let claim = Claim { mode, ..claim(&key, LONG) };
-            answers.push(engine.claim(&claim).await.expect("an answer"));
-            assert_eq!(matches!(answers[at], Answer::Granted(_)), at < enter, "{at} of {modes:?}");
+    for &(modes, granted, leaving, holders_after) in TABLE {
+        // The replies are kept, because dropping a wakeup releases its grant.
+        let key = key("admission");
+        let mut stakes = Vec::new();
+        let mut replies = Vec::new();
+        for (index, &mode) in modes.iter().enumerate() {
+            let claim = Claim { mode, ..waiting_request(&key, LONG_TTL) };
+            replies.push(engine.claim(&claim).await.expect("a reply"));
+            assert_eq!(matches!(replies[index], Answer::Granted(_)), index < granted, "{index} of {modes:?}");
             stakes.push(claim.stake());
             holding(&*engine, &stakes).await;
         }
-        release(&*engine, &stakes.remove(leaves)).await;
-        drop(answers.remove(leaves));
-        // Before any refresh, which would make up for a lost wake.
-        for (stake, answer) in stakes.iter().zip(answers.drain(..hold)) {
-            if let Answer::Busy(busy) = answer {
-                handed(&*engine, stake, busy).await;
+        release(&*engine, &stakes.remove(leaving)).await;
+        drop(replies.remove(leaving));
+        // The wakeups are checked before any refresh, which would hide a lost one.
+        for (stake, reply) in stakes.iter().zip(replies.drain(..holders_after)) {
+            if let Answer::Busy(busy) = reply {
+                wait_for_handoff(&*engine, stake, busy).await;
             }
         }
-        let expected: Vec<bool> = (0..stakes.len()).map(|at| at < hold).collect();
-        eventually(HANG, &format!("{modes:?} without {leaves}"), expected, || holding(&*engine, &stakes)).await;
+        let expected: Vec<bool> = (0..stakes.len()).map(|index| index < holders_after).collect();
+        eventually(HANG, &format!("{modes:?} without {leaving}"), expected, || holding(&*engine, &stakes))
+            .await;
         for stake in stakes.iter().rev() {
             release(&*engine, stake).await;
         }
     }
-    nothing_is_left(h).await;
+    assert_no_leftovers(h).await;
 }
 
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use tenure::{ErrorKind, Key, Result};
 
-use super::tools::*;
+use super::tools::keys::{LONG_TTL, key};
+use super::tools::network::client_for_slow_server;
 use crate::harness::Harness;
 
 const CALLS: usize = 1000;
@@ -15,23 +16,24 @@ cases! { bursts:
 
 /// Locks are acquired, extended, inspected and released, normally and by force.
 async fn r23_locks(h) needs [Processors] is [Timed] {
-    let tenure = of_a_slow_server(h).await;
-    let leases = burst(h, keys(), |key| tenure.mutex(key).ttl(LONG).acquire()).await;
-    burst(h, &leases, |lease| lease.extend(LONG)).await;
+    let tenure = client_for_slow_server(h).await;
+    let leases = burst(h, keys(), |key| tenure.mutex(key).ttl(LONG_TTL).acquire()).await;
+    burst(h, &leases, |lease| lease.extend(LONG_TTL)).await;
     burst(h, leases, |lease| async { lease.release().await?.or_lost() }).await;
 
     let keys = keys();
-    let leases = burst(h, &keys, |key| tenure.mutex(key).ttl(LONG).try_acquire()).await;
+    let leases = burst(h, &keys, |key| tenure.mutex(key).ttl(LONG_TTL).try_acquire()).await;
     assert!(leases.iter().all(Option::is_some));
     let views = burst(h, &keys, |key| tenure.inspect(key)).await;
-    let removed = burst(h, keys.iter().zip(&views), |(key, view)| tenure.force_release(key, &view.holders)).await;
+    let removed =
+        burst(h, keys.iter().zip(&views), |(key, view)| tenure.force_release(key, &view.holders)).await;
     assert!(removed.iter().all(|holders| holders.len() == 1));
 }
 
 /// Candidates are elected, change their values, and resign.
 async fn r23_elections(h) needs [Processors] is [Timed] {
-    let tenure = of_a_slow_server(h).await;
-    let elections: Vec<_> = keys().iter().map(|key| tenure.election(key).ttl(LONG)).collect();
+    let tenure = client_for_slow_server(h).await;
+    let elections: Vec<_> = keys().iter().map(|key| tenure.election(key).ttl(LONG_TTL)).collect();
     let leaders = burst(h, &elections, |election| election.campaign("first")).await;
     burst(h, &leaders, |leader| leader.proclaim("second")).await;
     burst(h, leaders, |leader| async { leader.resign().await?.or_lost() }).await;
@@ -39,8 +41,8 @@ async fn r23_elections(h) needs [Processors] is [Timed] {
 
 /// Jobs begin, end, and are skipped afterwards.
 async fn r23_jobs(h) needs [Processors, Notes] is [Timed] {
-    let tenure = of_a_slow_server(h).await;
-    let jobs: Vec<_> = keys().iter().map(|key| tenure.once(key).tick("1").ttl(LONG)).collect();
+    let tenure = client_for_slow_server(h).await;
+    let jobs: Vec<_> = keys().iter().map(|key| tenure.once(key).tick("1").ttl(LONG_TTL)).collect();
     let begun = burst(h, &jobs, |job| job.begin()).await;
     burst(h, begun, |begun| begun.into_run().expect("it has not run yet").succeed()).await;
     let repeated = burst(h, &jobs, |job| job.begin()).await;
@@ -49,12 +51,13 @@ async fn r23_jobs(h) needs [Processors, Notes] is [Timed] {
 
 /// The store is listed and pruned.
 async fn r23_scans(h) needs [Processors] is [Timed] {
-    let (tenure, key) = (of_a_slow_server(h).await, key("listed"));
-    let _lease = tenure.mutex(&key).ttl(LONG).acquire().await.expect("acquired");
+    let tenure = client_for_slow_server(h).await;
+    let key = key("listed");
+    let _lease = tenure.mutex(&key).ttl(LONG_TTL).acquire().await.expect("acquired");
     let listings = burst(h, 0..CALLS, |_| tenure.list_held(key.as_str(), 10)).await;
     assert!(listings.iter().all(|listing| listing.keys == [key.clone()]));
-    if !tenure.prune(LONG).await.is_err_and(|error| error.kind() == ErrorKind::Unsupported) {
-        burst(h, 0..CALLS, |_| tenure.prune(LONG)).await;
+    if !tenure.prune(LONG_TTL).await.is_err_and(|error| error.kind() == ErrorKind::Unsupported) {
+        burst(h, 0..CALLS, |_| tenure.prune(LONG_TTL)).await;
     }
 }
 
@@ -62,7 +65,7 @@ async fn r23_scans(h) needs [Processors] is [Timed] {
 
 fn keys() -> Vec<Key> {
     let base = key("burst");
-    (0..CALLS).map(|number| Key::new(format!("{base}/{number}")).expect("a good key")).collect()
+    (0..CALLS).map(|number| Key::new(format!("{base}/{number}")).expect("a valid key")).collect()
 }
 
 /// Returns how many connections one client may have open, according to the limits in the manual.
@@ -97,7 +100,7 @@ fn burst<'a, S, T: Send + 'a, F: Future<Output = Result<T>> + Send + 'a>(
             panic!("{} of {CALLS} calls failed: {first}", errors.count() + 1);
         }
         let peak = peak.into_inner();
-        assert!(peak <= max_connections(h), "{peak} connections were open at once");
+        assert!(peak <= max_connections(h), "{peak} connections were open concurrently");
         results.into_iter().flatten().collect()
     })
 }

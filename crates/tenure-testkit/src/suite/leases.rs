@@ -1,4 +1,7 @@
 //! Leases: their validity, the notification of a loss, and their end.
+//!
+//! Mutual exclusion (R1) requires that a lease's validity ends before the store expires its lock. The cases
+//! compare the validity with the remaining TTL that the harness reads from the store.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
@@ -8,27 +11,41 @@ use futures_util::future::join_all;
 use tenure::{Ends, ErrorKind, Key, Lease, LossCause, Moment, Released, Tenure};
 use tokio::sync::oneshot;
 
-use super::tools::*;
+use super::tools::assertions::{
+    assert_free, assert_no_leftovers, assert_still_valid, assert_validity_ends_before_expiry,
+    release_and_assert_empty,
+};
+use super::tools::clients::{pass_on, within};
+use super::tools::keys::{LONG_TTL, SHORT_TTL, at_least_min_ttl, key, short_ttl};
+use super::tools::network::proxy;
+use super::tools::polling::eventually;
+use super::tools::scenarios::{acquire_with_short_ttl, holder_and_waiter, wait_until_queued};
 use crate::harness::Harness;
+use crate::patience::{HANG, figures_count, promised, rounds};
 use crate::proxy::Direction;
 
 cases! { leases:
 
-/// Validity ends before the hold expires at the store: after acquiring, renewing and extending.
-async fn r1_validity_ends_before_the_hold(h) {
-    let (tenure, key) = (h.tenure().await, key("validity"));
-    let lease = h.lock(&tenure, &key).ttl(short(h)).acquire().await.expect("acquired");
+/// The validity ends before the store expires the lock. This is checked after an acquire, renewals and an
+/// extension.
+#[formerly(r1_validity_ends_before_the_hold)]
+async fn r1_validity_ends_before_the_lock_expires(h) {
+    let tenure = h.tenure().await;
+    let key = key("validity");
+    let lease = h.lock(&tenure, &key).ttl(short_ttl(h)).acquire().await.expect("acquired");
     check_around_an_extension(h, &lease, 18, 12).await;
 }
 
 /// Validity counts from before the request: a late reply shortens it, and never moves its end.
-async fn r1_validity_counts_from_before_the_request(h) needs [Faults] is [Patient] {
-    let (tenure, proxy, key) = (h.tenure().await, proxy(h), key("late"));
+async fn r1_validity_counts_from_before_the_request(h) needs [Faults] is [LongTimeout] {
+    let tenure = h.tenure().await;
+    let proxy = proxy(h);
+    let key = key("late");
     for direction in [Direction::Reply, Direction::Request] {
         proxy.delay(direction, Duration::from_millis(150));
-        let begun = Instant::now();
-        let lease = h.lock(&tenure, &key).ttl(short(h)).acquire().await.expect("acquired");
-        assert!(begun.elapsed() >= Duration::from_millis(150), "nothing was delayed");
+        let start = Instant::now();
+        let lease = h.lock(&tenure, &key).ttl(short_ttl(h)).acquire().await.expect("acquired");
+        assert!(start.elapsed() >= Duration::from_millis(150), "nothing was delayed");
         check_around_an_extension(h, &lease, 15, 5).await;
         assert!(lease.is_held());
         let _ = lease.release().await.expect("released");
@@ -36,15 +53,17 @@ async fn r1_validity_counts_from_before_the_request(h) needs [Faults] is [Patien
     }
 }
 
-/// After an extension whose reply is lost, the lease promises no more than the store keeps.
-async fn r1_an_extension_whose_answer_is_lost(h) needs [Faults] {
+/// If the reply to an extension is lost, the validity still ends before the store expires the lock.
+#[formerly(r1_an_extension_whose_answer_is_lost)]
+async fn r1_validity_is_safe_after_an_unconfirmed_extension(h) needs [Faults] {
     let proxy = proxy(h);
-    let extended = short(h) * 4 / 3;
+    let extended = short_ttl(h) * 4 / 3;
     let mut leases = Vec::new();
     // An extension may take several round trips of 100 ms: cut once in each.
     for cut_after in [50, 150, 250] {
-        let (tenure, key) = (h.tenure().await, key("unclear"));
-        let lease = h.lock(&tenure, &key).ttl(short(h)).acquire().await.expect("acquired");
+        let tenure = h.tenure().await;
+        let key = key("unclear");
+        let lease = h.lock(&tenure, &key).ttl(short_ttl(h)).acquire().await.expect("acquired");
         proxy.delay(Direction::Reply, Duration::from_millis(100));
         let cut = async {
             tokio::time::sleep(Duration::from_millis(cut_after)).await;
@@ -56,10 +75,10 @@ async fn r1_an_extension_whose_answer_is_lost(h) needs [Faults] {
     }
     // Some stores report the remaining time only of clients that have used their current connection.
     tokio::time::sleep(Duration::from_millis(1500)).await;
-    let begun = Instant::now();
-    while begun.elapsed() < extended {
+    let start = Instant::now();
+    while start.elapsed() < extended {
         for (_, lease) in &leases {
-            ends_before_the_hold(h, lease).await;
+            assert_validity_ends_before_expiry(h, lease).await;
         }
         tokio::time::sleep(Duration::from_millis(150)).await;
     }
@@ -69,22 +88,24 @@ async fn r1_an_extension_whose_answer_is_lost(h) needs [Faults] {
         assert!(lease.is_held() || clients[0].promises().ends == Ends::Connection, "lost: {lease:?}");
         let _ = lease.release().await;
     }
-    nothing_is_left(h).await;
+    assert_no_leftovers(h).await;
 }
 
-/// The same holds for a grant by hand-over, however late its notification is.
-async fn r1_validity_of_a_pushed_grant(h) needs [Faults] is [Patient] {
-    let faults = h.faults().expect("needed");
-    let (holder, key) = (h.tenure().await, key("pushed"));
+/// The validity after a handoff ends before the store expires the lock, however late the notification is.
+#[formerly(r1_validity_of_a_pushed_grant)]
+async fn r1_validity_is_safe_after_a_handoff(h) needs [Faults] is [LongTimeout] {
+    let faults = h.faults().expect("the case needs faults");
+    let holder = h.tenure().await;
+    let key = key("pushed");
     let waiter = faults.lone_client().await;
     for late in [0, 100, 250] {
-        // Where waiters poll, three late replies come before the grant: they must not use up the term.
-        let lock = h.lock(&waiter.tenure, &key).ttl(short(h));
-        let (lease, waiting) = held_and_awaited(&holder, h.lock(&holder, &key).ttl(LONG), lock).await;
+        // A polling waiter gets three delayed replies before the grant, and they must not use up the TTL.
+        let lock = h.lock(&waiter.tenure, &key).ttl(short_ttl(h));
+        let (lease, waiting) = holder_and_waiter(&holder, h.lock(&holder, &key).ttl(LONG_TTL), lock).await;
         waiter.line.delay(Direction::Reply, Duration::from_millis(late));
         let next = pass_on(lease, waiting).await;
         for _ in 0..8 {
-            ends_before_the_hold(h, &next).await;
+            assert_validity_ends_before_expiry(h, &next).await;
             tokio::time::sleep(Duration::from_millis(40)).await;
         }
         waiter.line.heal();
@@ -92,74 +113,91 @@ async fn r1_validity_of_a_pushed_grant(h) needs [Faults] is [Patient] {
     }
 }
 
-/// A lease is kept for as long as it is held, without a gap.
-async fn r2_a_lease_outlives_its_term(h) {
-    let (tenure, key) = (h.tenure().await, key("renewed"));
-    let lease = h.lock(&tenure, &key).ttl(short(h)).acquire().await.expect("acquired");
-    let begun = Instant::now();
-    while begun.elapsed() < short(h) * 3 / 2 {
-        assert!(lease.is_held(), "lost after {:?}", begun.elapsed());
+/// Renewals keep a lease beyond its TTL, without a gap.
+#[formerly(r2_a_lease_outlives_its_term)]
+async fn r2_a_renewed_lease_outlives_its_ttl(h) {
+    let tenure = h.tenure().await;
+    let key = key("renewed");
+    let lease = h.lock(&tenure, &key).ttl(short_ttl(h)).acquire().await.expect("acquired");
+    let start = Instant::now();
+    while start.elapsed() < short_ttl(h) * 3 / 2 {
+        assert!(lease.is_held(), "lost after {:?}", start.elapsed());
         assert_eq!(h.truth(&key).await, [lease.owner().to_string()]);
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    assert_eq!(lease.release().await.expect("an answer"), Released::Released);
-    nothing_is_left(h).await;
+    assert_eq!(lease.release().await.expect("a reply"), Released::Released);
+    assert_no_leftovers(h).await;
 }
 
-/// Without renewal the term is the longest hold, and the loss is reported before the hold expires at the store.
-async fn r1_without_renewal_the_end_is_told_in_time(h) is [Timed] {
-    let (tenure, key) = (h.tenure().await, key("unrenewed"));
-    let lease = acquire_for(h.lock(&tenure, &key).renewal(false), h.ttl()).await;
+/// Without renewal, a lease lasts for at most its TTL. The loss is reported before the store expires the
+/// lock.
+#[formerly(r1_without_renewal_the_end_is_told_in_time)]
+async fn r1_expiry_without_renewal_is_reported_in_time(h) is [Timed] {
+    let tenure = h.tenure().await;
+    let key = key("unrenewed");
+    let lease = acquire_with_short_ttl(h.lock(&tenure, &key).renewal(false), h.ttl()).await;
     let valid_until = lease.valid_until();
     assert_eq!(within(HANG, "the loss", lease.lost()).await, LossCause::Expired);
-    is_in_time(valid_until);
+    assert_still_valid(valid_until);
     assert!(!lease.is_held());
     assert_eq!(lease.remaining(), Duration::ZERO);
-    assert_eq!(lease.release().await.expect("an answer"), Released::WasLost);
+    assert_eq!(lease.release().await.expect("a reply"), Released::WasLost);
 }
 
-/// The loss of an evicted or usurped key is reported within a renewal. The hold is not created again, and the usurper's hold is
-/// left alone.
-async fn r2_a_loss_is_told_within_a_renewal(h) is [Timed] {
+/// The loss of a deleted or replaced lock is reported within one renewal interval. The client neither
+/// recreates its lock nor changes the replacement.
+#[formerly(r2_a_loss_is_told_within_a_renewal)]
+async fn r2_a_loss_is_reported_within_a_renewal_interval(h) is [Timed] {
     let tenure = h.tenure().await;
-    let term = short(h);
+    let ttl = short_ttl(h);
     for usurped in [false, true] {
         let key = key("taken");
-        let lease = h.lock(&tenure, &key).ttl(term).acquire().await.expect("acquired");
-        if usurped { h.usurp(&key, LONG).await } else { h.evict(&key).await }
+        let lease = h.lock(&tenure, &key).ttl(ttl).acquire().await.expect("acquired");
+        if usurped {
+            h.usurp(&key, LONG_TTL).await
+        } else {
+            h.evict(&key).await
+        }
         let truth = h.truth(&key).await;
-        let begun = Instant::now();
+        let start = Instant::now();
         let cause = within(HANG, "the loss", lease.lost()).await;
-        assert!(begun.elapsed() < promised(term / 3 + Duration::from_millis(250)), "told after {:?}", begun.elapsed());
+        assert!(
+            start.elapsed() < promised(ttl / 3 + Duration::from_millis(250)),
+            "the loss was reported after {:?}",
+            start.elapsed()
+        );
         assert_eq!(cause, LossCause::Taken);
         assert!(!lease.is_held());
         assert_eq!(h.truth(&key).await, truth);
-        let error = lease.extend(LONG).await.expect_err("it is lost");
+        let error = lease.extend(LONG_TTL).await.expect_err("it is lost");
         assert!(error.is_lost(), "{error}");
-        assert_eq!(lease.release().await.expect("an answer"), Released::WasLost);
+        assert_eq!(lease.release().await.expect("a reply"), Released::WasLost);
         assert_eq!(h.truth(&key).await, truth);
     }
 }
 
-/// After a loss the same client can have the key again, renewed as before.
-async fn r2_a_key_that_was_lost_can_be_had_again(h) {
-    let (tenure, key) = (h.tenure().await, key("again"));
-    let lock = h.lock(&tenure, &key).ttl(short(h));
+/// After a loss, the same client can acquire the key again, and the new lease is renewed.
+#[formerly(r2_a_key_that_was_lost_can_be_had_again)]
+async fn r2_a_lost_key_can_be_acquired_again(h) {
+    let tenure = h.tenure().await;
+    let key = key("again");
+    let lock = h.lock(&tenure, &key).ttl(short_ttl(h));
     let lost = lock.acquire().await.expect("acquired");
     h.evict(&key).await;
     within(HANG, "the loss", lost.lost()).await;
     let lease = within(HANG, "the lock", lock.acquire()).await.expect("acquired");
     assert!(lease.token() > lost.token());
     drop(lost);
-    tokio::time::sleep(short(h) * 3 / 2).await;
-    assert!(lease.is_held(), "dropping the lost one took the new one away, or it was not renewed");
+    tokio::time::sleep(short_ttl(h) * 3 / 2).await;
+    assert!(lease.is_held(), "the new lease was released with the lost one, or was not renewed");
     assert_eq!(h.truth(&key).await, [lease.owner().to_string()]);
 }
 
 /// Work under a lease ends with its result, or is dropped when the lease is lost.
 async fn run_ends_with_the_lease(h) {
-    let (tenure, key) = (h.tenure().await, key("run"));
-    let lease = h.lock(&tenure, &key).ttl(short(h)).acquire().await.expect("acquired");
+    let tenure = h.tenure().await;
+    let key = key("run");
+    let lease = h.lock(&tenure, &key).ttl(short_ttl(h)).acquire().await.expect("acquired");
     assert_eq!(lease.run(async { 7 }).await.expect("it ended first"), 7);
     let alive = Arc::new(());
     let guard = alive.clone();
@@ -175,117 +213,133 @@ async fn run_ends_with_the_lease(h) {
     assert!(error.is_lost(), "{error}");
 }
 
-/// Extending gives a new term now; a shorter one shortens nothing.
-async fn extend_gives_a_new_term(h) {
-    let (tenure, key) = (h.tenure().await, key("extend"));
-    let lease = h.lock(&tenure, &key).ttl(LONG / 4).renewal(false).acquire().await.expect("acquired");
-    lease.extend(LONG).await.expect("extended");
+/// An extension starts a new TTL immediately, but never shortens the lock.
+#[formerly(extend_gives_a_new_term)]
+async fn extend_starts_a_new_ttl(h) {
+    let tenure = h.tenure().await;
+    let key = key("extend");
+    let lease = h.lock(&tenure, &key).ttl(LONG_TTL / 4).renewal(false).acquire().await.expect("acquired");
+    lease.extend(LONG_TTL).await.expect("extended");
     let remaining = h.remaining(&key).await.expect("held");
-    assert!(remaining > LONG - HANG, "{remaining:?}");
-    assert!(lease.remaining() > LONG - LONG / 20 - HANG, "{:?}", lease.remaining());
-    ends_before_the_hold(h, &lease).await;
-    lease.extend(short(h)).await.expect("extended");
+    assert!(remaining > LONG_TTL - HANG, "{remaining:?}");
+    assert!(lease.remaining() > LONG_TTL - LONG_TTL / 20 - HANG, "{:?}", lease.remaining());
+    assert_validity_ends_before_expiry(h, &lease).await;
+    lease.extend(short_ttl(h)).await.expect("extended");
     let remaining = h.remaining(&key).await.expect("held");
-    assert!(remaining > LONG - HANG, "{remaining:?}");
+    assert!(remaining > LONG_TTL - HANG, "{remaining:?}");
     assert!(lease.is_held());
-    ends_before_the_hold(h, &lease).await;
+    assert_validity_ends_before_expiry(h, &lease).await;
 }
 
-/// Extending a lease whose hold is gone fails, and reports the loss.
-async fn extend_tells_of_a_loss(h) {
-    let (tenure, key) = (h.tenure().await, key("extend-lost"));
-    let lease = h.lock(&tenure, &key).ttl(LONG).acquire().await.expect("acquired");
+/// Extending a lease whose lock is gone fails, and reports the loss.
+#[formerly(extend_tells_of_a_loss)]
+async fn extend_reports_a_loss(h) {
+    let tenure = h.tenure().await;
+    let key = key("extend-lost");
+    let lease = h.lock(&tenure, &key).ttl(LONG_TTL).acquire().await.expect("acquired");
     h.evict(&key).await;
-    let error = lease.extend(LONG).await.expect_err("it has gone");
+    let error = lease.extend(LONG_TTL).await.expect_err("the lock is gone");
     assert!(error.is_lost(), "{error}");
     within(HANG, "the loss", lease.lost()).await;
-    is_free(h, &key).await;
+    assert_free(h, &key).await;
 }
 
-/// A hold that is handed to a task whose runtime is blocked gets its full term, and is there when the task goes on.
-async fn r7_a_hold_is_kept_for_a_blocked_runtime(h) {
-    let (tenure, other, key) = (h.tenure().await, h.tenure().await, key("blocked-runtime"));
+/// A lock that is handed off to a task on a blocked runtime gets its full TTL, and is still held when the
+/// task resumes.
+#[formerly(r7_a_hold_is_kept_for_a_blocked_runtime)]
+async fn r7_a_lock_is_kept_for_a_blocked_runtime(h) {
+    let tenure = h.tenure().await;
+    let other = h.tenure().await;
+    let key = key("blocked-runtime");
     if !tenure.promises().fifo {
         return;
     }
-    let held = h.lock(&other, &key).ttl(LONG).acquire().await.expect("acquired");
-    let lock = Arc::new(h.lock(&tenure, &key).ttl(LONG));
-    let (asks, (block, until), (go_on, blocked)) = (lock.clone(), oneshot::channel(), mpsc::channel());
-    let waits = tokio::task::spawn_blocking(move || {
+    let held = h.lock(&other, &key).ttl(LONG_TTL).acquire().await.expect("acquired");
+    let lock = Arc::new(h.lock(&tenure, &key).ttl(LONG_TTL));
+    let waiter_lock = lock.clone();
+    let (block, block_signal) = oneshot::channel();
+    let (resume, resume_signal) = mpsc::channel();
+    let waiter = tokio::task::spawn_blocking(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
-        let acquiring = runtime.spawn(async move { asks.acquire().await.expect("acquired") });
-        runtime.block_on(until).expect("a word");
-        blocked.recv().expect("a word");
+        let acquiring = runtime.spawn(async move { waiter_lock.acquire().await.expect("acquired") });
+        runtime.block_on(block_signal).expect("the signal to block");
+        resume_signal.recv().expect("the signal to resume");
         runtime.block_on(acquiring).expect("no panic")
     });
-    eventually(HANG, "a place", true, || async { lock.ahead().is_some() }).await;
-    block.send(()).expect("it runs");
-    assert_eq!(held.release().await.expect("an answer"), Released::Released);
-    let is_long = || async { h.remaining(&key).await.is_some_and(|remaining| remaining > LONG / 2) };
-    eventually(HANG, "the full term", true, is_long).await;
-    go_on.send(()).expect("it runs");
-    let lease = within(HANG, "the lease", waits).await.expect("no panic");
+    eventually(HANG, "the queue position", true, || async { lock.ahead().is_some() }).await;
+    block.send(()).expect("the thread is running");
+    assert_eq!(held.release().await.expect("a reply"), Released::Released);
+    let is_long = || async { h.remaining(&key).await.is_some_and(|remaining| remaining > LONG_TTL / 2) };
+    eventually(HANG, "the full TTL", true, is_long).await;
+    resume.send(()).expect("the thread is running");
+    let lease = within(HANG, "the lease", waiter).await.expect("no panic");
     assert!(lease.is_held());
-    assert_eq!(lease.release().await.expect("an answer"), Released::Released);
-    nothing_is_left(h).await;
+    assert_eq!(lease.release().await.expect("a reply"), Released::Released);
+    assert_no_leftovers(h).await;
 }
 
 /// Dropping a lease releases it.
 async fn r15_drop_releases(h) {
-    let (tenure, key) = (h.tenure().await, key("drop"));
-    let lease = h.lock(&tenure, &key).ttl(LONG).acquire().await.expect("acquired");
+    let tenure = h.tenure().await;
+    let key = key("drop");
+    let lease = h.lock(&tenure, &key).ttl(LONG_TTL).acquire().await.expect("acquired");
     drop(lease);
     eventually(HANG, "the dropped lease", Vec::<String>::new(), || h.truth(&key)).await;
-    nothing_is_left(h).await;
+    assert_no_leftovers(h).await;
 }
 
 /// Dropping everything waits for the release, so that a program that ends leaves nothing.
 async fn r15_dropping_the_last_handle_waits_for_the_release(h) is [Timed] {
-    let (tenure, key) = (h.tenure().await, key("last"));
-    let lock = h.lock(&tenure, &key).ttl(LONG);
+    let tenure = h.tenure().await;
+    let key = key("last");
+    let lock = h.lock(&tenure, &key).ttl(LONG_TTL);
     let lease = lock.acquire().await.expect("acquired");
     drop(tenure);
     drop(lock);
     assert!(lease.is_held(), "a lease is a handle too");
-    let begun = Instant::now();
+    let start = Instant::now();
     drop(lease);
-    // The drop waits no longer than that, whatever the machine does.
-    if begun.elapsed() < Duration::from_millis(500) || figures_count() {
-        is_free(h, &key).await;
-        nothing_is_left(h).await;
+    // The drop stops waiting after 500 ms, which a busy machine can exceed.
+    if start.elapsed() < Duration::from_millis(500) || figures_count() {
+        assert_free(h, &key).await;
+        assert_no_leftovers(h).await;
     }
 }
 
-/// Closing releases everything, notifies the holders, and refuses later requests.
-async fn closing_gives_everything_back(h) {
-    let (tenure, other, key) = (h.tenure().await, h.tenure().await, key("close"));
-    let lock = h.lock(&tenure, &key).ttl(LONG);
+/// Closing releases everything, notifies the holders, and rejects later requests.
+#[formerly(closing_gives_everything_back)]
+async fn closing_releases_everything(h) {
+    let tenure = h.tenure().await;
+    let other = h.tenure().await;
+    let key = key("close");
+    let lock = h.lock(&tenure, &key).ttl(LONG_TTL);
     let lease = lock.acquire().await.expect("acquired");
-    let foreign = h.lock(&other, format!("{key}/other")).ttl(LONG).acquire().await.expect("acquired");
-    let waits = h.lock(&tenure, foreign.key()).ttl(LONG);
-    let waiting = tokio::spawn(async move { waits.acquire().await });
-    queued(&other, foreign.key(), 1).await;
-    within(HANG, "the end", tenure.close()).await.expect("closed");
+    let foreign = h.lock(&other, format!("{key}/other")).ttl(LONG_TTL).acquire().await.expect("acquired");
+    let waiter = h.lock(&tenure, foreign.key()).ttl(LONG_TTL);
+    let waiting = tokio::spawn(async move { waiter.acquire().await });
+    wait_until_queued(&other, foreign.key(), 1).await;
+    within(HANG, "the end of `close`", tenure.close()).await.expect("closed");
     assert_eq!(within(HANG, "the loss", lease.lost()).await, LossCause::Closed);
     assert!(!lease.is_held());
-    is_free(h, &key).await;
-    let error = within(HANG, "the answer", waiting).await.expect("no panic").expect_err("closed");
+    assert_free(h, &key).await;
+    let error = within(HANG, "the reply", waiting).await.expect("no panic").expect_err("closed");
     assert_eq!(error.kind(), ErrorKind::Closed, "{error}");
     let error = lock.acquire().await.expect_err("closed");
     assert_eq!(error.kind(), ErrorKind::Closed, "{error}");
-    leaves_nothing(h, foreign).await;
+    release_and_assert_empty(h, foreign).await;
 }
 
 /// Two hundred leases stay renewed while others come and go.
 async fn r2_leases_are_renewed_while_others_come_and_go(h) needs [Processors] {
-    let (tenure, base) = (h.tenure().await, key("crowd"));
-    let term = allowed(tenure.promises(), SHORT * 2);
-    let locks = (0..200).map(|number| h.lock(&tenure, format!("{base}/{number}")).ttl(term));
+    let tenure = h.tenure().await;
+    let base = key("crowd");
+    let ttl = at_least_min_ttl(tenure.promises(), SHORT_TTL * 2);
+    let locks = (0..200).map(|number| h.lock(&tenure, format!("{base}/{number}")).ttl(ttl));
     let leases = join_all(locks.map(|lock| async move { lock.acquire().await.expect("acquired") })).await;
     let stop = Arc::new(AtomicBool::new(false));
     let mut others = tokio::task::JoinSet::new();
     for number in 0..4 {
-        let lock = h.lock(&tenure, format!("{base}/other-{number}")).ttl(term);
+        let lock = h.lock(&tenure, format!("{base}/other-{number}")).ttl(ttl);
         let stop = stop.clone();
         others.spawn(async move {
             while !stop.load(Ordering::SeqCst) {
@@ -293,29 +347,33 @@ async fn r2_leases_are_renewed_while_others_come_and_go(h) needs [Processors] {
             }
         });
     }
-    let begun = Instant::now();
-    while begun.elapsed() < term * 5 / 4 {
+    let start = Instant::now();
+    while start.elapsed() < ttl * 5 / 4 {
         for lease in leases.iter().step_by(10) {
             assert!(lease.is_held());
             let remaining = h.remaining(lease.key()).await.expect("it is held");
-            assert!(remaining >= term / 3, "only {remaining:?} were left of {term:?}");
+            assert!(remaining >= ttl / 3, "only {remaining:?} were left of {ttl:?}");
         }
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
     stop.store(true, Ordering::SeqCst);
     others.join_all().await;
     for lease in leases {
-        assert_eq!(lease.release().await.expect("an answer"), Released::Released);
+        assert_eq!(lease.release().await.expect("a reply"), Released::Released);
     }
-    nothing_is_left(h).await;
+    assert_no_leftovers(h).await;
 }
 
 /// A released lease is no longer renewed: a client that holds nothing sends nothing.
-async fn r2_nothing_is_sent_for_what_was_given_back(h) needs [Faults] {
-    let (tenure, proxy, base) = (h.tenure().await, proxy(h), key("silence"));
+#[formerly(r2_nothing_is_sent_for_what_was_given_back)]
+async fn r2_a_released_lease_is_not_renewed(h) needs [Faults] {
+    let tenure = h.tenure().await;
+    let proxy = proxy(h);
+    let base = key("silence");
     let mut lost = Vec::new();
     for number in 0..20 {
-        let lease = h.lock(&tenure, format!("{base}/{number}")).ttl(short(h)).acquire().await.expect("acquired");
+        let lease =
+            h.lock(&tenure, format!("{base}/{number}")).ttl(short_ttl(h)).acquire().await.expect("acquired");
         if number % 2 == 0 {
             let _ = lease.release().await.expect("released");
         } else {
@@ -325,63 +383,64 @@ async fn r2_nothing_is_sent_for_what_was_given_back(h) needs [Faults] {
     }
     within(HANG, "the losses", join_all(lost.iter().map(Lease::lost))).await;
     drop(lost);
-    // A lost lease is released twice (R3), at unknown times. Renewals would never pause for a whole term.
+    // A lost lease is released twice (R3), at unknown times. Renewals would never pause for a whole TTL.
     let sent = || async {
         let before = proxy.requests();
-        tokio::time::sleep(short(h)).await;
+        tokio::time::sleep(short_ttl(h)).await;
         proxy.requests() - before
     };
-    eventually(HANG, "requests within a term", 0, sent).await;
+    eventually(HANG, "the requests within one TTL", 0, sent).await;
 }
 
-/// Releases that race with renewals never report a loss, and no hold comes back.
+/// A release that races with a renewal reports no loss, and the lock does not reappear.
 async fn r2_releases_race_with_renewals(h) {
     let tenure = h.tenure().await;
-    let mut term = tenure.promises().shortest_term;
-    while race_releases(h, &tenure, term).await == 0 {
-        // Too short for this machine.
-        term *= 3;
+    let mut ttl = tenure.promises().shortest_term;
+    while race_releases(h, &tenure, ttl).await == 0 {
+        // No release was in time, so the TTL is too short for this machine.
+        ttl *= 3;
     }
-    nothing_is_left(h).await;
+    assert_no_leftovers(h).await;
 }
 
 }
 
 /// Races releases with renewals, and returns how many releases were in time.
-async fn race_releases(h: &dyn Harness, tenure: &Tenure, term: Duration) -> usize {
+async fn race_releases(h: &dyn Harness, tenure: &Tenure, ttl: Duration) -> usize {
     let all_rounds = 1..=rounds(60);
     // With a long minimum TTL, one round after another would take minutes.
-    if tenure.promises().shortest_term > SHORT {
+    if tenure.promises().shortest_term > SHORT_TTL {
         let races = all_rounds.map(|round| async move {
             tokio::time::sleep(Duration::from_millis(50) * round).await;
-            race_a_release(h, tenure, &key("race"), term, round).await
+            race_a_release(h, tenure, &key("race"), ttl, round).await
         });
         return join_all(races).await.into_iter().filter(|in_time| *in_time).count();
     }
-    let (key, mut in_time) = (key("race"), 0);
+    let key = key("race");
+    let mut in_time = 0;
     for round in all_rounds {
-        in_time += usize::from(race_a_release(h, tenure, &key, term, round).await);
+        in_time += usize::from(race_a_release(h, tenure, &key, ttl, round).await);
     }
     in_time
 }
 
 /// Releases a lease just when its renewal is sent, and returns whether the release was in time.
-async fn race_a_release(h: &dyn Harness, tenure: &Tenure, key: &Key, term: Duration, round: u32) -> bool {
+async fn race_a_release(h: &dyn Harness, tenure: &Tenure, key: &Key, ttl: Duration, round: u32) -> bool {
     // Validity counts from before the request.
-    let begun = Moment::now();
-    let lease = match h.lock(tenure, key).ttl(term).acquire().await {
+    let start = Moment::now();
+    let lease = match h.lock(tenure, key).ttl(ttl).acquire().await {
         Ok(lease) => lease,
         Err(error) => {
-            assert!(Moment::now().since(begun) > term / 2, "it was not late: {error}");
+            assert!(Moment::now().since(start) > ttl / 2, "the acquire failed without a stall: {error}");
             return false;
         }
     };
-    tokio::time::sleep(term / 3 - Duration::from_millis(3) + Duration::from_micros(100) * round).await;
-    let released = lease.release().await.expect("an answer");
+    tokio::time::sleep(ttl / 3 - Duration::from_millis(3) + Duration::from_micros(100) * round).await;
+    let released = lease.release().await.expect("a reply");
     // If the machine stalled in between, the lease may rightly be lost.
-    let in_time = Moment::now().since(begun) < term * 2 / 3;
+    let in_time = Moment::now().since(start) < ttl * 2 / 3;
     match released {
-        Released::Released => is_free(h, key).await,
+        Released::Released => assert_free(h, key).await,
         Released::WasLost if in_time => panic!("the lease was lost in round {round}"),
         // A lost lease is released in the background.
         Released::WasLost => eventually(HANG, "a lost lease", Vec::<String>::new(), || h.truth(key)).await,
@@ -389,30 +448,14 @@ async fn race_a_release(h: &dyn Harness, tenure: &Tenure, key: &Key, term: Durat
     in_time
 }
 
-/// Compares validity and hold 30 times per TTL, and extends the lease after one of these rounds.
+/// Compares the validity with the store's expiry 30 times per TTL, and extends the lease after one of these
+/// rounds.
 async fn check_around_an_extension(h: &dyn Harness, lease: &Lease, rounds: u32, extended_after: u32) {
     for round in 0..rounds {
-        ends_before_the_hold(h, lease).await;
+        assert_validity_ends_before_expiry(h, lease).await;
         if round == extended_after {
-            lease.extend(short(h) * 2).await.expect("extended");
+            lease.extend(short_ttl(h) * 2).await.expect("extended");
         }
-        tokio::time::sleep(short(h) / 30).await;
+        tokio::time::sleep(short_ttl(h) / 30).await;
     }
-}
-
-/// The lease's validity is over before the store's hold is.
-pub(super) async fn ends_before_the_hold(h: &dyn Harness, lease: &Lease) {
-    let valid_until = lease.valid_until();
-    let Some(remaining) = h.remaining(lease.key()).await else {
-        // A lease that could not be renewed in time is released before its validity would have ended.
-        let left = valid_until.since(Moment::now());
-        assert!(
-            left.is_zero() || !lease.is_held(),
-            "nothing is held, and the lease is valid for {left:?}: {lease:?}"
-        );
-        return;
-    };
-    // The store measured before this moment, and in whole milliseconds.
-    let held_until = Moment::now() + remaining + Duration::from_millis(1);
-    assert!(valid_until <= held_until, "valid for {:?} longer than held", valid_until.since(held_until));
 }

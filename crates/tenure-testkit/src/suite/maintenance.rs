@@ -7,7 +7,10 @@ use futures_util::{StreamExt as _, stream};
 use tenure::engine::{Record, Released};
 use tenure::{ErrorKind, Key, Lease, Tenure};
 
-use super::tools::*;
+use super::tools::clients::grows;
+use super::tools::keys::{LONG_TTL, short_ttl};
+use super::tools::requests::{acquire_free, release};
+use super::tools::scenarios::acquire_with_short_ttl;
 use crate::harness::{Harness, IS_ANSWERED, OldJob};
 
 /// The number of old jobs in a large store.
@@ -88,7 +91,7 @@ pub async fn fill(h: &dyn Harness, count: usize) -> Vec<OldJob> {
     let run = |job: OldJob| {
         let engine = engine.clone();
         async move {
-            let stake = take(&*engine, &Key::new(&job.key).expect("a key"), LONG).await;
+            let stake = acquire_free(&*engine, &Key::new(&job.key).expect("a key"), LONG_TTL).await;
             engine.note(&stake, &Record(job.record().into())).await.expect("stored");
             release(&*engine, &stake).await;
         }
@@ -110,7 +113,7 @@ fn old_key(index: usize) -> String {
 /// # Panics
 /// If a lease is lost, or a free key is not granted.
 pub async fn hold_during(h: &dyn Harness, holder: &Tenure, maintenance: impl Future<Output = ()>) {
-    let leader = acquire_for(holder.mutex(LEADER), short(h)).await;
+    let leader = acquire_with_short_ttl(holder.mutex(LEADER), short_ttl(h)).await;
     let is_over = AtomicBool::new(false);
     let maintaining = async {
         maintenance.await;
@@ -136,6 +139,6 @@ pub async fn hold_during(h: &dyn Harness, holder: &Tenure, maintenance: impl Fut
 }
 
 async fn take_free(tenure: &Tenure, key: &str) -> Lease {
-    let lease = tenure.mutex(key).ttl(LONG).try_acquire().await.expect("a reply");
+    let lease = tenure.mutex(key).ttl(LONG_TTL).try_acquire().await.expect("a reply");
     lease.unwrap_or_else(|| panic!("the free key {key} was reported as busy"))
 }

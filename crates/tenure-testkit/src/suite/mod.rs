@@ -8,44 +8,54 @@
 //! - If the engine does not offer a guarantee, its case instead checks that the engine rejects the operation.
 //! - If a case cannot run because a server is not installed, it is reported as ignored, with the reason. With
 //!   `TENURE_REQUIRE_ALL=1`, which CI sets, it fails instead.
+//!
+//! Some cases have been renamed since they were released. Programs can select a case by name, so its former
+//! name remains an alias of its function, and is what [`Case::name`], [`trials`] and [`schedule`] return.
+//! [`main`] reports the current name. Its filters, and the prefixes of [`Quick`], accept either name.
 
-use std::any::Any;
 use std::future::Future;
-use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::process::ExitCode;
-use std::sync::Mutex;
-use std::time::Duration;
 
-use futures_util::FutureExt;
 use libtest_mimic::{Arguments, Failed, Trial};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
-use crate::guise::{self, Disguised, Guise};
-use crate::harness::{Harness, IS_ANSWERED, Need};
+use self::tools::runner::{check_need_is_unmet, run_case, run_on_named_thread};
+use crate::guise::{self, Guise};
+use crate::harness::{Harness, Need};
 use crate::patience::figures_count;
-use crate::server::{all_are_required, tail};
+use crate::server::all_are_required;
 
 mod tools;
 
 /// Defines cases and registers them: `cases! { group: /// Doc. async fn name(h) needs [..] is [..] { .. } }`.
+///
+/// A case that was released under another name has `#[formerly(old_name)]` after its documentation.
 macro_rules! cases {
     ($group:ident: $(
-        $(#[$attribute:meta])*
+        $(#[doc = $doc:literal])*
+        $(#[formerly($former:ident)])?
         async fn $name:ident($harness:ident) $(needs [$($need:ident),+])? $(is [$($mark:ident),+])? $body:block
     )+) => {
         $(
-            $(#[$attribute])*
+            $(#[doc = $doc])*
             pub async fn $name($harness: &dyn $crate::harness::Harness) $body
+
+            $(
+                #[doc(hidden)]
+                pub use self::$name as $former;
+            )?
         )+
 
         /// The cases of this group.
         pub(super) const CASES: &[$crate::suite::Case] = &[
             $($crate::suite::Case {
                 group: stringify!($group),
-                name: stringify!($name),
+                // This selects the former name if there is one.
+                name: [$(stringify!($former),)? stringify!($name)][0],
+                current_name: stringify!($name),
                 needs: &[$($($crate::harness::Need::$need),+)?],
                 marks: &[$($($crate::suite::Mark::$mark),+)?],
                 run: |harness| Box::pin($name(harness)),
@@ -123,10 +133,8 @@ const GROUPS: &[&[Case]] = &[
 pub const OF_THE_STORE: [&str; 10] =
     ["locks", "leases", "outages", "readers", "permits", "sets", "elections", "once", "sweeps", "model"];
 
-/// The timeout of a case. Each wait inside a case has a shorter one.
-const CASE_LIMIT: Duration = Duration::from_secs(180);
 /// The number of cases that run concurrently. Cases spend most of their time waiting.
-const AT_ONCE: usize = 14;
+const CONCURRENT_CASES: usize = 14;
 
 type Run = for<'a> fn(&'a dyn Harness) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
@@ -135,10 +143,13 @@ type Run = for<'a> fn(&'a dyn Harness) -> Pin<Box<dyn Future<Output = ()> + Send
 pub struct Case {
     /// The module that defines the case.
     pub group: &'static str,
-    /// The name, which states what must be true.
+    /// The name under which the case was first released. It does not change when the case's function is
+    /// renamed.
     pub name: &'static str,
     /// What the case needs besides clients.
     pub needs: &'static [Need],
+    /// The name of the case's function, which states what must be true.
+    current_name: &'static str,
     marks: &'static [Mark],
     run: Run,
 }
@@ -146,8 +157,8 @@ pub struct Case {
 /// How a case is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mark {
-    /// Its clients wait for every reply: it reads or delays messages, and drops no reply.
-    Patient,
+    /// The case reads or delays messages but drops no reply, so its clients use a long request timeout.
+    LongTimeout,
     /// The case checks a timing guarantee, which is enforced only on an idle machine.
     Timed,
     /// The case pauses or restarts its server.
@@ -168,10 +179,14 @@ pub fn disrupts_server() -> bool {
 }
 
 impl Case {
-    /// Returns the last part of the names of the case's tests.
+    /// Returns the group and the [name](Case::name), with which the names of the case's [`trials`] end.
     #[must_use]
     pub fn path(&self) -> String {
         format!("{}::{}", self.group, self.name)
+    }
+
+    fn current_path(&self) -> String {
+        format!("{}::{}", self.group, self.current_name)
     }
 
     /// Returns whether the case runs only in the nightly tests, on every engine.
@@ -232,12 +247,9 @@ impl Contender {
 
 impl When {
     fn of(case: &Case, guise: Guise, quick: &[&str]) -> When {
-        let path = case.path();
-        let is_quick = quick.iter().any(|start| path.starts_with(start));
-        match is_quick && guise == Guise::Mutex && !case.is_large() {
-            true => When::Quick,
-            false => When::Nightly,
-        }
+        let paths = [case.path(), case.current_path()];
+        let is_quick = quick.iter().any(|prefix| paths.iter().any(|path| path.starts_with(prefix)));
+        if is_quick && guise == Guise::Mutex && !case.is_large() { When::Quick } else { When::Nightly }
     }
 }
 
@@ -251,11 +263,37 @@ pub fn trials(contenders: &[Contender], require_all: bool) -> Vec<Trial> {
 /// Like [`trials`], but also says whether each test is quick or nightly.
 #[must_use]
 pub fn schedule(contenders: &[Contender], quick: Quick, require_all: bool) -> Vec<(When, Trial)> {
-    schedule_only(None, contenders, quick, require_all)
+    schedule_only(None, Naming::Released, contenders, quick, require_all)
+}
+
+/// Which name the tests of a renamed case have.
+#[derive(Clone, Copy)]
+enum Naming<'a> {
+    Released,
+    /// The current name, unless one of these arguments selects or skips the test only by its released name.
+    Current(&'a Arguments),
+}
+
+impl Naming<'_> {
+    fn test_name(self, prefix: &str, case: &Case) -> String {
+        let released = format!("{prefix}{}", case.path());
+        let Naming::Current(arguments) = self else { return released };
+        let current = format!("{prefix}{}", case.current_path());
+        let matches = |name: &str, pattern: &str| {
+            if arguments.exact { name == pattern } else { name.contains(pattern) }
+        };
+        let mut patterns = arguments.filter.iter().chain(&arguments.skip);
+        if patterns.any(|pattern| matches(&released, pattern) && !matches(&current, pattern)) {
+            released
+        } else {
+            current
+        }
+    }
 }
 
 fn schedule_only(
     only: Option<Mark>,
+    naming: Naming<'_>,
     contenders: &[Contender],
     quick: Quick,
     require_all: bool,
@@ -268,7 +306,7 @@ fn schedule_only(
         let contender = *contender;
         let mut add = |when, name: String, run: Box<dyn FnOnce() -> Result<(), Failed> + Send>| {
             let trial = match missing.clone() {
-                None => Trial::test(name.clone(), move || on_a_thread(name, run)),
+                None => Trial::test(name.clone(), move || run_on_named_thread(name, run)),
                 Some(reason) => {
                     let kind = format!("cannot run: {reason}");
                     Trial::test(name, || Err(reason.into())).with_kind(kind).with_ignored_flag(!require_all)
@@ -279,7 +317,7 @@ fn schedule_only(
         for (need, _) in contender.lacks {
             let name = format!("{}::lacks::{need:?}", contender.name);
             let when = if quick.contains(&"") { When::Quick } else { When::Nightly };
-            add(when, name, Box::new(move || check_that_it_lacks(contender, *need)));
+            add(when, name, Box::new(move || check_need_is_unmet(contender, *need)));
         }
         let is_met = |case: &&Case| !contender.lacks.iter().any(|(need, _)| case.needs.contains(need));
         for case in contender.cases().filter(is_wanted).filter(is_met) {
@@ -287,85 +325,18 @@ fn schedule_only(
             for guise in [Guise::Mutex].iter().chain(guises) {
                 let infix =
                     if *guise == Guise::Mutex { String::new() } else { format!("{}::", guise.name()) };
-                let name = format!("{}::{infix}{}", contender.name, case.path());
-                add(When::of(case, *guise, quick), name, Box::new(move || in_time(contender, case, *guise)));
+                let name = naming.test_name(&format!("{}::{infix}", contender.name), case);
+                add(When::of(case, *guise, quick), name, Box::new(move || run_case(contender, case, *guise)));
             }
         }
     }
     trials
 }
 
-/// Runs a test on a thread named after it, so that a panic message names the test.
-fn on_a_thread(
-    name: String,
-    run: impl FnOnce() -> Result<(), Failed> + Send + 'static,
-) -> Result<(), Failed> {
-    let thread = std::thread::Builder::new().name(name).spawn(run)?;
-    thread.join().unwrap_or_else(|panic| Err(message_of(&*panic).into()))
-}
-
-fn message_of(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic").to_owned()
-}
-
-fn runtime() -> Result<tokio::runtime::Runtime, Failed> {
-    Ok(tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?)
-}
-
-fn in_time(contender: Contender, case: &'static Case, guise: Guise) -> Result<(), Failed> {
-    // Processor-bound cases take the longest, so soon only they would run, and starve each other.
-    static PROCESSORS: Mutex<()> = Mutex::new(());
-    let _one_at_a_time = case.needs.contains(&Need::Processors).then(|| PROCESSORS.lock());
-    let runtime = runtime()?;
-    let ended = runtime.block_on(async {
-        let inner = DISRUPTS_SERVER.sync_scope(case.marks.contains(&Mark::Disruptive), contender.start);
-        let harness = Disguised { inner, guise };
-        let mut needs = case.needs.iter().copied().chain(guise.need());
-        // Needs other than promises were checked earlier.
-        let unmet = needs.find(|need| !need.met_by(&harness));
-        let run = async {
-            match unmet {
-                Some(need) => tools::refuses(&harness, need).await,
-                None => case.run(&harness).await,
-            }
-        };
-        let breaks = [Need::Faults, Need::Words].iter().any(|need| case.needs.contains(need));
-        let run = IS_ANSWERED.scope(!breaks || case.marks.contains(&Mark::Patient), run);
-        let failure = match tokio::time::timeout(CASE_LIMIT, AssertUnwindSafe(run).catch_unwind()).await {
-            Ok(Ok(())) => {
-                harness.passed();
-                return Ok(());
-            }
-            Ok(Err(panic)) => message_of(&*panic),
-            Err(_) => format!("it did not end within {CASE_LIMIT:?}"),
-        };
-        Err(Failed::from(format!("{failure}\n{}", evidence(&harness))))
-    });
-    runtime.shutdown_timeout(Duration::from_secs(1));
-    ended
-}
-
-/// Diagnostics for a failure: the last messages on the wire, and the end of the server's log.
-fn evidence(harness: &dyn Harness) -> String {
-    let messages = harness.faults().map(|faults| faults.line().last()).unwrap_or_default();
-    format!("--- the last messages:\n{messages}--- the log of the server ends:\n{}", tail(&harness.log()))
-}
-
-fn check_that_it_lacks(contender: Contender, need: Need) -> Result<(), Failed> {
-    let runtime = runtime()?;
-    let _entered = runtime.enter();
-    if need.met_by(&*(contender.start)()) {
-        let name = contender.name;
-        return Err(format!("{name} has {need:?} now: take it off the list of what it lacks").into());
-    }
-    Ok(())
-}
-
 /// Runs all tests. Call it from the `main` function of a test target with `harness = false`.
 #[must_use]
 pub fn main(contenders: &[Contender]) -> ExitCode {
-    // Where no test is quick, all are nightly.
+    // No prefix selects a quick test, so every test counts as nightly.
     main_at(When::Nightly, contenders, |_| &[])
 }
 
@@ -374,10 +345,11 @@ pub fn main(contenders: &[Contender]) -> ExitCode {
 pub fn main_at(now: When, contenders: &[Contender], quick: Quick) -> ExitCode {
     let only = figures_count().then_some(Mark::Timed);
     let mut arguments = Arguments::from_args();
-    arguments.test_threads.get_or_insert(AT_ONCE);
-    let trials = schedule_only(only, contenders, quick, all_are_required()).into_iter();
+    arguments.test_threads.get_or_insert(CONCURRENT_CASES);
+    let trials =
+        schedule_only(only, Naming::Current(&arguments), contenders, quick, all_are_required()).into_iter();
     let mut trials: Vec<Trial> = trials.filter(|(when, _)| *when == now).map(|(_, trial)| trial).collect();
-    // Shuffled with a fixed seed, so that processor-bound cases run beside waiting ones, not beside each other.
+    // The shuffle makes processor-bound cases run alongside cases that mostly wait. Its seed is fixed.
     trials.shuffle(&mut StdRng::seed_from_u64(1));
     libtest_mimic::run(&arguments, trials).exit_code()
 }

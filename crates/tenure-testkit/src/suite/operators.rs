@@ -5,72 +5,93 @@ use std::time::{Duration, Instant};
 use tenure::engine::{Claim, Mode};
 use tenure::{ErrorKind, LossCause, Released, Wakes};
 
-use super::tools::*;
+use super::tools::assertions::{assert_free, assert_no_leftovers, release_and_assert_empty};
+use super::tools::clients::{acquiring, assert_refused, grant_of, release_all, within};
+use super::tools::keys::{LONG_TTL, SHORT_TTL, key};
+use super::tools::requests::single_attempt;
+use super::tools::scenarios::wait_for_waiter_count;
+use crate::patience::{HANG, promised};
 use crate::raw::Value;
 
 cases! { operators:
 
-/// A waiter gets a key that is taken from its holder, with a greater token; the holder learns of it within a renewal, and cannot
-/// harm its successor.
+/// After a forced release, the waiter gets the key with a greater token. The former holder is notified within
+/// one renewal interval, and cannot affect its successor.
 async fn a_forced_release_passes_the_key_on(h) needs [Queue] is [Timed] {
-    let (holder, next, operator, key) = (h.tenure().await, h.tenure().await, h.tenure().await, key("forced"));
-    let term = SHORT;
-    let lease = holder.mutex(&key).ttl(term).acquire().await.expect("acquired");
-    let waiting = acquiring(next.mutex(&key).ttl(LONG));
-    has_waiters(&operator, &key, 1).await;
+    let holder = h.tenure().await;
+    let next = h.tenure().await;
+    let operator = h.tenure().await;
+    let key = key("forced");
+    let ttl = SHORT_TTL;
+    let lease = holder.mutex(&key).ttl(ttl).acquire().await.expect("acquired");
+    let waiting = acquiring(next.mutex(&key).ttl(LONG_TTL));
+    wait_for_waiter_count(&operator, &key, 1).await;
     let seen = operator.look(&key).await.expect("a view");
-    let gone = operator.force_release(&key, &seen.holders).await.expect("released");
+    let removed = operator.force_release(&key, &seen.holders).await.expect("released");
     let forced = Instant::now();
-    assert_eq!(gone.iter().map(|holder| holder.owner).collect::<Vec<_>>(), [Some(lease.owner())]);
+    assert_eq!(removed.iter().map(|holder| holder.owner).collect::<Vec<_>>(), [Some(lease.owner())]);
 
     let cause = within(HANG, "the loss", lease.lost()).await;
-    assert!(forced.elapsed() < promised(term / 3 + Duration::from_millis(250)), "told after {:?}", forced.elapsed());
+    assert!(
+        forced.elapsed() < promised(ttl / 3 + Duration::from_millis(250)),
+        "the loss was reported after {:?}",
+        forced.elapsed()
+    );
     assert_eq!(cause, LossCause::Taken);
     let successor = within(HANG, "the lock", waiting).await.expect("no panic");
     assert!(successor.token() > lease.token());
-    assert_eq!(lease.release().await.expect("an answer"), Released::WasLost);
+    assert_eq!(lease.release().await.expect("a reply"), Released::WasLost);
     assert_eq!(h.truth(&key).await, [successor.owner().to_string()]);
     assert!(successor.is_held());
-    leaves_nothing(h, successor).await;
+    release_and_assert_empty(h, successor).await;
 }
 
-/// Without waiters the key is free at once, and the next token is greater.
+/// Without waiters, a forced release frees the key immediately, and the next token is greater.
 async fn a_forced_release_frees_the_key(h) {
-    let (holder, operator, key) = (h.tenure().await, h.tenure().await, key("freed"));
-    let lease = holder.mutex(&key).ttl(LONG).acquire().await.expect("acquired");
+    let holder = h.tenure().await;
+    let operator = h.tenure().await;
+    let key = key("freed");
+    let lease = holder.mutex(&key).ttl(LONG_TTL).acquire().await.expect("acquired");
     let seen = operator.look(&key).await.expect("a view");
     assert_eq!(operator.force_release(&key, &seen.holders).await.expect("released").len(), 1);
-    is_free(h, &key).await;
-    let next = operator.mutex(&key).ttl(LONG).try_acquire().await.expect("an answer").expect("it is free");
+    assert_free(h, &key).await;
+    let next = operator.mutex(&key).ttl(LONG_TTL).try_acquire().await.expect("a reply").expect("it is free");
     assert!(next.token() > lease.token());
     let _ = next.release().await.expect("released");
-    assert_eq!(lease.release().await.expect("an answer"), Released::WasLost);
-    nothing_is_left(h).await;
+    assert_eq!(lease.release().await.expect("a reply"), Released::WasLost);
+    assert_no_leftovers(h).await;
 }
 
-/// Only the holders that were seen are removed: a later holder stays, and a free key is no failure.
-async fn a_forced_release_spares_who_came_since(h) {
-    let (one, other, key) = (h.tenure().await, h.tenure().await, key("spared"));
-    let lease = one.mutex(&key).ttl(LONG).acquire().await.expect("acquired");
+/// A forced release removes only the inspected holders. A later holder stays, and a free key is not an error.
+#[formerly(a_forced_release_spares_who_came_since)]
+async fn a_forced_release_spares_a_later_holder(h) {
+    let one = h.tenure().await;
+    let other = h.tenure().await;
+    let key = key("spared");
+    let lease = one.mutex(&key).ttl(LONG_TTL).acquire().await.expect("acquired");
     let seen = other.look(&key).await.expect("a view").holders;
     let _ = lease.release().await.expect("released");
-    let lease = one.mutex(&key).ttl(LONG).acquire().await.expect("acquired");
-    assert_eq!(other.force_release(&key, &seen).await.expect("an answer"), []);
+    let lease = one.mutex(&key).ttl(LONG_TTL).acquire().await.expect("acquired");
+    assert_eq!(other.force_release(&key, &seen).await.expect("a reply"), []);
     assert_eq!(h.truth(&key).await, [lease.owner().to_string()]);
     let _ = lease.release().await.expect("released");
     let seen = other.look(&key).await.expect("a view").holders;
-    assert_eq!(other.force_release(&key, &seen).await.expect("an answer"), []);
-    nothing_is_left(h).await;
+    assert_eq!(other.force_release(&key, &seen).await.expect("a reply"), []);
+    assert_no_leftovers(h).await;
 }
 
 /// All holders that share a key are removed.
-async fn a_forced_release_takes_it_from_all_who_share_it(h) {
-    let (engine, operator, key) = (h.engine().await, h.tenure().await, key("shared"));
+#[formerly(a_forced_release_takes_it_from_all_who_share_it)]
+async fn a_forced_release_removes_all_shared_holders(h) {
+    let engine = h.engine().await;
+    let operator = h.tenure().await;
+    let key = key("shared");
     for mode in [Mode::Shared, Mode::Permits { take: 1, of: 2 }] {
-        let claims = [(); 2].map(|()| Claim { mode, ..attempt(&key, LONG) });
-        let promised = if mode == Mode::Shared { engine.promises().shared } else { engine.promises().permits };
-        if !promised {
-            let error = engine.claim(&claims[0]).await.expect_err("not promised");
+        let claims = [(); 2].map(|()| Claim { mode, ..single_attempt(&key, LONG_TTL) });
+        let is_supported =
+            if mode == Mode::Shared { engine.promises().shared } else { engine.promises().permits };
+        if !is_supported {
+            let error = engine.claim(&claims[0]).await.expect_err("the engine does not support it");
             assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
             continue;
         }
@@ -79,18 +100,21 @@ async fn a_forced_release_takes_it_from_all_who_share_it(h) {
         }
         let seen = operator.look(&key).await.expect("a view");
         assert_eq!(operator.force_release(&key, &seen.holders).await.expect("released").len(), 2);
-        is_free(h, &key).await;
+        assert_free(h, &key).await;
     }
-    nothing_is_left(h).await;
+    assert_no_leftovers(h).await;
 }
 
-/// A holder that is no client of Tenure's is left alone; the message says what to do by hand.
-async fn r10_a_forced_release_leaves_others_alone(h) needs [Redis] {
-    let (redis, operator, key) = (h.redis().expect("needed"), h.tenure().await, key("foreign"));
+/// A forced release does not remove another program's lock. The error says how to remove it manually.
+#[formerly(r10_a_forced_release_leaves_others_alone)]
+async fn r10_a_forced_release_spares_a_foreign_lock(h) needs [Redis] {
+    let redis = h.redis().expect("the case needs Redis");
+    let operator = h.tenure().await;
+    let key = key("foreign");
     let name = redis.physical(&key);
     redis.command(&["SET", &name, "some-go-program", "PX", "3600000"]);
     let seen = operator.look(&key).await.expect("a view");
-    let error = operator.force_release(&key, &seen.holders).await.expect_err("not ours");
+    let error = operator.force_release(&key, &seen.holders).await.expect_err("the lock is foreign");
     assert_refused(&error, ErrorKind::NotALock, "by hand");
     let text = error.to_string();
     assert!(text.starts_with(&format!("force_release \"{key}\" on redis: ")), "{text}");
@@ -98,12 +122,15 @@ async fn r10_a_forced_release_leaves_others_alone(h) needs [Redis] {
     redis.command(&["DEL", &name]);
 }
 
-/// A listing is sorted, has no key twice, ends at its limit, and says so.
+/// A listing is sorted and has no duplicates. It stops at its limit, and reports whether it is complete.
 async fn a_listing_ends_at_its_limit(h) {
-    let (tenure, base) = (h.tenure().await, key("held"));
+    let tenure = h.tenure().await;
+    let base = key("held");
     let mut leases = Vec::new();
     for number in 0..25 {
-        leases.push(tenure.mutex(format!("{base}/{number:02}")).ttl(LONG).acquire().await.expect("acquired"));
+        leases.push(
+            tenure.mutex(format!("{base}/{number:02}")).ttl(LONG_TTL).acquire().await.expect("acquired"),
+        );
     }
     let wanted: Vec<_> = leases.iter().map(|lease| lease.key().clone()).collect();
     let start = format!("{base}/");
@@ -117,30 +144,35 @@ async fn a_listing_ends_at_its_limit(h) {
     let none = tenure.held(&format!("{base}/x"), 10).await.expect("a listing");
     assert_eq!((none.keys.len(), none.complete), (0, true));
     release_all(leases).await;
-    nothing_is_left(h).await;
+    assert_no_leftovers(h).await;
 }
 
-/// The list of engines has the promises that a client of this engine makes.
-async fn r11_the_list_of_engines_tells_its_promises(h) {
-    let promises = h.engine().await.promises();
+/// The list of engines states the same guarantees as a connected client.
+#[formerly(r11_the_list_of_engines_tells_its_promises)]
+async fn r11_the_list_of_engines_states_the_guarantees(h) {
+    let guarantees = h.engine().await.promises();
     let known = tenure::engine::known();
-    let known = known.iter().find(|known| known.promises.engine == promises.engine).expect("it is listed");
+    let known = known.iter().find(|known| known.promises.engine == guarantees.engine).expect("it is listed");
     assert!(!known.urls.is_empty());
-    // A URL can shorten the longest term, or lengthen it on Redlock, whose servers wait that long after a start.
-    assert!(promises.longest_term <= known.promises.longest_term || promises.engine == "redlock");
+    // A URL can lower the maximum TTL. It can also raise it on Redlock, whose servers wait that long after a
+    // start.
+    assert!(guarantees.longest_term <= known.promises.longest_term || guarantees.engine == "redlock");
     // A client falls back to polling if its server cannot notify it of a release.
-    assert!([known.promises.wakes, Wakes::Poll].contains(&promises.wakes));
-    // On some engines the server decides the shortest term.
-    let (shortest_term, longest_term) = (known.promises.shortest_term, known.promises.longest_term);
+    assert!([known.promises.wakes, Wakes::Poll].contains(&guarantees.wakes));
+    // On some engines, the server determines the minimum TTL.
+    let shortest_term = known.promises.shortest_term;
+    let longest_term = known.promises.longest_term;
     let wakes = known.promises.wakes;
-    assert_eq!(tenure::Guarantees { shortest_term, longest_term, wakes, ..promises }, known.promises);
+    assert_eq!(tenure::Guarantees { shortest_term, longest_term, wakes, ..guarantees }, known.promises);
 }
 
-/// Errors name operation, key and engine; a closed client sends nothing.
-async fn r12_operators_errors_say_what_was_asked(h) {
-    let (tenure, key) = (h.tenure().await, key("errors"));
+/// Errors name the operation and the engine, and a closed client rejects every operation.
+#[formerly(r12_operators_errors_say_what_was_asked)]
+async fn r12_errors_name_the_operation(h) {
+    let tenure = h.tenure().await;
+    let key = key("errors");
     let engine = tenure.promises().engine;
-    let error = tenure.look("a\nb").await.expect_err("a bad key");
+    let error = tenure.look("a\nb").await.expect_err("the key is invalid");
     assert_eq!(error.kind(), ErrorKind::Invalid);
     assert!(error.to_string().starts_with(&format!("look on {engine}: ")), "{error}");
     let seen = tenure.look(&key).await.expect("a view");

@@ -7,23 +7,32 @@ use std::time::{Duration, Instant};
 use tenure::engine::Mode;
 use tenure::{ErrorKind, Key};
 
-use super::tools::*;
+use super::tools::assertions::{assert_no_leftovers, release_and_assert_empty};
+use super::tools::clients::{acquiring, release_all, within};
+use super::tools::keys::{LONG_TTL, SHORT_TTL, key};
+use super::tools::polling::{eventually, settle};
+use super::tools::requests::acquire_and_die;
+use super::tools::scenarios::wait_until_queued;
+use crate::patience::{HANG, rounds};
 
 cases! { permits:
 
-/// Many tasks of many clients take different numbers: the sum is never above the total, and more than one is in.
+/// Many tasks of many clients take different numbers of permits. The sum never exceeds the total, and holders
+/// can overlap.
 async fn permits_are_counted_by_weight(h) needs [Permits] {
-    let (key, total) = (key("weights"), 7);
+    let key = key("weights");
+    let total = 7;
     let taken = Arc::new(AtomicU32::new(0));
     let mut tasks = tokio::task::JoinSet::new();
     for client in 0..4 {
         let semaphore = h.tenure().await.semaphore(&key, total);
         for task in 0..3 {
-            let (semaphore, taken) = (semaphore.clone(), taken.clone());
+            let semaphore = semaphore.clone();
+            let taken = taken.clone();
             tasks.spawn(async move {
                 for round in 0..rounds(10) {
                     let take = 1 + (client * 5 + task * 3 + round) % total;
-                    let lease = semaphore.permits(take).ttl(LONG).acquire().await.expect("acquired");
+                    let lease = semaphore.permits(take).ttl(LONG_TTL).acquire().await.expect("acquired");
                     let now = taken.fetch_add(take, Ordering::SeqCst) + take;
                     assert!(now <= total, "{now} of {total} are taken");
                     tokio::time::sleep(Duration::from_millis(1)).await;
@@ -34,120 +43,141 @@ async fn permits_are_counted_by_weight(h) needs [Permits] {
         }
     }
     tasks.join_all().await;
-    // Whether two of the tasks were in together is luck.
+    // The tasks overlap only by chance, so an overlap is checked separately.
     let semaphore = h.tenure().await.semaphore(&key, total);
-    let three = semaphore.permits(3).ttl(LONG).acquire().await.expect("acquired");
-    let four = within(HANG, "room beside three", semaphore.permits(4).ttl(LONG).acquire()).await.expect("acquired");
-    assert!(semaphore.permits(1).try_acquire().await.expect("an answer").is_none(), "eight of seven are taken");
+    let three = semaphore.permits(3).ttl(LONG_TTL).acquire().await.expect("acquired");
+    let four = within(HANG, "the remaining four permits", semaphore.permits(4).ttl(LONG_TTL).acquire())
+        .await
+        .expect("acquired");
+    assert!(semaphore.permits(1).try_acquire().await.expect("a reply").is_none(), "eight of seven are taken");
     release_all([three, four]).await;
-    nothing_is_left(h).await;
+    assert_no_leftovers(h).await;
 }
 
-/// A waiter for many permits is not passed by claims for few, though few are free; a departure admits all that fit.
-async fn r8_who_wants_many_is_not_passed(h) needs [Permits] {
-    let (one, other, key) = (h.tenure().await, h.tenure().await, key("many"));
-    let (here, there) = (one.semaphore(&key, 5), other.semaphore(&key, 5));
-    let held = here.permits(4).ttl(LONG).acquire().await.expect("acquired");
+/// Requests for few permits do not overtake a waiter for many, even if enough are free. A release admits all
+/// waiters that fit.
+#[formerly(r8_who_wants_many_is_not_passed)]
+async fn r8_a_waiter_for_many_permits_is_not_overtaken(h) needs [Permits] {
+    let one = h.tenure().await;
+    let other = h.tenure().await;
+    let key = key("many");
+    let first = one.semaphore(&key, 5);
+    let second = other.semaphore(&key, 5);
+    let held = first.permits(4).ttl(LONG_TTL).acquire().await.expect("acquired");
     let mut waiting = Vec::new();
-    for (number, (semaphore, take)) in [(&there, 3), (&here, 1), (&there, 1), (&here, 2)].into_iter().enumerate() {
-        waiting.push(acquiring(semaphore.permits(take).ttl(LONG)));
-        queued(&one, &key, number + 1).await;
+    for (number, (semaphore, take)) in
+        [(&second, 3), (&first, 1), (&second, 1), (&first, 2)].into_iter().enumerate()
+    {
+        waiting.push(acquiring(semaphore.permits(take).ttl(LONG_TTL)));
+        wait_until_queued(&one, &key, number + 1).await;
     }
-    for semaphore in [&here, &there] {
-        assert!(semaphore.permits(1).ttl(LONG).try_acquire().await.expect("an answer").is_none(), "it passed a queue");
+    for semaphore in [&first, &second] {
+        assert!(
+            semaphore.permits(1).ttl(LONG_TTL).try_acquire().await.expect("a reply").is_none(),
+            "a request overtook the waiters"
+        );
     }
     let _ = held.release().await.expect("released");
-    let last = waiting.pop().expect("four");
-    let mut inside = Vec::new();
+    let last = waiting.pop().expect("there are four waiters");
+    let mut holders = Vec::new();
     for next in waiting {
-        inside.push(within(HANG, "the permits", next).await.expect("no panic"));
+        holders.push(within(HANG, "the permits", next).await.expect("no panic"));
     }
     settle().await;
     assert!(!last.is_finished(), "seven of five are taken");
-    assert_eq!(there.available().await.expect("an answer"), 0);
-    // One of them does not make room for two; two of them do.
-    let _ = inside.pop().expect("three").release().await.expect("released");
+    assert_eq!(second.available().await.expect("a reply"), 0);
+    // The last waiter needs two permits, so two holders of one permit must release.
+    let _ = holders.pop().expect("there are three holders").release().await.expect("released");
     settle().await;
     assert!(!last.is_finished(), "six of five are taken");
-    let _ = inside.pop().expect("two").release().await.expect("released");
-    inside.push(within(HANG, "the permits", last).await.expect("no panic"));
-    release_all(inside).await;
-    nothing_is_left(h).await;
+    let _ = holders.pop().expect("there are two holders").release().await.expect("released");
+    holders.push(within(HANG, "the permits", last).await.expect("no panic"));
+    release_all(holders).await;
+    assert_no_leftovers(h).await;
 }
 
-/// The permits of a taker that died come back with the end of its term; others keep theirs.
-async fn a_dead_takers_permits_come_back(h) needs [Permits] {
-    let (alive, key) = (h.tenure().await, key("dead-taker"));
-    let living = alive.semaphore(&key, 3).permits(1).ttl(SHORT).acquire().await.expect("acquired");
-    let begun = Instant::now();
-    let _dead = dies_inside(h, &key, Mode::Permits { take: 2, of: 3 }, SHORT).await;
-    let waiting = acquiring(alive.semaphore(&key, 3).permits(2).ttl(LONG));
-    let next = within(HANG, "the dead one's permits", waiting).await.expect("no panic");
-    assert!(begun.elapsed() >= SHORT, "they came back after {:?}", begun.elapsed());
+/// The permits of a dead holder expire with its TTL, while other holders keep theirs.
+#[formerly(a_dead_takers_permits_come_back)]
+async fn the_permits_of_a_dead_holder_expire(h) needs [Permits] {
+    let alive = h.tenure().await;
+    let key = key("dead-taker");
+    let living = alive.semaphore(&key, 3).permits(1).ttl(SHORT_TTL).acquire().await.expect("acquired");
+    let start = Instant::now();
+    let _dead = acquire_and_die(h, &key, Mode::Permits { take: 2, of: 3 }, SHORT_TTL).await;
+    let waiting = acquiring(alive.semaphore(&key, 3).permits(2).ttl(LONG_TTL));
+    let next = within(HANG, "the dead holder's permits", waiting).await.expect("no panic");
+    assert!(start.elapsed() >= SHORT_TTL, "the permits expired after {:?}", start.elapsed());
     assert!(living.is_held() && next.is_held());
     assert_eq!(h.truth(&key).await.len(), 2);
     release_all([living, next]).await;
-    nothing_is_left(h).await;
+    assert_no_leftovers(h).await;
 }
 
-/// While clients come, go and die, no two have the same number, and a number's tokens grow. A dead client keeps its number until
-/// the term is over, even if its permit comes back earlier.
-async fn a_number_has_one_holder(h) needs [Permits] {
+/// No two holders of numbered permits have the same slot, and the tokens of a slot increase. A dead client
+/// keeps its slot until the slot's TTL has passed, even if its permit expires earlier.
+#[formerly(a_number_has_one_holder)]
+async fn a_slot_has_one_holder(h) needs [Permits] {
     const TOTAL: u32 = 3;
     let key = key("numbers");
-    let name = |number| Key::new(format!("{key} (slot {number})")).expect("a good key");
-    let _dead = dies_inside(h, &name(0), Mode::Exclusive, SHORT * 2).await;
-    let _dead_too = dies_inside(h, &key, Mode::Permits { take: 1, of: TOTAL }, SHORT).await;
+    let name = |number| Key::new(format!("{key} (slot {number})")).expect("a valid key");
+    let _dead = acquire_and_die(h, &name(0), Mode::Exclusive, SHORT_TTL * 2).await;
+    let _dead_too = acquire_and_die(h, &key, Mode::Permits { take: 1, of: TOTAL }, SHORT_TTL).await;
     let seen = Arc::new([const { (AtomicBool::new(false), AtomicU64::new(0)) }; TOTAL as usize]);
     let mut tasks = tokio::task::JoinSet::new();
     for _ in 0..5 {
-        let (workers, seen) = (h.tenure().await.semaphore(&key, TOTAL).permits(1).ttl(LONG).numbered(), seen.clone());
+        let workers = h.tenure().await.semaphore(&key, TOTAL).permits(1).ttl(LONG_TTL).numbered();
+        let seen = seen.clone();
         tasks.spawn(async move {
             for _ in 0..rounds(20) {
                 let leases = workers.acquire().await.expect("acquired");
-                let (number, lease) = leases.slot().expect("a number");
+                let (number, lease) = leases.slot().expect("a slot");
                 let (is_taken, token) = &seen[number as usize];
-                assert!(!is_taken.swap(true, Ordering::SeqCst), "two have the number {number}");
+                assert!(!is_taken.swap(true, Ordering::SeqCst), "two holders have slot {number}");
                 assert!(token.swap(lease.token().get(), Ordering::SeqCst) < lease.token().get());
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 is_taken.store(false, Ordering::SeqCst);
-                leases.release().await.expect("an answer").or_lost().expect("held until now");
+                leases.release().await.expect("a reply").or_lost().expect("held until now");
             }
         });
     }
-    within(HANG, "an end", tasks.join_all()).await;
-    // The lowest free number is given out, once the dead client's has expired.
-    let workers = h.tenure().await.semaphore(&key, TOTAL).permits(1).ttl(LONG).numbered();
-    eventually(HANG, "the number of the dead one", 0, || async {
-        workers.acquire().await.expect("acquired").slot().expect("a number").0
-    }).await;
-    nothing_is_left(h).await;
+    within(HANG, "the end of the tasks", tasks.join_all()).await;
+    // The lowest free slot is assigned, which is the dead client's once it has expired.
+    let workers = h.tenure().await.semaphore(&key, TOTAL).permits(1).ttl(LONG_TTL).numbered();
+    eventually(HANG, "the dead holder's slot", 0, || async {
+        workers.acquire().await.expect("acquired").slot().expect("a slot").0
+    })
+    .await;
+    assert_no_leftovers(h).await;
 }
 
-/// One key has one total, and is a lock or a semaphore: all else is refused, names what is there, and changes
-/// nothing.
-async fn one_key_has_one_use(h) needs [Permits] {
-    let (one, other, key) = (h.tenure().await, h.tenure().await, key("use"));
-    let held = one.semaphore(&key, 5).permits(2).ttl(LONG).acquire().await.expect("acquired");
-    let mut refused = vec![other.semaphore(&key, 4).permits(1), other.semaphore(&key, 6).permits(1), other.mutex(&key)];
+/// A key is either a lock, or a semaphore with one total. A conflicting request is rejected without effect,
+/// and the error states the current total.
+#[formerly(one_key_has_one_use)]
+async fn conflicting_uses_of_a_key_are_rejected(h) needs [Permits] {
+    let one = h.tenure().await;
+    let other = h.tenure().await;
+    let key = key("use");
+    let held = one.semaphore(&key, 5).permits(2).ttl(LONG_TTL).acquire().await.expect("acquired");
+    let mut conflicting =
+        vec![other.semaphore(&key, 4).permits(1), other.semaphore(&key, 6).permits(1), other.mutex(&key)];
     if h.promises().shared {
-        refused.push(other.rw_lock(&key).read());
+        conflicting.push(other.rw_lock(&key).read());
     }
-    for lock in refused {
-        for answer in [lock.try_acquire().await.map(drop), lock.acquire_within(LONG).await.map(drop)] {
-            let error = answer.expect_err("the key has five permits");
+    for lock in conflicting {
+        for reply in [lock.try_acquire().await.map(drop), lock.acquire_within(LONG_TTL).await.map(drop)] {
+            let error = reply.expect_err("the key has five permits");
             assert!([ErrorKind::Invalid, ErrorKind::NotALock].contains(&error.kind()), "{error}");
             assert!(error.to_string().contains('5') && !error.may_have_taken_effect(), "{error}");
         }
     }
     assert_eq!(h.truth(&key).await, [held.owner().to_string()]);
-    leaves_nothing(h, held).await;
-    // An unused key may get another use.
-    let held = other.mutex(&key).ttl(LONG).acquire().await.expect("acquired");
+    release_and_assert_empty(h, held).await;
+    // A free key can be used in another way.
+    let held = other.mutex(&key).ttl(LONG_TTL).acquire().await.expect("acquired");
     let error = one.semaphore(&key, 5).permits(1).acquire().await.expect_err("it is a lock");
     assert!([ErrorKind::Invalid, ErrorKind::NotALock].contains(&error.kind()), "{error}");
     assert_eq!(h.truth(&key).await, [held.owner().to_string()]);
-    leaves_nothing(h, held).await;
+    release_and_assert_empty(h, held).await;
 }
 
 }

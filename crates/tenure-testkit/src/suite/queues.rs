@@ -1,4 +1,7 @@
 //! Queues: which waiter is next, and how it is notified.
+//!
+//! These cases call the engine directly, so they must refresh their queue entries themselves. A handoff
+//! grants only a short provisional TTL, which limits the delay that a dead waiter causes (R7).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,100 +10,116 @@ use futures_util::future::join_all;
 use tenure::engine::{Answer, Busy, Engine, MOST_RENEWED, Released, Renewed, Stake, Woken};
 use tenure::{ErrorKind, Wakes, pushed_term, refresh_interval};
 
-use super::tools::*;
+use super::tools::assertions::{assert_free, assert_held_by, assert_no_leftovers};
+use super::tools::clients::{assert_refused, busy_of, grant_of, within};
+use super::tools::keys::{LONG_TTL, SHORT_TTL, key};
+use super::tools::polling::eventually;
+use super::tools::requests::{
+    acquire_free, assert_lost, join_queue, release, renew, renew_held, single_attempt, wait_for_handoff,
+    waiting_request,
+};
+use crate::patience::{HANG, promised, rounds};
 
-/// Refreshes as the core does: otherwise a queue entry expires within seconds, whatever its term.
+/// Refreshes queue entries as the core does. Otherwise they expire within seconds, whatever their TTL is.
 async fn refresh(waiting: &mut [(Arc<dyn Engine>, Stake, Busy)]) {
-    let mut asked = Vec::new();
+    let mut refreshes = Vec::new();
     for (engine, stake, _) in waiting {
-        asked.push(async move {
+        refreshes.push(async move {
             loop {
                 match renew(&**engine, stake).await {
                     Renewed::Waiting(_) => break,
                     // Another transaction had locked the row.
                     Renewed::Unknown(_) => tokio::time::sleep(Duration::from_millis(5)).await,
-                    other => panic!("a place was lost: {other:?}"),
+                    other => panic!("a queue entry was lost: {other:?}"),
                 }
             }
         });
     }
-    within(HANG, "the refreshes", join_all(asked)).await;
+    within(HANG, "the refreshes", join_all(refreshes)).await;
 }
 
-/// Waits out a short term that began just now. The queue entries are refreshed except in its last second, so that they outlast it
-/// and no refresh is the first to find it expired.
-async fn outlast_a_short_term(engine: &dyn Engine, entries: &[Stake]) {
-    let begun = tokio::time::Instant::now();
+/// Waits until a short TTL that has just started has passed. It refreshes the queue entries so that they
+/// survive. It does not refresh in the last second, so that no refresh is the first request to find the lock
+/// expired.
+async fn outlast_short_ttl(engine: &dyn Engine, entries: &[Stake]) {
+    let start = tokio::time::Instant::now();
     for third in 1..3 {
-        tokio::time::sleep_until(begun + SHORT / 3 * third).await;
-        let answers = engine.renew(entries).await;
-        assert!(!answers.iter().any(|answer| matches!(answer, Renewed::Lost)), "{answers:?}");
+        tokio::time::sleep_until(start + SHORT_TTL / 3 * third).await;
+        let replies = engine.renew(entries).await;
+        assert!(!replies.iter().any(|reply| matches!(reply, Renewed::Lost)), "{replies:?}");
     }
-    tokio::time::sleep_until(begun + SHORT + Duration::from_millis(50)).await;
+    tokio::time::sleep_until(start + SHORT_TTL + Duration::from_millis(50)).await;
 }
 
 /// Asserts that a waiter is not granted the key for a while.
-async fn stays_out(busy: &mut Busy) {
+async fn assert_not_granted(busy: &mut Busy) {
     let woken = tokio::time::timeout(Duration::from_millis(100), &mut busy.wake).await;
-    assert!(!matches!(woken, Ok(Woken::Granted(_))), "it entered beside the holder: {woken:?}");
+    assert!(!matches!(woken, Ok(Woken::Granted(_))), "a waiter was granted a held lock: {woken:?}");
 }
 
 cases! { queues:
 
 /// A release hands the key to the waiter, and notifies it.
-async fn r7_hand_over_is_pushed(h) needs [Queue] {
-    let (one, other, key) = (h.engine().await, h.engine().await, key("hand-over"));
-    let holder = take(&*one, &key, LONG).await;
-    let (waiter, busy) = wait_for(&*other, &key, LONG).await;
+#[formerly(r7_hand_over_is_pushed)]
+async fn r7_a_handoff_notifies_the_waiter(h) needs [Queue] {
+    let one = h.engine().await;
+    let other = h.engine().await;
+    let key = key("handoff");
+    let holder = acquire_free(&*one, &key, LONG_TTL).await;
+    let (waiter, busy) = join_queue(&*other, &key, LONG_TTL).await;
     assert_eq!(busy.ahead, Some(0));
-    assert!(busy.ask_within <= refresh_interval(LONG), "{busy:?}");
+    assert!(busy.ask_within <= refresh_interval(LONG_TTL), "{busy:?}");
     release(&*one, &holder).await;
-    let grant = handed(&*other, &waiter, busy).await;
+    let grant = wait_for_handoff(&*other, &waiter, busy).await;
     assert!(!grant.made);
     assert!(grant.raw > holder.raw.expect("granted"), "{grant:?} after {holder:?}");
-    held_by(h, &waiter).await;
+    assert_held_by(h, &waiter).await;
     if other.promises().wakes != Wakes::Poll {
-        assert_eq!(grant.term, pushed_term(LONG), "a pushed grant has a short term");
+        assert_eq!(grant.term, pushed_term(LONG_TTL), "a handoff must have the provisional TTL");
     }
-    // Where waiters watch, the client enforces the short term instead of the store.
+    // If waiters watch the store, the client enforces the provisional TTL instead of the store.
     if other.promises().wakes == Wakes::Push {
         let remaining = h.remaining(&key).await.expect("it is held");
-        assert!(remaining <= pushed_term(LONG), "a pushed grant was stored for {remaining:?}");
+        assert!(remaining <= pushed_term(LONG_TTL), "a handoff was stored for {remaining:?}");
     }
     release(&*other, &waiter).await;
-    nothing_is_left(h).await;
+    assert_no_leftovers(h).await;
 }
 
-/// A grant by hand-over can be extended to its full term, and expires if it is not.
-async fn r7_a_pushed_grant_is_prolonged_or_ends(h) needs [Queue] {
-    let (engine, key) = (h.engine().await, key("prolonged"));
-    let holder = take(&*engine, &key, LONG).await;
-    let (waiter, busy) = wait_for(&*engine, &key, LONG).await;
+/// After a handoff, the lock can be extended to its full TTL. Otherwise it expires.
+#[formerly(r7_a_pushed_grant_is_prolonged_or_ends)]
+async fn r7_a_handoff_is_extended_or_expires(h) needs [Queue] {
+    let engine = h.engine().await;
+    let key = key("prolonged");
+    let holder = acquire_free(&*engine, &key, LONG_TTL).await;
+    let (waiter, busy) = join_queue(&*engine, &key, LONG_TTL).await;
     release(&*engine, &holder).await;
-    handed(&*engine, &waiter, busy).await;
-    assert!(kept(&*engine, &waiter).await >= LONG - HANG, "it was not extended");
-    assert!(h.remaining(&key).await.expect("held") > LONG - HANG);
+    wait_for_handoff(&*engine, &waiter, busy).await;
+    assert!(renew_held(&*engine, &waiter).await >= LONG_TTL - HANG, "it was not extended");
+    assert!(h.remaining(&key).await.expect("held") > LONG_TTL - HANG);
 
-    let (dead, busy) = wait_for(&*engine, &key, SHORT).await;
+    let (dead, busy) = join_queue(&*engine, &key, SHORT_TTL).await;
     release(&*engine, &waiter).await;
-    handed(&*engine, &dead, busy).await;
-    eventually(HANG, "the hold of a dead waiter", Vec::<String>::new(), || h.truth(&key)).await;
+    wait_for_handoff(&*engine, &dead, busy).await;
+    eventually(HANG, "the lock of a dead waiter", Vec::<String>::new(), || h.truth(&key)).await;
 }
 
 /// A departure wakes only the waiter that it admits.
-async fn r7_a_departure_wakes_only_whom_it_admits(h) needs [Queue] {
-    let (engine, key) = (h.engine().await, key("herd"));
-    let mut holder = take(&*engine, &key, LONG).await;
+#[formerly(r7_a_departure_wakes_only_whom_it_admits)]
+async fn r7_a_release_wakes_only_the_admitted_waiter(h) needs [Queue] {
+    let engine = h.engine().await;
+    let key = key("herd");
+    let mut holder = acquire_free(&*engine, &key, LONG_TTL).await;
     let mut waiting = Vec::new();
     for _ in 0..4 {
-        let (stake, busy) = wait_for(&*engine, &key, LONG).await;
+        let (stake, busy) = join_queue(&*engine, &key, LONG_TTL).await;
         waiting.push((engine.clone(), stake, busy));
     }
     while !waiting.is_empty() {
         refresh(&mut waiting).await;
         let (_, next, busy) = waiting.remove(0);
         release(&*engine, &holder).await;
-        handed(&*engine, &next, busy).await;
+        wait_for_handoff(&*engine, &next, busy).await;
         for (_, _, busy) in &mut waiting {
             let woken = tokio::time::timeout(Duration::from_millis(20), &mut busy.wake).await;
             assert!(woken.is_err(), "a later waiter was woken: {woken:?}");
@@ -113,301 +132,352 @@ async fn r7_a_departure_wakes_only_whom_it_admits(h) needs [Queue] {
 async fn r8_first_come_first_served(h) needs [Queue] {
     let key = key("fifo");
     let first = h.engine().await;
-    let mut holder = take(&*first, &key, LONG).await;
-    let (mut engines, mut waiting) = (Vec::new(), Vec::new());
+    let mut holder = acquire_free(&*first, &key, LONG_TTL).await;
+    let mut engines = Vec::new();
+    let mut waiting = Vec::new();
     for _ in 0..8 {
-        // Before the first queue entry: some clients take a second to connect.
+        // All clients connect before the first one joins the queue, because connecting can take a second.
         engines.push(h.engine().await);
     }
     for (position, engine) in engines.into_iter().enumerate() {
         refresh(&mut waiting).await;
-        let (stake, busy) = wait_for(&*engine, &key, LONG).await;
+        let (stake, busy) = join_queue(&*engine, &key, LONG_TTL).await;
         assert_eq!(busy.ahead, Some(position));
         waiting.push((engine, stake, busy));
     }
     let mut last = holder.raw.expect("granted");
-    // Keep the clients: some stores release the holds of a client that ends.
+    // The clients are kept, because some stores release the locks of a client that ends.
     let mut served = Vec::new();
     while !waiting.is_empty() {
         refresh(&mut waiting).await;
         let (engine, stake, busy) = waiting.remove(0);
         release(&*first, &holder).await;
-        let grant = handed(&*engine, &stake, busy).await;
+        let grant = wait_for_handoff(&*engine, &stake, busy).await;
         assert!(grant.raw > last, "{} after {last}", grant.raw);
-        held_by(h, &stake).await;
+        assert_held_by(h, &stake).await;
         last = grant.raw;
         holder = stake;
         served.push(engine);
     }
 }
 
-/// A newcomer that finds the key just expired does not pass the waiters.
-async fn r8_a_newcomer_does_not_pass_a_queue_after_expiry(h) needs [Queue] {
-    let (engine, late, key) = (h.engine().await, h.engine().await, key("newcomer"));
+/// A new request that finds the lock just expired does not overtake the waiters.
+#[formerly(r8_a_newcomer_does_not_pass_a_queue_after_expiry)]
+async fn r8_a_new_request_does_not_overtake_waiters_after_expiry(h) needs [Queue] {
+    let engine = h.engine().await;
+    let late = h.engine().await;
+    let key = key("newcomer");
     for join in [false, true] {
-        let _holder = take(&*engine, &key, SHORT).await;
-        let (waiter, busy) = wait_for(&*engine, &key, LONG).await;
-        outlast_a_short_term(&*engine, std::slice::from_ref(&waiter)).await;
+        let _holder = acquire_free(&*engine, &key, SHORT_TTL).await;
+        let (waiter, busy) = join_queue(&*engine, &key, LONG_TTL).await;
+        outlast_short_ttl(&*engine, std::slice::from_ref(&waiter)).await;
         eventually(HANG, "expiry", true, || async {
             h.truth(&key).await.first() != Some(&_holder.owner.to_string())
         })
         .await;
-        let newcomer = tenure::engine::Claim { join, ..claim(&key, LONG) };
-        let answer = late.claim(&newcomer).await;
-        assert!(matches!(answer, Ok(Answer::Busy(_))), "the newcomer got in: {answer:?}");
-        let grant = handed(&*engine, &waiter, busy).await;
+        let newcomer = tenure::engine::Claim { join, ..waiting_request(&key, LONG_TTL) };
+        let reply = late.claim(&newcomer).await;
+        assert!(matches!(reply, Ok(Answer::Busy(_))), "the new request overtook the waiter: {reply:?}");
+        let grant = wait_for_handoff(&*engine, &waiter, busy).await;
         assert!(!grant.made);
-        held_by(h, &waiter).await;
+        assert_held_by(h, &waiter).await;
         let _ = late.release(&newcomer.stake()).await.expect("left");
         release(&*engine, &waiter).await;
-        nothing_is_left(h).await;
+        assert_no_leftovers(h).await;
     }
 }
 
 /// After expiry, refreshing any queue entry gives the key to the head.
-async fn r8_a_refresh_after_expiry_hands_over_to_the_head(h) needs [Queue] {
-    let (engine, key) = (h.engine().await, key("kick"));
-    let _holder = take(&*engine, &key, SHORT).await;
-    let (head, _lost) = wait_for(&*engine, &key, LONG).await;
-    let (second, _wake) = wait_for(&*engine, &key, LONG).await;
-    outlast_a_short_term(&*engine, &[head.clone(), second.clone()]).await;
-    let answers = engine.renew(std::slice::from_ref(&second)).await;
-    assert!(matches!(answers[..], [Renewed::Waiting(_)]), "{answers:?}");
-    held_by(h, &head).await;
+#[formerly(r8_a_refresh_after_expiry_hands_over_to_the_head)]
+async fn r8_a_refresh_after_expiry_admits_the_first_waiter(h) needs [Queue] {
+    let engine = h.engine().await;
+    let key = key("kick");
+    let _holder = acquire_free(&*engine, &key, SHORT_TTL).await;
+    let (head, _lost) = join_queue(&*engine, &key, LONG_TTL).await;
+    let (second, _wakeup) = join_queue(&*engine, &key, LONG_TTL).await;
+    outlast_short_ttl(&*engine, &[head.clone(), second.clone()]).await;
+    let replies = engine.renew(std::slice::from_ref(&second)).await;
+    assert!(matches!(replies[..], [Renewed::Waiting(_)]), "{replies:?}");
+    assert_held_by(h, &head).await;
 }
 
-/// A refresh makes up for a lost notification: the waiter learns that it holds the key, and gets a number by claiming again.
-async fn r7_a_lost_push_is_found(h) needs [Queue] {
-    let (engine, key) = (h.engine().await, key("lost-push"));
-    let holder = take(&*engine, &key, LONG).await;
-    let mine = claim(&key, LONG);
-    let busy = busy_of(engine.claim(&mine).await);
+/// A refresh recovers from a lost notification. The waiter learns that it holds the key, and gets its token
+/// by repeating the acquire request.
+#[formerly(r7_a_lost_push_is_found)]
+async fn r7_a_refresh_recovers_an_unread_notification(h) needs [Queue] {
+    let engine = h.engine().await;
+    let key = key("lost-push");
+    let holder = acquire_free(&*engine, &key, LONG_TTL).await;
+    let request = waiting_request(&key, LONG_TTL);
+    let busy = busy_of(engine.claim(&request).await);
     release(&*engine, &holder).await;
-    // Where the store cannot hand over by itself, the notified client takes the key.
-    eventually(HANG, "the hand-over", vec![mine.owner.to_string()], || h.truth(&key)).await;
-    // The wake is never polled: the engine delivered the notification, and this test lost it.
-    kept(&*engine, &mine.stake()).await;
-    let grant = grant_of(engine.claim(&mine).await);
+    // If the store cannot hand the lock off itself, the notified client acquires it.
+    eventually(HANG, "the handoff", vec![request.owner.to_string()], || h.truth(&key)).await;
+    // The wakeup is never polled, which simulates a lost notification.
+    renew_held(&*engine, &request.stake()).await;
+    let grant = grant_of(engine.claim(&request).await);
     assert!(!grant.made);
     assert!(grant.raw > holder.raw.expect("granted"));
     drop(busy);
-    release(&*engine, &mine.stake()).await;
-    nothing_is_left(h).await;
+    release(&*engine, &request.stake()).await;
+    assert_no_leftovers(h).await;
 }
 
 /// A grant for a waiter that has gone is released.
-async fn r7_a_push_that_nobody_takes_is_given_back(h) needs [Queue] is [Timed] {
-    let (engine, key) = (h.engine().await, key("gone"));
-    let holder = take(&*engine, &key, LONG).await;
-    let (_gone, busy) = wait_for(&*engine, &key, LONG).await;
+#[formerly(r7_a_push_that_nobody_takes_is_given_back)]
+async fn r7_an_abandoned_handoff_is_released(h) needs [Queue] is [Timed] {
+    let engine = h.engine().await;
+    let key = key("gone");
+    let holder = acquire_free(&*engine, &key, LONG_TTL).await;
+    let (_gone, busy) = join_queue(&*engine, &key, LONG_TTL).await;
     drop(busy);
     release(&*engine, &holder).await;
-    // Where waiters poll, the grant expires after its short term.
+    // If waiters poll, the grant expires after its provisional TTL.
     let polls = engine.promises().wakes == Wakes::Poll;
-    let limit = promised(Duration::from_secs(2)) + if polls { pushed_term(LONG) } else { Duration::ZERO };
+    let limit = promised(Duration::from_secs(2)) + if polls { pushed_term(LONG_TTL) } else { Duration::ZERO };
     eventually(limit, "the grant that no waiter took", Vec::<String>::new(), || h.truth(&key)).await;
-    nothing_is_left(h).await;
+    assert_no_leftovers(h).await;
 }
 
 /// Leaving the queue lets those behind move up.
 async fn a_waiter_can_leave(h) needs [Queue] {
-    let (engine, key) = (h.engine().await, key("leave"));
-    let holder = take(&*engine, &key, LONG).await;
-    let (leaver, _wake) = wait_for(&*engine, &key, LONG).await;
-    let (stayer, busy) = wait_for(&*engine, &key, LONG).await;
-    release(&*engine, &leaver).await;
-    assert_eq!(engine.release(&leaver).await.expect("an answer"), Released::WasLost);
-    assert_eq!(engine.look(&key).await.expect("a view").waiters, [stayer.owner]);
+    let engine = h.engine().await;
+    let key = key("leave");
+    let holder = acquire_free(&*engine, &key, LONG_TTL).await;
+    let (leaving, _wakeup) = join_queue(&*engine, &key, LONG_TTL).await;
+    let (staying, busy) = join_queue(&*engine, &key, LONG_TTL).await;
+    release(&*engine, &leaving).await;
+    assert_eq!(engine.release(&leaving).await.expect("a reply"), Released::WasLost);
+    assert_eq!(engine.look(&key).await.expect("a view").waiters, [staying.owner]);
     release(&*engine, &holder).await;
-    handed(&*engine, &stayer, busy).await;
-    held_by(h, &stayer).await;
-    release(&*engine, &stayer).await;
-    nothing_is_left(h).await;
+    wait_for_handoff(&*engine, &staying, busy).await;
+    assert_held_by(h, &staying).await;
+    release(&*engine, &staying).await;
+    assert_no_leftovers(h).await;
 }
 
 /// A waiter behind one that left is notified as promptly as any other.
-async fn r7_one_behind_a_leaver_is_told(h) needs [Queue] is [Timed] {
-    let (one, engine, key) = (h.engine().await, h.engine().await, key("behind"));
-    // A client may know after the first time that there are waiters here.
+#[formerly(r7_one_behind_a_leaver_is_told)]
+async fn r7_a_waiter_is_notified_after_its_predecessor_leaves(h) needs [Queue] is [Timed] {
+    let one = h.engine().await;
+    let engine = h.engine().await;
+    let key = key("behind");
+    // The scenario is repeated, because a client may behave differently once it knows that the key has
+    // waiters.
     for _ in 0..4 {
-        let holder = take(&*one, &key, LONG).await;
-        let (leaver, _wake) = wait_for(&*engine, &key, LONG).await;
-        let (stayer, busy) = wait_for(&*engine, &key, LONG).await;
-        release(&*engine, &leaver).await;
+        let holder = acquire_free(&*one, &key, LONG_TTL).await;
+        let (leaving, _wakeup) = join_queue(&*engine, &key, LONG_TTL).await;
+        let (staying, busy) = join_queue(&*engine, &key, LONG_TTL).await;
+        release(&*engine, &leaving).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
         let left = Instant::now();
         release(&*one, &holder).await;
-        handed(&*engine, &stayer, busy).await;
+        wait_for_handoff(&*engine, &staying, busy).await;
         let took = left.elapsed();
-        assert!(engine.promises().wakes == Wakes::Poll || took < promised(Duration::from_millis(200)), "it took {took:?}");
-        release(&*engine, &stayer).await;
+        assert!(
+            engine.promises().wakes == Wakes::Poll || took < promised(Duration::from_millis(200)),
+            "it took {took:?}"
+        );
+        release(&*engine, &staying).await;
     }
 }
 
-/// A holder whose term is extended keeps its key throughout, however the store does that.
-async fn r7_a_longer_term_lets_nobody_in(h) needs [Queue] {
-    let (one, other, key) = (h.engine().await, h.engine().await, key("longer"));
-    let holder = take(&*one, &key, LONG / 4).await;
-    let (waiter, mut busy) = wait_for(&*other, &key, LONG).await;
-    // Poll the wake from now on, as a client would.
+/// A holder keeps its key throughout an extension of its TTL, however the engine implements that.
+#[formerly(r7_a_longer_term_lets_nobody_in)]
+async fn r7_an_extension_admits_no_waiter(h) needs [Queue] {
+    let one = h.engine().await;
+    let other = h.engine().await;
+    let key = key("longer");
+    let holder = acquire_free(&*one, &key, LONG_TTL / 4).await;
+    let (waiter, mut busy) = join_queue(&*other, &key, LONG_TTL).await;
+    // The wakeup is polled from now on, as the core would poll it.
     let early = tokio::time::timeout(Duration::from_millis(20), &mut busy.wake).await;
     assert!(early.is_err(), "{early:?}");
-    let longer = Stake { term: LONG, ..holder.clone() };
-    kept(&*one, &longer).await;
-    stays_out(&mut busy).await;
-    held_by(h, &holder).await;
+    let longer = Stake { term: LONG_TTL, ..holder.clone() };
+    renew_held(&*one, &longer).await;
+    assert_not_granted(&mut busy).await;
+    assert_held_by(h, &holder).await;
     release(&*one, &longer).await;
     release(&*other, &waiter).await;
-    nothing_is_left(h).await;
+    assert_no_leftovers(h).await;
 }
 
-/// Moving up in the queue is no grant, even if the wake is polled only after a refresh.
-async fn r7_moving_up_is_no_grant(h) needs [Queue] {
-    let (engine, key) = (h.engine().await, key("moves-up"));
-    let holder = take(&*engine, &key, LONG).await;
-    let (leaver, _wake) = wait_for(&*engine, &key, LONG).await;
-    let (stayer, mut busy) = wait_for(&*engine, &key, LONG).await;
-    release(&*engine, &leaver).await;
+/// Advancing in the queue is not a grant, even if the wakeup is polled only after a refresh.
+#[formerly(r7_moving_up_is_no_grant)]
+async fn r7_advancing_in_the_queue_is_not_a_grant(h) needs [Queue] {
+    let engine = h.engine().await;
+    let key = key("moves-up");
+    let holder = acquire_free(&*engine, &key, LONG_TTL).await;
+    let (leaving, _wakeup) = join_queue(&*engine, &key, LONG_TTL).await;
+    let (staying, mut busy) = join_queue(&*engine, &key, LONG_TTL).await;
+    release(&*engine, &leaving).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
-    let refreshed = engine.renew(std::slice::from_ref(&stayer)).await;
+    let refreshed = engine.renew(std::slice::from_ref(&staying)).await;
     assert!(matches!(refreshed[..], [Renewed::Waiting(_)]), "{refreshed:?}");
-    stays_out(&mut busy).await;
-    held_by(h, &holder).await;
+    assert_not_granted(&mut busy).await;
+    assert_held_by(h, &holder).await;
     release(&*engine, &holder).await;
-    release(&*engine, &stayer).await;
-    nothing_is_left(h).await;
+    release(&*engine, &staying).await;
+    assert_no_leftovers(h).await;
 }
 
-/// Leaving just when the key was handed over hands it on.
-async fn a_waiter_that_leaves_as_it_is_served_hands_on(h) needs [Queue] {
-    let (engine, key) = (h.engine().await, key("hands-on"));
+/// If a waiter leaves during its handoff, the next waiter gets the key.
+#[formerly(a_waiter_that_leaves_as_it_is_served_hands_on)]
+async fn leaving_during_a_handoff_admits_the_next_waiter(h) needs [Queue] {
+    let engine = h.engine().await;
+    let key = key("hands-on");
     for _ in 0..rounds(20) {
-        let holder = take(&*engine, &key, LONG).await;
-        let (leaver, _wake) = wait_for(&*engine, &key, LONG).await;
-        let (stayer, busy) = wait_for(&*engine, &key, LONG).await;
-        let (released, left) = tokio::join!(engine.release(&holder), engine.release(&leaver));
-        assert_eq!((released.expect("released"), left.expect("left")), (Released::Released, Released::Released));
-        handed(&*engine, &stayer, busy).await;
-        held_by(h, &stayer).await;
-        release(&*engine, &stayer).await;
+        let holder = acquire_free(&*engine, &key, LONG_TTL).await;
+        let (leaving, _wakeup) = join_queue(&*engine, &key, LONG_TTL).await;
+        let (staying, busy) = join_queue(&*engine, &key, LONG_TTL).await;
+        let (released, left) = tokio::join!(engine.release(&holder), engine.release(&leaving));
+        assert_eq!(
+            (released.expect("released"), left.expect("left")),
+            (Released::Released, Released::Released)
+        );
+        wait_for_handoff(&*engine, &staying, busy).await;
+        assert_held_by(h, &staying).await;
+        release(&*engine, &staying).await;
     }
-    nothing_is_left(h).await;
+    assert_no_leftovers(h).await;
 }
 
-/// A waiter that died at the head of the queue, unnoticed, costs three refreshes at most.
+/// An undetected dead waiter at the head of the queue keeps the key for at most three queue refresh
+/// intervals.
 async fn r7_a_dead_waiter_at_the_head(h) needs [Queue] is [Timed] {
-    let (engine, key) = (h.engine().await, key("dead-head"));
-    let term = SHORT;
-    let holder = take(&*engine, &key, LONG).await;
-    // The dead waiter keeps its wake, so the notification is delivered; but it does nothing any more.
-    let (_dead, _kept) = wait_for(&*engine, &key, term).await;
-    let (alive, mut busy) = wait_for(&*engine, &key, term).await;
-    let refresh = refresh_interval(term);
+    let engine = h.engine().await;
+    let key = key("dead-head");
+    let ttl = SHORT_TTL;
+    let holder = acquire_free(&*engine, &key, LONG_TTL).await;
+    // The dead waiter keeps its wakeup, so the notification is delivered, but it never reacts.
+    let (_dead, _kept) = join_queue(&*engine, &key, ttl).await;
+    let (alive, mut busy) = join_queue(&*engine, &key, ttl).await;
+    let refresh = refresh_interval(ttl);
     release(&*engine, &holder).await;
-    let begun = Instant::now();
+    let start = Instant::now();
     loop {
         if let Ok(woken) = tokio::time::timeout(refresh, &mut busy.wake).await {
             assert!(matches!(woken, Woken::Granted(_)), "{woken:?}");
             break;
         }
-        if matches!(renew(&*engine, &alive).await, Renewed::Kept(_)) && engine.promises().wakes == Wakes::Poll {
+        if matches!(renew(&*engine, &alive).await, Renewed::Kept(_)) && engine.promises().wakes == Wakes::Poll
+        {
             break;
         }
     }
-    assert!(begun.elapsed() < promised(refresh * 5 + Duration::from_millis(200)), "it took {:?}", begun.elapsed());
-    held_by(h, &alive).await;
+    assert!(
+        start.elapsed() < promised(refresh * 5 + Duration::from_millis(200)),
+        "it took {:?}",
+        start.elapsed()
+    );
+    assert_held_by(h, &alive).await;
 }
 
 /// A waiter that does not refresh its queue entry is skipped, and its next refresh reports the loss.
-async fn a_place_that_is_not_refreshed_is_lost(h) needs [Queue] {
-    let (engine, key) = (h.engine().await, key("stale"));
-    let holder = take(&*engine, &key, LONG).await;
-    let (stale, _wake) = wait_for(&*engine, &key, SHORT).await;
-    let (fresh, busy) = wait_for(&*engine, &key, LONG).await;
-    outlast_a_short_term(&*engine, std::slice::from_ref(&fresh)).await;
+#[formerly(a_place_that_is_not_refreshed_is_lost)]
+async fn a_queue_entry_expires_without_refreshes(h) needs [Queue] {
+    let engine = h.engine().await;
+    let key = key("stale");
+    let holder = acquire_free(&*engine, &key, LONG_TTL).await;
+    let (stale, _wakeup) = join_queue(&*engine, &key, SHORT_TTL).await;
+    let (fresh, busy) = join_queue(&*engine, &key, LONG_TTL).await;
+    outlast_short_ttl(&*engine, std::slice::from_ref(&fresh)).await;
     release(&*engine, &holder).await;
-    handed(&*engine, &fresh, busy).await;
-    held_by(h, &fresh).await;
-    is_lost(&*engine, &stale).await;
+    wait_for_handoff(&*engine, &fresh, busy).await;
+    assert_held_by(h, &fresh).await;
+    assert_lost(&*engine, &stale).await;
     release(&*engine, &fresh).await;
-    is_free(h, &key).await;
-    nothing_is_left(h).await;
+    assert_free(h, &key).await;
+    assert_no_leftovers(h).await;
 }
 
 /// Waiters that give up do not slow the queue down for later ones.
 async fn waiters_that_give_up_leave_no_trace(h) needs [Queue] {
-    let (engine, key) = (h.engine().await, key("give-up"));
-    let holder = take(&*engine, &key, LONG).await;
+    let engine = h.engine().await;
+    let key = key("give-up");
+    let holder = acquire_free(&*engine, &key, LONG_TTL).await;
     for _ in 0..rounds(50) {
-        let (stake, busy) = wait_for(&*engine, &key, LONG).await;
+        let (stake, busy) = join_queue(&*engine, &key, LONG_TTL).await;
         assert_eq!(busy.ahead, Some(0));
         drop(busy);
         release(&*engine, &stake).await;
     }
-    let (last, busy) = wait_for(&*engine, &key, LONG).await;
+    let (last, busy) = join_queue(&*engine, &key, LONG_TTL).await;
     assert_eq!(busy.ahead, Some(0));
     release(&*engine, &holder).await;
-    handed(&*engine, &last, busy).await;
+    wait_for_handoff(&*engine, &last, busy).await;
 }
 
-/// A queue has a bound; at it a claim is refused and changes nothing.
+/// A full queue rejects an acquire request, which then has no effect.
 async fn r14_a_queue_has_a_bound(h) needs [Queue, Processors] {
-    let (engine, key) = (h.engine().await, key("bound"));
+    let engine = h.engine().await;
+    let key = key("bound");
     let bound = engine.promises().longest_queue;
-    let holder = take(&*engine, &key, LONG).await;
-    let (mut waiting, mut refreshed, mut took) = (Vec::<(Stake, _)>::new(), Instant::now(), Duration::ZERO);
-    let (one_more, linger) = (claim(&key, LONG), refresh_interval(LONG) * 3);
+    let holder = acquire_free(&*engine, &key, LONG_TTL).await;
+    let mut waiting = Vec::<(Stake, _)>::new();
+    let mut refreshed = Instant::now();
+    let mut took = Duration::ZERO;
+    let one_more = waiting_request(&key, LONG_TTL);
+    let entry_ttl = refresh_interval(LONG_TTL) * 3;
     // If the machine stalls in between, queue entries may rightly expire: new ones replace them.
     let error = loop {
         if waiting.len() == bound {
             match engine.claim(&one_more).await {
                 Err(error) => break error,
-                Ok(answer) => assert!(refreshed.elapsed() >= linger, "one more than the bound: {answer:?}"),
+                Ok(reply) => {
+                    assert!(refreshed.elapsed() >= entry_ttl, "the full queue accepted a waiter: {reply:?}")
+                }
             }
-            let _ = engine.release(&one_more.stake()).await.expect("an answer");
+            let _ = engine.release(&one_more.stake()).await.expect("a reply");
         }
         let mut joins = tokio::task::JoinSet::new();
         for _ in 0..(bound - waiting.len()).min(32) {
-            let (engine, key) = (engine.clone(), key.clone());
+            let engine = engine.clone();
+            let key = key.clone();
             joins.spawn(async move {
-                let claim = claim(&key, LONG);
+                let claim = waiting_request(&key, LONG_TTL);
                 match engine.claim(&claim).await {
-                    // An overloaded store has not queued the claim.
-                    Err(error) if error.kind() == ErrorKind::Unavailable && !error.may_have_taken_effect() => None,
-                    answer => Some((claim.stake(), busy_of(answer))),
+                    // An overloaded store has not queued the request.
+                    Err(error)
+                        if error.kind() == ErrorKind::Unavailable && !error.may_have_taken_effect() =>
+                    {
+                        None
+                    }
+                    reply => Some((claim.stake(), busy_of(reply))),
                 }
             });
         }
         waiting.extend(joins.join_all().await.into_iter().flatten());
         // Refresh as the renewer does: the first entries would expire before the last waiter has joined. A third of the time goes
         // to joining, however long refreshes take.
-        if refreshed.elapsed() < refresh_interval(LONG).max(took * 3 / 2) && waiting.len() < bound {
+        if refreshed.elapsed() < refresh_interval(LONG_TTL).max(took * 3 / 2) && waiting.len() < bound {
             continue;
         }
-        let (begun, mut answers) = (Instant::now(), Vec::new());
+        let start = Instant::now();
+        let mut replies = Vec::new();
         let stakes: Vec<Stake> = waiting.iter().map(|(stake, _)| stake.clone()).collect();
-        for some in stakes.chunks(MOST_RENEWED) {
-            answers.extend(engine.renew(some).await);
+        for batch in stakes.chunks(MOST_RENEWED) {
+            replies.extend(engine.renew(batch).await);
         }
-        // Filling the queue may take longer than a term.
+        // Filling the queue may take longer than a TTL.
         assert!(matches!(renew(&*engine, &holder).await, Renewed::Kept(_) | Renewed::Unknown(_)));
-        let in_time = refreshed.elapsed() < linger;
-        if answers.iter().all(|answer| matches!(answer, Renewed::Waiting(_))) {
-            refreshed = begun;
+        let in_time = refreshed.elapsed() < entry_ttl;
+        if replies.iter().all(|reply| matches!(reply, Renewed::Waiting(_))) {
+            refreshed = start;
         }
-        let mut answers = answers.into_iter();
+        let mut replies = replies.into_iter();
         waiting.retain(|_| {
             // A busy machine may not answer all of them in time.
-            let stays = matches!(answers.next(), Some(Renewed::Waiting(_) | Renewed::Unknown(_)));
-            assert!(stays || !in_time, "a place was lost");
+            let stays = matches!(replies.next(), Some(Renewed::Waiting(_) | Renewed::Unknown(_)));
+            assert!(stays || !in_time, "a queue entry was lost");
             stays
         });
-        took = begun.elapsed();
+        took = start.elapsed();
     };
     assert_refused(&error, ErrorKind::Full, "");
-    assert_eq!(engine.release(&one_more.stake()).await.expect("an answer"), Released::WasLost);
-    busy_of(engine.claim(&attempt(&key, LONG)).await);
-    held_by(h, &holder).await;
+    assert_eq!(engine.release(&one_more.stake()).await.expect("a reply"), Released::WasLost);
+    busy_of(engine.claim(&single_attempt(&key, LONG_TTL)).await);
+    assert_held_by(h, &holder).await;
 }
 
 }

@@ -6,144 +6,167 @@ use futures_util::future::join_all;
 use tenure::Ends;
 use tenure::engine::{MOST_RENEWED, Released, Renewed, Stake};
 
-use super::tools::*;
+use super::tools::assertions::{assert_free, assert_held_by, assert_no_leftovers};
+use super::tools::keys::{LONG_TTL, SHORT_TTL, at_least_min_ttl, key, short_ttl};
+use super::tools::network::{client_for_slow_server, proxy};
+use super::tools::requests::{
+    acquire_all_free, acquire_free, assert_lost, join_queue, release, renew_held, wait_for_expiry,
+    waiting_request,
+};
+use crate::patience::{HANG, figures_count, rounds};
 use crate::proxy::Direction;
 
 cases! { renewals:
 
-/// A renewal extends the hold, and a late shorter one does not shorten it.
-async fn r2_renewal_prolongs_and_never_shortens(h) {
-    let (engine, key) = (h.engine().await, key("prolong"));
-    let stake = take(&*engine, &key, LONG / 4).await;
+/// A renewal extends the lock, and a later renewal with a shorter TTL does not shorten it.
+#[formerly(r2_renewal_prolongs_and_never_shortens)]
+async fn r2_renewal_extends_and_never_shortens(h) {
+    let engine = h.engine().await;
+    let key = key("prolong");
+    let stake = acquire_free(&*engine, &key, LONG_TTL / 4).await;
     h.spread(&key).await;
-    let long = Stake { term: LONG, ..stake.clone() };
-    // Where a hold ends with its process, the term no longer matters.
-    let most = if engine.promises().ends == Ends::Process { engine.promises().longest_term } else { LONG };
-    let term = kept(&*engine, &long).await;
-    assert!(term <= most && term > LONG - HANG, "{term:?}");
-    assert!(kept(&*engine, &stake).await > LONG - HANG, "it was shortened");
+    let long = Stake { term: LONG_TTL, ..stake.clone() };
+    // If a lock ends with its process, a renewal may extend it up to the maximum TTL.
+    let max_ttl =
+        if engine.promises().ends == Ends::Process { engine.promises().longest_term } else { LONG_TTL };
+    let ttl = renew_held(&*engine, &long).await;
+    assert!(ttl <= max_ttl && ttl > LONG_TTL - HANG, "{ttl:?}");
+    assert!(renew_held(&*engine, &stake).await > LONG_TTL - HANG, "it was shortened");
     let remaining = h.remaining(&key).await.expect("it is held");
-    assert!(remaining <= most && remaining > LONG - HANG, "{remaining:?}");
+    assert!(remaining <= max_ttl && remaining > LONG_TTL - HANG, "{remaining:?}");
 }
 
-/// A renewal keeps a hold for much longer than its term.
-async fn r2_renewal_keeps(h) {
-    let (engine, key) = (h.engine().await, key("keep"));
-    let stake = take(&*engine, &key, short(h)).await;
+/// Renewals keep a lock for longer than its TTL.
+#[formerly(r2_renewal_keeps)]
+async fn r2_renewals_keep_a_lock_beyond_its_ttl(h) {
+    let engine = h.engine().await;
+    let key = key("keep");
+    let stake = acquire_free(&*engine, &key, short_ttl(h)).await;
     for _ in 0..5 {
-        tokio::time::sleep(short(h) / 3).await;
-        kept(&*engine, &stake).await;
-        held_by(h, &stake).await;
+        tokio::time::sleep(short_ttl(h) / 3).await;
+        renew_held(&*engine, &stake).await;
+        assert_held_by(h, &stake).await;
     }
 }
 
-/// A slow server costs no lease: its late replies count.
-async fn r2_late_answers_count(h) needs [Faults] is [Timed] {
-    let (tenure, key) = (of_a_slow_server(h).await, key("late"));
-    let (term, renewals) = if figures_count() { (short(h), 3) } else { (allowed(tenure.promises(), SHORT * 5), 1) };
-    let lease = tenure.mutex(&key).ttl(term).acquire().await.expect("acquired");
+/// A lease survives on a slow server, because late replies to renewals still extend it.
+#[formerly(r2_late_answers_count)]
+async fn r2_late_replies_extend_the_lease(h) needs [Faults] is [Timed] {
+    let tenure = client_for_slow_server(h).await;
+    let key = key("late");
+    let ttl = if figures_count() { short_ttl(h) } else { at_least_min_ttl(tenure.promises(), SHORT_TTL * 5) };
+    let renewals = if figures_count() { 3 } else { 1 };
+    let lease = tenure.mutex(&key).ttl(ttl).acquire().await.expect("acquired");
     proxy(h).delay(Direction::Reply, Duration::from_millis(700));
     for _ in 0..renewals {
         let before = lease.valid_until();
-        while lease.valid_until() < before + term / 4 {
+        while lease.valid_until() < before + ttl / 4 {
             tokio::time::sleep(Duration::from_millis(100)).await;
             assert!(lease.is_held());
         }
     }
     proxy(h).heal();
-    assert_eq!(lease.release().await.expect("an answer"), Released::Released);
-    nothing_is_left(h).await;
+    assert_eq!(lease.release().await.expect("a reply"), Released::Released);
+    assert_no_leftovers(h).await;
 }
 
-/// Renewing a hold that is gone reports the loss and creates nothing.
+/// Renewing a lock that is gone reports the loss and creates nothing.
 async fn r2_renewal_never_creates(h) {
-    let (engine, key) = (h.engine().await, key("gone"));
-    let evicted = take(&*engine, &key, LONG).await;
+    let engine = h.engine().await;
+    let key = key("gone");
+    let evicted = acquire_free(&*engine, &key, LONG_TTL).await;
     h.evict(&key).await;
-    let never = claim(&key, LONG).stake();
-    for stake in [evicted, never] {
-        is_lost(&*engine, &stake).await;
-        is_free(h, &key).await;
+    let never_held = waiting_request(&key, LONG_TTL).stake();
+    for stake in [evicted, never_held] {
+        assert_lost(&*engine, &stake).await;
+        assert_free(h, &key).await;
     }
-    let expired = take(&*engine, &key, h.ttl()).await;
-    let_expire(h, &*engine, &key).await;
-    is_lost(&*engine, &Stake { term: LONG, ..expired }).await;
+    let expired = acquire_free(&*engine, &key, h.ttl()).await;
+    wait_for_expiry(h, &*engine, &key).await;
+    assert_lost(&*engine, &Stake { term: LONG_TTL, ..expired }).await;
     // On etcd an expired entry is deleted in the background; one that this renewal made would stay.
     if h.promises().engine != "etcd" {
-        is_free(h, &key).await;
+        assert_free(h, &key).await;
     }
-    nothing_is_left(h).await;
+    assert_no_leftovers(h).await;
 }
 
 /// Only the owner renews and releases.
 async fn r4_only_the_owner_renews_and_releases(h) {
-    let (engine, other, key) = (h.engine().await, h.engine().await, key("owner"));
-    let holder = take(&*engine, &key, LONG / 2).await;
-    // Much alike, and not the same.
-    let alike = tenure::Owner::from_id(holder.owner.id() ^ 1);
-    for stranger in [claim(&key, LONG).stake(), Stake { owner: alike, ..holder.clone() }] {
-        let stranger = Stake { term: LONG, ..stranger };
-        is_lost(&*other, &stranger).await;
-        assert_eq!(other.release(&stranger).await.expect("an answer"), Released::WasLost);
+    let engine = h.engine().await;
+    let other = h.engine().await;
+    let key = key("owner");
+    let holder = acquire_free(&*engine, &key, LONG_TTL / 2).await;
+    // This owner ID differs from the holder's in a single bit.
+    let similar = tenure::Owner::from_id(holder.owner.id() ^ 1);
+    for stranger in [waiting_request(&key, LONG_TTL).stake(), Stake { owner: similar, ..holder.clone() }] {
+        let stranger = Stake { term: LONG_TTL, ..stranger };
+        assert_lost(&*other, &stranger).await;
+        assert_eq!(other.release(&stranger).await.expect("a reply"), Released::WasLost);
     }
-    held_by(h, &holder).await;
-    assert!(h.remaining(&key).await.expect("held") <= LONG / 2);
+    assert_held_by(h, &holder).await;
+    assert!(h.remaining(&key).await.expect("held") <= LONG_TTL / 2);
 }
 
 /// A late release leaves the key to its new holder.
 async fn r4_a_late_release_leaves_the_next_holder_alone(h) {
-    let (engine, key) = (h.engine().await, key("late"));
-    let first = take(&*engine, &key, h.ttl()).await;
-    let_expire(h, &*engine, &key).await;
-    let second = take(&*engine, &key, LONG).await;
-    assert_eq!(engine.release(&first).await.expect("an answer"), Released::WasLost);
-    is_lost(&*engine, &first).await;
-    held_by(h, &second).await;
+    let engine = h.engine().await;
+    let key = key("late");
+    let first = acquire_free(&*engine, &key, h.ttl()).await;
+    wait_for_expiry(h, &*engine, &key).await;
+    let second = acquire_free(&*engine, &key, LONG_TTL).await;
+    assert_eq!(engine.release(&first).await.expect("a reply"), Released::WasLost);
+    assert_lost(&*engine, &first).await;
+    assert_held_by(h, &second).await;
 
-    h.usurp(&key, LONG).await;
+    h.usurp(&key, LONG_TTL).await;
     let truth = h.truth(&key).await;
-    assert_eq!(engine.release(&second).await.expect("an answer"), Released::WasLost);
+    assert_eq!(engine.release(&second).await.expect("a reply"), Released::WasLost);
     assert_eq!(h.truth(&key).await, truth);
 }
 
 /// Releasing is idempotent.
-async fn releasing_twice_is_releasing_once(h) {
-    let (engine, key) = (h.engine().await, key("idempotent"));
-    let stake = take(&*engine, &key, LONG).await;
+#[formerly(releasing_twice_is_releasing_once)]
+async fn releasing_is_idempotent(h) {
+    let engine = h.engine().await;
+    let key = key("idempotent");
+    let stake = acquire_free(&*engine, &key, LONG_TTL).await;
     release(&*engine, &stake).await;
-    assert_eq!(engine.release(&stake).await.expect("an answer"), Released::WasLost);
-    is_free(h, &key).await;
-    nothing_is_left(h).await;
+    assert_eq!(engine.release(&stake).await.expect("a reply"), Released::WasLost);
+    assert_free(h, &key).await;
+    assert_no_leftovers(h).await;
 }
 
-/// Many stakes at once: one answer each, in order, and none harms another.
-async fn r2_one_failure_never_touches_the_others(h) needs [Processors] {
+/// A batch of renewals gets one reply per entry, in order. A lost entry does not affect the others.
+#[formerly(r2_one_failure_never_touches_the_others)]
+async fn r2_a_lost_entry_does_not_affect_its_batch(h) needs [Processors] {
     let engine = h.engine().await;
-    let mut stakes = take_all(&*engine, (0..1000).map(|number| key(&number.to_string())), LONG).await;
+    let mut stakes =
+        acquire_all_free(&*engine, (0..1000).map(|number| key(&number.to_string())), LONG_TTL).await;
     for number in (0..1000).step_by(7) {
         h.evict(&stakes[number].key).await;
     }
-    let held = take(&*engine, &key("held"), LONG).await;
+    let held = acquire_free(&*engine, &key("held"), LONG_TTL).await;
     if h.promises().fifo {
-        let (waiter, _wake) = wait_for(&*engine, &held.key, LONG).await;
+        let (waiter, _wakeup) = join_queue(&*engine, &held.key, LONG_TTL).await;
         stakes.push(waiter);
     }
-    let longer = LONG * 2;
+    let longer = LONG_TTL * 2;
     let extended: Vec<Stake> = stakes.iter().map(|stake| Stake { term: longer, ..stake.clone() }).collect();
-    let mut answers = Vec::new();
-    for some in extended.chunks(MOST_RENEWED) {
-        answers.extend(engine.renew(some).await);
+    let mut replies = Vec::new();
+    for batch in extended.chunks(MOST_RENEWED) {
+        replies.extend(engine.renew(batch).await);
         // Refresh as the renewer does: the queue entry expires however long the other renewals take.
         engine.renew(&stakes[1000..]).await;
     }
-    assert_eq!(answers.len(), stakes.len());
-    for (number, answer) in answers.iter().enumerate() {
-        let right = match number {
-            1000 => matches!(answer, Renewed::Waiting(_)),
-            number if number % 7 == 0 => matches!(answer, Renewed::Lost),
-            _ => matches!(answer, Renewed::Kept(term) if *term > longer - HANG),
+    assert_eq!(replies.len(), stakes.len());
+    for (number, reply) in replies.iter().enumerate() {
+        let is_expected = match number {
+            1000 => matches!(reply, Renewed::Waiting(_)),
+            number if number % 7 == 0 => matches!(reply, Renewed::Lost),
+            _ => matches!(reply, Renewed::Kept(ttl) if *ttl > longer - HANG),
         };
-        assert!(right, "stake {number}: {answer:?}");
+        assert!(is_expected, "entry {number}: {reply:?}");
     }
     assert!(engine.renew(&[]).await.is_empty());
 }
@@ -151,24 +174,26 @@ async fn r2_one_failure_never_touches_the_others(h) needs [Processors] {
 /// A renewal in flight does not undo a release, whichever comes first.
 async fn r2_a_renewal_in_flight_does_not_undo_a_release(h) {
     let engine = h.engine().await;
-    // Several keys at once, to save time.
+    // Several keys are tested concurrently to save time.
     let races = ["one", "two", "three", "four", "five", "six"].map(|name| {
-        let (engine, key) = (engine.clone(), key(name));
+        let engine = engine.clone();
+        let key = key(name);
         async move {
             for _ in 0..rounds(50) {
-                let stake = take(&*engine, &key, LONG).await;
+                let stake = acquire_free(&*engine, &key, LONG_TTL).await;
                 let renewal = {
-                    let (engine, stake) = (engine.clone(), stake.clone());
+                    let engine = engine.clone();
+                    let stake = stake.clone();
                     tokio::spawn(async move { engine.renew(&[stake]).await })
                 };
                 assert_eq!(engine.release(&stake).await.expect("released"), Released::Released);
-                renewal.await.expect("an answer");
-                is_free(h, &key).await;
+                renewal.await.expect("a reply");
+                assert_free(h, &key).await;
             }
         }
     });
     join_all(races).await;
-    nothing_is_left(h).await;
+    assert_no_leftovers(h).await;
 }
 
 }

@@ -6,7 +6,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tenure::ErrorKind;
 use tenure::engine::Url;
 
-use super::tools::*;
+use super::tools::clients::{acquiring, pass_on};
+use super::tools::keys::{LONG_TTL, key};
+use super::tools::network::proxy;
+use super::tools::scenarios::wait_until_queued;
 use crate::harness::percent;
 use crate::proxy::{Direction, Verdict};
 
@@ -51,7 +54,7 @@ async fn r26_a_server_that_cannot_be_verified_is_not_used(h) {
 }
 
 /// With TLS in the URL, the connections for renewals, notifications, the clock and maintenance use it too.
-async fn r26_every_connection_is_encrypted(h) needs [Faults] is [Patient] {
+async fn r26_every_connection_is_encrypted(h) needs [Faults] is [LongTimeout] {
     let asks_for_tls = |url: String| Url::read(&url).and_then(|url| url.is_secure()).unwrap_or(false);
     if !h.client_url().is_some_and(asks_for_tls) {
         return;
@@ -67,12 +70,12 @@ async fn r26_every_connection_is_encrypted(h) needs [Faults] is [Patient] {
     let holder = h.tenure().await;
     let waiter = h.tenure().await;
     let key = key("encrypted");
-    let lease = holder.mutex(&key).ttl(LONG).acquire().await.expect("acquired");
-    let waiting = acquiring(waiter.mutex(&key).ttl(LONG));
-    queued(&holder, &key, 1).await;
-    lease.extend(LONG).await.expect("renewed");
+    let lease = holder.mutex(&key).ttl(LONG_TTL).acquire().await.expect("acquired");
+    let waiting = acquiring(waiter.mutex(&key).ttl(LONG_TTL));
+    wait_until_queued(&holder, &key, 1).await;
+    lease.extend(LONG_TTL).await.expect("renewed");
     holder.engine().time(&key).await.expect("the time");
-    holder.engine().prune(LONG, None).await.expect("pruned");
+    holder.engine().prune(LONG_TTL, None).await.expect("pruned");
     let _ = pass_on(lease, waiting).await.release().await.expect("released");
     assert_eq!(plain.load(Ordering::SeqCst), 0, "connections began in plain text");
 }

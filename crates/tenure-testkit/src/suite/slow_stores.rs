@@ -7,8 +7,14 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use tenure::{Ends, ErrorKind, Lease, Moment, Retry, Tenure};
 
-use super::tools::*;
+use super::tools::assertions::assert_loss_reported_in_time;
+use super::tools::clients::{assert_error, within};
+use super::tools::keys::{LONG_TTL, SHORT_TTL, at_least_min_ttl, key};
+use super::tools::network::proxy;
+use super::tools::polling::{eventually, settle};
+use super::tools::scenarios::acquire_with_short_ttl;
 use crate::harness::Harness;
+use crate::patience::HANG;
 use crate::proxy::{Direction, Proxy, Verdict};
 
 const TTL: Duration = Duration::from_secs(24);
@@ -28,10 +34,11 @@ async fn r22_replies_after_the_timeout_keep_the_leases(h) needs [Faults] {
 /// The timeouts of a waiter and of an extension must not close the connection that the renewals need.
 async fn r22_timeouts_of_other_requests_cost_no_lease(h) needs [Faults] is [Nightly] {
     let Some(tenure) = client(h).await else { return };
-    let (other, busy) = (h.tenure().await, key("busy"));
-    let _held = other.mutex(&busy).ttl(LONG).acquire_retrying(&Retry::default()).await.expect("acquired");
+    let other = h.tenure().await;
+    let busy = key("busy");
+    let _held = other.mutex(&busy).ttl(LONG_TTL).acquire_retrying(&Retry::default()).await.expect("acquired");
     let leases = acquire_evenly(&tenure, 20, TTL / 3).await;
-    let waiter = tokio::spawn(tenure.mutex(&busy).ttl(LONG).acquire());
+    let waiter = tokio::spawn(tenure.mutex(&busy).ttl(LONG_TTL).acquire());
     settle().await;
     proxy(h).delay(Direction::Reply, SLOW_REPLY);
     let error = within(HANG, "the extension", leases[19].extend(TTL)).await.expect_err("it times out");
@@ -55,13 +62,13 @@ async fn r22_the_backlog_of_a_stall_drains(h) needs [Faults] is [Nightly] {
 }
 
 /// A long request timeout must not keep the renewals on a connection that hangs.
-async fn r22_hung_connections_are_replaced_before_their_timeout(h) needs [Faults] is [Patient, Nightly] {
+async fn r22_hung_connections_are_replaced_before_their_timeout(h) needs [Faults] is [LongTimeout, Nightly] {
     let Some(tenure) = client(h).await else { return };
     let leases = acquire_evenly(&tenure, 20, Duration::ZERO).await;
     are_renewed(&leases).await;
     proxy(h).half_open();
     if tenure.guarantees().ends == Ends::Connection {
-        return super::faults::lost_in_time(&leases[0]).await;
+        return assert_loss_reported_in_time(&leases[0]).await;
     }
     for _ in 0..2 {
         are_renewed(&leases).await;
@@ -69,11 +76,16 @@ async fn r22_hung_connections_are_replaced_before_their_timeout(h) needs [Faults
 }
 
 /// The error for an expired lease says why its renewals failed.
-async fn r25_a_loss_names_the_last_renewal_error(h) needs [Faults] is [Patient] {
+async fn r25_a_loss_names_the_last_renewal_error(h) needs [Faults] is [LongTimeout] {
     let tenure = h.tenure().await;
-    let lease = acquire_for(tenure.mutex(key("cause")), allowed(tenure.guarantees(), SHORT * 2)).await;
+    let lease = acquire_with_short_ttl(
+        tenure.mutex(key("cause")),
+        at_least_min_ttl(tenure.guarantees(), SHORT_TTL * 2),
+    )
+    .await;
     proxy(h).hold(Direction::Reply, true);
-    let error = within(HANG, "the loss", lease.run(std::future::pending::<()>())).await.expect_err("it expires");
+    let error =
+        within(HANG, "the loss", lease.run(std::future::pending::<()>())).await.expect_err("it expires");
     assert_error(&error, ErrorKind::Lost, "last renewal error: ");
     proxy(h).heal();
 }

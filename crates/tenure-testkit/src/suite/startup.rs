@@ -5,8 +5,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tenure::ErrorKind;
 
-use super::tools::*;
-use crate::harness::{Access, Harness, Permission, patient};
+use super::tools::assertions::assert_free;
+use super::tools::clients::within;
+use super::tools::keys::{LONG_TTL, key};
+use super::tools::network::proxy;
+use crate::harness::{Access, Harness, Permission, with_case_timeout};
+use crate::patience::HANG;
 use crate::proxy::Verdict;
 
 cases! { startup:
@@ -14,8 +18,10 @@ cases! { startup:
 /// An account that may not renew gets no lease. It can still inspect, and can acquire once it has the permission.
 async fn r25_an_account_that_may_not_renew_gets_no_lease(h) {
     for permission in h.renewal_permissions() {
-        let complete = h.connect_to(&patient(&permission.url)).await.expect("the account can connect");
-        let lease = complete.mutex(key("permitted")).ttl(LONG).acquire().await.expect("the account can acquire");
+        let complete =
+            h.connect_to(&with_case_timeout(&permission.url)).await.expect("the account can connect");
+        let lease =
+            complete.mutex(key("permitted")).ttl(LONG_TTL).acquire().await.expect("the account can acquire");
         let _ = lease.release().await.expect("released");
         complete.close().await.expect("closed");
         is_denied_without(h, &permission).await;
@@ -23,12 +29,12 @@ async fn r25_an_account_that_may_not_renew_gets_no_lease(h) {
 }
 
 /// Connecting succeeds although its first connection is dropped.
-async fn r25_a_dropped_first_connection_is_survived(h) needs [Faults] is [Patient] {
+async fn r25_a_dropped_first_connection_is_survived(h) needs [Faults] is [LongTimeout] {
     connects_despite_a_cut(h, 0).await;
 }
 
 /// Connecting succeeds whichever of its messages is lost with its connection.
-async fn r25_a_connection_may_drop_at_any_message(h) needs [Faults, Processors] is [Patient] {
+async fn r25_a_connection_may_drop_at_any_message(h) needs [Faults, Processors] is [LongTimeout] {
     let mut position = 0;
     while connects_despite_a_cut(h, position).await {
         position += 1;
@@ -51,7 +57,7 @@ async fn r25_a_lasting_failure_is_reported(h) needs [Faults] {
 
 async fn is_denied_without(h: &dyn Harness, permission: &Permission<'_>) {
     (permission.set)(Access::Withdrawn);
-    let tenure = match h.connect_to(&patient(&permission.url)).await {
+    let tenure = match h.connect_to(&with_case_timeout(&permission.url)).await {
         Ok(tenure) => tenure,
         Err(error) => {
             assert_eq!(error.kind(), ErrorKind::Denied, "{permission:?}: {error}");
@@ -64,13 +70,13 @@ async fn is_denied_without(h: &dyn Harness, permission: &Permission<'_>) {
     if !permission.is_needed_to_inspect {
         tenure.inspect(&key).await.unwrap_or_else(|error| panic!("{permission:?}: {error}"));
     }
-    let lock = tenure.mutex(&key).ttl(LONG);
+    let lock = tenure.mutex(&key).ttl(LONG_TTL);
     let Err(error) = lock.acquire().await else { panic!("a lease was delivered without {permission:?}") };
     assert_eq!(error.kind(), ErrorKind::Denied, "{permission:?}: {error}");
     (permission.set)(Access::Granted);
-    is_free(h, &key).await;
+    assert_free(h, &key).await;
     let lease = lock.acquire().await.unwrap_or_else(|error| panic!("{permission:?}: {error}"));
-    lease.extend(LONG).await.expect("renewed");
+    lease.extend(LONG_TTL).await.expect("renewed");
     let _ = lease.release().await.expect("released");
 }
 
@@ -86,10 +92,10 @@ async fn connects_despite_a_cut(h: &dyn Harness, position: usize) -> bool {
             message.connection >= first_connection && counted.fetch_add(1, Ordering::SeqCst) == position;
         if is_chosen { Verdict::Cut } else { Verdict::Pass }
     });
-    let connected = h.connect_to(&patient(&url)).await;
+    let connected = h.connect_to(&with_case_timeout(&url)).await;
     proxy(h).clear_rule();
     let tenure = connected.unwrap_or_else(|error| panic!("message {position}: {error:?}"));
-    let acquired = tenure.mutex(key("started")).ttl(LONG).acquire().await;
+    let acquired = tenure.mutex(key("started")).ttl(LONG_TTL).acquire().await;
     let lease = acquired.unwrap_or_else(|error| panic!("message {position}: {error:?}"));
     let _ = lease.release().await.expect("released");
     tenure.close().await.expect("closed");

@@ -2,18 +2,24 @@
 
 use tenure::{Begun, Lock, Tenure};
 
-use super::tools::*;
+use super::tools::assertions::assert_only_run_records;
+use super::tools::cancellation::{Request, request, request_for, sweep};
+use super::tools::keys::{LONG_TTL, key};
+use super::tools::scenarios::Competitors;
 use crate::harness::Harness;
 
 cases! { sweeps:
 
-/// Readers, permits, sets of locks, candidates and jobs that run once, dropped at each instant from 0 to 5 ms.
-async fn r3_everything_is_swept_free(h) needs [Processors] {
+/// Readers, permits, lock sets, candidates and run-once jobs are cancelled after 0 to 5 ms, and leave nothing
+/// behind.
+#[formerly(r3_everything_is_swept_free)]
+async fn r3_cancelling_uncontended_primitives_leaves_nothing(h) needs [Processors] {
     sweep_everything(h, None).await;
 }
 
-/// The same while another client holds the keys now and then, so that drops fall into waits and hand-overs.
-async fn r3_everything_is_swept_contended(h) needs [Processors] {
+/// Another client keeps acquiring and releasing the keys, so the cancellations also hit waits and handoffs.
+#[formerly(r3_everything_is_swept_contended)]
+async fn r3_cancelling_contended_primitives_leaves_nothing(h) needs [Processors] {
     sweep_everything(h, Some(&h.tenure().await)).await;
 }
 
@@ -22,27 +28,30 @@ async fn r3_everything_is_swept_contended(h) needs [Processors] {
 async fn sweep_everything(h: &dyn Harness, other: Option<&Tenure>) {
     let tenure = h.tenure().await;
     let (blocking, requests): (Vec<_>, _) = workers(h, &tenure, other.unwrap_or(&tenure)).into_iter().unzip();
-    let rivals = Rivals::start(blocking.into_iter().filter(|_| other.is_some()));
+    let competitors = Competitors::start(blocking.into_iter().filter(|_| other.is_some()));
     sweep(requests).await;
-    rivals.stop().join_all().await;
-    nothing_but_records(h).await;
+    competitors.stop().join_all().await;
+    assert_only_run_records(h).await;
     tenure.close().await.expect("closed");
-    nothing_but_records(h).await;
+    assert_only_run_records(h).await;
 }
 
-/// For each worker: the lock by which `other` can block it, and its request.
+/// Returns each worker's request, together with the lock with which `other` can block it.
 fn workers(h: &dyn Harness, tenure: &Tenure, other: &Tenure) -> Vec<(Lock, Request)> {
-    let [office, job, read, permits] = ["office", "job", "read", "permits"].map(key);
+    let [leadership, job, read, permits] = ["office", "job", "read", "permits"].map(key);
     let keys = ["set-a", "set-b", "set-c"].map(key);
-    let election = tenure.election(&office).ttl(LONG);
-    let set = tenure.lock_set(keys.iter().map(|key| tenure.mutex(key).ttl(LONG)).collect::<Vec<_>>());
+    let election = tenure.election(&leadership).ttl(LONG_TTL);
+    let set = tenure.lock_set(keys.iter().map(|key| tenure.mutex(key).ttl(LONG_TTL)).collect::<Vec<_>>());
     let mut workers = vec![
-        (other.mutex(&office), request(election, |election| async move { election.campaign("me").await })),
+        (
+            other.mutex(&leadership),
+            request(election, |election| async move { election.campaign("me").await }),
+        ),
         (other.mutex(&keys[1]), request(set, |set| async move { set.acquire().await })),
     ];
     if h.promises().notes {
-        // A run that is dropped has failed, so that the next one begins.
-        let once = tenure.once(&job).tick("1").retry_failed(true).ttl(LONG);
+        // A dropped run counts as failed, so the next attempt runs the job again.
+        let once = tenure.once(&job).tick("1").retry_failed(true).ttl(LONG_TTL);
         let begin = request(once, |once| async move {
             once.begin().await.map(|begun| matches!(begun, Begun::Now(_)).then_some(begun))
         });

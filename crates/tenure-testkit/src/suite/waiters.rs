@@ -6,51 +6,68 @@ use std::time::{Duration, Instant};
 
 use tenure::{Ends, ErrorKind, Wakes};
 
-use super::faults::spoil_reply;
-use super::leases::ends_before_the_hold;
-use super::tools::*;
+use super::tools::assertions::{
+    assert_held_by, assert_no_leftovers, assert_validity_ends_before_expiry, release_and_assert_empty,
+};
+use super::tools::clients::{acquiring, busy_of, grant_of, pass_on, within};
+use super::tools::keys::{LONG_TTL, key, short_ttl};
+use super::tools::network::{intercept_reply, proxy};
+use super::tools::polling::{eventually, settle};
+use super::tools::requests::{acquire_free, release, renew_held, waiting_request};
+use super::tools::scenarios::{holder_and_waiter, wait_for_waiter_count, wait_until_queued};
+use crate::patience::{HANG, promised};
 use crate::proxy::Verdict;
 
 cases! { waiters:
 
 /// A waiter whose connection is half-open gets the lock over a new one.
-async fn a_half_open_line_under_a_waiter(h) needs [Faults] {
-    let (holder, key) = (h.tenure().await, key("half-waiter"));
-    let waiter = h.faults().expect("needed").lone_client().await;
-    let lock = h.lock(&waiter.tenure, &key).ttl(short(h));
-    let (lease, waiting) = held_and_awaited(&holder, h.lock(&holder, &key).ttl(LONG), lock).await;
+#[formerly(a_half_open_line_under_a_waiter)]
+async fn a_waiter_survives_a_half_open_connection(h) needs [Faults] {
+    let holder = h.tenure().await;
+    let key = key("half-waiter");
+    let waiter = h.faults().expect("the case needs faults").lone_client().await;
+    let lock = h.lock(&waiter.tenure, &key).ttl(short_ttl(h));
+    let (lease, waiting) = holder_and_waiter(&holder, h.lock(&holder, &key).ttl(LONG_TTL), lock).await;
     waiter.line.half_open();
     let next = pass_on(lease, waiting).await;
     assert_eq!(h.truth(&key).await, [next.owner().to_string()]);
-    leaves_nothing(h, next).await;
+    release_and_assert_empty(h, next).await;
 }
 
-/// If the reply to a queued claim never comes, its queue entry is removed.
-async fn r3_swallowed_reply_of_a_waiter_is_undone(h) needs [Faults, Words] {
+/// If the reply to a waiter's acquire request is lost, its queue entry is removed.
+#[formerly(r3_swallowed_reply_of_a_waiter_is_undone)]
+async fn r3_a_queue_entry_is_removed_after_a_lost_reply(h) needs [Faults, Words] {
     for verdict in [Verdict::Mute, Verdict::Cut] {
-        let (holder, waiter, key) = (h.tenure().await, h.tenure().await, key("swallowed-place"));
-        let lease = h.lock(&holder, &key).ttl(LONG).acquire().await.expect("acquired");
-        spoil_reply(h, &key, 0, verdict);
+        let holder = h.tenure().await;
+        let waiter = h.tenure().await;
+        let key = key("swallowed-place");
+        let lease = h.lock(&holder, &key).ttl(LONG_TTL).acquire().await.expect("acquired");
+        intercept_reply(h, &key, 0, verdict);
         let wait = Duration::from_secs(4);
-        let error = h.lock(&waiter, &key).ttl(LONG).acquire_within(wait).await.expect_err("it is held");
+        let error = h.lock(&waiter, &key).ttl(LONG_TTL).acquire_within(wait).await.expect_err("it is held");
         assert!([ErrorKind::TimedOut, ErrorKind::Unavailable].contains(&error.kind()), "{error}");
         proxy(h).clear_rule();
-        has_waiters(&holder, &key, 0).await;
-        leaves_nothing(h, lease).await;
+        wait_for_waiter_count(&holder, &key, 0).await;
+        release_and_assert_empty(h, lease).await;
     }
 }
 
 /// A refresh of the queue entry makes up for a notification that the network lost.
-async fn r7_lost_push_is_found(h) needs [Faults, Words] is [Timed, Patient] {
-    let (holder, waiter, key) = (h.tenure().await, h.tenure().await, key("lost-push"));
+#[formerly(r7_lost_push_is_found)]
+async fn r7_a_refresh_recovers_a_lost_notification(h) needs [Faults, Words] is [Timed, LongTimeout] {
+    let holder = h.tenure().await;
+    let waiter = h.tenure().await;
+    let key = key("lost-push");
     let lost = Arc::new(AtomicU64::new(0));
     // Only a store that pushes notifications can lose one.
     let pushes = holder.promises().wakes == Wakes::Push;
-    let (mut terms, started) = (vec![short(h), LONG], Instant::now());
-    while let Some(&term) = terms.last() {
-        assert!(started.elapsed() < HANG, "no push was lost");
-        let (held, awaited) = (h.lock(&holder, &key).ttl(LONG), h.lock(&waiter, &key).ttl(term));
-        let (lease, waiting) = held_and_awaited(&holder, held, awaited).await;
+    let mut ttls = vec![short_ttl(h), LONG_TTL];
+    let started = Instant::now();
+    while let Some(&ttl) = ttls.last() {
+        assert!(started.elapsed() < HANG, "no notification was lost");
+        let held = h.lock(&holder, &key).ttl(LONG_TTL);
+        let awaited = h.lock(&waiter, &key).ttl(ttl);
+        let (lease, waiting) = holder_and_waiter(&holder, held, awaited).await;
         let count = lost.clone();
         proxy(h).rule(move |message| {
             if message.is_push() {
@@ -59,127 +76,150 @@ async fn r7_lost_push_is_found(h) needs [Faults, Words] is [Timed, Patient] {
             }
             Verdict::Pass
         });
-        let begun = Instant::now();
+        let start = Instant::now();
         let next = pass_on(lease, waiting).await;
-        let refresh = tenure::refresh_interval(term);
-        assert!(begun.elapsed() < promised(refresh * 2 + Duration::from_millis(500)), "{:?}", begun.elapsed());
-        ends_before_the_hold(h, &next).await;
+        let refresh = tenure::refresh_interval(ttl);
+        assert!(
+            start.elapsed() < promised(refresh * 2 + Duration::from_millis(500)),
+            "{:?}",
+            start.elapsed()
+        );
+        assert_validity_ends_before_expiry(h, &next).await;
         proxy(h).clear_rule();
         let _ = next.release().await.expect("released");
         // A refresh may overtake the push; then the round is repeated.
         if lost.swap(0, Ordering::SeqCst) > 0 || !pushes {
-            terms.pop();
+            ttls.pop();
         }
     }
-    nothing_is_left(h).await;
+    assert_no_leftovers(h).await;
 }
 
-/// A waiter that has learned of its hold by a refresh keeps it when the notification arrives late.
-async fn r7_a_late_push_takes_nothing_back(h) needs [Queue, Faults, Words] is [Patient] {
-    let (one, other, key) = (h.engine().await, h.engine().await, key("late-push"));
-    let holder = take(&*one, &key, LONG).await;
-    let mine = claim(&key, LONG);
-    let busy = busy_of(other.claim(&mine).await);
+/// A waiter that has learned of its grant through a refresh keeps the lock when the notification arrives
+/// late.
+#[formerly(r7_a_late_push_takes_nothing_back)]
+async fn r7_a_late_notification_does_not_release_the_lock(h) needs [Queue, Faults, Words] is [LongTimeout] {
+    let one = h.engine().await;
+    let other = h.engine().await;
+    let key = key("late-push");
+    let holder = acquire_free(&*one, &key, LONG_TTL).await;
+    let request = waiting_request(&key, LONG_TTL);
+    let busy = busy_of(other.claim(&request).await);
     let late = Duration::from_millis(200);
     proxy(h).rule(move |message| if message.is_push() { Verdict::Delay(late) } else { Verdict::Pass });
     release(&*one, &holder).await;
-    eventually(HANG, "the hand-over", vec![mine.owner.to_string()], || h.truth(&key)).await;
-    kept(&*other, &mine.stake()).await;
-    grant_of(other.claim(&mine).await);
+    eventually(HANG, "the handoff", vec![request.owner.to_string()], || h.truth(&key)).await;
+    renew_held(&*other, &request.stake()).await;
+    grant_of(other.claim(&request).await);
     drop(busy);
     tokio::time::sleep(late * 2).await;
     proxy(h).clear_rule();
-    held_by(h, &mine.stake()).await;
-    release(&*other, &mine.stake()).await;
-    nothing_is_left(h).await;
+    assert_held_by(h, &request.stake()).await;
+    release(&*other, &request.stake()).await;
+    assert_no_leftovers(h).await;
 }
 
 /// A waiter that cannot be notified while it reconnects still gets the lock.
 async fn r7_waiter_skipped_while_its_subscriber_reconnects(h) needs [Faults] {
-    let (holder, key) = (h.tenure().await, key("skipped"));
-    let waiter = h.faults().expect("needed").lone_client().await;
-    for away in [0, 100, 1500] {
-        let lock = h.lock(&waiter.tenure, &key).ttl(LONG);
-        let (lease, waiting) = held_and_awaited(&holder, h.lock(&holder, &key).ttl(LONG), lock).await;
+    let holder = h.tenure().await;
+    let key = key("skipped");
+    let waiter = h.faults().expect("the case needs faults").lone_client().await;
+    for outage_ms in [0, 100, 1500] {
+        let lock = h.lock(&waiter.tenure, &key).ttl(LONG_TTL);
+        let (lease, waiting) = holder_and_waiter(&holder, h.lock(&holder, &key).ttl(LONG_TTL), lock).await;
         waiter.line.refuse(true);
         waiter.line.cut();
         settle().await;
         let _ = lease.release().await.expect("released");
-        tokio::time::sleep(Duration::from_millis(away)).await;
+        tokio::time::sleep(Duration::from_millis(outage_ms)).await;
         waiter.line.heal();
         let next = within(HANG, "the lock", waiting).await.expect("no panic");
         assert_eq!(h.truth(&key).await, [next.owner().to_string()]);
         let _ = next.release().await.expect("released");
     }
-    nothing_is_left(h).await;
+    assert_no_leftovers(h).await;
 }
 
-/// A client that died at the head of the queue is skipped at once if the store notices that it is gone; otherwise it delays later
-/// waiters by three refreshes at most.
+/// A dead client at the head of the queue is skipped immediately if the store detects that it is gone.
+/// Otherwise it keeps the key for at most three queue refresh intervals.
 async fn r7_dead_waiter_at_the_head(h) needs [Faults] is [Timed] {
-    let (holder, alive, faults) = (h.tenure().await, h.tenure().await, h.faults().expect("needed"));
+    let holder = h.tenure().await;
+    let alive = h.tenure().await;
+    let faults = h.faults().expect("the case needs faults");
     for half_open in [false, true] {
-        let (key, term) = (key("dead"), short(h));
+        let key = key("dead");
+        let ttl = short_ttl(h);
         let dead = faults.lone_client().await;
-        let lease = h.lock(&holder, &key).ttl(LONG).acquire().await.expect("acquired");
+        let lease = h.lock(&holder, &key).ttl(LONG_TTL).acquire().await.expect("acquired");
         let noticed = faults.notices_the_dead() && !half_open;
-        let never = acquiring(h.lock(&dead.tenure, &key).ttl(if noticed { LONG } else { term }));
-        queued(&holder, &key, 1).await;
-        let waiting = acquiring(h.lock(&alive, &key).ttl(term));
-        queued(&holder, &key, 2).await;
+        let dead_waiter = acquiring(h.lock(&dead.tenure, &key).ttl(if noticed { LONG_TTL } else { ttl }));
+        wait_until_queued(&holder, &key, 1).await;
+        let waiting = acquiring(h.lock(&alive, &key).ttl(ttl));
+        wait_until_queued(&holder, &key, 2).await;
         dead.line.refuse(true);
-        if half_open { dead.line.half_open() } else { dead.line.cut() }
+        if half_open {
+            dead.line.half_open()
+        } else {
+            dead.line.cut()
+        }
         settle().await;
-        let begun = Instant::now();
+        let start = Instant::now();
         let next = pass_on(lease, waiting).await;
-        let share = if noticed { Duration::ZERO } else { tenure::refresh_interval(term) * 4 };
-        let limit = promised(share + Duration::from_millis(400));
-        assert!(begun.elapsed() < limit, "half-open: {half_open}: {:?}", begun.elapsed());
-        never.abort();
+        let allowed_delay = if noticed { Duration::ZERO } else { tenure::refresh_interval(ttl) * 4 };
+        let limit = promised(allowed_delay + Duration::from_millis(400));
+        assert!(start.elapsed() < limit, "half-open: {half_open}: {:?}", start.elapsed());
+        dead_waiter.abort();
         let _ = next.release().await.expect("released");
         dead.line.heal();
         dead.line.cut();
-        nothing_is_left(h).await;
+        assert_no_leftovers(h).await;
     }
 }
 
-/// A waiter gets the key of a dead holder as soon as the term is over.
+/// A waiter gets the key of a dead holder as soon as the TTL has passed.
 async fn r7_dead_holder(h) needs [Faults] is [Timed] {
-    let (faults, waiter, key) = (h.faults().expect("needed"), h.tenure().await, key("dead-holder"));
+    let faults = h.faults().expect("the case needs faults");
+    let waiter = h.tenure().await;
+    let key = key("dead-holder");
     let dead = faults.lone_client().await;
-    let term = short(h);
-    let lease = h.lock(&dead.tenure, &key).ttl(term).acquire().await.expect("acquired");
+    let ttl = short_ttl(h);
+    let lease = h.lock(&dead.tenure, &key).ttl(ttl).acquire().await.expect("acquired");
     dead.line.refuse(true);
     dead.line.cut();
-    let begun = Instant::now();
-    let next = within(HANG, "the lock", h.lock(&waiter, &key).ttl(LONG).acquire()).await.expect("acquired");
+    let start = Instant::now();
+    let next =
+        within(HANG, "the lock", h.lock(&waiter, &key).ttl(LONG_TTL).acquire()).await.expect("acquired");
     if waiter.promises().ends == Ends::Connection {
-        // The server releases the hold when it sees the connection end; the holder loses it when it sees the same.
+        // The server and the holder each notice the closed connection, in either order.
         within(HANG, "the loss", lease.lost()).await;
     }
     assert!(!lease.is_held(), "two leases are valid");
     // Where waiters watch, the store checks for expiry only twice a second.
-    let sweep = if waiter.promises().wakes == Wakes::Watch { Duration::from_millis(600) } else { Duration::ZERO };
-    assert!(begun.elapsed() < promised(term + sweep + Duration::from_millis(300)), "{:?}", begun.elapsed());
+    let sweep =
+        if waiter.promises().wakes == Wakes::Watch { Duration::from_millis(600) } else { Duration::ZERO };
+    assert!(start.elapsed() < promised(ttl + sweep + Duration::from_millis(300)), "{:?}", start.elapsed());
     assert!(next.token() > lease.token());
 }
 
 /// Many waiters whose connections are cut again and again all get the lock, one after another.
-async fn everybody_is_served_over_a_bad_line(h) needs [Faults] {
-    let (key, inside) = (key("bad-line"), Arc::new(AtomicBool::new(false)));
+#[formerly(everybody_is_served_over_a_bad_line)]
+async fn all_waiters_are_served_despite_repeated_cuts(h) needs [Faults] {
+    let key = key("cuts");
+    let is_occupied = Arc::new(AtomicBool::new(false));
     let mut tasks = tokio::task::JoinSet::new();
     for _ in 0..6 {
-        let (lock, inside) = (h.lock(&h.tenure().await, &key).ttl(short(h)), inside.clone());
+        let lock = h.lock(&h.tenure().await, &key).ttl(short_ttl(h));
+        let is_occupied = is_occupied.clone();
         tasks.spawn(async move {
             let mut held = 0;
             while held < 5 {
                 // Two cuts within one request are an error that the user sees.
                 let Ok(lease) = lock.acquire().await else { continue };
                 let valid = lease.is_held();
-                let alone = !inside.swap(true, Ordering::SeqCst);
-                assert!(alone || !valid, "two are inside");
+                let alone = !is_occupied.swap(true, Ordering::SeqCst);
+                assert!(alone || !valid, "two tasks hold the lock");
                 tokio::time::sleep(Duration::from_millis(5)).await;
-                inside.store(false, Ordering::SeqCst);
+                is_occupied.store(false, Ordering::SeqCst);
                 drop(lease);
                 held += 1;
             }
@@ -197,7 +237,7 @@ async fn everybody_is_served_over_a_bad_line(h) needs [Faults] {
             }
         }
     }
-    nothing_is_left(h).await;
+    assert_no_leftovers(h).await;
 }
 
 }

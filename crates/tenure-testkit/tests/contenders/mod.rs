@@ -11,14 +11,15 @@ use tenure_testkit::server::{
 };
 use tenure_testkit::suite::{Contender, OF_THE_STORE};
 
-/// A writer and a leader are the mutex again to an engine, and the core above them is the same for all: where each
-/// case takes long only permits are worth it.
+/// The lock variants that are worth running on a real store. An engine treats a writer and a leader like a
+/// mutex, and all engines share the core that distinguishes them.
 pub(crate) const PERMITS: &[Guise] = &[Guise::OnePermit, Guise::AllPermits];
 
-/// All cases that are quick.
+/// Selects every case that can run in the quick tests.
 const ALL: &[&str] = &[""];
-/// What a store of another shape does in ways of its own; what is above that is the same code for all.
-const CORE: &[&str] = &["claims", "queues", "renewals", "faults", "owners", "startup::r25_an_account"];
+/// The cases in which another deployment of a store behaves differently. The other cases test shared code.
+const DEPLOYMENT_SPECIFIC: &[&str] =
+    &["claims", "queues", "renewals", "faults", "owners", "startup::r25_an_account"];
 /// Everything except the groups that mostly test the core, which the other stores cover.
 const ENGINE_SPECIFIC: &[&str] = &[
     "admission",
@@ -39,49 +40,49 @@ const ENGINE_SPECIFIC: &[&str] = &[
     "waiters",
     "elections",
 ];
-/// The same store behind another transport: requests reach it, and notifications come back.
-const ONE: &[&str] = &["queues::r7_hand_over_is_pushed"];
+/// One case for another transport to the same store. It shows that requests and notifications both arrive.
+const SMOKE_TEST: &[&str] = &["queues::r7_a_handoff_notifies_the_waiter"];
 
 /// The cases that wait for no TTL, which is at least 5 s on a compare-and-swap store.
 const WITHOUT_EXPIRY: &[&str] = &[
     "claims::a_",
-    "claims::asking",
+    "claims::repeating",
     "claims::excludes",
     "claims::r9",
-    "renewals::r2_renewal_prolongs",
+    "renewals::r2_renewal_extends",
     "renewals::r4_only",
-    "views::notes",
+    "views::run_records",
     "operators::a_forced_release_frees",
     "once::a_run",
     "once::only",
 ];
 
-/// Which cases of a contender run in the quick tests.
+/// Returns the prefixes of a contender's cases that run in the quick tests.
 pub(crate) fn quick(contender: &Contender) -> &'static [&'static str] {
     match contender.name {
-        "cluster" | "redlock" | "postgres-session" => CORE,
+        "cluster" | "redlock" | "postgres-session" => DEPLOYMENT_SPECIFIC,
         "etcd" | "mysql" | "zookeeper" => ENGINE_SPECIFIC,
         "cas" => WITHOUT_EXPIRY,
         _ if contender.skips.is_empty() => ALL,
-        _ => ONE,
+        _ => SMOKE_TEST,
     }
 }
 
 const NOT_REDIS: (Need, &str) = (Need::Redis, "not Redis");
 const ENCRYPTED: (Need, &str) = (Need::Words, "the connection is encrypted");
 
-/// A store that passes all cases, those of the mutex with permits, too.
-const WHOLE: Contender = Contender {
+/// The defaults for a contender that runs all cases, and also runs the mutex's cases with permits.
+const FULL_SUITE: Contender = Contender {
     name: "",
     missing: || None,
-    start: || panic!("each row says how it is started"),
+    start: || panic!("each contender must set `start`"),
     lacks: &[NOT_REDIS],
     guises: PERMITS,
     skips: &[],
 };
 
-/// A store that another row tests in full, behind another transport.
-const OTHER_TRANSPORT: Contender = Contender { guises: &[], skips: &OF_THE_STORE, ..WHOLE };
+/// The defaults for another transport to a store that another contender tests in full.
+const OTHER_TRANSPORT: Contender = Contender { guises: &[], skips: &OF_THE_STORE, ..FULL_SUITE };
 
 pub(crate) const CONTENDERS: &[Contender] = &[
     Contender {
@@ -93,7 +94,7 @@ pub(crate) const CONTENDERS: &[Contender] = &[
             NOT_REDIS,
         ],
         guises: &Guise::OTHERS,
-        ..WHOLE
+        ..FULL_SUITE
     },
     Contender {
         name: "sqlite",
@@ -103,19 +104,19 @@ pub(crate) const CONTENDERS: &[Contender] = &[
             (Need::Words, "nothing is sent: each client writes the file itself"),
             NOT_REDIS,
         ],
-        ..WHOLE
+        ..FULL_SUITE
     },
     Contender {
         name: "cas",
         start: || Box::new(CasHarness::new(CellServer::start().expect("a test can start a server"))),
-        ..WHOLE
+        ..FULL_SUITE
     },
     Contender {
         name: "redis",
         missing: RedisServer::missing,
         start: || Box::new(RedisHarness::plain()),
         lacks: &[],
-        ..WHOLE
+        ..FULL_SUITE
     },
     Contender {
         name: "redis-tls",
@@ -147,13 +148,13 @@ pub(crate) const CONTENDERS: &[Contender] = &[
         start: || Box::new(RedlockHarness::of(3)),
         lacks: &[(Need::Redis, "not one server")],
         guises: &[],
-        ..WHOLE
+        ..FULL_SUITE
     },
     Contender {
         name: "postgres",
         missing: PostgresServer::missing,
         start: || Box::new(PostgresHarness::plain()),
-        ..WHOLE
+        ..FULL_SUITE
     },
     Contender {
         name: "postgres-tls",
@@ -173,14 +174,14 @@ pub(crate) const CONTENDERS: &[Contender] = &[
         missing: PostgresServer::missing,
         start: || Box::new(PostgresSessionHarness::plain()),
         guises: &[],
-        ..WHOLE
+        ..FULL_SUITE
     },
     Contender {
         name: "mysql",
         missing: MariadbServer::missing,
         start: || Box::new(MysqlHarness::plain()),
         lacks: &[(Need::Words, "keys are hexadecimal on the wire"), NOT_REDIS],
-        ..WHOLE
+        ..FULL_SUITE
     },
     Contender {
         name: "mysql-tls",
@@ -194,7 +195,7 @@ pub(crate) const CONTENDERS: &[Contender] = &[
         missing: EtcdServer::missing,
         start: || Box::new(EtcdHarness::plain()),
         lacks: &[(Need::Words, "concurrent requests are interleaved on the wire"), NOT_REDIS],
-        ..WHOLE
+        ..FULL_SUITE
     },
     Contender {
         name: "etcd-tls",
@@ -207,7 +208,7 @@ pub(crate) const CONTENDERS: &[Contender] = &[
         name: "zookeeper",
         missing: ZookeeperServer::missing,
         start: || Box::new(ZookeeperHarness::plain()),
-        ..WHOLE
+        ..FULL_SUITE
     },
     Contender {
         name: "zookeeper-tls",

@@ -13,19 +13,19 @@ pub(crate) async fn within<T>(limit: Duration, what: &str, work: impl Future<Out
     tokio::time::timeout(limit, work).await.unwrap_or_else(|_| panic!("{what} did not come within {limit:?}"))
 }
 
-/// Panics unless the claim was granted.
+/// Returns the grant, and panics on any other reply.
 #[track_caller]
-pub(crate) fn grant_of(answer: tenure::Result<Answer>) -> Grant {
-    match answer {
+pub(crate) fn grant_of(reply: tenure::Result<Answer>) -> Grant {
+    match reply {
         Ok(Answer::Granted(grant)) => grant,
         other => panic!("should have been granted: {other:?}"),
     }
 }
 
-/// Must be busy.
+/// Returns the reply for a busy key, and panics on any other reply.
 #[track_caller]
-pub(crate) fn busy_of(answer: tenure::Result<Answer>) -> Busy {
-    match answer {
+pub(crate) fn busy_of(reply: tenure::Result<Answer>) -> Busy {
+    match reply {
         Ok(Answer::Busy(busy)) => busy,
         other => panic!("should have been busy: {other:?}"),
     }
@@ -37,7 +37,7 @@ pub(crate) fn assert_error(error: &Error, kind: ErrorKind, text: &str) {
     assert!(error.kind() == kind && error.to_string().contains(text), "not {kind:?}, {text:?}: {error}");
 }
 
-/// As [`assert_error`], and the request has had no effect.
+/// Like [`assert_error`], but also asserts that the request had no effect.
 #[track_caller]
 pub(crate) fn assert_refused(error: &Error, kind: ErrorKind, text: &str) {
     assert_error(error, kind, text);
@@ -51,12 +51,12 @@ pub(crate) fn grows(last: &mut Option<Token>, lease: &Lease) {
     *last = Some(lease.token());
 }
 
-/// A task that acquires and must succeed.
+/// Starts a task that acquires the lock, and panics if that fails.
 pub(crate) fn acquiring(lock: Lock) -> JoinHandle<Lease> {
     tokio::spawn(async move { lock.acquire().await.expect("acquired") })
 }
 
-/// The results of waiting for a lock, and of trying it.
+/// Returns the results of `acquire` and of `try_acquire`.
 pub(crate) async fn tries(lock: Lock) -> Vec<tenure::Result<()>> {
     vec![lock.acquire().await.map(drop), lock.try_acquire().await.map(drop)]
 }

@@ -1,0 +1,60 @@
+//! The reference model: who holds a key, who waits for it, and who must be admitted next.
+
+use std::collections::VecDeque;
+
+use tenure::Key;
+use tenure::engine::{Busy, Mode, Stake};
+use tokio::time::Instant;
+
+use crate::judge::fits;
+
+/// The expected state of one key.
+pub(super) struct KeyModel {
+    pub(super) key: Key,
+    /// Whether its holders take permits.
+    pub(super) permits: bool,
+    pub(super) holders: Vec<Participant>,
+    pub(super) waiting: VecDeque<Participant>,
+    /// The greatest raw token so far.
+    pub(super) last: u64,
+    /// The participant that left most recently.
+    pub(super) departed: Option<Stake>,
+}
+
+impl KeyModel {
+    pub(super) fn participants(&self) -> impl Iterator<Item = &Participant> {
+        self.holders.iter().chain(&self.waiting)
+    }
+
+    /// Returns whether a new request is granted immediately. It never overtakes a waiter.
+    pub(super) fn grants_immediately(&self, mode: Mode) -> bool {
+        fits(mode, self.participants().map(|participant| participant.stake.mode))
+    }
+
+    /// Removes the waiters that can now be granted from the queue, and returns them in order.
+    pub(super) fn admit(&mut self) -> Vec<Participant> {
+        let mut admitted: Vec<Participant> = Vec::new();
+        while let Some(head) = self.waiting.front()
+            && fits(
+                head.stake.mode,
+                self.holders.iter().chain(&admitted).map(|participant| participant.stake.mode),
+            )
+        {
+            admitted.extend(self.waiting.pop_front());
+        }
+        admitted
+    }
+}
+
+/// A holder or a waiter.
+pub(super) struct Participant {
+    pub(super) stake: Stake,
+    pub(super) client: usize,
+    pub(super) busy: Option<Busy>,
+    /// The raw token, or 0 until it is known.
+    pub(super) raw: u64,
+    /// Whether it learned of its grant by a refresh.
+    pub(super) granted_by_refresh: bool,
+    /// The earliest and the latest time of its expiry, if the participant dies.
+    pub(super) expiry: Option<(Instant, Instant)>,
+}

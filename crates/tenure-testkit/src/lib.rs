@@ -21,6 +21,12 @@
 //! | [`patience`] | Timeouts that tolerate a busy machine. |
 //!
 //! References such as "R3" name the rules in the repository's `DESIGN.md`.
+//!
+//! # Stability
+//!
+//! Every item that was public in version 0.1.1 stays available. Items that were added after 0.1.1 to the
+//! servers ([`server`]), the [`proxy`], the simulators ([`sim`], `cas::sim` and `wire`) and the workloads
+//! ([`work`]) are internal. They exist for Tenure's own tests and tools, and may change in any release.
 
 pub mod broken;
 pub mod cas;
@@ -34,7 +40,7 @@ pub mod patience;
 pub mod proxy;
 pub mod raw;
 pub mod register;
-#[deprecated(note = "use the time limits of `patience`, which a busy machine keeps, too")]
+#[deprecated(note = "use the timeouts of `patience`, which tolerate a busy machine")]
 pub mod room;
 pub mod server;
 pub mod sim;

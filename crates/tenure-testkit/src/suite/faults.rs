@@ -182,23 +182,24 @@ async fn r3_acquiring_from_a_frozen_server_leaves_nothing(h) needs [Faults] is [
     let faults = h.faults().expect("the case needs faults");
     let tenure = h.tenure().await;
     let key = key("frozen");
-    // The connection is used first, because a client that is still probing it sends no acquire request.
-    let _ = tenure
-        .mutex(&key)
-        .ttl(LONG_TTL)
-        .acquire()
-        .await
-        .expect("acquired")
-        .release()
-        .await
-        .expect("released");
-    faults.pause().await;
-    let start = Instant::now();
-    let error = tenure.mutex(&key).ttl(LONG_TTL).acquire().await.expect_err("the server is frozen");
-    assert_first_request_unanswered(h, &error);
-    assert!(start.elapsed() < promised(Duration::from_secs(6)), "{:?}", start.elapsed());
-    faults.resume().await;
-    assert_stays_empty(h).await;
+    let lock = tenure.mutex(&key).ttl(LONG_TTL);
+    for attempts_left in (0..5).rev() {
+        // The connection is used first, because a client that is still probing it sends no acquire request.
+        let _ = lock.acquire().await.expect("acquired").release().await.expect("released");
+        let last_used = Instant::now();
+        faults.pause().await;
+        let start = Instant::now();
+        let error = lock.acquire().await.expect_err("the server is frozen");
+        assert!(start.elapsed() < promised(Duration::from_secs(6)), "{:?}", start.elapsed());
+        faults.resume().await;
+        assert_stays_empty(h).await;
+        // On a busy machine, pausing can take so long that the client probes the connection again.
+        let was_idle = start - last_used >= Duration::from_millis(250);
+        let was_unsent = !h.is_cas() && !error.may_have_taken_effect();
+        if !(was_idle && was_unsent) || attempts_left == 0 {
+            return assert_first_request_unanswered(h, &error);
+        }
+    }
 }
 
 /// The URL's timeout applies to a request, and to one that is queued behind it. Redlock is excluded, because

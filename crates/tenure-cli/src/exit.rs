@@ -6,7 +6,7 @@ use std::process::{ExitCode, ExitStatus};
 use rustix::process::Signal;
 use tenure::{Error, ErrorKind};
 
-use crate::output::{errors, log};
+use crate::errors;
 
 /// The exit status of `tenure`. [`STATUSES`] describes each one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,14 +85,6 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    /// Prints the reason, and returns the status.
-    pub(crate) fn report(self) -> Exit {
-        if let Some(reason) = &self.reason {
-            log::message(reason);
-        }
-        self.exit
-    }
-
     /// Adds that the command was not started. Callers rely on this wording to tell such a failure from the command's
     /// own.
     pub(crate) fn not_run(self) -> Failure {

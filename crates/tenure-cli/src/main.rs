@@ -1,17 +1,21 @@
 //! The `tenure` command: distributed locks with fencing tokens for the shell.
 //!
-//! - [`args`] defines the command line and the options that several subcommands share.
-//! - [`commands`] has one module per subcommand.
-//! - [`client`] connects to the store, retries, and holds leases.
+//! Each module imports only those that follow it in this list:
+//!
+//! - [`commands`] defines the command line, and has one module per subcommand.
 //! - [`supervisor`] runs a command under a lock and stops it in time.
+//! - [`client`] connects to the store, retries, and holds leases.
+//! - [`args`] defines the options that several subcommands share.
 //! - [`output`] prints results and messages.
-//! - [`exit`] defines the exit statuses, and [`signals`] catches signals.
+//! - [`signals`] catches signals.
+//! - [`exit`] defines the exit statuses.
+//! - [`errors`] words the library's errors, and [`cloud`] describes the optional engines.
 
 use std::panic::{self, AssertUnwindSafe};
 use std::process::ExitCode;
 
-use crate::args::Command;
-use crate::exit::{Exit, Failure};
+use crate::commands::cli::{self, Command};
+use crate::exit::Exit;
 use crate::output::log;
 
 #[cfg(not(target_os = "linux"))]
@@ -19,7 +23,9 @@ compile_error!("the tenure command requires Linux: its supervisor is a subreaper
 
 mod args;
 mod client;
+mod cloud;
 mod commands;
+mod errors;
 mod exit;
 mod output;
 mod signals;
@@ -36,7 +42,7 @@ fn main() -> ExitCode {
     if arguments.next().is_some_and(|argument| argument == supervisor::process::SUBCOMMAND) {
         return supervisor::process::main(&arguments.skip(1).collect::<Vec<_>>()).into();
     }
-    let cli = match args::parse_command_line() {
+    let cli = match cli::parse_command_line() {
         Ok(cli) => cli,
         Err(error) => {
             let _ = error.print();
@@ -51,9 +57,8 @@ fn main() -> ExitCode {
     };
     let runs_a_command = matches!(cli.command, Command::Run(_) | Command::Elect(_));
     // A panic must not exit with status 101, which could be mistaken for the command's own status.
-    let exit = panic::catch_unwind(AssertUnwindSafe(|| {
-        commands::execute(cli.command).unwrap_or_else(Failure::report)
-    }));
+    let exit =
+        panic::catch_unwind(AssertUnwindSafe(|| commands::execute(cli.command).unwrap_or_else(log::report)));
     let exit = exit.unwrap_or(Exit::Internal);
     if runs_a_command {
         signals::propagate_interrupt(exit);

@@ -8,7 +8,6 @@ use rustix::process::{self, Signal};
 use tokio::signal::unix::{self, SignalKind};
 
 use crate::exit::{Exit, Failure};
-use crate::output::streams::{self, Watched};
 
 /// The caught signals. Terminating signals are caught from the start, and job control signals once a command runs.
 ///
@@ -60,18 +59,6 @@ impl Signals {
             biased;
             signal = self.next_terminating() => Err(signal),
             done = work => Ok(done),
-        }
-    }
-
-    /// Like [`interrupt`](Signals::interrupt), but also stops when standard output is closed.
-    pub(crate) async fn while_output_is_open(
-        &mut self,
-        printing: impl Future<Output = Result<Exit, Failure>>,
-    ) -> Result<Exit, Failure> {
-        let closed = streams::closed(Watched::Output)?;
-        tokio::select! {
-            exit = closed => Ok(exit),
-            outcome = self.interrupt(printing) => outcome?,
         }
     }
 

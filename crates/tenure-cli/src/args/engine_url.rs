@@ -13,7 +13,7 @@ use tenure::engine::{Url, sqlite};
 use tenure::redact;
 
 use crate::args::heading;
-use crate::client::cloud;
+use crate::cloud;
 use crate::exit::{Exit, Failure};
 use crate::output::log;
 

@@ -8,8 +8,6 @@ use tenure::{Lock, LockSet, Tenure};
 
 use crate::args::wait::check_takeover;
 use crate::args::{duration, heading};
-use crate::client::held::Held;
-use crate::client::retry::{FOREVER, RetryBudget};
 use crate::exit::{Exit, Failure};
 use crate::output::names::quoted;
 
@@ -30,7 +28,7 @@ pub(crate) struct LockArgs {
 
     /// Try once, and exit with status 75 if the lock is busy.
     #[arg(long, help_heading = heading::WAITING)]
-    no_wait: bool,
+    pub(crate) no_wait: bool,
 
     /// Share the lock with other holders that pass --shared [default: exclusive]
     #[arg(long, help_heading = heading::LOCK)]
@@ -39,7 +37,7 @@ pub(crate) struct LockArgs {
     /// Use the key as a semaphore, and acquire N of its permits.
     #[arg(long, value_name = "N", requires = "of", conflicts_with = "shared",
           value_parser = clap::value_parser!(u32).range(1..), help_heading = heading::LOCK)]
-    permits: Option<u32>,
+    pub(crate) permits: Option<u32>,
 
     /// Set the semaphore's size to TOTAL permits. All clients of the key must pass the same value.
     #[arg(long, value_name = "TOTAL", requires = "permits", conflicts_with = "shared",
@@ -93,35 +91,16 @@ impl LockArgs {
         }
     }
 
-    /// The retry budget for these options. `outage` is the value of `--outlast`.
-    pub(crate) fn retry_budget(&self, outage: Duration) -> RetryBudget {
-        let wait = if self.no_wait { Duration::ZERO } else { self.wait.unwrap_or(FOREVER) };
-        RetryBudget { outage, wait }
-    }
-
-    /// Acquires the locks, and retries within `retries`.
-    pub(crate) async fn acquire(
-        &self,
-        locks: &LockSet,
-        engine: &str,
-        mut retries: RetryBudget,
-    ) -> Result<Held, Failure> {
-        let attempt = |remaining| async move {
-            match self.wait {
-                _ if self.no_wait => locks.try_acquire().await,
-                Some(_) => locks.acquire_within(remaining).await.map(Some),
-                None => locks.acquire().await.map(Some),
-            }
-        };
-        let leases = retries.retry(attempt).await?;
-        leases.map(Held::Locks).ok_or_else(|| Exit::NotAcquired.because(self.busy_message(locks, engine)))
+    /// How long to wait for the locks, or `None` if there is no limit.
+    pub(crate) fn wait_limit(&self) -> Option<Duration> {
+        if self.no_wait { Some(Duration::ZERO) } else { self.wait }
     }
 
     /// Fails if the wait is futile: it is too short to take over a crashed holder's lock, or an enclosing `tenure`
     /// holds one of the keys in a conflicting mode.
     pub(crate) async fn check_wait(&self, tenure: &Tenure) -> Result<(), Failure> {
-        let wait = if self.no_wait { Some(Duration::ZERO) } else { self.wait };
-        check_takeover(tenure, wait, self.ttl(tenure)).map_err(|reason| Exit::Usage.because(reason))?;
+        check_takeover(tenure, self.wait_limit(), self.ttl(tenure))
+            .map_err(|reason| Exit::Usage.because(reason))?;
         if self.no_wait {
             return Ok(());
         }
@@ -134,17 +113,6 @@ impl LockArgs {
             (Mode::Permits { take, of }, Some(requested)) => take.saturating_add(requested) > of,
             _ => true,
         }
-    }
-
-    /// The message for a single attempt that found a key busy.
-    fn busy_message(&self, locks: &LockSet, engine: &str) -> String {
-        let key = locks.waits_for().and_then(|lock| lock.key().ok());
-        let reason = if self.permits.is_some() {
-            "not enough permits are available"
-        } else {
-            "the lock is held by another client"
-        };
-        format!("{} on {engine}: {reason}", quoted(key.map_or(&self.key, |key| key.as_str())))
     }
 }
 

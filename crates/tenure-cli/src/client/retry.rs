@@ -6,8 +6,10 @@ use std::time::Duration;
 use tenure::{ErrorKind, Moment};
 use tokio::time;
 
-use crate::args::duration;
-use crate::output::{errors, log};
+use crate::args::lock::LockArgs;
+use crate::errors;
+use crate::output::duration;
+use crate::output::log;
 
 /// The delay between retries while the store is unavailable.
 const OUTAGE_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -32,6 +34,11 @@ impl RetryBudget {
     pub(crate) const UNLIMITED: RetryBudget = RetryBudget { outage: FOREVER, wait: FOREVER };
     /// Never retries.
     pub(crate) const NONE: RetryBudget = RetryBudget { outage: Duration::ZERO, wait: Duration::ZERO };
+
+    /// The budget for a lock's options. `outage` is the value of `--outlast`.
+    pub(crate) fn for_lock(lock: &LockArgs, outage: Duration) -> RetryBudget {
+        RetryBudget { outage, wait: lock.wait_limit().unwrap_or(FOREVER) }
+    }
 
     /// Runs an operation, and retries it within this budget. Each attempt receives the remaining wait.
     pub(crate) async fn retry<T, F: Future<Output = tenure::Result<T>>>(

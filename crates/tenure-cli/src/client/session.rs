@@ -7,8 +7,8 @@ use tenure::{Key, Tenure};
 use tokio::time;
 
 use crate::args::engine_url::{EngineArgs, EngineUrl, OPTION, UrlArgs};
-use crate::client::cloud;
 use crate::client::retry::RetryBudget;
+use crate::cloud;
 use crate::exit::{Exit, Failure};
 use crate::output::log::{self, Verbosity};
 use crate::signals::Signals;
@@ -89,7 +89,7 @@ impl Session {
 
     /// Reports a failure, releases any remaining locks, and returns the exit status.
     pub(crate) async fn close(self, outcome: Result<Exit, Failure>) -> Exit {
-        let exit = outcome.unwrap_or_else(Failure::report);
+        let exit = outcome.unwrap_or_else(log::report);
         let _ = time::timeout(CLOSE_TIMEOUT, self.tenure.close()).await;
         exit
     }

@@ -8,7 +8,7 @@ use tenure::engine::{self, Known};
 use tenure::{Guarantees, Wakes};
 
 use crate::args::heading;
-use crate::client::cloud;
+use crate::cloud;
 use crate::exit::{Exit, Failure};
 use crate::output::{columns, json, streams};
 

@@ -9,8 +9,9 @@ use crate::args::engine_url::{EngineUrl, UrlArgs};
 use crate::args::heading;
 use crate::client::database::Database;
 use crate::client::{cloud, session};
+use crate::errors;
 use crate::exit::{Exit, Failure};
-use crate::output::{errors, json, log, streams};
+use crate::output::{json, log, streams};
 
 /// The end of `--help`.
 pub(crate) const HELP: &str = "\

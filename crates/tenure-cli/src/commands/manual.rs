@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
 
-use crate::args::Cli;
+use super::cli::Cli;
 use crate::exit::{Exit, Failure};
 use crate::output::streams;
 

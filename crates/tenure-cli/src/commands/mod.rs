@@ -1,7 +1,8 @@
-//! The subcommands. Each module has the options, the help text and the implementation of one subcommand.
+//! The subcommands. [`cli`] lists them, and each has a module with its options, help text and implementation.
 
 #[cfg(feature = "lab")]
 pub(crate) mod bench;
+pub(crate) mod cli;
 pub(crate) mod doctor;
 pub(crate) mod elect;
 pub(crate) mod engines;
@@ -11,14 +12,16 @@ pub(crate) mod init;
 pub(crate) mod manual;
 pub(crate) mod observe;
 pub(crate) mod prune;
+#[cfg(all(test, feature = "lab"))]
+mod reference;
 pub(crate) mod release;
 pub(crate) mod run;
 #[cfg(feature = "lab")]
 pub(crate) mod torture;
 pub(crate) mod who;
 
-use crate::args::Command;
-use crate::client::cloud;
+use self::cli::Command;
+use crate::cloud;
 use crate::exit::{Exit, Failure};
 
 /// Runs a subcommand on a single-threaded runtime.

@@ -10,10 +10,11 @@ use tenure::{Leader, Tenure};
 use crate::args::engine_url::EngineArgs;
 use crate::client::retry::RetryBudget;
 use crate::client::session::Session;
+use crate::errors;
 use crate::exit::{Exit, Failure};
 use crate::output::holder::{Host, Value};
 use crate::output::json::{self, EventHeader};
-use crate::output::{errors, streams};
+use crate::output::streams;
 
 /// The end of `--help`.
 pub(crate) const HELP: &str = "\
@@ -80,7 +81,8 @@ impl Event {
 /// Runs `tenure observe`.
 pub(crate) async fn observe(args: Observe) -> Result<Exit, Failure> {
     let mut session = Session::open(&args.engine, [&args.key], RetryBudget::UNLIMITED).await?;
-    let outcome = session.signals.while_output_is_open(print_changes(&session.tenure, &args.key)).await;
+    let outcome =
+        streams::while_output_is_open(&mut session.signals, print_changes(&session.tenure, &args.key)).await;
     Ok(session.close(outcome).await)
 }
 

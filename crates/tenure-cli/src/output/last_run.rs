@@ -7,7 +7,7 @@ use serde::Serialize;
 use tenure::engine::View;
 use tenure::{LastRun, RunState};
 
-use crate::args::duration;
+use crate::output::duration;
 use crate::output::holder::Host;
 use crate::output::json;
 use crate::output::names::quoted;

@@ -9,7 +9,7 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use crate::exit::Exit;
+use crate::exit::{Exit, Failure};
 
 /// Whether notices are suppressed.
 static QUIET: AtomicBool = AtomicBool::new(false);
@@ -86,4 +86,12 @@ pub(crate) fn enable_library_warnings() {
 pub(crate) fn explain(exit: Exit, text: &str) -> Exit {
     message(text);
     exit
+}
+
+/// Prints the reason for a failure, if it has one, and returns its status.
+pub(crate) fn report(failure: Failure) -> Exit {
+    if let Some(reason) = &failure.reason {
+        message(reason);
+    }
+    failure.exit
 }

@@ -1,7 +1,7 @@
 //! Everything that `tenure` prints. Results go to standard output, and messages go to standard error.
 
 pub(crate) mod columns;
-pub(crate) mod errors;
+pub(crate) mod duration;
 pub(crate) mod holder;
 pub(crate) mod json;
 pub(crate) mod last_run;

@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 use tokio::time;
 
 use crate::exit::{Exit, Failure};
+use crate::signals::Signals;
 
 /// How often a background job checks whether it has moved to the foreground.
 const FOREGROUND_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -81,6 +82,18 @@ pub(crate) fn closed(watched: Watched) -> Result<impl Future<Output = Exit>, Fai
             Err(_) => Exit::Internal,
         }
     })
+}
+
+/// Awaits `printing`, or drops it when standard output is closed or a terminating signal arrives.
+pub(crate) async fn while_output_is_open(
+    signals: &mut Signals,
+    printing: impl Future<Output = Result<Exit, Failure>>,
+) -> Result<Exit, Failure> {
+    let closed = closed(Watched::Output)?;
+    tokio::select! {
+        exit = closed => Ok(exit),
+        outcome = signals.interrupt(printing) => outcome?,
+    }
 }
 
 /// Returns `None` if the streams cannot be polled.

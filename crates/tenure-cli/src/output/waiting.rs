@@ -7,7 +7,7 @@ use tenure::engine::Holder;
 use tenure::{Key, LockSet, Tenure};
 use tokio::time;
 
-use crate::args::duration;
+use crate::output::duration;
 use crate::output::holder::foreign_name;
 use crate::output::log;
 use crate::output::names::{escape_controls, quoted};

@@ -33,8 +33,8 @@ use crate::args::grace::grace_period;
 use crate::args::{duration, heading};
 use crate::client::held::{Held, RunResult};
 use crate::client::session::Session;
+use crate::errors;
 use crate::exit::{Exit, Failure};
-use crate::output::errors;
 use crate::output::log::{self, Verbosity};
 use crate::output::names::quoted;
 

@@ -35,7 +35,7 @@ use self::plan::Step;
 use self::target::{Store, Target};
 use crate::args::engine_url::UrlArgs;
 use crate::args::{duration, heading};
-use crate::client::cloud;
+use crate::cloud;
 use crate::exit::{Exit, Failure};
 use crate::output::log;
 use crate::output::progress::Progress;

@@ -28,7 +28,7 @@ use tenure::{Error, Tenure};
 use self::finding::{Finding, Level};
 use crate::args::engine_url::{EngineUrl, UrlArgs};
 use crate::args::{duration, heading};
-use crate::client::{self, session};
+use crate::client::session;
 use crate::exit::{Exit, Failure};
 use crate::output::{json, streams};
 
@@ -112,7 +112,7 @@ async fn examine(url: &EngineUrl, ttl: Option<Duration>) -> Result<Report, Error
     let key = format!("tenure-doctor/{:08x}", rand::rng().random::<u32>());
     let latency = latency::measure(&tenure, &key, &mut findings).await?;
     findings.extend(latency.check_ttl(ttl));
-    if let Some(store) = client::cloud::store(&tenure) {
+    if let Some(store) = crate::cloud::store(&tenure) {
         findings.extend(cloud::examine(url.secret(), &tenure, store, &key).await);
     }
     let engine = tenure.promises().engine;

@@ -15,11 +15,13 @@ use super::lookups::{FIRST_WAITING_DELAY, LOOKUP_INTERVAL, Lookups};
 use super::program::{Program, ProgramArgs};
 use crate::args::heading;
 use crate::args::lock::LockArgs;
+use crate::client::acquire::acquire_locks;
 use crate::client::held::{Held, RunResult};
 use crate::client::retry::RetryBudget;
+use crate::errors;
 use crate::exit::{Exit, Failure};
-use crate::output::errors;
 use crate::output::json::{self, EventHeader};
+use crate::output::log;
 
 /// The options of one lock, from the command line or from a request.
 #[derive(Args)]
@@ -73,7 +75,7 @@ impl Holding<'_> {
         let acquiring = async {
             tokio::select! {
                 biased;
-                held = lock_args.acquire(&locks, self.tenure.promises().engine, retries) => Ok(held),
+                held = acquire_locks(lock_args, &locks, self.tenure.promises().engine, retries) => Ok(held),
                 output_failure = self.report_blockers(&locks) => Err(output_failure),
             }
         };
@@ -82,7 +84,7 @@ impl Holding<'_> {
             exit = &mut end => return Ok(self.cancelled(exit).await),
             acquired = acquiring => match acquired {
                 Ok(held) => held?,
-                Err(output_failure) => return Ok(output_failure.report()),
+                Err(output_failure) => return Ok(log::report(output_failure)),
             },
         };
         let announcement = tokio::select! {
@@ -91,7 +93,9 @@ impl Holding<'_> {
         };
         match announcement {
             Announcement::Written => self.keep(held, ttl, program, end).await,
-            Announcement::OutputFailed(output_failure) => self.release(held, output_failure.report()).await,
+            Announcement::OutputFailed(output_failure) => {
+                self.release(held, log::report(output_failure)).await
+            }
             Announcement::Lost(cause) => Ok(self.lost(self.token(&held), cause, held.renewal_error()).await),
         }
     }
@@ -143,7 +147,7 @@ impl Holding<'_> {
                 // The event is built when the pipe has room, so it always reports the newest renewal.
                 written = emit(|| self.renewed(&held)), if self.options.renewals && valid_until != reported => {
                     if let Err(output_failure) = written {
-                        return self.release(held, output_failure.report()).await;
+                        return self.release(held, log::report(output_failure)).await;
                     }
                     reported = valid_until;
                 }

@@ -24,6 +24,7 @@ use super::lookups::Lookups;
 use super::ready::Capabilities;
 use super::request::{MAX_REQUEST_BYTES, Rejection, Request, Requests};
 use crate::args::engine_url::EngineArgs;
+use crate::client::retry::RetryBudget;
 use crate::client::session::Session;
 use crate::exit::{Exit, Failure};
 use crate::output::json;
@@ -158,7 +159,7 @@ impl Many {
         let lookups = self.lookups.clone();
         self.tasks.spawn(async move {
             let holding = Holding { tenure: &tenure, lookups: &lookups, id: Some(id), options: &options };
-            let retries = options.lock.retry_budget(Duration::ZERO);
+            let retries = RetryBudget::for_lock(&options.lock, Duration::ZERO);
             if let Err(failure) = holding.until(released.map(|_| Exit::OK), retries).await {
                 fail(holding.id, failure).await;
             }

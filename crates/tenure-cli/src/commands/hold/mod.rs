@@ -42,6 +42,7 @@ use clap::Args;
 use tenure::Moment;
 
 use crate::args::engine_url::EngineArgs;
+use crate::client::retry::RetryBudget;
 use crate::client::session::Session;
 use crate::commands::hold::holding::{Holding, Options};
 use crate::commands::hold::lookups::Lookups;
@@ -123,7 +124,8 @@ pub(crate) async fn hold(args: Hold) -> Result<Exit, Failure> {
         return many::many(&args.engine).await;
     }
     let lock = &args.options.lock;
-    let mut session = Session::open(&args.engine, lock.keys(), lock.retry_budget(Duration::ZERO)).await?;
+    let mut session =
+        Session::open(&args.engine, lock.keys(), RetryBudget::for_lock(lock, Duration::ZERO)).await?;
     let outcome = hold_one(&args.options, &mut session).await;
     Ok(session.close(outcome).await)
 }

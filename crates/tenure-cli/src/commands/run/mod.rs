@@ -13,6 +13,7 @@ use tenure::{Once, Tenure};
 use crate::args::engine_url::EngineArgs;
 use crate::args::lock::LockArgs;
 use crate::args::{duration, heading};
+use crate::client::acquire::acquire_locks;
 use crate::client::held::Held;
 use crate::client::retry::RetryBudget;
 use crate::client::session::Session;
@@ -119,7 +120,7 @@ pub(crate) async fn run(args: Run) -> Exit {
         log::set_quiet();
     }
     let metrics = RunMetrics::new();
-    let exit = connect_and_run(&args, &metrics).await.unwrap_or_else(Failure::report);
+    let exit = connect_and_run(&args, &metrics).await.unwrap_or_else(log::report);
     if let Some(path) = &args.metrics_file {
         metrics.write(path, &args.lock.key, exit);
     }
@@ -131,7 +132,7 @@ pub(crate) async fn run(args: Run) -> Exit {
 
 async fn connect_and_run(args: &Run, metrics: &RunMetrics) -> Result<Exit, Failure> {
     let keys = args.lock.keys();
-    let retries = args.lock.retry_budget(args.outlast.unwrap_or_default());
+    let retries = RetryBudget::for_lock(&args.lock, args.outlast.unwrap_or_default());
     let opening = Session::open_for_command(&args.engine, keys, args.command.verbosity(), retries);
     // The first poll of `opening` catches the signals and starts to connect. The supervisor loads meanwhile.
     let (session, standby) = tokio::join!(biased; opening, async { Standby::start(&args.command.command) });
@@ -196,6 +197,6 @@ async fn acquire(
         return Ok(args.once.hold_or_skip(key, begun, args.command.verbosity()));
     }
     let locks = args.lock.locks(tenure, "run", "");
-    let acquiring = args.lock.acquire(&locks, tenure.promises().engine, retries);
+    let acquiring = acquire_locks(&args.lock, &locks, tenure.promises().engine, retries);
     waiting::reporting(tenure, key, Some(&locks), acquiring).await.map(Some)
 }

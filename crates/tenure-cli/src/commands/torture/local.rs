@@ -104,7 +104,7 @@ impl Local {
     /// Checks that this build has the deployment's engine, and sets up this process for it. That may execute the
     /// program again, so nothing may have been started yet.
     pub(super) fn prepare(self) -> Result<(), Failure> {
-        crate::client::cloud::check_built(&name_of(&self)).map_err(|reason| Exit::Usage.because(reason))?;
+        crate::cloud::check_built(&name_of(&self)).map_err(|reason| Exit::Usage.because(reason))?;
         if self == Local::S3 {
             // The engine takes its credentials from the environment, which must have MinIO's and none of the user's.
             MinioServer::rerun_isolated();

@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use super::kind::Kind;
 use super::{Result, full_disk};
 use crate::args::engine_url::{parse_without_tls, with_hosts, with_parameter};
-use crate::client::cloud;
+use crate::cloud;
 use crate::exit::{Exit, Failure};
 
 /// The environment variable with the address of the worker's proxy.

@@ -10,9 +10,9 @@ use tenure::{Key, Tenure};
 
 use crate::args::engine_url::EngineArgs;
 use crate::args::heading;
-use crate::client::cloud;
 use crate::client::retry::RetryBudget;
 use crate::client::session::Session;
+use crate::cloud;
 use crate::exit::{Exit, Failure};
 use crate::output::names::quoted;
 use crate::output::{json, log, streams};
@@ -94,7 +94,11 @@ pub(crate) struct Snapshot {
 pub(crate) async fn who(args: Who) -> Result<Exit, Failure> {
     let mut session = Session::open(&args.engine, args.key.as_deref(), RetryBudget::NONE).await?;
     let outcome = if args.watch {
-        session.signals.while_output_is_open(watch::watch(&args, &session.tenure, &session.engine)).await
+        streams::while_output_is_open(
+            &mut session.signals,
+            watch::watch(&args, &session.tenure, &session.engine),
+        )
+        .await
     } else {
         print_once(&args, &mut session).await
     };

@@ -15,7 +15,7 @@ use self::records::Records;
 use self::scratch::Scratch;
 use super::finding::{Finding, Level};
 use crate::args::duration;
-use crate::client::cloud;
+use crate::cloud;
 
 /// How many of the records that remain a finding names.
 const MAX_NAMED_RECORDS: usize = 6;

@@ -8,7 +8,7 @@ use tenure::{Error, ErrorKind};
 use crate::commands::hold::event::Blocker;
 use crate::commands::hold::ready::Capabilities;
 use crate::commands::who::row::{HolderRow, Row};
-use crate::output::errors;
+use crate::errors;
 use crate::output::holder::{Host, Value};
 use crate::output::last_run::RunSummary;
 

@@ -11,8 +11,8 @@ use tenure::engine::cas::Profile;
 use tenure::engine::{self, Known};
 use tenure::{Ends, Wakes};
 
-use super::Cli;
-use crate::client::cloud;
+use super::cli::Cli;
+use crate::cloud;
 use crate::commands::engines::format_ttl;
 use crate::exit::{COMMAND_STATUS_NOTE, STATUSES};
 use crate::output::json::millis;

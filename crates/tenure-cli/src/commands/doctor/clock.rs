@@ -4,6 +4,7 @@
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use super::check::Check;
 use super::finding::{Finding, Level};
 
 /// The minimum time between two readings.
@@ -59,7 +60,7 @@ impl Reading {
         let offset = later.remote.abs_diff(later.local).saturating_sub(later.received - later.sent);
         if drift > MAX_DRIFT {
             return Level::Error.finding(
-                "clock",
+                Check::Clock,
                 format!("the store's clock advanced by {passed:.3} s within {longest:.1?}"),
                 "The clock is being stepped, or runs too fast or too slow. Locks expire by this clock, so \
                  a held lock may be granted again.",
@@ -69,14 +70,14 @@ impl Reading {
         }
         if offset > MAX_OFFSET {
             return Level::Warning.finding(
-                "clock",
+                Check::Clock,
                 format!("the store's clock differs from this machine's by {offset:.0?}"),
                 "The offset itself is harmless, but locks expire early if the store's clock is later \
                  stepped forward.",
                 "Synchronize both clocks with NTP. Correct the store's clock while no lock is held.",
             );
         }
-        Finding::ok("clock", "the store's clock runs at the same rate as this machine's")
+        Finding::ok(Check::Clock, "the store's clock runs at the same rate as this machine's")
     }
 }
 
@@ -92,7 +93,7 @@ pub(super) fn check_skew(readings: &[(String, Reading)]) -> Option<Finding> {
     let at_least = fastest.start() - slowest.end();
     if at_least > MAX_SKEW.as_secs_f64() {
         return Some(Level::Warning.finding(
-            "skew",
+            Check::ClockSkew,
             format!("the clock of {ahead} is at least {at_least:.3} s ahead of the clock of {behind}"),
             "If a slot migrates to a primary whose clock is ahead, its shared locks and permits end early, \
              and its jobs can run too early.",
@@ -104,7 +105,7 @@ pub(super) fn check_skew(readings: &[(String, Reading)]) -> Option<Finding> {
     let earliest = bounds.iter().map(|(_, range)| *range.start()).reduce(f64::min)?;
     let at_most = ((latest - earliest) * 1000.0).ceil();
     Some(Finding::ok(
-        "skew",
+        Check::ClockSkew,
         format!("the clocks of {} primaries differ by at most {at_most} ms", readings.len()),
     ))
 }

@@ -7,6 +7,7 @@ use tenure::engine::Url;
 use tenure::{ErrorKind, Key, Tenure};
 use tenure_raw::http::{Reply, Request};
 
+use super::check::Check;
 use super::finding::{Finding, Level};
 use super::server::Server;
 use super::settings::Settings;
@@ -47,7 +48,7 @@ pub(super) async fn examine(url: &str, tenure: &Tenure) -> Result<Vec<Finding>> 
         // The other checks need HTTP too, and would report the members as unreachable.
         Err(error) if error.kind() == ErrorKind::Unsupported => {
             let no_clock = Level::Note.finding(
-                "clock",
+                Check::Clock,
                 "the members do not answer GET /version on the ports in the URL",
                 "Daily and periodic jobs are rejected, and the members' settings were not checked. Locks and \
                  jobs with a tick work.",
@@ -136,18 +137,18 @@ fn check_cluster(member: &Member<'_>) -> Result<Vec<Finding>> {
     let count = reply["members"].as_array().map_or(0, Vec::len);
     let members = match count {
         1 => Level::Warning.finding(
-            "members",
+            Check::Members,
             "1",
             "If this member fails, no lock can be acquired, and holders lose their locks.",
             "Run three members on separate machines.",
         ),
         even if even % 2 == 0 => Level::Note.finding(
-            "members",
+            Check::Members,
             even,
             "An even number of members tolerates no more failures than one member fewer.",
             "Add or remove one member.",
         ),
-        odd => Finding::ok("members", format!("{odd}, of which {} may fail", odd / 2)),
+        odd => Finding::ok(Check::Members, format!("{odd}, of which {} may fail", odd / 2)),
     };
     let alarms = member.post("maintenance/alarm", &json!({ "action": "GET" }))?;
     let alarms: Vec<&str> = alarms["alarms"]
@@ -157,9 +158,9 @@ fn check_cluster(member: &Member<'_>) -> Result<Vec<Finding>> {
         .filter_map(|alarm| alarm["alarm"].as_str())
         .collect();
     let alarm = match alarms[..] {
-        [] => Finding::ok("alarms", "none"),
+        [] => Finding::ok(Check::Alarms, "none"),
         _ => Level::Error.finding(
-            "alarms",
+            Check::Alarms,
             alarms.join(", "),
             "With NOSPACE, no lock is granted. With CORRUPT, the members' data has diverged.",
             "For NOSPACE, compact, defragment and run `etcdctl alarm disarm`. For CORRUPT, replace the \
@@ -184,15 +185,15 @@ fn check_clocks(samples: &[ClockSample]) -> Option<Finding> {
     let difference = fastest.duration_since(slowest).unwrap_or_default();
     Some(if difference > MAX_CLOCK_DIFFERENCE {
         Level::Warning.finding(
-            "clock",
+            Check::Clock,
             format!("the members' clocks differ by at least {} s", difference.as_secs()),
             "A daily or periodic job may run too early or too late by that much. Locks are not affected.",
             "Synchronize the members' clocks, for example with NTP.",
         )
     } else if samples.len() == 1 {
-        Finding::ok("clock", "the member reports its time, which daily and periodic jobs need")
+        Finding::ok(Check::Clock, "the member reports its time, which daily and periodic jobs need")
     } else {
-        Finding::ok("clock", "the members' clocks agree, as daily and periodic jobs require")
+        Finding::ok(Check::Clock, "the members' clocks agree, as daily and periodic jobs require")
     })
 }
 
@@ -201,14 +202,17 @@ fn shortest_lease(member: &Member<'_>) -> Result<Finding> {
     let lease = member.post("lease/grant", &json!({ "TTL": "1" }))?;
     let seconds = lease["TTL"].as_str().unwrap_or("?").to_owned();
     member.post("lease/revoke", &json!({ "ID": lease["ID"] }))?;
-    Ok(Finding::ok("leases", format!("the minimum TTL is {seconds} s, as determined by --election-timeout")))
+    Ok(Finding::ok(
+        Check::Leases,
+        format!("the minimum TTL is {seconds} s, as determined by --election-timeout"),
+    ))
 }
 
 fn check_member(status: &Value) -> Vec<Finding> {
     let mut found = vec![check_version(status["version"].as_str().unwrap_or("?"))];
     if status["leader"].as_str().is_none_or(|leader| leader == "0") {
         found.push(Level::Error.finding(
-            "leader",
+            Check::Leader,
             "none",
             "Without a leader, no lock is granted or renewed.",
             "Check that a majority of the members is running and connected.",
@@ -221,7 +225,7 @@ fn check_version(version: &str) -> Finding {
     let numbers: Vec<u32> = version.split('.').filter_map(|number| number.parse().ok()).collect();
     match numbers[..] {
         [3, ..4, _] | [3, 4, ..38] | [3, 5, ..23] | [3, 6, ..5] => Level::Warning.finding(
-            "version",
+            Check::Version,
             version,
             "A stalled leader may revoke leases that were renewed. Two clients then hold a lock until the \
              first one is notified.",
@@ -239,7 +243,7 @@ fn check_metrics(metrics: &Settings, status: &Value) -> Vec<Finding> {
         .unwrap_or(DEFAULT_QUOTA);
     let used = status["dbSize"].as_str().and_then(|size| size.parse::<f64>().ok()).unwrap_or(0.0);
     let space = Level::Warning.finding(
-        "space",
+        Check::Quota,
         format!("{:.0}% of the quota is used", used / quota * 100.0),
         "When the quota is exhausted, no lock is granted.",
         "Set --auto-compaction-retention, defragment, or raise --quota-backend-bytes.",
@@ -249,7 +253,7 @@ fn check_metrics(metrics: &Settings, status: &Value) -> Vec<Finding> {
     if let (Some(sum), Some(count)) = (syncs("sum"), syncs("count")) {
         let mean = Duration::try_from_secs_f64(sum / count.max(1.0)).unwrap_or_default();
         let disk = Level::Warning.finding(
-            "disk",
+            Check::Disk,
             format!("an fsync takes {mean:.1?} on average"),
             "Members miss heartbeats and hold repeated elections, during which no lock is granted or \
              renewed.",

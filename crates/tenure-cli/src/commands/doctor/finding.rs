@@ -4,6 +4,7 @@ use clap::ValueEnum;
 use serde::Serialize;
 use tenure::engine::Url;
 
+use super::check::Check;
 use super::server::Server;
 
 /// The severity of a finding.
@@ -22,10 +23,10 @@ pub(crate) enum Level {
 }
 
 impl Level {
-    /// Creates a finding from the check's name, the observation, its consequence and the fix.
+    /// Creates a finding from the check, the observation, its consequence and the fix.
     pub(super) fn finding(
         self,
-        check: &'static str,
+        check: Check,
         found: impl ToString,
         why: &'static str,
         advice: &'static str,
@@ -41,8 +42,7 @@ pub(super) const NEAR_LIMIT: f64 = 0.9;
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Finding {
     pub(super) level: Level,
-    /// The name of the check, which is stable.
-    pub(super) check: &'static str,
+    pub(super) check: Check,
     pub(super) found: String,
     #[serde(skip_serializing_if = "str::is_empty")]
     pub(super) why: &'static str,
@@ -51,7 +51,7 @@ pub(super) struct Finding {
 }
 
 impl Finding {
-    pub(super) fn ok(check: &'static str, found: impl ToString) -> Finding {
+    pub(super) fn ok(check: Check, found: impl ToString) -> Finding {
         Level::Ok.finding(check, found, "", "")
     }
 
@@ -66,26 +66,36 @@ impl Finding {
             |tested: &&str| version.strip_prefix(*tested).is_some_and(|rest| rest.starts_with('.'));
         let advice = "Use a tested version, or test this one with `tenure torture`.";
         Level::Note
-            .finding("version", version, "Tenure is not tested with this version.", advice)
+            .finding(Check::Version, version, "Tenure is not tested with this version.", advice)
             .unless(tested.iter().any(is_in_series))
     }
 
     /// Reports a server that does not respond.
     pub(super) fn unreachable(error: impl ToString) -> Finding {
         let advice = "Restart the server, or check the network.";
-        Level::Error.finding("reachable", error, "One more failure may make all locks unavailable.", advice)
+        Level::Error.finding(
+            Check::Reachable,
+            error,
+            "One more failure may make all locks unavailable.",
+            advice,
+        )
     }
 
     /// An unencrypted connection is acceptable only within this machine.
     pub(super) fn tls(url: &Url, advice: &'static str) -> Finding {
         if url.is_secure().unwrap_or(false) {
-            return Finding::ok("line", "encrypted");
+            return Finding::ok(Check::ConnectionSecurity, "encrypted");
         }
         if url.is_local() {
-            return Finding::ok("line", "traffic does not leave this machine");
+            return Finding::ok(Check::ConnectionSecurity, "traffic does not leave this machine");
         }
         let why = "An attacker on the network can read passwords, and acquire or release locks.";
-        Level::Warning.finding("line", "traffic to the servers is not encrypted", why, advice)
+        Level::Warning.finding(
+            Check::ConnectionSecurity,
+            "traffic to the servers is not encrypted",
+            why,
+            advice,
+        )
     }
 
     /// Reports how close the server is to its connection limit.
@@ -93,13 +103,13 @@ impl Finding {
         let why = "At the connection limit, no client can connect, and holders that must reconnect lose their \
              locks.";
         Level::Warning
-            .finding("connections", format!("{count} of {limit}"), why, advice)
+            .finding(Check::Connections, format!("{count} of {limit}"), why, advice)
             .unless(count / limit < NEAR_LIMIT)
     }
 
     /// Reports a URL that points to a replica instead of its primary.
     pub(super) fn replica(advice: &'static str) -> Finding {
-        Level::Error.finding("role", "this server is a replica", "A replica accepts no writes.", advice)
+        Level::Error.finding(Check::Role, "this server is a replica", "A replica accepts no writes.", advice)
     }
 
     /// Prefixes the finding with the server's address, if more than one server is checked.

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use tenure::{Error, ErrorKind, Tenure};
 
+use super::check::Check;
 use super::finding::{Finding, Level};
 use crate::output::latency::Latencies;
 
@@ -44,7 +45,7 @@ pub(super) async fn measure(
             }
             Err(error) if rejects_only_writes(tenure, key, &error).await => {
                 findings.push(Level::Error.finding(
-                    "grants",
+                    Check::Locking,
                     error,
                     "The store serves reads but grants no lock, for example because its memory or quota \
                      is exhausted.",
@@ -74,7 +75,7 @@ pub(super) async fn measure(
 
 fn missing_permission(error: &Error) -> Finding {
     Level::Error.finding(
-        "rights",
+        Check::Permissions,
         error,
         "This user can connect, but may not use the lock with which doctor measures latency.",
         "Grant the permissions that the engine's documentation lists, including for keys that begin with \
@@ -106,13 +107,13 @@ impl Latency {
         );
         Some(if ttl < self.shortest_ttl {
             Level::Error.finding(
-                "term",
+                Check::Ttl,
                 format!("{found}, but should be at least {:?}", self.shortest_ttl),
                 "Leases will be lost even without any failure.",
                 "Use a longer TTL (ttl= in the URL, --ttl or .ttl()), or find out why the store stalls.",
             )
         } else {
-            Finding::ok("term", format!("{found}, and could be as short as {:?}", self.shortest_ttl))
+            Finding::ok(Check::Ttl, format!("{found}, and could be as short as {:?}", self.shortest_ttl))
         })
     }
 }

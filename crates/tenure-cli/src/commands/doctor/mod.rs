@@ -1,8 +1,9 @@
 //! `tenure doctor`: finds store settings that make locks unsafe or slow, and suggests fixes.
 //!
-//! There is one module of checks per store. The names and levels of the checks are part of the JSON output and must
-//! stay stable.
+//! There is one module of checks per store. The levels of the findings are part of the JSON output and must
+//! stay stable. [`check`] has the names.
 
+mod check;
 mod clock;
 mod cloud;
 mod etcd;
@@ -25,6 +26,7 @@ use serde::Serialize;
 use tenure::redact::{self, Redactor};
 use tenure::{Error, Tenure};
 
+use self::check::Check;
 use self::finding::{Finding, Level};
 use crate::args::engine_url::{EngineUrl, UrlArgs};
 use crate::args::{duration, heading};
@@ -100,7 +102,7 @@ async fn examine(url: &EngineUrl, ttl: Option<Duration>) -> Result<Report, Error
         let advice =
             "Replace verify=no with ca=PATH, where PATH is the server's certificate or its authority.";
         findings.push(Level::Warning.finding(
-            "certificate",
+            Check::Certificate,
             "the server's certificate is not verified",
             why,
             advice,
@@ -135,7 +137,7 @@ async fn examine(url: &EngineUrl, ttl: Option<Duration>) -> Result<Report, Error
 fn check_plain_text(url: &str) -> Option<Finding> {
     tenure::engine::Url::read(url).is_ok_and(|url| url.expects_certificate_without_tls()).then(|| {
         Level::Warning.finding(
-            "encryption",
+            Check::Encryption,
             "the URL has ssl_cert_reqs=required, but the connection is not encrypted",
             "That parameter does not turn TLS on, so the password and all requests are sent in plain text.",
             "Use rediss:// or add sslmode=verify-full. If the server has no TLS, remove the parameter.",
@@ -148,7 +150,7 @@ fn check_parameters(url: &str) -> Option<Finding> {
     let ignored = redact::ignored_parameters(url);
     (!ignored.is_empty()).then(|| {
         Level::Note.finding(
-            "parameters",
+            Check::Parameters,
             format!("these parameters of the URL are ignored: {}", ignored.join(", ")),
             "They configure another driver, and have no effect on Tenure.",
             "Use timeout= for Tenure's timeout. On PostgreSQL, only schema= selects the schema of the locks.",
@@ -167,7 +169,7 @@ async fn check_store(url: &str, tenure: &Tenure) -> Vec<Finding> {
         // Their checks run last, because they also delete the record of the measured lock.
         "kubernetes" | "s3" => Ok(Vec::new()),
         "memory" => Ok(vec![Level::Error.finding(
-            "store",
+            Check::Store,
             "memory: provides mutual exclusion only among the tasks of one client",
             "Each process has a separate store.",
             "Use a store that your processes share.",
@@ -176,7 +178,7 @@ async fn check_store(url: &str, tenure: &Tenure) -> Vec<Finding> {
     };
     found.unwrap_or_else(|error| {
         vec![Level::Note.finding(
-            "settings",
+            Check::Settings,
             format!("the settings could not be read: {}", Redactor::new(url).text(&error.to_string())),
             "Locks work without this permission, but the settings that they depend on were not checked.",
             "Run doctor as a user who may read the settings, or ask the server's administrator.",

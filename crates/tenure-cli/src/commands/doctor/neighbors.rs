@@ -4,6 +4,7 @@ use tenure::engine::Url;
 use tenure_raw::redis::{Raw, Value};
 
 use super::Result;
+use super::check::Check;
 use super::finding::{Finding, Level};
 use super::server::Stream;
 
@@ -19,7 +20,7 @@ pub(super) fn check(connection: &mut Raw<Box<dyn Stream>>, url: &Url) -> Option<
         Some(url.parameter("db").unwrap_or(path)).filter(|number| !number.is_empty()).unwrap_or("0");
     if !has_other_keys(connection, database).ok()? {
         return Some(Finding::ok(
-            "neighbors",
+            Check::OtherApplications,
             format!("no other application's keys were found in database {database}"),
         ));
     }
@@ -30,7 +31,7 @@ pub(super) fn check(connection: &mut Raw<Box<dyn Stream>>, url: &Url) -> Option<
          clients before you change their URL."
     };
     Some(Level::Note.finding(
-        "neighbors",
+        Check::OtherApplications,
         format!("database {database} also contains other keys"),
         "If an application clears its cache with FLUSHDB, it deletes held locks and run records. Two clients can \
          then hold one lock, and a daily job can run twice.",

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use tenure::engine::Url;
 use tenure_raw::redis::{Raw, Value};
 
+use super::check::Check;
 use super::clock::{Reading, check_skew};
 use super::finding::{Finding, Level, NEAR_LIMIT};
 use super::server::{Server, Stream, UNIX_SCHEME};
@@ -107,7 +108,7 @@ pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
 fn compare_clocks<'a>(serving: &mut [Node<'a>], without_slots: &[Server<'a>]) -> Vec<Finding> {
     let unread = |server: &Server<'_>, error| {
         Level::Note.finding(
-            "skew",
+            Check::ClockSkew,
             format!("the clock of {server} could not be read: {error}"),
             "The clocks of the primaries must agree when a slot migrates, and this one was not compared.",
             "Check that the server is reachable, and that the user may run TIME on it.",
@@ -209,7 +210,7 @@ fn check_nodes(mut nodes: Vec<Node<'_>>, topology: Topology, url: &Url) -> Vec<F
 fn check_transport(url: &Url) -> Finding {
     if url.is_secure().unwrap_or(false) && url.password.is_none() && !url.is_local() {
         return Level::Warning.finding(
-            "line",
+            Check::ConnectionSecurity,
             "the server requires no password",
             "Any client that can reach the server can release locks.",
             "Create a dedicated user for the clients (ACL SETUSER).",
@@ -231,14 +232,14 @@ fn check_version(node: &Node<'_>, topology: Topology) -> Finding {
     let major = redis_version.split('.').next().and_then(|major| major.parse().ok()).unwrap_or(0);
     match major {
         ..7 if topology == Topology::Cluster => Level::Error.finding(
-            "version",
+            Check::Version,
             found,
             "Waiters are notified through sharded Pub/Sub, which requires Redis 7.0.",
             "Upgrade to Redis 7.0 or later.",
         ),
         _ => Level::Note
             .finding(
-                "version",
+                Check::Version,
                 found,
                 "Tenure is not tested with this version.",
                 "Use a tested version, or test this one with `tenure torture`.",
@@ -252,11 +253,11 @@ fn check_eviction(node: &Node<'_>) -> Finding {
     let used = node.info.number("used_memory");
     let policy = node.info.text("maxmemory_policy");
     if limit == 0.0 {
-        return Finding::ok("eviction", "memory has no limit, so nothing is evicted");
+        return Finding::ok(Check::Eviction, "memory has no limit, so nothing is evicted");
     }
     if policy != "noeviction" {
         return Level::Error.finding(
-            "eviction",
+            Check::Eviction,
             format!("maxmemory-policy is {policy}"),
             "When memory is full, the server evicts held locks, and other clients can then acquire them.",
             "Set maxmemory-policy noeviction, or use a dedicated server for locks.",
@@ -264,12 +265,12 @@ fn check_eviction(node: &Node<'_>) -> Finding {
     }
     match used / limit {
         NEAR_LIMIT.. => Level::Warning.finding(
-            "eviction",
+            Check::Eviction,
             format!("{:.0}% of maxmemory is used", used / limit * 100.0),
             "When memory is full, no lock is granted.",
             "Raise maxmemory, or use a dedicated server for locks.",
         ),
-        _ => Finding::ok("eviction", "noeviction"),
+        _ => Finding::ok(Check::Eviction, "noeviction"),
     }
 }
 
@@ -278,17 +279,17 @@ fn check_persistence(node: &Node<'_>, topology: Topology) -> Finding {
     let has_append_only_file = node.info.text("aof_enabled") == "1";
     let fsync_policy = node.config.text("appendfsync");
     if has_append_only_file && fsync_policy == "always" {
-        return Finding::ok("persistence", "appendonly, appendfsync always");
+        return Finding::ok(Check::Persistence, "appendonly, appendfsync always");
     }
     if topology == Topology::Redlock {
         return Finding::ok(
-            "persistence",
+            Check::Persistence,
             "a server that lost its last writes is detected, and does not vote for max_ttl",
         );
     }
     if has_append_only_file {
         return Level::Note.finding(
-            "persistence",
+            Check::Persistence,
             format!(
                 "appendonly, appendfsync {}",
                 if fsync_policy.is_empty() { "unknown" } else { fsync_policy }
@@ -300,7 +301,7 @@ fn check_persistence(node: &Node<'_>, topology: Topology) -> Finding {
         );
     }
     Level::Warning.finding(
-        "persistence",
+        Check::Persistence,
         "appendonly is off",
         "A restart loses all locks, so other clients can acquire them while their holders are still working.",
         "Set appendonly yes, and check the fencing token at the resource.",
@@ -314,7 +315,7 @@ fn check_writes(node: &Node<'_>) -> Vec<Finding> {
         || (failed("rdb_last_bgsave_status") && node.config.text("stop-writes-on-bgsave-error") != "no")
     {
         found.push(Level::Error.finding(
-            "writes",
+            Check::Writes,
             "the server's last attempt to save its data failed",
             "The server rejects writes, so no lock is granted.",
             "Check the server's log and disk.",
@@ -322,7 +323,7 @@ fn check_writes(node: &Node<'_>) -> Vec<Finding> {
     }
     if node.config.text("replica-read-only") == "no" {
         found.push(Level::Warning.finding(
-            "writes",
+            Check::Writes,
             "replica-read-only is no",
             "After a demotion, this server keeps granting locks to connected clients for a few seconds.",
             "Set replica-read-only yes.",
@@ -342,22 +343,22 @@ fn check_replicas(node: &Node<'_>, topology: Topology, url: &Url) -> Option<Find
     let has_replicas = count > 0.0;
     match topology {
         Topology::Redlock if has_replicas => Some(Level::Warning.finding(
-            "replicas",
+            Check::Replicas,
             count,
             "A promoted replica may vote again without knowing which locks were granted.",
             "Run Redlock servers without replicas.",
         )),
         _ if has_replicas && waits_for_replicas => {
-            Some(Finding::ok("replicas", format!("{count}; acquisitions wait for replication")))
+            Some(Finding::ok(Check::Replicas, format!("{count}; acquisitions wait for replication")))
         }
         _ if has_replicas => Some(Level::Warning.finding(
-            "replicas",
+            Check::Replicas,
             format!("{count}, and acquisitions do not wait for replication"),
             "A promoted replica may lack the latest acquisitions, so two clients may hold the same lock.",
             "Add min_replicas=1 to the URL, and check the fencing token at the resource.",
         )),
         Topology::Sentinel | Topology::Cluster => Some(Level::Warning.finding(
-            "replicas",
+            Check::Replicas,
             if requires_replicas { "none, so the server rejects writes" } else { "none" },
             "No replica can take over if this server fails.",
             "Add a replica.",
@@ -378,15 +379,15 @@ fn primary<'a>(url: &'a Url, findings: &mut Vec<Finding>) -> Result<Server<'a>> 
     let all = number("num-other-sentinels") + 1;
     let quorum = number("quorum");
     findings.push(match all {
-        3.. if quorum * 2 > all => Finding::ok("sentinels", format!("{all}, with a quorum of {quorum}")),
+        3.. if quorum * 2 > all => Finding::ok(Check::Sentinels, format!("{all}, with a quorum of {quorum}")),
         3.. => Level::Warning.finding(
-            "sentinels",
+            Check::Sentinels,
             format!("the quorum is {quorum} of {all}"),
             "A partitioned minority of Sentinels can declare a healthy primary down.",
             "Set the quorum to a majority.",
         ),
         _ => Level::Warning.finding(
-            "sentinels",
+            Check::Sentinels,
             all,
             "If one Sentinel fails, no failover is possible.",
             "Run three Sentinels on separate machines.",
@@ -402,9 +403,9 @@ fn primaries<'a>(url: &'a Url, findings: &mut Vec<Finding>) -> Result<Primaries<
         Settings::parse(&node.connection.demand(&["CLUSTER", "INFO"])?.text().unwrap_or_default(), ':');
     let field = |name: &str| reply.0.get(name).map_or("?", String::as_str);
     findings.push(match (field("cluster_state"), field("cluster_slots_ok")) {
-        ("ok", "16384") => Finding::ok("cluster", "all slots are served"),
+        ("ok", "16384") => Finding::ok(Check::Cluster, "all slots are served"),
         (state, slots) => Level::Error.finding(
-            "cluster",
+            Check::Cluster,
             format!("state {state}, {slots} of 16384 slots are served"),
             "Locks in slots that are not served cannot be acquired.",
             "Run redis-cli --cluster check.",
@@ -421,7 +422,9 @@ fn primaries<'a>(url: &'a Url, findings: &mut Vec<Finding>) -> Result<Primaries<
     let count = found.serving.len();
     let why = "If one primary fails, the others lack the majority that is needed to promote its replica.";
     findings.push(
-        Level::Warning.finding("primaries", count, why, "Run at least three primaries.").unless(count >= 3),
+        Level::Warning
+            .finding(Check::Primaries, count, why, "Run at least three primaries.")
+            .unless(count >= 3),
     );
     Ok(found)
 }
@@ -446,7 +449,7 @@ fn check_voters(servers: &[(String, u16)]) -> Finding {
     hosts.dedup();
     if hosts.len() < count {
         return Level::Warning.finding(
-            "voters",
+            Check::Voters,
             format!("{count} servers on {} machines", hosts.len()),
             "Servers on the same machine fail together, and share their clock.",
             "Run each server on a separate machine.",
@@ -454,12 +457,12 @@ fn check_voters(servers: &[(String, u16)]) -> Finding {
     }
     match count % 2 {
         0 => Level::Note.finding(
-            "voters",
+            Check::Voters,
             count,
             "An even number of servers tolerates no more failures than one server fewer.",
             "Add or remove one server.",
         ),
-        _ => Finding::ok("voters", format!("{count}, of which {} may fail", count / 2)),
+        _ => Finding::ok(Check::Voters, format!("{count}, of which {} may fail", count / 2)),
     }
 }
 

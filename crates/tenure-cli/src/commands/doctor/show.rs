@@ -11,7 +11,7 @@ const INDENT: &str = "         ";
 pub(super) fn text(report: &Report) -> String {
     let mut text = format!("{}\n", report.url);
     for Finding { level, check, found, why, advice } in &report.findings {
-        let found = columns::wrap(&format!("{check}: {found}"), INDENT, WIDTH);
+        let found = columns::wrap(&format!("{}: {found}", check.display_name()), INDENT, WIDTH);
         text.push_str(&format!("\n{:<9}{}", name(*level), found.trim_start()));
         for detail in [why, advice].into_iter().filter(|detail| !detail.is_empty()) {
             text.push_str(&format!("\n{}", columns::wrap(detail, INDENT, WIDTH)));

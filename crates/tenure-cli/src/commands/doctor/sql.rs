@@ -7,6 +7,7 @@ use tenure::engine::mysql::Installation;
 use tenure::engine::postgres::is_current_query;
 use tenure::{Guarantees, Wakes};
 
+use super::check::Check;
 use super::clock::Reading;
 use super::finding::{Finding, Level};
 use super::settings::Settings;
@@ -114,12 +115,12 @@ async fn postgres(connection: &mut PgConnection, url: &str, promises: &Guarantee
     }
     findings.push(match promises.wakes {
         Wakes::Poll => Level::Note.finding(
-            "pooler",
+            Check::Pooler,
             "the connection goes through a transaction pooler",
             "Notifications do not pass through the pooler, so waiters must poll.",
             "Connect directly to the server. Each client needs only a few connections.",
         ),
-        _ => Finding::ok("pooler", "no pooler blocks notifications"),
+        _ => Finding::ok(Check::Pooler, "no pooler blocks notifications"),
     });
     Ok(findings)
 }
@@ -127,7 +128,7 @@ async fn postgres(connection: &mut PgConnection, url: &str, promises: &Guarantee
 fn postgres_commits(settings: &Settings) -> Finding {
     if settings.text("fsync") == "off" {
         return Level::Error.finding(
-            "commits",
+            Check::Durability,
             "fsync is off",
             "If the machine fails, the database may be corrupted, including all locks.",
             "Set fsync on.",
@@ -135,13 +136,13 @@ fn postgres_commits(settings: &Settings) -> Finding {
     }
     match settings.text("synchronous_commit") {
         "off" => Level::Warning.finding(
-            "commits",
+            Check::Durability,
             "synchronous_commit is off",
             "Current functions override it. With outdated ones, the crash of any server process can lose the latest \
              acquisitions, so that two clients hold a lock.",
             "Set synchronous_commit on.",
         ),
-        other => Finding::ok("commits", format!("synchronous_commit {other}")),
+        other => Finding::ok(Check::Durability, format!("synchronous_commit {other}")),
     }
 }
 
@@ -149,7 +150,7 @@ fn postgres_limits(settings: &Settings) -> Finding {
     let idle = settings.number("idle_session_timeout");
     if idle > 0.0 && idle < MIN_IDLE_TIMEOUT_SECONDS * 1000.0 {
         return Level::Warning.finding(
-            "limits",
+            Check::Timeouts,
             format!("idle_session_timeout is {idle} ms"),
             "Clients lose their connections while they hold or wait for a lock, and reconnect constantly.",
             "Disable the timeout for Tenure's user (ALTER ROLE … SET idle_session_timeout = 0).",
@@ -159,14 +160,14 @@ fn postgres_limits(settings: &Settings) -> Finding {
         let limit = settings.number(name);
         if limit > 0.0 && limit < MIN_STATEMENT_TIMEOUT_MS {
             return Level::Warning.finding(
-                "limits",
+                Check::Timeouts,
                 format!("{name} is {limit} ms"),
                 "An acquire request fails if it has to wait briefly for the row of its key.",
                 "Set the timeout to at least two seconds, or to 0, for Tenure's user.",
             );
         }
     }
-    Finding::ok("limits", "the idle, statement and lock timeouts are long enough")
+    Finding::ok(Check::Timeouts, "the idle, statement and lock timeouts are long enough")
 }
 
 async fn mysql(connection: &mut MySqlConnection) -> Result<Vec<Finding>> {
@@ -194,7 +195,7 @@ async fn mysql(connection: &mut MySqlConnection) -> Result<Vec<Finding>> {
     findings.extend(mysql_replicas(connection, &settings).await);
     if settings.text("wsrep_on") == "ON" {
         findings.push(Level::Warning.finding(
-            "replicas",
+            Check::Replicas,
             "this is a node of a Galera cluster",
             "Row locks are local to a node. Clients on two nodes may both be granted a lock until one \
              transaction is rolled back.",
@@ -204,7 +205,7 @@ async fn mysql(connection: &mut MySqlConnection) -> Result<Vec<Finding>> {
     let idle = settings.number("wait_timeout");
     if idle < MIN_IDLE_TIMEOUT_SECONDS {
         findings.push(Level::Warning.finding(
-            "limits",
+            Check::Timeouts,
             format!("wait_timeout is {idle} s"),
             "Clients lose their connections while they hold or wait for a lock, and reconnect constantly.",
             "Set wait_timeout to at least one minute.",
@@ -230,7 +231,7 @@ async fn mysql_replicas(connection: &mut MySqlConnection, settings: &Settings) -
     }
     (settings.text("log_bin") == "ON" && !semi_sync).then(|| {
         Level::Note.finding(
-            "replicas",
+            Check::Replicas,
             "this user may not list the replicas, and commits do not wait for replication",
             "If a replica exists and is promoted, it may lack the latest acquisitions.",
             "Run doctor as a user with the REPLICATION SLAVE privilege.",
@@ -250,30 +251,30 @@ async fn switchover(connection: &mut MySqlConnection, installation: Installation
     }
     Ok(if ignores_read_only {
         Level::Warning.finding(
-            "switchover",
+            Check::Switchover,
             "this user can write despite read_only",
             "A request at the moment of a switchover can be committed on the old primary, which can stop replication.",
             "Connect clients as a user who has only the EXECUTE privilege.",
         )
     } else if installation.definer_ignores_read_only {
         Level::Note.finding(
-            "switchover",
+            Check::Switchover,
             "the definer of the procedures can write despite read_only",
             "This user's commits are still rejected on a demoted primary, but those of a privileged client may not be.",
             "Do not connect clients as a privileged user, and do not run an older version's init as one.",
         )
     } else {
-        Finding::ok("switchover", "this user cannot write to a read-only server")
+        Finding::ok(Check::Switchover, "this user cannot write to a read-only server")
     })
 }
 
 fn current_procedures() -> Finding {
-    Finding::ok("procedures", "the procedures are current")
+    Finding::ok(Check::Procedures, "the procedures are current")
 }
 
 fn outdated_procedures() -> Finding {
     Level::Warning.finding(
-        "procedures",
+        Check::Procedures,
         "the procedures are outdated",
         "The procedures work, but lack safety fixes, such as those for switchovers.",
         "Run `tenure init` with this version, as a user who may create procedures.",
@@ -284,13 +285,13 @@ fn mysql_commits(settings: &Settings) -> Finding {
     let flush = settings.text("innodb_flush_log_at_trx_commit");
     if flush != "1" {
         return Level::Warning.finding(
-            "commits",
+            Check::Durability,
             format!("innodb_flush_log_at_trx_commit is {flush}"),
             LOST_COMMITS,
             "Set innodb_flush_log_at_trx_commit to 1.",
         );
     }
-    Finding::ok("commits", "every commit is flushed to disk")
+    Finding::ok(Check::Durability, "every commit is flushed to disk")
 }
 
 const CONNECTIONS_ADVICE: &str = "Raise max_connections, or find out which client leaves connections open.";
@@ -302,7 +303,7 @@ const LOST_COMMITS: &str = "If the machine fails, the latest acquisitions may be
 fn isolation(level: &str) -> Finding {
     let level = level.to_lowercase().replace('-', " ");
     Level::Note.finding(
-        "isolation",
+        Check::Isolation,
         &level,
         "After its first read, a transaction keeps that snapshot, even if another holder has written since.",
         "In a fenced transaction, enter the fence before the first read.",
@@ -319,10 +320,10 @@ enum Replication {
 
 fn replicas(replication: Replication) -> Finding {
     if replication == Replication::Synchronous {
-        return Finding::ok("replicas", "commits wait for replication");
+        return Finding::ok(Check::Replicas, "commits wait for replication");
     }
     Level::Warning.finding(
-        "replicas",
+        Check::Replicas,
         "commits do not wait for replication",
         "A promoted replica may lack the latest acquisitions, so two clients may hold the same lock.",
         "Use synchronous replication, and check the fencing token at the resource.",

@@ -3,6 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 
 use super::Result;
+use super::check::Check;
 use super::finding::{Finding, Level};
 use crate::args::engine_url::sqlite_path;
 
@@ -16,20 +17,20 @@ pub(super) fn examine(url: &str) -> Result<Vec<Finding>> {
     let kind = u64::try_from(rustix::fs::statfs(path)?.f_type)? & 0xffff_ffff;
     let place = if NETWORK_FILE_SYSTEMS.contains(&kind) {
         Level::Error.finding(
-            "place",
+            Check::FileSystem,
             format!("{} is on a network file system", path.display()),
             "Network file systems do not reliably provide the file locks that SQLite needs, so the file \
              may be corrupted.",
             "Move the file to a local disk, or use a server.",
         )
     } else {
-        Finding::ok("place", "on a local file system; locks cover only this machine's processes")
+        Finding::ok(Check::FileSystem, "on a local file system; locks cover only this machine's processes")
     };
     let mode = std::fs::metadata(path)?.permissions().mode();
     let access = match mode & 0o002 {
-        0 => Finding::ok("access", format!("mode {:o}", mode & 0o777)),
+        0 => Finding::ok(Check::FileAccess, format!("mode {:o}", mode & 0o777)),
         _ => Level::Warning.finding(
-            "access",
+            Check::FileAccess,
             "the file is world-writable",
             "Any user of this machine can release locks.",
             "Remove that permission (chmod o-w), and share the file through a group.",

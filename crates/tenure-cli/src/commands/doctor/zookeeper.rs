@@ -6,6 +6,7 @@ use tenure::engine::Url;
 use tenure_raw::zookeeper::{Zk, word_over};
 
 use super::Result;
+use super::check::Check;
 use super::finding::{Finding, Level, NEAR_LIMIT};
 use super::server::{Server, Stream};
 use super::settings::Settings;
@@ -62,7 +63,7 @@ fn check_server(server: &Server<'_>, reply: &str, server_count: usize) -> Vec<Fi
     let numbers: Vec<u32> = version.split('.').filter_map(|number| number.parse().ok()).collect();
     let mut found = vec![match numbers[..] {
         [3, ..5, ..] | [3, 5, ..3] => Level::Warning.finding(
-            "version",
+            Check::Version,
             version,
             "Container nodes require 3.5.3, so the directories of locks are never removed.",
             "Upgrade to 3.8 or later.",
@@ -71,7 +72,7 @@ fn check_server(server: &Server<'_>, reply: &str, server_count: usize) -> Vec<Fi
     }];
     if reply.text("Mode") == "standalone" && server_count <= 1 {
         found.push(Level::Warning.finding(
-            "servers",
+            Check::Servers,
             "1, in standalone mode",
             "If this server fails, no lock can be acquired, and holders lose their locks.",
             "Run three servers on separate machines, and list all of them in the URL.",
@@ -87,7 +88,7 @@ fn check_sessions(conf: &str) -> Finding {
     let bounds = ["tickTime", "minSessionTimeout", "maxSessionTimeout"].map(|name| conf.get::<u64>(name));
     let [Some(tick), Some(min_timeout), Some(most)] = bounds else {
         return Level::Note.finding(
-            "sessions",
+            Check::Sessions,
             "the server does not report the bounds of its session timeout",
             "These bounds limit the TTL of locks.",
             "Enable the conf command: 4lw.commands.whitelist=srvr,conf",
@@ -96,14 +97,14 @@ fn check_sessions(conf: &str) -> Finding {
     let found = format!("from {:?} to {:?}", Duration::from_millis(min_timeout), Duration::from_millis(most));
     if min_timeout < tick * 2 {
         Level::Error.finding(
-            "sessions",
+            Check::Sessions,
             format!("{found}, with ticks of {tick} ms"),
             "Tenure assumes that a tick is half of the minimum session timeout, so holders overestimate \
              how long their leases are valid.",
             "Set minSessionTimeout to at least two ticks.",
         )
     } else {
-        Finding::ok("sessions", found)
+        Finding::ok(Check::Sessions, found)
     }
 }
 
@@ -112,9 +113,9 @@ fn check_max_buffer(server: &Server<'_>) -> Result<Finding> {
     let mut zk = session(server)?;
     let name = format!("/{}", "x".repeat(PROBE_BYTES));
     Ok(match zk.node(&name) {
-        Ok(_) => Finding::ok("jute.maxbuffer", "1 MB or more"),
+        Ok(_) => Finding::ok(Check::JuteMaxBuffer, "1 MB or more"),
         Err(_) => Level::Warning.finding(
-            "jute.maxbuffer",
+            Check::JuteMaxBuffer,
             "less than 1 MB",
             "The queue of a key with many waiters cannot be listed, so its locks stall.",
             "Restore the default of jute.maxbuffer.",
@@ -145,15 +146,18 @@ fn check_directories(server: &Server<'_>, path: &str) -> Result<Vec<Finding>> {
     }
     let numbers = match most / MAX_ENTRIES {
         NEAR_LIMIT.. => Level::Warning.finding(
-            "numbers",
+            Check::SequenceNumbers,
             format!("{busiest:?} has had {most} entries"),
             "After two billion entries, the sequence numbers are exhausted and the key cannot be locked.",
             "Delete that directory while no client uses it.",
         ),
-        _ => Finding::ok("numbers", format!("at most {most} of two billion sequence numbers are used")),
+        _ => Finding::ok(
+            Check::SequenceNumbers,
+            format!("at most {most} of two billion sequence numbers are used"),
+        ),
     };
     let removed = Level::Warning.finding(
-        "containers",
+        Check::ContainerNodes,
         format!("{empty} of {seen} directories are empty"),
         "The servers should remove a directory one minute after its last use. Leftover directories use \
          memory on every server.",

@@ -6,6 +6,7 @@ use futures_util::future::try_join_all;
 use tenure::Result;
 
 use super::records::Records;
+use crate::commands::doctor::check::Check;
 use crate::commands::doctor::clock::MAX_OFFSET;
 use crate::commands::doctor::finding::{Finding, Level};
 
@@ -46,7 +47,7 @@ fn judge(offsets: &[Offset], skew: Option<Duration>) -> Finding {
         let level =
             if skew.is_some_and(|skew| spread > skew.as_secs_f64()) { Level::Error } else { Level::Warning };
         return level.finding(
-            "clock",
+            Check::Clock,
             format!("the store's clocks differ from each other by at least {spread:.1} s"),
             "If they differ by more than the URL's skew, a held lock can be granted again.",
             "Synchronize the servers, and any proxy in front of them, with NTP. Until then, raise skew in the URL.",
@@ -59,7 +60,7 @@ fn judge(offsets: &[Offset], skew: Option<Duration>) -> Finding {
     };
     Level::Warning
         .finding(
-            "clock",
+            Check::Clock,
             found,
             "The offset does not affect expiry, but locks expire early if the store's clock is later stepped forward.",
             "Synchronize both clocks with NTP. Correct the store's clock while no lock is held.",

@@ -13,6 +13,7 @@ use tenure::{ErrorKind, Result, Tenure};
 
 use self::records::Records;
 use self::scratch::Scratch;
+use super::check::Check;
 use super::finding::{Finding, Level};
 use crate::args::duration;
 use crate::cloud;
@@ -33,15 +34,15 @@ pub(super) async fn examine(
     let measured = cell_name(&format!("{prefix}{measured_key}"));
     // The delay is the URL's `skew`, and a tick for each of two readings.
     let skew = tenure.engine().takeover_delay().map(|delay| delay.saturating_sub(store.profile().tick * 2));
-    let mut findings = Vec::from_iter(store.location().map(|location| Finding::ok("store", location)));
+    let mut findings = Vec::from_iter(store.location().map(|location| Finding::ok(Check::Store, location)));
     findings.extend(check_encryption(&records));
     findings.push(check_listing(&records).await);
-    findings.push(clock::check(&records, &measured, skew).await.unwrap_or_else(not_checked("clock")));
+    findings.push(clock::check(&records, &measured, skew).await.unwrap_or_else(not_checked(Check::Clock)));
     let mut written = Vec::new();
     findings.push(race::check(&records, &prefix, &mut written).await);
     if let Some(record) = written.first() {
         let deleted = check_deleted(&records, record).await;
-        findings.extend(deleted.unwrap_or_else(|error| Some(not_checked("deleted")(error))));
+        findings.extend(deleted.unwrap_or_else(|error| Some(not_checked(Check::DeletedRecords)(error))));
     }
     let mut names = vec![measured];
     names.extend(written.into_iter().map(|record| record.name));
@@ -50,7 +51,7 @@ pub(super) async fn examine(
 }
 
 /// Reports a check that a failed request has ended.
-fn not_checked(check: &'static str) -> impl Fn(tenure::Error) -> Finding {
+fn not_checked(check: Check) -> impl Fn(tenure::Error) -> Finding {
     move |error| {
         Level::Note.finding(
             check,
@@ -66,10 +67,10 @@ fn check_encryption(records: &Records<'_>) -> Option<Finding> {
     #[cfg(feature = "kubernetes")]
     if let Some(leases) = records.downcast::<tenure_kubernetes::LeaseStore>() {
         if leases.verifies_server() {
-            return Some(Finding::ok("line", "encrypted"));
+            return Some(Finding::ok(Check::ConnectionSecurity, "encrypted"));
         }
         return Some(Level::Warning.finding(
-            "line",
+            Check::ConnectionSecurity,
             "the API server's certificate is not verified, or the connection is not encrypted",
             "An attacker on the network can impersonate the server, read the token and grant any lock.",
             "Use https:// and certificate-authority in the kubeconfig, without insecure-skip-tls-verify.",
@@ -78,7 +79,7 @@ fn check_encryption(records: &Records<'_>) -> Option<Finding> {
     #[cfg(feature = "s3")]
     if let Some(bucket) = records.downcast::<tenure::engine::s3::S3Store>() {
         if bucket.is_encrypted() {
-            return Some(Finding::ok("line", "encrypted"));
+            return Some(Finding::ok(Check::ConnectionSecurity, "encrypted"));
         }
         let endpoint = tenure::engine::Url::read(bucket.address().split(',').next()?).ok()?;
         return Some(Finding::tls(&endpoint, "Use an endpoint that begins with https://."));
@@ -88,14 +89,14 @@ fn check_encryption(records: &Records<'_>) -> Option<Finding> {
 
 async fn check_listing(records: &Records<'_>) -> Finding {
     match records.list().await {
-        Ok(()) => Finding::ok("listing", "this user may list the locks"),
+        Ok(()) => Finding::ok(Check::Listing, "this user may list the locks"),
         Err(error) if error.kind() == ErrorKind::Denied => Level::Note.finding(
-            "listing",
+            Check::Listing,
             error,
             "Locks work without this permission, but `tenure who` works only with a key.",
             "Grant the optional permissions that the engine's documentation lists.",
         ),
-        Err(error) => not_checked("listing")(error),
+        Err(error) => not_checked(Check::Listing)(error),
     }
 }
 
@@ -108,13 +109,13 @@ async fn check_deleted(records: &Records<'_>, record: &Scratch) -> Result<Option
     records.delete(&record.name).await?;
     Ok(Some(match records.write(&record.write_over(&reading)).await? {
         Written::Done { .. } => Level::Warning.finding(
-            "deleted",
+            Check::DeletedRecords,
             "the store accepts a conditional replace of a deleted record",
             "If a lock's record is deleted, an outdated write can bring it back, so its holder may not notice the \
              deletion.",
             "Upgrade the store. Until then, let nothing delete the records of keys that are in use.",
         ),
-        _ => Finding::ok("deleted", "the store rejects a conditional replace of a deleted record"),
+        _ => Finding::ok(Check::DeletedRecords, "the store rejects a conditional replace of a deleted record"),
     }))
 }
 
@@ -128,13 +129,15 @@ async fn clean_up(records: &Records<'_>, names: &[String]) -> Finding {
             last_error = Some(error);
         }
     }
-    let Some(error) = last_error else { return Finding::ok("cleanup", "doctor has left no record behind") };
+    let Some(error) = last_error else {
+        return Finding::ok(Check::Cleanup, "doctor has left no record behind");
+    };
     if remaining.len() > MAX_NAMED_RECORDS {
         let others = remaining.split_off(2).len();
         remaining.push(format!("and {others} more whose names begin with tenure-doctor-"));
     }
     Level::Note.finding(
-        "cleanup",
+        Check::Cleanup,
         format!("doctor could not delete {}: {error}", remaining.join(", ")),
         "Locks need no permission to delete, and these records are harmless.",
         "Delete them as a user who may, or leave them to `tenure prune` on Kubernetes or to a lifecycle rule on S3.",

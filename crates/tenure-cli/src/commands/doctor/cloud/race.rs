@@ -8,6 +8,7 @@ use tenure::{Error, Result};
 
 use super::records::Records;
 use super::scratch::Scratch;
+use crate::commands::doctor::check::Check;
 use crate::commands::doctor::finding::{Finding, Level};
 
 /// How many writes compete in one race.
@@ -46,7 +47,7 @@ pub(super) async fn check(records: &Records<'_>, prefix: &str, written: &mut Vec
     let found = format!(
         "exactly one of {WRITERS} writers won each race: {creates} to create a record, {ROUNDS} to replace it"
     );
-    warnings.into_iter().next().unwrap_or_else(|| Finding::ok("race", found))
+    warnings.into_iter().next().unwrap_or_else(|| Finding::ok(Check::ConcurrentWrites, found))
 }
 
 /// Lets writes compete to create the record, or to replace it if it exists.
@@ -61,7 +62,7 @@ async fn race(records: &Records<'_>, record: &Scratch) -> Result<Option<Finding>
     let timeout = records.timeout;
     let slowness = (elapsed > timeout).then(|| {
         Level::Warning.finding(
-            "race",
+            Check::ConcurrentWrites,
             format!(
                 "{WRITERS} concurrent {kind} of one record took {elapsed:.1?}, but the timeout is {timeout:?}"
             ),
@@ -74,7 +75,7 @@ async fn race(records: &Records<'_>, record: &Scratch) -> Result<Option<Finding>
 
 fn unfinished(error: &Error) -> Finding {
     Level::Warning.finding(
-        "race",
+        Check::ConcurrentWrites,
         format!("not checked: {error}"),
         "Mutual exclusion depends on this check, and clients that compete for a lock can fail in the same way.",
         "Fix the cause that the message names, or raise timeout in the URL if the store is slow. Run doctor again.",
@@ -87,7 +88,7 @@ fn judge(kind: &str, replies: Vec<Result<Written>>) -> Result<Option<Finding>> {
     let found = format!("{winners} of {} concurrent {kind} of one record succeeded", replies.len());
     if winners > 1 {
         return Ok(Some(Level::Error.finding(
-            "race",
+            Check::ConcurrentWrites,
             found,
             "The store's conditional writes are not atomic, so several clients can hold one lock.",
             "Use another store, or MinIO with a single server pool. If a proxy or a cache is in front of \
@@ -100,7 +101,7 @@ fn judge(kind: &str, replies: Vec<Result<Written>>) -> Result<Option<Finding>> {
     }
     Ok((winners == 0).then(|| {
         Level::Warning.finding(
-            "race",
+            Check::ConcurrentWrites,
             found,
             "The store rejects all writes that compete, or throttles them, so a contended lock is slow to acquire.",
             "Check the store's rate limits, and run doctor again.",

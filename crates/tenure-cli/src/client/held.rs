@@ -3,7 +3,7 @@
 use std::slice;
 use std::time::Duration;
 
-use tenure::{Ends, Key, Lease, LeaseSet, LossCause, Moment, Office, Released, Run};
+use tenure::{Ends, Key, Leadership, Lease, LeaseSet, LossCause, Moment, Released, Run};
 use tokio::time;
 
 /// How often to check whether a lease has been extended to its full TTL.
@@ -23,7 +23,7 @@ pub(crate) enum RunResult {
 /// One or more leases. Losing any of them counts as losing all.
 pub(crate) enum Held {
     Locks(LeaseSet),
-    Office(Office),
+    Leadership(Leadership),
     Run(Run),
 }
 
@@ -32,7 +32,7 @@ impl Held {
     pub(crate) fn leases(&self) -> &[Lease] {
         match self {
             Held::Locks(leases) => leases.leases(),
-            Held::Office(office) => slice::from_ref(office.lease()),
+            Held::Leadership(leadership) => slice::from_ref(leadership.lease()),
             Held::Run(run) => slice::from_ref(run.lease()),
         }
     }
@@ -46,7 +46,7 @@ impl Held {
     pub(crate) fn slot(&self) -> Option<(u32, &Lease)> {
         match self {
             Held::Locks(leases) => leases.slot(),
-            Held::Office(_) | Held::Run(_) => None,
+            Held::Leadership(_) | Held::Run(_) => None,
         }
     }
 
@@ -82,7 +82,7 @@ impl Held {
     pub(crate) async fn lost(&self) -> (&Key, LossCause) {
         match self {
             Held::Locks(leases) => leases.lost().await,
-            Held::Office(office) => (office.lease().key(), office.lost().await),
+            Held::Leadership(leadership) => (leadership.lease().key(), leadership.lost().await),
             Held::Run(run) => (run.lease().key(), run.lease().lost().await),
         }
     }
@@ -121,7 +121,7 @@ impl Held {
         ttl: Duration,
         ends: Ends,
     ) -> Result<(), (&Key, LossCause)> {
-        if ends == Ends::Process && !matches!(self, Held::Office(_)) {
+        if ends == Ends::Process && !matches!(self, Held::Leadership(_)) {
             for lease in self.leases() {
                 // If this fails, the lease is renewed at its usual time.
                 let _ = lease.extend(ttl).await;
@@ -145,7 +145,7 @@ impl Held {
     pub(crate) async fn release(self, result: RunResult) -> tenure::Result<Released> {
         match self {
             Held::Locks(leases) => leases.release().await,
-            Held::Office(office) => office.resign().await,
+            Held::Leadership(leadership) => leadership.resign().await,
             Held::Run(run) => match run.end(result == RunResult::Succeeded).await {
                 Err(error) if error.is_lost() => Ok(Released::WasLost),
                 ended => ended,

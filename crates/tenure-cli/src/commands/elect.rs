@@ -99,8 +99,8 @@ async fn campaign_and_run(args: &Elect, session: &mut Session) -> Result<Exit, F
         let campaign = retries.retry(|_| election.campaign(&args.value));
         let campaign = waiting::reporting(&session.tenure, &args.key, None, campaign);
         // Dropping the campaign ends the candidacy.
-        let office = session.signals.interrupt(campaign).await??;
-        match job.run(Held::Office(office), Standby::default(), session).await {
+        let leadership = session.signals.interrupt(campaign).await??;
+        match job.run(Held::Leadership(leadership), Standby::default(), session).await {
             End::Exit(exit) => return Ok(exit),
             End::LostAndInterrupted(signal) => return Err(signal.into()),
             End::Lost => {}

@@ -18,7 +18,7 @@ Examples:
   tenure engines
   tenure engines --json | jq -r 'select(.fifo).name'
 
-FIFO means that waiters are served in order of arrival. WAKES is how a waiter learns that the lock is free. NOTES \
+FIFO means that waiters are served in order of arrival. WAKES is how a waiter learns that the lock is free. RUN-ONCE \
 means that the engine can store the run records that run-once jobs need. SHORTEST and LONGEST are the bounds of the \
 TTL, and QUEUE is the maximum number of waiting clients per key.
 
@@ -54,11 +54,14 @@ struct Row {
     converts: bool,
     fifo: bool,
     wakes: &'static str,
-    notes: bool,
+    #[serde(rename = "notes")]
+    run_records: bool,
     token: &'static str,
     exclusion: &'static str,
-    shortest_term_ms: u64,
-    longest_term_ms: u64,
+    #[serde(rename = "shortest_term_ms")]
+    shortest_ttl_ms: u64,
+    #[serde(rename = "longest_term_ms")]
+    longest_ttl_ms: u64,
     longest_queue: usize,
 }
 
@@ -82,11 +85,11 @@ impl From<Known> for Row {
                 Wakes::Watch => "watch",
                 _ => "poll",
             },
-            notes,
+            run_records: notes,
             token,
             exclusion,
-            shortest_term_ms: json::millis(known.promises.shortest_term),
-            longest_term_ms: json::millis(known.promises.longest_term),
+            shortest_ttl_ms: json::millis(known.promises.shortest_term),
+            longest_ttl_ms: json::millis(known.promises.longest_term),
             longest_queue: known.promises.longest_queue,
         }
     }
@@ -118,7 +121,7 @@ fn missing_engines() -> String {
 /// A table of capabilities, followed by each engine's URLs and guarantees.
 fn table(rows: &[Row]) -> String {
     let yes_or_no = |is_supported: bool| if is_supported { "yes" } else { "no" }.to_owned();
-    let headings = ["NAME", "MODES", "FIFO", "WAKES", "NOTES", "SHORTEST", "LONGEST", "QUEUE"];
+    let headings = ["NAME", "MODES", "FIFO", "WAKES", "RUN-ONCE", "SHORTEST", "LONGEST", "QUEUE"];
     let mut lines = vec![headings.map(str::to_owned)];
     lines.extend(rows.iter().map(|row| {
         [
@@ -126,9 +129,9 @@ fn table(rows: &[Row]) -> String {
             row.modes.join(", "),
             yes_or_no(row.fifo),
             row.wakes.to_owned(),
-            yes_or_no(row.notes),
-            format_ttl(row.shortest_term_ms),
-            format_ttl(row.longest_term_ms),
+            yes_or_no(row.run_records),
+            format_ttl(row.shortest_ttl_ms),
+            format_ttl(row.longest_ttl_ms),
             row.longest_queue.to_string(),
         ]
     }));

@@ -298,11 +298,11 @@ fn capabilities_page() -> String {
     write_table(&mut page, &headings, engines.iter().map(limits_row));
 
     page.push_str("\n## Guarantees\n");
-    for Known { urls, promises } in &engines {
+    for Known { urls, promises: guarantees } in &engines {
         let urls: Vec<String> = urls.iter().map(|url| format!("`{url}`")).collect();
-        let exclusion = if promises.exclusion.is_empty() { "nothing" } else { promises.exclusion };
-        let _ = writeln!(page, "\n### {}\n\n- **URL:** {}", promises.engine, urls.join(" or "));
-        let _ = writeln!(page, "- **Fencing tokens:** {}", sentence(promises.token));
+        let exclusion = if guarantees.exclusion.is_empty() { "nothing" } else { guarantees.exclusion };
+        let _ = writeln!(page, "\n### {}\n\n- **URL:** {}", guarantees.engine, urls.join(" or "));
+        let _ = writeln!(page, "- **Fencing tokens:** {}", sentence(guarantees.token));
         let _ = writeln!(page, "- **Mutual exclusion can fail after:** {}", sentence(exclusion));
     }
     page
@@ -313,9 +313,10 @@ fn engine_link(known: &Known) -> String {
 }
 
 fn primitives_row(known: &Known) -> Vec<String> {
-    let promises = &known.promises;
+    let guarantees = &known.promises;
     let mut row = vec![engine_link(known)];
-    for is_supported in [promises.shared, promises.permits, promises.converts, promises.notes, promises.fifo]
+    for is_supported in
+        [guarantees.shared, guarantees.permits, guarantees.converts, guarantees.notes, guarantees.fifo]
     {
         row.push(if is_supported { "yes" } else { "no" }.to_owned());
     }
@@ -323,27 +324,27 @@ fn primitives_row(known: &Known) -> Vec<String> {
 }
 
 fn limits_row(known: &Known) -> Vec<String> {
-    let promises = &known.promises;
-    let wakeup = match promises.wakes {
-        Wakes::Push if !promises.fifo => "hint from the releasing client",
+    let guarantees = &known.promises;
+    let wakeup = match guarantees.wakes {
+        Wakes::Push if !guarantees.fifo => "hint from the releasing client",
         Wakes::Push => "handoff by the releasing client",
         Wakes::Watch => "notification from the store",
         Wakes::Poll => "polling",
         other => panic!("the page needs a description of {other:?}"),
     };
-    let end = match promises.ends {
+    let end = match guarantees.ends {
         Ends::Term => "with its TTL",
         Ends::Connection => "with its connection or its TTL",
         Ends::Process => "with its process, or with its TTL if it was never renewed",
         other => panic!("the page needs a description of {other:?}"),
     };
-    let queue = if promises.fifo { promises.longest_queue.to_string() } else { "no queue".to_owned() };
+    let queue = if guarantees.fifo { guarantees.longest_queue.to_string() } else { "no queue".to_owned() };
     vec![
         engine_link(known),
         wakeup.to_owned(),
         end.to_owned(),
-        format_ttl(millis(promises.shortest_term)),
-        format_ttl(millis(promises.longest_term)),
+        format_ttl(millis(guarantees.shortest_term)),
+        format_ttl(millis(guarantees.longest_term)),
         queue,
     ]
 }

@@ -82,8 +82,10 @@ struct Report {
     roundtrip_p50_us: u128,
     roundtrip_p99_us: u128,
     roundtrip_max_us: u128,
-    term_ms: u64,
-    shortest_safe_term_ms: u64,
+    #[serde(rename = "term_ms")]
+    ttl_ms: u64,
+    #[serde(rename = "shortest_safe_term_ms")]
+    shortest_safe_ttl_ms: u64,
 }
 
 /// Runs `tenure doctor`.
@@ -128,8 +130,8 @@ async fn examine(url: &EngineUrl, ttl: Option<Duration>) -> Result<Report, Error
         roundtrip_p50_us: latency.p50.as_micros(),
         roundtrip_p99_us: latency.p99.as_micros(),
         roundtrip_max_us: latency.max.as_micros(),
-        term_ms: json::millis(ttl),
-        shortest_safe_term_ms: json::millis(latency.shortest_ttl),
+        ttl_ms: json::millis(ttl),
+        shortest_safe_ttl_ms: json::millis(latency.shortest_ttl),
     })
 }
 

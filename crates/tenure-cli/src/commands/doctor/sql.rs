@@ -44,10 +44,10 @@ const MIN_IDLE_TIMEOUT_SECONDS: f64 = 60.0;
 /// How long an acquire request may have to wait for a row lock.
 const MIN_STATEMENT_TIMEOUT_MS: f64 = 2000.0;
 
-pub(super) async fn examine(url: &str, promises: &Guarantees) -> Result<Vec<Finding>> {
+pub(super) async fn examine(url: &str, guarantees: &Guarantees) -> Result<Vec<Finding>> {
     let checking = async {
         let mut open = Database::from_url(url)?.open().await?;
-        let found = check_database(&mut open, url, promises).await;
+        let found = check_database(&mut open, url, guarantees).await;
         open.close().await;
         found
     };
@@ -57,11 +57,11 @@ pub(super) async fn examine(url: &str, promises: &Guarantees) -> Result<Vec<Find
 async fn check_database(
     open: &mut DatabaseConnection,
     url: &str,
-    promises: &Guarantees,
+    guarantees: &Guarantees,
 ) -> Result<Vec<Finding>> {
     let before = clock(open).await?;
     let mut findings = match open {
-        DatabaseConnection::Postgres(connection, ..) => postgres(connection, url, promises).await?,
+        DatabaseConnection::Postgres(connection, ..) => postgres(connection, url, guarantees).await?,
         DatabaseConnection::Mysql(connection, _) => mysql(connection).await?,
         DatabaseConnection::Sqlite(..) => Vec::new(),
     };
@@ -84,7 +84,7 @@ async fn clock(open: &mut DatabaseConnection) -> Result<Reading> {
     Ok(Reading::new(sent, Duration::from_micros(u64::try_from(micros).unwrap_or(0))))
 }
 
-async fn postgres(connection: &mut PgConnection, url: &str, promises: &Guarantees) -> Result<Vec<Finding>> {
+async fn postgres(connection: &mut PgConnection, url: &str, guarantees: &Guarantees) -> Result<Vec<Finding>> {
     // Only simple queries are used, because a pooler may send the second step of a prepared statement to another
     // session.
     let rows = sqlx::raw_sql(POSTGRES).fetch_all(&mut *connection).await?;
@@ -113,7 +113,7 @@ async fn postgres(connection: &mut PgConnection, url: &str, promises: &Guarantee
         };
         findings.push(replicas(replication));
     }
-    findings.push(match promises.wakes {
+    findings.push(match guarantees.wakes {
         Wakes::Poll => Level::Note.finding(
             Check::Pooler,
             "the connection goes through a transaction pooler",

@@ -48,7 +48,8 @@ pub(super) enum Event {
         token: String,
         raw_token: String,
         owner: String,
-        term_ms: u64,
+        #[serde(rename = "term_ms")]
+        ttl_ms: u64,
         valid_ms: u64,
         valid_until_boot_ms: u64,
         /// The slot number, with `--slot`.
@@ -142,7 +143,7 @@ mod tests {
                     token: token(),
                     raw_token,
                     owner,
-                    term_ms: 30_000,
+                    ttl_ms: 30_000,
                     valid_ms: 29_398,
                     valid_until_boot_ms: 86_400_000,
                     slot: Some(3),

@@ -198,7 +198,7 @@ impl Holding<'_> {
             token: self.token(held),
             raw_token: held.fenced(self.key()).map(|lease| lease.raw_token().to_string()).unwrap_or_default(),
             owner: held.of(self.key()).map(|lease| lease.owner().to_string()).unwrap_or_default(),
-            term_ms: json::millis(ttl),
+            ttl_ms: json::millis(ttl),
             valid_ms: json::millis(held.remaining()),
             valid_until_boot_ms: boot_millis(held.valid_until()),
             slot: held.slot().map(|(number, _)| number),

@@ -187,10 +187,10 @@ impl<'a> Injector<'a> {
             (Fault::Kill, Victim::Worker(_)) => Duration::ZERO,
             _ => within(0.05, 0.7),
         };
-        let note = |pool: &WorkerPool, what: String| pool.note(u32::MAX, What::Fault(what));
+        let record = |pool: &WorkerPool, what: String| pool.record(u32::MAX, What::Fault(what));
         match victim {
             Victim::Server(server) => {
-                note(pool, format!("server {server}: {kind} for {duration:?}"));
+                record(pool, format!("server {server}: {kind} for {duration:?}"));
                 match kind {
                     Fault::Pause => self.servers[server].freeze()?,
                     _ => self.servers[server].crash(),
@@ -198,7 +198,7 @@ impl<'a> Injector<'a> {
             }
             Victim::Worker(worker) => {
                 let number = pool.members[worker].number;
-                note(pool, format!("worker {number}: {kind} for {duration:?}"));
+                record(pool, format!("worker {number}: {kind} for {duration:?}"));
                 match (kind, &pool.members[worker].proxy) {
                     (Fault::Pause, _) => pool.pause(worker)?,
                     (Fault::Kill, _) => pool.replace(worker)?,

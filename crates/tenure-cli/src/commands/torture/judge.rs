@@ -52,13 +52,15 @@ pub(crate) fn judge(args: &Judge) -> Result<Exit, Failure> {
     checked.map_err(|error| Exit::Unavailable.because(format!("judge: {}: {error}", args.file.display())))
 }
 
-/// The metadata of a run, which is the first line of a saved history. The field names are part of the file format.
+/// The metadata of a run, which is the first line of a saved history. The serialized names are part of the file format.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct RunInfo {
     pub(super) engine: String,
-    pub(super) term_ms: u64,
+    #[serde(rename = "term_ms")]
+    pub(super) ttl_ms: u64,
     /// The longest acceptable wait while no fault is in effect.
-    pub(super) patience_ms: u64,
+    #[serde(rename = "patience_ms")]
+    pub(super) max_wait_ms: u64,
     /// The command line that repeats the run.
     pub(super) again: String,
     /// How many times each fault was injected.
@@ -88,7 +90,7 @@ impl RunInfo {
     }
 
     pub(super) fn expectations(&self) -> Expectations {
-        let ttl = longest_term(Duration::from_millis(self.term_ms));
+        let ttl = longest_term(Duration::from_millis(self.ttl_ms));
         Expectations {
             // A waiter that is paused or disconnected loses its position.
             fifo: false,
@@ -96,7 +98,7 @@ impl RunInfo {
             refresh: refresh_interval(ttl),
             request_limit: Duration::from_secs(2),
             slack: Duration::from_secs(1),
-            patience: Duration::from_millis(self.patience_ms),
+            patience: Duration::from_millis(self.max_wait_ms),
             woken_in_vain: 0,
         }
     }

@@ -29,7 +29,7 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// The kinds that are assigned to the keys in rotation. Empty if the engine does not support this kind.
-    pub(super) fn supported_by(self, promises: &Guarantees) -> Vec<Kind> {
+    pub(super) fn supported_by(self, guarantees: &Guarantees) -> Vec<Kind> {
         let mixed = [Kind::Mutex, Kind::Rw, Kind::Permits, Kind::Election];
         let mut kinds = match self {
             Kind::Mixed => mixed.to_vec(),
@@ -37,9 +37,9 @@ impl Kind {
             one => vec![one],
         };
         kinds.retain(|kind| match kind {
-            Kind::Rw => promises.shared,
-            Kind::Permits => promises.permits,
-            Kind::Once | Kind::OnceRetried => promises.notes,
+            Kind::Rw => guarantees.shared,
+            Kind::Permits => guarantees.permits,
+            Kind::Once | Kind::OnceRetried => guarantees.notes,
             _ => true,
         });
         kinds

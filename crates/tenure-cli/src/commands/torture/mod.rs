@@ -171,17 +171,17 @@ async fn run_on(
 ) -> Result<Exit> {
     // Report an invalid URL before anything else.
     let tenure = tenure::connect(url).await?;
-    let promises = tenure.promises().clone();
-    if args.kind.supported_by(&promises).is_empty() {
+    let guarantees = tenure.promises().clone();
+    if args.kind.supported_by(&guarantees).is_empty() {
         let reason =
-            format!("{}: the engine does not support --kind {}", promises.engine, name_of(&args.kind));
+            format!("{}: the engine does not support --kind {}", guarantees.engine, name_of(&args.kind));
         return Ok(log::explain(Exit::Usage, &reason));
     }
     let seed = args.seed.unwrap_or_else(|| rand::rng().random_range(0..1_000_000));
-    let ttl = DEFAULT_TTL.max(promises.shortest_term);
+    let ttl = DEFAULT_TTL.max(guarantees.shortest_term);
     let prefix = format!("tenure-torture/{:08x}/", rand::rng().random::<u32>());
     let Selection { random, operations, skipped } = Selection::of(&args.faults, url, args.local);
-    let mut job = job_of(args, &promises, &prefix, ttl)?;
+    let mut job = job_of(args, &guarantees, &prefix, ttl)?;
     job.has_operations = !operations.is_empty();
     if operations.contains(&Fault::DiskFull) {
         job.disk_full_flag = store.as_ref().and_then(|store| store.disk_full_flag());
@@ -210,11 +210,11 @@ async fn run_on(
     };
     tenure.close().await?;
     // Without a FIFO queue, a waiter may be overtaken many times.
-    let max_wait = ttl * if promises.fifo { 2 } else { 15 } + args.slack.unwrap_or_default();
+    let max_wait = ttl * if guarantees.fifo { 2 } else { 15 } + args.slack.unwrap_or_default();
     let info = RunInfo {
-        engine: promises.engine.to_owned(),
-        term_ms: job.term_ms,
-        patience_ms: u64::try_from(max_wait.as_millis())?,
+        engine: guarantees.engine.to_owned(),
+        ttl_ms: job.ttl_ms,
+        max_wait_ms: u64::try_from(max_wait.as_millis())?,
         again: repeat_command(args, seed),
         faults: injector.injected.iter().map(|(fault, count)| (fault.to_string(), *count)).collect(),
         spared: skipped,
@@ -227,14 +227,14 @@ async fn run_on(
 }
 
 /// The workers' job in a run without operations. All keys begin with `prefix`.
-fn job_of(args: &Torture, promises: &Guarantees, prefix: &str, ttl: Duration) -> Result<Job> {
-    let kinds = args.kind.supported_by(promises);
+fn job_of(args: &Torture, guarantees: &Guarantees, prefix: &str, ttl: Duration) -> Result<Job> {
+    let kinds = args.kind.supported_by(guarantees);
     let min_keys = if args.kind == Kind::All { kinds.len() } else { 1 };
     let keys = (0..usize::from(args.keys).max(min_keys)).map(|key| format!("{prefix}{key}")).collect();
     Ok(Job {
         keys,
         kinds,
-        term_ms: u64::try_from(ttl.as_millis())?,
+        ttl_ms: u64::try_from(ttl.as_millis())?,
         fenced: !args.without_fence,
         has_operations: false,
         disk_full_flag: None,

@@ -101,21 +101,21 @@ impl Schedule {
         report: &Sender<io::Result<Fault>>,
     ) -> io::Result<()> {
         let workload = Workload { keys: self.keys, ttl: self.ttl, aborted };
-        let note = |text: String| recorder.record_plain(u32::MAX, What::Fault(text));
+        let record = |text: String| recorder.record_plain(u32::MAX, What::Fault(text));
         for (performed, operation) in self.operations.iter().cycle().enumerate() {
             workload.run_for_ttls(0.5);
             let is_over = performed >= self.operations.len() && Instant::now() >= until;
             if is_over || workload.is_aborted() {
                 break;
             }
-            note(format!("store: {operation} begins"));
+            record(format!("store: {operation} begins"));
             let outcome = match operation {
                 Fault::Prune => {
                     prune::repeatedly(&self.deployment.url(), &workload).map_err(OperationError::from)
                 }
                 other => self.deployment.perform(*other, &workload),
             };
-            note(format!("store: {operation} ends"));
+            record(format!("store: {operation} ends"));
             let _ = report.send(Ok(*operation));
             match outcome {
                 Ok(()) => {}

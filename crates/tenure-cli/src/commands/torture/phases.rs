@@ -60,7 +60,7 @@ pub(super) async fn conclude(
     progress.show("fault injection has ended; the workers are recovering");
     // The leases of killed workers expire, and disconnected workers reconnect.
     tokio::time::sleep(ttl * 2 + Duration::from_secs(1)).await;
-    pool.note(u32::MAX, What::Calm);
+    pool.record(u32::MAX, What::Calm);
     tokio::time::sleep(ttl.max(span / 10)).await;
     // The clients are still connected when the store is inspected. Closing them would hide a lock that they have forgotten.
     let stopped = pool.stop_working().await;
@@ -71,7 +71,7 @@ pub(super) async fn conclude(
         stopped?;
         pool.exit().await?;
     }
-    pool.note(u32::MAX, What::End { holders, waiters: 0, listeners: 0 });
+    pool.record(u32::MAX, What::End { holders, waiters: 0, listeners: 0 });
     Ok(pool.history()?)
 }
 

@@ -100,20 +100,20 @@ impl WorkerPool {
         self.folder.path().join(format!("clock-{number}"))
     }
 
-    pub(super) fn note(&self, client: u32, what: What) {
+    pub(super) fn record(&self, client: u32, what: What) {
         self.recorder.record_plain(client, what);
     }
 
     pub(super) fn pause(&self, member: usize) -> io::Result<()> {
         let Member { number, process, .. } = &self.members[member];
-        self.note(*number, What::StandsStill);
+        self.record(*number, What::StandsStill);
         process.pause()
     }
 
     pub(super) fn resume(&self, member: usize) -> io::Result<()> {
         let Member { number, process, .. } = &self.members[member];
         process.resume()?;
-        self.note(*number, What::GoesOn);
+        self.record(*number, What::GoesOn);
         Ok(())
     }
 
@@ -129,7 +129,7 @@ impl WorkerPool {
         let old = std::mem::replace(&mut self.members[member], replacement);
         let number = old.number;
         // Recorded before the kill: the worker may not have logged its last actions.
-        self.note(number, What::Died);
+        self.record(number, What::Died);
         drop(old);
         Ok(())
     }

@@ -60,7 +60,7 @@ pub(super) struct Job {
     pub(super) keys: Vec<String>,
     /// The kinds that are assigned to the keys in rotation.
     pub(super) kinds: Vec<Kind>,
-    pub(super) term_ms: u64,
+    pub(super) ttl_ms: u64,
     pub(super) fenced: bool,
     /// Whether the store goes through operations.
     pub(super) has_operations: bool,
@@ -96,7 +96,7 @@ pub(crate) async fn work(WorkerArgs { folder, number }: WorkerArgs) -> Result<Ex
 
 async fn work_on(folder: &Path, number: u32) -> Result<()> {
     let job: Job = serde_json::from_slice(&std::fs::read(folder.join(JOB))?)?;
-    let ttl = Duration::from_millis(job.term_ms);
+    let ttl = Duration::from_millis(job.ttl_ms);
     let recorder = recorder(&job, folder, number)?;
     let worker = Worker { client: number, longest_term: longest_term(ttl), recorder };
     if let Some(flag) = job.disk_full_flag.clone() {

@@ -144,14 +144,14 @@ impl Server {
                     Ok(Message::Request { id, client, operation }) => {
                         self.start(id, client, operation, &running);
                     }
-                    Err(malformed) => self.refuse(malformed),
+                    Err(malformed) => self.reject(malformed),
                 }
             }
             self.output.until_below_limit().await;
         }
     }
 
-    fn refuse(&self, Malformed { id, reason }: Malformed) {
+    fn reject(&self, Malformed { id, reason }: Malformed) {
         match id {
             Some(id) if !self.table.is_open(&id) => {
                 self.output.send(Some(&id), &Event::Failed(Problem::invalid(reason)));
@@ -164,7 +164,7 @@ impl Server {
     fn start(self: &Arc<Self>, id: Id, client: u32, operation: Operation, running: &mpsc::Sender<()>) {
         if self.table.is_open(&id) {
             let reason = "this id belongs to a request that is still open; use a new id for each request";
-            return self.refuse(Malformed { id: Some(id), reason: reason.to_owned() });
+            return self.reject(Malformed { id: Some(id), reason: reason.to_owned() });
         }
         // Requests about a lease stay possible at the limit, because a holder must be able to check its lease.
         if self.table.len() >= MAX_REQUESTS && !matches!(operation, Operation::Lease { .. }) {

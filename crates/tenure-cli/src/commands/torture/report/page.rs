@@ -47,7 +47,7 @@ impl Report<'_> {
             ("class", class.to_owned()),
             ("verdict", verdict.to_owned()),
             ("violation", violation),
-            ("promises", self.statistics.guarantees().iter().map(row).collect()),
+            ("guarantees", self.statistics.guarantees().iter().map(row).collect()),
             ("drawn", shown),
             ("times", self.times().iter().map(|(name, times)| distribution(name, times)).collect()),
             ("again", escape_markup(&self.info.again)),
@@ -96,7 +96,8 @@ fn data(history: &History, leases: &[Lease], begun: Moment, violation: Option<Mo
             });
             ends[key][row] = lease.end();
             let is_lost = lease.told.is_some_and(|told| told <= lease.end());
-            let (from, to) = (micros(lease.acquired), micros(lease.end()));
+            let from = micros(lease.acquired);
+            let to = micros(lease.end());
             json!([key, row, lease.client, from, to, lease.token.to_string(), u8::from(is_lost)])
         })
         .collect();

@@ -18,7 +18,7 @@ pub(super) struct Statistics {
     /// How many run-once jobs succeeded.
     pub(super) jobs: usize,
     /// How many holders were notified of a loss.
-    pub(super) told: usize,
+    pub(super) notified: usize,
     /// How long before the lease expired each loss was reported, in ascending order.
     pub(super) notice_times: Vec<Duration>,
     pub(super) accepted: usize,
@@ -26,7 +26,7 @@ pub(super) struct Statistics {
     pub(super) waits: Latencies,
     pub(super) handoffs: Latencies,
     /// The longest wait among the acquires that began after the last fault had ended.
-    pub(super) longest_calm: Duration,
+    pub(super) longest_wait_after_faults: Duration,
 }
 
 impl Statistics {
@@ -47,27 +47,27 @@ impl Statistics {
         }
         let is_success = |annotation: &&Annotation| matches!(annotation, Annotation::JobSucceeded { .. });
         statistics.jobs = history.annotations().iter().filter(is_success).count();
-        let mut given_back = HashMap::new();
+        let mut last_releases = HashMap::new();
         for lease in leases(history) {
             let asked = events[lease.asked_at].at;
             let waited = lease.acquired.since(asked);
             statistics.acquisitions += 1;
             statistics.waits.record(waited);
             if lease.asked_at > calm {
-                statistics.longest_calm = statistics.longest_calm.max(waited);
+                statistics.longest_wait_after_faults = statistics.longest_wait_after_faults.max(waited);
             }
             // This is a handoff if the client was already waiting when the previous holder released.
-            let before = given_back.get(&lease.key).copied().flatten();
+            let before = last_releases.get(&lease.key).copied().flatten();
             if let Some(before) = before.filter(|before| *before > asked && lease.mode == Mode::Exclusive) {
                 statistics.handoffs.record(lease.acquired.since(before));
             }
             if let Some(told) = lease.told {
-                statistics.told += 1;
+                statistics.notified += 1;
                 if told <= lease.valid_until {
                     statistics.notice_times.push(lease.valid_until.since(told));
                 }
             }
-            given_back.insert(lease.key, lease.given_back);
+            last_releases.insert(lease.key, lease.given_back);
         }
         statistics.notice_times.sort_unstable();
         statistics
@@ -81,7 +81,9 @@ impl Statistics {
     /// Each guarantee, with the evidence for it in this run.
     pub(super) fn guarantees(&self) -> Vec<(&'static str, String)> {
         let early = match (self.notice_times.first(), self.median_notice()) {
-            (Some(least), Some(half)) => format!(", {half:.0?} early at p50 and at least {least:.0?} early"),
+            (Some(least), Some(median)) => {
+                format!(", {median:.0?} early at p50 and at least {least:.0?} early")
+            }
             _ => String::new(),
         };
         let mut guarantees = vec![
@@ -91,8 +93,11 @@ impl Statistics {
                 "stale holders are rejected",
                 format!("{} writes rejected, {} accepted", self.rejected, self.accepted),
             ),
-            ("a loss is reported before the lease expires", format!("{} reported{early}", self.told)),
-            ("every waiter is served", format!("longest wait after the faults: {:.0?}", self.longest_calm)),
+            ("a loss is reported before the lease expires", format!("{} reported{early}", self.notified)),
+            (
+                "every waiter is served",
+                format!("longest wait after the faults: {:.0?}", self.longest_wait_after_faults),
+            ),
             ("no lock is left behind", format!("{} waits cancelled", self.abandoned)),
         ];
         if self.jobs > 0 {

@@ -1,8 +1,8 @@
 //! `tenure release --force`: takes a lock from its holder.
 
 use clap::Args;
-use tenure::ErrorKind;
 use tenure::engine::{Holder, View};
+use tenure::{Ends, ErrorKind};
 
 use crate::args::engine_url::EngineArgs;
 use crate::client::retry::RetryBudget;
@@ -65,12 +65,13 @@ pub(crate) async fn release(args: Release) -> Result<Exit, Failure> {
 async fn force_release(args: &Release, session: &mut Session) -> Result<Exit, Failure> {
     let Session { tenure, signals, engine, .. } = session;
     let key = quoted(&args.key);
+    let ends = tenure.guarantees().ends;
     let view = signals.interrupt(tenure.look(&args.key)).await??;
     if view.holders.is_empty() {
         return Err(Exit::Status(1).because(format!("no client holds {key} on {engine}")));
     }
     if !args.yes {
-        prompt::confirm(&question(&key, engine, &view), &key, signals).await?;
+        prompt::confirm(&question(&key, engine, &view, ends), &key, signals).await?;
     }
     // Signals do not cancel the release once it is confirmed.
     let released =
@@ -80,7 +81,7 @@ async fn force_release(args: &Release, session: &mut Session) -> Result<Exit, Fa
         return Ok(Exit::OK);
     }
     for holder in &released {
-        streams::print(&format!("released {key}, held by {}", describe(holder)))?;
+        streams::print(&format!("released {key}, held by {}", describe(holder, ends)))?;
     }
     log::message(
         "a running holder notices the loss within a third of its TTL, and may keep working until then",
@@ -100,10 +101,10 @@ fn add_advice(error: tenure::Error, view: &View) -> tenure::Error {
     }
 }
 
-fn question(key: &str, engine: &str, view: &View) -> String {
+fn question(key: &str, engine: &str, view: &View, ends: Ends) -> String {
     let mut text = format!("{key} on {engine} is held by\n");
     for holder in &view.holders {
-        text.push_str(&format!("  {}\n", describe(holder)));
+        text.push_str(&format!("  {}\n", describe(holder, ends)));
     }
     let waiting = match view.waiters.len() {
         0 => "No client is waiting for it.".to_owned(),
@@ -114,11 +115,15 @@ fn question(key: &str, engine: &str, view: &View) -> String {
 }
 
 /// Describes a holder for messages.
-fn describe(holder: &Holder) -> String {
+fn describe(holder: &Holder, ends: Ends) -> String {
     let owner = || holder.owner.map_or("a non-Tenure client".to_owned(), |owner| format!("owner {owner}"));
     let host = Host::parse(holder.host.as_deref()).describe().unwrap_or_else(owner);
     let since = holder.since_unix_ms.and_then(json::timestamp).map(|since| format!(", since {since}"));
-    let remaining = holder.remaining.as_secs();
+    let lifetime = if holder::lasts_until_exit(ends, holder.remaining) {
+        "until exit".to_owned()
+    } else {
+        format!("{}s left unless renewed", holder.remaining.as_secs())
+    };
     let mode = holder::mode(holder.mode);
-    format!("{host}{}, {mode}, {remaining}s left unless renewed", since.unwrap_or_default())
+    format!("{host}{}, {mode}, {lifetime}", since.unwrap_or_default())
 }

@@ -1,11 +1,18 @@
-//! Formats the parts of a lock holder: its identity, its value and its mode.
+//! Formats the parts of a lock holder: its identity, its value, its mode and its lifetime.
+
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
+use tenure::Ends;
 use tenure::engine::{Holder, Mode};
 
 use crate::output::names::escape_controls;
+
+/// An engine whose locks end with their process extends them by 30 days at each renewal. It does not record that a
+/// lock was renewed, so a remaining time above this threshold is the only sign of that.
+const UNTIL_EXIT_THRESHOLD: Duration = Duration::from_secs(29 * 86_400);
 
 /// The holder's host name and process id, if it recorded them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -57,6 +64,11 @@ impl Value {
 pub(crate) fn foreign_name(engine: &str, holder: &Holder) -> Option<String> {
     let is_named = engine == "kubernetes" && holder.owner.is_none();
     is_named.then(|| escape_controls(&String::from_utf8_lossy(&holder.value)))
+}
+
+/// Whether a lock lasts until its holder's process exits, so that its remaining time would mislead a reader.
+pub(crate) fn lasts_until_exit(ends: Ends, remaining: Duration) -> bool {
+    ends == Ends::Process && remaining > UNTIL_EXIT_THRESHOLD
 }
 
 /// The name of a mode in tables and in JSON.

@@ -17,6 +17,27 @@ fn who(url: &str, words: &[&str]) -> End {
 }
 
 #[test]
+fn only_a_lock_that_ends_with_its_process_is_shown_as_held_until_exit() {
+    let bench = Bench::new();
+    let url = bench.sqlite();
+    let _renewed = bench.sh_on(&url, &["renewed"], "echo > started; exec sleep 600");
+    bench.until_written("started");
+    who(&url, &["renewed"]).shows("  until exit  ");
+    let row = who(&url, &["--json", "renewed"]).json();
+    assert!(row["holders"][0]["remaining_ms"].as_u64().unwrap() > 29 * 86_400_000, "{row}");
+    tenure(&["release", "--force", "--engine", &url, "renewed"]).exits(0).shows("exclusive, until exit");
+
+    // This lock expires with its TTL, because it has not been renewed yet.
+    let _fixed = Piped::holding(&url, &["--ttl", "10d30m", "fixed"]);
+    who(&url, &["fixed"]).shows("  10d00h  ");
+    tenure(&["release", "--force", "--engine", &url, "fixed"]).exits(0).shows("s left unless renewed");
+
+    // On a server, even a very long TTL is only a TTL.
+    let _remote = Piped::holding(&bench.url(), &["--ttl", "29d23h30m", "remote"]);
+    who(&bench.url(), &["remote"]).shows("  29d23h  ");
+}
+
+#[test]
 fn it_shows_who_holds_and_how_many_wait() {
     let bench = Bench::new();
     for url in urls(&bench) {

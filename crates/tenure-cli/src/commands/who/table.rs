@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
+use tenure::Ends;
+
 use super::row::{HolderRow, Row};
 use crate::output::columns;
+use crate::output::holder::lasts_until_exit;
 use crate::output::names::{escape_controls, quoted, quoted_if_needed};
 
 const HEADINGS: [&str; 8] = ["KEY", "HOST", "PID", "SINCE", "LEFT", "TOKEN", "MODE", "WAITING"];
@@ -11,15 +14,15 @@ const HEADINGS: [&str; 8] = ["KEY", "HOST", "PID", "SINCE", "LEFT", "TOKEN", "MO
 /// The cell for an unknown or absent value.
 const NONE: &str = "-";
 
-pub(super) fn of(rows: &[&Row]) -> String {
+pub(super) fn of(rows: &[&Row], ends: Ends) -> String {
     let mut lines = vec![HEADINGS.map(str::to_owned)];
     // For each line, the details that follow it: the last run of a job, and the names in the store.
     let mut details = vec![String::new()];
     for row in rows {
         if row.holders.is_empty() {
-            lines.push(cells(row, None));
+            lines.push(cells(row, None, ends));
         }
-        lines.extend(row.holders.iter().map(|holder| cells(row, Some(holder))));
+        lines.extend(row.holders.iter().map(|holder| cells(row, Some(holder), ends)));
         let ran = row.last_run.iter().map(|ran| format!("\n  the last run {ran}"));
         let name = |name: &String| if escape_controls(name) == *name { name.clone() } else { quoted(name) };
         let names = row.physical.iter().flatten().map(|physical| format!("\n  stored as {}", name(physical)));
@@ -30,7 +33,7 @@ pub(super) fn of(rows: &[&Row]) -> String {
     aligned.into_iter().zip(details).map(|(line, names)| line + &names).collect::<Vec<_>>().join("\n")
 }
 
-fn cells(row: &Row, holder: Option<&HolderRow>) -> [String; 8] {
+fn cells(row: &Row, holder: Option<&HolderRow>, ends: Ends) -> [String; 8] {
     let none = || NONE.to_owned();
     let Some(holder) = holder else {
         let free = "nobody".to_owned();
@@ -57,6 +60,9 @@ fn cells(row: &Row, holder: Option<&HolderRow>) -> [String; 8] {
         (Some(take), Some(of)) => format!("{take} of {of}"),
         _ => holder.mode.to_owned(),
     };
+    let remaining = Duration::from_millis(holder.remaining_ms);
+    let left =
+        if lasts_until_exit(ends, remaining) { "until exit".to_owned() } else { format_remaining(remaining) };
     // The table omits the milliseconds.
     let since = holder.since.as_ref().map(|since| format!("{}Z", since.split('.').next().unwrap_or(since)));
     [
@@ -64,7 +70,7 @@ fn cells(row: &Row, holder: Option<&HolderRow>) -> [String; 8] {
         host,
         holder.host.pid.map_or_else(none, |pid| pid.to_string()),
         since.unwrap_or_else(none),
-        format_remaining(Duration::from_millis(holder.remaining_ms)),
+        left,
         holder.raw_token.clone().unwrap_or_else(none),
         mode,
         row.waiting.to_string(),
@@ -101,7 +107,7 @@ jobs/1       (not a Tenure client)  -    -                     27s   -          
   stored as p:jobs/1
 $'a\\u202eb'  nobody                 -    -                     -     -                 -          0
   the last run started 1m05s ago by process 42 on db-1 for tick \"7\" and succeeded";
-        assert_eq!(of(&[&held, &free]), expected);
+        assert_eq!(of(&[&held, &free], Ends::Term), expected);
     }
 
     #[test]

@@ -7,7 +7,8 @@ use serde::Serialize;
 
 use crate::args::engine_url::{EngineUrl, UrlArgs, is_database};
 use crate::args::{duration, heading};
-use crate::client::{cloud, session};
+use crate::client::session;
+use crate::cloud;
 use crate::exit::{Exit, Failure};
 use crate::output::{json, log, streams};
 

@@ -11,7 +11,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How many renewals may grant less than the TTL before a lease is used as it is. That happens once while a ZooKeeper
 /// entry moves between sessions, and every time if a quota forbids the move.
-const MAX_SHORT_RENEWALS: usize = 3;
+pub(crate) const MAX_SHORT_RENEWALS: usize = 3;
 
 /// The result that is recorded for a run-once job. Other kinds of leases ignore it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -46,7 +46,7 @@ pub(crate) enum Command {
 
     /// Hold a lock until standard input is closed, and report events as JSON.
     #[command(after_help = hold::HELP)]
-    Hold(hold::Hold),
+    Hold(hold::HoldArgs),
 
     /// List the locks that are held, and their holders.
     #[command(after_help = who::HELP)]

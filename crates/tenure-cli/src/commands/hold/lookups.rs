@@ -7,17 +7,31 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use serde::Serialize;
 use tenure::engine::Holder;
 use tenure::{Lock, Moment, Tenure};
+use tokio::time;
 
-use super::event::Blocker;
 use crate::output::holder::Host;
 use crate::output::json;
 
 /// A lock that is granted within this time causes no `waiting` event.
-pub(super) const FIRST_WAITING_DELAY: Duration = Duration::from_millis(100);
+const FIRST_WAITING_DELAY: Duration = Duration::from_millis(100);
 /// How long the result of a lookup is reused.
-pub(super) const LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The current holder, the time of its acquisition, and the number of waiters ahead, as far as they are known.
+#[derive(Clone, Default, PartialEq, Serialize)]
+pub(super) struct Blocker {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) host: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) pid: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) since: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) ahead: Option<usize>,
+}
 
 /// The lookups that waiters currently use, by key.
 #[derive(Default)]
@@ -37,6 +51,24 @@ struct Seen {
 }
 
 impl Lookups {
+    /// Periodically passes the blocker of the lock that `awaited` returns to `report`, until that fails.
+    pub(super) async fn watch<'a, E>(
+        &self,
+        tenure: &Tenure,
+        awaited: impl Fn() -> Option<&'a Lock>,
+        mut report: impl FnMut(Blocker) -> Result<(), E>,
+    ) -> E {
+        time::sleep(FIRST_WAITING_DELAY).await;
+        let mut lookup = None;
+        loop {
+            let blocker = self.blocker(tenure, awaited(), &mut lookup).await;
+            if let Err(error) = report(blocker) {
+                return error;
+            }
+            time::sleep(LOOKUP_INTERVAL).await;
+        }
+    }
+
     /// The holder that `lock` waits for. `lookup` keeps the shared lookup alive between calls.
     pub(super) async fn blocker(
         &self,

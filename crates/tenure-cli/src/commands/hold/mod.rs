@@ -1,54 +1,26 @@
 //! `tenure hold`: holds locks on behalf of a program in any language, and reports events as JSON.
 //!
-//! This overview covers a single lock and protocol 1 of `--many`. Protocol 2 is in [`v2`].
+//! There are two wire formats. [`v1`] serves a single lock, and `--many` by default. [`v2`] serves `--protocol 2`.
+//! They share these modules:
 //!
-//! # States
-//!
-//! Each lock goes through these states ([`holding`]), and writes an event on the transitions:
-//!
-//! - *Acquiring* writes `waiting` whenever the holder or the queue position changes. It ends with `granted` or with an
-//!   error, or the program cancels it.
-//! - *Held* writes `renewed`, if requested. It ends with `released` when the program asks for that, and with `lost`
-//!   otherwise.
-//!
-//! # Threads
-//!
-//! A single lock runs in one task on the main thread. With `--many`, each lock is a task on that thread, and a
-//! dedicated thread reads requests ([`many`](mod@many)). Another thread detects closed streams. The library renews
-//! leases on its own threads.
-//!
-//! # Invariants
-//!
-//! - A program that does not read its pipe delays neither renewal nor the handling of a loss. `waiting` events are
-//!   dropped instead ([`event`]), and the newest `renewed` event is written when there is room again.
-//! - `granted` is written only once the lease has its full TTL.
-//! - With `--many`, every accepted request gets exactly one final event: `released`, `lost` or `failed`.
-//! - With `--program`, the program is killed before the lease expires, unless it has released the lock ([`program`]).
-//!
-//! The mutexes around standard output and the lookups are never held together.
+//! - [`keep`] watches a granted lock, and stops its [`program`] in time.
+//! - [`lookups`] finds the holder that a request waits for.
+//! - [`ready`] describes this command to a client.
 
-mod event;
-mod holding;
+mod keep;
 mod lookups;
-mod many;
 mod program;
 mod ready;
-mod request;
+mod v1;
 mod v2;
 
-use std::time::Duration;
-
 use clap::Args;
+use rustix::process::Signal;
 use tenure::Moment;
 
 use crate::args::engine_url::EngineArgs;
-use crate::client::retry::RetryBudget;
-use crate::client::session::Session;
-use crate::commands::hold::holding::{Holding, Options};
-use crate::commands::hold::lookups::Lookups;
 use crate::exit::{Exit, Failure};
-use crate::output::log;
-use crate::output::streams::{self, Watched};
+use crate::signals::Signals;
 
 /// The end of `--help`.
 pub(crate) const HELP: &str = "\
@@ -79,7 +51,7 @@ Exit statuses:
 #[command(mut_arg("key", |key| {
     key.required(false).required_unless_present("many").default_value("").hide_default_value(true)
 }))]
-pub(crate) struct Hold {
+pub(crate) struct HoldArgs {
     #[command(flatten)]
     engine: EngineArgs,
 
@@ -108,11 +80,11 @@ pub(crate) struct Hold {
     test_store: bool,
 
     #[command(flatten)]
-    options: Options,
+    options: v1::Options,
 }
 
 /// Runs `tenure hold`.
-pub(crate) async fn hold(args: Hold) -> Result<Exit, Failure> {
+pub(crate) async fn hold(args: HoldArgs) -> Result<Exit, Failure> {
     if args.protocol == Some(2) {
         let settings = v2::Settings { test_store: args.test_store, exit_with_parent: args.exit_with_parent };
         return v2::serve(&args.engine, settings).await;
@@ -121,35 +93,23 @@ pub(crate) async fn hold(args: Hold) -> Result<Exit, Failure> {
         return Err(Exit::Usage.because("--test-store and --exit-with-parent need --many --protocol 2"));
     }
     if args.many {
-        return many::many(&args.engine).await;
+        v1::serve_many(&args.engine).await
+    } else {
+        v1::serve_one(&args.engine, &args.options).await
     }
-    let lock = &args.options.lock;
-    let mut session =
-        Session::open(&args.engine, lock.keys(), RetryBudget::for_lock(lock, Duration::ZERO)).await?;
-    let outcome = hold_one(&args.options, &mut session).await;
-    Ok(session.close(outcome).await)
 }
 
-/// Holds one lock until a signal arrives or a stream is closed.
-async fn hold_one(options: &Options, session: &mut Session) -> Result<Exit, Failure> {
-    let closed = streams::closed(Watched::InputAndOutput)?;
-    let end = async {
-        match session.signals.interrupt(closed).await {
-            Ok(Exit::OK) if is_input_null() => log::explain(
-                Exit::OK,
-                "no lock is held, because standard input is /dev/null, as it is for a background job in a \
-                 script; keep a pipe open, or use `tenure run`",
-            ),
-            Ok(exit) => exit,
-            Err(signal) => Exit::of_signal(signal.as_raw()),
+/// Waits for a signal from the keyboard, and ignores all others. A service manager signals all processes of a service
+/// together, and the locks must last until the program has exited.
+async fn keyboard_signal(signals: &mut Signals) -> Signal {
+    // Without a terminal, SIGINT and SIGQUIT also come from a service manager.
+    let has_terminal = std::fs::File::open("/dev/tty").is_ok();
+    loop {
+        let signal = signals.next().await;
+        if has_terminal && [Signal::INT, Signal::QUIT].contains(&signal) {
+            return signal;
         }
-    };
-    let holding = Holding { tenure: &session.tenure, lookups: &Lookups::default(), id: None, options };
-    holding.until(end, session.retries).await
-}
-
-fn is_input_null() -> bool {
-    std::fs::read_link("/proc/self/fd/0").is_ok_and(|input| input == *"/dev/null")
+    }
 }
 
 /// Milliseconds on `CLOCK_BOOTTIME`, which all processes of a machine share.

@@ -45,6 +45,11 @@ pub(super) fn parse_signal(name: &str) -> Result<Signal, String> {
         .ok_or_else(|| "must be the name of a signal, such as TERM".to_owned())
 }
 
+/// How long before the lease expires the program is killed: 2% of the TTL, as with `tenure run`.
+pub(super) fn kill_margin(ttl: Duration) -> Duration {
+    ttl / 50
+}
+
 /// A process that must not continue without its lock.
 pub(super) struct Program {
     process: OwnedFd,
@@ -77,9 +82,9 @@ impl Program {
         Ok(Program { process, signal, ttl, grace, was_signalled: false })
     }
 
-    /// The time by which the program must be dead: 2% of the TTL before the lease expires, as with `tenure run`.
+    /// The time by which the program must be dead.
     fn kill_deadline(&self, valid_until: Moment) -> Moment {
-        valid_until - self.ttl / 50
+        valid_until - kill_margin(self.ttl)
     }
 
     /// The time until the next signal is due.

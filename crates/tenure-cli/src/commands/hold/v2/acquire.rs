@@ -1,17 +1,15 @@
 //! The requests `acquire`, `campaign` and `once`, until their key is granted.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tenure::engine::Mode;
 use tenure::{Begun, Key, LastRun, Lock, LockSet, Tenure};
-use tokio::time;
 
 use super::Server;
 use super::event::{Event, Problem};
 use super::grant::Grant;
-use super::lease::Holding;
+use super::lease::GrantedRequest;
 use super::reply::{Commands, Reply, interruption};
 use super::request::{Acquire, JobFields, LockFields, Primitive, ProgramFields, Schedule};
 use super::store::IfUnavailable;
@@ -19,7 +17,7 @@ use crate::args::grace::grace_period;
 use crate::args::lock::check_ancestors;
 use crate::args::wait::check_takeover;
 use crate::client::retry::{FOREVER, RetryBudget};
-use crate::commands::hold::lookups::{FIRST_WAITING_DELAY, LOOKUP_INTERVAL};
+use crate::commands::hold::lookups::Blocker;
 use crate::commands::hold::program::Program;
 use crate::output::last_run::RunSummary;
 
@@ -57,7 +55,9 @@ pub(super) async fn serve(
     };
     match outcome {
         Ok((Acquired::Granted(grant), ttl, program)) => {
-            Holding { server, key: &request.key, ttl, program, reply, commands }.hold(grant).await;
+            let is_supervised = program.is_some();
+            let granted = GrantedRequest { server, key: &request.key, ttl, is_supervised, reply, commands };
+            granted.serve(grant, program).await;
         }
         Ok((Acquired::Skipped(last), ..)) => {
             reply.finish(&Event::Skipped { last_run: RunSummary::of(&last) })
@@ -214,17 +214,15 @@ impl Attempt<'_> {
 
     /// Writes a `waiting` event whenever the blocker changes.
     async fn report_blockers(&self, locks: &Locks) -> Infallible {
-        time::sleep(FIRST_WAITING_DELAY).await;
         let mut reported = None;
-        let mut lookup: Option<Arc<_>> = None;
-        loop {
-            let blocker = self.server.lookups.blocker(self.tenure, locks.waits_for(), &mut lookup).await;
+        let report = |blocker: Blocker| {
             if reported.as_ref() != Some(&blocker) && !self.server.output.is_stalled() {
                 self.reply.send(&Event::Waiting(blocker.clone()));
                 reported = Some(blocker);
             }
-            time::sleep(LOOKUP_INTERVAL).await;
-        }
+            Ok(())
+        };
+        self.server.lookups.watch(self.tenure, || locks.waits_for(), report).await
     }
 
     async fn begin(&self, fields: &JobFields) -> tenure::Result<Begun> {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use tenure::{Error, ErrorKind};
 
-use crate::commands::hold::event::Blocker;
+use crate::commands::hold::lookups::Blocker;
 use crate::commands::hold::ready::Capabilities;
 use crate::commands::who::row::{HolderRow, Row};
 use crate::errors;

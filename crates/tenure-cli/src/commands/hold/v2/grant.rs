@@ -8,12 +8,9 @@ use tenure::{Leadership, Lease, LeaseSet, LossCause, Moment, Released, Run};
 use super::event::{Granted, Validity};
 use super::request::JobResult;
 use super::store::Store;
+use crate::client::held::MAX_SHORT_RENEWALS;
 use crate::commands::hold::boot_millis;
 use crate::output::{holder, json};
-
-/// How many renewals may grant less than the TTL before a lease is used as it is. That happens while a ZooKeeper entry
-/// moves between sessions.
-const MAX_SHORT_RENEWALS: usize = 3;
 
 /// One or more leases. Losing any of them counts as losing all.
 pub(super) enum Grant {

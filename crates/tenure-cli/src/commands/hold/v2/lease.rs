@@ -1,11 +1,11 @@
 //! A request from its grant to its final event, and the requests about its lease.
 
-use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use tenure::{LossCause, Moment, Released};
+use tenure::{Moment, Released};
 use tokio::time;
 
 use super::Server;
@@ -13,40 +13,42 @@ use super::event::{Event, Outcome, Problem};
 use super::grant::Grant;
 use super::reply::{Command, Commands, Reply, interruption};
 use super::request::{JobResult, LeaseAction};
+use crate::commands::hold::keep::{CHECKS_PER_TTL, Loss, Protocol, Step, cause_name, keep, stop_program};
 use crate::commands::hold::program::Program;
 
-/// How many times per TTL the lease is checked for a renewal. It is renewed three times per TTL.
-const CHECKS_PER_TTL: u32 = 12;
-/// The library reports an ordinary expiry at most 1% of the TTL plus this long before the validity ends.
-const EXPIRY_NOTICE: Duration = Duration::from_millis(5);
-
-pub(super) struct Holding<'a> {
+/// A request whose key has been granted.
+pub(super) struct GrantedRequest<'a> {
     pub(super) server: &'a Server,
     pub(super) key: &'a str,
     /// The shortest TTL that the lease has had.
     pub(super) ttl: Duration,
-    pub(super) program: Option<Program>,
+    /// Whether a program is stopped if the lock is lost.
+    pub(super) is_supervised: bool,
     pub(super) reply: Reply,
     pub(super) commands: Commands,
 }
 
-/// What ends the holding of a grant.
+/// How the client ends a grant.
 enum End {
     Release { result: JobResult },
     Downgrade(Reply),
-    Lost { cause: LossCause, valid_until: Moment },
     InputEnded,
 }
 
-impl Holding<'_> {
-    pub(super) async fn hold(mut self, mut grant: Grant) {
+impl GrantedRequest<'_> {
+    /// Reports the grant, and keeps it until the final event.
+    pub(super) async fn serve(mut self, mut grant: Grant, mut program: Option<Program>) {
         self.reply.send(&Event::Granted(grant.describe(self.key, self.ttl, &self.server.store)));
         loop {
-            match self.keep(&grant).await {
+            let handler =
+                CommandHandler { request: &mut self, grant: &grant, actions: FuturesUnordered::new() };
+            // The handler is dropped when this returns, so unfinished actions fail before the final event.
+            let end = match keep(handler, grant.lost(), program.as_mut()).await {
+                Ok(end) => end,
+                Err(loss) => return self.lost(loss, grant.renewal_error(), program).await,
+            };
+            match end {
                 End::Release { result } => return self.release(grant, result).await,
-                End::Lost { cause, valid_until } => {
-                    return self.lost(cause, grant.renewal_error(), valid_until).await;
-                }
                 End::InputEnded => {
                     self.reply.finish(&Event::Lost { cause: "closed", renewal_error: None });
                     return drop(Box::pin(grant.release(JobResult::Failed)).await);
@@ -63,50 +65,10 @@ impl Holding<'_> {
         }
     }
 
-    /// Reports renewals, serves actions and enforces the program's deadlines.
-    async fn keep(&mut self, grant: &Grant) -> End {
-        let server = self.server;
-        let mut lost = pin!(grant.lost());
-        // The replies of unfinished actions are dropped with this set, and report that the lease has ended.
-        let mut actions = FuturesUnordered::new();
-        let mut reported = grant.valid_until();
-        let mut valid_until = grant.valid_until_on_boot_clock(&server.store);
-        loop {
-            let next_signal = self.program.as_ref().map_or(Duration::MAX, |it| it.next_deadline(valid_until));
-            let is_unreported = grant.valid_until() != reported;
-            tokio::select! {
-                biased;
-                cause = &mut lost => return End::Lost { cause, valid_until },
-                command = self.commands.recv() => match command {
-                    None => return End::InputEnded,
-                    Some(Command::Release { result }) => return End::Release { result },
-                    Some(Command::Act(request)) => {
-                        let (action, reply) = *request;
-                        match self.admit(grant, &action) {
-                            Err(problem) => reply.fail(problem),
-                            Ok(()) if matches!(action, LeaseAction::Downgrade) => return End::Downgrade(reply),
-                            Ok(()) => actions.push(act(server, grant, action, reply)),
-                        }
-                    }
-                },
-                Some(()) = actions.next(), if !actions.is_empty() => {}
-                () = server.output.until_flowing(), if is_unreported => {
-                    reported = grant.valid_until();
-                    self.reply.send(&Event::Renewed(grant.validity(&server.store)));
-                }
-                () = time::sleep(next_signal.min(self.ttl / CHECKS_PER_TTL)) => {}
-            }
-            valid_until = valid_until.max(grant.valid_until_on_boot_clock(&server.store));
-            if let Some(program) = &mut self.program {
-                program.enforce_deadlines(valid_until);
-            }
-        }
-    }
-
     /// Rejects an action that this lease does not allow. The lease then stays as it is.
     fn admit(&mut self, grant: &Grant, action: &LeaseAction) -> Result<(), Problem> {
         match (action, grant) {
-            (LeaseAction::Extend(ttl), _) if *ttl < self.ttl && self.program.is_some() => {
+            (LeaseAction::Extend(ttl), _) if *ttl < self.ttl && self.is_supervised => {
                 Err(Problem::invalid("the TTL of a lock with a supervised program cannot be shortened"))
             }
             (LeaseAction::Extend(ttl), _) => {
@@ -114,7 +76,7 @@ impl Holding<'_> {
                 self.ttl = self.ttl.min(*ttl).max(Duration::from_millis(CHECKS_PER_TTL.into()));
                 Ok(())
             }
-            (LeaseAction::Downgrade, _) if self.program.is_some() => {
+            (LeaseAction::Downgrade, _) if self.is_supervised => {
                 Err(Problem::invalid("a lock with a supervised program cannot be downgraded"))
             }
             (LeaseAction::Downgrade, Grant::Lock(_)) | (LeaseAction::Check | LeaseAction::Proclaim(_), _) => {
@@ -158,30 +120,75 @@ impl Holding<'_> {
 
     /// Reports a loss. Dropping the grant releases whatever the store still has, so this returns only when the client no
     /// longer relies on the lock.
-    async fn lost(mut self, cause: LossCause, renewal_error: Option<String>, valid_until: Moment) {
-        let name = match cause {
-            LossCause::Taken => "taken",
-            LossCause::Expired => "expired",
-            _ => "closed",
+    async fn lost(mut self, loss: Loss, renewal_error: Option<String>, program: Option<Program>) {
+        // This only buffers the event, so a full pipe cannot delay the kill.
+        self.reply.finish_but_keep_id(&Event::Lost { cause: cause_name(loss.cause), renewal_error });
+        let released = interruption(&mut self.commands);
+        if let Some(program) = program {
+            stop_program(program, &loss, released).await;
+        } else if let Some(remaining) = loss.validity_after_early_expiry() {
+            let _ = time::timeout(remaining, released).await;
+        }
+    }
+}
+
+/// Serves the commands about one grant. A downgrade replaces the grant, and this handler with it.
+struct CommandHandler<'a, 'request> {
+    request: &'a mut GrantedRequest<'request>,
+    grant: &'a Grant,
+    /// The unfinished actions. Their replies are dropped with this set, and then report that the lease has ended.
+    actions: FuturesUnordered<BoxFuture<'a, ()>>,
+}
+
+impl CommandHandler<'_, '_> {
+    fn handle(&mut self, command: Command) -> Step<End> {
+        let (action, reply) = match command {
+            Command::Release { result } => return Step::Ended(End::Release { result }),
+            Command::Act(request) => *request,
         };
-        self.reply.finish_but_keep_id(&Event::Lost { cause: name, renewal_error });
-        // An expiry normally leaves no time. If the store has not confirmed a proclamation, most of the validity remains.
-        let remaining = valid_until.since(Moment::now());
-        let time_to_stop = remaining.saturating_sub(self.ttl / 50);
-        let is_early = cause == LossCause::Expired && time_to_stop > EXPIRY_NOTICE;
-        let Some(mut program) = self.program else {
-            if is_early {
-                let _ = time::timeout(remaining, interruption(&mut self.commands)).await;
+        match self.request.admit(self.grant, &action) {
+            Err(problem) => reply.fail(problem),
+            Ok(()) if matches!(action, LeaseAction::Downgrade) => return Step::Ended(End::Downgrade(reply)),
+            Ok(()) => self.actions.push(Box::pin(act(self.request.server, self.grant, action, reply))),
+        }
+        Step::Served
+    }
+}
+
+impl Protocol for CommandHandler<'_, '_> {
+    type End = End;
+
+    fn ttl(&self) -> Duration {
+        self.request.ttl
+    }
+
+    fn valid_until(&self) -> Moment {
+        self.grant.valid_until()
+    }
+
+    fn valid_until_on_boot_clock(&self) -> Moment {
+        self.grant.valid_until_on_boot_clock(&self.request.server.store)
+    }
+
+    fn reports_renewals(&self) -> bool {
+        true
+    }
+
+    async fn serve_next(&mut self, has_renewal: bool) -> Step<End> {
+        let server = self.request.server;
+        tokio::select! {
+            biased;
+            command = self.request.commands.recv() => match command {
+                Some(command) => self.handle(command),
+                None => Step::Ended(End::InputEnded),
+            },
+            Some(()) = self.actions.next(), if !self.actions.is_empty() => Step::Served,
+            () = server.output.until_flowing(), if has_renewal => {
+                // This is read first, so that a renewal during the report is not taken as reported.
+                let valid_until = self.valid_until();
+                self.request.reply.send(&Event::Renewed(self.grant.validity(&server.store)));
+                Step::Reported(valid_until)
             }
-            return;
-        };
-        let grace = match cause {
-            LossCause::Taken => program.signal_once(),
-            _ if is_early => program.signal_once().min(time_to_stop),
-            _ => Duration::ZERO,
-        };
-        if time::timeout(grace, interruption(&mut self.commands)).await.is_err() {
-            program.kill();
         }
     }
 }

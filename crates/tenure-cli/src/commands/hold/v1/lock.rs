@@ -4,46 +4,26 @@ use std::collections::BTreeMap;
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
-use clap::Args;
 use serde_json::Value;
-use tenure::{LockSet, LossCause, Released, Tenure};
-use tokio::time;
+use tenure::{LockSet, LossCause, Moment, Released, Tenure};
 
-use super::boot_millis;
+use super::Options;
 use super::event::{Event, emit, emit_or_drop};
-use super::lookups::{FIRST_WAITING_DELAY, LOOKUP_INTERVAL, Lookups};
-use super::program::{Program, ProgramArgs};
-use crate::args::heading;
-use crate::args::lock::LockArgs;
 use crate::client::acquire::acquire_locks;
 use crate::client::held::{Held, RunResult};
 use crate::client::retry::RetryBudget;
+use crate::commands::hold::boot_millis;
+use crate::commands::hold::keep::{Protocol, Step, cause_name, keep, stop_program};
+use crate::commands::hold::lookups::{Blocker, Lookups};
+use crate::commands::hold::program::Program;
 use crate::errors;
 use crate::exit::{Exit, Failure};
 use crate::output::json::{self, EventHeader};
 use crate::output::log;
 
-/// The options of one lock, from the command line or from a request.
-#[derive(Args)]
-pub(super) struct Options {
-    #[command(flatten)]
-    pub(super) lock: LockArgs,
-
-    /// Publish TEXT with the lock, for `tenure who --json`. Other clients can read it.
-    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true, help_heading = heading::LOCK)]
-    value: String,
-
-    /// Also print an event for each renewal, with the remaining validity.
-    #[arg(long, help_heading = heading::OUTPUT)]
-    pub(super) renewals: bool,
-
-    #[command(flatten)]
-    program: ProgramArgs,
-}
-
 /// One lock, or one set of locks. Its last event reports how it ended. If the acquisition or the release fails, the
 /// caller reports the error instead.
-pub(super) struct Holding<'a> {
+pub(super) struct LockRequest<'a> {
     pub(super) tenure: &'a Tenure,
     pub(super) lookups: &'a Lookups,
     /// The id of the request, with `--many`.
@@ -59,9 +39,9 @@ enum Announcement {
     Lost(LossCause),
 }
 
-impl Holding<'_> {
+impl LockRequest<'_> {
     /// Acquires the locks, and releases them when `end` yields an exit status.
-    pub(super) async fn until(
+    pub(super) async fn hold_until(
         &self,
         end: impl Future<Output = Exit>,
         retries: RetryBudget,
@@ -92,7 +72,7 @@ impl Holding<'_> {
             announcement = self.announce(&held, ttl) => announcement,
         };
         match announcement {
-            Announcement::Written => self.keep(held, ttl, program, end).await,
+            Announcement::Written => self.serve_grant(held, ttl, program, end).await,
             Announcement::OutputFailed(output_failure) => {
                 self.release(held, log::report(output_failure)).await
             }
@@ -116,64 +96,41 @@ impl Holding<'_> {
     }
 
     /// Holds the locks until they are lost or `end` completes.
-    async fn keep(
+    async fn serve_grant(
         &self,
         held: Held,
         ttl: Duration,
         mut program: Option<Program>,
         mut end: Pin<&mut impl Future<Output = Exit>>,
     ) -> Result<Exit, Failure> {
-        let mut valid_until = held.valid_until();
-        let mut reported = valid_until;
-        loop {
-            let due = program.as_ref().map_or(Duration::MAX, |program| program.next_deadline(valid_until));
-            tokio::select! {
-                biased;
-                (_, cause) = held.lost() => {
-                    let stopping = async {
-                        let Some(mut program) = program else { return };
-                        // An expiring lease has already used up the grace period. A lock that was taken away has not.
-                        let grace = if cause == LossCause::Taken { program.signal_once() } else { Duration::ZERO };
-                        if time::timeout(grace, &mut end).await.is_err() {
-                            program.kill();
-                        }
-                    };
-                    // Both run concurrently: a stalled program may not read its pipe, and the blocked event must not
-                    // delay the kill.
-                    let ((), exit) = tokio::join!(stopping, self.lost(self.token(&held), cause, held.renewal_error()));
-                    return Ok(exit);
-                }
-                exit = &mut end => return self.release(held, exit).await,
-                // The event is built when the pipe has room, so it always reports the newest renewal.
-                written = emit(|| self.renewed(&held)), if self.options.renewals && valid_until != reported => {
-                    if let Err(output_failure) = written {
-                        return self.release(held, log::report(output_failure)).await;
-                    }
-                    reported = valid_until;
-                }
-                () = time::sleep(due.min(ttl / 12)), if self.options.renewals || program.is_some() => {}
+        let protocol = Granted { request: self, held: &held, ttl, end: end.as_mut() };
+        let lost = async { held.lost().await.1 };
+        let loss = match keep(protocol, lost, program.as_mut()).await {
+            Ok(exit) => return self.release(held, exit).await,
+            Err(loss) => loss,
+        };
+        let stopping = async {
+            if let Some(program) = program {
+                stop_program(program, &loss, end).await;
             }
-            valid_until = held.valid_until();
-            if let Some(program) = &mut program {
-                program.enforce_deadlines(valid_until);
-            }
-        }
+        };
+        let reporting = self.lost(self.token(&held), loss.cause, held.renewal_error());
+        // Both run concurrently: a stalled program may not read its pipe, and the blocked event must not delay the kill.
+        let ((), exit) = tokio::join!(stopping, reporting);
+        Ok(exit)
     }
 
     /// Writes a `waiting` event whenever the blocker changes, until the output fails.
     async fn report_blockers(&self, locks: &LockSet) -> Failure {
-        time::sleep(FIRST_WAITING_DELAY).await;
         let mut last = None;
-        let mut lookup = None;
-        loop {
-            let blocker = self.lookups.blocker(self.tenure, locks.waits_for(), &mut lookup).await;
-            if last.replace(blocker.clone()).as_ref() != Some(&blocker)
-                && let Err(output_failure) = emit_or_drop(&Event::Waiting { header: self.header(), blocker })
-            {
-                return output_failure;
+        let report = |blocker: Blocker| {
+            if last.as_ref() == Some(&blocker) {
+                return Ok(());
             }
-            time::sleep(LOOKUP_INTERVAL).await;
-        }
+            last = Some(blocker.clone());
+            emit_or_drop(&Event::Waiting { header: self.header(), blocker })
+        };
+        self.lookups.watch(self.tenure, || locks.waits_for(), report).await
     }
 
     fn key(&self) -> &str {
@@ -235,11 +192,7 @@ impl Holding<'_> {
     }
 
     async fn lost(&self, token: String, cause: LossCause, renewal_error: Option<String>) -> Exit {
-        let cause = match cause {
-            LossCause::Taken => "taken",
-            LossCause::Expired => "expired",
-            _ => "closed",
-        };
+        let cause = cause_name(cause);
         self.emit_last(Event::Lost { header: self.header(), token, cause, renewal_error }).await;
         Exit::Lost
     }
@@ -259,6 +212,48 @@ impl Holding<'_> {
                 let error = errors::describe(&error);
                 Err(exit.because(format!("{error}; the lock may remain held until its TTL expires")))
             }
+        }
+    }
+}
+
+/// A request whose `granted` event has been written.
+struct Granted<'a, F> {
+    request: &'a LockRequest<'a>,
+    held: &'a Held,
+    ttl: Duration,
+    /// Completes when the client asks for the release.
+    end: Pin<&'a mut F>,
+}
+
+impl<F: Future<Output = Exit>> Protocol for Granted<'_, F> {
+    type End = Exit;
+
+    fn ttl(&self) -> Duration {
+        self.ttl
+    }
+
+    fn valid_until(&self) -> Moment {
+        self.held.valid_until()
+    }
+
+    fn valid_until_on_boot_clock(&self) -> Moment {
+        self.held.valid_until()
+    }
+
+    fn reports_renewals(&self) -> bool {
+        self.request.options.renewals
+    }
+
+    async fn serve_next(&mut self, has_renewal: bool) -> Step<Exit> {
+        let valid_until = self.valid_until();
+        tokio::select! {
+            biased;
+            exit = &mut self.end => Step::Ended(exit),
+            // The event is built when the pipe has room, so it always reports the newest renewal.
+            written = emit(|| self.request.renewed(self.held)), if has_renewal => match written {
+                Ok(()) => Step::Reported(valid_until),
+                Err(output_failure) => Step::Ended(log::report(output_failure)),
+            },
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The events that `tenure hold` writes, one per line.
+//! The events of protocol 1, one per line.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,8 @@ use serde::Serialize;
 use serde_json::Value;
 use tokio::sync::Mutex;
 
-use super::ready::Capabilities;
+use crate::commands::hold::lookups::Blocker;
+use crate::commands::hold::ready::Capabilities;
 use crate::exit::Failure;
 use crate::output::json::{self, EventHeader};
 use crate::output::streams;
@@ -88,19 +89,6 @@ pub(super) enum Event {
         code: u8,
         message: String,
     },
-}
-
-/// The current holder, the time of its acquisition, and the number of waiters ahead, as far as they are known.
-#[derive(Clone, Default, PartialEq, Serialize)]
-pub(super) struct Blocker {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) host: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) pid: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) since: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) ahead: Option<usize>,
 }
 
 #[cfg(test)]

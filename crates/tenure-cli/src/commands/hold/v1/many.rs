@@ -12,20 +12,21 @@ use std::time::Duration;
 
 use clap::Parser;
 use futures_util::FutureExt as _;
-use rustix::process::Signal;
 use serde_json::Value;
 use tenure::{Key, Tenure};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
+use super::Options;
 use super::event::{Event, emit};
-use super::holding::{Holding, Options};
-use super::lookups::Lookups;
-use super::ready::Capabilities;
+use super::lock::LockRequest;
 use super::request::{MAX_REQUEST_BYTES, Rejection, Request, Requests};
 use crate::args::engine_url::EngineArgs;
 use crate::client::retry::RetryBudget;
 use crate::client::session::Session;
+use crate::commands::hold::keyboard_signal;
+use crate::commands::hold::lookups::Lookups;
+use crate::commands::hold::ready::Capabilities;
 use crate::exit::{Exit, Failure};
 use crate::output::json;
 use crate::output::streams::{self, Watched};
@@ -45,7 +46,7 @@ struct RequestArgs {
 }
 
 /// Serves requests until standard input ends, then releases everything.
-pub(super) async fn many(engine: &EngineArgs) -> Result<Exit, Failure> {
+pub(in crate::commands::hold) async fn serve_many(engine: &EngineArgs) -> Result<Exit, Failure> {
     let mut session = match Session::open_for_many(engine).await {
         Err(Failure { exit, reason: Some(message) }) => {
             streams::print(&json::line(&Event::Failed { id: None, code: exit.code(), message }))?;
@@ -61,19 +62,6 @@ pub(super) async fn many(engine: &EngineArgs) -> Result<Exit, Failure> {
     };
     let outcome = many.serve(&mut session.signals).await;
     Ok(session.close(outcome).await)
-}
-
-/// Waits for a signal from the keyboard, and ignores all others. A service manager signals all processes of a service
-/// together, and the locks must last until the program has exited.
-pub(super) async fn keyboard_signal(signals: &mut Signals) -> Signal {
-    // Without a terminal, SIGINT and SIGQUIT also come from a service manager.
-    let has_terminal = std::fs::File::open("/dev/tty").is_ok();
-    loop {
-        let signal = signals.next().await;
-        if has_terminal && [Signal::INT, Signal::QUIT].contains(&signal) {
-            return signal;
-        }
-    }
 }
 
 struct Many {
@@ -158,10 +146,10 @@ impl Many {
         let tenure = self.tenure.clone();
         let lookups = self.lookups.clone();
         self.tasks.spawn(async move {
-            let holding = Holding { tenure: &tenure, lookups: &lookups, id: Some(id), options: &options };
+            let request = LockRequest { tenure: &tenure, lookups: &lookups, id: Some(id), options: &options };
             let retries = RetryBudget::for_lock(&options.lock, Duration::ZERO);
-            if let Err(failure) = holding.until(released.map(|_| Exit::OK), retries).await {
-                fail(holding.id, failure).await;
+            if let Err(failure) = request.hold_until(released.map(|_| Exit::OK), retries).await {
+                fail(request.id, failure).await;
             }
             id_text
         });

@@ -1,4 +1,4 @@
-//! A program that supplies credentials runs beside the supervised command, and neither disturbs the other.
+//! A program that supplies credentials runs alongside the supervised command, and neither disturbs the other.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};

@@ -101,7 +101,7 @@ impl Site {
         std::fs::read_to_string(self.file(name)).unwrap_or_default()
     }
 
-    /// Waits until a file holds whole lines, and reads it.
+    /// Waits until a file ends with a complete line, and returns its contents.
     pub(crate) fn until_written(&self, name: &str) -> String {
         until(&format!("{name} is written"), || self.read(name).ends_with('\n'));
         self.read(name).trim_end().to_owned()

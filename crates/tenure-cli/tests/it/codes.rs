@@ -1,4 +1,4 @@
-//! Each exit code, and what the child sees.
+//! The exit statuses of `tenure run`, and the streams and process group of its command.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tenure_testkit::server::Data;
 use crate::support::{Bench, Launch, shell, tenure, until_queued};
 
 #[test]
-fn the_childs_own_code_and_output_pass_through() {
+fn the_commands_status_and_output_pass_through() {
     let bench = Bench::new();
     for code in [0, 1, 7, 75, 255] {
         let script = format!("echo out; echo err >&2; exit {code}");
@@ -27,7 +27,7 @@ fn a_child_killed_by_a_signal_gives_128_plus_the_signal() {
 }
 
 #[test]
-fn the_child_leads_a_process_group_of_its_own() {
+fn the_command_leads_a_new_process_group() {
     let bench = Bench::new();
     let end = bench.sh(&["k"], "cut -d' ' -f1,5 /proc/$$/stat").end();
     let (pid, group) = end.out.trim().split_once(' ').unwrap();
@@ -50,7 +50,7 @@ fn a_command_that_cannot_start_gives_126_or_127() {
     bench.run(&["k", "--", "./plain"]).exits(126);
     bench.run(&["k", "--", "/"]).exits(126);
     // A script without a shebang, a binary file, a missing interpreter, and Windows line endings.
-    for (script, code, said) in [
+    for (script, code, message) in [
         ("echo \"$1 ran\"", 0, ""),
         ("\0", 126, "could not be started"),
         ("#!/nowhere/sh\n", 127, "its interpreter \"/nowhere/sh\" was not found"),
@@ -58,13 +58,13 @@ fn a_command_that_cannot_start_gives_126_or_127() {
     ] {
         bench.install("job", script);
         let end = bench.run(&["k", "--", "./job", "it"]).exits(code);
-        end.prints(if code == 0 { "it ran\n" } else { "" }).says(said);
+        end.prints(if code == 0 { "it ran\n" } else { "" }).says(message);
     }
     assert!(!bench.is_held("k"), "released again");
 }
 
 #[test]
-fn an_engine_that_cannot_be_reached_is_69() {
+fn an_unreachable_store_gives_status_69() {
     let free = std::net::SocketAddr::from(([127, 0, 0, 1], tenure_testkit::server::free_port().unwrap()));
     let end = tenure(&["run", "--engine", &format!("redis://{free}"), "k", "--", "touch", "never"]).exits(69);
     assert!(end.err.starts_with("tenure: connect"), "{}", end.err);
@@ -78,7 +78,8 @@ fn outlast_retries_through_an_outage() {
     let outlasting = |words: &[&str]| {
         bench.run_on(&bench.bare_url(), &[&["--outlast", "1m"], words, &["--", "echo", "ran"]].concat())
     };
-    let (plain, once) = (outlasting(&["k"]), outlasting(&["--once-per", "1h", "once"]));
+    let plain = outlasting(&["k"]);
+    let once = outlasting(&["--once-per", "1h", "once"]);
     plain.until_stderr_has("retrying");
     once.until_stderr_has("retrying");
     bench.server.restart(Data::Kept).unwrap();
@@ -97,7 +98,7 @@ fn outlast_retries_through_an_outage() {
 }
 
 #[test]
-fn an_engine_that_does_not_answer_is_69_after_a_while() {
+fn an_unresponsive_store_gives_status_69_after_the_timeout() {
     let bench = Bench::new();
     bench.server.pause().unwrap();
     let begun = std::time::Instant::now();

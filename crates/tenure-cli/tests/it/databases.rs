@@ -8,7 +8,7 @@ mod revisions;
 use tenure_testkit::patience::HANG;
 use tenure_testkit::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
 
-use crate::support::{Bench, Launch, init, patient, tenure, until};
+use crate::support::{Bench, Launch, init, tenure, until, with_long_timeout};
 
 /// Runs until the file `go` exists.
 const UNTIL_GO: &str = "while [ ! -e go ]; do sleep 0.1; done";
@@ -43,12 +43,12 @@ fn mariadb(extra: &[&str]) -> Database {
 }
 
 #[test]
-fn a_command_that_holds_or_waits_costs_one_connection() {
+fn a_holder_or_waiter_uses_one_connection() {
     let bench = Bench::new();
     for database in [postgres(&[]), mariadb(&[])] {
-        let run = |command: &str| bench.sh_on(&patient(&database.url), &["k"], command);
+        let run = |command: &str| bench.sh_on(&with_long_timeout(&database.url), &["k"], command);
         let holder = run(&format!("touch held; {UNTIL_GO}"));
-        until("it holds", || bench.file("held").exists());
+        until("the lock is held", || bench.file("held").exists());
         let waiters: Vec<_> = (0..3).map(|_| run("true")).collect();
         until("each has one", || (database.count)() == "4");
         // The count stays the same after the queue entries were refreshed for a while.
@@ -70,23 +70,23 @@ fn a_client_retries_at_the_connection_limit_for_as_long_as_it_may_wait() {
         let run =
             |words: &[&str], script: &str| bench.sh_on(&database.url, &[words, &["k"]].concat(), script);
         let holder = run(&[], &format!("touch held; {UNTIL_GO}"));
-        until("it holds", || bench.file("held").exists());
+        until("the lock is held", || bench.file("held").exists());
         let waiters: Vec<_> = (0..12).map(|_| run(&[], "echo x >> ran")).collect();
-        let refused = "retrying until the store responds";
-        until("one is refused", || waiters.iter().any(|waiter| waiter.stderr_has(refused)));
+        let retry_notice = "retrying until the store responds";
+        until("a connection is rejected", || waiters.iter().any(|waiter| waiter.stderr_has(retry_notice)));
         let end = run(&["--no-wait"], "true").end();
         assert!(end.code() == 75 || end.code() == 69 && end.err.contains("max_connections"), "{end:?}");
         bench.write("go", "");
         for command in waiters.into_iter().chain([holder]) {
             command.end_within(HANG * 2).exits(0);
         }
-        assert_eq!(bench.until_written("ran").lines().count(), 12, "each had its turn");
+        assert_eq!(bench.until_written("ran").lines().count(), 12, "each command acquired the lock");
         bench.remove(&["go", "held", "ran"]);
     }
 }
 
 /// The statements that a page lists under *Permissions*, for the database and the two users of this test.
-fn rights(page: &str, database: &str) -> Vec<String> {
+fn documented_grants(page: &str, database: &str) -> Vec<String> {
     let block = page.split("### Permissions").nth(1).unwrap().split("```").nth(1).unwrap();
     let lines =
         block.lines().skip(1).map(|line| line.split("--").next().unwrap().trim().trim_end_matches(';'));
@@ -97,13 +97,14 @@ fn rights(page: &str, database: &str) -> Vec<String> {
     lines.filter(|line| !line.is_empty()).map(named).collect()
 }
 
-/// Runs the exact statements of the pages, for one user who runs `init` and one who takes locks.
+/// Runs the statements of the engine pages unchanged. One user runs `init`, and another acquires locks.
 #[test]
 fn the_documented_permissions_suffice_and_a_missing_one_is_reported() {
     let bench = Bench::new();
     let postgres =
         PostgresServer::start(PostgresOptions { password: Some("x".to_owned()), ..Default::default() });
-    let (postgres, mariadb) = (postgres.unwrap(), MariadbServer::start(MariadbOptions::default()).unwrap());
+    let postgres = postgres.unwrap();
+    let mariadb = MariadbServer::start(MariadbOptions::default()).unwrap();
     postgres.spoil();
     mariadb.spoil();
     let ask_postgres = |sql: &str| drop(postgres.sql(sql));
@@ -126,9 +127,10 @@ fn the_documented_permissions_suffice_and_a_missing_one_is_reported() {
         ),
     ];
     for (page, database, url, create, ask) in both {
-        let (admin, app) = (url.replace("USER", "lock_admin"), url.replace("USER", "lock_app"));
+        let admin = url.replace("USER", "lock_admin");
+        let app = url.replace("USER", "lock_app");
         ["lock_admin", "lock_app"].iter().for_each(|user| ask(&create.replace("USER", user)));
-        let rights = rights(page, database);
+        let rights = documented_grants(page, database);
         assert!(rights.len() > 1, "{rights:?}");
         ask(&rights[0]);
         tenure(&["init", &admin]).exits(0);
@@ -186,7 +188,7 @@ fn a_setup_error_includes_its_fix() {
         ("mysql://u:x@127.0.0.1:1/d".to_owned(), 69, "no server is listening", "check the host and port"),
     ];
     for (url, code, found, advice) in table {
-        let end = bench.run_on(&patient(&url), &["--no-wait", "k", "--", "true"]).end();
+        let end = bench.run_on(&with_long_timeout(&url), &["--no-wait", "k", "--", "true"]).end();
         end.says(found).says(advice);
         assert_eq!((end.code(), end.err.lines().count()), (code, 1), "{url}: {end:?}");
         for never in ["may have taken effect", "Other(", "Error", "\\'", "\\\""] {

@@ -1,4 +1,4 @@
-//! What `tenure doctor` finds on servers that are set up badly, and on ones that are not.
+//! The findings of `tenure doctor` on correctly and incorrectly configured servers.
 
 mod redis_full;
 
@@ -17,8 +17,8 @@ fn redis_eviction_and_missing_persistence_are_reported() {
     let good = redis(&["--appendfsync", "always"]);
     let (json, code) =
         examined(&[&format!("redis://{}?timeout=60s", good.address()), "--ttl", "1h", "--fail-on", "note"]);
-    let well = ["line", "version", "eviction", "persistence", "connections", "clock", "term"];
-    assert_levels(&json, &well.map(|check| (check, "ok")));
+    let passed = ["line", "version", "eviction", "persistence", "connections", "clock", "term"];
+    assert_levels(&json, &passed.map(|check| (check, "ok")));
     assert_eq!((code, &json["kind"], &json["engine"]), (0, &json!("doctor"), &json!("redis")), "{json:#}");
     assert!(json["roundtrip_p50_us"].as_u64().unwrap() > 0, "{json:#}");
 
@@ -27,9 +27,10 @@ fn redis_eviction_and_missing_persistence_are_reported() {
     let (json, code) = examined(&[&url]);
     assert_levels(&json, &[("eviction", "error"), ("persistence", "warning")]);
     assert_eq!(code, 1);
-    assert_eq!(json["findings"][0]["check"], "eviction", "the worst comes first");
+    assert_eq!(json["findings"][0]["check"], "eviction", "the most severe finding comes first");
     let end = tenure(&["doctor", &url]).finish();
     end.shows("\nERROR    eviction: maxmemory-policy is allkeys-lru\n");
+    end.shows(" connection security: ").shows(" TTL: ");
     end.shows("\n         Set maxmemory-policy noeviction");
     assert!(end.out.ends_with("\n1 error, 1 warning\n"), "{}", end.out);
 }
@@ -43,11 +44,13 @@ fn cluster_primaries_whose_clocks_differ_are_reported() {
     let node = |member| {
         RedisServer::start(RedisOptions { member, own_clock: true, ..RedisOptions::default() }).unwrap()
     };
-    let (old, new) = (node(Member::Alone), node(Member::New));
+    let old = node(Member::Alone);
+    let new = node(Member::New);
     new.step_clock(3600).unwrap();
     let id = new.raw(0).unwrap().demand(&["CLUSTER", "MYID"]).unwrap().text().unwrap();
     let ask = |words: &[&str]| old.raw(0).unwrap().demand(words).unwrap().text().unwrap_or_default();
-    let (port, bus) = (new.address().port().to_string(), new.bus_port().unwrap().to_string());
+    let port = new.address().port().to_string();
+    let bus = new.bus_port().unwrap().to_string();
     ask(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
     until("the nodes have met", || ask(&["CLUSTER", "NODES"]).contains(&id));
 
@@ -59,7 +62,7 @@ fn cluster_primaries_whose_clocks_differ_are_reported() {
 #[test]
 fn a_world_writable_file_is_reported() {
     let bench = Bench::new();
-    // The URL of the second is percent-encoded.
+    // The second path is percent-encoded in the URL.
     for path in [bench.file("locks.sqlite"), bench.file("our locks, 100%?.sqlite")] {
         let url = tenure::engine::sqlite::url_of(&path);
         let (json, code) = examined(&[&url]);
@@ -107,8 +110,10 @@ fn connection_failures_are_reported_without_secrets() {
 fn all_commands_read_the_same_certificates() {
     let extra = ["--tls-auth-clients", "yes"].map(str::to_owned).to_vec();
     let redis = RedisServer::start(RedisOptions { tls: true, extra, ..RedisOptions::default() }).unwrap();
-    let (port, ca) = (redis.tls_address().unwrap().port(), redis.certificate());
-    let (ca, key) = (ca.display(), ca.with_file_name("key.pem"));
+    let port = redis.tls_address().unwrap().port();
+    let ca = redis.certificate();
+    let key = ca.with_file_name("key.pem");
+    let ca = ca.display();
     let url = format!("rediss://localhost:{port}?ca={ca}&cert={ca}&key={}&timeout=60s", key.display());
     let (json, code) = examined(&[&url]);
     assert_levels(&json, &[("line", "ok"), ("version", "ok")]);

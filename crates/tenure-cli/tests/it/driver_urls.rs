@@ -7,7 +7,7 @@ use std::process::Command;
 use tenure_testkit::server::{PostgresOptions, PostgresServer};
 
 use crate::examined::{assert_levels, examined, levels};
-use crate::support::{Bench, Launch, patient, tenure};
+use crate::support::{Bench, Launch, tenure, with_long_timeout};
 
 /// The subcommands that connect to a database, each in its own way.
 const DATABASE_COMMANDS: [&[&str]; 4] =
@@ -25,23 +25,25 @@ fn assert_same_lock(plain: &str, url: &str, key: &str) {
 fn database_urls_of_other_drivers_work_in_every_subcommand() {
     let bench = Bench::new();
     let stores = bench.stores();
-    let (postgres, mariadb) = (&stores.postgres, &stores.mariadb);
-    let (port, database) = (postgres.address().port(), postgres.database());
+    let postgres = &stores.postgres;
+    let mariadb = &stores.mariadb;
+    let port = postgres.address().port();
+    let database = postgres.database();
     let login = postgres.login().replace(':', "&password=");
     let libpq = format!(
         "postgresql:///?host=127.0.0.1,127.0.0.1&port=1,{port}&dbname={database}&user={login}&keepalives_idle=5\
          &search_path=app,public&serverVersion=15&sslmode=prefer&statement-cache-capacity=100"
     );
-    let unknown_role = patient(&format!("{libpq}&role=nobody"));
+    let unknown_role = with_long_timeout(&format!("{libpq}&role=nobody"));
     tenure(&["run", "k", "--", "true"]).env("TENURE_URL", &unknown_role).exits(64).says("check role=");
     let go = mariadb.url().replace('@', "@tcp(").replace(&format!("/{}", mariadb.database()), ")/other");
     let go = format!("{go}?database={}&parseTime=true&loc=UTC&tls=false", mariadb.database());
     for (plain, url) in [(postgres.url(), libpq), (mariadb.url(), go)] {
-        let url = bench.apart(&url);
+        let url = bench.with_test_prefix(&url);
         for words in DATABASE_COMMANDS {
             tenure(words).env("TENURE_URL", &url).exits(0);
         }
-        assert_same_lock(&bench.apart(&plain), &url, "k");
+        assert_same_lock(&bench.with_test_prefix(&plain), &url, "k");
     }
 }
 
@@ -49,8 +51,10 @@ fn database_urls_of_other_drivers_work_in_every_subcommand() {
 fn ignored_parameters_and_a_shared_redis_database_are_reported() {
     let bench = Bench::with_password("hush");
     let address = bench.server.address();
-    let url = patient(&format!("redis://{address}?password=hush&database=5&keyPrefix=a:&socket_timeout=5"));
-    assert_same_lock(&patient(&format!("redis://:hush@{address}/5?prefix=a:")), &url, "k");
+    let url = with_long_timeout(&format!(
+        "redis://{address}?password=hush&database=5&keyPrefix=a:&socket_timeout=5"
+    ));
+    assert_same_lock(&with_long_timeout(&format!("redis://:hush@{address}/5?prefix=a:")), &url, "k");
     bench
         .run_on(&url, &["-v", "k", "--", "true"])
         .exits(0)
@@ -59,7 +63,7 @@ fn ignored_parameters_and_a_shared_redis_database_are_reported() {
     bench.run_on(&url, &["--tick", "1", "job", "--", "true"]).exits(0).is_silent();
 
     bench.redis(&["SET", "cache:page", "html"]);
-    let shared = patient(&format!("redis://:hush@{address}"));
+    let shared = with_long_timeout(&format!("redis://:hush@{address}"));
     let (own, shared) = std::thread::scope(|scope| {
         let shared = scope.spawn(|| examined(&[&shared]).0);
         (examined(&[&url]).0, shared.join().unwrap())
@@ -88,9 +92,10 @@ fn every_subcommand_finds_the_password_where_libpq_does() {
     let bench = Bench::new();
     let options = PostgresOptions { password: Some("h:ush".to_owned()), ..PostgresOptions::default() };
     let server = PostgresServer::start(options).unwrap();
-    let (port, database) = (server.address().port(), server.database());
+    let port = server.address().port();
+    let database = server.database();
     // The first host is down, and has another password.
-    let url = patient(&format!("postgres://app@127.0.0.1:1,127.0.0.1:{port}/{database}"));
+    let url = with_long_timeout(&format!("postgres://app@127.0.0.1:1,127.0.0.1:{port}/{database}"));
     let write = |name: &str, text: &str, mode: u32| {
         bench.write(name, text);
         std::fs::set_permissions(bench.file(name), Permissions::from_mode(mode)).unwrap();

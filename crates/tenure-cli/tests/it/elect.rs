@@ -9,7 +9,7 @@ use tenure_testkit::server::{Data, can_run};
 use crate::piped::Piped;
 use crate::support::{Bench, Launch, Running, runs, tenure, until, until_queued};
 
-/// A job that logs its name and whether the previous leader's job still runs, then runs until it is ended.
+/// A job that logs its name and whether the previous leader's job still runs. It then runs until it is terminated.
 const LEAD: &str = "\
     [ -f last ] && kill -0 $(cat last) 2>/dev/null && echo \"$0 beside another\" >> beside; \
     echo $$ > last; echo $0 >> leaders; while :; do sleep 0.2; done";
@@ -55,7 +55,7 @@ fn a_leader_paused_past_its_ttl_becomes_a_candidate_again() {
         let mut one = start("one");
         until_leaders(&bench, "one ");
         let two = start("two");
-        one.stop_at_rest();
+        one.suspend_between_writes();
         until_leaders(&bench, "one two ");
         one.signal(Signal::CONT);
         std::thread::sleep(Duration::from_millis(500));
@@ -79,16 +79,16 @@ fn the_leader_resigns_with_the_commands_status() {
     let end = elect(&bench, &bench.url(), &["k", "--", "sh", "-c", script]).exits(7);
     end.is_silent();
     assert!(end.out.strip_prefix("k ").unwrap().trim().parse::<u64>().unwrap() > 0, "{end:?}");
-    assert_eq!(bench.traces(), [""; 0]);
+    assert_eq!(bench.stored_keys(), [""; 0]);
 
     elect(&bench, &bench.url(), &["k", "--", "/nowhere/at/all"]).exits(127);
     let script = "trap 'exit 5' TERM; echo > ready; while :; do sleep 0.2; done";
     let run = elect(&bench, &bench.url(), &["k", "--", "sh", "-c", script]);
     bench.until_written("ready");
     let waiting = elect(&bench, &bench.url(), &["k", "--", "touch", "led"]);
-    until("another one waits", || bench.traces().len() > 1);
+    until("another one waits", || bench.stored_keys().len() > 1);
     waiting.end_by(Signal::INT).exits(130);
-    until("it has left the queue", || bench.traces() == ["k"]);
+    until("the waiter has left the queue", || bench.stored_keys() == ["k"]);
     run.end_by(Signal::TERM).exits(5);
     assert!(!bench.file("led").exists());
 }
@@ -136,8 +136,8 @@ fn hooks_run_after_a_loss_and_their_failures_are_only_reported() {
     bench.redis(&["DEL", "k"]);
     until_leaders(&bench, "one one ");
     let end = run.end_by(Signal::TERM).exits(143);
-    for told in ["--on-gain exited with status 3", "--on-loss exited with status 5"] {
-        assert_eq!(end.err.matches(told).count(), 2, "{end:?}");
+    for message in ["--on-gain exited with status 3", "--on-loss exited with status 5"] {
+        assert_eq!(end.err.matches(message).count(), 2, "{end:?}");
     }
     assert_eq!(bench.until_written("log"), "loss\nloss");
 }
@@ -151,7 +151,7 @@ fn a_hanging_hook_is_stopped_by_a_signal_or_its_timeout() {
     let pid = bench.until_written("hangs");
     run.end_by(Signal::TERM).exits(143);
     assert!(!runs(&pid) && bench.file("lost").exists() && !bench.file("ran").exists());
-    assert_eq!(bench.traces(), [""; 0]);
+    assert_eq!(bench.stored_keys(), [""; 0]);
 
     let end = start(&["--on-loss", &format!("trap '' TERM; {hangs}"), "k", "--", "true"]).exits(0);
     end.says("--on-loss did not finish in time");
@@ -165,9 +165,9 @@ fn a_hanging_hook_is_stopped_by_a_signal_or_its_timeout() {
     until("the line is ended", || !runs(&pid));
 }
 
-/// The example of the page, in a network of its own.
+/// Runs the manual's example in a separate network namespace.
 #[test]
-fn an_address_moves_as_the_page_says() {
+fn the_documented_hooks_move_an_ip_address() {
     let works = std::process::Command::new("unshare").args(["-rn", "ip", "link"]).output();
     let works = works.is_ok_and(|output| output.status.success());
     if !can_run((!works).then(|| "networks cannot be made here (unshare, ip)".to_owned())) {
@@ -193,13 +193,13 @@ fn an_address_moves_as_the_page_says() {
 
 /// The outage ends the leadership, but the process stays a candidate.
 #[test]
-fn an_outage_ends_the_command_and_not_the_candidacy() {
+fn an_outage_stops_the_command_but_keeps_the_candidacy() {
     let bench = Bench::new();
     let run = candidate(&bench, &bench.bare_url(), &["--ttl", "4s"], "one");
     until_leaders(&bench, "one ");
     let pid = bench.until_written("last");
     bench.server.pause().unwrap();
-    until("the command is ended", || !runs(&pid));
+    until("the command is terminated", || !runs(&pid));
     std::thread::sleep(Duration::from_secs(7));
     bench.server.resume().unwrap();
     until_leaders(&bench, "one one ");
@@ -224,11 +224,15 @@ fn candidates_and_observers_wait_for_the_store_from_the_start() {
         waiting.end_by(Signal::TERM).exits(143);
     }
     let wrong = url.replace("redis://", "redis://nobody:wrong@");
-    assert_eq!(elect(&bench, &wrong, &["k", "--", "true"]).end().code(), 69, "waiting mends no password");
+    assert_eq!(
+        elect(&bench, &wrong, &["k", "--", "true"]).end().code(),
+        69,
+        "a wrong password must not be retried"
+    );
 }
 
 #[test]
-fn an_observer_sees_a_leader_nobody_and_the_next_leader() {
+fn an_observer_reports_a_leader_a_vacancy_and_the_next_leader() {
     let bench = Bench::new();
     for url in [bench.sqlite(), bench.url()] {
         let mut observer = Piped::tenure(&["observe", "--engine", &url, "k"]);

@@ -1,4 +1,4 @@
-//! `tenure fence`, and `tenure init --only fence`: on PostgreSQL, MariaDB and SQLite, with marks that the library set.
+//! `tenure fence` and `tenure init --only fence` on PostgreSQL, MariaDB and SQLite. The library sets the high-water marks.
 
 use serde_json::json;
 use sqlx::Connection as _;
@@ -29,7 +29,7 @@ where
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn entered(url: &str, name: &str, stamp: Stamp) -> Result<(), FenceError> {
+async fn enter_by_scheme(url: &str, name: &str, stamp: Stamp) -> Result<(), FenceError> {
     match url.split_once(':') {
         Some(("sqlite", _)) => enter::<sqlx::Sqlite>(url, name, stamp).await,
         Some(("mysql", _)) => enter::<sqlx::MySql>(url, name, stamp).await,
@@ -44,48 +44,52 @@ fn sqlite(folder: &TempDir) -> String {
     format!("sqlite:{}", file.display())
 }
 
-/// Runs a command that must exit with 0.
+/// Runs a command that must exit with status 0.
 #[track_caller]
-fn well(words: &[&str]) -> End {
+fn succeeds(words: &[&str]) -> End {
     tenure(words).exits(0)
 }
 
 #[test]
-fn marks_are_seen_and_reset() {
-    let (folder, postgres) = (TempDir::new().unwrap(), PostgresServer::start(Default::default()).unwrap());
+fn high_water_marks_are_shown_and_reset() {
+    let folder = TempDir::new().unwrap();
+    let postgres = PostgresServer::start(Default::default()).unwrap();
     let mariadb = MariadbServer::start(Default::default()).unwrap();
     for url in [sqlite(&folder), postgres.url(), mariadb.url()] {
         for _ in 0..2 {
-            let end = well(&["init", &url, "--only", "fence"]);
+            let end = succeeds(&["init", &url, "--only", "fence"]);
             assert!(end.out.ends_with(" is ready for marks\n") && end.err.is_empty(), "{end:?}");
         }
-        let end = well(&["fence", "show", &url]);
+        let end = succeeds(&["fence", "show", &url]);
         assert!(end.out.is_empty() && end.err.starts_with("tenure: there are no marks on "), "{end:?}");
 
-        entered(&url, "account/7", stamp("locks/7", Mode::Exclusive, 9_007_199_254_740_993)).unwrap();
-        entered(&url, "account/8", stamp("locks/8", Mode::Shared, 2048).in_realm("eu").unwrap()).unwrap();
-        let row = well(&["fence", "show", &url, "account/7", "--json"]).json();
+        enter_by_scheme(&url, "account/7", stamp("locks/7", Mode::Exclusive, 9_007_199_254_740_993)).unwrap();
+        enter_by_scheme(&url, "account/8", stamp("locks/8", Mode::Shared, 2048).in_realm("eu").unwrap())
+            .unwrap();
+        let row = succeeds(&["fence", "show", &url, "account/7", "--json"]).json();
         let wanted = json!({ "v": 1, "resource": "account/7", "engine": "redis", "realm": null, "key": "locks/7",
             "writers": "9007199254740993", "readers": "0" });
         assert_eq!(row, wanted);
-        let end = well(&["fence", "show", &url, "--starts-with", "account/"]);
+        let end = succeeds(&["fence", "show", &url, "--starts-with", "account/"]);
         let lines: Vec<Vec<&str>> = end.out.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(lines[0], ["RESOURCE", "WRITERS", "READERS", "KEY", "ENGINE", "REALM"]);
         assert_eq!(lines[1], ["account/7", "9007199254740993", "-", "locks/7", "redis"]);
         assert_eq!(lines[2], ["account/8", "-", "2048", "locks/8", "redis", "eu"]);
-        let end = well(&["fence", "show", &url, "--limit", "1"]);
+        let end = succeeds(&["fence", "show", &url, "--limit", "1"]);
         end.says("only 1 marks are shown");
         assert_eq!(end.out.lines().count(), 2);
 
         let early = || stamp("locks/7", Mode::Exclusive, 1024);
-        assert!(entered(&url, "account/7", early()).unwrap_err().is_stale());
+        assert!(enter_by_scheme(&url, "account/7", early()).unwrap_err().is_stale());
         tenure(&["fence", "reset", &url, "account/7"]).exits(64).prints("").says("--force");
-        let end = well(&["fence", "reset", &url, "account/7", "--force"]);
+        let end = succeeds(&["fence", "reset", &url, "account/7", "--force"]);
         end.prints("reset \"account/7\"; its mark was: writers 9007199254740993, readers 0, key \"locks/7\" on redis\n");
         end.says("until then, the resource accepts stale holders");
-        well(&["fence", "reset", &url, "account/7", "--force"]).prints("").says("there is nothing to reset");
-        entered(&url, "account/7", early()).unwrap();
-        well(&["fence", "show", &url, "account/9"]).says("there is no mark for \"account/9\"");
+        succeeds(&["fence", "reset", &url, "account/7", "--force"])
+            .prints("")
+            .says("there is nothing to reset");
+        enter_by_scheme(&url, "account/7", early()).unwrap();
+        succeeds(&["fence", "show", &url, "account/9"]).says("there is no mark for \"account/9\"");
     }
 }
 
@@ -94,20 +98,20 @@ fn marks_are_seen_and_reset() {
 fn the_printed_sql_suffices_and_printing_needs_no_connection() {
     let postgres = PostgresServer::start(Default::default()).unwrap();
     let nowhere = "postgres://user:secret@127.0.0.1:1/app";
-    let script = well(&["init", nowhere, "--only", "fence", "--print"]).out;
+    let script = succeeds(&["init", nowhere, "--only", "fence", "--print"]).out;
     assert!(!script.contains("secret"), "{script}");
     postgres.sql(&script);
-    well(&["init", &postgres.url(), "--only", "fence"]);
-    entered(&postgres.url(), "a", stamp("k", Mode::Exclusive, 1)).unwrap();
-    assert_eq!(well(&["fence", "show", &postgres.url(), "--json"]).out.lines().count(), 1);
+    succeeds(&["init", &postgres.url(), "--only", "fence"]);
+    enter_by_scheme(&postgres.url(), "a", stamp("k", Mode::Exclusive, 1)).unwrap();
+    assert_eq!(succeeds(&["fence", "show", &postgres.url(), "--json"]).out.lines().count(), 1);
 }
 
 #[test]
 fn a_custom_schema_is_separate() {
     let postgres = PostgresServer::start(Default::default()).unwrap();
     let url = format!("{}?schema=Own", postgres.url());
-    well(&["init", &url, "--only", "fence"]);
-    assert!(well(&["fence", "show", &url]).out.is_empty());
+    succeeds(&["init", &url, "--only", "fence"]);
+    assert!(succeeds(&["fence", "show", &url]).out.is_empty());
     tenure(&["fence", "show", &postgres.url()])
         .exits(64)
         .says("the table ")
@@ -138,38 +142,39 @@ fn errors_are_reported_without_secrets() {
     ] {
         tenure(words).exits(code).says(reason).prints("").omits("secret");
     }
-    assert!(!folder.path().join("none.sqlite").exists(), "a slip of the pen makes no file");
+    assert!(!folder.path().join("none.sqlite").exists(), "a mistyped path must not create a file");
 }
 
 #[test]
 fn a_url_with_a_password_can_be_in_a_file() {
     let folder = TempDir::new().unwrap();
-    let (file, url) = (folder.path().join("url"), sqlite(&folder));
+    let file = folder.path().join("url");
+    let url = sqlite(&folder);
     std::fs::write(&file, &url).unwrap();
-    well(&["init", &url, "--only", "fence"]);
+    succeeds(&["init", &url, "--only", "fence"]);
     tenure(&["fence", "show", "-"]).env("TENURE_URL_FILE", &file).exits(0);
 }
 
 #[test]
-fn a_path_is_read_as_the_engine_reads_it() {
+fn a_path_is_parsed_as_the_engine_parses_it() {
     let folder = TempDir::new().unwrap();
     let database = folder.path().join("our app, 100%?.sqlite");
     std::fs::write(&database, "").unwrap();
     let url = &tenure::engine::sqlite::url_of(&database);
-    well(&["init", url, "--only", "fence"]);
+    succeeds(&["init", url, "--only", "fence"]);
     assert_ne!(std::fs::metadata(&database).unwrap().len(), 0, "the table is in that file");
-    well(&["fence", "show", url]);
+    succeeds(&["fence", "show", url]);
 }
 
 #[cfg(feature = "lab")]
 #[test]
-fn the_bench_keeps_its_marks_beside_the_locks_and_removes_them() {
+fn the_bench_stores_its_marks_next_to_the_locks_and_removes_them() {
     let folder = TempDir::new().unwrap();
-    // Decoded twice, it would be another folder.
+    // This name would refer to another folder if it were decoded twice.
     let place = folder.path().join("our locks %41");
     std::fs::create_dir(&place).unwrap();
     let url = &tenure::engine::sqlite::url_of(&place.join("locks.sqlite"));
-    let end = well(&["bench", url, "--quick", "--only", "fence", "--json"]);
+    let end = succeeds(&["bench", url, "--quick", "--only", "fence", "--json"]);
     assert!(end.out.contains("fenced_p50_ms"), "{end:?}");
     for entry in std::fs::read_dir(&place).unwrap() {
         let name = entry.unwrap().file_name();
@@ -178,12 +183,12 @@ fn the_bench_keeps_its_marks_beside_the_locks_and_removes_them() {
 }
 
 #[test]
-fn engines_without_a_schema_need_nothing() {
+fn engines_without_a_schema_need_no_init() {
     for url in ["memory:", "sqlite:nowhere.sqlite", "redis://127.0.0.1:1"] {
-        assert_eq!(well(&["init", url]).out, format!("{url} needs no initialization\n"));
-        let row = well(&["init", url, "--json"]).json();
+        assert_eq!(succeeds(&["init", url]).out, format!("{url} needs no initialization\n"));
+        let row = succeeds(&["init", url, "--json"]).json();
         assert_eq!(row, json!({ "v": 1, "url": url, "part": "locks", "needed": false }));
-        assert!(well(&["init", url, "--print"]).out.starts_with("-- "));
+        assert!(succeeds(&["init", url, "--print"]).out.starts_with("-- "));
     }
     assert!(!std::path::Path::new("nowhere.sqlite").exists(), "init created a file");
 }

@@ -1,9 +1,9 @@
-//! The first command on a Redis server: a setup error takes one sentence, and Redlock servers vote as soon as that is safe.
+//! The first command on a Redis server. A setup error is explained in one sentence, and Redlock servers vote as soon as that is safe.
 
 use tenure_testkit::harness::RedisHarness;
 use tenure_testkit::server::{RedisOptions, RedisServer, Sentinel};
 
-use crate::support::{End, Launch, answered, patient, redis, tenure};
+use crate::support::{End, Launch, redis, retry_until_answered, tenure, with_long_timeout};
 
 fn run(url: &str, words: &[&str]) -> End {
     tenure(&["run", "--engine", url]).args(words).args(["k", "--", "true"]).finish()
@@ -12,10 +12,13 @@ fn run(url: &str, words: &[&str]) -> End {
 #[test]
 fn a_setup_error_takes_one_line() {
     let locked = RedisOptions { password: Some("right".to_owned()), tls: true, ..RedisOptions::default() };
-    let (locked, plain) = (RedisServer::start(locked).unwrap(), redis(&[]));
-    let (mute, port) = (redis(&["--rename-command", "EVAL", ""]), plain.address().port().to_string());
+    let locked = RedisServer::start(locked).unwrap();
+    let plain = redis(&[]);
+    let without_eval = redis(&["--rename-command", "EVAL", ""]);
+    let port = plain.address().port().to_string();
     let replica = redis(&["--replicaof", "127.0.0.1", &port]);
-    let (sentinel, cluster) = (Sentinel::start(plain.address()).unwrap(), RedisHarness::cluster());
+    let sentinel = Sentinel::start(plain.address()).unwrap();
+    let cluster = RedisHarness::cluster();
     let node = cluster.server().address();
     let tls = locked.tls_address().unwrap();
     for (url, code, found, advice) in [
@@ -28,15 +31,21 @@ fn a_setup_error_takes_one_line() {
         (format!("redis+cluster://{}", plain.address()), 64, "is a standalone server", "redis://"),
         (format!("redis://:right@{tls}"), 69, "", "use rediss://"),
         (format!("rediss://{}?verify=no", plain.address()), 69, "", "use redis://"),
-        (format!("redis://{}", mute.address()), 64, "does not support the command EVAL", "enable it"),
+        (format!("redis://{}", without_eval.address()), 64, "does not support the command EVAL", "enable it"),
         (format!("redis://{}", replica.address()), 69, "is a replica", "connect to the primary"),
     ] {
         // If only one side speaks TLS, the attempt may end only by its timeout.
-        let url = if found.is_empty() { url } else { patient(&url) };
+        let url = if found.is_empty() { url } else { with_long_timeout(&url) };
         let end = run(&url, &["--no-wait"]).exits(code);
-        let said = end.err.trim_end();
-        assert!(said.contains(found) && said.contains(advice) && said.lines().count() == 1, "{url}: {said}");
-        assert!(!said.contains("may have taken effect") && !said.contains("right@"), "{url}: {said}");
+        let message = end.err.trim_end();
+        assert!(
+            message.contains(found) && message.contains(advice) && message.lines().count() == 1,
+            "{url}: {message}"
+        );
+        assert!(
+            !message.contains("may have taken effect") && !message.contains("right@"),
+            "{url}: {message}"
+        );
     }
 }
 
@@ -52,7 +61,7 @@ fn voters() -> (Vec<RedisServer>, String) {
 fn fresh_redlock_servers_need_a_wait_or_init() {
     let (_servers, url) = voters();
     run(&url, &["--no-wait"]).exits(69).says("started or flushed recently").says("tenure init");
-    answered(|| run(&url, &["--wait", "300ms"])).exits(75).says("waiting: ").says("vote in ");
+    retry_until_answered(|| run(&url, &["--wait", "300ms"])).exits(75).says("waiting: ").says("vote in ");
     for _ in 0..2 {
         tenure(&["init", &url]).exits(0).shows("is ready for locks");
         run(&url, &["--no-wait"]).exits(0);
@@ -60,11 +69,11 @@ fn fresh_redlock_servers_need_a_wait_or_init() {
 }
 
 #[test]
-fn servers_that_have_been_up_for_long_vote_at_once() {
+fn servers_with_a_long_uptime_vote_immediately() {
     let (servers, url) = voters();
     servers.iter().for_each(|server| server.step_clock(2 * 3600).unwrap());
     run(&url, &["--no-wait"]).exits(0);
-    // A new prefix works at once too, unless one of the servers was flushed meanwhile.
+    // A new prefix also works immediately, unless one of the servers has been flushed.
     run(&format!("{url}&prefix=new:"), &["--no-wait"]).exits(0);
     servers[0].raw(0).unwrap().demand(&["FLUSHALL"]).unwrap();
     assert_eq!(run(&url, &["--no-wait"]).code(), 0, "the others are a majority");

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use tenure_testkit::patience::promised;
 
 use crate::piped::{Piped, urls};
-use crate::support::{Bench, Launch, answered, shell, tenure, until, until_queued};
+use crate::support::{Bench, Launch, retry_until_answered, shell, tenure, until, until_queued};
 
 /// The holders of a key, according to `tenure who`.
 fn holders(url: &str, key: &str) -> Vec<serde_json::Value> {
@@ -16,7 +16,7 @@ fn holders(url: &str, key: &str) -> Vec<serde_json::Value> {
 }
 
 #[test]
-fn it_holds_until_its_input_ends() {
+fn the_lock_is_held_until_the_input_is_closed() {
     let bench = Bench::new();
     for url in urls(&bench) {
         let (mut hold, granted) = Piped::holding(&url, &["--ttl", "20s", "--value", "build 7", "jobs/1"]);
@@ -52,10 +52,10 @@ fn it_holds_until_its_input_ends() {
 }
 
 #[test]
-fn input_that_has_ended_already_releases_at_once() {
+fn an_input_that_is_already_closed_releases_immediately() {
     let bench = Bench::new();
     tenure(&["hold", "--engine", &bench.url(), "k"]).exits(0);
-    assert_eq!(bench.traces(), [""; 0]);
+    assert_eq!(bench.stored_keys(), [""; 0]);
 }
 
 /// This includes a store that the first clients have to create.
@@ -71,7 +71,7 @@ fn concurrent_first_clients_all_acquire() {
 }
 
 #[test]
-fn a_signal_releases() {
+fn a_signal_releases_the_lock() {
     let bench = Bench::new();
     for url in urls(&bench) {
         for (signal, code) in [(Signal::INT, 130), (Signal::TERM, 143), (Signal::HUP, 129)] {
@@ -101,7 +101,7 @@ fn waiting_events_name_the_holder() {
         first.close_input();
         first.event("released");
         let granted = second.until_event("granted");
-        assert!(granted["valid_ms"].as_u64().unwrap() > 20_000, "it waited for its full term: {granted}");
+        assert!(granted["valid_ms"].as_u64().unwrap() > 20_000, "it waited for its full TTL: {granted}");
         let number = |token: &serde_json::Value| token.as_str().unwrap().parse::<u64>().unwrap();
         assert!(number(&granted["token"]) > number(&token));
         // The third client is notified of the new holder.
@@ -111,7 +111,7 @@ fn waiting_events_name_the_holder() {
         second.close_input();
         second.event("released");
     }
-    assert_eq!(bench.traces(), [""; 0], "nothing is left in a queue");
+    assert_eq!(bench.stored_keys(), [""; 0], "nothing is left in a queue");
 }
 
 #[test]
@@ -135,11 +135,11 @@ fn a_loss_is_reported_and_gives_76() {
 fn a_busy_lock_gives_75() {
     let bench = Bench::new();
     let (_first, _) = Piped::holding(&bench.url(), &["k"]);
-    let alone = bench.traces();
+    let alone = bench.stored_keys();
     for words in [&["--no-wait", "k"][..], &["--wait", "300ms", "k"], &["--wait", "0", "k"]] {
-        let end = answered(|| Piped::hold(&bench.url(), words).end()).exits(75);
+        let end = retry_until_answered(|| Piped::hold(&bench.url(), words).end()).exits(75);
         assert!(end.err.contains("\"k\"") && !end.out.contains("granted"), "{end:?}");
-        assert_eq!(bench.traces(), alone);
+        assert_eq!(bench.stored_keys(), alone);
     }
 }
 
@@ -159,7 +159,7 @@ fn renewals_are_reported_on_request() {
 fn a_stalled_reader_affects_neither_renewal_nor_release() {
     let bench = Bench::new();
     let mut hold = Piped::hold(&bench.url(), &["--ttl", "9s", "--renewals", "k"]);
-    hold.narrow_output();
+    hold.shrink_output_pipe();
     hold.event("granted");
     hold.fill_output();
     // This is longer than the TTL of the first renewal whose event finds the pipe full.
@@ -178,10 +178,10 @@ fn a_closed_output_releases() {
     let mut waiter = Piped::hold(&url, &["k"]);
     assert!(waiter.line().contains("waiting"));
     let alone = 1;
-    until("it waits", || bench.traces().len() > alone);
+    until("it waits", || bench.stored_keys().len() > alone);
     waiter.close_output();
     assert_eq!(waiter.code(), Some(141));
-    assert_eq!(bench.traces().len(), alone, "it left the queue: {:?}", bench.traces());
+    assert_eq!(bench.stored_keys().len(), alone, "it left the queue: {:?}", bench.stored_keys());
 
     let closed = Instant::now();
     hold.close_output();
@@ -192,7 +192,7 @@ fn a_closed_output_releases() {
 
 /// The program is killed, which closes the pipe.
 #[test]
-fn it_releases_when_its_user_is_killed() {
+fn the_lock_is_released_when_the_calling_program_is_killed() {
     let bench = Bench::new();
     let script = r#""$0" hold --engine "$1" --ttl 1h k < fifo & exec 3> fifo; wait"#;
     let user =
@@ -203,7 +203,7 @@ fn it_releases_when_its_user_is_killed() {
 }
 
 #[test]
-fn wrong_input_and_engines_end_with_their_codes() {
+fn invalid_input_and_store_errors_have_their_exit_statuses() {
     let bench = Bench::with_password("right");
     let free = std::net::SocketAddr::from(([127, 0, 0, 1], tenure_testkit::server::free_port().unwrap()));
     let address = bench.server.address();

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use tenure_testkit::patience::promised;
 
-use crate::support::{Bench, Launch, answered, shell, tenure, until};
+use crate::support::{Bench, Launch, retry_until_answered, shell, tenure, until};
 
 #[test]
-fn the_command_knows_key_token_owner_and_engine_and_no_secret() {
+fn the_environment_has_the_key_token_owner_and_engine_but_no_secret() {
     let bench = Bench::with_password("secret");
     let address = bench.server.address();
     let script = "printf '%s\\n' \"$TENURE_KEY\" \"$TENURE_OWNER\" \"$TENURE_ENGINE\" \"$TENURE_TOKEN\" \"$TENURE_URL\"; \
@@ -29,7 +29,7 @@ fn the_command_knows_key_token_owner_and_engine_and_no_secret() {
     assert!(value.contains(seen[1]), "{value} does not name the owner {}", seen[1]);
     assert_eq!(seen[2], format!("redis://{address}"));
     assert!(seen[3].parse::<u64>().unwrap() > 0);
-    assert_eq!(seen[4], url, "what was there stays as it was");
+    assert_eq!(seen[4], url, "existing data is unchanged");
 }
 
 #[test]
@@ -38,14 +38,14 @@ fn max_hold_stops_the_command() {
     let script = "trap '' TERM; echo > started; while :; do sleep 0.2; done";
     let begun = Instant::now();
     bench.sh(&["--max-hold", "500ms", "--grace", "300ms", "k"], script).exits(76).says("--max-hold");
-    // On a busy machine TERM may come before the shell has set its trap, and the grace is not used.
+    // On a busy machine, SIGTERM may arrive before the shell has set its trap. The grace period is then not used.
     let least = if bench.file("started").exists() { 800 } else { 500 };
     assert!(begun.elapsed() >= Duration::from_millis(least), "{:?}", begun.elapsed());
     assert!(begun.elapsed() < promised(Duration::from_secs(5)), "{:?}", begun.elapsed());
-    assert_eq!(bench.traces(), [""; 0], "released at once");
+    assert_eq!(bench.stored_keys(), [""; 0], "the lock is released immediately");
 
     bench.run(&["--max-hold", "300ms", "--lost-code", "9", "k", "--", "sleep", "600"]).exits(9);
-    // A command that ends before has its own code.
+    // A command that exits before the limit keeps its own status.
     bench.sh(&["--max-hold", "1h", "k"], "exit 4").exits(4);
 }
 
@@ -54,16 +54,17 @@ fn busy_code_and_lost_code_replace_75_and_76() {
     let bench = Bench::new();
     let holder = bench.holder(&["--ttl", "9s", "--lost-code", "17", "k"]);
     bench.run(&["--no-wait", "--busy-code", "0", "k", "--", "touch", "ran"]).exits(0);
-    answered(|| bench.run(&["--wait", "10ms", "--busy-code=5", "k", "--", "touch", "ran"]).end()).exits(5);
+    retry_until_answered(|| bench.run(&["--wait", "10ms", "--busy-code=5", "k", "--", "touch", "ran"]).end())
+        .exits(5);
     assert!(!bench.file("ran").exists());
     bench.redis(&["DEL", "k"]);
     holder.exits(17);
     bench.run(&["--busy-code", "256", "k", "--", "true"]).exits(64);
 }
 
-/// A script that locks calls another one that takes the same lock.
+/// A script that holds a lock calls another script that needs the same lock.
 #[test]
-fn a_command_does_not_wait_for_the_one_that_has_started_it() {
+fn a_nested_command_does_not_wait_for_its_parents_lock() {
     let bench = Bench::new();
     let inner = format!("exec {} run --engine {}", env!("CARGO_BIN_EXE_tenure"), bench.url());
     let nested = |outer: &[&str], inner_words: &str| {
@@ -143,7 +144,7 @@ fn a_grace_period_above_a_third_of_the_ttl_is_rejected() {
     }
     bench.run(&["--ttl", "60s", "--grace", "20s", "k", "--", "true"]).exits(0);
     assert!(!bench.file("ran").exists());
-    assert_eq!(bench.traces(), [""; 0]);
+    assert_eq!(bench.stored_keys(), [""; 0]);
 }
 
 #[test]
@@ -161,9 +162,9 @@ fn non_terminating_signals_are_forwarded() {
     assert_eq!(bench.until_written("seen"), "USR1\nUSR2\nWINCH");
 }
 
-/// With its output pipes closed, `tenure` still runs the command and returns its exit code.
+/// With its output pipes closed, `tenure` still runs the command and returns its exit status.
 #[test]
-fn a_closed_pipe_harms_nothing() {
+fn a_closed_output_pipe_does_not_change_the_exit_status() {
     let bench = Bench::new();
     let url = bench.url();
     // The second command itself dies of SIGPIPE, as it would without `tenure`.
@@ -176,5 +177,5 @@ fn a_closed_pipe_harms_nothing() {
         assert_eq!((status.code(), status.signal()), (Some(code), None));
     }
     shell(&format!("exec $0 run --engine {url} k -- true <&- >&- 2>&-")).exits(0);
-    assert_eq!(bench.traces(), [""; 0]);
+    assert_eq!(bench.stored_keys(), [""; 0]);
 }

@@ -7,12 +7,12 @@ use tenure_testkit::patience::promised;
 use crate::support::{Bench, End, Launch, tenure};
 
 #[track_caller]
-fn refused(end: End, reason: &str) {
+fn assert_rejected(end: End, reason: &str) {
     end.exits(64).says(reason).prints("");
 }
 
 #[test]
-fn wrong_usage_is_64() {
+fn invalid_usage_gives_status_64() {
     for words in
         [&["run"][..], &["run", "k"], &["run", "k", "--"], &["walk"], &["run", "--nonsense", "k", "--", "x"]]
     {
@@ -24,7 +24,7 @@ fn wrong_usage_is_64() {
 fn keys_and_durations_are_checked_before_anything_is_sent() {
     let bench = Bench::new();
     let long = "x".repeat(1025);
-    let try_one = |words: &[&str], says: &str| refused(bench.run(words).end(), says);
+    let try_one = |words: &[&str], says: &str| assert_rejected(bench.run(words).end(), says);
     try_one(&["", "--", "true"], "must not be empty");
     try_one(&[&long, "--", "true"], "1024 bytes");
     try_one(&["a\u{1b}[31mb", "--", "true"], "a\\u{1b}[31mb");
@@ -36,18 +36,18 @@ fn keys_and_durations_are_checked_before_anything_is_sent() {
     try_one(&["--ttl", "99999999999999999999h", "k", "--", "true"], "too long");
     try_one(&["--wait", "soon", "k", "--", "true"], "not a duration");
     try_one(&["--wait", "1s", "--no-wait", "k", "--", "true"], "cannot be used with");
-    assert_eq!(bench.traces(), [""; 0], "nothing was written");
+    assert_eq!(bench.stored_keys(), [""; 0], "nothing was written");
 }
 
 #[test]
-fn the_ttl_of_the_url_counts_unless_the_option_is_there() {
+fn the_ttl_option_overrides_the_ttl_of_the_url() {
     let bench = Bench::new();
     let url = format!("{}&ttl=1h", bench.url());
     for (option, at_most) in [(&[][..], 3_600_000), (&["--ttl", "2h"][..], 7_200_000)] {
         let running = bench.run_on(&url, &[option, &["k", "--", "sleep", "600"]].concat());
         bench.until_held("k", true);
-        let term = bench.redis(&["PTTL", "k"]).int().unwrap();
-        assert!((at_most - 60_000..=at_most).contains(&term), "{option:?}: {term}");
+        let ttl = bench.redis(&["PTTL", "k"]).int().unwrap();
+        assert!((at_most - 60_000..=at_most).contains(&ttl), "{option:?}: {ttl}");
         drop(running);
         bench.until_held("k", false);
     }
@@ -56,12 +56,12 @@ fn the_ttl_of_the_url_counts_unless_the_option_is_there() {
         (format!("{}&ttl=2m&max_ttl=1m", bench.url()), "100ms to 60s"),
         (format!("{}&ttl=soon", bench.url()), "not a duration"),
     ] {
-        refused(bench.run_on(&url, &["k", "--", "true"]).end(), says);
+        assert_rejected(bench.run_on(&url, &["k", "--", "true"]).end(), says);
     }
 }
 
 #[test]
-fn an_engine_that_is_not_understood_is_refused() {
+fn an_invalid_engine_url_is_rejected() {
     for url in ["nonsense", "nosuch://secret@host", "redis://h:99999999"] {
         tenure(&["run", "--engine", url, "k", "--", "true"]).exits(64).omits("secret");
     }
@@ -69,7 +69,7 @@ fn an_engine_that_is_not_understood_is_refused() {
 
 /// Parts of such a password would be parsed as the host, and shown.
 #[test]
-fn a_password_that_is_not_encoded_is_refused_by_each_command_and_never_shown() {
+fn an_unencoded_password_is_rejected_by_each_command_and_never_shown() {
     for url in [
         "redis://u:57?s3cret@127.0.0.1",
         "postgres://u:57/s3cret@127.0.0.1/d",
@@ -115,10 +115,10 @@ fn the_option_overrides_the_variable_which_overrides_the_file() {
         assert!(end.err.contains(&format!("engine {} (from {source})", bench.bare_url())), "{}", end.err);
     }
     let end = tenure(&["run", "k", "--", "true"]).env("TENURE_URL_FILE", bench.file("none")).finish();
-    refused(end, "cannot be read");
-    refused(named(None, wrong, None), "TENURE_URL: connect: no engine is known for \"nosuch:\"");
-    refused(named(None, None, Some("")), "url contains no URL");
-    refused(named(None, Some(""), None), "TENURE_URL is set but empty");
+    assert_rejected(end, "cannot be read");
+    assert_rejected(named(None, wrong, None), "TENURE_URL: connect: no engine is known for \"nosuch:\"");
+    assert_rejected(named(None, None, Some("")), "url contains no URL");
+    assert_rejected(named(None, Some(""), None), "TENURE_URL is set but empty");
 }
 
 /// The default engine is a file that only the user can read.
@@ -137,10 +137,10 @@ fn the_default_engine_is_sqlite_in_the_state_directory() {
         assert_eq!(std::fs::metadata(folder).unwrap().permissions().mode() & 0o777, 0o700);
     }
     let end = tenure(&["run", "k", "--", "true"]).env("HOME", "").env_remove("XDG_STATE_HOME").finish();
-    refused(end, "HOME is not set");
+    assert_rejected(end, "HOME is not set");
     std::fs::write(home.path().join("file"), "").unwrap();
     let end = tenure(&["run", "k", "--", "true"]).env("XDG_STATE_HOME", home.path().join("file")).finish();
-    refused(end, "cannot be created");
+    assert_rejected(end, "cannot be created");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use tenure_testkit::patience::{pause, promised};
 use crate::support::{Bench, runs};
 
 #[test]
-fn a_key_that_is_deleted_ends_the_command_with_76() {
+fn deleting_the_key_stops_the_command_with_status_76() {
     let bench = Bench::new();
     let run = bench.sh(&["--ttl", "3s", "k"], "echo $$ > pid; exec sleep 600");
     let pid = bench.until_written("pid");
@@ -25,11 +25,12 @@ fn a_paused_server_stops_the_command_within_the_ttl() {
     let script = "trap '' TERM; echo $$ > pid; sh -c 'echo $$ > inner; for i in $(seq 1200); do sleep 0.2; done' & \
                   for i in $(seq 1200); do sleep 0.2; done";
     let run = bench.sh_on(&bench.bare_url(), &["--ttl", "4s", "k"], script);
-    let (outer, inner) = (bench.until_written("pid"), bench.until_written("inner"));
+    let outer = bench.until_written("pid");
+    let inner = bench.until_written("inner");
     bench.server.pause().unwrap();
     let paused = Instant::now();
     while runs(&outer) || runs(&inner) {
-        assert!(paused.elapsed() < promised(Duration::from_secs(4)), "it outlived the term");
+        assert!(paused.elapsed() < promised(Duration::from_secs(4)), "the command outlived the TTL");
         std::thread::sleep(pause(paused));
     }
     run.exits(76);
@@ -41,7 +42,7 @@ fn a_paused_server_stops_the_command_within_the_ttl() {
 }
 
 #[test]
-fn a_short_pause_of_the_server_costs_nothing() {
+fn the_lock_survives_a_short_pause_of_the_server() {
     let bench = Bench::new();
     let run = bench.sh_on(&bench.bare_url(), &["--ttl", "6s", "k"], "echo $$ > pid; sleep 2; exit 4");
     bench.until_written("pid");
@@ -65,7 +66,7 @@ fn sigterm_comes_first_and_descendants_can_clean_up() {
 
 /// The lock is lost while the command runs, and `tenure` notices only at the release.
 #[test]
-fn a_loss_that_shows_at_the_release_is_76_too() {
+fn a_loss_that_is_detected_at_the_release_gives_status_76() {
     let bench = Bench::new();
     let run = bench.sh(&["--ttl", "1h", "k"], "echo $$ > pid; until [ -e go ]; do sleep 0.2; done; exit 0");
     bench.until_written("pid");

@@ -28,7 +28,7 @@ fn event(many: &mut Piped, id: &Value, name: &str) -> Value {
 }
 
 #[test]
-fn requests_are_answered_by_their_ids_and_the_end_releases_all() {
+fn events_carry_their_request_id_and_closing_the_input_releases_all_locks() {
     let bench = Bench::new();
     let mut many = many(&bench);
     let [first, second] = [json!(1), json!("two")];
@@ -52,18 +52,18 @@ fn requests_are_answered_by_their_ids_and_the_end_releases_all() {
     event(&mut many, &first, "waiting");
     send(&mut many, &json!({"id": first, "release": true}));
     assert!(event(&mut many, &first, "released")["token"].is_null());
-    // A supervisor sends TERM to all processes of a service, while the program is still working.
+    // A service manager sends SIGTERM to all processes of a service while the program is still working.
     many.signal(Signal::TERM);
     send(&mut many, &json!({"id": first, "hold": ["--no-wait", "k"]}));
     assert_eq!(event(&mut many, &first, "failed")["code"], 75);
     many.close_input();
     event(&mut many, &second, "released");
     many.exits(0).is_silent();
-    assert_eq!(bench.traces(), [""; 0]);
+    assert_eq!(bench.stored_keys(), [""; 0]);
 }
 
 #[test]
-fn wrong_requests_are_refused_and_harm_no_other() {
+fn invalid_requests_are_rejected_without_affecting_others() {
     let bench = Bench::new();
     let mut many = many(&bench);
     send(&mut many, &json!({"id": 1, "hold": ["--ttl", "1h", "k"]}));
@@ -92,7 +92,7 @@ fn wrong_requests_are_refused_and_harm_no_other() {
 
 /// A program that ignores TERM is killed after the grace period. Any other program dies of TERM.
 #[test]
-fn a_loss_ends_the_program_that_works_under_the_lock() {
+fn a_loss_terminates_the_supervised_program() {
     let bench = Bench::new();
     let mut many = many(&bench);
     for (says, signal) in [("trap '' TERM; echo; exec sleep 60", 9), ("echo; exec sleep 60", 15)] {
@@ -119,7 +119,7 @@ fn a_line_that_is_too_long_gets_one_error_and_no_part_of_it_is_a_request() {
     let failed = many.event("failed");
     assert!(failed["message"].as_str().unwrap().contains("65536 bytes"), "{failed}");
     event(&mut many, &json!(2), "granted");
-    assert_eq!(bench.traces(), ["k"]);
+    assert_eq!(bench.stored_keys(), ["k"]);
 }
 
 /// A lookup lists all holders of the key, which is expensive for a large semaphore.

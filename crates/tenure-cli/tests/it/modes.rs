@@ -1,4 +1,4 @@
-//! `--shared`, `--permits` and `--and`: held together with others, and several keys at once.
+//! Shared locks (`--shared`), semaphores (`--permits`) and sets of keys (`--and`).
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -8,16 +8,20 @@ use serde_json::json;
 use tenure_testkit::patience::promised;
 
 use crate::piped::{Piped, urls};
-use crate::support::{Bench, Launch, Running, answered, runs, tenure, until, until_queued};
+use crate::support::{Bench, Launch, Running, retry_until_answered, runs, tenure, until, until_queued};
 
 /// Creates the file `$0`, and runs until the file `stop` exists.
 const WORK: &str = "echo > $0; until [ -f stop ]; do sleep 0.2; done";
 
 #[test]
-fn readers_run_side_by_side_and_a_writer_alone() {
+fn readers_run_concurrently_and_a_writer_runs_alone() {
     let bench = Bench::new();
     let stores = bench.stores();
-    for url in [bench.sqlite(), bench.apart(&stores.postgres.url()), bench.apart(&stores.mariadb.url())] {
+    for url in [
+        bench.sqlite(),
+        bench.with_test_prefix(&stores.postgres.url()),
+        bench.with_test_prefix(&stores.mariadb.url()),
+    ] {
         // Each reader waits for the other, so they would hang if they ran one after the other.
         let meet = "echo > $0; until [ -f a ] && [ -f b ] && [ -f stop ]; do sleep 0.2; done; echo > $0.done";
         let readers =
@@ -41,7 +45,7 @@ fn readers_run_side_by_side_and_a_writer_alone() {
 }
 
 #[test]
-fn of_three_jobs_for_two_permits_one_waits() {
+fn a_third_job_waits_for_one_of_two_permits() {
     let bench = Bench::new();
     let url = bench.sqlite();
     let job = |words: &[&str]| bench.run_on(&url, &[words, &["gpu", "--", "sh", "-c", WORK]].concat());
@@ -63,7 +67,7 @@ fn of_three_jobs_for_two_permits_one_waits() {
     busy.says("not enough permits are available; the command was not run");
     let shown = tenure(&["who", "--engine", &url, "gpu"]).finish().out;
     assert_eq!(shown.matches(" 1 of 2 ").count(), 2, "{shown}");
-    assert!(!bench.file("c").exists(), "three at once");
+    assert!(!bench.file("c").exists(), "three jobs ran concurrently");
 
     // A mode that conflicts with the holders' is a usage error.
     for (words, why) in [
@@ -80,7 +84,7 @@ fn of_three_jobs_for_two_permits_one_waits() {
     assert!(bench.file("c").exists());
 }
 
-/// Workers are killed and replaced. `flock` detects two commands with one slot, also if one belongs to a killed worker.
+/// Workers are killed and replaced. `flock` detects two commands with one slot, even if one belongs to a killed worker.
 #[test]
 fn slots_stay_unique_while_workers_are_killed() {
     const WORK: &str = "exec 9> slot-$TENURE_SLOT; flock -n 9 || echo $TENURE_SLOT >> twice; \
@@ -105,7 +109,7 @@ fn slots_stay_unique_while_workers_are_killed() {
                         std::thread::sleep(Duration::from_millis(50 * round));
                         next.signal(Signal::KILL);
                     }
-                    // On a busy machine the worker may lose the lock or its queue entry, so its exit code is not checked.
+                    // On a busy machine the worker may lose the lock or its queue entry, so its exit status is not checked.
                     next.end();
                     workers.push_back(start());
                 }
@@ -169,7 +173,8 @@ fn several_keys_in_any_order_never_deadlock() {
         bench.write("n", "0\n");
         std::thread::scope(|scope| {
             for keys in [["a", "b", "c"], ["c", "b", "a"], ["b", "c", "a"]] {
-                let (bench, url) = (&bench, &url);
+                let bench = &bench;
+                let url = &url;
                 scope.spawn(move || {
                     for _ in 0..rounds {
                         let script = "n=$(cat n); sleep 0.01; echo $((n + 1)) > n";
@@ -181,11 +186,11 @@ fn several_keys_in_any_order_never_deadlock() {
         });
         assert_eq!(bench.until_written("n"), (3 * rounds).to_string(), "{url}");
     }
-    assert_eq!(bench.traces(), [""; 0]);
+    assert_eq!(bench.stored_keys(), [""; 0]);
 }
 
 #[test]
-fn the_command_knows_the_token_of_each_key() {
+fn the_command_receives_the_token_of_each_key() {
     let bench = Bench::new();
     let script = "echo $TENURE_KEY $TENURE_TOKEN; \
                   echo \"$TENURE_TOKENS\" | while read -r token key; do echo \"[$key] $token\"; done";
@@ -194,7 +199,7 @@ fn the_command_knows_the_token_of_each_key() {
     let [first, a, k] = lines[..] else { panic!("{lines:?}") };
     assert!(a.starts_with("[a key] ") && k.starts_with("[k] "), "{lines:?}");
     assert_eq!(first.replace("k ", "[k] "), k);
-    // With one key there is one token, also if an enclosing `tenure` had set more.
+    // With one key there is one token, even if an enclosing `tenure` has set more.
     let end = bench.sh(&["k"], "echo \"$TENURE_TOKENS\"; echo \"$TENURE_TOKEN k\"").end();
     let lines: Vec<_> = end.out.lines().collect();
     assert!(lines.len() == 2 && lines[0] == lines[1], "{lines:?}");
@@ -202,26 +207,26 @@ fn the_command_knows_the_token_of_each_key() {
 
 /// One busy key fails the whole set, and no other key stays held.
 #[test]
-fn all_of_them_or_none() {
+fn a_set_acquires_all_keys_or_none() {
     let bench = Bench::new();
     let holder = bench.holder(&["b"]);
     for (words, why) in [
         (&["--no-wait"][..], "\"b\" on redis: the lock is held by another client"),
         (&["--wait=200ms"], "not granted within"),
     ] {
-        let end = answered(|| {
+        let end = retry_until_answered(|| {
             bench.run(&[words, &["--and", "b", "--and", "c", "a", "--", "touch", "ran"]].concat()).end()
         });
         assert_eq!(end.code(), 75, "{end:?}");
         assert!(end.err.contains(why) && end.err.contains("\"b\""), "{end:?}");
-        assert_eq!(bench.traces(), ["b"]);
+        assert_eq!(bench.stored_keys(), ["b"]);
     }
     assert!(!bench.file("ran").exists());
     drop(holder);
 }
 
 #[test]
-fn losing_one_of_them_ends_the_command() {
+fn losing_one_key_of_a_set_stops_the_command() {
     let bench = Bench::new();
     let script = "echo $$ > pid; exec sleep 600";
     let run = bench.sh(&["--ttl", "9s", "--and", "l", "k"], script);
@@ -229,12 +234,12 @@ fn losing_one_of_them_ends_the_command() {
     bench.redis(&["DEL", "l"]);
     let end = run.exits(76);
     assert!(end.err.contains("lost \"l\"") && !runs(&pid), "{end:?}");
-    assert_eq!(bench.traces(), [""; 0], "the other key is released");
+    assert_eq!(bench.stored_keys(), [""; 0], "the other key is released");
 }
 
 /// The supervisor knows the deadline of the key that expires first, even if one key was acquired much earlier.
 #[test]
-fn a_stopped_tenure_keeps_no_job_past_the_validity_of_any_key() {
+fn the_job_of_a_suspended_tenure_is_killed_before_any_lease_expires() {
     let bench = Bench::new();
     let url = bench.url();
     let holder = bench.sh_on(&url, &["b"], "echo > held; sleep 1.3");
@@ -245,7 +250,7 @@ fn a_stopped_tenure_keeps_no_job_past_the_validity_of_any_key() {
     let pid = bench.until_written("pid");
     let look = format!("kill -0 {pid} && echo it still runs");
     let waiters = ["a", "b"].map(|key| bench.sh(&[key], &look));
-    run.stop_at_rest();
+    run.suspend_between_writes();
     for waiter in waiters {
         waiter.exits(1).prints("");
     }
@@ -254,7 +259,7 @@ fn a_stopped_tenure_keeps_no_job_past_the_validity_of_any_key() {
 
 /// The keys acquired before the contended one have used up part of their TTLs. That must not delay the command.
 #[test]
-fn the_command_starts_as_soon_as_the_last_key_is_there() {
+fn the_command_starts_as_soon_as_the_last_key_is_acquired() {
     let bench = Bench::new();
     let url = bench.sqlite();
     let holder = bench.sh_on(&url, &["b"], "echo > held; sleep 7; date +%s%N > free");

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use tenure_testkit::server::MariadbServer;
 
-use crate::support::{Bench, Launch, patient, tenure};
+use crate::support::{Bench, Launch, tenure, with_long_timeout};
 
 #[test]
 fn an_sqlite_file_of_another_program_is_not_modified() {
@@ -43,7 +43,7 @@ fn init_rejects_a_postgres_schema_with_a_clashing_object() {
     ] {
         let script = script.replace('@', schema);
         server.sql(&format!("create schema {schema} authorization {user}; {script}"));
-        let url = format!("{}&schema={schema}", patient(&server.url()));
+        let url = format!("{}&schema={schema}", with_long_timeout(&server.url()));
         tenure(&["init", &url]).exits(64).says(named).says("nothing was created");
         assert_eq!(server.value(&format!("select count(to_regclass('{schema}.meta'))")).unwrap(), "0");
     }
@@ -53,7 +53,7 @@ fn init_rejects_a_postgres_schema_with_a_clashing_object() {
 fn a_foreign_table_of_marks_is_reported_on_mysql() {
     let server = MariadbServer::start(Default::default()).unwrap();
     server.sql("create table tenure_marks (name text, grade int)");
-    let url = patient(&server.url());
+    let url = with_long_timeout(&server.url());
     tenure(&["init", &url]).exits(64).says("tenure_marks").says("nothing was created");
     let tables =
         server.value("select count(*) from information_schema.tables where table_schema = database()");

@@ -1,4 +1,4 @@
-//! `tenure run --once-per` and `--tick`: many machines start a job, one runs it.
+//! `tenure run --once-per` and `--tick`: many machines start a job, and only one of them runs it.
 
 mod records;
 
@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::support::{Bench, End, Launch, answered, kill, runs, supervisor_of, tenure, until};
+use crate::support::{Bench, End, Launch, kill, retry_until_answered, runs, supervisor_of, tenure, until};
 
 /// The last run, according to `tenure who`.
 fn last_run(url: &str, key: &str) -> Value {
     tenure(&["who", "--json", "--engine", url, key]).finish().json()["last_run"].clone()
 }
 
-fn is_skipped(end: &End, how: &str) {
+fn assert_skipped(end: &End, how: &str) {
     assert_eq!((end.code(), end.out.as_str()), (0, ""), "{end:?}");
     end.says("tenure: skipped: the last run of \"job\" started ").says(how);
     assert_eq!(end.err.matches("skipped: ").count(), 1, "{end:?}");
@@ -40,7 +40,7 @@ fn only_one_of_ten_concurrent_starts_runs_a_short_job() {
 }
 
 #[test]
-fn it_runs_again_in_the_next_period() {
+fn a_job_runs_again_in_the_next_period() {
     let bench = Bench::new();
     for url in [bench.sqlite(), bench.url()] {
         let run = || bench.run_on(&url, &["--once-per", "2s", "job", "--", "echo", "ran"]).end();
@@ -50,7 +50,7 @@ fn it_runs_again_in_the_next_period() {
     }
 }
 
-/// `--daily-at` and `--slack` of a day that begins at this second since 1970.
+/// The `--daily-at` and `--slack` options for a day that starts at the Unix time `begins`.
 fn day(begins: u64) -> [String; 2] {
     let minute = begins.div_ceil(60);
     let time = format!("--daily-at={:02}:{:02}", minute / 60 % 24, minute % 60);
@@ -62,20 +62,20 @@ fn now() -> u64 {
 }
 
 #[test]
-fn a_job_runs_once_a_day_by_the_days_of_its_zone() {
+fn a_daily_job_runs_once_per_day_of_its_time_zone() {
     let bench = Bench::new();
     for url in [bench.sqlite(), bench.url()] {
         let run =
             |words: &[&str]| bench.run_on(&url, &[words, &["-v", "job", "--", "echo", "ran"]].concat()).end();
         let on = |begins: u64| run(&day(begins).each_ref().map(String::as_str));
-        // A run of an older version, or of a period, counts for the day that it was in.
+        // A run that an older version or `--once-per` has recorded counts for the day on which it started.
         assert_eq!(run(&["--once-per=1d"]).out, "ran\n", "{url}");
-        is_skipped(&on(now() + 3600), "and succeeded");
+        assert_skipped(&on(now() + 3600), "and succeeded");
         let begins = now() + 1;
         until("the next day", || now() > begins);
         assert_eq!(on(begins).out, "ran\n", "{url}");
-        is_skipped(&on(begins), "Z[UTC]\" and succeeded");
-        is_skipped(&run(&["--once-per=1d"]), "and succeeded");
+        assert_skipped(&on(begins), "Z[UTC]\" and succeeded");
+        assert_skipped(&run(&["--once-per=1d"]), "and succeeded");
         for (words, why) in [
             (
                 &["--daily-at=02:00", "--tz=Europe/Berlin"][..],
@@ -103,8 +103,8 @@ fn a_killed_run_counts_as_failed_and_can_be_retried() {
         };
         let run = job(&[]);
         let pid = bench.until_written("pid");
-        is_skipped(&job(&[]).end(), "and is still running");
-        answered(|| job(&["--retry-failed", "--wait=300ms"]).end()).exits(75);
+        assert_skipped(&job(&[]).end(), "and is still running");
+        retry_until_answered(|| job(&["--retry-failed", "--wait=300ms"]).end()).exits(75);
 
         let supervisor = supervisor_of(&run);
         run.signal(Signal::KILL);
@@ -112,13 +112,13 @@ fn a_killed_run_counts_as_failed_and_can_be_retried() {
         bench.write("quick", "");
         job(&["--retry-failed"]).exits(0).omits("skipped");
         assert_ne!(bench.until_written("pid"), pid);
-        is_skipped(&job(&["--retry-failed"]).end(), "and succeeded");
+        assert_skipped(&job(&["--retry-failed"]).end(), "and succeeded");
         bench.remove(&["quick", "pid"]);
     }
 }
 
 #[test]
-fn the_end_of_the_command_is_the_end_of_the_run() {
+fn the_commands_status_is_recorded_as_the_outcome_of_the_run() {
     let bench = Bench::new();
     let url = bench.sqlite();
     let job = |script: &str| bench.sh_on(&url, &["--once-per", "1h", "--retry-failed", "job"], script).end();
@@ -127,7 +127,7 @@ fn the_end_of_the_command_is_the_end_of_the_run() {
         assert_eq!(last_run(&url, "job")["state"], "failed", "{script}");
     }
     let other = bench.run_on(&url, &["-v", "--once-per", "1h", "--slack", "10m", "job", "--", "true"]).end();
-    is_skipped(&other, "and failed");
+    assert_skipped(&other, "and failed");
     job("exit 0").exits(0);
     let last = last_run(&url, "job");
     assert_eq!((&last["state"], last["tick"].is_null()), (&"done".into(), true), "{last}");
@@ -137,20 +137,20 @@ fn the_end_of_the_command_is_the_end_of_the_run() {
 }
 
 #[test]
-fn a_tick_runs_once_and_none_before_it() {
+fn a_tick_runs_once_and_older_ticks_are_skipped() {
     let bench = Bench::new();
     let url = bench.sqlite();
     let tick = |tick: &str| bench.run_on(&url, &["-v", "--tick", tick, "job", "--", "echo", "ran"]).end();
     assert_eq!(tick("2026-12-17T02:00").out, "ran\n");
-    is_skipped(&tick("2026-12-17T02:00"), "for tick \"2026-12-17T02:00\"");
-    is_skipped(
+    assert_skipped(&tick("2026-12-17T02:00"), "for tick \"2026-12-17T02:00\"");
+    assert_skipped(
         &tick("2026-12-16T02:00"),
         "\"2026-12-16T02:00\" is older than that run's; write ticks in UTC",
     );
     assert_eq!(tick("2026-12-18T02:00").out, "ran\n");
 }
 
-/// Cron sends a mail for whatever is written.
+/// Cron sends a mail if a job prints anything.
 #[test]
 fn expected_outcomes_print_nothing() {
     let bench = Bench::new();
@@ -160,7 +160,8 @@ fn expected_outcomes_print_nothing() {
     }
     let holder = bench.holder(&["k"]);
     bench.run(&["--no-wait", "--busy-code", "0", "k", "--", "true"]).exits(0).is_silent();
-    let late = answered(|| bench.run(&["--wait", "100ms", "--busy-code", "0", "k", "--", "true"]).end());
+    let late =
+        retry_until_answered(|| bench.run(&["--wait", "100ms", "--busy-code", "0", "k", "--", "true"]).end());
     late.exits(0).is_silent();
     // The reason why the command did not run is printed even with `--quiet`.
     for words in [&["--no-wait"][..], &["--no-wait", "--quiet"]] {
@@ -173,12 +174,12 @@ fn expected_outcomes_print_nothing() {
 #[test]
 fn quiet_suppresses_notices() {
     let bench = Bench::new();
-    for (how, said) in [("-v", "detached from the command"), ("-q", "")] {
+    for (how, message) in [("-v", "detached from the command"), ("-q", "")] {
         let end = bench.run(&[how, "k", "--", "setsid", "sh", "-c", "echo $$ > far; exec sleep 600"]).end();
         kill(&bench.until_written("far"), Signal::KILL);
         bench.remove(&["far"]);
         assert!(
-            end.code() == 0 && end.err.contains(said) && end.err.is_empty() == said.is_empty(),
+            end.code() == 0 && end.err.contains(message) && end.err.is_empty() == message.is_empty(),
             "{end:?}"
         );
     }
@@ -247,11 +248,11 @@ fn hold_at_least_delays_the_release() {
     assert!(begun.elapsed() >= Duration::from_millis(1500), "{:?}", begun.elapsed());
     assert!(!bench.is_held("job"));
 
-    // The outcome is recorded at once. A signal ends the rest of the hold, and a later loss does not change the outcome.
+    // The outcome is recorded immediately. A signal ends the minimum holding time, and a later loss does not change the outcome.
     for (tick, ends) in [("1", "a signal"), ("2", "a loss")] {
         let words = ["--ttl=9s", "--tick", tick, "--hold-at-least=1h", "job", "--", "true"];
         let run = bench.run(&words);
-        until("it is written down", || {
+        until("the outcome is recorded", || {
             let last = last_run(&bench.url(), "job");
             last["tick"] == tick && last["state"] == "done"
         });
@@ -297,7 +298,7 @@ fn a_command_that_cannot_start_does_not_count_as_a_run() {
 }
 
 #[test]
-fn a_tick_that_was_too_high_is_taken_back() {
+fn a_tick_that_was_too_high_can_be_rewound() {
     let bench = Bench::new();
     let run = |words: &[&str]| bench.run(&[&["--tick"], words, &["k", "--", "echo", "ran"]].concat()).end();
     assert_eq!(run(&["4200"]).out, "ran\n");

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tenure_testkit::patience::HANG;
 
-use crate::support::{Bench, End, Launch, Running, patient, tenure};
+use crate::support::{Bench, End, Launch, Running, tenure, with_long_timeout};
 
 /// A command with piped input and output. Output is read only on demand. Dropping it closes the input, and ends the command.
 pub(crate) struct Piped {
@@ -22,7 +22,8 @@ pub(crate) struct Piped {
 impl Piped {
     pub(crate) fn tenure(words: &[&str]) -> Piped {
         let mut running = Running::start(tenure(words).stdin(Stdio::piped()), Some(Stdio::piped()));
-        let (input, output) = (running.child.stdin.take(), running.child.stdout.take().map(BufReader::new));
+        let input = running.child.stdin.take();
+        let output = running.child.stdout.take().map(BufReader::new);
         Piped { input, running, output }
     }
 
@@ -45,7 +46,7 @@ impl Piped {
         self.line_within(HANG).expect("a line")
     }
 
-    /// The next line, which is JSON of this version.
+    /// Parses the next line as JSON, and checks its format version.
     pub(crate) fn json(&mut self) -> Value {
         let line = self.line();
         let value: Value = serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error}: {line}"));
@@ -65,7 +66,7 @@ impl Piped {
         event
     }
 
-    /// Waits for an event, passing over others.
+    /// Skips events until one has this name.
     pub(crate) fn until_event(&mut self, name: &str) -> Value {
         loop {
             let event = self.json();
@@ -89,8 +90,8 @@ impl Piped {
     pub(crate) fn line_within(&mut self, within: Duration) -> Option<String> {
         let output = self.output.as_mut().unwrap();
         if output.buffer().is_empty() {
-            let (pipe, limit) =
-                (&mut [PollFd::new(output.get_ref(), PollFlags::IN)], within.try_into().unwrap());
+            let pipe = &mut [PollFd::new(output.get_ref(), PollFlags::IN)];
+            let limit = within.try_into().unwrap();
             if rustix::io::retry_on_intr(|| poll(pipe, Some(&limit))).unwrap() == 0 {
                 return None;
             }
@@ -110,7 +111,7 @@ impl Piped {
         self.running.signal(signal);
     }
 
-    /// Waits for the exit, while the input stays as it is. The result has the output that was not read yet.
+    /// Waits for the exit without closing the input. The result contains the output that has not been read yet.
     pub(crate) fn end(self) -> End {
         let mut end = self.running.end();
         if let Some(mut output) = self.output {
@@ -124,7 +125,7 @@ impl Piped {
         self.end().exits(code)
     }
 
-    /// Sends a signal, and waits for the end.
+    /// Sends a signal, and waits for the exit.
     pub(crate) fn end_by(self, signal: Signal) -> End {
         self.signal(signal);
         self.end()
@@ -136,8 +137,8 @@ impl Piped {
         std::thread::spawn(move || std::io::copy(&mut std::io::repeat(b' '), &mut pipe));
     }
 
-    /// Makes the pipe hold no more than a page.
-    pub(crate) fn narrow_output(&self) {
+    /// Reduces the capacity of the output pipe to one page.
+    pub(crate) fn shrink_output_pipe(&self) {
         rustix::pipe::fcntl_setpipe_size(self.output.as_ref().unwrap().get_ref(), 4096).unwrap();
     }
 
@@ -153,20 +154,24 @@ impl Piped {
 
 /// The URLs of all engines of this build that exclude other processes.
 pub(crate) fn urls(bench: &Bench) -> Vec<String> {
-    let (mut urls, stores, port) = (Vec::new(), bench.stores(), bench.server.address().port());
+    let mut urls = Vec::new();
+    let stores = bench.stores();
+    let port = bench.server.address().port();
     for engine in tenure(&["engines", "--json"]).finish().rows() {
         match engine["name"].as_str().unwrap() {
             "memory" => {}
             // Their servers run only in the nightly target `cloud`.
             "kubernetes" | "s3" => {}
             "redis" => urls.push(bench.url()),
-            "cluster" => urls.push(bench.apart(&stores.cluster.url())),
-            "redlock" => urls.push(patient(&bench.redlock().url())),
+            "cluster" => urls.push(bench.with_test_prefix(&stores.cluster.url())),
+            "redlock" => urls.push(with_long_timeout(&bench.redlock().url())),
             "sqlite" => urls.push(bench.sqlite()),
-            "postgres" => urls.push(bench.apart(&stores.postgres.url())),
-            "postgres-session" => urls.push(bench.apart(&format!("{}?hold=session", stores.postgres.url()))),
-            "mysql" => urls.push(bench.apart(&stores.mariadb.url())),
-            "etcd" => urls.push(bench.apart(&format!("etcd://{}", stores.etcd.address()))),
+            "postgres" => urls.push(bench.with_test_prefix(&stores.postgres.url())),
+            "postgres-session" => {
+                urls.push(bench.with_test_prefix(&format!("{}?hold=session", stores.postgres.url())))
+            }
+            "mysql" => urls.push(bench.with_test_prefix(&stores.mariadb.url())),
+            "etcd" => urls.push(bench.with_test_prefix(&format!("etcd://{}", stores.etcd.address()))),
             "zookeeper" => urls.push(format!("zk://{}/at-{port}?timeout=60s", stores.zookeeper.address())),
             other => panic!("{other} is not tried by these tests"),
         }

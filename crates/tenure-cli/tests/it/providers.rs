@@ -1,4 +1,4 @@
-//! URLs as providers show them and other tools write them, each on a server that is set up as theirs are.
+//! The URLs that hosting providers and other tools generate. Each is tested on a local server with a matching configuration.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use tenure_testkit::server::{
     MariadbOptions, MariadbServer, PgBouncer, PostgresOptions, PostgresServer, RedisOptions, RedisServer,
 };
 
-use crate::support::{Launch, patient, tenure};
+use crate::support::{Launch, tenure, with_long_timeout};
 
 #[derive(Clone, Copy)]
 enum Outcome {
@@ -57,7 +57,7 @@ fn try_all(table: &[(&str, &str, Outcome)], (tls, plain): (u16, u16), database: 
         // In capitals the name resolves to this machine, but counts as a remote host.
         let url =
             url.replace("TLS", &format!("LOCALHOST:{tls}")).replace("PLAIN", &format!("localhost:{plain}"));
-        let url = patient(&url.replace("DB", database));
+        let url = with_long_timeout(&url.replace("DB", database));
         let first_commands = |url: &str| {
             let run = |words: &[&str]| {
                 let mut command = tenure(words);
@@ -66,8 +66,8 @@ fn try_all(table: &[(&str, &str, Outcome)], (tls, plain): (u16, u16), database: 
                 }
                 command.env("TENURE_URL", url).finish()
             };
-            let refused = (!database.is_empty()).then(|| run(&["init"])).filter(|end| end.code() != 0);
-            refused.unwrap_or_else(|| run(&["run", "k", "--", "true"]))
+            let rejected = (!database.is_empty()).then(|| run(&["init"])).filter(|end| end.code() != 0);
+            rejected.unwrap_or_else(|| run(&["run", "k", "--", "true"]))
         };
         let (advice, working) = match outcome {
             Works => (vec![], vec![url.clone()]),

@@ -13,13 +13,13 @@ fn run_tests(url: &str, pattern: &str) {
     tests.current_dir(&package).env("PYTHONPATH", "src").env("PYTHONDONTWRITEBYTECODE", "1");
     tests.env("TENURE_COMMAND", env!("CARGO_BIN_EXE_tenure")).env("TENURE_URL", url);
     let output = tests.output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    let has_passed = output.status.success() && said.contains("\nOK") && !said.contains("Ran 0 tests");
-    assert!(has_passed, "{url}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let has_passed = output.status.success() && stderr.contains("\nOK") && !stderr.contains("Ran 0 tests");
+    assert!(has_passed, "{url}: {stderr}");
 }
 
 #[test]
-fn its_tests_pass() {
+fn the_tests_of_the_package_pass() {
     let bench = Bench::new();
     run_tests(&bench.url(), "test_*.py");
 }
@@ -28,6 +28,6 @@ fn its_tests_pass() {
 fn its_locks_and_primitives_work_on_postgres() {
     let bench = Bench::new();
     for module in ["test_locks.py", "test_primitives.py"] {
-        run_tests(&bench.apart(&bench.stores().postgres.url()), module);
+        run_tests(&bench.with_test_prefix(&bench.stores().postgres.url()), module);
     }
 }

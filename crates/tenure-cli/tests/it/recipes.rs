@@ -1,4 +1,4 @@
-//! `docs/guides/recipes.md`: its commands run as they stand there, several at once, as on several machines.
+//! `docs/guides/recipes.md`: its commands run unchanged and concurrently, as they would on several machines.
 
 use std::os::unix::fs::symlink;
 use std::path::Path;
@@ -10,7 +10,7 @@ use tenure_testkit::server::can_run;
 use crate::support::{Bench, Launch, Running, kill, runs, until};
 
 const PAGE: &str = include_str!("../../../../docs/guides/recipes.md");
-/// Where the page has programs. In the test they are in a folder of its own.
+/// The folder of the programs in the recipes. The test replaces it with a temporary folder.
 const PROGRAMS: &str = "/usr/local/bin/";
 /// The stand-in for each program: it logs its name, and whether another one ran at the same time.
 const PROGRAM: &str = r#"#!/bin/sh
@@ -25,13 +25,13 @@ sleep 0.05
 rmdir busy
 "#;
 
-/// The blocks of the page in one language.
+/// The page's code blocks in one language.
 fn blocks(language: &str) -> Vec<String> {
     let begins = format!("```{language}\n");
     PAGE.split(&begins).skip(1).map(|rest| rest.split("```").next().unwrap().to_owned()).collect()
 }
 
-/// All commands of the page, as a shell takes them.
+/// All commands of the page, in shell syntax.
 fn commands() -> Vec<String> {
     let mut commands = Vec::new();
     let text: String = ["crontab", "ini", "yaml", "sh", "dockerfile"].into_iter().flat_map(blocks).collect();
@@ -105,7 +105,7 @@ fn run_each_command_on_three_machines(shell: &str) {
         let bench = bench(shell);
         let machines: Vec<Running> = (0..3).map(|_| on_a_machine(&bench, &command)).collect();
         if command.contains("'elect'") {
-            one_leads(&bench, machines);
+            assert_one_leader_at_a_time(&bench, machines);
             continue;
         }
         if command.contains("setsid") {
@@ -152,14 +152,14 @@ fn the_recipes_have_the_settings_that_make_them_safe() {
     assert_eq!(PAGE.matches("redis://").count(), PAGE.matches(":6379/5").count());
 }
 
-/// One machine leads until it is ended, then another one does.
-fn one_leads(bench: &Bench, mut machines: Vec<Running>) {
-    for terms in 1..=2 {
-        until("a candidate leads", || log(bench).len() >= terms);
+/// Checks that one machine leads until it is terminated, and that another one then takes over.
+fn assert_one_leader_at_a_time(bench: &Bench, mut machines: Vec<Running>) {
+    for leaders in 1..=2 {
+        until("a candidate leads", || log(bench).len() >= leaders);
         let pid = bench.redis(&["GET", "scheduler"]).text().unwrap();
         let leads = |machine: &Running| pid.contains(&format!(":{}@", machine.pid()));
         let leader = machines.remove(machines.iter().position(leads).expect("one of them"));
-        assert_eq!(log(bench).len(), terms, "two lead");
+        assert_eq!(log(bench).len(), leaders, "two candidates lead concurrently");
         leader.end_by(Signal::TERM);
     }
 }

@@ -4,13 +4,13 @@ use crate::piped::{Piped, urls};
 use crate::support::{Bench, Launch, tenure};
 
 #[test]
-fn without_force_it_explains() {
+fn a_release_without_force_is_rejected_with_an_explanation() {
     let end = tenure(&["release", "--engine", "memory:", "k"]).exits(64);
     end.prints("").says("only the holder releases a lock").says("--force");
 }
 
 #[test]
-fn a_release_that_finds_nothing_says_so() {
+fn releasing_a_free_lock_reports_that_it_is_not_held() {
     let bench = Bench::new();
     for url in urls(&bench) {
         let end = tenure(&["release", "--force", "--engine", &url, "k"]).exits(1);
@@ -39,13 +39,13 @@ fn a_run_loses_its_lock_and_the_next_token_is_greater() {
         waiter.close_input();
         waiter.event("released");
     };
-    // The two PostgreSQL engines share a server, so each store has a key of its own.
+    // The two PostgreSQL engines share a server, so each engine uses a different key.
     std::thread::scope(|scope| {
         for (store, url) in urls(&bench).into_iter().enumerate() {
             scope.spawn(move || on(format!("k{store}"), url));
         }
     });
-    assert_eq!(bench.traces(), [""; 0]);
+    assert_eq!(bench.stored_keys(), [""; 0]);
 }
 
 #[test]

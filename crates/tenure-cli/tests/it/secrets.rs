@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use self::secret_urls::{FORMS, POSTGRES, SECRET, SecretUrls, echoed_by_database};
-use crate::support::{Bench, End, Launch, Running, patient, redis, tenure, until};
+use crate::support::{Bench, End, Launch, Running, redis, tenure, until, with_long_timeout};
 
 /// Each subcommand that takes a URL, at its highest log level. `URL` stands for the URL.
 const SUBCOMMANDS: [&str; 15] = [
@@ -105,7 +105,8 @@ fn no_subcommand_prints_a_secret() {
 #[test]
 fn a_secret_that_a_server_echoes_is_not_printed() {
     let stores = Bench::new().stores();
-    let (postgres, mariadb) = (&stores.postgres, &stores.mariadb);
+    let postgres = &stores.postgres;
+    let mariadb = &stores.mariadb;
     // A server that does not know a command quotes its arguments.
     let redis = redis(&["--rename-command", "HELLO", "", "--rename-command", "AUTH", ""]);
     let mut urls = vec![format!("redis://{SECRET}:{SECRET}@{}", redis.address())];
@@ -117,7 +118,7 @@ fn a_secret_that_a_server_echoes_is_not_printed() {
         &mariadb.login(),
         mariadb.database(),
     ));
-    let runs = urls.iter().flat_map(|url| SUBCOMMANDS.map(|line| command(line, &patient(url))));
+    let runs = urls.iter().flat_map(|url| SUBCOMMANDS.map(|line| command(line, &with_long_timeout(url))));
     assert_no_leak(&SecretUrls::new(), outcomes(runs));
 }
 

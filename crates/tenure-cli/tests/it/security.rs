@@ -10,7 +10,7 @@ use tenure_testkit::server::{
     MariadbOptions, MariadbServer, PostgresOptions, PostgresServer, RedisOptions, RedisServer,
 };
 
-use crate::support::{Launch, patient, tenure};
+use crate::support::{Launch, tenure, with_long_timeout};
 
 const WRONG_NAME: &str = "for another name";
 const UNTRUSTED: &str = "no trusted authority";
@@ -30,7 +30,7 @@ impl Machine {
 
     /// Builds a command in which the word `URL` stands for the URL.
     fn command(&self, line: &str, url: &str) -> Command {
-        let url = patient(url);
+        let url = with_long_timeout(url);
         let words: Vec<&str> = line.split(' ').map(|word| if word == "URL" { &url } else { word }).collect();
         let mut command = tenure(&words);
         command.env("HOME", self.home.path()).env("SSL_CERT_FILE", &self.trusted).env_remove("PGSSLROOTCERT");

@@ -1,4 +1,4 @@
-//! Signals: passed on to the child, and an end of waiting.
+//! Signals are forwarded to a running command, and cancel a wait for the lock.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use tenure_testkit::patience::promised;
 use crate::support::{Bench, Launch, runs, until};
 
 #[test]
-fn each_signal_is_passed_on_and_the_lock_released_after_the_childs_end() {
+fn each_signal_is_forwarded_and_the_lock_is_released_after_the_command_exits() {
     let bench = Bench::new();
     for (signal, name, code) in [
         (Signal::INT, "INT", 130),
@@ -20,23 +20,23 @@ fn each_signal_is_passed_on_and_the_lock_released_after_the_childs_end() {
         bench.until_written("started");
         bench.remove(&["started"]);
         run.end_by(signal).exits(code);
-        assert_eq!(bench.traces(), [""; 0], "{name}");
+        assert_eq!(bench.stored_keys(), [""; 0], "{name}");
     }
 }
 
 #[test]
-fn the_lock_is_held_until_a_child_that_takes_its_time_has_ended() {
+fn the_lock_is_held_until_a_slow_signal_handler_has_finished() {
     let bench = Bench::new();
-    let script = "trap 'echo > told; sleep 0.5; until [ -e go ]; do sleep 0.2; done; echo > done; exit 5' TERM; echo > started; for i in $(seq 1200); do sleep 0.2; done";
+    let script = "trap 'echo > signalled; sleep 0.5; until [ -e go ]; do sleep 0.2; done; echo > done; exit 5' TERM; echo > started; for i in $(seq 1200); do sleep 0.2; done";
     let run = bench.sh(&["k"], script);
     bench.until_written("started");
     run.signal(Signal::TERM);
-    bench.until_written("told");
+    bench.until_written("signalled");
     assert!(bench.is_held("k"), "still held");
     bench.write("go", "");
     run.exits(5);
     assert!(bench.file("done").exists());
-    assert_eq!(bench.traces(), [""; 0]);
+    assert_eq!(bench.stored_keys(), [""; 0]);
 }
 
 #[test]
@@ -58,28 +58,28 @@ fn a_child_that_was_stopped_gets_the_signal_too() {
     let stat = format!("/proc/{pid}/stat");
     until("it is stopped", || std::fs::read_to_string(&stat).is_ok_and(|stat| stat.contains(") T ")));
     run.end_by(Signal::INT).exits(130);
-    assert_eq!(bench.traces(), [""; 0]);
+    assert_eq!(bench.stored_keys(), [""; 0]);
 }
 
 #[test]
 fn an_interrupt_while_waiting_leaves_the_queue() {
     let bench = Bench::new();
     let mut holder = bench.holder(&["k"]);
-    let alone = bench.traces().len();
+    let alone = bench.stored_keys().len();
     for (signal, code) in [(Signal::INT, 130), (Signal::TERM, 143), (Signal::HUP, 129)] {
         let waiter = bench.run(&["k", "--", "touch", "ran"]);
-        until("it waits", || bench.traces().len() > alone);
+        until("it waits", || bench.stored_keys().len() > alone);
         waiter.end_by(signal).exits(code);
-        assert_eq!(bench.traces().len(), alone, "it left the queue: {:?}", bench.traces());
+        assert_eq!(bench.stored_keys().len(), alone, "it left the queue: {:?}", bench.stored_keys());
     }
     assert!(holder.is_running());
     holder.end_by(Signal::TERM).exits(143);
-    assert_eq!(bench.traces(), [""; 0], "nothing is left");
+    assert_eq!(bench.stored_keys(), [""; 0], "nothing is left");
     assert!(!bench.file("ran").exists());
 }
 
 #[test]
-fn an_interrupt_while_connecting_ends_it_at_once() {
+fn an_interrupt_while_connecting_exits_immediately() {
     let bench = Bench::new();
     bench.server.pause().unwrap();
     let waiter = bench.run(&["-v", "k", "--", "touch", "ran"]);
@@ -92,11 +92,11 @@ fn an_interrupt_while_connecting_ends_it_at_once() {
     bench.server.resume().unwrap();
 }
 
-/// `nohup`, and shells that start a job in the background, rely on it.
+/// `nohup` relies on this, and so do shells that start a job in the background.
 #[test]
 fn a_signal_that_was_ignored_stays_ignored() {
     let bench = Bench::new();
-    // CHLD too: where it is ignored, the end of a child would be thrown away.
+    // SIGCHLD is included, because ignoring it makes the kernel discard the exit status of a child.
     let mut command = std::process::Command::new("env");
     command.args(["--ignore-signal=HUP,INT,CHLD", env!("CARGO_BIN_EXE_tenure")]);
     command.args(["run", "--engine", &bench.url()]);

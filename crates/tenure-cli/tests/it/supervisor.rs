@@ -37,8 +37,8 @@ impl Job {
     }
 }
 
-/// A time that a job wrote.
-fn written(bench: &Bench, name: &str) -> Duration {
+/// Reads a timestamp that a job has written.
+fn read_timestamp(bench: &Bench, name: &str) -> Duration {
     Duration::from_nanos(bench.until_written(name).parse().unwrap())
 }
 
@@ -58,7 +58,7 @@ fn the_job_of_a_killed_tenure_dies_within_half_a_second() {
     assert!(gone - killed < promised(Duration::from_millis(500)), "{:?}", gone - killed);
     // On a busy machine KILL may come before the job has handled TERM.
     if figures_count() {
-        let asked = written(&bench, "asked");
+        let asked = read_timestamp(&bench, "asked");
         assert!(asked - killed < Duration::from_millis(200), "{:?}", asked - killed);
     }
     until("the supervisor is gone", || !runs(&supervisor));
@@ -66,7 +66,7 @@ fn the_job_of_a_killed_tenure_dies_within_half_a_second() {
 
 /// On SQLite the waiter does not wait for the TTL. It acquires the lock as soon as the whole job is gone.
 #[test]
-fn the_next_one_enters_after_the_job_of_a_killed_tenure_is_gone() {
+fn the_next_holder_starts_after_the_job_of_a_killed_tenure_has_exited() {
     let bench = Bench::new();
     let url = bench.sqlite();
     let (run, job) = Job::start(&bench, &url, &["--ttl", "1h"]);
@@ -80,9 +80,9 @@ fn the_next_one_enters_after_the_job_of_a_killed_tenure_is_gone() {
     assert!(gone - killed < promised(Duration::from_millis(500)), "{:?}", gone - killed);
     let end = next.end();
     assert_eq!((end.code(), end.out.as_str()), (1, ""), "the job still ran: {end:?}");
-    let entered = written(&bench, "entered");
+    let entered = read_timestamp(&bench, "entered");
     assert!(entered < gone + promised(Duration::from_secs(1)), "{:?} after the end", entered - gone);
-    assert!(entered > written(&bench, "last"));
+    assert!(entered > read_timestamp(&bench, "last"));
 }
 
 /// Simulates a suspended machine: no other client can want its local lock meanwhile, so the job continues.
@@ -106,24 +106,24 @@ fn a_local_lock_survives_a_pause_longer_than_its_ttl() {
     run.exits(3);
 }
 
-/// TERM comes before KILL. The job has 400 ms, which a busy machine may let pass, so the race is repeated there.
+/// SIGTERM precedes SIGKILL by 400 ms. A busy machine may not schedule the job in that time, so the test retries.
 #[test]
-fn a_killed_tenure_lets_its_job_tidy_up() {
+fn the_job_of_a_killed_tenure_has_time_to_clean_up() {
     let script = "trap 'sleep 0.1; echo > tidied; exit' TERM; echo $$ > leader; while :; do sleep 0.2; done";
-    until("a job has tidied up", || {
+    until("a job has cleaned up", || {
         let bench = Bench::new();
         let run = bench.sh(&["k"], script);
         let leader = bench.until_written("leader");
         run.signal(Signal::KILL);
         until("the job is gone", || !runs(&leader));
         let tidied = bench.file("tidied").exists();
-        assert!(tidied || !figures_count(), "the job was killed before it had tidied up");
+        assert!(tidied || !figures_count(), "the job was killed before it had cleaned up");
         tidied
     });
 }
 
 #[test]
-fn a_stopped_tenure_keeps_no_job_past_its_validity() {
+fn the_job_of_a_suspended_tenure_is_killed_before_the_lease_expires() {
     let bench = Bench::new();
     let (run, job) = Job::start(&bench, &bench.url(), &["--ttl", "15s", "--grace", "4s"]);
     let stopped = now();
@@ -132,9 +132,10 @@ fn a_stopped_tenure_keeps_no_job_past_its_validity() {
     assert_eq!((next.code(), next.out.as_str()), (1, ""), "the job still ran: {next:?}");
     assert!(!job.runs());
     // The job received TERM one grace period earlier, and wrote until it was killed.
-    let (asked, last) = (written(&bench, "asked"), written(&bench, "last"));
+    let asked = read_timestamp(&bench, "asked");
+    let last = read_timestamp(&bench, "last");
     assert!(last - asked > Duration::from_millis(900), "{:?}", last - asked);
-    assert!(last < written(&bench, "entered"), "it wrote after the next one had entered");
+    assert!(last < read_timestamp(&bench, "entered"), "the job wrote after the next holder had started");
     assert!(last - stopped < promised(Duration::from_millis(14_700)), "{:?}", last - stopped);
     run.end_by(Signal::CONT).exits(76).says("lost \"k\"");
 }
@@ -174,11 +175,11 @@ fn descendants_that_outlive_the_command_are_awaited() {
     assert!(Command::new("gzip").arg("-t").arg(bench.file("x.gz")).status().unwrap().success());
     script(&bench, &[], "exec > >(sleep 0.2; tee log > /dev/null); seq 1000").exits(0);
     assert_eq!(std::fs::read_to_string(bench.file("log")).unwrap().lines().count(), 1000);
-    assert_eq!(bench.traces(), [""; 0]);
+    assert_eq!(bench.stored_keys(), [""; 0]);
 }
 
 #[test]
-fn the_lock_covers_what_a_command_has_started() {
+fn the_lock_covers_the_descendants_of_the_command() {
     let bench = Bench::new();
     let job = "(trap '' TERM; echo $BASHPID > near; until [ -e go ]; do sleep 0.2; done) & until [ -s near ]; do sleep 0.2; done; exit 7";
     let run = bench.run(&["--grace", "400ms", "k", "--", "bash", "-c", job]);
@@ -200,7 +201,7 @@ fn lingering_descendants_are_reported_and_stopped_by_a_signal() {
     assert!(runs(&left) && bench.is_held("k"));
     let end = run.end_by(Signal::TERM);
     assert!(!runs(&left) && end.err.contains("--release-at-exit"), "{}", end.err);
-    assert_eq!(bench.traces(), [""; 0]);
+    assert_eq!(bench.stored_keys(), [""; 0]);
 }
 
 /// A deployment starts a service in these ways.
@@ -217,14 +218,14 @@ fn detached_descendants_continue_without_the_lock() {
         let far = bench.until_written("far");
         assert!(runs(&far), "{start}");
         assert!(end.err.contains(&format!("({far})")) && end.err.lines().count() == 1, "{}", end.err);
-        assert_eq!(bench.traces(), [""; 0]);
+        assert_eq!(bench.stored_keys(), [""; 0]);
         kill(&far, Signal::KILL);
         bench.remove(&["far"]);
     }
 }
 
 #[test]
-fn a_signal_ends_other_sessions_too_before_the_lock_is_free() {
+fn a_signal_terminates_descendants_in_other_sessions_before_the_release() {
     let bench = Bench::new();
     let job = "setsid -w bash -c 'trap \"\" HUP; echo $$ > far; exec sleep 600'";
     let run = bench.run(&["--grace", "1s", "k", "--", "bash", "-c", job]);
@@ -239,7 +240,7 @@ fn a_signal_ends_other_sessions_too_before_the_lock_is_free() {
 }
 
 #[test]
-fn a_lock_can_end_with_the_command_itself() {
+fn the_lock_can_be_released_as_soon_as_the_command_exits() {
     let bench = Bench::new();
     script(&bench, &["--release-at-exit"], "sleep 600 & echo $! > left").exits(0).is_silent();
     let left = bench.until_written("left");
@@ -254,7 +255,7 @@ fn a_killed_supervisor_ends_the_job_and_is_reported() {
     kill(&supervisor_of(&run), Signal::KILL);
     run.exits(70).says("the supervisor was killed");
     assert!(!job.runs());
-    assert_eq!(bench.traces(), [""; 0]);
+    assert_eq!(bench.stored_keys(), [""; 0]);
 }
 
 /// A suspended supervisor does not keep the job alive past a loss.
@@ -281,12 +282,12 @@ fn a_suspended_supervisor_is_resumed() {
     kill(&supervisor_of(&run), Signal::STOP);
     bench.write("go", "");
     run.exits(5);
-    assert_eq!(bench.traces(), [""; 0]);
+    assert_eq!(bench.stored_keys(), [""; 0]);
 }
 
 /// Only the supervisor can reap orphans. A long-running service would otherwise accumulate zombies.
 #[test]
-fn what_a_command_leaves_behind_does_not_stay_as_zombies() {
+fn orphaned_descendants_are_reaped() {
     let bench = Bench::new();
     let script = "for i in 1 2 3 4 5; do (sleep 0.1 & echo $! >> left); done; echo > started; exec sleep 600";
     let run = bench.sh(&["k"], script);
@@ -350,7 +351,7 @@ fn an_idle_supervisor_ends_with_tenure_and_runs_nothing() {
     waiter.end().prints("").is_silent();
 }
 
-/// Nothing piles up: no process, no key, no file.
+/// No processes, keys or files accumulate.
 #[test]
 fn many_short_runs_leave_nothing_behind() {
     let bench = Bench::new();
@@ -358,7 +359,8 @@ fn many_short_runs_leave_nothing_behind() {
     let urls = [bench.url(), format!("sqlite:{}/locks.sqlite", state.path().display())];
     std::thread::scope(|scope| {
         for worker in 0..8 {
-            let (bench, urls) = (&bench, &urls);
+            let bench = &bench;
+            let urls = &urls;
             scope.spawn(move || {
                 for round in 0..10 {
                     let words = [&format!("k{worker}"), "--", "true"];
@@ -367,7 +369,7 @@ fn many_short_runs_leave_nothing_behind() {
             });
         }
     });
-    assert_eq!(bench.traces(), [""; 0]);
+    assert_eq!(bench.stored_keys(), [""; 0]);
     assert_eq!(std::fs::read_dir(bench.file(".")).unwrap().count(), 0);
     let clients = state.path().join("locks.sqlite.clients");
     assert_eq!(std::fs::read_dir(clients).unwrap().count(), 0, "the file of a client is left");

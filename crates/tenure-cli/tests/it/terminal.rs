@@ -1,4 +1,4 @@
-//! A real terminal, as a person has one: tmux.
+//! Interactive use on a real terminal, which tmux provides.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,7 +14,7 @@ struct Terminal<'a> {
 }
 
 impl Terminal<'_> {
-    /// With an interactive shell in the test's folder.
+    /// Opens a terminal with an interactive shell in the test's folder.
     fn open(bench: &Bench) -> Terminal<'_> {
         let terminal = Terminal { bench };
         terminal.tmux(&["-f", "/dev/null", "new-session", "-d", "-x", "150", "-y", "40", "bash --norc"]);
@@ -51,7 +51,7 @@ impl Terminal<'_> {
         self.tenure("run", words);
     }
 
-    /// Types a subcommand with these arguments. The shell writes its exit code to a file.
+    /// Types a subcommand with these arguments. The shell writes its exit status to a file.
     fn tenure(&self, name: &str, words: &str) {
         let url = self.bench.url();
         let after = "PROMPT_COMMAND='echo $? > code; unset PROMPT_COMMAND'";
@@ -71,7 +71,7 @@ impl Drop for Terminal<'_> {
     }
 }
 
-fn waits_for(terminal: &Terminal<'_>, text: &str) {
+fn until_shown(terminal: &Terminal<'_>, text: &str) {
     until(text, || terminal.shows().contains(text));
 }
 
@@ -79,12 +79,12 @@ fn waits_for(terminal: &Terminal<'_>, text: &str) {
 fn a_waiter_sees_the_holder_and_ctrl_c_leaves_the_queue() {
     let bench = Bench::new();
     let holder = bench.holder(&["jobs/nightly"]);
-    let alone = bench.traces().len();
+    let alone = bench.stored_keys().len();
     let terminal = Terminal::open(&bench);
     terminal.run("jobs/nightly -- touch ran");
     let held = format!("for \"jobs/nightly\" on redis; held by {}@", holder.pid());
-    waits_for(&terminal, &held);
-    waits_for(&terminal, "next in the queue");
+    until_shown(&terminal, &held);
+    until_shown(&terminal, "next in the queue");
     until("it counts the seconds", || {
         let shown = terminal.shows();
         (2..60).any(|seconds| shown.contains(&format!("waiting {seconds}s")))
@@ -95,7 +95,7 @@ fn a_waiter_sees_the_holder_and_ctrl_c_leaves_the_queue() {
     terminal.key("C-c");
     assert_eq!(terminal.code(), "130");
     assert!(!terminal.shows().contains("tenure: waiting"), "{}", terminal.shows());
-    assert_eq!(bench.traces().len(), alone, "it left the queue");
+    assert_eq!(bench.stored_keys().len(), alone, "the waiter has left the queue");
     assert!(!bench.file("ran").exists());
 }
 
@@ -105,7 +105,7 @@ fn the_status_line_is_erased_on_acquisition() {
     let holder = bench.holder(&["k"]);
     let terminal = Terminal::open(&bench);
     terminal.run("k -- echo it runs");
-    waits_for(&terminal, "tenure: waiting");
+    until_shown(&terminal, "tenure: waiting");
     holder.signal(Signal::TERM);
     assert_eq!(terminal.code(), "0");
     let shown = terminal.shows();
@@ -118,13 +118,13 @@ fn a_command_reads_from_the_terminal_and_gets_ctrl_c() {
     let bench = Bench::new();
     let terminal = Terminal::open(&bench);
     terminal.run("k -- sh -c 'echo name?; read name; echo $name > name; echo > asked; exec sleep 600'");
-    waits_for(&terminal, "name?");
+    until_shown(&terminal, "name?");
     terminal.type_line("Ada");
     assert_eq!(bench.until_written("name"), "Ada");
     bench.until_written("asked");
     terminal.key("C-c");
     assert_eq!(terminal.code(), "130");
-    assert_eq!(bench.traces(), [""; 0], "released");
+    assert_eq!(bench.stored_keys(), [""; 0], "released");
     // The shell has its terminal again.
     terminal.type_line("echo > again");
     bench.until_written("again");
@@ -140,7 +140,7 @@ fn a_command_in_a_script_reads_from_the_terminal_too() {
         format!("{line} 'echo name?; read name; echo $name > name'; read other; echo $other > other\n");
     bench.write("script", script);
     terminal.type_line("sh ./script");
-    waits_for(&terminal, "name?");
+    until_shown(&terminal, "name?");
     terminal.type_line("Ada");
     assert_eq!(bench.until_written("name"), "Ada");
     terminal.type_line("Grace");
@@ -160,7 +160,7 @@ fn ctrl_z_does_not_stop_a_command_that_holds_a_lock() {
         fields[5] == pid
     });
     terminal.key("C-z");
-    waits_for(&terminal, "it continues");
+    until_shown(&terminal, "it continues");
     // On a thread, because writing to a FIFO blocks until it has a reader.
     let go = bench.file("go");
     std::thread::spawn(move || std::fs::write(go, "\n"));
@@ -178,11 +178,11 @@ fn ctrl_c_ends_the_calling_script_and_hold_at_least() {
     bench.until_written("started");
     terminal.key("C-c");
     assert_eq!(terminal.code(), "130");
-    assert!(!bench.file("next").exists() && bench.traces().is_empty());
+    assert!(!bench.file("next").exists() && bench.stored_keys().is_empty());
 }
 
 #[test]
-fn a_forced_release_asks_and_needs_a_yes() {
+fn a_forced_release_needs_confirmation() {
     let bench = Bench::new();
     let (hold, _) = Piped::holding(&bench.url(), &["k"]);
     let terminal = Terminal::open(&bench);

@@ -75,7 +75,8 @@ fn assert_shared(folder: &Path, group: u32) {
 #[test]
 fn another_user_is_told_every_missing_permission() {
     let machine = Machine::new();
-    let (file, clients) = (machine.path("locks"), machine.path("locks.clients"));
+    let file = machine.path("locks");
+    let clients = machine.path("locks.clients");
     machine.run(User::Caller, &file, &["k", "--", "true"]).exits(0);
     // The owner gets the same permissions as everybody else, so that it can stand in for the other user.
     let folders = [&clients, machine.folder.path()];
@@ -87,14 +88,15 @@ fn another_user_is_told_every_missing_permission() {
     for folder in folders {
         set_mode(folder, 0o755);
     }
-    let (file, folder) = (file.display(), machine.folder.path().display());
+    let file = file.display();
+    let folder = machine.folder.path().display();
     let all =
         format!("this user may not write {file}, {file}.clients, {folder}; make them writable by a group");
     assert!(end.code() == 69 && end.err.contains(&all) && end.err.lines().count() == 1, "{end:?}");
 }
 
 #[test]
-fn two_users_share_a_lock_as_the_page_says() {
+fn two_users_share_a_lock_with_the_documented_setup() {
     let machine = Machine::new();
     let place = machine.path("shared");
     let group = if geteuid().is_root() { NOBODY } else { getegid().as_raw() };

@@ -1,4 +1,4 @@
-//! Waiting for a lock, or not.
+//! Waiting for a busy lock, and the options that limit the wait.
 
 use std::time::{Duration, Instant};
 
@@ -6,10 +6,10 @@ use rustix::process::Signal;
 use tenure_testkit::patience::promised;
 use tenure_testkit::proxy::{Direction, Opaque, Proxy};
 
-use crate::support::{Bench, answered, patient, until};
+use crate::support::{Bench, retry_until_answered, until, with_long_timeout};
 
 #[test]
-fn a_held_lock_is_75_without_waiting_and_after_the_wait() {
+fn a_busy_lock_gives_status_75_with_and_without_a_wait() {
     let bench = Bench::new();
     let mut holder = bench.holder(&["k"]);
 
@@ -20,7 +20,8 @@ fn a_held_lock_is_75_without_waiting_and_after_the_wait() {
     assert!(begun.elapsed() < promised(Duration::from_secs(5)));
 
     let begun = Instant::now();
-    let end = answered(|| bench.run(&["--wait", "400ms", "k", "--", "touch", "ran"]).end()).exits(75);
+    let end =
+        retry_until_answered(|| bench.run(&["--wait", "400ms", "k", "--", "touch", "ran"]).end()).exits(75);
     end.says("not granted within 400ms");
     assert!(begun.elapsed() >= Duration::from_millis(400));
     assert!(!bench.file("ran").exists());
@@ -49,24 +50,24 @@ fn a_lock_that_becomes_free_in_time_is_acquired() {
     bench.until_held("k", true);
     let begun = Instant::now();
     let waiter = bench.run(&["--wait", "1h", "k", "--", "echo", "ran"]);
-    until("it waits", || bench.traces().len() > 1);
+    until("it waits", || bench.stored_keys().len() > 1);
     bench.write("go", "");
     holder.exits(0);
     waiter.exits(0).prints("ran\n");
-    assert!(begun.elapsed() < promised(Duration::from_secs(5)), "handed over, not after the term");
+    assert!(begun.elapsed() < promised(Duration::from_secs(5)), "the handoff must not wait for the TTL");
 }
 
 #[test]
-fn other_keys_do_not_wait() {
+fn a_lock_does_not_block_other_keys() {
     let bench = Bench::new();
     let _holder = bench.holder(&["k"]);
     bench.run(&["--no-wait", "k/1", "--", "true"]).exits(0);
     bench.run(&["--no-wait", "K", "--", "true"]).exits(0);
 }
 
-/// Five commands read a number, wait, and write it back plus one. Only one at a time keeps it right.
+/// Five commands increment a counter non-atomically. The total is correct only if they exclude each other.
 #[test]
-fn five_at_once_run_one_after_another() {
+fn five_concurrent_commands_run_one_at_a_time() {
     let bench = Bench::new();
     bench.write("n", "0\n");
     let script = "n=$(cat n); sleep 0.05; echo $((n + 1)) > n; echo $TENURE_TOKEN >> tokens";
@@ -78,7 +79,7 @@ fn five_at_once_run_one_after_another() {
     let tokens = bench.until_written("tokens");
     let tokens: Vec<u64> = tokens.lines().map(|token| token.parse().unwrap()).collect();
     assert_eq!(tokens.len(), 5);
-    assert!(tokens.is_sorted_by(|a, b| a < b), "tokens grow in the order of the holds: {tokens:?}");
+    assert!(tokens.is_sorted_by(|a, b| a < b), "tokens increase in the order of the grants: {tokens:?}");
     assert!(!bench.is_held("k"));
 }
 
@@ -95,22 +96,23 @@ fn after_a_handoff_the_command_waits_for_the_full_ttl() {
     let bench = Bench::new();
     let holder = bench.holder(&["k"]);
     let (proxy, url) = proxy(&bench);
-    let waiter = bench.sh_on(&patient(&url), &["k"], "echo > started; until [ -e go ]; do sleep 0.2; done");
-    until("it waits", || bench.traces().len() > 1);
+    let waiter =
+        bench.sh_on(&with_long_timeout(&url), &["k"], "echo > started; until [ -e go ]; do sleep 0.2; done");
+    until("it waits", || bench.stored_keys().len() > 1);
 
     proxy.hold(Direction::Request, true);
     let left = || bench.redis(&["PTTL", "k"]).int().unwrap();
     holder.end_by(Signal::TERM).exits(143);
-    assert!((1..=3000).contains(&left()), "handed over with a short term: {}", left());
+    assert!((1..=3000).contains(&left()), "handed over with a short TTL: {}", left());
     std::thread::sleep(Duration::from_millis(300));
-    assert!(!bench.file("started").exists(), "it did not wait for the full term");
+    assert!(!bench.file("started").exists(), "the command started before the lease had its full TTL");
 
     proxy.hold(Direction::Request, false);
     bench.until_written("started");
     assert!(left() > 15_000, "{}", left());
     bench.write("go", "");
     waiter.exits(0);
-    assert_eq!(bench.traces(), [""; 0]);
+    assert_eq!(bench.stored_keys(), [""; 0]);
 }
 
 /// The handoff's TTL equals the full TTL here, but it has been running since before the handoff.
@@ -120,19 +122,19 @@ fn after_a_handoff_with_a_short_ttl_the_command_waits_for_a_renewal() {
     let holder = bench.holder(&["--ttl", "3s", "k"]);
     let (proxy, url) = proxy(&bench);
     let waiter = bench.sh_on(&url, &["--ttl", "3s", "k"], "echo > started; sleep 0.3");
-    until("it waits", || bench.traces().len() > 1);
+    until("it waits", || bench.stored_keys().len() > 1);
 
-    // From here on the queue entry is not refreshed, so the grant's validity counts from a while ago.
+    // The queue entry is no longer refreshed, so the grant's validity starts in the past.
     proxy.hold(Direction::Request, true);
     std::thread::sleep(Duration::from_millis(700));
     holder.end_by(Signal::TERM).exits(143);
     std::thread::sleep(Duration::from_millis(200));
-    assert!(!bench.file("started").exists(), "it did not wait for the full term");
+    assert!(!bench.file("started").exists(), "the command started before the lease had its full TTL");
 
     proxy.hold(Direction::Request, false);
     bench.until_written("started");
     waiter.exits(0);
-    assert_eq!(bench.traces(), [""; 0]);
+    assert_eq!(bench.stored_keys(), [""; 0]);
 }
 
 /// With short TTLs and a queue, each command still runs once, one after another.
@@ -154,7 +156,7 @@ fn a_lease_lost_before_its_full_ttl_starts_no_command() {
     let holder = bench.holder(&["k"]);
     let (proxy, url) = proxy(&bench);
     let waiter = bench.run_on(&url, &["--ttl", "10s", "k", "--", "touch", "started"]);
-    until("it waits", || bench.traces().len() > 1);
+    until("it waits", || bench.stored_keys().len() > 1);
 
     proxy.hold(Direction::Request, true);
     holder.end_by(Signal::TERM).exits(143);
@@ -162,14 +164,14 @@ fn a_lease_lost_before_its_full_ttl_starts_no_command() {
     assert!(!bench.file("started").exists());
 }
 
-/// No store may need more of its caller than a timer, which ends with each call.
+/// An engine may require only a timer from its caller, and that timer does not outlive a call.
 #[test]
 fn a_program_without_tokio_holds_the_locks_of_the_command() {
     let bench = Bench::new();
     let crate::support::Stores { postgres, mariadb, etcd, zookeeper, cluster } = bench.stores();
     let others = [format!("etcd://{}", etcd.address()), format!("zk://{}/locks", zookeeper.address())];
     for url in [bench.bare_url(), postgres.url(), mariadb.url(), cluster.url()].iter().chain(&others) {
-        let url = bench.apart(url);
+        let url = bench.with_test_prefix(url);
         let lease = tenure::blocking::connect(&url).unwrap().mutex("k").blocking_acquire().unwrap();
         assert_eq!(bench.run_on(&url, &["--no-wait", "k", "--", "true"]).end().code(), 75, "{url}");
         tenure::blocking::wait(lease.release()).unwrap().or_lost().unwrap();

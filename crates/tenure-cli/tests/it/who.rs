@@ -38,7 +38,7 @@ fn only_a_lock_that_ends_with_its_process_is_shown_as_held_until_exit() {
 }
 
 #[test]
-fn it_shows_who_holds_and_how_many_wait() {
+fn holders_and_the_number_of_waiters_are_shown() {
     let bench = Bench::new();
     for url in urls(&bench) {
         let run = bench.run_on(&url, &["jobs/nightly", "--", "sleep", "600"]);
@@ -46,7 +46,7 @@ fn it_shows_who_holds_and_how_many_wait() {
         let (hold, granted) = Piped::holding(&url, &["--ttl", "20s", "jobs/a key"]);
         let mut waiter = Piped::hold(&url, &["jobs/a key"]);
         waiter.event("waiting");
-        until("it has its place", || {
+        until("the waiter is in the queue", || {
             granted["engine"] == "redlock" || who(&url, &["--json"]).rows()[0]["waiting"] == 1
         });
 
@@ -171,7 +171,7 @@ fn reports_every_change(url: &str) {
         let mut hold = Piped::hold(url, &["--ttl", "9s", "k"]);
         let owner = hold.event("granted")["owner"].clone();
         let mut held = watch.json();
-        // The watch may have seen the client before its grant: waiting for the store's reply, or between two claims.
+        // The watch may have seen the client before its grant, while it awaited a reply or was between two acquire requests.
         let since = who(url, &["--json", "k"]).rows()[0]["holders"][0]["since"].clone();
         while held["holders"] == json!([]) || held["holders"][0]["since"] != since {
             held = watch.json();
@@ -203,7 +203,7 @@ fn a_text_watch_prints_tables_and_exits_when_its_output_closes() {
 }
 
 #[test]
-fn a_watch_ends_where_the_engine_does_not_answer() {
+fn a_watch_exits_when_the_store_does_not_respond() {
     let bench = Bench::new();
     let mut watch = Piped::tenure(&["who", "--watch", "--json", "--engine", &bench.bare_url(), "k"]);
     watch.json();

@@ -31,12 +31,12 @@ fn of_kind<'a>(objects: &'a [Value], kind: &str) -> &'a Value {
     found.unwrap_or_else(|| panic!("no {kind} in {objects:?}"))
 }
 
-/// Everything on the server, the counter of tokens too.
+/// All keys on the server, including the token counter.
 fn all_keys(bench: &Bench) -> Vec<String> {
     bench.redis(&["KEYS", "*"]).texts()
 }
 
-/// Programs read these names.
+/// The field names are stable, because programs read them.
 #[test]
 fn golden_json_on_redis_and_nothing_is_left() {
     let bench = Bench::new();
@@ -101,7 +101,7 @@ fn golden_json_on_memory() {
     );
 }
 
-/// Clients of one file see each other; nothing is left in it, nor beside it.
+/// The clients of one SQLite file compete with each other. The benchmark leaves no rows and no extra files behind.
 #[test]
 fn a_file_is_measured_and_left_empty() {
     let folder = tempfile::TempDir::new().unwrap();
@@ -156,7 +156,7 @@ fn goals_are_reported_with_their_measurements() {
 }
 
 #[test]
-fn a_table_a_page_and_charts() {
+fn results_are_written_as_a_table_a_page_and_charts() {
     let bench = Bench::new();
     let folder = bench.file("charts");
     let words = ["--quick", "--beside", "--only", "pairs,clients", "--plot", folder.to_str().unwrap()];
@@ -196,7 +196,7 @@ fn an_interrupt_leaves_nothing_behind() {
     ] {
         let words = ["--only", part, "--span", "30s", "--held", "3000", "--held-for", "30s"];
         let running = tenure(&["bench", &bench.bare_url()]).args(words).launch();
-        // More than the counter and its run id.
+        // The token counter and its run ID always exist, so only further keys show that the measurement has begun.
         until(part, || all_keys(&bench).len() > 2);
         running.signal(signal);
         let begun = Instant::now();
@@ -207,7 +207,7 @@ fn an_interrupt_leaves_nothing_behind() {
 }
 
 #[test]
-fn it_ends_when_its_time_is_over() {
+fn the_benchmark_stops_at_its_time_limit() {
     let bench = Bench::new();
     let words = ["--only", "clients", "--span", "30s", "--max-time", "700ms"];
     tenure(&["bench", &bench.bare_url()]).args(words).exits(75).says("--max-time 700ms");
@@ -219,7 +219,7 @@ fn a_server_crash_is_reported() {
     let bench = Bench::new();
     let words = ["--only", "pairs", "--span", "20s"];
     let running = tenure(&["bench", &bench.bare_url()]).args(words).launch();
-    until("it measures", || all_keys(&bench).len() > 2);
+    until("the measurement has begun", || all_keys(&bench).len() > 2);
     bench.server.kill();
     let end = running.exits(69);
     assert!(end.err.starts_with("tenure: bench: "), "{}", end.err);
@@ -241,7 +241,7 @@ fn invalid_input_is_rejected_with_a_reason() {
     }
 }
 
-/// A password, and a prefix of the user's that stays before ours and keeps its keys.
+/// The benchmark uses the URL's password, appends its prefix to the URL's, and leaves the user's keys in place.
 #[test]
 fn a_login_and_a_prefix_are_kept() {
     let bench = Bench::new();

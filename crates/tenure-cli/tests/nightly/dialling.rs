@@ -1,4 +1,4 @@
-//! Certificates as colleagues make them, and names with a dead address: on each store, by each kind of command.
+//! Connecting to each store with self-made certificates, and through host names that have an unreachable address.
 
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
@@ -40,7 +40,7 @@ impl Files {
         text.split_whitespace().map(|word| word.replace('~', &self.0.path().to_string_lossy())).collect()
     }
 
-    fn let_in(&self, url: &str) {
+    fn assert_mutual_tls(&self, url: &str) {
         let run = |command: &str, more: &str| {
             let mut command = tenure(&command.split(' ').collect::<Vec<_>>());
             command.env("TENURE_URL", format!("{url}timeout=60s&{more}")).current_dir(&self.0).finish()
@@ -62,7 +62,7 @@ impl Files {
 }
 
 #[test]
-fn redis_wants_a_certificate_and_has_made_its_own() {
+fn redis_with_a_self_made_certificate_authenticates_clients() {
     let files = Files::new();
     let extra = files.words("--tls-cert-file ~/own.crt --tls-key-file ~/own.key --tls-ca-cert-file ~/own.crt --tls-auth-clients yes");
     let bench = Bench::with(RedisOptions { tls: true, extra, ..Default::default() });
@@ -70,7 +70,7 @@ fn redis_wants_a_certificate_and_has_made_its_own() {
 }
 
 #[test]
-fn postgres_wants_a_certificate_and_has_made_its_own() {
+fn postgres_with_a_self_made_certificate_authenticates_clients() {
     let files = Files::new();
     let extra = files.words("ssl_ca_file=~/own.crt hba_file=~/rules");
     std::fs::write(files.0.path().join("rules"), "local all all trust\nhostssl all all 127.0.0.1/32 cert\n")
@@ -84,9 +84,9 @@ fn postgres_wants_a_certificate_and_has_made_its_own() {
     files.let_in(&format!("{}?", server.url()));
 }
 
-/// As MySQL makes them: an authority, and a certificate for no name.
+/// MySQL generates a certificate authority, and a server certificate without a host name.
 #[test]
-fn mysql_wants_a_certificate_and_has_made_its_own() {
+fn mysql_with_a_self_made_certificate_authenticates_clients() {
     let files = Files::new();
     let extra = files.words("ssl-cert=~/signed.crt ssl-key=~/signed.key ssl-ca=~/own.crt");
     let server = MariadbServer::start(MariadbOptions { tls: true, extra, ..Default::default() }).unwrap();
@@ -95,7 +95,7 @@ fn mysql_wants_a_certificate_and_has_made_its_own() {
 }
 
 #[test]
-fn etcd_wants_a_certificate_and_has_made_its_own() {
+fn etcd_with_a_self_made_certificate_authenticates_clients() {
     let files = Files::new();
     let extra = files
         .words("--cert-file=~/own.crt --key-file=~/own.key --trusted-ca-file=~/own.crt --client-cert-auth");
@@ -110,8 +110,10 @@ fn etcd_wants_a_certificate_and_has_made_its_own() {
 }
 
 #[test]
-fn zookeeper_wants_a_certificate_and_has_made_its_own() {
-    let (files, port, mut options) = (Files::new(), free_port().unwrap(), ZookeeperOptions::default());
+fn zookeeper_with_a_self_made_certificate_authenticates_clients() {
+    let files = Files::new();
+    let port = free_port().unwrap();
+    let mut options = ZookeeperOptions::default();
     options.extra.extend(files.words(&format!(
         "secureClientPort={port} secureClientPortAddress=127.0.0.1 ssl.keyStore.location=~/own.pem ssl.trustStore.location=~/own.pem
          serverCnxnFactory=org.apache.zookeeper.server.NettyServerCnxnFactory ssl.clientAuth=need"
@@ -120,9 +122,9 @@ fn zookeeper_wants_a_certificate_and_has_made_its_own() {
     files.let_in(&format!("zks://127.0.0.1:{port}?"));
 }
 
-/// IPv6 that is announced and broken, in a file of hosts that only the command sees.
+/// The name has an IPv6 address that does not respond. It is defined in a hosts file that only the command sees.
 #[test]
-fn a_name_whose_first_address_is_silent_is_reached_by_the_next() {
+fn the_next_address_is_tried_if_the_first_does_not_respond() {
     let bench = Bench::new();
     let stores = bench.stores();
     bench.write("hosts", "::1 localhost\n127.0.0.1 localhost\n");
@@ -133,7 +135,7 @@ fn a_name_whose_first_address_is_silent_is_reached_by_the_next() {
         (format!("etcd://{}", stores.etcd.address()), stores.etcd.address()),
         (format!("zk://{}/locks", stores.zookeeper.address()), stores.zookeeper.address()),
     ] {
-        // A listener whose queue is full answers nothing.
+        // A listener with a full backlog does not answer connection attempts.
         let silent = TcpListener::bind(("::1", address.port())).unwrap();
         rustix::net::listen(&silent, 0).unwrap();
         let fill =
@@ -142,7 +144,7 @@ fn a_name_whose_first_address_is_silent_is_reached_by_the_next() {
         let mut command = Command::new("unshare");
         let mut script =
             "mount --bind hosts /etc/hosts && $0 init && $0 prune && $0 run silent -- true".to_owned();
-        // The raw limits of a database are dialled by its driver.
+        // The benchmark's baseline connects to a database through the driver, and not through the library.
         if !url.starts_with("postgres") && !url.starts_with("mysql") {
             script += " && $0 bench --quick --only pairs --max-time 40s";
         }

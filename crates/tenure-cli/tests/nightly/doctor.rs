@@ -11,7 +11,7 @@ use crate::support::{Bench, Launch, init, tenure};
 
 /// The doctor examines each server of a deployment.
 #[test]
-fn redis_of_several_servers() {
+fn each_server_of_a_redis_deployment_is_checked() {
     let watched = WatchedRedis::start().unwrap();
     let (json, code) = examined(&[&watched.url(), "--fail-on", "warning"]);
     assert_levels(&json, &[("sentinels", "ok"), ("replicas", "warning"), ("persistence", "note")]);

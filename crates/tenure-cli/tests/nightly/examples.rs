@@ -10,7 +10,7 @@ use tenure_testkit::server::{Data, PostgresServer};
 
 use crate::support::{Bench, End, Launch, until, until_within};
 
-/// How long money may be moved about before a test fails instead of hanging.
+/// The timeout for the transfer example, so that a test fails instead of hanging.
 const MOVED_WITHIN: Duration = Duration::from_secs(600);
 
 fn run(example: &str, url: &str) -> String {
@@ -62,14 +62,14 @@ fn watchdog() {
 fn fenced_write() {
     for (url, out) in on_engines("fenced_write") {
         let lines: Vec<_> = out.lines().collect();
-        let [landed, poorer, refused, right] = lines[..] else { panic!("{url}: {out}") };
+        let [landed, poorer, rejected, right] = lines[..] else { panic!("{url}: {out}") };
         assert_eq!(
             landed, "without a fence: the stale write succeeded, and the deposit of 30 is lost",
             "{url}"
         );
         assert_eq!(poorer, "without a fence: the balance is 80", "{url}");
-        assert!(refused.starts_with("with a fence: fence \"account/7\": the token "), "{url}: {out}");
-        assert!(refused.contains(" is stale because "), "{url}: {out}");
+        assert!(rejected.starts_with("with a fence: fence \"account/7\": the token "), "{url}: {out}");
+        assert!(rejected.contains(" is stale because "), "{url}: {out}");
         assert_eq!(right, "with a fence: the balance is 130", "{url}");
     }
 }
@@ -94,7 +94,7 @@ fn tick_scheduler() {
 }
 
 /// Checks that the example reports success, and that it really made transfers and met faults.
-fn money_is_safe(end: &End) {
+fn assert_transfers_are_safe(end: &End) {
     assert_eq!(end.code(), 0, "{end:?}");
     let lines: Vec<_> = end.out.lines().collect();
     let [.., counts, well] = lines[..] else { panic!("{end:?}") };
@@ -112,10 +112,10 @@ fn money_is_safe(end: &End) {
 #[test]
 fn transfer_in_files() {
     let transfer = Command::new(folder().join("transfer")).launch();
-    money_is_safe(&transfer.end_within(MOVED_WITHIN));
+    assert_transfers_are_safe(&transfer.end_within(MOVED_WITHIN));
 }
 
-/// Both servers are killed and come back while money is moved.
+/// Both servers are killed and restarted during the transfers.
 #[test]
 fn transfer_over_servers_that_are_killed() {
     let bench = Bench::new();
@@ -129,12 +129,12 @@ fn transfer_over_servers_that_are_killed() {
     until_within(MOVED_WITHIN / 3, "a third is moved", || made() > 600);
     bench.server.restart(Data::Kept).unwrap();
     let before = made();
-    until("it goes on after the locks' server died", || made() > before + 300);
+    until("the transfers continue after the lock server was killed", || made() > before + 300);
     bank.restart(Data::Kept).unwrap();
     let before = made();
-    assert!(before > 900, "what was committed is gone: {before}");
+    assert!(before > 900, "committed data was lost: {before}");
     assert!(before < 2000, "it was over too soon");
-    money_is_safe(&transfer.end_within(MOVED_WITHIN));
+    assert_transfers_are_safe(&transfer.end_within(MOVED_WITHIN));
 
     let sum = bank.value("select sum(balance) - 1000 * count(*) from accounts");
     assert_eq!(sum.as_deref(), Some("0"));

@@ -17,7 +17,9 @@ fn the_python_package_works_with_servers_and_drivers() {
     let bench = Bench::new();
     let stores = bench.stores();
     let mut shell = shell(SCRIPT);
-    shell.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../../python")).arg(bench.apart(&stores.postgres.url()));
+    shell
+        .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../../python"))
+        .arg(bench.with_test_prefix(&stores.postgres.url()));
     shell.envs([
         ("REDIS_URL", bench.bare_url()),
         ("POSTGRES_URL", stores.postgres.url()),

@@ -1,5 +1,5 @@
-//! The examples of `tenure hold` in other languages, run as a reader would. One that is not installed here is
-//! shown as ignored with the reason; with `TENURE_REQUIRE_ALL=1`, as on CI, it fails.
+//! Runs the examples of `tenure hold` in other languages. The tests of a language that is not installed are
+//! ignored, with the reason. With `TENURE_REQUIRE_ALL=1`, as on CI, they fail instead.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -15,7 +15,7 @@ mod support;
 
 use support::{Bench, Launch, tenure, until};
 
-/// A language: its name, the program that runs or builds its example, and how the example is made a command.
+/// A language, with the tool that its example needs and the command that runs the example.
 struct Language {
     name: &'static str,
     program: &'static str,
@@ -26,7 +26,7 @@ const LANGUAGES: [Language; 4] = [
     Language { name: "bash", program: "bash", command: |folder| script("bash", folder, "hold.sh") },
     Language { name: "python", program: "python3", command: |folder| script("python3", folder, "hold.py") },
     Language { name: "node", program: "node", command: |folder| script("node", folder, "locks.mjs") },
-    Language { name: "go", program: "go", command: |folder| Command::new(built(folder)) },
+    Language { name: "go", program: "go", command: |folder| Command::new(build_go_example(folder)) },
 ];
 
 type Case = (&'static str, fn(&Language));
@@ -73,14 +73,14 @@ fn script(shell: &str, folder: &Path, name: &str) -> Command {
     command
 }
 
-/// The Go example as a program, built once.
-fn built(folder: &Path) -> PathBuf {
+/// Builds the Go example once, and returns the path of the executable.
+fn build_go_example(folder: &Path) -> PathBuf {
     static BUILT: OnceLock<TempDir> = OnceLock::new();
     let place = BUILT.get_or_init(|| {
         let place = TempDir::new().unwrap();
         let mut go = Command::new("go");
         go.args(["build", "-o"]).arg(place.path().join("hold")).arg("hold.go").current_dir(folder);
-        // Nothing is fetched: it needs the standard library only.
+        // The example needs only the standard library, so nothing is downloaded.
         go.env("GOFLAGS", "-mod=mod").env("GOPROXY", "off").env("GOCACHE", place.path().join("cache"));
         let output = go.output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -89,7 +89,7 @@ fn built(folder: &Path) -> PathBuf {
     place.path().join("hold")
 }
 
-/// The example, which finds this `tenure` and this engine, as `example KEY SECONDS`.
+/// The command `example KEY SECONDS`, configured to use the `tenure` under test and the store at `url`.
 fn example(language: &Language, url: &str, key: &str, seconds: &str) -> Command {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/hold");
     let mut command = with_tenure((language.command)(&folder), url);
@@ -115,7 +115,7 @@ fn works_and_releases(language: &Language) {
         let lines: Vec<&str> = end.out.lines().collect();
         let [granted, "released"] = lines[..] else { panic!("{end:?}") };
         tokens.push(granted.strip_prefix("granted with token ").unwrap().parse::<u64>().unwrap());
-        assert_eq!(bench.traces(), [""; 0]);
+        assert_eq!(bench.stored_keys(), [""; 0]);
     }
     assert!(tokens[0] < tokens[1], "{tokens:?}");
 }
@@ -134,7 +134,7 @@ fn releases_when_it_is_killed(language: &Language) {
     bench.until_held("k", true);
     running.signal(Signal::KILL);
     bench.until_held("k", false);
-    until("nothing is left", || bench.traces().is_empty());
+    until("nothing is left", || bench.stored_keys().is_empty());
 }
 
 fn fails_without_an_engine(language: &Language) {

@@ -1,4 +1,4 @@
-//! `prune`, `who` and `doctor` run beside a short lease and new keys, on a store with 100,000 old jobs.
+//! `prune`, `who` and `doctor` run alongside a short lease and new keys, on a store with 100,000 old jobs.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tenure_testkit::harness::{
 use tenure_testkit::suite::maintenance::{LEADER, MANY_JOBS, fill, hold_during};
 
 use crate::examined::{examined, levels};
-use crate::support::{Launch, patient, tenure};
+use crate::support::{Launch, tenure, with_long_timeout};
 
 /// Detects a hang.
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -46,32 +46,32 @@ fn sqlite() {
 
 #[test]
 fn redis() {
-    holders_are_not_disturbed(RedisHarness::plain, |harness| patient(&harness.url()));
+    holders_are_not_disturbed(RedisHarness::plain, |harness| with_long_timeout(&harness.url()));
 }
 
 #[test]
 fn postgres() {
-    holders_are_not_disturbed(PostgresHarness::plain, |harness| patient(&harness.url()));
+    holders_are_not_disturbed(PostgresHarness::plain, |harness| with_long_timeout(&harness.url()));
 }
 
 #[test]
 fn postgres_sessions() {
     holders_are_not_disturbed(PostgresSessionHarness::plain, |harness| {
-        patient(&harness.server().url()) + "&hold=session"
+        with_long_timeout(&harness.server().url()) + "&hold=session"
     });
 }
 
 #[test]
 fn mysql_mariadb() {
-    holders_are_not_disturbed(MysqlHarness::plain, |harness| patient(&harness.url()));
+    holders_are_not_disturbed(MysqlHarness::plain, |harness| with_long_timeout(&harness.url()));
 }
 
 #[test]
 fn etcd() {
-    holders_are_not_disturbed(EtcdHarness::plain, |harness| patient(&harness.url()));
+    holders_are_not_disturbed(EtcdHarness::plain, |harness| with_long_timeout(&harness.url()));
 }
 
 #[test]
 fn zookeeper() {
-    holders_are_not_disturbed(ZookeeperHarness::plain, |harness| patient(&harness.url()));
+    holders_are_not_disturbed(ZookeeperHarness::plain, |harness| with_long_timeout(&harness.url()));
 }

@@ -1,4 +1,4 @@
-//! Many commands that want one key of a database.
+//! Many commands that compete for one key in a database.
 
 use tenure_testkit::patience::HANG;
 use tenure_testkit::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
@@ -6,7 +6,7 @@ use tenure_testkit::server::{MariadbOptions, MariadbServer, PostgresOptions, Pos
 use crate::support::{Bench, init};
 
 #[test]
-fn sixty_commands_on_one_key_of_a_database_each_get_their_turn() {
+fn sixty_commands_on_one_key_of_a_database_all_acquire_it() {
     let bench = Bench::new();
     let mariadb = MariadbServer::start(MariadbOptions::default()).unwrap();
     let postgres = PostgresServer::start(PostgresOptions::default()).unwrap();

@@ -16,7 +16,7 @@ use tenure_testkit::server::{
 
 use self::client::{Client, Fleet};
 use crate::history::{Release, V0_1_0, V0_1_1};
-use crate::support::{Launch, patient};
+use crate::support::{Launch, with_long_timeout};
 
 /// Defines each test once per release. A test is a function of this module that takes the release.
 macro_rules! with_each_release {
@@ -114,9 +114,9 @@ fn mysql_with_the_current_schema(release: &'static Release) {
 
 fn etcd(release: &'static Release) {
     let server = EtcdServer::start(Default::default()).unwrap();
-    let fleet = Fleet::new(release, &patient(&format!("etcd://{}", server.address())));
+    let fleet = Fleet::new(release, &with_long_timeout(&format!("etcd://{}", server.address())));
     scenarios::run_all("etcd", &fleet);
-    if fleet.released.promises("etcd")["notes"] != true {
+    if fleet.released.guarantees("etcd")["notes"] != true {
         scenarios::records_are_not_locks(&fleet.current, &fleet.released);
     }
 }
@@ -143,12 +143,12 @@ impl Creator {
 }
 
 fn run_on_server(release: &'static Release, engine: &str, url: &str) {
-    scenarios::run_all(engine, &Fleet::new(release, &patient(url)));
+    scenarios::run_all(engine, &Fleet::new(release, &with_long_timeout(url)));
 }
 
 /// Runs the scenarios on the schema of `creator`. Then the other version runs `init` while both versions hold locks.
 fn run_on_database(release: &'static Release, engine: &str, url: &str, creator: Creator) {
-    let fleet = Fleet::new(release, &patient(url));
+    let fleet = Fleet::new(release, &with_long_timeout(url));
     let [creator, other] = creator.and_other(&fleet);
     creator.command("init").exits(0);
     scenarios::run_all(engine, &fleet);

@@ -24,7 +24,7 @@ for url in "$@"; do
     done
 done"#;
     let bench = Bench::new();
-    passes(&bench, script, &[bench.url(), bench.apart(&bench.stores().postgres.url())]);
+    passes(&bench, script, &[bench.url(), bench.with_test_prefix(&bench.stores().postgres.url())]);
 }
 
 #[test]
@@ -36,7 +36,7 @@ for module in test_locks.py test_primitives.py; do
     TENURE_URL=$2 "$root/released/python.sh" ec28f570 $module
 done"#;
     let bench = Bench::new();
-    passes(&bench, script, &[bench.url(), bench.apart(&bench.stores().postgres.url())]);
+    passes(&bench, script, &[bench.url(), bench.with_test_prefix(&bench.stores().postgres.url())]);
 }
 
 /// This package speaks protocol 2.
@@ -60,9 +60,9 @@ done"#;
     let stores = bench.stores();
     let urls = [
         bench.sqlite(),
-        bench.apart(&stores.cluster.url()),
-        bench.apart(&stores.mariadb.url()),
-        bench.apart(&format!("etcd://{}", stores.etcd.address())),
+        bench.with_test_prefix(&stores.cluster.url()),
+        bench.with_test_prefix(&stores.mariadb.url()),
+        bench.with_test_prefix(&format!("etcd://{}", stores.etcd.address())),
         format!("zk://{}/python?timeout=60s", stores.zookeeper.address()),
     ];
     passes(&bench, script, &urls);

@@ -12,9 +12,9 @@ use tenure_testkit::server::{MariadbServer, PostgresServer};
 
 use crate::support::{Bench, Launch, Running, init, tenure, until};
 
-/// Everything at once, on servers of its own. Programs read these names.
+/// Runs all kinds of locks and faults on dedicated servers. The field names are stable, because programs read them.
 #[test]
-fn golden_json_of_a_run_that_holds() {
+fn golden_json_of_a_run_without_violations() {
     let words = ["torture", "--local", "redis", "--for", "4s", "--kind", "mixed", "--seed", "1", "--json"];
     let end = tenure(&words).exits(0);
     let json = end.json();
@@ -38,9 +38,9 @@ fn a_history_of_a_released_version_is_judged() {
 
 macro_rules! holds {
     ($($name:ident: $store:literal, $seed:literal;)*) => {
-        /// Every kind of lock and fault on each store, for as long as `TENURE_TORTURE_FOR` says.
+        /// Runs every kind of lock and fault on each store, for the duration in `TENURE_TORTURE_FOR`.
         mod holds_on {
-            $(#[test] fn $name() { super::holds_on($store, $seed); })*
+            $(#[test] fn $name() { super::assert_guarantees_hold($store, $seed); })*
         }
     };
 }
@@ -60,7 +60,7 @@ holds! {
     mysql_mariadb_replica: "mariadb-replica", 22;
 }
 
-fn holds_on(store: &str, seed: u32) {
+fn assert_guarantees_hold(store: &str, seed: u32) {
     let span = std::env::var("TENURE_TORTURE_FOR").unwrap_or_else(|_| "4s".to_owned());
     let seed = seed.to_string();
     let words =
@@ -68,19 +68,22 @@ fn holds_on(store: &str, seed: u32) {
     tenure(&words).launch().end_within(Duration::from_secs(3600)).exits(0);
 }
 
-/// The run removes its rows from the user's database, also if it is interrupted.
+/// The run removes its rows from the user's database, even if it is interrupted.
 #[test]
-fn databases_are_left_without_its_rows() {
+fn a_run_removes_its_rows_from_databases() {
     let postgres = PostgresServer::start(Default::default()).unwrap();
     let mariadb = MariadbServer::start(Default::default()).unwrap();
-    let rows_in = |url: &str| match url.starts_with("mysql:") {
-        true => mariadb.value("select count(*) from tenure_keys"),
-        false => postgres.value("select count(*) from tenure.keys"),
+    let rows_in = |url: &str| {
+        if url.starts_with("mysql:") {
+            mariadb.value("select count(*) from tenure_keys")
+        } else {
+            postgres.value("select count(*) from tenure.keys")
+        }
     };
     for (url, span, code) in [(postgres.url(), "1s", 0), (mariadb.url(), "60s", 130)] {
         init(&url);
         let run = tenure(&["torture", &url, "--for", span, "--workers", "2", "--keys", "2"]).launch();
-        until("they work", || rows_in(&url).as_deref() == Some("2"));
+        until("the workers are running", || rows_in(&url).as_deref() == Some("2"));
         if code == 130 {
             run.signal(Signal::INT);
         }
@@ -91,7 +94,7 @@ fn databases_are_left_without_its_rows() {
 
 /// SQLite has no server and no connection, so faults hit only the workers.
 #[test]
-fn killed_and_stopped_processes_lose_nothing_on_a_file() {
+fn the_guarantees_hold_on_a_file_with_killed_and_paused_workers() {
     let words =
         ["--local", "sqlite", "--for", "6s", "--workers", "6", "--faults", "pause,kill,clock", "--json"];
     let end = tenure(&[&["torture", "--seed", "2"], &words[..]].concat()).exits(0);
@@ -100,7 +103,7 @@ fn killed_and_stopped_processes_lose_nothing_on_a_file() {
 
 /// No lock can stop a process that resumes after its TTL. Only the resource that it writes to can.
 #[test]
-fn without_a_fence_a_stopped_holder_destroys_what_others_wrote() {
+fn without_a_fence_a_paused_holder_overwrites_newer_writes() {
     let bench = Bench::new();
     let file = bench.file("history");
     let run = |seed: u32| {
@@ -116,8 +119,8 @@ fn without_a_fence_a_stopped_holder_destroys_what_others_wrote() {
     let again = tenure(&["judge", file.to_str().unwrap(), "--report", page.to_str().unwrap()]).exits(1);
     again.shows("VIOLATION: no_stale_write does not hold");
     assert_shown(&page, "A guarantee was violated.", "no_stale_write does not hold");
-    // The counter of tokens stays.
-    assert_eq!(bench.traces(), [""; 0]);
+    // The token counter is not removed.
+    assert_eq!(bench.stored_keys(), [""; 0]);
 }
 
 /// The page is self-contained: the browser fetches nothing, and the page's script counts what it drew.
@@ -182,7 +185,8 @@ fn mistakes_are_found_on_redis() {
     let bench = Bench::new();
     for together in MISTAKES.chunks(3) {
         let begin = |(name, _, seed): &(&str, u32, u32)| {
-            let (url, seed) = (bench.bare_url(), seed.to_string());
+            let url = bench.bare_url();
+            let seed = seed.to_string();
             // Timing varies on a real server, so the run may need further seeds.
             let words = ["torture", &url, "--json", "--broken", name, "--seed", &seed, "--for", "5m"];
             tenure(&words).launch()
@@ -216,7 +220,7 @@ fn a_run_that_cannot_start_reports_why() {
 
 /// A long run outlasts an upgrade of the program.
 #[test]
-fn workers_are_started_after_the_programs_file_is_gone() {
+fn workers_can_start_after_the_executable_is_deleted() {
     let folder = tempfile::TempDir::new().unwrap();
     let program = folder.path().join("tenure");
     Command::new("install").arg(env!("CARGO_BIN_EXE_tenure")).arg(&program).exits(0);

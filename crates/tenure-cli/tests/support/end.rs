@@ -14,17 +14,17 @@ pub(crate) struct End {
 }
 
 impl End {
-    /// The exit code. Panics if a signal ended the command.
+    /// The exit status. Panics if a signal ended the command.
     pub(crate) fn code(&self) -> i32 {
         self.status.code().unwrap_or_else(|| panic!("ended by a signal: {self:?}"))
     }
 
-    /// Standard output, which is one value.
+    /// Parses standard output as one JSON value.
     pub(crate) fn json(&self) -> Value {
         serde_json::from_str(&self.out).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
-    /// Standard output, which is one value a line.
+    /// Parses standard output as one JSON value per line.
     pub(crate) fn rows(&self) -> Vec<Value> {
         self.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
@@ -35,35 +35,35 @@ impl End {
         self
     }
 
-    /// Standard output is exactly this.
+    /// Asserts that standard output is exactly `out`.
     #[track_caller]
     pub(crate) fn prints(&self, out: &str) -> &End {
         assert_eq!(self.out, out, "{self:?}");
         self
     }
 
-    /// Standard output contains this.
+    /// Asserts that standard output contains `part`.
     #[track_caller]
     pub(crate) fn shows(&self, part: &str) -> &End {
         assert!(self.out.contains(part), "standard output lacks {part:?}: {self:?}");
         self
     }
 
-    /// Standard error contains this.
+    /// Asserts that standard error contains `part`.
     #[track_caller]
     pub(crate) fn says(&self, part: &str) -> &End {
         assert!(self.err.contains(part), "standard error lacks {part:?}: {self:?}");
         self
     }
 
-    /// Standard error does not contain this.
+    /// Asserts that standard error does not contain `part`.
     #[track_caller]
     pub(crate) fn omits(&self, part: &str) -> &End {
         assert!(!self.err.contains(part), "standard error has {part:?}: {self:?}");
         self
     }
 
-    /// Standard error is empty.
+    /// Asserts that standard error is empty.
     #[track_caller]
     pub(crate) fn is_silent(&self) -> &End {
         assert_eq!(self.err, "", "{self:?}");

@@ -4,13 +4,13 @@ use serde_json::Value;
 
 use crate::support::{Launch, tenure};
 
-/// Runs the doctor, and returns its report and exit code.
+/// Runs the doctor, and returns its report and exit status.
 pub(crate) fn examined(words: &[&str]) -> (Value, i32) {
     let end = tenure(&["doctor", "--json"]).args(words).finish();
     (end.json(), end.code())
 }
 
-/// The levels of one check, for each server that it was made on.
+/// The levels of one check, with one entry per server.
 pub(crate) fn levels<'a>(json: &'a Value, check: &str) -> Vec<&'a str> {
     let findings = json["findings"].as_array().unwrap().iter();
     findings.filter(|finding| finding["check"] == check).map(|it| it["level"].as_str().unwrap()).collect()

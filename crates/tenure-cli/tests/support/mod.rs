@@ -29,7 +29,7 @@ pub(crate) struct Bench {
     folder: TempDir,
 }
 
-/// The stores other than Redis. All tests share them, each with its own key prefix ([`Bench::apart`]).
+/// The stores other than Redis. All tests share them, each with its own key prefix ([`Bench::with_test_prefix`]).
 pub(crate) struct Stores {
     pub(crate) postgres: PostgresServer,
     pub(crate) mariadb: MariadbServer,
@@ -39,7 +39,7 @@ pub(crate) struct Stores {
 }
 
 /// Repeats a command with a short `--wait` until the store replies: a wait without any reply counts as an outage.
-pub(crate) fn answered(mut run: impl FnMut() -> End) -> End {
+pub(crate) fn retry_until_answered(mut run: impl FnMut() -> End) -> End {
     let begun = Instant::now();
     loop {
         let end = run();
@@ -63,14 +63,14 @@ impl Bench {
         Bench { server, redlock: OnceLock::new(), folder: TempDir::new().unwrap() }
     }
 
-    /// Redlock servers for this test alone: their own state is shared by all prefixes.
+    /// Dedicated Redlock servers for this test, because their voting state is shared by all prefixes.
     pub(crate) fn redlock(&self) -> &RedlockHarness {
         self.redlock.get_or_init(|| RedlockHarness::of(3))
     }
 
     /// The same URL, with a prefix that no other test uses.
-    pub(crate) fn apart(&self, url: &str) -> String {
-        format!("{}&prefix=at-{}/", patient(url), self.server.address().port())
+    pub(crate) fn with_test_prefix(&self, url: &str) -> String {
+        format!("{}&prefix=at-{}/", with_long_timeout(url), self.server.address().port())
     }
 
     pub(crate) fn stores(&self) -> &'static Stores {
@@ -88,7 +88,7 @@ impl Bench {
     }
 
     pub(crate) fn url(&self) -> String {
-        patient(&self.bare_url())
+        with_long_timeout(&self.bare_url())
     }
 
     /// The URL with the default request timeout, for tests that break the server on purpose.
@@ -96,7 +96,7 @@ impl Bench {
         format!("redis://{}", self.server.address())
     }
 
-    /// The URL of a file of locks in this test's folder.
+    /// The URL of an SQLite store in this test's folder.
     pub(crate) fn sqlite(&self) -> String {
         format!("sqlite:{}", self.file("locks.sqlite").display())
     }
@@ -110,12 +110,12 @@ impl Bench {
         std::fs::write(self.file(name), text).unwrap();
     }
 
-    /// What a file holds so far.
+    /// The current contents of a file, which are empty if it does not exist.
     pub(crate) fn read(&self, name: &str) -> String {
         std::fs::read_to_string(self.file(name)).unwrap_or_default()
     }
 
-    /// Waits until a file holds whole lines, and reads it.
+    /// Waits until a file ends with a complete line, and returns its contents.
     pub(crate) fn until_written(&self, name: &str) -> String {
         let mut text = String::new();
         until(&format!("{name} is written"), || {
@@ -141,7 +141,7 @@ impl Bench {
         self.run_on(&self.url(), words)
     }
 
-    /// The same on an engine of another address, such as a proxy's.
+    /// Like [`Bench::run`], with another URL, such as a proxy's.
     pub(crate) fn run_on(&self, url: &str, words: &[&str]) -> Running {
         tenure(&["run", "--engine", url]).args(words).current_dir(&self.folder).launch()
     }
@@ -155,7 +155,7 @@ impl Bench {
         self.run_on(url, &[words, &["--", "sh", "-c", script]].concat())
     }
 
-    /// Starts a command that holds the key, which is the last word, until it is ended. Waits until it does.
+    /// Starts a command that holds a key until it is terminated, and waits for the grant. The key is the last argument.
     pub(crate) fn holder(&self, words: &[&str]) -> Running {
         let holder = self.run(&[words, &["--", "sleep", "600"]].concat());
         self.until_held(words[words.len() - 1], true);
@@ -167,8 +167,8 @@ impl Bench {
         self.server.raw(0).unwrap().demand(words).unwrap()
     }
 
-    /// All keys of the server, besides the counter of tokens, which each client sets as it connects.
-    pub(crate) fn traces(&self) -> Vec<String> {
+    /// All keys of the server, except the token counter, which each client sets as it connects.
+    pub(crate) fn stored_keys(&self) -> Vec<String> {
         let keys = self.redis(&["KEYS", "*"]).texts();
         keys.into_iter().filter(|key| !key.starts_with("tenure:token")).collect()
     }
@@ -177,14 +177,14 @@ impl Bench {
         self.redis(&["EXISTS", key]).int().unwrap() == 1
     }
 
-    /// Waits until a key is there, or gone.
+    /// Waits until a key exists if `held` is true, and until it is deleted otherwise.
     pub(crate) fn until_held(&self, key: &str, held: bool) {
         until(&format!("{key} held: {held}"), || self.is_held(key) == held);
     }
 }
 
 /// Adds a long request timeout to a URL, so that a busy machine does not fail the test.
-pub(crate) fn patient(url: &str) -> String {
+pub(crate) fn with_long_timeout(url: &str) -> String {
     let joint = if url.contains('?') { '&' } else { '?' };
     format!("{url}{joint}timeout=60s")
 }
@@ -205,9 +205,9 @@ pub(crate) fn shell(script: &str) -> Command {
     shell
 }
 
-/// Makes a database ready for locks.
+/// Creates the schema for locks in a database.
 pub(crate) fn init(url: &str) {
-    tenure(&["init", &patient(url)]).exits(0);
+    tenure(&["init", &with_long_timeout(url)]).exits(0);
 }
 
 /// A Redis server with these arguments.
@@ -240,7 +240,7 @@ impl Launch for Command {
 pub(crate) struct Running {
     command: String,
     pub(crate) child: Child,
-    // Files and not pipes: what a command leaves behind could keep a pipe open for ever.
+    // These are files, because a command's descendants could keep a pipe open forever.
     out: File,
     err: File,
 }
@@ -248,7 +248,8 @@ pub(crate) struct Running {
 impl Running {
     /// Standard output goes to a file, unless `stdout` is given.
     pub(crate) fn start(command: &mut Command, stdout: Option<Stdio>) -> Running {
-        let (out, err) = (tempfile::tempfile().unwrap(), tempfile::tempfile().unwrap());
+        let out = tempfile::tempfile().unwrap();
+        let err = tempfile::tempfile().unwrap();
         let stdout = stdout.unwrap_or_else(|| out.try_clone().unwrap().into());
         let child = command.stdout(stdout).stderr(err.try_clone().unwrap()).spawn().unwrap();
         Running { command: format!("{command:?}"), child, out, err }
@@ -260,14 +261,14 @@ impl Running {
 
     /// Sends SIGSTOP between two writes: `tenure` writes when it starts, and again after a third of its TTL. Suspending
     /// it in the middle of a write to SQLite would block all other clients, which is not what these tests are about.
-    pub(crate) fn stop_at_rest(&self) {
+    pub(crate) fn suspend_between_writes(&self) {
         std::thread::sleep(Duration::from_millis(200));
         self.signal(Signal::STOP);
     }
 
     /// Waits until the process has a handler for TERM. The handler for INT is installed before that.
     pub(crate) fn until_it_catches_signals(&self) {
-        until("it catches signals", || {
+        until("the process catches signals", || {
             let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
             let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).unwrap();
             u64::from_str_radix(caught.trim(), 16).unwrap() & (1 << (Signal::TERM.as_raw() - 1)) != 0
@@ -298,21 +299,22 @@ impl Running {
         self.end_within(HANG)
     }
 
-    /// Waits for the end, and asserts the exit code.
+    /// Waits for the exit, and asserts the exit status.
     #[track_caller]
     pub(crate) fn exits(self, code: i32) -> End {
         self.end().exits(code)
     }
 
-    /// Sends a signal, and waits for the end.
+    /// Sends a signal, and waits for the exit.
     pub(crate) fn end_by(self, signal: Signal) -> End {
         self.signal(signal);
         self.end()
     }
 
     pub(crate) fn end_within(mut self, limit: Duration) -> End {
-        until_within(limit, "it ends", || !self.is_running());
-        let (command, status) = (self.command.clone(), self.child.wait().unwrap());
+        until_within(limit, "the command exits", || !self.is_running());
+        let command = self.command.clone();
+        let status = self.child.wait().unwrap();
         End { command, status, out: read(&mut self.out), err: read(&mut self.err) }
     }
 }
@@ -332,9 +334,13 @@ impl Drop for Running {
         let _ = self.child.kill();
         let status = self.child.wait();
         if std::thread::panicking() {
-            eprintln!("it ended with {status:?}, and said: {}{}", read(&mut self.out), read(&mut self.err));
+            eprintln!(
+                "the command exited with {status:?}, and printed: {}{}",
+                read(&mut self.out),
+                read(&mut self.err)
+            );
         } else {
-            assert!(Instant::now() < deadline, "TERM did not end it: {}", read(&mut self.err));
+            assert!(Instant::now() < deadline, "the command ignored SIGTERM: {}", read(&mut self.err));
         }
     }
 }
@@ -366,7 +372,7 @@ pub(crate) fn until_queued(url: &str, key: &str) {
     });
 }
 
-/// Whether a process runs, zombies not counted.
+/// Whether a process is running. A zombie is not.
 pub(crate) fn runs(pid: &str) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('Z'))

@@ -1,4 +1,4 @@
-//! Pruning, and the commands of an operator behind a pooler or beside other applications' data.
+//! Pruning, and the commands of an operator behind a pooler or alongside other applications' data.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use tenure_testkit::server::{MariadbServer, PgBouncer, PostgresServer};
 
 use super::UNTIL_GO;
 use crate::examined::{assert_levels, examined};
-use crate::support::{Bench, Launch, init, patient, tenure, until};
+use crate::support::{Bench, Launch, init, tenure, until, with_long_timeout};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -14,11 +14,11 @@ const HOUR: Duration = Duration::from_secs(3600);
 fn prune_removes_the_rows_of_session_locks() {
     let bench = Bench::new();
     let server = PostgresServer::start(Default::default()).unwrap();
-    let url = &format!("{}&hold=session", patient(&server.url()));
+    let url = &format!("{}&hold=session", with_long_timeout(&server.url()));
     init(url);
     bench.run_on(url, &["idle", "--", "true"]).exits(0);
     let holder = bench.sh_on(url, &["--ttl", "1h", "held"], &format!("touch held; {UNTIL_GO}"));
-    until("it holds", || bench.file("held").exists());
+    until("the lock is held", || bench.file("held").exists());
     assert_eq!(tenure(&["prune", url, "--idle", "1h", "--json"]).exits(0).json()["removed"], 0);
     assert_eq!(tenure(&["prune", url, "--idle", "0s", "--json"]).exits(0).json()["removed"], 1);
     assert_eq!(server.sql("select key from tenure.session_holds"), [[Some("held".to_owned())]]);
@@ -48,7 +48,7 @@ fn a_login_that_a_pooler_rejects_is_not_retried() {
         let settings = format!("auth_type = {method}\nauth_file = {}", users.display());
         let pooler = PgBouncer::start_with(&server, HOUR, &settings).unwrap();
         for login in ["postgres:wrong@", "stranger:wrong@"] {
-            let url = &patient(&server.url_at(pooler.address()).replace("postgres@", login));
+            let url = &with_long_timeout(&server.url_at(pooler.address()).replace("postgres@", login));
             tenure(&["fence", "show", url]).exits(69).says("check the user and password");
             bench.run_on(url, &["--outlast", "1h", "k", "--", "true"]).exits(69).says("check the user");
         }
@@ -68,10 +68,10 @@ fn commands_work_beside_the_tables_and_procedures_of_other_applications() {
     mariadb.sql("create table tenure_orders (name text); insert into tenure_orders values ('theirs')");
     mariadb.sql("create procedure tenure_report() select 1");
     mariadb.sql("create function tenure_fly() returns int deterministic return 1");
-    for url in [patient(&postgres.url()), patient(&mariadb.url())] {
+    for url in [with_long_timeout(&postgres.url()), with_long_timeout(&mariadb.url())] {
         init(&url);
         let holder = bench.sh_on(&url, &["--ttl", "1h", "ours"], &format!("touch held; {UNTIL_GO}"));
-        until("it holds", || bench.file("held").exists());
+        until("the lock is held", || bench.file("held").exists());
         tenure(&["who", "--engine", &url]).exits(0).shows("ours").omits("theirs");
         assert_levels(&examined(&[&url]).0, &[("procedures", "ok")]);
         tenure(&["release", "--engine", &url, "ours", "--force"]).exits(0);

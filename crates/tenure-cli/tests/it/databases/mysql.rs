@@ -4,7 +4,7 @@ use tenure_testkit::server::{MariadbOptions, MariadbServer};
 
 use super::superuser_url;
 use crate::examined::{assert_levels, examined};
-use crate::support::{Launch, init, patient, tenure, until};
+use crate::support::{Launch, init, tenure, until, with_long_timeout};
 
 #[test]
 fn only_the_named_authority_is_trusted() {
@@ -14,7 +14,11 @@ fn only_the_named_authority_is_trusted() {
     });
     for mode in ["verify-ca", "verify-full"] {
         let url = |authority: &MariadbServer| {
-            format!("{}&sslmode={mode}&ca={}", patient(&server.url()), authority.certificate().display())
+            format!(
+                "{}&sslmode={mode}&ca={}",
+                with_long_timeout(&server.url()),
+                authority.certificate().display()
+            )
         };
         tenure(&["init", &url(&server)]).exits(0);
         tenure(&["run", "--engine", &url(&server), "k", "--", "true"]).exits(0);
@@ -49,7 +53,7 @@ fn doctor_finds_an_asynchronous_replica() {
     until("the replica is connected", || !primary.sql(senders).is_empty());
     assert_levels(&examined(&[&superuser_url(&primary)]).0, &[("replicas", "warning")]);
     // A user who may not list the replicas is not told that all is well.
-    let (report, _) = examined(&[&patient(&primary.url())]);
+    let (report, _) = examined(&[&with_long_timeout(&primary.url())]);
     let levels = crate::examined::levels(&report, "replicas");
     assert!(levels == ["warning"] || levels == ["note"], "{report:#}");
 }
@@ -58,7 +62,7 @@ fn doctor_finds_an_asynchronous_replica() {
 fn commands_commit_whatever_the_servers_defaults_are() {
     let server = MariadbServer::start(MariadbOptions::default()).unwrap();
     server.spoil();
-    let url = &patient(&server.url());
+    let url = &with_long_timeout(&server.url());
     init(url);
     for defaults in ["autocommit = 0", "completion_type = 1", "completion_type = 2"] {
         server.sql("insert into tenure_marks values ('account', 'redis', '', 'k', 1024, 0)");

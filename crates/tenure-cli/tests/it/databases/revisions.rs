@@ -9,7 +9,7 @@ use tenure_testkit::server::{MariadbServer, PostgresServer};
 use super::superuser_url;
 use crate::examined::{assert_levels, examined};
 use crate::piped::Piped;
-use crate::support::{Launch, patient, tenure, until};
+use crate::support::{Launch, tenure, until, with_long_timeout};
 
 const MARIADB_REVISION_1: &str = include_str!("../../../../tenure-testkit/tests/it/mariadb/revision_1.sql");
 
@@ -43,14 +43,14 @@ fn an_older_init_is_noticed_on_mysql() {
     for statement in MARIADB_REVISION_1.split("\n//\n") {
         server.sql(statement);
     }
-    let client_url = patient(&server.url().replace("app@", "client@"));
+    let client_url = with_long_timeout(&server.url().replace("app@", "client@"));
     outdated_until_init(&[client_url], &admin_url);
 }
 
 #[test]
 fn doctor_reports_who_can_write_to_a_demoted_primary() {
     let server = MariadbServer::start(Default::default()).unwrap();
-    let client_url = patient(&server.url());
+    let client_url = with_long_timeout(&server.url());
     let admin_url = superuser_url(&server);
     tenure(&["init", &client_url]).exits(0).omits("read_only");
     assert_levels(&examined(&[&client_url]).0, &[("switchover", "ok")]);
@@ -64,7 +64,7 @@ fn doctor_reports_who_can_write_to_a_demoted_primary() {
 fn an_older_init_is_noticed_on_postgres() {
     let server = PostgresServer::start(Default::default()).unwrap();
     server.spoil();
-    let admin_url = patient(&server.url());
+    let admin_url = with_long_timeout(&server.url());
     tenure(&["init", &admin_url]).exits(0);
     server.sql(
         "create role client login password 'x'; grant usage on schema tenure to client; \

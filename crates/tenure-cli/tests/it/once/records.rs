@@ -1,6 +1,6 @@
 //! What the command writes into run records: expiry, edited schedules, and commands that never started.
 
-use super::{is_skipped, last_run, now};
+use super::{assert_skipped, last_run, now};
 use crate::support::{Bench, Launch, tenure, until};
 
 #[test]
@@ -51,8 +51,8 @@ fn the_zone_of_a_daily_job_can_be_changed() {
     let run = |words: &[&str]| bench.run(&[words, &["-v", &time, "job", "--", "echo", "ran"]].concat()).end();
     run(&[]).exits(0).prints("ran\n");
     run(&["--tz=Europe/Berlin"]).exits(64).says("--change-tz");
-    is_skipped(&run(&["--tz=Europe/Berlin", "--change-tz"]), "and succeeded");
-    is_skipped(&run(&["--tz=Europe/Berlin"]), "Z[Europe/Berlin]");
+    assert_skipped(&run(&["--tz=Europe/Berlin", "--change-tz"]), "and succeeded");
+    assert_skipped(&run(&["--tz=Europe/Berlin"]), "Z[Europe/Berlin]");
 }
 
 #[test]
@@ -70,5 +70,5 @@ fn records_expire_and_prune_reports_what_it_removed() {
     tenure(&["prune", url]).exits(0).shows("removed 1 expired run record from sqlite:");
     assert_eq!(tenure(&["prune", url, "--json"]).exits(0).json()["removed_records"], 0);
     assert_eq!(last_run(url, "kept")["state"], "done");
-    until("Redis has deleted its record", || !bench.traces().iter().any(|name| name.contains(":note")));
+    until("Redis has deleted its record", || !bench.stored_keys().iter().any(|name| name.contains(":note")));
 }

@@ -61,7 +61,7 @@ impl Client {
     }
 
     /// Returns what this version guarantees on an engine.
-    pub(super) fn promises(&self, engine: &str) -> Value {
+    pub(super) fn guarantees(&self, engine: &str) -> Value {
         let engines = self.program().args(["engines", "--json"]).exits(0).rows();
         engines.into_iter().find(|row| row["name"] == engine).expect("the version has this engine")
     }

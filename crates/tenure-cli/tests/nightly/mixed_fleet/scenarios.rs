@@ -8,14 +8,14 @@ use crate::support::{Launch, until};
 pub(super) fn run_all(engine: &str, fleet: &Fleet) {
     let Fleet { released, current } = fleet;
     // The released command selects the scenarios, so that withdrawing a capability cannot skip them.
-    let promises = released.promises(engine);
-    let supports = |mode: &str| promises["modes"].as_array().unwrap().contains(&mode.into());
+    let guarantees = released.guarantees(engine);
+    let supports = |mode: &str| guarantees["modes"].as_array().unwrap().contains(&mode.into());
 
     for (first, second) in [(released, current), (current, released)] {
         // The test harness shows this line on a failure.
         println!("first: {}, second: {}", first.version(), second.version());
         exclusive_locks(first, second);
-        if promises["fifo"] == true {
+        if guarantees["fifo"] == true {
             handoff(first, second);
         }
         election(first, second);
@@ -26,7 +26,7 @@ pub(super) fn run_all(engine: &str, fleet: &Fleet) {
             permits(first, second);
             numbered_permits(first, second);
         }
-        if promises["notes"] == true {
+        if guarantees["notes"] == true {
             once_per_period(first, second);
             once_per_tick(first, second);
             if released.has_run_option("--keep-for") {

@@ -66,7 +66,7 @@ fn redis_with_a_self_made_certificate_authenticates_clients() {
     let files = Files::new();
     let extra = files.words("--tls-cert-file ~/own.crt --tls-key-file ~/own.key --tls-ca-cert-file ~/own.crt --tls-auth-clients yes");
     let bench = Bench::with(RedisOptions { tls: true, extra, ..Default::default() });
-    files.let_in(&format!("rediss://{}?", bench.server.tls_address().unwrap()));
+    files.assert_mutual_tls(&format!("rediss://{}?", bench.server.tls_address().unwrap()));
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn postgres_with_a_self_made_certificate_authenticates_clients() {
         std::fs::write(to, std::fs::read(files.0.path().join(from)).unwrap()).unwrap();
     }
     server.restart(Data::Kept).unwrap();
-    files.let_in(&format!("{}?", server.url()));
+    files.assert_mutual_tls(&format!("{}?", server.url()));
 }
 
 /// MySQL generates a certificate authority, and a server certificate without a host name.
@@ -91,7 +91,7 @@ fn mysql_with_a_self_made_certificate_authenticates_clients() {
     let extra = files.words("ssl-cert=~/signed.crt ssl-key=~/signed.key ssl-ca=~/own.crt");
     let server = MariadbServer::start(MariadbOptions { tls: true, extra, ..Default::default() }).unwrap();
     server.sql("alter user app@'127.0.0.1' require x509");
-    files.let_in(&format!("{}?sslmode=verify-ca&", server.url()));
+    files.assert_mutual_tls(&format!("{}?sslmode=verify-ca&", server.url()));
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn etcd_with_a_self_made_certificate_authenticates_clients() {
     let extra = files
         .words("--cert-file=~/own.crt --key-file=~/own.key --trusted-ca-file=~/own.crt --client-cert-auth");
     let server = EtcdServer::start(EtcdOptions { tls: true, extra, ..Default::default() }).unwrap();
-    files.let_in(&format!("etcds://{}?", server.address()));
+    files.assert_mutual_tls(&format!("etcds://{}?", server.address()));
     // A periodic job reads the member's clock over another connection.
     let url = format!("etcds://{}?timeout=60s&ca=own.crt&cert=client.crt&key=client.key", server.address());
     for output in ["ran\n", ""] {
@@ -119,7 +119,7 @@ fn zookeeper_with_a_self_made_certificate_authenticates_clients() {
          serverCnxnFactory=org.apache.zookeeper.server.NettyServerCnxnFactory ssl.clientAuth=need"
     )));
     let _server = ZookeeperServer::start(options).unwrap();
-    files.let_in(&format!("zks://127.0.0.1:{port}?"));
+    files.assert_mutual_tls(&format!("zks://127.0.0.1:{port}?"));
 }
 
 /// The name has an IPv6 address that does not respond. It is defined in a hosts file that only the command sees.

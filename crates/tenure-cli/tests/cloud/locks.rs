@@ -34,7 +34,7 @@ fn with_input(command: &mut Command, line: &str, output: &std::path::Path) -> Ru
 
 fn a_command_excludes_others_and_tokens_grow(site: &Site) {
     let holder = site.holder("");
-    site.tenure("run --no-wait k -- true").exits(75).says("held by another client");
+    site.tenure("run --no-wait k -- true").exits(75).says(": held by ").says("@");
     site.tenure("run --no-wait --and k Other/Key -- true").exits(75);
     let waiter = site.sh("run --and Other/Key k", "echo $TENURE_ENGINE >engine; echo $TENURE_TOKEN; exit 7");
     holder.end_by(Signal::TERM).exits(143);

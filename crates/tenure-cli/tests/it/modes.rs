@@ -210,15 +210,15 @@ fn the_command_receives_the_token_of_each_key() {
 fn a_set_acquires_all_keys_or_none() {
     let bench = Bench::new();
     let holder = bench.holder(&["b"]);
-    for (words, why) in [
-        (&["--no-wait"][..], "\"b\" on redis: the lock is held by another client"),
-        (&["--wait=200ms"], "not granted within"),
-    ] {
+    for (words, why) in
+        [(&["--no-wait"][..], "\"b\" on redis: held by "), (&["--wait=200ms"], "not granted within")]
+    {
         let end = retry_until_answered(|| {
             bench.run(&[words, &["--and", "b", "--and", "c", "a", "--", "touch", "ran"]].concat()).end()
         });
         assert_eq!(end.code(), 75, "{end:?}");
         assert!(end.err.contains(why) && end.err.contains("\"b\""), "{end:?}");
+        end.says(&format!("held by {}@", holder.pid()));
         assert_eq!(bench.stored_keys(), ["b"]);
     }
     assert!(!bench.file("ran").exists());

@@ -59,6 +59,9 @@ fn normalize(transcript: &str) -> Vec<String> {
                 .join("0");
         }
         host_column = words.iter().position(|word| *word == "HOST");
+        if let Some(holder) = words.iter_mut().find(|word| word.contains('@')) {
+            *holder = "PID@HOST";
+        }
         words.join(" ")
     };
     transcript.lines().map(normalize_line).collect()
@@ -90,7 +93,7 @@ fn the_transcript_is_reproduced() {
         } else if let Some(command) = line.strip_suffix(" &") {
             holders.push(run(&format!("exec {command}")).launch());
             // A person takes longer to type the next line than the holder takes to start.
-            until("the lock is held", || run("tenure who --json").finish().out.contains("\"pid\""));
+            until("the lock is renewed", || run("tenure who").finish().out.contains("until exit"));
         } else {
             let end = run(line).finish();
             transcript += &end.out;

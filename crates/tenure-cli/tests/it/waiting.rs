@@ -15,7 +15,9 @@ fn a_busy_lock_gives_status_75_with_and_without_a_wait() {
 
     let begun = Instant::now();
     for words in [&["--no-wait"][..], &["--wait", "0"], &["--wait=0s"]] {
-        bench.run(&[words, &["k", "--", "touch", "ran"]].concat()).exits(75).says("\"k\"");
+        let end = bench.run(&[words, &["k", "--", "touch", "ran"]].concat()).exits(75);
+        end.says("\"k\"").says(&format!("held by {}@", holder.pid()));
+        assert_eq!(end.err.matches("held by").count(), 1, "{end:?}");
     }
     assert!(begun.elapsed() < promised(Duration::from_secs(5)));
 

@@ -197,6 +197,6 @@ async fn acquire(
         return Ok(args.once.hold_or_skip(key, begun, args.command.verbosity()));
     }
     let locks = args.lock.locks(tenure, "run", "");
-    let acquiring = acquire_locks(&args.lock, &locks, tenure.promises().engine, retries);
+    let acquiring = acquire_locks(&args.lock, &locks, retries);
     waiting::reporting(tenure, key, Some(&locks), acquiring).await.map(Some)
 }

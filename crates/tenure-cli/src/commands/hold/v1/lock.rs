@@ -55,7 +55,7 @@ impl LockRequest<'_> {
         let acquiring = async {
             tokio::select! {
                 biased;
-                held = acquire_locks(lock_args, &locks, self.tenure.promises().engine, retries) => Ok(held),
+                held = acquire_locks(lock_args, &locks, retries) => Ok(held),
                 output_failure = self.report_blockers(&locks) => Err(output_failure),
             }
         };

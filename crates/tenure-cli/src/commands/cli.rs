@@ -72,7 +72,7 @@ pub(crate) enum Command {
     #[command(after_help = doctor::HELP)]
     Doctor(doctor::Doctor),
 
-    /// Benchmark an engine, and compare it with the raw limits of its server.
+    /// Benchmark an engine, and compare it with the baselines of its server.
     ///
     /// The benchmark uses keys that begin with `tenure-bench:`, and removes them at the end. It saturates the server,
     /// which slows down the server's other clients.

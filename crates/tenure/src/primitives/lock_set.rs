@@ -78,7 +78,7 @@ impl Tenure {
     }
 
     fn validate_and_sort(&self, mut locks: Vec<Lock>) -> Result<Vec<Lock>> {
-        let invalid = |what: &str| Error::new(ErrorKind::Invalid, what).engine(self.promises().engine);
+        let invalid = |what: &str| Error::new(ErrorKind::Invalid, what).engine(self.guarantees().engine);
         if locks.is_empty() {
             return Err(invalid("a lock set must contain at least one lock"));
         }

@@ -19,7 +19,7 @@ use crate::policy::Policy;
 #[cfg(feature = "daily")]
 use crate::primitives::daily::Daily;
 use crate::primitives::lease::Lease;
-use crate::primitives::lock::Lock;
+use crate::primitives::lock::{BusyLock, Lock};
 use crate::primitives::run_record::{JobLock, LastRun, RunRecord, RunState, StoredRun};
 
 /// Users filter logs by target, so it does not follow the module path.
@@ -89,7 +89,7 @@ enum Schedule {
 enum Finding {
     Skip(LastRun),
     /// Another client holds the lock. The wakeup says when to look again.
-    Busy(Wake),
+    Busy(BusyLock, Wake),
     Locked(Box<Locked>),
 }
 
@@ -295,11 +295,12 @@ impl Once {
                 Finding::Skip(last) => return Ok(Begun::Already(last)),
                 Finding::Locked(locked) => locked,
                 // Another caller is running the job, or is about to record that it is.
-                Finding::Busy(wake) => {
+                Finding::Busy(busy, wake) => {
                     let remaining = deadline.map_or(POLL_INTERVAL, |deadline| deadline.since(self.now()));
                     if remaining.is_zero() {
-                        let what = "the job's lock was still held when the wait timed out";
-                        return Err(Error::new(ErrorKind::TimedOut, what));
+                        return Err(busy
+                            .into_error()
+                            .prefixed("the wait timed out while the job's lock was still "));
                     }
                     drop(tokio::time::timeout(remaining.min(POLL_INTERVAL), wake).await);
                     continue;
@@ -346,7 +347,7 @@ impl Once {
     async fn find(&self) -> Result<Finding> {
         let tenure = self.lock.tenure();
         let key = self.lock.key()?;
-        if tenure.promises().engine == "etcd" && !matches!(self.schedule, Schedule::Tick(_)) {
+        if tenure.guarantees().engine == "etcd" && !matches!(self.schedule, Schedule::Tick(_)) {
             // etcd may have no clock, and reading its clock precisely takes too long to do under the lock.
             tenure.core().engine.time(key).await?;
         }
@@ -355,7 +356,10 @@ impl Once {
         if let Some(last) = self.skip_without_lock(&view, &tick)? {
             return Ok(Finding::Skip(last));
         }
-        let Some(lease) = self.lock.try_acquire().await? else { return Ok(Finding::Busy(view.wake)) };
+        let lease = match self.lock.try_once().await? {
+            Ok(lease) => lease,
+            Err(busy) => return Ok(Finding::Busy(busy, view.wake)),
+        };
         // No other caller can write the record now.
         let view = tenure.inspect(key).await?;
         let read_at = lease.now();
@@ -399,7 +403,7 @@ impl Once {
 
     fn check(&self) -> Result<()> {
         let invalid = |what: &str| Err(Error::new(ErrorKind::Invalid, what));
-        if !self.lock.tenure().promises().notes {
+        if !self.lock.tenure().guarantees().notes {
             let what = "this engine does not support run records, which a run-once job needs";
             return Err(Error::new(ErrorKind::Unsupported, what)
                 .advice("use Redis, PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes, S3 or SQLite"));

@@ -100,7 +100,7 @@ pub(super) async fn dial(options: &Options) -> Result<Connection> {
         match connected.await {
             Ok(Ok(connection)) => return Ok(connection),
             // Keep the connection limit error. The other hosts may be replicas, whose errors would hide the cause.
-            _ if last_error.is_crowded() => {}
+            _ if last_error.is_at_connection_limit() => {}
             Ok(Err(error)) => {
                 last_error = match password_source {
                     Some(source) if error.kind() == ErrorKind::Denied => error.more_advice(&source),

@@ -124,7 +124,7 @@ async fn r1_ttls_elapse_while_the_machine_is_suspended() {
     fixture.clock.sleep(LONG);
     assert!(!lease.is_held(), "valid after its term");
     let next = granted(&other, &claim).await;
-    assert!(next.raw > lease.raw_token());
+    assert!(next.raw > lease.token().raw());
     assert_eq!(tokio::time::timeout(LONG / 10, lease.lost()).await.unwrap(), LossCause::Expired);
 }
 
@@ -472,7 +472,7 @@ fn a_caller_whose_runtime_has_no_timer_is_answered() {
     bare.block_on(async {
         let engine = Arc::new(Sqlite::at(folder.path().join("locks.sqlite"), &background).await.unwrap());
         let tenure = Tenure::with_background(engine, background.clone());
-        assert!(tenure.look("a/key").await.unwrap().holders.is_empty());
-        assert!(tenure.held("", 10).await.unwrap().keys.is_empty());
+        assert!(tenure.inspect("a/key").await.unwrap().holders.is_empty());
+        assert!(tenure.list_held("", 10).await.unwrap().keys.is_empty());
     });
 }

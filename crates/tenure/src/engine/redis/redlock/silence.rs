@@ -1,6 +1,6 @@
 //! Shortens the *silence*: the period in which a server that may have lost data does not vote.
 //!
-//! A server that finds no marker of its current run is silent for the maximum TTL (see `lua/voter.lua`). That
+//! A server that finds no marker of its current run is silent for the maximum TTL (see `lua/redlock/voter.lua`). That
 //! includes a new server. The uptime of one server cannot shorten its silence, because it may just have replaced
 //! another server at the same address.
 //!

@@ -1,6 +1,6 @@
 //! Receives one server's hints that keys were released.
 //!
-//! Each key has a channel, on which `lua/vote_release.lua` publishes `<ballot>:<number of subscribers>`. The
+//! Each key has a channel, on which `lua/redlock/release.lua` publishes `<ballot>:<number of subscribers>`. The
 //! subscriptions use a dedicated socket, so a server that disconnects a subscriber cannot fail a bid or a renewal.
 //!
 //! One task on the request runtime owns that socket. The first subscription starts it. It exits after [`IDLE_TIMEOUT`]

@@ -8,13 +8,13 @@
 //! may still take effect. If the worker is dropped, the callers of all remaining jobs receive `None`.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use tenure::unpoisoned::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 
-use crate::lock;
 use crate::sale::Name;
 
 type Queues<Request, Reply> = Arc<Mutex<HashMap<Name, Waiting<Request, Reply>>>>;
@@ -77,7 +77,7 @@ impl<Request, Reply> Batcher<Request, Reply> {
     }
 
     fn push(&self, sale: &Name, job: Job<Request, Reply>) -> Option<Queue<Request, Reply>> {
-        let mut queues = lock(&self.queues);
+        let mut queues = self.queues.lock();
         if let Some(waiting) = queues.get_mut(sale) {
             waiting.jobs.push_back(job);
             waiting.arrival.notify_waiters();
@@ -106,7 +106,7 @@ impl<Request, Reply> Queue<Request, Reply> {
     /// Keeps the worker alive while the queue is empty, for at most `limit`. It returns as soon as there is a job.
     pub(crate) async fn linger(&self, limit: Duration) {
         let arrival = self.arrival.notified();
-        let is_empty = lock(&self.queues).get(&self.sale).is_none_or(|waiting| waiting.jobs.is_empty());
+        let is_empty = self.queues.lock().get(&self.sale).is_none_or(|waiting| waiting.jobs.is_empty());
         if is_empty {
             let _ = timeout(limit, arrival).await;
         }
@@ -121,7 +121,7 @@ impl<Request, Reply> Queue<Request, Reply> {
         if self.is_removed {
             return None;
         }
-        let mut queues = lock(&self.queues);
+        let mut queues = self.queues.lock();
         let jobs = &mut queues.get_mut(&self.sale)?.jobs;
         let mut batch = Vec::new();
         let mut total = 0;
@@ -145,7 +145,7 @@ impl<Request, Reply> Queue<Request, Reply> {
 impl<Request, Reply> Drop for Queue<Request, Reply> {
     fn drop(&mut self) {
         if !self.is_removed {
-            lock(&self.queues).remove(&self.sale);
+            self.queues.lock().remove(&self.sale);
         }
     }
 }

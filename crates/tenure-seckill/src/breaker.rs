@@ -1,11 +1,9 @@
 //! A circuit breaker, which stops requests to a server that keeps failing.
 
-use std::sync::Mutex;
 use std::time::Duration;
 
+use tenure::unpoisoned::Mutex;
 use tokio::time::Instant;
-
-use crate::lock;
 
 const FAILURES_TO_OPEN: u32 = 5;
 /// While the breaker is open, one request in this interval passes as a probe.
@@ -23,7 +21,7 @@ struct State {
 impl Breaker {
     /// Whether a request may be sent now.
     pub(crate) fn allows_request(&self) -> bool {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         let Some(open_until) = state.open_until else { return true };
         let now = Instant::now();
         if now < open_until {
@@ -34,11 +32,11 @@ impl Breaker {
     }
 
     pub(crate) fn record_success(&self) {
-        *lock(&self.0) = State::default();
+        *self.0.lock() = State::default();
     }
 
     pub(crate) fn record_failure(&self) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         state.consecutive_failures = state.consecutive_failures.saturating_add(1);
         if state.consecutive_failures >= FAILURES_TO_OPEN {
             state.open_until = Some(Instant::now() + PROBE_INTERVAL);

@@ -30,7 +30,6 @@ pub mod service;
 mod timeout_parameter;
 pub mod turns;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Returns the time by this machine's clock, in milliseconds since 1970.
@@ -46,9 +45,4 @@ fn millis(duration: Duration) -> i64 {
 /// Formats a time in milliseconds since 1970 as a date in UTC. Earlier times are shown as 1970.
 fn utc(ms: i64) -> String {
     jiff::Timestamp::from_second(ms.max(0) / 1000).unwrap_or(jiff::Timestamp::MAX).to_string()
-}
-
-/// Locks a mutex even after a panic. No mutex in this crate protects the stock, so the node can keep serving.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -13,7 +13,7 @@ use crate::sale::Wish;
 
 /// After a few acquire requests without a reply, the circuit breaker opens for a second.
 const POLICY: Policy =
-    Policy::new().outage(Outage::Fail).breaker(5, Duration::from_secs(1)).most_waiting(10_000);
+    Policy::new().outage(Outage::Fail).breaker(5, Duration::from_secs(1)).max_waiters(10_000);
 const TTL: Duration = Duration::from_secs(10);
 /// How long a buyer's second request waits for the first.
 const MAX_WAIT: Duration = Duration::from_secs(3);

@@ -4,9 +4,10 @@
 //! [`Plot`], because a mistake may depend on what the other clients did.
 
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use tenure::engine::Engine;
+use tenure::unpoisoned::Mutex;
 
 use self::engine::{BrokenEngine, State};
 

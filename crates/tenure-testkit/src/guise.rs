@@ -27,12 +27,12 @@ pub enum Guise {
     /// A semaphore with five permits, where each holder takes all five.
     AllPermits,
     /// The leadership of an election.
-    Office,
+    Leadership,
 }
 
 impl Guise {
     /// All variants except the mutex itself.
-    pub const OTHERS: [Guise; 4] = [Guise::Writer, Guise::OnePermit, Guise::AllPermits, Guise::Office];
+    pub const OTHERS: [Guise; 4] = [Guise::Writer, Guise::OnePermit, Guise::AllPermits, Guise::Leadership];
 
     /// Returns the variant's name in the names of tests.
     #[must_use]
@@ -42,7 +42,7 @@ impl Guise {
             Guise::Writer => "writer",
             Guise::OnePermit => "one_permit",
             Guise::AllPermits => "all_permits",
-            Guise::Office => "office",
+            Guise::Leadership => "office",
         }
     }
 
@@ -63,10 +63,10 @@ impl Guise {
     pub fn lock(self, tenure: &Tenure, key: &str) -> Lock {
         match self {
             Guise::Mutex => tenure.mutex(key),
-            Guise::Writer => tenure.rw_lock(key).write(),
+            Guise::Writer => tenure.rw_lock(key).write_lock(),
             Guise::OnePermit => tenure.semaphore(key, 1).permits(1),
             Guise::AllPermits => tenure.semaphore(key, 5).permits(5),
-            Guise::Office => tenure.election(key).lock().clone(),
+            Guise::Leadership => tenure.election(key).lock().clone(),
         }
     }
 }

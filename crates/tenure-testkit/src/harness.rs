@@ -277,7 +277,12 @@ pub(crate) fn with_case_timeout(url: &str) -> String {
 /// Connects a client. It retries, because a server that has just started on a busy machine may reply late.
 async fn connect_client(url: &str) -> Tenure {
     let retry = tenure::Retry::default();
-    tenure::connect_retrying(with_case_timeout(url), &retry).await.unwrap_or_else(|error| panic!("{error}"))
+    Tenure::builder()
+        .url(with_case_timeout(url))
+        .retry(retry)
+        .connect()
+        .await
+        .unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// Connects a client through a dedicated proxy.

@@ -14,11 +14,12 @@ mod stall;
 mod trap;
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
+use tenure::unpoisoned::Mutex;
 use tokio::sync::watch;
 
 pub use self::http1::Http1;
@@ -196,7 +197,7 @@ impl Proxy {
     ) -> Stall {
         let stall = Stall::new(direction);
         let chooser = Chooser { stall: stall.clone(), choose: Box::new(choose) };
-        *self.shared.chooser.lock().unwrap_or_else(PoisonError::into_inner) = Some(chooser);
+        *self.shared.chooser.lock() = Some(chooser);
         stall
     }
 
@@ -235,7 +236,7 @@ impl Proxy {
     #[must_use]
     pub fn last(&self) -> String {
         const MAX_SHOWN_BYTES: usize = 120;
-        let recent = self.shared.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let recent = self.shared.recent.lock();
         let line = |passed: &Passed| {
             let Passed { at, direction, connection, bytes, verdict } = passed;
             let prefix = bytes[..bytes.len().min(MAX_SHOWN_BYTES)].escape_ascii();

@@ -47,7 +47,7 @@ async fn remove(tenure: &Tenure, lease: &Lease) {
     tokio::time::sleep(TTL / 2).await;
     let key = lease.key().clone();
     let owner = lease.owner();
-    let stake = Stake { key, owner, mode: Mode::Exclusive, term: TTL, raw: Some(lease.raw_token()) };
+    let stake = Stake { key, owner, mode: Mode::Exclusive, term: TTL, raw: Some(lease.token().raw()) };
     match tenure.engine().release(&stake).await {
         Ok(_) => println!("an operator removed the lock"),
         Err(error) => println!("the operator failed: {error}"),

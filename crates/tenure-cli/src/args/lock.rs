@@ -70,7 +70,7 @@ impl LockArgs {
     }
 
     pub(crate) fn ttl(&self, tenure: &Tenure) -> Duration {
-        self.ttl.unwrap_or(tenure.default_term())
+        self.ttl.unwrap_or(tenure.default_ttl())
     }
 
     /// The locks, to be acquired together.
@@ -86,7 +86,7 @@ impl LockArgs {
     fn lock(&self, tenure: &Tenure, key: &str) -> Lock {
         match (self.permits, self.of) {
             (Some(permits), Some(total)) => tenure.semaphore(key, total).permits(permits),
-            _ if self.shared => tenure.rw_lock(key).read(),
+            _ if self.shared => tenure.rw_lock(key).read_lock(),
             _ => tenure.mutex(key),
         }
     }
@@ -128,7 +128,7 @@ pub(crate) async fn check_ancestors(
         return Ok(());
     };
     for key in keys {
-        let Ok(view) = tenure.look(key).await else { continue };
+        let Ok(view) = tenure.inspect(key).await else { continue };
         let is_ancestor =
             |holder: &Holder| holder.owner.is_some_and(|owner| ancestors.contains(&owner.to_string()));
         if view.holders.iter().any(|holder| is_ancestor(holder) && conflicts_with(holder.mode)) {

@@ -133,7 +133,11 @@ impl Held {
     /// Records the result of a run without releasing, and confirms with the store that all leases are still held.
     pub(crate) async fn settle(&self, result: RunResult, ttl: Duration) -> tenure::Result<()> {
         if let Held::Run(run) = self {
-            run.tell(result == RunResult::Succeeded).await?;
+            if result == RunResult::Succeeded {
+                run.record_success().await?;
+            } else {
+                run.record_failure().await?;
+            }
         }
         for lease in self.leases() {
             lease.extend(ttl).await?;
@@ -146,10 +150,14 @@ impl Held {
         match self {
             Held::Locks(leases) => leases.release().await,
             Held::Leadership(leadership) => leadership.resign().await,
-            Held::Run(run) => match run.end(result == RunResult::Succeeded).await {
-                Err(error) if error.is_lost() => Ok(Released::WasLost),
-                ended => ended,
-            },
+            Held::Run(run) => {
+                let ended =
+                    if result == RunResult::Succeeded { run.succeed().await } else { run.fail().await };
+                match ended {
+                    Err(error) if error.is_lost() => Ok(Released::WasLost),
+                    ended => ended,
+                }
+            }
         }
     }
 }

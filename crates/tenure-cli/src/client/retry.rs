@@ -53,7 +53,7 @@ impl RetryBudget {
                 Ok(value) => return Ok(value),
                 Err(error) => error,
             };
-            let limit = if error.is_crowded() && !self.wait.is_zero() {
+            let limit = if error.is_at_connection_limit() && !self.wait.is_zero() {
                 self.wait
             } else if error.kind() == ErrorKind::Unavailable && Moment::now() < outage_deadline {
                 self.outage
@@ -64,7 +64,7 @@ impl RetryBudget {
                 was_announced = true;
                 announce(&error, limit);
             }
-            if error.is_crowded() {
+            if error.is_at_connection_limit() {
                 self.back_off(with_jitter(backoff)).await;
                 backoff = (backoff * 2).min(MAX_BACKOFF);
             } else {

@@ -83,7 +83,7 @@ impl Session {
             Failure { reason: failure.reason.map(|reason| format!("{origin}{reason}")), ..failure }
         })?;
         let location = cloud::location(&tenure).unwrap_or_else(|| url.to_string());
-        let engine = format!("{} ({location})", tenure.promises().engine);
+        let engine = format!("{} ({location})", tenure.guarantees().engine);
         Ok(Session { tenure, signals, url, engine, retries })
     }
 

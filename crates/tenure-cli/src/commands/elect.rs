@@ -87,7 +87,7 @@ pub(crate) async fn elect(args: Elect) -> Result<Exit, Failure> {
 
 /// Campaigns again after each loss, until the command exits on its own. Fails only while the command is not running.
 async fn campaign_and_run(args: &Elect, session: &mut Session) -> Result<Exit, Failure> {
-    let ttl = args.ttl.unwrap_or(session.tenure.default_term());
+    let ttl = args.ttl.unwrap_or(session.tenure.default_ttl());
     let mut job = Job::new(&args.key, &args.command, ttl)?;
     job.before = args.on_gain.as_deref().map(|script| Hook { option: "--on-gain", script });
     job.after = args.on_loss.as_deref().map(|script| Hook { option: "--on-loss", script });

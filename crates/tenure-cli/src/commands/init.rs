@@ -113,7 +113,7 @@ async fn initialize(args: &Init, url: &EngineUrl) -> tenure::Result<Outcome> {
     }
     if url.secret().starts_with("redlock") {
         let background = Background::threads()?;
-        Redlock::options(url.secret())?.connect(&background).await?.are_new().await?;
+        Redlock::options(url.secret())?.connect(&background).await?.declare_new().await?;
         return Ok(Outcome::Ready("locks"));
     }
     if tenure::init_script(url.secret())?.is_some() {

@@ -88,7 +88,7 @@ pub(crate) async fn observe(args: Observe) -> Result<Exit, Failure> {
 
 /// Writes a line for each change, until an error occurs that retrying cannot fix.
 async fn print_changes(tenure: &Tenure, key: &str) -> Result<Exit, Failure> {
-    let engine = tenure.promises().engine;
+    let engine = tenure.guarantees().engine;
     let mut changes = pin!(tenure.election(key).observe());
     let mut last = Ok(None);
     while let Some(observed) = changes.next().await {

@@ -72,7 +72,7 @@ async fn execute(args: &Prune, url: &EngineUrl) -> tenure::Result<String> {
     // The library warns if an outdated schema keeps it from pruning run records.
     log::enable_library_warnings();
     let tenure = tenure::connect(&url.for_one_lock()).await?;
-    let has_records = tenure.promises().notes;
+    let has_records = tenure.guarantees().notes;
     let pruned = tenure.prune(args.idle).await;
     // This client holds no locks, so nothing depends on the close.
     let _ = tenure.close().await;

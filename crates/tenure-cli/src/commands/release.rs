@@ -66,7 +66,7 @@ async fn force_release(args: &Release, session: &mut Session) -> Result<Exit, Fa
     let Session { tenure, signals, engine, .. } = session;
     let key = quoted(&args.key);
     let ends = tenure.guarantees().ends;
-    let view = signals.interrupt(tenure.look(&args.key)).await??;
+    let view = signals.interrupt(tenure.inspect(&args.key)).await??;
     if view.holders.is_empty() {
         return Err(Exit::Status(1).because(format!("no client holds {key} on {engine}")));
     }

@@ -150,7 +150,7 @@ impl<'a> Job<'a> {
             .and_then(|supervisor| self.supervise(supervisor, session, &held, setup, io::stdin().as_fd()));
         let outcome = match started {
             Ok(supervisor) => {
-                let engine = session.tenure.promises().engine;
+                let engine = session.tenure.guarantees().engine;
                 Monitor::new(self, &held, engine, setup, acquired_at, supervisor)
                     .run(&mut session.signals)
                     .await
@@ -167,7 +167,7 @@ impl<'a> Job<'a> {
 
     /// Waits until the leases have their full TTL, and runs the `before` hook.
     async fn prepare(&self, held: &Held, session: &mut Session) -> Result<(), Abort> {
-        let renewing = held.prepare_for_command(self.ttl, session.tenure.promises().ends);
+        let renewing = held.prepare_for_command(self.ttl, session.tenure.guarantees().ends);
         let renewed = session.signals.interrupt(renewing).await.map_err(Abort::Signal)?;
         if let Err((key, cause)) = renewed {
             report_loss_before_start(held, key, cause);

@@ -1,9 +1,9 @@
 //! The cache within this process, for a shop with one node. It makes the same decisions as the Redis scripts.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::Mutex;
 
 use async_trait::async_trait;
+use tenure::unpoisoned::Mutex;
 use tokio::time::Instant;
 
 use super::{
@@ -11,7 +11,7 @@ use super::{
 };
 use crate::books::Truth;
 use crate::sale::{Basket, Line, Name, Sale, Wish};
-use crate::{lock, millis, now_ms};
+use crate::{millis, now_ms};
 
 /// A cache whose data ends with the process.
 #[derive(Debug, Default)]
@@ -189,7 +189,7 @@ fn reservation_id(open: &Open) -> (Name, Name) {
 impl MemoryCache {
     /// Calls `work` with a sale, if it is known.
     fn with_sale<T>(&self, sale: &Name, work: impl FnOnce(&mut CachedSale) -> T) -> Option<T> {
-        lock(&self.0).get_mut(sale).map(work)
+        self.0.lock().get_mut(sale).map(work)
     }
 }
 
@@ -301,7 +301,7 @@ impl Cache for MemoryCache {
     }
 
     async fn load(&self, sale: &Sale, truth: &Truth, changes: Option<i64>) -> Result<bool, CacheError> {
-        let mut sales = lock(&self.0);
+        let mut sales = self.0.lock();
         if sales.get(&sale.id).map(|cached| cached.changes) != changes {
             return Ok(false);
         }
@@ -343,7 +343,7 @@ impl Cache for MemoryCache {
     }
 
     async fn forget(&self, sale: &Name) -> Result<(), CacheError> {
-        lock(&self.0).remove(sale);
+        self.0.lock().remove(sale);
         Ok(())
     }
 

@@ -1,7 +1,6 @@
 //! Reads JSON bodies. An error names its field, and unknown fields are reported instead of being dropped silently.
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use axum::Json;
@@ -12,11 +11,11 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tenure::unpoisoned::Mutex;
 use tokio::time::timeout;
 
 use super::extract::header_text;
 use super::{Answer, Problem};
-use crate::lock;
 
 /// How long a body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -77,7 +76,7 @@ impl Notes {
 
 fn log_ignored_field(field: &str) {
     static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let mut logged = lock(&LOGGED);
+    let mut logged = LOGGED.lock();
     if logged.len() < MAX_LOGGED_FIELDS && logged.insert(field.to_owned()) {
         tracing::warn!(?field, "a request has an unknown field, which is ignored");
     }

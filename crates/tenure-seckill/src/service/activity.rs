@@ -1,14 +1,15 @@
 //! What one node is doing for one sale: the backlog, which decides admission, and the history for the dashboard.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::MutexGuard;
 use std::time::Duration;
 
 use serde::Serialize;
+use tenure::unpoisoned::Mutex;
 use tokio::time::Instant;
 
 use super::refusal::{Refusal, Rejection};
-use crate::{lock, now_ms};
+use crate::now_ms;
 
 /// A backlog below this is always admitted. It fits into one batch, and says nothing about the node's capacity.
 const ALWAYS_ADMITTED: usize = 64;
@@ -133,7 +134,7 @@ impl Activity {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         state.advance_to(now_ms() / 1000);
         state
     }
@@ -174,7 +175,7 @@ fn percentile_ms(sorted: &[Duration], percent: usize) -> Option<f64> {
 impl Ticket<'_> {
     /// Counts the order towards the throughput, because the database has decided it.
     pub(super) fn complete(self) {
-        lock(&self.activity.0).throughput.count(Instant::now());
+        self.activity.0.lock().throughput.count(Instant::now());
     }
 }
 

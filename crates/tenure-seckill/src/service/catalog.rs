@@ -5,13 +5,14 @@
 //! stays in use.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use tenure::unpoisoned::Mutex;
 
 use super::activity::{Activity, ActivityReport};
 use super::{Refusal, Service};
 use crate::books::BooksError;
-use crate::lock;
 use crate::sale::{Name, Sale};
 
 /// The greatest age of a copy on which an answer to a buyer may rest. Older copies are also refreshed.
@@ -67,12 +68,12 @@ enum Listing {
 
 impl Entry {
     fn listing(&self) -> (Listing, Option<Instant>) {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         (state.listing.clone(), state.checked)
     }
 
     fn offer(&self) -> Option<Arc<Offer>> {
-        match &lock(&self.state).listing {
+        match &self.state.lock().listing {
             Listing::Present(offer) => Some(offer.clone()),
             Listing::Unread | Listing::Absent => None,
         }
@@ -81,7 +82,7 @@ impl Entry {
 
 impl Catalog {
     fn entry(&self, id: &Name) -> Arc<Entry> {
-        let mut entries = lock(&self.0);
+        let mut entries = self.0.lock();
         if let Some(entry) = entries.get(id) {
             return entry.clone();
         }
@@ -94,18 +95,18 @@ impl Catalog {
     /// Makes the next request read the sale again, because this node has changed it.
     pub(super) fn invalidate(&self, id: &Name) {
         let entry = self.entry(id);
-        let mut state = lock(&entry.state);
+        let mut state = entry.state.lock();
         state.checked = None;
         state.invalidations += 1;
     }
 
     pub(super) fn remove(&self, id: &Name) {
-        lock(&self.0).remove(id);
+        self.0.lock().remove(id);
     }
 
     /// Returns the copy of a sale whatever its age, without a query.
     pub(super) fn peek(&self, id: &Name) -> Option<Arc<Offer>> {
-        lock(&self.0).get(id)?.offer()
+        self.0.lock().get(id)?.offer()
     }
 }
 
@@ -157,7 +158,7 @@ impl Service {
     }
 
     async fn refresh(&self, id: &Name, entry: &Entry) {
-        let invalidations = lock(&entry.state).invalidations;
+        let invalidations = entry.state.lock().invalidations;
         let previous = entry.offer();
         let query = async {
             let sale = self.books().sale(id).await?;
@@ -168,7 +169,7 @@ impl Service {
             Some(_) => query.await.map_err(Refusal::from),
             None => self.with_buyer_connection(query).await,
         };
-        let mut state = lock(&entry.state);
+        let mut state = entry.state.lock();
         match result {
             Ok((sale, available)) => {
                 let runtime = previous.map(|offer| offer.runtime.clone()).unwrap_or_default();
@@ -195,7 +196,7 @@ impl Service {
     /// Returns this node's activity for each sale that it knows.
     pub(crate) fn activity_reports(&self) -> BTreeMap<Name, ActivityReport> {
         let offers: Vec<Arc<Offer>> =
-            lock(&self.0.catalog.0).values().filter_map(|entry| entry.offer()).collect();
+            self.0.catalog.0.lock().values().filter_map(|entry| entry.offer()).collect();
         offers.iter().map(|offer| (offer.sale.id.clone(), offer.runtime.activity.report())).collect()
     }
 }

@@ -8,13 +8,13 @@
 //! valid until units come back.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use tenure::unpoisoned::Mutex;
 use tokio::time::Instant;
 
 use crate::cache::Cache;
-use crate::lock;
 use crate::sale::{Name, Shortage, Wish};
 
 /// A flag lasts this many times longer while its probe is in flight, because a slow cache must not get all buyers.
@@ -77,7 +77,7 @@ impl SoldOutFlags {
 
     /// Returns an item of the basket that is sold out for this buyer.
     pub(super) fn shortage(&self, wish: &Wish) -> Option<Shortage> {
-        let mut sales = lock(&self.sales);
+        let mut sales = self.sales.lock();
         let items = &mut sales.get_mut(&wish.sale)?.items;
         let mut lines = wish.basket.lines().iter();
         let line = lines.find(|line| {
@@ -88,7 +88,7 @@ impl SoldOutFlags {
 
     /// Clears the flags of a basket for which the cache had enough units.
     pub(super) fn clear_items(&self, wish: &Wish) {
-        if let Some(sale) = lock(&self.sales).get_mut(&wish.sale) {
+        if let Some(sale) = self.sales.lock().get_mut(&wish.sale) {
             for line in wish.basket.lines() {
                 sale.items.remove(&line.item);
             }
@@ -97,7 +97,7 @@ impl SoldOutFlags {
 
     /// Clears all flags of a sale, because units have come back.
     pub(super) fn clear_sale(&self, sale: &Name) {
-        if let Some(sale) = lock(&self.sales).get_mut(sale) {
+        if let Some(sale) = self.sales.lock().get_mut(sale) {
             sale.items.clear();
         }
     }
@@ -137,7 +137,7 @@ impl SoldOutFlags {
             }
         };
         // If units have come back in the meantime, the flag is gone or belongs to a later confirmation.
-        let mut sales = lock(&self.sales);
+        let mut sales = self.sales.lock();
         let flag = sales.get_mut(sale)?.items.get_mut(item).filter(|flag| flag.requested == now)?;
         flag.confirmed = now;
         flag.customers = Some(customers);
@@ -146,7 +146,7 @@ impl SoldOutFlags {
 
     /// Returns the flag's previous state, or `None` if another request has just begun to confirm it.
     fn begin_confirmation(&self, sale: &Name, item: &Name, now: Instant) -> Option<Previous> {
-        let mut sales = lock(&self.sales);
+        let mut sales = self.sales.lock();
         let items = &mut sales.entry(sale.clone()).or_default().items;
         let Some(flag) = items.get_mut(item) else {
             items.insert(item.clone(), Flag { confirmed: now, probed: now, requested: now, customers: None });
@@ -161,7 +161,7 @@ impl SoldOutFlags {
 
     /// Returns `None` if the sale's last fetch of names was too recent.
     fn begin_fetch(&self, sale: &Name, now: Instant, pause: Duration) -> Option<()> {
-        let mut sales = lock(&self.sales);
+        let mut sales = self.sales.lock();
         let next_fetch = &mut sales.get_mut(sale)?.next_fetch;
         if next_fetch.is_some_and(|earliest| now < earliest) {
             return None;

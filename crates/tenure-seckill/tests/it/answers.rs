@@ -152,7 +152,7 @@ fn an_incomplete_request_does_not_block_the_shutdown() {
         Served::ready(serve(&database.url(), &lock).args(["--dev", "--patience", "5", "--lock", &lock]));
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let tenure = runtime.block_on(tenure::connect(&lock)).unwrap();
-    let holders = || runtime.block_on(tenure.look("seckill/reconciler")).unwrap().holders.len();
+    let holders = || runtime.block_on(tenure.inspect("seckill/reconciler")).unwrap().holders.len();
     wait_until("the reconciler is elected", || holders() > 0);
     let send = |text: &str| {
         let mut stream = TcpStream::connect(("127.0.0.1", served.port)).unwrap();

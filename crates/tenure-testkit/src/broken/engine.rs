@@ -5,7 +5,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -14,6 +14,7 @@ use tenure::engine::{
     Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, Released, Renewed,
     Stake, View, Wake, Woken,
 };
+use tenure::unpoisoned::Mutex;
 use tenure::{Error, Guarantees, Key, Owner, Result, pushed_term, refresh_interval};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -446,7 +447,7 @@ impl BrokenEngine {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

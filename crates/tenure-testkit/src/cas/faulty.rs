@@ -5,7 +5,7 @@
 //! paused clock depends only on its seed.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -15,6 +15,7 @@ use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
 use tenure::engine::Cursor;
 use tenure::engine::cas::{Cell, CellStore, Profile, Reading, Version, Write, Written};
+use tenure::unpoisoned::Mutex;
 use tenure::{Error, ErrorKind, Result};
 use tokio::time::{Instant, sleep};
 
@@ -130,7 +131,7 @@ impl FaultyStore {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns a cell with the version that clients see.

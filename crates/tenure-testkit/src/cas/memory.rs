@@ -16,12 +16,13 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use tenure::engine::cas::{CasEngine, Cell, CellStore, Profile, Reading, StoreUrl, Version, Write, Written};
 use tenure::engine::{Cursor, Engine};
+use tenure::unpoisoned::Mutex;
 use tenure::{Background, Error, ErrorKind, Result};
 
 const NAME: &str = "cells";
@@ -64,7 +65,7 @@ impl MemoryStore {
     #[must_use]
     pub fn named(name: &str) -> MemoryStore {
         static STORES: Mutex<BTreeMap<String, MemoryStore>> = Mutex::new(BTreeMap::new());
-        let mut stores = STORES.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stores = STORES.lock();
         stores.entry(name.to_owned()).or_default().clone()
     }
 
@@ -100,7 +101,7 @@ impl MemoryStore {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns the store's time, rounded down to a tick.

@@ -12,12 +12,13 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::cas::{CasEngine, Cell, CellStore, Profile, Reading, StoreUrl, Version, Write, Written};
 use tenure::engine::{Cursor, Engine};
+use tenure::unpoisoned::Mutex;
 use tenure::{Background, Error, ErrorKind, Result};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -44,7 +45,7 @@ impl Drop for Unanswered<'_> {
 
 impl RemoteStore {
     fn idle(&self) -> MutexGuard<'_, Vec<Connection>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.idle.lock()
     }
 
     async fn connection(&self) -> io::Result<Connection> {

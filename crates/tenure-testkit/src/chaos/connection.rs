@@ -4,11 +4,12 @@
 //! Partitions and pauses apply when a message arrives. One mutex protects the state, and is never held across
 //! an `await`.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use tenure::unpoisoned::Mutex;
 use tenure::{Error, ErrorKind, Result};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
@@ -131,7 +132,7 @@ impl Connection {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns whether messages are currently lost.

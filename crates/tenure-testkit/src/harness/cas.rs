@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use async_trait::async_trait;
@@ -14,6 +14,7 @@ use rand::Rng;
 use serde_json::{Value, json};
 use tenure::engine::cas::cell_name;
 use tenure::engine::{Connect, Engine};
+use tenure::unpoisoned::Mutex;
 use tenure::{Background, ErrorKind, Guarantees, Key, Tenure};
 
 use super::{Faults, Harness, LoneClient, background, with_case_timeout};
@@ -196,7 +197,7 @@ impl<D: CasDeployment> CasHarness<D> {
 
     /// Returns the owner and the remaining time of each entry that has not expired.
     fn holders(&self, body: &Value) -> Vec<(String, Duration)> {
-        let mut sightings = self.sightings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sightings = self.sightings.lock();
         let entries = body["holders"].as_array().expect("a body lists its holders");
         let holder = |entry: &Value| {
             let seen_at = *sightings.entry(text(&entry["heartbeat"])).or_insert_with(Instant::now);

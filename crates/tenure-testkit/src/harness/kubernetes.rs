@@ -5,11 +5,12 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Condvar, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, LazyLock};
 
 use serde_json::{Value, json};
 use tenure::Guarantees;
 use tenure::engine::Connect;
+use tenure::unpoisoned::{Mutex, ignore_poison};
 
 use super::{CasDeployment, RawCell, RawHolder, guarantees_of};
 use crate::server::{Data, KubernetesServer};
@@ -37,10 +38,11 @@ struct Exclusive {
 
 impl Exclusive {
     fn take() -> Exclusive {
-        let turn = DISRUPTED.lock().unwrap_or_else(PoisonError::into_inner);
-        let turn = TURN_ENDED.wait_while(turn, |turn| matches!(turn, Turn::Taken));
-        let server = match std::mem::replace(&mut *turn.unwrap_or_else(PoisonError::into_inner), Turn::Taken)
-        {
+        let turn = DISRUPTED.lock();
+        let mut turn = ignore_poison(TURN_ENDED.wait_while(turn, |turn| matches!(turn, Turn::Taken)));
+        let previous = std::mem::replace(&mut *turn, Turn::Taken);
+        drop(turn);
+        let server = match previous {
             Turn::Free(server) => server,
             Turn::Taken => None,
         };
@@ -52,7 +54,7 @@ impl Drop for Exclusive {
     fn drop(&mut self) {
         let has_passed = *self.has_passed.get_mut();
         let server = self.server.take().filter(|server| has_passed && server.resume().is_ok());
-        *DISRUPTED.lock().unwrap_or_else(PoisonError::into_inner) = Turn::Free(server);
+        *DISRUPTED.lock() = Turn::Free(server);
         TURN_ENDED.notify_one();
     }
 }

@@ -1,7 +1,7 @@
 //! A SQLite file in a temporary folder. The harness reads the ground truth over a separate connection, with plain SQL.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -9,6 +9,7 @@ use rand::Rng;
 use rusqlite::Connection;
 use tempfile::TempDir;
 use tenure::engine::{Engine, sqlite};
+use tenure::unpoisoned::Mutex;
 use tenure::{Guarantees, Key, Moment, Tenure};
 
 use super::{Harness, OldJob, background, connect_client, guarantees_of};
@@ -67,8 +68,7 @@ impl SqliteHarness {
 
     /// Queries the file; `None` while it does not exist.
     fn query<T>(&self, query: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Option<T> {
-        let mut raw: MutexGuard<'_, Option<Connection>> =
-            self.raw.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut raw: MutexGuard<'_, Option<Connection>> = self.raw.lock();
         if raw.is_none() {
             if !self.path().exists() {
                 return None;

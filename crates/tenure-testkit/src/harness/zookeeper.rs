@@ -1,14 +1,15 @@
 //! A ZooKeeper server behind a proxy.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use async_trait::async_trait;
 use rustix::time::{ClockId, clock_gettime};
 use tenure::engine::Engine;
 use tenure::engine::zookeeper::{self, Zookeeper};
+use tenure::unpoisoned::Mutex;
 use tenure::{Guarantees, Key, Tenure};
 
 use super::permissions::{self, Permission};
@@ -132,7 +133,7 @@ impl ZookeeperHarness {
 
     /// Queries the server over a persistent connection.
     pub fn ask<T>(&self, ask: impl Fn(&mut Zk) -> std::io::Result<T>) -> T {
-        let mut raw = self.raw.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut raw = self.raw.lock();
         if let Some(answer) = raw.as_mut().and_then(|raw| ask(raw).ok()) {
             return answer;
         }
@@ -164,7 +165,7 @@ impl ZookeeperHarness {
     /// Returns the earliest time at which the server can expire a session, by the machine's monotonic clock.
     fn session_expiry(&self, session: i64) -> Option<Duration> {
         let reply = self.server().word("cons").unwrap_or_default();
-        let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sessions = self.sessions.lock();
         for line in reply.lines() {
             let field = |name: &str| Some(line.split_once(name)?.1.split([',', ')']).next()?.to_owned());
             let number = |name: &str| field(name)?.parse::<u64>().ok().map(Duration::from_millis);

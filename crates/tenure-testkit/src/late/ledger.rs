@@ -2,10 +2,11 @@
 //!
 //! The scenario and its waiting tasks share one mutex, which is never held across an await. It is taken before the recorder's.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use tenure::engine::Mode;
+use tenure::unpoisoned::Mutex;
 use tenure::{Begun, Error, Key, Lease, Lock, Once, Owner, Run};
 use tokio::time::sleep;
 
@@ -105,7 +106,7 @@ impl Ledger {
                 lease.release().await.ok()
             }
             Guard::Run(run) => {
-                let answer = run.end(true).await.ok();
+                let answer = run.succeed().await.ok();
                 if answer.is_some() {
                     self.recorder.annotate(Annotation::JobSucceeded { attempt });
                 }
@@ -158,7 +159,7 @@ impl Ledger {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Entry>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock()
     }
 }
 

@@ -263,7 +263,7 @@ impl Runner {
             let delivery = Scenario::new(&cast, keys).play(case).await;
             // An error means that the bystander lock stays until its TTL ends, which concerns no other case.
             let _ = cast.subject.clone().close().await;
-            let verdict = judge_safety(&cast.recorder.history(), cast.subject.promises());
+            let verdict = judge_safety(&cast.recorder.history(), cast.subject.guarantees());
             (CaseResult { case, delivery, verdict }, cast.tap.counts())
         };
         let played = timeout(CASE_TIMEOUT, playing).await;

@@ -56,7 +56,7 @@ pub(super) struct Scenario<'a> {
 
 impl<'a> Scenario<'a> {
     pub(super) fn new(cast: &'a Cast, keys: Keys) -> Scenario<'a> {
-        let promises = cast.subject.promises();
+        let promises = cast.subject.guarantees();
         Scenario {
             cast,
             keys,
@@ -73,7 +73,7 @@ impl<'a> Scenario<'a> {
         let bystander = self.cast.subject.mutex(&self.keys.bystander).ttl(self.ttl);
         self.ledger.acquire(Role::Subject, &bystander, self.wait).await;
         let mut delivery = None;
-        for step in Step::all(self.cast.subject.promises()) {
+        for step in Step::all(self.cast.subject.guarantees()) {
             self.cast.note(format!("step {step:?}"));
             self.cast.tap.enter(Some(step));
             self.perform(step).await;
@@ -89,7 +89,7 @@ impl<'a> Scenario<'a> {
         }
         self.cast.tap.enter(None);
         self.release_everything().await;
-        if self.cast.subject.promises().notes {
+        if self.cast.subject.guarantees().notes {
             self.run_both_ticks(Role::Witness).await;
         }
         self.cast.record_leftovers(&self.keys.contended(), self.extended_ttl).await;
@@ -228,7 +228,7 @@ impl<'a> Scenario<'a> {
             target.hold == Hold::Request && matches!(target.write.call, Call::Renew | Call::Refresh);
         self.acquire(Role::Witness, if may_shorten { self.ttl } else { Duration::ZERO }).await;
         self.ledger.release(Role::Witness, &self.keys.lock).await;
-        if self.cast.witness.promises().permits {
+        if self.cast.witness.guarantees().permits {
             self.ledger.acquire(Role::Witness, &self.permit(Role::Witness), Duration::ZERO).await;
             self.ledger.release(Role::Witness, &self.keys.permits).await;
         }

@@ -244,7 +244,7 @@ impl Cast {
     async fn leftovers(&self, keys: &[&Key]) -> Result<Leftovers> {
         let mut left = Leftovers::default();
         for key in keys {
-            let view = self.witness.look(key.as_str()).await?;
+            let view = self.witness.inspect(key.as_str()).await?;
             left.holders.extend(view.holders.iter().map(|holder| format!("{key}: {:?}", holder.owner)));
             left.waiters.extend(view.waiters.iter().map(|owner| format!("{key}: {owner}")));
         }

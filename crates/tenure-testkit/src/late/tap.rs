@@ -6,13 +6,14 @@
 //! The scenario and the client's threads share one mutex, which is never held across an await. It is taken before the proxy's
 //! locks.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::{
     Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
 };
+use tenure::unpoisoned::Mutex;
 use tenure::{Error, ErrorKind, Guarantees, Key, Owner, Result};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -113,7 +114,7 @@ impl Tap {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn begin(&self, call: Call) -> Option<InFlight<'_>> {

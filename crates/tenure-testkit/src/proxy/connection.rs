@@ -7,12 +7,13 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{LazyLock, MutexGuard};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use rand::Rng as _;
 use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_send_buffer_size};
+use tenure::unpoisoned::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -76,7 +77,7 @@ struct Connection {
 
 impl Connection {
     fn lock_stall(&self) -> MutexGuard<'_, Option<Stall>> {
-        self.stall.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stall.lock()
     }
 
     /// Whether the connection may still have requests to deliver after its client has gone.
@@ -173,7 +174,7 @@ impl Pipe<'_> {
     /// Counts a message. Returns the request that it answers, which is empty if there is none.
     fn count(self, bytes: &Bytes) -> Bytes {
         let protocol = &self.shared.protocol;
-        let mut unanswered = self.connection.unanswered.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unanswered = self.connection.unanswered.lock();
         let mut request = Bytes::new();
         match self.direction {
             Direction::Request => {

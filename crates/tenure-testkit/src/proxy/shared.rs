@@ -5,11 +5,12 @@
 //! locked.
 
 use std::collections::VecDeque;
+use std::sync::MutexGuard;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tenure::unpoisoned::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -67,12 +68,12 @@ pub(super) struct State {
 
 impl Shared {
     pub(super) fn lock_rule(&self) -> MutexGuard<'_, Option<Rule>> {
-        self.rule.lock().unwrap_or_else(PoisonError::into_inner)
+        self.rule.lock()
     }
 
     /// The stall that chooses the connection of this request, if there is one.
     pub(super) fn stall_for(&self, request: &Message<'_>) -> Option<Stall> {
-        let mut chooser = self.chooser.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut chooser = self.chooser.lock();
         let Chooser { stall, choose } = chooser.as_mut()?;
         if !stall.is_choosing() || !choose(request) {
             return None;
@@ -85,7 +86,7 @@ impl Shared {
         let verdict = self.lock_rule().as_mut().map_or(Verdict::Pass, |rule| rule(message));
         let direction = message.direction;
         let connection = message.connection;
-        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.recent.lock();
         if recent.len() == MAX_RECENT_MESSAGES {
             recent.pop_front();
         }

@@ -6,7 +6,9 @@
 //! The proxy's thread takes the lock of [`Traps`], and then that of one trap at a time. It calls a trap's closure with only the
 //! first, so a closure may inspect other traps, but must not set one. No lock is held across an await.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
+
+use tenure::unpoisoned::Mutex;
 
 use super::stall::Held;
 use super::{Direction, Message, Protocol, Stall};
@@ -61,7 +63,7 @@ impl Trap {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn catch(&self, kind: Kind, message: &Message<'_>) -> Option<Held> {
@@ -130,6 +132,6 @@ impl Traps {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<(Trap, Choose)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

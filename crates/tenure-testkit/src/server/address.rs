@@ -2,10 +2,11 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use tenure::unpoisoned::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 
@@ -60,12 +61,12 @@ impl MovingAddress {
     /// The server that new connections lead to.
     #[must_use]
     pub fn target(&self) -> SocketAddr {
-        *self.target.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.target.lock()
     }
 
     /// Sends new connections to `target`. Open connections are not affected.
     pub fn point_at(&self, target: SocketAddr) {
-        *self.target.lock().unwrap_or_else(PoisonError::into_inner) = target;
+        *self.target.lock() = target;
     }
 }
 
@@ -86,7 +87,7 @@ async fn accept(listener: std::net::TcpListener, target: Arc<Mutex<SocketAddr>>,
             tokio::time::sleep(RETRY_DELAY).await;
             continue;
         };
-        let target = *target.lock().unwrap_or_else(PoisonError::into_inner);
+        let target = *target.lock();
         tokio::spawn(forward(client, target, timeout));
     }
 }

@@ -6,12 +6,13 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, MutexGuard, OnceLock};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use tenure::unpoisoned::Mutex;
 use tenure_raw::http::Request;
 
 pub use self::cluster::EtcdCluster;
@@ -308,7 +309,7 @@ impl Gateway {
     }
 
     fn token(&self) -> MutexGuard<'_, String> {
-        self.token.lock().unwrap_or_else(PoisonError::into_inner)
+        self.token.lock()
     }
 
     fn send(&self, method: &str, path: &str, body: &str, token: &str) -> io::Result<Value> {

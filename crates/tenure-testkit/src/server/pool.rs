@@ -1,6 +1,6 @@
 //! A pool of idle servers, because starting a server takes longer than most tests.
 
-use std::sync::{Mutex, PoisonError};
+use tenure::unpoisoned::Mutex;
 
 #[derive(Debug)]
 pub(crate) struct Pool<T>(Mutex<Vec<T>>);
@@ -12,12 +12,12 @@ impl<T> Pool<T> {
 
     /// Takes the most recently used match, which is the warmest.
     pub(crate) fn take(&self, fits: impl FnMut(&T) -> bool) -> Option<T> {
-        let mut idle = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.0.lock();
         let index = idle.iter().rposition(fits)?;
         Some(idle.remove(index))
     }
 
     pub(crate) fn give(&self, item: T) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(item);
+        self.0.lock().push(item);
     }
 }

@@ -5,9 +5,9 @@ use std::io;
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::ops::Range;
 use std::os::fd::OwnedFd;
-use std::sync::{Mutex, PoisonError};
 
 use rand::Rng;
+use tenure::unpoisoned::Mutex;
 
 /// These ports are below the range that the kernel uses for outgoing connections.
 const PORTS: Range<u16> = 20_000..32_000;
@@ -26,7 +26,7 @@ static RESERVED: Mutex<(VecDeque<TcpListener>, Range<u16>)> = Mutex::new((VecDeq
 /// # Errors
 /// If no free port is found.
 pub fn free_port() -> io::Result<u16> {
-    let (blocks, unused) = &mut *RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
+    let (blocks, unused) = &mut *RESERVED.lock();
     let bind = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port));
     for _ in 0..MAX_ATTEMPTS {
         if let Some(port) = unused.find(|port| bind(*port).map(close).is_ok()) {

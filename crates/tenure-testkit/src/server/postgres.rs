@@ -3,11 +3,11 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Mutex;
 
 use rustix::process::Signal;
 use sqlx::postgres::{PgConnectOptions, PgConnection, PgSslMode};
 use sqlx::{AssertSqlSafe, Executor as _, Row as _, ValueRef as _};
+use tenure::unpoisoned::Mutex;
 
 use super::instance::Server;
 use super::process::run;

@@ -9,10 +9,11 @@ mod dialect;
 use std::io;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::{LazyLock, Mutex, OnceLock, PoisonError};
+use std::sync::{LazyLock, OnceLock};
 
 use rustix::process::Signal;
 use sqlx::{Column as _, Connection as _, Row};
+use tenure::unpoisoned::Mutex;
 use tokio::runtime::{Builder, Runtime};
 
 pub use self::database::Database;
@@ -140,7 +141,7 @@ impl<D: Dialect> Server<Sql<D>> {
 
     /// Runs statements as the superuser, and blocks until the reply arrives. Reconnects when needed.
     pub(super) fn ask(&self, operator: &Operator<D>, database: &str, sql: &str) -> io::Result<Rows> {
-        let mut operator = operator.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut operator = operator.lock();
         // The connection is reused only after a success. A failure may leave it in the middle of a
         // transaction or a reply.
         let mut cached = operator.take();

@@ -2,8 +2,8 @@
 //!
 //! A call that the run's [`Mix`] leaves out draws no random number, so adding a call does not change the runs without it.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -116,7 +116,7 @@ impl World {
     fn lock(&self, client: &Client, key: &Key, mode: Mode) -> Lock {
         let lock = match mode {
             Mode::Exclusive => client.tenure.mutex(key),
-            Mode::Shared => client.tenure.rw_lock(key).read(),
+            Mode::Shared => client.tenure.rw_lock(key).read_lock(),
             Mode::Permits { take, of } => client.tenure.semaphore(key, of).permits(take),
         };
         lock.ttl(self.setup.term).renewal(self.setup.renewal)
@@ -261,7 +261,7 @@ impl<'a> Entry<'a> {
     }
 
     fn note_end(&self, end: LeaseEnd) {
-        self.world.lease_ends.lock().unwrap_or_else(PoisonError::into_inner).entry(self.id).or_insert(end);
+        self.world.lease_ends.lock().entry(self.id).or_insert(end);
     }
 
     /// Awaits `work`, and then records the lease's validity. Returns false if the lease was lost meanwhile.
@@ -307,7 +307,7 @@ impl Held<'_> {
     /// Writes to the protected resource with the lease's fencing token.
     fn write(&self) {
         let Entry { world, key, id, .. } = &self.entry;
-        let mut registers = world.registers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut registers = world.registers.lock();
         let mark = registers.entry(key.clone()).or_default();
         let token = self.lease().token();
         let entered = match mark.enter(self.lease().mode(), token) {

@@ -1,14 +1,15 @@
 //! The clients of a run, their keys, and the store that they share.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::Engine;
 use tenure::engine::memory::{Census, Memory};
 use tenure::fence::Mark;
+use tenure::unpoisoned::Mutex;
 use tenure::{Background, Key, Owner, Tenure};
 
 use super::Setup;

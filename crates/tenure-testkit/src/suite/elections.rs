@@ -1,7 +1,7 @@
 //! Leader election through the public API: who becomes the leader, and what observers see.
 
 use futures_util::StreamExt;
-use tenure::{ErrorKind, LossCause, MAX_OFFICE_VALUE_BYTES};
+use tenure::{ErrorKind, LossCause, MAX_LEADER_VALUE_BYTES};
 
 use super::tools::assertions::assert_no_leftovers;
 use super::tools::clients::within;
@@ -47,7 +47,7 @@ async fn a_long_value_is_not_truncated(h) {
     let other = h.tenure().await;
     let key = key("value");
     let long = |first: u8| -> Vec<u8> {
-        (0..MAX_OFFICE_VALUE_BYTES).map(|at| u8::try_from(at % 251).expect("a byte") ^ first).collect()
+        (0..MAX_LEADER_VALUE_BYTES).map(|at| u8::try_from(at % 251).expect("a byte") ^ first).collect()
     };
     let seen = || async { other.election(&key).leader().await.expect("a reply").map(|leader| leader.value) };
     let leadership = one.election(&key).ttl(LONG_TTL).campaign(long(1)).await.expect("elected");
@@ -62,7 +62,7 @@ async fn a_long_value_is_not_truncated(h) {
     let _ = leadership.resign().await.expect("resigned");
     let leadership = within(HANG, "the next leader", next).await.expect("no panic");
     assert!(seen().await == Some(long(3)), "the observer sees a different value");
-    let longer = vec![0; MAX_OFFICE_VALUE_BYTES + 1];
+    let longer = vec![0; MAX_LEADER_VALUE_BYTES + 1];
     assert_eq!(leadership.proclaim(&longer).await.expect_err("too long").kind(), ErrorKind::Invalid);
     assert_eq!(one.election(&key).campaign(&longer).await.expect_err("too long").kind(), ErrorKind::Invalid);
     let _ = leadership.resign().await.expect("resigned");

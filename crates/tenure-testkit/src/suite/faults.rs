@@ -32,7 +32,7 @@ cases! { faults:
 async fn a_lease_survives_a_cut_connection(h) needs [Faults] {
     let tenure = h.tenure().await;
     let key = key("cut");
-    if tenure.promises().ends == Ends::Connection {
+    if tenure.guarantees().ends == Ends::Connection {
         return assert_cut_is_immediate_loss(h, &tenure, Duration::ZERO).await;
     }
     let lease = tenure.mutex(&key).ttl(LONG_TTL).acquire().await.expect("acquired");
@@ -75,10 +75,10 @@ async fn a_cut_connection_is_reopened(h) needs [Faults] {
 async fn a_lease_survives_a_slow_reconnect(h) needs [Faults] is [Timed] {
     let tenure = client_for_slow_server(h).await;
     let key = key("distant");
-    if tenure.promises().ends == Ends::Connection {
+    if tenure.guarantees().ends == Ends::Connection {
         return assert_cut_is_immediate_loss(h, &tenure, Duration::from_millis(100)).await;
     }
-    let ttl = at_least_min_ttl(tenure.promises(), Duration::from_secs(6));
+    let ttl = at_least_min_ttl(tenure.guarantees(), Duration::from_secs(6));
     let lease = tenure.mutex(&key).ttl(ttl).acquire().await.expect("acquired");
     proxy(h).delay(Direction::Request, Duration::from_millis(100));
     proxy(h).delay(Direction::Reply, Duration::from_millis(100));
@@ -97,7 +97,7 @@ async fn a_lease_survives_a_slow_reconnect(h) needs [Faults] is [Timed] {
 async fn a_lease_survives_a_half_open_connection(h) needs [Faults] is [Timed] {
     let tenure = h.tenure().await;
     let key = key("half-open");
-    let ttl = at_least_min_ttl(tenure.promises(), Duration::from_secs(6));
+    let ttl = at_least_min_ttl(tenure.guarantees(), Duration::from_secs(6));
     let lease = tenure.mutex(&key).ttl(ttl).acquire().await.expect("acquired");
     // This TTL is below the request timeout if the engine allows that, so a reconnect can come too late.
     let short = acquire_with_short_ttl(tenure.mutex(format!("{key}/short")), one_second(&tenure)).await;
@@ -115,7 +115,7 @@ async fn a_lease_survives_a_half_open_connection(h) needs [Faults] is [Timed] {
     if short.is_held() {
         assert_validity_ends_before_expiry(h, &short).await;
     }
-    if tenure.promises().ends == Ends::Connection {
+    if tenure.guarantees().ends == Ends::Connection {
         assert_loss_reported_in_time(&lease).await;
         drop((short, lease));
         let next =
@@ -139,7 +139,7 @@ async fn a_lease_survives_a_pause_shorter_than_its_ttl(h) needs [Faults] is [Dis
     let faults = h.faults().expect("the case needs faults");
     let tenure = h.tenure().await;
     let key = key("short-freeze");
-    let held = tenure.mutex(&key).ttl(at_least_min_ttl(tenure.promises(), SHORT_TTL * 2));
+    let held = tenure.mutex(&key).ttl(at_least_min_ttl(tenure.guarantees(), SHORT_TTL * 2));
     let awaited = h.tenure().await.mutex(&key).ttl(LONG_TTL);
     let (lease, waiting) = holder_and_waiter(&tenure, held, awaited).await;
     for _ in 0..3 {
@@ -422,7 +422,7 @@ async fn a_restart_with_data_keeps_holders_and_waiters(h) needs [Faults] is [Dis
         waiter.mutex(&key).ttl(LONG_TTL).policy(Policy::new().outage(Outage::Wait(LONG_TTL)));
     let (lease, waiting) =
         holder_and_waiter(&holder, holder.mutex(&key).ttl(LONG_TTL), outage_tolerant).await;
-    if holder.promises().ends == Ends::Connection {
+    if holder.guarantees().ends == Ends::Connection {
         let (loss, ()) = tokio::join!(within(HANG, "the loss", lease.lost()), faults.restart(Data::Kept));
         assert_eq!(loss, LossCause::Taken);
         let next = within(HANG, "the lock", waiting).await.expect("no panic");
@@ -452,7 +452,7 @@ async fn holders_and_waiters_survive_killed_connections(h) needs [Faults] is [Ti
         let held = holder.mutex(&key).ttl(short_ttl(h));
         let awaited = waiter.mutex(&key).ttl(short_ttl(h));
         let (lease, waiting) = holder_and_waiter(&holder, held, awaited).await;
-        if holder.promises().ends == Ends::Connection {
+        if holder.guarantees().ends == Ends::Connection {
             let start = Instant::now();
             faults.kill_connections().await;
             assert_eq!(within(HANG, "the loss", lease.lost()).await, LossCause::Taken);
@@ -506,7 +506,7 @@ async fn an_unavailable_server_is_reported_promptly(h) needs [Faults] is [Timed]
 
 /// Returns a TTL of one second, or the engine's minimum if that is longer.
 fn one_second(tenure: &Tenure) -> Duration {
-    at_least_min_ttl(tenure.promises(), Duration::from_secs(1))
+    at_least_min_ttl(tenure.guarantees(), Duration::from_secs(1))
 }
 
 /// Asserts that a cut ends the connection's locks, and that the loss is reported long before the next
@@ -543,7 +543,7 @@ async fn check_restart(h: &dyn Harness, name: &str, data: Data) {
     let other = h.tenure().await;
     let key = key(name);
     // A server that has just started replies late at first, so the TTL must not be shorter.
-    let lock = |client: &Tenure| client.mutex(&key).ttl(at_least_min_ttl(client.promises(), SHORT_TTL * 2));
+    let lock = |client: &Tenure| client.mutex(&key).ttl(at_least_min_ttl(client.guarantees(), SHORT_TTL * 2));
     let mut last = None;
     for round in 0..2 {
         let lease = within(HANG, "the lock", lock(&tenure).acquire()).await.expect("acquired");

@@ -85,7 +85,7 @@ async fn r1_validity_is_safe_after_an_unconfirmed_extension(h) needs [Faults] {
     // The clients stay: a release returns once a majority has replied, and must still reach the other servers.
     let (clients, leases): (Vec<_>, Vec<_>) = leases.into_iter().unzip();
     for lease in leases {
-        assert!(lease.is_held() || clients[0].promises().ends == Ends::Connection, "lost: {lease:?}");
+        assert!(lease.is_held() || clients[0].guarantees().ends == Ends::Connection, "lost: {lease:?}");
         let _ = lease.release().await;
     }
     assert_no_leftovers(h).await;
@@ -251,7 +251,7 @@ async fn r7_a_lock_is_kept_for_a_blocked_runtime(h) {
     let tenure = h.tenure().await;
     let other = h.tenure().await;
     let key = key("blocked-runtime");
-    if !tenure.promises().fifo {
+    if !tenure.guarantees().fifo {
         return;
     }
     let held = h.lock(&other, &key).ttl(LONG_TTL).acquire().await.expect("acquired");
@@ -333,7 +333,7 @@ async fn closing_releases_everything(h) {
 async fn r2_leases_are_renewed_while_others_come_and_go(h) needs [Processors] {
     let tenure = h.tenure().await;
     let base = key("crowd");
-    let ttl = at_least_min_ttl(tenure.promises(), SHORT_TTL * 2);
+    let ttl = at_least_min_ttl(tenure.guarantees(), SHORT_TTL * 2);
     let locks = (0..200).map(|number| h.lock(&tenure, format!("{base}/{number}")).ttl(ttl));
     let leases = join_all(locks.map(|lock| async move { lock.acquire().await.expect("acquired") })).await;
     let stop = Arc::new(AtomicBool::new(false));
@@ -395,7 +395,7 @@ async fn r2_a_released_lease_is_not_renewed(h) needs [Faults] {
 /// A release that races with a renewal reports no loss, and the lock does not reappear.
 async fn r2_releases_race_with_renewals(h) {
     let tenure = h.tenure().await;
-    let mut ttl = tenure.promises().shortest_term;
+    let mut ttl = tenure.guarantees().shortest_term;
     while race_releases(h, &tenure, ttl).await == 0 {
         // No release was in time, so the TTL is too short for this machine.
         ttl *= 3;
@@ -409,7 +409,7 @@ async fn r2_releases_race_with_renewals(h) {
 async fn race_releases(h: &dyn Harness, tenure: &Tenure, ttl: Duration) -> usize {
     let all_rounds = 1..=rounds(60);
     // With a long minimum TTL, one round after another would take minutes.
-    if tenure.promises().shortest_term > SHORT_TTL {
+    if tenure.guarantees().shortest_term > SHORT_TTL {
         let races = all_rounds.map(|round| async move {
             tokio::time::sleep(Duration::from_millis(50) * round).await;
             race_a_release(h, tenure, &key("race"), ttl, round).await

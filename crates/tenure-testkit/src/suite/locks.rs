@@ -2,10 +2,11 @@
 //!
 //! The cases get their lock from the harness, so they also run for each [lock variant](crate::guise).
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use tenure::unpoisoned::Mutex;
 use tenure::{ErrorKind, Released};
 
 use super::tools::assertions::{assert_free, assert_no_leftovers, release_and_assert_empty};
@@ -42,7 +43,7 @@ async fn excludes(h) {
                     let token = lease.token().get();
                     let before = last.swap(token, Ordering::SeqCst);
                     assert!(token > before, "token {token} after {before}");
-                    assert_eq!(lease.token().raw(), lease.raw_token());
+                    assert_eq!(lease.token().raw(), lease.token().raw());
                     tokio::task::yield_now().await;
                     assert!(lease.is_held());
                     is_occupied.store(false, Ordering::SeqCst);
@@ -127,8 +128,8 @@ async fn r5_an_invalid_ttl_is_rejected_before_any_request(h) {
     let tenure = h.tenure().await;
     let key = key("ttl");
     let lease = h.lock(&tenure, &key).ttl(LONG_TTL).renewal(false).acquire().await.expect("acquired");
-    let shortest = tenure.promises().shortest_term;
-    let longest = tenure.promises().longest_term;
+    let shortest = tenure.guarantees().shortest_term;
+    let longest = tenure.guarantees().longest_term;
     let before = message_count_when_idle(h).await;
     for bad in [
         Duration::ZERO,
@@ -178,7 +179,7 @@ async fn r5_a_ttl_is_rounded_up(h) needs [Words] is [LongTimeout] {
         if message.direction == Direction::Request && message.holds(name.as_str()) {
             let ttls =
                 encodings.iter().filter(|(_, encoding)| message.holds_bytes(encoding)).map(|(ttl, _)| *ttl);
-            for_rule.lock().unwrap_or_else(PoisonError::into_inner).extend(ttls);
+            for_rule.lock().extend(ttls);
         }
         Verdict::Pass
     });
@@ -186,7 +187,7 @@ async fn r5_a_ttl_is_rounded_up(h) needs [Words] is [LongTimeout] {
     let lease = lock.acquire().await.expect("acquired");
     lease.extend(Duration::from_secs(25) + Duration::from_nanos(1)).await.expect("extended");
     let _ = lease.release().await.expect("released");
-    let mut sent = sent.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let mut sent = sent.lock().clone();
     // A TTL can be sent more than once. A script that the server does not know is sent again, and the old TTL
     // is renewed while the reply to an extension is late.
     sent.sort_unstable();
@@ -281,14 +282,14 @@ async fn r8_first_come_first_served(h) needs [Queue] {
         clients.push(tenure);
         tasks.spawn(async move {
             let lease = lock.acquire().await.expect("acquired");
-            order.lock().unwrap_or_else(PoisonError::into_inner).push((number, lease.token()));
+            order.lock().push((number, lease.token()));
             let _ = lease.release().await.expect("released");
         });
         wait_for_waiter_count(&holder, &key, number + 1).await;
     }
     let _ = lease.release().await.expect("released");
     tasks.join_all().await;
-    let order = order.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let order = order.lock().clone();
     assert!(order.is_sorted(), "{order:?}");
     assert!(order.iter().map(|(_, token)| *token).is_sorted_by(|a, b| a < b), "{order:?}");
     assert_no_leftovers(h).await;
@@ -301,7 +302,7 @@ async fn r8_tasks_of_a_client_acquire_in_order(h) {
     let tenure = h.tenure().await;
     let key = key("local-handoff");
     let lease = h.lock(&tenure, &key).ttl(LONG_TTL).acquire().await.expect("acquired");
-    let raw = lease.raw_token();
+    let raw = lease.token().raw();
     let mut last = Some(lease.token());
     let mut waiting = Vec::new();
     for _ in 0..rounds(20) {
@@ -315,7 +316,7 @@ async fn r8_tasks_of_a_client_acquire_in_order(h) {
     for task in waiting {
         let lease = within(HANG, "the lock", task).await;
         grows(&mut last, &lease);
-        shared += u32::from(lease.raw_token() == raw);
+        shared += u32::from(lease.token().raw() == raw);
         let _ = lease.release().await.expect("released");
     }
     assert_eq!(shared > 0, h.guise().takes_turns(), "{shared} leases came from local handoffs");

@@ -30,7 +30,7 @@ async fn concurrent_starts_run_a_job_once(h) needs [Notes] {
                 match once.begin().await.expect("a reply") {
                     Begun::Already(_) => 0,
                     Begun::Now(run) => {
-                        let _ = run.end(true).await.expect("ended");
+                        let _ = run.succeed().await.expect("ended");
                         1
                     }
                 }
@@ -59,7 +59,7 @@ async fn a_daily_job_runs_once_per_day(h) needs [Notes] {
     let Begun::Now(run) = day(now().await - 1).begin().await.expect("a reply") else {
         panic!("the first run was skipped")
     };
-    let _ = run.end(true).await.expect("ended");
+    let _ = run.succeed().await.expect("ended");
     let begins = now().await + 1;
     assert!(
         matches!(day(begins + 3600).begin().await.expect("a reply"), Begun::Already(_)),
@@ -69,7 +69,7 @@ async fn a_daily_job_runs_once_per_day(h) needs [Notes] {
     let Begun::Now(run) = day(begins).begin().await.expect("a reply") else {
         panic!("the run of the new day was skipped")
     };
-    let _ = run.end(true).await.expect("ended");
+    let _ = run.succeed().await.expect("ended");
     assert!(matches!(day(begins).begin().await.expect("a reply"), Begun::Already(_)));
     let other = tenure.once(&key).daily_at("02:00 Europe/Berlin").begin().await.expect_err("another zone");
     assert!(other.to_string().contains("in the time zone UTC, not Europe/Berlin"), "{other}");
@@ -91,14 +91,14 @@ async fn a_run_that_was_lost_has_failed(h) needs [Notes] {
     };
     assert_eq!(last(job(&other).begin().await.expect("a reply")).state, RunState::Running);
     h.evict(&key).await;
-    assert!(run.end(true).await.expect_err("it was lost").is_lost());
+    assert!(run.succeed().await.expect_err("it was lost").is_lost());
     let last = last(job(&other).begin().await.expect("a reply"));
     assert_eq!(last.state, RunState::Failed);
     assert!(last.started_ago < HANG * 5, "{last:?}");
     let Begun::Now(run) = job(&other).retry_failed(true).begin().await.expect("a reply") else {
         panic!("the failed run was not retried")
     };
-    let _ = run.end(true).await.expect("ended");
+    let _ = run.succeed().await.expect("ended");
     assert!(matches!(job(&one).retry_failed(true).begin().await.expect("a reply"), Begun::Already(_)));
     assert_only_run_records(h).await;
 }
@@ -121,7 +121,7 @@ async fn only_expired_records_are_pruned(h) needs [Notes] {
         let _ = begin(job).await.succeed().await.expect("ended");
     }
     drop(begin(job(&dead, "1").keep_for(KEEP)).await);
-    let inspect = async |key: &tenure::Key| tenure.look(key).await.expect("a view");
+    let inspect = async |key: &tenure::Key| tenure.inspect(key).await.expect("a view");
     eventually(HANG, "the expiry", true, || async { inspect(&dead).await.last_run().is_none() }).await;
     // Pruning is optional for an engine.
     if !tenure.prune(HOUR).await.is_err_and(|error| error.kind() == ErrorKind::Unsupported) {

@@ -26,7 +26,7 @@ async fn a_forced_release_passes_the_key_on(h) needs [Queue] is [Timed] {
     let lease = holder.mutex(&key).ttl(ttl).acquire().await.expect("acquired");
     let waiting = acquiring(next.mutex(&key).ttl(LONG_TTL));
     wait_for_waiter_count(&operator, &key, 1).await;
-    let seen = operator.look(&key).await.expect("a view");
+    let seen = operator.inspect(&key).await.expect("a view");
     let removed = operator.force_release(&key, &seen.holders).await.expect("released");
     let forced = Instant::now();
     assert_eq!(removed.iter().map(|holder| holder.owner).collect::<Vec<_>>(), [Some(lease.owner())]);
@@ -52,7 +52,7 @@ async fn a_forced_release_frees_the_key(h) {
     let operator = h.tenure().await;
     let key = key("freed");
     let lease = holder.mutex(&key).ttl(LONG_TTL).acquire().await.expect("acquired");
-    let seen = operator.look(&key).await.expect("a view");
+    let seen = operator.inspect(&key).await.expect("a view");
     assert_eq!(operator.force_release(&key, &seen.holders).await.expect("released").len(), 1);
     assert_free(h, &key).await;
     let next = operator.mutex(&key).ttl(LONG_TTL).try_acquire().await.expect("a reply").expect("it is free");
@@ -69,13 +69,13 @@ async fn a_forced_release_spares_a_later_holder(h) {
     let other = h.tenure().await;
     let key = key("spared");
     let lease = one.mutex(&key).ttl(LONG_TTL).acquire().await.expect("acquired");
-    let seen = other.look(&key).await.expect("a view").holders;
+    let seen = other.inspect(&key).await.expect("a view").holders;
     let _ = lease.release().await.expect("released");
     let lease = one.mutex(&key).ttl(LONG_TTL).acquire().await.expect("acquired");
     assert_eq!(other.force_release(&key, &seen).await.expect("a reply"), []);
     assert_eq!(h.truth(&key).await, [lease.owner().to_string()]);
     let _ = lease.release().await.expect("released");
-    let seen = other.look(&key).await.expect("a view").holders;
+    let seen = other.inspect(&key).await.expect("a view").holders;
     assert_eq!(other.force_release(&key, &seen).await.expect("a reply"), []);
     assert_no_leftovers(h).await;
 }
@@ -98,7 +98,7 @@ async fn a_forced_release_removes_all_shared_holders(h) {
         for claim in &claims {
             grant_of(engine.claim(claim).await);
         }
-        let seen = operator.look(&key).await.expect("a view");
+        let seen = operator.inspect(&key).await.expect("a view");
         assert_eq!(operator.force_release(&key, &seen.holders).await.expect("released").len(), 2);
         assert_free(h, &key).await;
     }
@@ -113,7 +113,7 @@ async fn r10_a_forced_release_spares_a_foreign_lock(h) needs [Redis] {
     let key = key("foreign");
     let name = redis.physical(&key);
     redis.command(&["SET", &name, "some-go-program", "PX", "3600000"]);
-    let seen = operator.look(&key).await.expect("a view");
+    let seen = operator.inspect(&key).await.expect("a view");
     let error = operator.force_release(&key, &seen.holders).await.expect_err("the lock is foreign");
     assert_refused(&error, ErrorKind::NotALock, "by hand");
     let text = error.to_string();
@@ -135,13 +135,13 @@ async fn a_listing_ends_at_its_limit(h) {
     let wanted: Vec<_> = leases.iter().map(|lease| lease.key().clone()).collect();
     let start = format!("{base}/");
     for limit in [25, 1000] {
-        let listing = tenure.held(&start, limit).await.expect("a listing");
+        let listing = tenure.list_held(&start, limit).await.expect("a listing");
         assert_eq!((&listing.keys, listing.complete), (&wanted, true));
     }
-    let some = tenure.held(&start, 10).await.expect("a listing");
+    let some = tenure.list_held(&start, 10).await.expect("a listing");
     assert_eq!((some.keys.len(), some.complete), (10, false));
     assert!(some.keys.is_sorted() && some.keys.iter().all(|key| wanted.contains(key)), "{some:?}");
-    let none = tenure.held(&format!("{base}/x"), 10).await.expect("a listing");
+    let none = tenure.list_held(&format!("{base}/x"), 10).await.expect("a listing");
     assert_eq!((none.keys.len(), none.complete), (0, true));
     release_all(leases).await;
     assert_no_leftovers(h).await;
@@ -171,16 +171,16 @@ async fn r11_the_list_of_engines_states_the_guarantees(h) {
 async fn r12_errors_name_the_operation(h) {
     let tenure = h.tenure().await;
     let key = key("errors");
-    let engine = tenure.promises().engine;
-    let error = tenure.look("a\nb").await.expect_err("the key is invalid");
+    let engine = tenure.guarantees().engine;
+    let error = tenure.inspect("a\nb").await.expect_err("the key is invalid");
     assert_eq!(error.kind(), ErrorKind::Invalid);
     assert!(error.to_string().starts_with(&format!("look on {engine}: ")), "{error}");
-    let seen = tenure.look(&key).await.expect("a view");
+    let seen = tenure.inspect(&key).await.expect("a view");
     let closed = tenure.clone();
     tenure.close().await.expect("closed");
     let errors = [
-        ("look", closed.look(&key).await.map(drop)),
-        ("held", closed.held("", 1).await.map(drop)),
+        ("look", closed.inspect(&key).await.map(drop)),
+        ("held", closed.list_held("", 1).await.map(drop)),
         ("force_release", closed.force_release(&key, &seen.holders).await.map(drop)),
     ];
     for (operation, result) in errors {

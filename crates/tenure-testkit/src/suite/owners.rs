@@ -88,7 +88,7 @@ async fn a_single_attempt_is_not_blocked_by_its_own_request(h) needs [Faults, Wo
     let tenure = h.tenure().await;
     let key = key("own-request");
     let lock =
-        if tenure.promises().permits { tenure.semaphore(&key, 1).permits(1) } else { tenure.mutex(&key) }
+        if tenure.guarantees().permits { tenure.semaphore(&key, 1).permits(1) } else { tenure.mutex(&key) }
             .ttl(LONG_TTL);
     let _ = lock.acquire().await.expect("acquired").release().await.expect("released");
     intercept_reply(h, &key, 0, Verdict::Cut);
@@ -104,7 +104,7 @@ async fn a_single_attempt_is_not_blocked_by_its_own_request(h) needs [Faults, Wo
 async fn a_release_without_a_reply_reports_no_loss(h) needs [Faults, Words] {
     let tenure = h.tenure().await;
     let key = key("unconfirmed");
-    if tenure.promises().ends == Ends::Connection {
+    if tenure.guarantees().ends == Ends::Connection {
         // A broken connection is a real loss there.
         return;
     }

@@ -161,7 +161,7 @@ async fn conflicting_uses_of_a_key_are_rejected(h) needs [Permits] {
     let mut conflicting =
         vec![other.semaphore(&key, 4).permits(1), other.semaphore(&key, 6).permits(1), other.mutex(&key)];
     if h.promises().shared {
-        conflicting.push(other.rw_lock(&key).read());
+        conflicting.push(other.rw_lock(&key).read_lock());
     }
     for lock in conflicting {
         for reply in [lock.try_acquire().await.map(drop), lock.acquire_within(LONG_TTL).await.map(drop)] {

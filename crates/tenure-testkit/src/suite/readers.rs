@@ -25,7 +25,7 @@ async fn readers_share_and_writers_do_not(h) needs [Shared] {
     let key = key("share");
     let mut readers = Vec::new();
     for tenure in [&one, &one, &other, &other] {
-        let lease = tenure.rw_lock(&key).read().ttl(LONG_TTL).acquire().await.expect("no holder blocks it");
+        let lease = tenure.rw_lock(&key).read_lock().ttl(LONG_TTL).acquire().await.expect("no holder blocks it");
         assert!(readers.last().is_none_or(|last: &tenure::Lease| last.token() < lease.token()));
         assert_eq!(lease.mode(), Mode::Shared);
         readers.push(lease);
@@ -36,7 +36,7 @@ async fn readers_share_and_writers_do_not(h) needs [Shared] {
     truth.sort_unstable();
     assert_eq!(truth, owners);
     for tenure in [&one, &other] {
-        assert!(tenure.rw_lock(&key).write().ttl(LONG_TTL).try_acquire().await.expect("a reply").is_none());
+        assert!(tenure.rw_lock(&key).write_lock().ttl(LONG_TTL).try_acquire().await.expect("a reply").is_none());
         assert!(tenure.mutex(&key).ttl(LONG_TTL).try_acquire().await.expect("a reply").is_none());
     }
     for lease in readers {
@@ -45,7 +45,7 @@ async fn readers_share_and_writers_do_not(h) needs [Shared] {
     }
     let writer = other.mutex(&key).ttl(LONG_TTL).try_acquire().await.expect("a reply").expect("it is free");
     for tenure in [&one, &other] {
-        assert!(tenure.rw_lock(&key).read().ttl(LONG_TTL).try_acquire().await.expect("a reply").is_none());
+        assert!(tenure.rw_lock(&key).read_lock().ttl(LONG_TTL).try_acquire().await.expect("a reply").is_none());
     }
     release_and_assert_empty(h, writer).await;
 }
@@ -72,14 +72,14 @@ async fn a_writer_is_alone(h) needs [Shared] {
                     (0..).take_while(|round| *round < rounds(10) || !overlapped.load(Ordering::SeqCst))
                 {
                     if (client + task + round) % 4 == 0 {
-                        let lease = lock.write().ttl(LONG_TTL).acquire().await.expect("acquired");
+                        let lease = lock.write_lock().ttl(LONG_TTL).acquire().await.expect("acquired");
                         assert!(!writing.swap(true, Ordering::SeqCst), "two writers overlap");
                         assert_eq!(readers.load(Ordering::SeqCst), 0, "a reader overlaps with a writer");
                         tokio::task::yield_now().await;
                         writing.store(false, Ordering::SeqCst);
                         let _ = lease.release().await.expect("released");
                     } else {
-                        let lease = lock.read().ttl(LONG_TTL).acquire().await.expect("acquired");
+                        let lease = lock.read_lock().ttl(LONG_TTL).acquire().await.expect("acquired");
                         let others = readers.fetch_add(1, Ordering::SeqCst);
                         overlapped.fetch_or(others > 0, Ordering::SeqCst);
                         assert!(!writing.load(Ordering::SeqCst), "a writer overlaps with a reader");
@@ -101,14 +101,14 @@ async fn r8_readers_do_not_overtake_a_waiting_writer(h) needs [Shared] {
     let one = h.tenure().await;
     let other = h.tenure().await;
     let key = key("fair");
-    let read = one.rw_lock(&key).read().ttl(LONG_TTL);
-    let write = other.rw_lock(&key).write().ttl(LONG_TTL);
+    let read = one.rw_lock(&key).read_lock().ttl(LONG_TTL);
+    let write = other.rw_lock(&key).write_lock().ttl(LONG_TTL);
     let (reader, writing) = holder_and_waiter(&one, read, write).await;
     for tenure in [&one, &other] {
-        let late = tenure.rw_lock(&key).read().ttl(LONG_TTL).try_acquire().await.expect("a reply");
+        let late = tenure.rw_lock(&key).read_lock().ttl(LONG_TTL).try_acquire().await.expect("a reply");
         assert!(late.is_none(), "a reader overtook a waiting writer");
     }
-    let late = acquiring(one.rw_lock(&key).read().ttl(LONG_TTL));
+    let late = acquiring(one.rw_lock(&key).read_lock().ttl(LONG_TTL));
     wait_until_queued(&one, &key, 2).await;
     let writer = pass_on(reader, writing).await;
     assert!(!late.is_finished());
@@ -123,10 +123,10 @@ async fn a_dead_reader_expires_after_its_own_ttl(h) needs [Shared] {
     let key = key("dead-reader");
     // All checks that need the dead reader's lock must finish within this TTL.
     let ttl = SHORT_TTL;
-    let living = alive.rw_lock(&key).read().ttl(ttl).acquire().await.expect("acquired");
+    let living = alive.rw_lock(&key).read_lock().ttl(ttl).acquire().await.expect("acquired");
     let start = Instant::now();
     let _dead = acquire_and_die(h, &key, Mode::Shared, ttl).await;
-    let writing = acquiring(writer.rw_lock(&key).write().ttl(LONG_TTL));
+    let writing = acquiring(writer.rw_lock(&key).write_lock().ttl(LONG_TTL));
     settle().await;
     assert_eq!(h.truth(&key).await.len(), 2);
     eventually(HANG, "the dead reader", vec![living.owner().to_string()], || h.truth(&key)).await;
@@ -140,16 +140,16 @@ async fn r7_a_departure_admits_all_readers_at_the_head(h) needs [Shared] {
     let one = h.tenure().await;
     let key = key("together");
     let others = [h.tenure().await, h.tenure().await];
-    let writer = one.rw_lock(&key).write().ttl(LONG_TTL);
+    let writer = one.rw_lock(&key).write_lock().ttl(LONG_TTL);
     let held = writer.acquire().await.expect("acquired");
     let mut readers = Vec::new();
     for number in 0..4 {
-        readers.push(acquiring(others[number % 2].rw_lock(&key).read().ttl(LONG_TTL)));
+        readers.push(acquiring(others[number % 2].rw_lock(&key).read_lock().ttl(LONG_TTL)));
         wait_until_queued(&one, &key, number + 1).await;
     }
-    let next = acquiring(others[0].rw_lock(&key).write().ttl(LONG_TTL));
+    let next = acquiring(others[0].rw_lock(&key).write_lock().ttl(LONG_TTL));
     wait_until_queued(&one, &key, 5).await;
-    let last = acquiring(others[1].rw_lock(&key).read().ttl(LONG_TTL));
+    let last = acquiring(others[1].rw_lock(&key).read_lock().ttl(LONG_TTL));
     wait_until_queued(&one, &key, 6).await;
     let _ = held.release().await.expect("released");
     let mut holders = Vec::new();
@@ -179,11 +179,11 @@ async fn a_downgrade_has_no_gap(h) needs [Shared, Converts] {
     let key = key("downgrade");
     let stop = Arc::new(AtomicBool::new(false));
     for round in 0..rounds(10) {
-        let write = one.rw_lock(&key).write().ttl(LONG_TTL);
-        let read = other.rw_lock(&key).read().ttl(LONG_TTL);
+        let write = one.rw_lock(&key).write_lock().ttl(LONG_TTL);
+        let read = other.rw_lock(&key).read_lock().ttl(LONG_TTL);
         let (writer, reading) = holder_and_waiter(&one, write, read).await;
         // In every other round, the next writer waits in the local queue of the lock that is downgraded.
-        let writing = acquiring([&other, &one][round % 2].rw_lock(&key).write().ttl(LONG_TTL));
+        let writing = acquiring([&other, &one][round % 2].rw_lock(&key).write_lock().ttl(LONG_TTL));
         settle().await;
         stop.store(false, Ordering::SeqCst);
         let intruder = third.mutex(&key).ttl(LONG_TTL);
@@ -222,9 +222,9 @@ async fn a_converted_lease_is_renewed(h) needs [Shared, Converts] {
     let one = h.tenure().await;
     let other = h.tenure().await;
     let key = key("converted");
-    let writer = one.rw_lock(&key).write().ttl(SHORT_TTL).acquire().await.expect("acquired");
+    let writer = one.rw_lock(&key).write_lock().ttl(SHORT_TTL).acquire().await.expect("acquired");
     let reader = writer.downgrade().await.expect("converted");
-    let other_reader = other.rw_lock(&key).read().ttl(SHORT_TTL).acquire().await.expect("acquired");
+    let other_reader = other.rw_lock(&key).read_lock().ttl(SHORT_TTL).acquire().await.expect("acquired");
     tokio::time::sleep(SHORT_TTL * 3 / 2).await;
     assert!(reader.is_held() && other_reader.is_held());
     let error = reader.downgrade().await.expect_err("it is a reader");
@@ -232,7 +232,7 @@ async fn a_converted_lease_is_renewed(h) needs [Shared, Converts] {
     eventually(HANG, "the holders", vec![other_reader.owner().to_string()], || h.truth(&key)).await;
     h.evict(&key).await;
     within(HANG, "the loss", other_reader.lost()).await;
-    let writer = one.rw_lock(&key).write().ttl(LONG_TTL).acquire().await.expect("acquired");
+    let writer = one.rw_lock(&key).write_lock().ttl(LONG_TTL).acquire().await.expect("acquired");
     h.evict(&key).await;
     let error = writer.downgrade().await.expect_err("the lock is gone");
     assert!(error.is_lost(), "{error}");

@@ -118,7 +118,7 @@ async fn r10_other_data_is_left_unchanged(h) needs [Redis] {
             lock.try_acquire().await.map(drop),
             lock.acquire().await.map(drop),
             lock.acquire_within(LONG_TTL).await.map(drop),
-            tenure.look(&key).await.map(drop),
+            tenure.inspect(&key).await.map(drop),
         ] {
             let error = result.expect_err("no lock");
             assert_refused(&error, ErrorKind::NotALock, key.as_str());

@@ -54,7 +54,7 @@ async fn r2_renewals_keep_a_lock_beyond_its_ttl(h) {
 async fn r2_late_replies_extend_the_lease(h) needs [Faults] is [Timed] {
     let tenure = client_for_slow_server(h).await;
     let key = key("late");
-    let ttl = if figures_count() { short_ttl(h) } else { at_least_min_ttl(tenure.promises(), SHORT_TTL * 5) };
+    let ttl = if figures_count() { short_ttl(h) } else { at_least_min_ttl(tenure.guarantees(), SHORT_TTL * 5) };
     let renewals = if figures_count() { 3 } else { 1 };
     let lease = tenure.mutex(&key).ttl(ttl).acquire().await.expect("acquired");
     proxy(h).delay(Direction::Reply, Duration::from_millis(700));

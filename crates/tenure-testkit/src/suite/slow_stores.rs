@@ -1,10 +1,11 @@
 //! A slow store costs no lease that it could have kept (R22).
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use tenure::unpoisoned::Mutex;
 use tenure::{Ends, ErrorKind, Lease, Moment, Retry, Tenure};
 
 use super::tools::assertions::assert_loss_reported_in_time;
@@ -145,9 +146,9 @@ fn serve_in_order(proxy: &Proxy, stall: Duration, service_time: Duration) -> imp
             return Verdict::Pass;
         }
         let now = Instant::now();
-        let mut busy_until = for_rule.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut busy_until = for_rule.lock();
         *busy_until = busy_until.max(now) + service_time;
         Verdict::Delay(*busy_until - now)
     });
-    move || busy_until.lock().unwrap_or_else(PoisonError::into_inner).duration_since(Instant::now())
+    move || busy_until.lock().duration_since(Instant::now())
 }

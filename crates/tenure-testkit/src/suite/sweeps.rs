@@ -58,7 +58,7 @@ fn workers(h: &dyn Harness, tenure: &Tenure, other: &Tenure) -> Vec<(Lock, Reque
         workers.push((other.mutex(&job), begin));
     }
     if h.promises().shared {
-        workers.push((other.mutex(&read), request_for(tenure.rw_lock(&read).read())));
+        workers.push((other.mutex(&read), request_for(tenure.rw_lock(&read).read_lock())));
     }
     if h.promises().permits {
         let two = |client: &Tenure| client.semaphore(&permits, 3).permits(2);

@@ -60,7 +60,7 @@ async fn r7_a_refresh_recovers_a_lost_notification(h) needs [Faults, Words] is [
     let key = key("lost-push");
     let lost = Arc::new(AtomicU64::new(0));
     // Only a store that pushes notifications can lose one.
-    let pushes = holder.promises().wakes == Wakes::Push;
+    let pushes = holder.guarantees().wakes == Wakes::Push;
     let mut ttls = vec![short_ttl(h), LONG_TTL];
     let started = Instant::now();
     while let Some(&ttl) = ttls.last() {
@@ -189,14 +189,14 @@ async fn r7_dead_holder(h) needs [Faults] is [Timed] {
     let start = Instant::now();
     let next =
         within(HANG, "the lock", h.lock(&waiter, &key).ttl(LONG_TTL).acquire()).await.expect("acquired");
-    if waiter.promises().ends == Ends::Connection {
+    if waiter.guarantees().ends == Ends::Connection {
         // The server and the holder each notice the closed connection, in either order.
         within(HANG, "the loss", lease.lost()).await;
     }
     assert!(!lease.is_held(), "two leases are valid");
     // Where waiters watch, the store checks for expiry only twice a second.
     let sweep =
-        if waiter.promises().wakes == Wakes::Watch { Duration::from_millis(600) } else { Duration::ZERO };
+        if waiter.guarantees().wakes == Wakes::Watch { Duration::from_millis(600) } else { Duration::ZERO };
     assert!(start.elapsed() < promised(ttl + sweep + Duration::from_millis(300)), "{:?}", start.elapsed());
     assert!(next.token() > lease.token());
 }

@@ -28,9 +28,10 @@ mod store;
 
 use std::fmt;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use tenure::Moment;
+use tenure::unpoisoned::Mutex;
 
 use self::plan::Plan;
 use self::run::Tracing;
@@ -168,9 +169,4 @@ impl Simulator {
     pub fn trace(&mut self, seed: u64) -> Report {
         run::run(&Plan::of(self.deployment, seed), &self.store, Tracing::On)
     }
-}
-
-/// Locks a mutex. A run has one thread, and its mutexes only satisfy `tokio::spawn`.
-fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -6,14 +6,14 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::ready;
 use std::time::Duration;
 
+use tenure::unpoisoned::Mutex;
 use tenure::{Clock, Moment};
 use tokio::time::{Instant, sleep};
 
-use super::lock;
 use crate::sim::SimClock;
 
 /// How far readings may move a clock ahead of virtual time. The drift allowance of a lease covers this.
@@ -43,7 +43,7 @@ impl State {
 impl Clock for ClientClock {
     fn now(&self) -> Moment {
         let now = self.virtual_time.now();
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let next = (state.last_reading + self.step).min(now + MAX_LEAD);
         state.last_reading = if state.paused_until().is_some() { next } else { next.max(now) };
         state.last_reading
@@ -56,14 +56,14 @@ impl ClientClock {
     }
 
     pub(super) fn pause_until(&self, until: Instant) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.last_reading = state.last_reading.max(self.virtual_time.now());
         state.paused_until = Some(until);
     }
 
     /// Returns the end of the current pause, if there is one.
     pub(super) fn paused_until(&self) -> Option<Instant> {
-        lock(&self.state).paused_until()
+        self.state.lock().paused_until()
     }
 
     /// Runs `work`, but does not poll it while the client is paused.

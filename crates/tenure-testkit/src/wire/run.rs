@@ -1,11 +1,12 @@
 //! The phases of one run: the clients connect, work while faults are injected, finish without faults, and close.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tenure::engine::redis::redlock::Redlock;
 use tenure::engine::simulated_network::simulate_network;
 use tenure::engine::{Engine, postgres, redis};
+use tenure::unpoisoned::Mutex;
 use tenure::{Background, Result};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -15,7 +16,7 @@ use super::network::{Network, TraceLine};
 use super::pause::ClientClock;
 use super::plan::Plan;
 use super::store::{Role, Store, host};
-use super::{Deployment, Report, lock, replay_command};
+use super::{Deployment, Report, replay_command};
 use crate::broken::Side;
 use crate::judge::{History, What};
 use crate::sim::workload::{Times, close_after, force_releases, work};
@@ -55,19 +56,19 @@ pub(super) fn run(plan: &Plan, store: &Arc<Mutex<dyn Store>>, tracing: Tracing) 
         world.mix = plan.mix.clone();
         world.recorder.log_renewals();
         world.recorder.report_permanent_errors();
-        lock(store).reset(plan, &world.all_keys()).expect("the servers can be reset");
+        store.lock().reset(plan, &world.all_keys()).expect("the servers can be reset");
 
         let step = if plan.deployment == Deployment::Postgres { SQL_CLOCK_STEP } else { Duration::ZERO };
         let clients = plan.setup.clients + u32::from(plan.has_operator);
         let clocks: Vec<_> = (0..clients).map(|_| ClientClock::new(clock.clone(), step)).collect();
         let network = Network::new(plan, store.clone(), world.recorder.clone(), &clocks, tracing);
         let dialed = network.clone();
-        simulate_network(Some(Box::new(move |host| lock(&dialed).dial(host))));
+        simulate_network(Some(Box::new(move |host| dialed.lock().dial(host))));
         for (client, clock) in (0..).zip(&clocks) {
             let background = Background::on_this_runtime_with(world.next_seed(), clock.clone());
             let engine = connect(plan, client, &background).await;
             let engine =
-                engine.unwrap_or_else(|error| panic!("{error}; the servers: {:?}", lock(&network).failure));
+                engine.unwrap_or_else(|error| panic!("{error}; the servers: {:?}", network.lock().failure));
             let engine = world.broken_on(Side::Store, engine);
             world.add(engine, background, Vec::new());
         }
@@ -75,7 +76,7 @@ pub(super) fn run(plan: &Plan, store: &Arc<Mutex<dyn Store>>, tracing: Tracing) 
         let world = Arc::new(world);
         work_through_faults(plan, &world, &network, &clocks).await;
         finish(plan, &world, &network).await;
-        report(plan, &world, &mut lock(&network), tracing)
+        report(plan, &world, &mut network.lock(), tracing)
     })
 }
 
@@ -130,9 +131,9 @@ async fn work_through_faults(
     if let Some(delay) = plan.close_after {
         tasks.push(spawn(clocks, 0, close_after(world.clone(), 0, delay)));
     }
-    lock(network).is_stormy = true;
+    network.lock().is_stormy = true;
     sleep_until(times.storm_ends).await;
-    lock(network).is_stormy = false;
+    network.lock().is_stormy = false;
     if plan.has_calm {
         sleep_until(times.calm_begins).await;
         world.recorder.record_plain(NOBODY, What::Calm);
@@ -160,7 +161,7 @@ fn spawn(
 async fn finish(plan: &Plan, world: &World, network: &Mutex<Network>) {
     sleep(plan.settling()).await;
     let roles: Vec<Role> =
-        lock(network).ledger.current(world.recorder.now()).map(|span| span.id.role).collect();
+        network.lock().ledger.current(world.recorder.now()).map(|span| span.id.role).collect();
     let holders = roles.iter().filter(|role| **role == Role::Holder).count();
     world.recorder.record_plain(NOBODY, What::End { holders, waiters: roles.len() - holders, listeners: 0 });
     for client in &world.clients {
@@ -174,7 +175,7 @@ fn report(plan: &Plan, world: &World, network: &mut Network, tracing: Tracing) -
         panic!("a server failed: {error}");
     }
     let history = world.recorder.history();
-    let lease_ends = lock(&world.lease_ends);
+    let lease_ends = world.lease_ends.lock();
     let evidence = Evidence::new(plan, &history, &network.ledger, &lease_ends, &world.recorder);
     let lines = std::mem::take(&mut network.trace);
     Report {

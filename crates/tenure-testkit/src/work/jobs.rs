@@ -50,13 +50,13 @@ impl Worker {
 
     async fn run(&self, key: &Key, attempt: Attempt, run: Run) {
         let lease = self.record_grant(key, attempt, run.lease());
-        let is_lost = run.work(tokio::time::sleep(share_of(TICK, 0.0, 0.6))).await.is_err();
+        let is_lost = run.run(tokio::time::sleep(share_of(TICK, 0.0, 0.6))).await.is_err();
         if is_lost {
             self.record(key, What::ToldLost { lease });
         }
         self.record(key, What::Stated { lease, valid_until: run.lease().valid_until() });
         self.record(key, What::ReleaseBegins { lease });
-        let answer = run.end(!is_lost).await.ok();
+        let answer = if is_lost { run.fail().await.ok() } else { run.succeed().await.ok() };
         if answer.is_some() && !is_lost {
             self.recorder.annotate(Annotation::JobSucceeded { attempt });
         }

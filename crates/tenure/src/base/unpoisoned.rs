@@ -7,14 +7,16 @@ use std::sync::{self, LockResult, MutexGuard, PoisonError, TryLockError};
 
 /// Like [`std::sync::Mutex`], but usable after a thread has panicked while it held the lock.
 #[derive(Debug, Default)]
-pub struct Mutex<T>(sync::Mutex<T>);
+pub struct Mutex<T: ?Sized>(sync::Mutex<T>);
 
 impl<T> Mutex<T> {
     /// Creates an unlocked mutex.
     pub const fn new(value: T) -> Mutex<T> {
         Mutex(sync::Mutex::new(value))
     }
+}
 
+impl<T: ?Sized> Mutex<T> {
     /// Blocks until this thread holds the mutex.
     pub fn lock(&self) -> MutexGuard<'_, T> {
         ignore_poison(self.0.lock())

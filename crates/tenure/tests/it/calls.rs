@@ -228,7 +228,7 @@ async fn the_forms_that_released_programs_use_still_compile() {
     let leadership: Leadership = tenure.election("e").campaign(Vec::from("me").as_slice()).await.unwrap();
     assert!(leadership.is_leader());
     let both = tenure.rw_lock("rw");
-    assert_ne!(both.read().mode(), both.write().mode());
+    assert_ne!(both.read_lock().mode(), both.write_lock().mode());
 }
 
 #[tokio::test(start_paused = true)]
@@ -239,7 +239,7 @@ async fn a_view_can_be_borrowed_across_an_await_in_a_task() {
     }
     let (tenure, _, _) = two_clients();
     let _lease = tenure.mutex("k").acquire().await.unwrap();
-    let task = tokio::spawn(async move { count(&tenure.look("k").await.unwrap()).await });
+    let task = tokio::spawn(async move { count(&tenure.inspect("k").await.unwrap()).await });
     assert_eq!(task.await.unwrap(), 1);
 }
 
@@ -247,9 +247,9 @@ async fn a_view_can_be_borrowed_across_an_await_in_a_task() {
 async fn the_parts_of_an_error_can_be_read() {
     let (tenure, _, _) = two_clients();
     let error = tenure.mutex("k").acquire_retrying(&Retry::new(0, ms(1))).await.unwrap_err();
-    assert_eq!(error.get_operation(), Some("acquire_retrying"));
-    assert_eq!(error.get_key().unwrap().as_str(), "k");
-    assert_eq!(error.get_engine(), Some("memory"));
+    assert_eq!(error.context().operation, Some("acquire_retrying"));
+    assert_eq!(error.context().key.as_ref().unwrap().as_str(), "k");
+    assert_eq!(error.context().engine, Some("memory"));
     assert_eq!(error.get_advice(), Some("change the retry policy"));
     assert!(!error.is_unavailable() && !error.is_at_connection_limit());
     assert_eq!(error.kind().to_string(), "invalid input");

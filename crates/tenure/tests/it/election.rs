@@ -79,7 +79,7 @@ async fn a_former_leader_cannot_proclaim() {
 /// A worker of a multi-threaded runtime first runs the task that it spawned last.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_cancelled_proclamation_does_not_overwrite_a_later_one() {
-    let tenure = tenure::connect_beside("memory:?ttl=1h").await.unwrap();
+    let tenure = tenure::Tenure::builder().url("memory:?ttl=1h").current_runtime().connect().await.unwrap();
     let election = tenure.election("k");
     let leadership = election.campaign("a").await.unwrap();
     let leading = tokio::spawn(async move {

@@ -14,7 +14,7 @@ fn output_with(variables: &[(&str, &str)]) -> String {
 /// The part of the test that runs in the child process.
 #[tokio::main(flavor = "current_thread")]
 async fn connect_and_print() {
-    match tenure::connect_from_env().await {
+    match tenure::Tenure::builder().url_from_env().connect().await {
         Ok(tenure) => println!("connected with {:?}", tenure.default_ttl()),
         Err(error) => println!("{error} {error:?}"),
     }

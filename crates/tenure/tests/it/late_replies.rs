@@ -94,7 +94,7 @@ async fn another_ttl_does_not_pass_to_the_next_task() {
         let _ = first.release().await.unwrap();
         let second = second.await.unwrap().unwrap();
         assert!(second.remaining() <= 2 * SECOND, "{second:?}");
-        assert!(other.look("k").await.unwrap().holders[0].remaining <= 2 * SECOND);
+        assert!(other.inspect("k").await.unwrap().holders[0].remaining <= 2 * SECOND);
     }
 }
 

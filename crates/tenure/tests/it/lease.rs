@@ -227,7 +227,7 @@ async fn a_loss_hint_that_overtakes_its_grant_is_not_forgotten() {
         let (tenure, connection) = Lossy::client(&memory, 7);
         connection.answer_next_after(100);
         let acquiring = waiting_for(tenure.mutex("k").ttl(ms(3_600_000)).renewal(renewal)).await;
-        let holders = operator.look("k").await.unwrap().holders;
+        let holders = operator.inspect("k").await.unwrap().holders;
         operator.force_release("k", &holders).await.unwrap();
         connection.doubt(holders[0].owner.unwrap());
         let lease = acquiring.await.unwrap().unwrap();

@@ -53,7 +53,7 @@ async fn a_busy_lock_leaves_no_other_lock_held() {
 #[tokio::test(start_paused = true)]
 async fn losing_one_lease_loses_the_set() {
     let (one, other, memory) = two_clients();
-    let locks = [one.mutex("a").ttl(ms(900)), one.rw_lock("b").read().ttl(ms(900))];
+    let locks = [one.mutex("a").ttl(ms(900)), one.rw_lock("b").read_lock().ttl(ms(900))];
     let leases = one.lock_set(locks).acquire().await.unwrap();
     assert!(leases.token("a").is_some() && leases.token("b").is_some() && leases.token("c").is_none());
     force_release(&other, "b").await;
@@ -70,7 +70,7 @@ async fn invalid_sets_are_rejected_before_any_request() {
     let (one, other, memory) = two_clients();
     let sets = [
         one.lock_set([]),
-        one.lock_set([one.mutex("a"), one.rw_lock("a").read()]),
+        one.lock_set([one.mutex("a"), one.rw_lock("a").read_lock()]),
         one.lock_set([one.semaphore("a", 2).permits(1), one.semaphore("a", 3).permits(1)]),
         one.lock_set([one.mutex("a"), other.mutex("b")]),
         one.lock_set([one.mutex("a"), one.mutex("")]),

@@ -16,17 +16,17 @@ async fn readers_share_the_lock_and_writers_do_not() {
     let (one, other, memory) = two_clients();
     let mut readers = Vec::new();
     for tenure in [&one, &one, &other] {
-        readers.push(tenure.rw_lock("k").read().acquire().await.unwrap());
+        readers.push(tenure.rw_lock("k").read_lock().acquire().await.unwrap());
     }
     assert_eq!(holders(&memory, "k").await, 3);
-    assert!(one.rw_lock("k").write().try_acquire().await.unwrap().is_none());
+    assert!(one.rw_lock("k").write_lock().try_acquire().await.unwrap().is_none());
     assert!(other.mutex("k").try_acquire().await.unwrap().is_none(), "a mutex is a writer");
     for reader in readers {
         assert_eq!(reader.release().await.unwrap(), Released::Released);
     }
     let writer = one.mutex("k").acquire().await.unwrap();
-    assert!(other.rw_lock("k").read().try_acquire().await.unwrap().is_none());
-    assert!(one.rw_lock("k").read().try_acquire().await.unwrap().is_none());
+    assert!(other.rw_lock("k").read_lock().try_acquire().await.unwrap().is_none());
+    assert!(one.rw_lock("k").read_lock().try_acquire().await.unwrap().is_none());
     drop(writer);
     settle().await;
     assert_eq!(holders(&memory, "k").await, 0);
@@ -35,10 +35,10 @@ async fn readers_share_the_lock_and_writers_do_not() {
 #[tokio::test(start_paused = true)]
 async fn a_reader_that_comes_after_a_waiting_writer_waits_behind_it() {
     let (one, other, _memory) = two_clients();
-    let reader = one.rw_lock("k").read().acquire().await.unwrap();
-    let writing = waiting_for(other.rw_lock("k").write()).await;
-    assert!(one.rw_lock("k").read().try_acquire().await.unwrap().is_none());
-    let late = waiting_for(one.rw_lock("k").read()).await;
+    let reader = one.rw_lock("k").read_lock().acquire().await.unwrap();
+    let writing = waiting_for(other.rw_lock("k").write_lock()).await;
+    assert!(one.rw_lock("k").read_lock().try_acquire().await.unwrap().is_none());
+    let late = waiting_for(one.rw_lock("k").read_lock()).await;
     assert!(!late.is_finished() && !writing.is_finished());
     let first = reader.token();
     let _ = reader.release().await.unwrap();
@@ -52,10 +52,10 @@ async fn a_reader_that_comes_after_a_waiting_writer_waits_behind_it() {
 #[tokio::test(start_paused = true)]
 async fn a_downgrade_lets_readers_in_and_no_writer() {
     let (one, other, memory) = two_clients();
-    let writer = one.rw_lock("k").write().ttl(ms(900)).acquire().await.unwrap();
-    let first_reader = waiting_for(other.rw_lock("k").read()).await;
+    let writer = one.rw_lock("k").write_lock().ttl(ms(900)).acquire().await.unwrap();
+    let first_reader = waiting_for(other.rw_lock("k").read_lock()).await;
     // This writer is in the local queue of the converted hold, so it must acquire the lock from the store again.
-    let next_writer = waiting_for(one.rw_lock("k").write()).await;
+    let next_writer = waiting_for(one.rw_lock("k").write_lock()).await;
     let owner = writer.owner();
     let token = writer.token();
     let reader = writer.downgrade().await.unwrap();
@@ -75,7 +75,7 @@ async fn a_downgrade_lets_readers_in_and_no_writer() {
 #[tokio::test(start_paused = true)]
 async fn a_failed_or_cancelled_downgrade_releases_the_lock() {
     let (one, memory) = client();
-    let reader = one.rw_lock("k").read().acquire().await.unwrap();
+    let reader = one.rw_lock("k").read_lock().acquire().await.unwrap();
     assert_eq!(reader.downgrade().await.unwrap_err().kind(), ErrorKind::Invalid);
     settle().await;
     assert_eq!(holders(&memory, "k").await, 0);
@@ -104,7 +104,7 @@ async fn a_downgrade_with_a_lost_reply_admits_no_writer_among_readers() {
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     let next = next.await.unwrap().unwrap();
     assert!(
-        other.rw_lock("k").read().try_acquire().await.unwrap().is_none(),
+        other.rw_lock("k").read_lock().try_acquire().await.unwrap().is_none(),
         "a reader overlaps with a writer"
     );
     let _ = next.release().await.unwrap();
@@ -181,8 +181,8 @@ async fn a_reentered_lock_is_released_with_its_last_lease() {
 #[tokio::test(start_paused = true)]
 async fn closing_notifies_readers_and_releases_their_locks() {
     let (tenure, other, _memory) = two_clients();
-    let reader = tenure.rw_lock("k").read().acquire().await.unwrap();
-    let writing = waiting_for(tenure.rw_lock("k").write()).await;
+    let reader = tenure.rw_lock("k").read_lock().acquire().await.unwrap();
+    let writing = waiting_for(tenure.rw_lock("k").write_lock()).await;
     tenure.clone().close().await.unwrap();
     assert_eq!(reader.lost().await, LossCause::Closed);
     assert_eq!(writing.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);

@@ -80,8 +80,8 @@ async fn the_error_says_when_the_own_client_is_the_holder() {
         assert!(!error.contains("this client"), "{error}");
     }
     drop(lease);
-    let _reader = tenure.rw_lock("k").read().acquire().await.unwrap();
-    let error = tenure.rw_lock("k").write().acquire_within(ms(50)).await.unwrap_err().to_string();
+    let _reader = tenure.rw_lock("k").read_lock().acquire().await.unwrap();
+    let error = tenure.rw_lock("k").write_lock().acquire_within(ms(50)).await.unwrap_err().to_string();
     assert!(error.contains("held by this client"), "{error}");
 }
 
@@ -155,10 +155,10 @@ async fn without_renewal_every_task_gets_its_own_grant() {
     let first = lock.acquire().await.unwrap();
     let second = waiting_for(lock.clone()).await;
     tokio::time::sleep(ms(300)).await;
-    let raw = first.raw_token();
+    let raw = first.token().raw();
     let _ = first.release().await.unwrap();
     let second = second.await.unwrap().unwrap();
-    assert!(second.raw_token() > raw);
+    assert!(second.token().raw() > raw);
     assert!(second.remaining() > ms(450), "a full term: {:?}", second.remaining());
 }
 

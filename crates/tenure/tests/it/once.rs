@@ -21,7 +21,7 @@ async fn expect_run(once: &Once) -> Run {
 /// Returns 1 if the job ran. The run ends immediately, before other callers arrive.
 async fn runs_if_due(once: &Once) -> u32 {
     let Begun::Now(run) = once.begin().await.unwrap() else { return 0 };
-    let _ = run.end(true).await.unwrap();
+    let _ = run.succeed().await.unwrap();
     1
 }
 
@@ -54,20 +54,20 @@ async fn a_period_counts_from_the_start_minus_the_slack() {
     let run = expect_run(&once).await;
     tokio::time::sleep(HOUR / 2).await;
     assert_eq!(expect_skip(&tenure.once("job").every(HOUR)).await.state, RunState::Running);
-    let _ = run.end(true).await.unwrap();
+    let _ = run.succeed().await.unwrap();
     tokio::time::sleep(HOUR / 2 - Duration::from_secs(61)).await;
     let last = expect_skip(&once).await;
     assert_eq!(last.state, RunState::Done);
     assert!(last.started_ago.abs_diff(HOUR - Duration::from_secs(61)) < ms(100), "{last:?}");
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let _ = expect_run(&once).await.end(true).await.unwrap();
+    let _ = expect_run(&once).await.succeed().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_failed_run_is_retried_only_with_retry_failed() {
     let (tenure, _) = client();
     let once = tenure.once("job").every(HOUR).ttl(ms(900));
-    let _ = expect_run(&once).await.end(false).await.unwrap();
+    let _ = expect_run(&once).await.fail().await.unwrap();
     assert_eq!(expect_skip(&once).await.state, RunState::Failed);
     let again = once.clone().retry_failed(true);
     drop(expect_run(&again).await);
@@ -82,7 +82,7 @@ async fn a_failed_run_is_retried_only_with_retry_failed() {
     });
     tokio::time::sleep(ms(5_000)).await;
     assert!(!next.is_finished());
-    let _ = run.end(true).await.unwrap();
+    let _ = run.succeed().await.unwrap();
     assert!(!next.await.unwrap());
 }
 
@@ -92,15 +92,15 @@ async fn a_recorded_outcome_survives_the_loss_of_the_lock() {
     let (one, other, _memory) = two_clients();
     let run = expect_run(&one.once("job").every(HOUR)).await;
     tokio::time::sleep(ms(10_000)).await;
-    run.tell(true).await.unwrap();
-    let seen = other.look("job").await.unwrap();
-    let last = LastRun::of(&seen).unwrap();
+    run.record_success().await.unwrap();
+    let seen = other.inspect("job").await.unwrap();
+    let last = seen.last_run().unwrap();
     assert_eq!((last.state, seen.holders.len()), (RunState::Done, 1));
     assert!(last.started_ago.abs_diff(ms(10_000)) < ms(100), "{last:?}");
     other.force_release("job", &seen.holders).await.unwrap();
-    assert!(run.end(true).await.unwrap_err().is_lost());
+    assert!(run.succeed().await.unwrap_err().is_lost());
     expect_skip(&other.once("job").every(HOUR).retry_failed(true)).await;
-    assert_eq!(LastRun::of(&other.look("another").await.unwrap()), None);
+    assert_eq!(other.inspect("another").await.unwrap().last_run(), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -114,7 +114,7 @@ async fn waiting_for_a_run_in_progress_times_out() {
         assert!(error.is_timed_out() && error.to_string().contains("\"job\""), "{error}");
         assert!(begun.elapsed() >= wait && begun.elapsed() < wait + ms(100), "{:?}", begun.elapsed());
     }
-    let _ = run.end(false).await.unwrap();
+    let _ = run.fail().await.unwrap();
     assert!(matches!(once.begin_within(ms(0)).await.unwrap(), Begun::Now(_)));
 }
 
@@ -122,10 +122,10 @@ async fn waiting_for_a_run_in_progress_times_out() {
 async fn a_tick_runs_once_and_earlier_ticks_are_skipped() {
     let (tenure, _) = client();
     let tick = |name: &str| tenure.once("job").tick(name);
-    let _ = expect_run(&tick("2026-12-17T02:00")).await.end(true).await.unwrap();
+    let _ = expect_run(&tick("2026-12-17T02:00")).await.succeed().await.unwrap();
     assert_eq!(expect_skip(&tick("2026-12-17T02:00")).await.tick.as_deref(), Some("2026-12-17T02:00"));
     expect_skip(&tick("2026-12-17T01:00")).await;
-    let _ = expect_run(&tick("2026-12-17T03:00")).await.end(true).await.unwrap();
+    let _ = expect_run(&tick("2026-12-17T03:00")).await.succeed().await.unwrap();
 }
 
 /// Returns the next whole minute that is at least an hour away by the store's clock, as a time of day, and the time
@@ -141,7 +141,7 @@ async fn a_late_run_does_not_suppress_the_next_day() {
     let (tenure, _) = client();
     let (time, until) = in_an_hour(&tenure).await;
     let nightly = tenure.once("job").daily_at(&time);
-    let _ = expect_run(&nightly).await.end(true).await.unwrap();
+    let _ = expect_run(&nightly).await.succeed().await.unwrap();
     expect_skip(&nightly).await;
     // Five minutes before the named time.
     tokio::time::sleep(until - Duration::from_secs(302)).await;
@@ -149,7 +149,7 @@ async fn a_late_run_does_not_suppress_the_next_day() {
     // Clients of an older version go by the record's age.
     expect_skip(&tenure.once("job").every(HOUR * 24)).await;
     tokio::time::sleep(Duration::from_secs(4)).await;
-    let _ = expect_run(&nightly).await.end(true).await.unwrap();
+    let _ = expect_run(&nightly).await.succeed().await.unwrap();
     let mut runs = 0;
     for _ in 0..48 {
         tokio::time::sleep(HOUR).await;
@@ -164,28 +164,28 @@ async fn a_retried_run_does_not_suppress_the_next_day() {
     let (time, until) = in_an_hour(&tenure).await;
     let nightly = tenure.once("job").daily_at(&time).retry_failed(true);
     tokio::time::sleep(until).await;
-    let _ = expect_run(&nightly).await.end(false).await.unwrap();
+    let _ = expect_run(&nightly).await.fail().await.unwrap();
     tokio::time::sleep(HOUR * 7).await;
-    let _ = expect_run(&nightly).await.end(true).await.unwrap();
+    let _ = expect_run(&nightly).await.succeed().await.unwrap();
     expect_skip(&nightly).await;
     tokio::time::sleep(HOUR * 17).await;
-    let _ = expect_run(&nightly).await.end(true).await.unwrap();
+    let _ = expect_run(&nightly).await.succeed().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_time_zone_is_stored_with_the_key() {
     let (tenure, _) = client();
     // A daily job continues from the record of an older version, and so does a job with named ticks.
-    let _ = expect_run(&tenure.once("job").every(HOUR)).await.end(true).await.unwrap();
+    let _ = expect_run(&tenure.once("job").every(HOUR)).await.succeed().await.unwrap();
     let (time, _) = in_an_hour(&tenure).await;
     expect_skip(&tenure.once("job").daily_at(&time)).await;
-    let _ = expect_run(&tenure.once("job").tick("1")).await.end(false).await.unwrap();
+    let _ = expect_run(&tenure.once("job").tick("1")).await.fail().await.unwrap();
     let berlin = tenure.once("job").daily_at("02:00 Europe/Berlin").slack(Duration::ZERO).retry_failed(true);
-    let _ = expect_run(&berlin).await.end(false).await.unwrap();
+    let _ = expect_run(&berlin).await.fail().await.unwrap();
     let error = tenure.once("job").daily().retry_failed(true).begin().await.unwrap_err();
     assert_error(&error, ErrorKind::Invalid, "in the time zone Europe/Berlin, not UTC; name that zone");
-    let _ = expect_run(&berlin).await.end(true).await.unwrap();
-    let _ = expect_run(&tenure.once("job").tick("2999-12-31")).await.end(true).await.unwrap();
+    let _ = expect_run(&berlin).await.succeed().await.unwrap();
+    let _ = expect_run(&tenure.once("job").tick("2999-12-31")).await.succeed().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -193,7 +193,7 @@ async fn a_run_reports_the_loss_of_its_lock() {
     let (one, other, _memory) = two_clients();
     let run = expect_run(&one.once("job").every(HOUR)).await;
     force_release(&other, "job").await;
-    assert!(run.end(true).await.unwrap_err().is_lost());
+    assert!(run.succeed().await.unwrap_err().is_lost());
     assert_eq!(expect_skip(&other.once("job").every(HOUR)).await.state, RunState::Failed);
 }
 
@@ -227,7 +227,7 @@ async fn a_record_that_cannot_be_written_fails_after_one_ttl_and_frees_the_lock(
     let run = expect_run(&job("ends")).await;
     connection.fill_the_store();
 
-    let error = tokio::time::timeout(ms(3000), run.end(true)).await.expect("it gives up").unwrap_err();
+    let error = tokio::time::timeout(ms(3000), run.succeed()).await.expect("it gives up").unwrap_err();
     assert_error(&error, ErrorKind::Unavailable, "out of memory");
     let begun = tokio::time::timeout(ms(3000), job("begins").begin()).await.expect("it gives up");
     assert_error(&begun.unwrap_err(), ErrorKind::Unavailable, "out of memory");

@@ -244,7 +244,7 @@ async fn degraded() {
     let lease = lock.acquire().await.unwrap();
     assert!(holder.is_held(), "they work side by side");
     assert!(lease.is_degraded() && !lease.is_held());
-    assert_eq!((lease.token().get(), lease.raw_token(), lease.remaining()), (0, 0, Duration::ZERO));
+    assert_eq!((lease.token().get(), lease.token().raw(), lease.remaining()), (0, 0, Duration::ZERO));
     assert!(format!("{lease:?}").contains("degraded: true"));
     let refused = MemoryGuard::default().enter("account/7", &Stamp::from(&lease)).await;
     assert!(matches!(refused, Err(FenceError::Degraded { .. })), "{refused:?}");

@@ -79,7 +79,7 @@ async fn a_permanent_error_is_not_retried() {
         let error = tenure.mutex(key).acquire_retrying(&patient).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
     }
-    let error = connect_retrying("nosuch:", &patient).await.unwrap_err();
+    let error = tenure::Tenure::builder().url("nosuch:").retry(patient).connect().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
     let lock = tenure.mutex("k");
     tenure.close().await.unwrap();
@@ -105,7 +105,7 @@ async fn an_invalid_policy_is_rejected_with_its_bounds() {
     ] {
         for error in [
             tenure.mutex("k").acquire_retrying(&retry).await.unwrap_err(),
-            connect_retrying("memory:", &retry).await.unwrap_err(),
+            tenure::Tenure::builder().url("memory:").retry(retry).connect().await.unwrap_err(),
         ] {
             assert_eq!(error.kind(), ErrorKind::Invalid, "{retry:?}");
             assert!(error.to_string().contains(part), "{retry:?}: {error}");

@@ -7,7 +7,7 @@ use crate::support::{LIMIT, Lossy, client, ms, settle, waiting_for};
 /// Pairs of locks on one key: the first is abandoned, and the second is then tried.
 fn pairs(tenure: &Tenure) -> [(Lock, Lock); 4] {
     let mutex = |key| tenure.mutex(key);
-    let reader = |key| tenure.rw_lock(key).read();
+    let reader = |key| tenure.rw_lock(key).read_lock();
     [
         (mutex("a"), mutex("a")),
         (reader("b"), mutex("b")),

@@ -86,7 +86,7 @@ async fn invalid_numbered_locks_are_rejected_before_any_request() {
     let long = "k".repeat(1020);
     let refused = [
         one.mutex("k").numbered(),
-        one.rw_lock("k").read().numbered(),
+        one.rw_lock("k").read_lock().numbered(),
         one.semaphore("k", 0).permits(1).numbered(),
         one.semaphore("", 2).permits(1).numbered(),
         one.semaphore(&long, 2).permits(1).numbered(),

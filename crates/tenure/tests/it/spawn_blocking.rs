@@ -143,7 +143,7 @@ async fn a_panic_reaches_the_caller_and_frees_the_lock() {
     let Begun::Now(run) = tenure.once("k").tick("1").begin().await.unwrap() else { panic!("not begun") };
     let caller = tokio::spawn(run.spawn_blocking::<(), _>(|_| panic!("in the thread")));
     assert_eq!(caller.await.unwrap_err().into_panic().downcast_ref(), Some(&"in the thread"));
-    assert_eq!(run.end(false).await.unwrap(), Released::Released);
+    assert_eq!(run.fail().await.unwrap(), Released::Released);
     assert_unused(&memory, &["k"]).await;
     tenure.close().await.unwrap();
 }

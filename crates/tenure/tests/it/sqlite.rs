@@ -37,7 +37,7 @@ async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
 
 /// How long the store keeps the lock `k`; zero if it is free.
 async fn remaining(tenure: &Tenure) -> Duration {
-    let holders = tenure.look("k").await.unwrap().holders;
+    let holders = tenure.inspect("k").await.unwrap().holders;
     holders.first().map_or(Duration::ZERO, |holder| holder.remaining)
 }
 
@@ -74,7 +74,7 @@ async fn a_lock_without_renewal_lasts_one_ttl_after_a_handoff() {
     let blocker = first.mutex("k").ttl(HOUR).acquire().await.unwrap();
     let lock = second.mutex("k").ttl(HOUR).renewal(false);
     let waiter = tokio::spawn(async move { lock.acquire().await.unwrap() });
-    until("a waiter", async || first.look("k").await.unwrap().waiters.len() == 1).await;
+    until("a waiter", async || first.inspect("k").await.unwrap().waiters.len() == 1).await;
     drop(blocker);
     let lease = waiter.await.unwrap();
     until("the full TTL", async || lease.remaining() > HOUR / 2).await;

@@ -77,7 +77,7 @@ pub(crate) async fn waiting_for(lock: Lock) -> JoinHandle<Result<Lease>> {
 
 /// Force-releases all holders of a key, as an operator would.
 pub(crate) async fn force_release(tenure: &Tenure, key: &str) {
-    let holders = tenure.look(key).await.unwrap().holders;
+    let holders = tenure.inspect(key).await.unwrap().holders;
     tenure.force_release(key, &holders).await.unwrap();
 }
 

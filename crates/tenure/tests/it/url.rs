@@ -16,7 +16,7 @@ async fn granted(tenure: &Tenure, ttl: Option<Duration>) -> RangeInclusive<Durat
     };
     let began = Moment::now();
     let lease = lock.acquire().await.unwrap();
-    let remaining = tenure.look("k").await.unwrap().holders[0].remaining;
+    let remaining = tenure.inspect("k").await.unwrap().holders[0].remaining;
     let _ = lease.release().await.unwrap();
     remaining..=remaining + Moment::now().since(began) + ms(10)
 }

@@ -32,12 +32,12 @@ async fn a_watch_does_not_keep_the_lock() {
 async fn a_watch_does_not_follow_the_lock_through_a_local_handoff() {
     let (tenure, operator, _) = two_clients();
     let first = tenure.mutex("k").acquire().await.unwrap();
-    let (watch, raw_token) = (first.watch(), first.raw_token());
+    let (watch, raw_token) = (first.watch(), first.token().raw());
     let waiting = waiting_for(tenure.mutex("k")).await;
     drop(first);
     assert!(!watch.is_held());
     let second = waiting.await.unwrap().unwrap();
-    assert_eq!(second.raw_token(), raw_token, "both leases use one grant");
+    assert_eq!(second.token().raw(), raw_token, "both leases use one grant");
     assert!(second.watch().is_held() && !watch.is_held());
 
     force_release(&operator, "k").await;

@@ -1,4 +1,4 @@
-//! The raw limits of etcd: transactions that create and delete a key, etcd's own lock service, and the latency of a
+//! The baselines of etcd: transactions that create and delete a key, etcd's own lock service, and the latency of a
 //! watch event. The client implements only the necessary part of gRPC.
 
 use std::net::SocketAddr;

@@ -78,7 +78,7 @@ impl fmt::Display for Row {
     }
 }
 
-/// Looks up a figure by the row's kind and size. A raw limit that is measured at only one depth applies to all sizes.
+/// Looks up a figure by the row's kind and size. A baseline that is measured at only one depth applies to all sizes.
 pub(super) fn value(rows: &[Row], kind: Kind, size: usize, figure: &str) -> Option<f64> {
     let is_for_all = matches!(kind, Kind::Plain | Kind::Replay);
     rows.iter().find(|row| row.kind == kind && (row.size == size || is_for_all))?.get(figure)

@@ -12,7 +12,7 @@ use super::Result;
 use super::figures::Figures;
 use crate::output::latency::Latencies;
 
-/// The largest number of connections for the raw limits.
+/// The largest number of connections for the baselines.
 const MAX_CONNECTIONS: usize = 32;
 
 /// How many connections `tasks` tasks share.

@@ -1,6 +1,6 @@
-//! `tenure bench`: measures an engine, and compares it with the raw limits of the same server in the same run.
+//! `tenure bench`: measures an engine, and compares it with the baselines of the same server in the same run.
 //!
-//! A *raw limit* is what a minimal hand-written client achieves without Tenure. A *pair* is one lock/unlock cycle.
+//! A *baseline* is what a minimal hand-written client achieves without Tenure. A *pair* is one lock/unlock cycle.
 //!
 //! Each measurement has its own thread, runtime and clients. The main thread receives signals, so it can cancel a
 //! measurement and remove its keys.
@@ -21,11 +21,11 @@ mod zookeeper;
 
 use std::io::Write;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use tenure::Tenure;
+use tenure::unpoisoned::Mutex;
 use tokio::runtime::Builder;
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
@@ -96,7 +96,7 @@ pub(crate) struct BenchArgs {
           help_heading = heading::WORKLOAD)]
     held_for: Duration,
 
-    /// Use `connect_beside` on a single-threaded runtime [default: `connect` on a runtime with two workers]
+    /// Use `Builder::current_runtime` on a single-threaded runtime [default: `connect` on a runtime with two workers]
     #[arg(long, help_heading = heading::WORKLOAD)]
     beside: bool,
 
@@ -113,9 +113,9 @@ pub(crate) struct BenchArgs {
 /// A group of measurements that `--only` can select.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Part {
-    /// Uncontended lock/unlock cycles, and the raw limits.
+    /// Uncontended lock/unlock cycles, and the baselines.
     Pairs,
-    /// Only the raw limit of a conventional lock, without Tenure.
+    /// Only the baseline of a conventional lock, without Tenure.
     Raw,
     /// Contention for one key among 8 and 64 tasks of one client.
     OneKey,
@@ -153,15 +153,18 @@ impl Bench {
     /// Connects a client that is closed when the measurement ends, even if it is cancelled.
     async fn connect(&self) -> tenure::Result<Tenure> {
         let url = &self.target.url;
-        let tenure =
-            if self.beside { tenure::connect_beside(url).await? } else { tenure::connect(url).await? };
-        self.clients.lock().unwrap_or_else(PoisonError::into_inner).push(tenure.clone());
+        let tenure = if self.beside {
+            Tenure::builder().url(url).current_runtime().connect().await?
+        } else {
+            tenure::connect(url).await?
+        };
+        self.clients.lock().push(tenure.clone());
         Ok(tenure)
     }
 
     /// Closes all clients, which releases their leases.
     async fn close(&self) -> tenure::Result<()> {
-        let clients = std::mem::take(&mut *self.clients.lock().unwrap_or_else(PoisonError::into_inner));
+        let clients = std::mem::take(&mut *self.clients.lock());
         let closing = clients.into_iter().map(|client| tokio::spawn(client.close()));
         for one in closing.collect::<Vec<_>>() {
             // A panic has been printed already, and a runtime that shuts down has nothing left to close.
@@ -224,7 +227,7 @@ fn print(args: &BenchArgs, results: &Results) -> Result<Exit, String> {
 async fn all_runs(args: &BenchArgs, target: &Target, stop: watch::Receiver<bool>) -> Result<Results> {
     // Report an invalid URL before anything else.
     let tenure = tenure::connect(&target.url).await?;
-    let engine = tenure.promises().engine;
+    let engine = tenure.guarantees().engine;
     tenure.close().await?;
     let steps = plan::steps(args, target).await?;
     let runs = if args.quick { 1 } else { args.runs };
@@ -263,7 +266,7 @@ fn notes(target: &Target) -> Vec<&'static str> {
         }
         Some(_) => {}
         None => notes.push(
-            "Raw limits are measured only on redis://, redlock://, etcd://, zk://, postgres:// and \
+            "Baselines are measured only on redis://, redlock://, etcd://, zk://, postgres:// and \
              mysql://, without TLS.",
         ),
     }

@@ -14,7 +14,7 @@ use super::target::{Store, Target};
 use super::{Bench, BenchArgs, Part, Result, fence};
 use crate::output::latency::Latencies;
 
-/// How many requests the raw limits keep in flight.
+/// How many requests the baselines keep in flight.
 const DEPTH: usize = 64;
 const HANDOFFS: usize = 100;
 const HELD_TTL: Duration = Duration::from_secs(30);
@@ -73,7 +73,7 @@ fn sizes(args: &BenchArgs, target: &Target) -> Sizes {
     }
 }
 
-/// Lists the measurements of one run, and creates their tables. Each raw limit runs next to the measurement that it is
+/// Lists the measurements of one run, and creates their tables. Each baseline runs next to the measurement that it is
 /// compared with.
 pub(super) async fn steps(args: &BenchArgs, target: &Target) -> Result<Vec<Step>> {
     let is_wanted = |part| args.only.is_empty() || args.only.contains(&part);
@@ -136,7 +136,7 @@ pub(super) async fn steps(args: &BenchArgs, target: &Target) -> Result<Vec<Step>
     Ok(steps)
 }
 
-/// Adds the uncontended cycles, interleaved with their raw limits.
+/// Adds the uncontended cycles, interleaved with their baselines.
 fn pairs(target: &Target, tasks: &[usize], mut add: impl FnMut(Kind, usize)) {
     if target.redis().is_some() {
         add(Kind::Plain, DEPTH);
@@ -152,7 +152,7 @@ fn pairs(target: &Target, tasks: &[usize], mut add: impl FnMut(Kind, usize)) {
     }
 }
 
-/// Adds the raw limits of the store's conventional lock.
+/// Adds the baselines of the store's conventional lock.
 fn raw_limits(target: &Target, tasks: &[usize], mut add: impl FnMut(Kind, usize)) {
     match target.store {
         None => {}

@@ -1,10 +1,11 @@
-//! The raw limits of Redis: the conventional `SET NX PX` lock, a replay of the engine's own requests, and the latency
+//! The baselines of Redis: the conventional `SET NX PX` lock, a replay of the engine's own requests, and the latency
 //! of a published message.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tenure::engine::{Url, dial};
+use tenure::unpoisoned::Mutex;
 use tenure_testkit::proxy::{Direction, Protocol, Proxy, Resp, Verdict};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -376,7 +377,7 @@ async fn take_when_settled(recording: &Mutex<Vec<u8>>) -> Batch {
 }
 
 fn lock(recording: &Mutex<Vec<u8>>) -> MutexGuard<'_, Vec<u8>> {
-    recording.lock().unwrap_or_else(PoisonError::into_inner)
+    recording.lock()
 }
 
 /// The Redlock servers of one URL, accessed without Tenure.

@@ -1,4 +1,4 @@
-//! The raw limits of a database: one row per lock, inserted and deleted in separate commits through the engine's
+//! The baselines of a database: one row per lock, inserted and deleted in separate commits through the engine's
 //! driver.
 //!
 //! The database's settings are not changed, so a commit costs the engine and the raw client the same.
@@ -43,7 +43,7 @@ pub(super) fn of(url: &str, namespace: &str) -> Option<Store> {
 #[derive(Clone)]
 pub(super) struct Postgres {
     config: Config,
-    /// The table and the sequence of the raw limits.
+    /// The table and the sequence of the baselines.
     table: String,
     /// Whether the engine uses session-level advisory locks. The raw client then uses them too.
     uses_advisory_locks: bool,
@@ -153,7 +153,7 @@ impl Postgres {
 #[derive(Clone)]
 pub(super) struct Mysql {
     options: MySqlConnectOptions,
-    /// The table of the raw limits.
+    /// The table of the baselines.
     table: String,
 }
 
@@ -249,7 +249,7 @@ mod tests {
         assert!(server.sql("show tables").is_empty());
     }
 
-    /// Covers both kinds of raw limits and a notification, and checks that no table is left.
+    /// Covers both kinds of baselines and a notification, and checks that no table is left.
     #[tokio::test(flavor = "multi_thread")]
     async fn the_raw_client_works_against_postgres() {
         let server = tenure_testkit::server::PostgresServer::start(Default::default()).unwrap();

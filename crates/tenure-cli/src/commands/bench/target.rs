@@ -23,7 +23,7 @@ pub(super) struct Target {
     pub(super) url: String,
     /// The prefix of every key.
     key_prefix: String,
-    /// Direct access to the store, if its raw limits can be measured.
+    /// Direct access to the store, if its baselines can be measured.
     pub(super) store: Option<Store>,
     /// The tables for measuring fences, if the store is an SQL database.
     pub(super) fixture: Option<Arc<Fixture>>,
@@ -104,7 +104,7 @@ impl Store {
         redis.or_else(voters).or_else(|| sql::of(url, namespace)).or_else(etcd).or_else(zookeeper)
     }
 
-    /// Creates the tables that the raw limits need.
+    /// Creates the tables that the baselines need.
     pub(super) async fn prepare(&self) -> Result<()> {
         match self {
             Store::Postgres(database) => with_timeout(database.prepare()).await,

@@ -1,4 +1,4 @@
-//! The raw limits of ZooKeeper: creating and deleting an ephemeral node, and the time until a watch sees a deletion.
+//! The baselines of ZooKeeper: creating and deleting an ephemeral node, and the time until a watch sees a deletion.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -69,7 +69,7 @@ pub(super) async fn measure(
     }
     let [p50, p99, max] = times.quantiles();
     let needed = (p99 * P99_FACTOR).max(max * MAX_LATENCY_FACTOR);
-    let shortest_ttl = rounded_up(needed.max(tenure.promises().shortest_term));
+    let shortest_ttl = rounded_up(needed.max(tenure.guarantees().shortest_term));
     Ok(Latency { p50, p99, max, shortest_ttl })
 }
 
@@ -85,7 +85,7 @@ fn missing_permission(error: &Error) -> Finding {
 
 /// Whether an acquisition failed although the store can be read. The report is most useful then, so doctor continues.
 async fn rejects_only_writes(tenure: &Tenure, key: &str, error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Full) && tenure.look(key).await.is_ok()
+    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Full) && tenure.inspect(key).await.is_ok()
 }
 
 /// Rounds up to tenths of a second, or to whole seconds above ten seconds.

@@ -112,14 +112,14 @@ async fn examine(url: &EngineUrl, ttl: Option<Duration>) -> Result<Report, Error
     }
     findings.extend(check_plain_text(url.secret()));
     findings.extend(check_parameters(url.secret()));
-    let ttl = ttl.unwrap_or(tenure.default_term());
+    let ttl = ttl.unwrap_or(tenure.default_ttl());
     let key = format!("tenure-doctor/{:08x}", rand::rng().random::<u32>());
     let latency = latency::measure(&tenure, &key, &mut findings).await?;
     findings.extend(latency.check_ttl(ttl));
     if let Some(store) = crate::cloud::store(&tenure) {
         findings.extend(cloud::examine(url.secret(), &tenure, store, &key).await);
     }
-    let engine = tenure.promises().engine;
+    let engine = tenure.guarantees().engine;
     // A lock that cannot be released expires with its TTL, and the findings explain the failure.
     let _ = tenure.close().await;
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.level));
@@ -164,7 +164,7 @@ fn check_parameters(url: &str) -> Option<Finding> {
 async fn check_store(url: &str, tenure: &Tenure) -> Vec<Finding> {
     let scheme = url.split_once(':').map_or("", |(scheme, _)| scheme);
     let found = match scheme {
-        "postgres" | "postgresql" | "mysql" => sql::examine(url, tenure.promises()).await,
+        "postgres" | "postgresql" | "mysql" => sql::examine(url, tenure.guarantees()).await,
         "sqlite" => sqlite::examine(url),
         "etcd" | "etcds" => etcd::examine(url, tenure).await,
         "zk" | "zks" => blocking(url, zookeeper::examine).await,

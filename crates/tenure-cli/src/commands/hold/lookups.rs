@@ -4,11 +4,12 @@
 //! many waiters.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use serde::Serialize;
 use tenure::engine::Holder;
+use tenure::unpoisoned::Mutex;
 use tenure::{Lock, Moment, Tenure};
 use tokio::time;
 
@@ -85,7 +86,7 @@ impl Lookups {
     }
 
     fn of(&self, key: &str) -> Arc<Lookup> {
-        let mut by_key = self.by_key.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_key = self.by_key.lock();
         if let Some(lookup) = by_key.get(key).and_then(Weak::upgrade) {
             return lookup;
         }
@@ -104,7 +105,7 @@ impl Lookup {
     async fn holder(&self, tenure: &Tenure) -> Option<Holder> {
         let mut latest = self.latest.lock().await;
         if latest.as_ref().is_none_or(|seen| Moment::now() >= seen.at + LOOKUP_INTERVAL) {
-            let view = tenure.look(&self.key).await.ok();
+            let view = tenure.inspect(&self.key).await.ok();
             let holder = view.and_then(|view| view.holders.into_iter().next());
             *latest = Some(Seen { at: Moment::now(), holder });
         }

@@ -39,7 +39,7 @@ impl Capabilities {
             open_requests,
             key_bytes: tenure::MAX_KEY_BYTES,
             value_bytes: tenure::MAX_VALUE_BYTES,
-            leader_value_bytes: tenure::MAX_OFFICE_VALUE_BYTES,
+            leader_value_bytes: tenure::MAX_LEADER_VALUE_BYTES,
         };
         let version = env!("CARGO_PKG_VERSION");
         let boot_ms = super::boot_millis(tenure::Moment::now());

@@ -171,7 +171,7 @@ async fn run_on(
 ) -> Result<Exit> {
     // Report an invalid URL before anything else.
     let tenure = tenure::connect(url).await?;
-    let guarantees = tenure.promises().clone();
+    let guarantees = tenure.guarantees().clone();
     if args.kind.supported_by(&guarantees).is_empty() {
         let reason =
             format!("{}: the engine does not support --kind {}", guarantees.engine, name_of(&args.kind));

@@ -81,7 +81,7 @@ async fn still_held(tenure: &Tenure, prefix: &str, ttl: Duration) -> Result<usiz
     let deadline = Instant::now() + ttl * CLEANUP_TTLS + tenure.engine().takeover_delay().unwrap_or_default();
     loop {
         let is_last = Instant::now() > deadline;
-        match tenure.held(prefix, 1000).await {
+        match tenure.list_held(prefix, 1000).await {
             Ok(listing) if listing.keys.is_empty() || is_last => return Ok(listing.keys.len()),
             // This client was idle during the faults, so it may have to reconnect first.
             Err(error) if error.kind() != ErrorKind::Unavailable || is_last => return Err(error.into()),

@@ -13,8 +13,9 @@ const PRUNES: u32 = 100;
 /// Prunes with an idle time of zero, for at least one TTL.
 pub(super) fn repeatedly(url: &str, workload: &Workload) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let tenure =
-        runtime.block_on(tenure::connect_retrying(url, &Retry::default())).map_err(io::Error::other)?;
+    let tenure = runtime
+        .block_on(tenure::Tenure::builder().url(url).retry(Retry::default()).connect())
+        .map_err(io::Error::other)?;
     let mut failures = 0;
     for _ in 0..PRUNES {
         if let Err(error) = runtime.block_on(tenure.prune(Duration::ZERO)) {

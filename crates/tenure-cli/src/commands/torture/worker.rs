@@ -214,8 +214,8 @@ impl Task {
     fn lock(&self) -> Lock {
         let key = self.key.as_str();
         match self.kind {
-            Kind::Rw if rand::rng().random_bool(0.7) => self.tenure.rw_lock(key).read(),
-            Kind::Rw => self.tenure.rw_lock(key).write(),
+            Kind::Rw if rand::rng().random_bool(0.7) => self.tenure.rw_lock(key).read_lock(),
+            Kind::Rw => self.tenure.rw_lock(key).write_lock(),
             Kind::Permits => {
                 self.tenure.semaphore(key, PERMITS).permits(rand::rng().random_range(1..PERMITS))
             }

@@ -122,7 +122,7 @@ async fn print_once(args: &Who, session: &mut Session) -> Result<Exit, Failure> 
 
 /// Inspects the named key, or all keys that are held.
 async fn snapshot(args: &Who, tenure: &Tenure) -> tenure::Result<Snapshot> {
-    let engine = tenure.promises().engine;
+    let engine = tenure.guarantees().engine;
     let ends = tenure.guarantees().ends;
     let has_location = cloud::location(tenure).is_some();
     let row = |key: &Key, view: &View| {
@@ -131,12 +131,12 @@ async fn snapshot(args: &Who, tenure: &Tenure) -> tenure::Result<Snapshot> {
     };
     if let Some(name) = &args.key {
         let key = Key::new(name)?;
-        let view = tenure.look(&key).await?;
+        let view = tenure.inspect(&key).await?;
         let rows = [row(&key, &view)].into();
         return Ok(Snapshot { rows, complete: true, has_location, ends, wake: Some(view.wake) });
     }
-    let listing = tenure.held(&args.starts_with, args.limit).await?;
-    let lookups = listing.keys.iter().map(|key| async move { (key, tenure.look(key).await) });
+    let listing = tenure.list_held(&args.starts_with, args.limit).await?;
+    let lookups = listing.keys.iter().map(|key| async move { (key, tenure.inspect(key).await) });
     let mut lookups = stream::iter(lookups).buffered(CONCURRENT_LOOKUPS);
     let mut rows = BTreeMap::new();
     while let Some((key, view)) = lookups.next().await {

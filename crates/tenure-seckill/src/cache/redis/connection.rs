@@ -1,15 +1,14 @@
 //! The connection to the cache, which is replaced when its server stops replying or becomes a replica.
 
 use std::fmt::Display;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use redis::aio::{ConnectionManager, ConnectionManagerConfig};
 use redis::{Client, ClientTlsConfig, Cmd, FromRedisValue, RedisError, ScriptInvocation, TlsCertificates};
+use tenure::unpoisoned::Mutex;
 use url::Url;
 
 use crate::cache::CacheError;
-use crate::lock;
 
 /// After this timeout a request continues without the cache, unless the URL sets another one.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -98,12 +97,12 @@ impl Connection {
     }
 
     fn manager(&self) -> ConnectionManager {
-        lock(&self.current).manager.clone()
+        self.current.lock().manager.clone()
     }
 
     /// The age keeps the other requests that failed on the old connection from replacing the new one.
     fn replace_if_older_than(&self, age: Duration) -> Result<(), RedisError> {
-        let mut current = lock(&self.current);
+        let mut current = self.current.lock();
         if current.created.elapsed() > age {
             *current = Current::new(&self.client, self.timeout)?;
         }

@@ -1,10 +1,11 @@
 //! The latency of orders: at a steady rate, in a burst, and the floor that the stores set.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use tenure::unpoisoned::Mutex;
 use tenure_measure::plot::{BLUE, GREEN, ORANGE};
 use tokio::time::sleep;
 
@@ -89,7 +90,7 @@ async fn floor(stores: &Stores, lock: Option<&str>) -> Result<Samples> {
                 let Ok(lease) = lock.ttl(STEADY_DURATION * 4).acquire_within(STEADY_DURATION).await else {
                     return false;
                 };
-                leases.lock().unwrap_or_else(PoisonError::into_inner).push(lease);
+                leases.lock().push(lease);
             }
             commit.await
         }

@@ -1,9 +1,8 @@
 //! Direct access to the database and the cache: for the baselines, the stall, and the cleanup.
 
-use std::sync::{Mutex, PoisonError};
-
 use sqlx::any::AnyPoolOptions;
 use sqlx::{Any, AnyPool, AssertSqlSafe, Transaction};
+use tenure::unpoisoned::Mutex;
 use tenure_seckill::books::{Books, Guard};
 use tenure_seckill::cache::{Cache, RedisCache};
 use tenure_seckill::now_ms;
@@ -50,13 +49,13 @@ impl Stores {
 
     pub(super) fn new_sale_id(&self) -> String {
         let id = format!("bench-{:x}", rand::random::<u64>());
-        self.sales.lock().unwrap_or_else(PoisonError::into_inner).push(id.clone());
+        self.sales.lock().push(id.clone());
         id
     }
 
     /// Deletes the benchmark's sales with their orders. Cancelling the orders one by one would take minutes.
     pub(super) async fn remove_sales(&self) -> Result<()> {
-        let sales = self.sales.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let sales = self.sales.lock().clone();
         for sale in &sales {
             for statement in [
                 "delete from seckill_sales where id = ?",
@@ -70,7 +69,7 @@ impl Stores {
             }
             self.cache.forget(&sale.parse()?).await?;
         }
-        self.sales.lock().unwrap_or_else(PoisonError::into_inner).retain(|sale| !sales.contains(sale));
+        self.sales.lock().retain(|sale| !sales.contains(sale));
         Ok(())
     }
 }

@@ -5,11 +5,12 @@ mod tally;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
 use clap::Args;
 use serde_json::json;
+use tenure::unpoisoned::Mutex;
 use tenure_seckill::http::Secrets;
 use tenure_seckill::now_ms;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
 
 use axum::http::Method;
@@ -10,6 +10,7 @@ use futures_util::future::try_join_all;
 use rand::distr::Distribution;
 use rand::distr::weighted::WeightedIndex;
 use serde_json::{Value, json};
+use tenure::unpoisoned::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, sleep_until};
 
@@ -54,7 +55,7 @@ pub(super) fn show_progress(text: &str) {
 
 impl Run {
     pub(super) fn tally(&self) -> MutexGuard<'_, Tally> {
-        self.tally.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tally.lock()
     }
 
     /// Sends each buyer when due, whether or not earlier buyers have been answered. Returns when all have their outcome.

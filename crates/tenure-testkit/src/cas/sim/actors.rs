@@ -167,7 +167,7 @@ impl Actor {
         let Begun::Now(run) = job.begin_within(WAIT).await? else { return Ok(()) };
         let plan = self.world.choose(&[Plan::Brief, Plan::Brief, Plan::Brief, Plan::Brief, Plan::Die]);
         self.hold(&[(attempt, run.lease())], ttl, plan).await;
-        run.end(true).await.map(drop)
+        run.succeed().await.map(drop)
     }
 
     async fn cancel(&self) -> Result<()> {

@@ -1,12 +1,13 @@
 //! One process's connection to the store, which can fail while the other processes keep working.
 
 use std::future::pending;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use tenure::Result;
 use tenure::engine::Cursor;
 use tenure::engine::cas::{CellStore, Profile, Reading, Write, Written};
+use tenure::unpoisoned::Mutex;
 
 use crate::cas::FaultyStore;
 
@@ -32,11 +33,11 @@ impl Link {
     }
 
     pub(super) fn health(&self) -> Health {
-        *self.health.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.health.lock()
     }
 
     pub(super) fn set_health(&self, health: Health) {
-        *self.health.lock().unwrap_or_else(PoisonError::into_inner) = health;
+        *self.health.lock() = health;
     }
 }
 

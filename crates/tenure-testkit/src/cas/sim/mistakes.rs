@@ -5,7 +5,7 @@
 //! never held across an await.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -14,6 +14,7 @@ use tenure::engine::cas::{CasEngine, CellStore, Options, Profile, Reading, Write
 use tenure::engine::{
     Answer, Claim, Cursor, Doubt, Engine, Grant, Page, Record, Released, Renewed, Stake, View,
 };
+use tenure::unpoisoned::Mutex;
 use tenure::{Background, Guarantees, Key, Owner, Result};
 use tokio::time::Instant;
 
@@ -115,7 +116,7 @@ struct BrokenStore {
 
 impl BrokenStore {
     fn memory(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+        self.memory.lock()
     }
 
     /// Edits an entry that the process is about to write.

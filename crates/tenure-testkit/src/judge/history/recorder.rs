@@ -6,8 +6,9 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
+use tenure::unpoisoned::Mutex;
 use tenure::{Clock, Key, Moment, Owner};
 
 use super::{Event, History, What};
@@ -99,8 +100,7 @@ impl Recorder {
 
     /// Passes annotations to `sink` from now on, instead of keeping them. Call it before the first annotation.
     pub fn send_annotations_to(&self, sink: impl FnMut(&Annotation) + Send + 'static) {
-        *self.0.annotations.lock().unwrap_or_else(PoisonError::into_inner) =
-            Annotations::Sent(Box::new(sink));
+        *self.0.annotations.lock() = Annotations::Sent(Box::new(sink));
     }
 
     /// Makes workers annotate each [permanent error](Annotation::PermanentError), which the history checker then rejects. Use it
@@ -115,7 +115,7 @@ impl Recorder {
 
     /// Adds an annotation.
     pub fn annotate(&self, annotation: Annotation) {
-        match &mut *self.0.annotations.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &mut *self.0.annotations.lock() {
             Annotations::Kept(kept) => kept.push(annotation),
             Annotations::Sent(sink) => sink(&annotation),
         }
@@ -146,13 +146,13 @@ impl Recorder {
     /// Adds the result of a query, dated when the query was sent: it may have been true from then on.
     pub fn record_since(&self, asked: Moment, client: u32, key: &Key, what: What) {
         let event = Event { at: asked, client, key: Some(key.clone()), what };
-        let mut events = self.0.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut events = self.0.events.lock();
         let index = events.0.partition_point(|event| event.at <= asked);
         events.0.insert(index, event);
     }
 
     fn push(&self, client: u32, key: Option<Key>, what: What) {
-        let mut events = self.0.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut events = self.0.events.lock();
         // Stamped under the lock, so that the order of events is the order of time.
         let event = Event { at: self.0.clock.now(), client, key, what };
         match &mut *events {
@@ -163,7 +163,7 @@ impl Recorder {
 
     /// Returns the number of events so far.
     pub(crate) fn event_count(&self) -> usize {
-        self.0.events.lock().unwrap_or_else(PoisonError::into_inner).0.len()
+        self.0.events.lock().0.len()
     }
 
     /// Logs renewal requests from now on. They have no events, because only their replies tell a client anything.
@@ -172,7 +172,7 @@ impl Recorder {
     }
 
     pub(in crate::judge) fn lock_renewals(&self) -> MutexGuard<'_, Option<Vec<Renewal>>> {
-        self.0.renewals.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.renewals.lock()
     }
 
     /// Returns the logged renewal requests, in the order in which they were sent.
@@ -181,14 +181,14 @@ impl Recorder {
     }
 
     pub(crate) fn noticed_server_changes(&self) -> MutexGuard<'_, Vec<(u32, Moment)>> {
-        self.0.noticed_server_changes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.noticed_server_changes.lock()
     }
 
     /// Returns everything that has been recorded so far.
     #[must_use]
     pub fn history(&self) -> History {
-        let events = self.0.events.lock().unwrap_or_else(PoisonError::into_inner).0.clone();
-        let annotations = match &*self.0.annotations.lock().unwrap_or_else(PoisonError::into_inner) {
+        let events = self.0.events.lock().0.clone();
+        let annotations = match &*self.0.annotations.lock() {
             Annotations::Kept(kept) => kept.clone(),
             Annotations::Sent(_) => Vec::new(),
         };

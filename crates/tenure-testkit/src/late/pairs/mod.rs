@@ -106,7 +106,7 @@ async fn run_case(stage: Arc<Stage>, number: usize, case: Case) -> CaseResult {
         let held_both = Play::new(&cast, case, key("lock")).run(&bystander).await;
         // An error means that the bystander lock stays until its TTL ends, which concerns no other case.
         let _ = cast.subject.clone().close().await;
-        let verdict = judge_safety(&cast.recorder.history(), cast.subject.promises());
+        let verdict = judge_safety(&cast.recorder.history(), cast.subject.guarantees());
         CaseResult { case, held_both, verdict }
     };
     let played = timeout(CASE_TIMEOUT, playing).await;

@@ -38,7 +38,7 @@ impl<'a> Play<'a> {
             case,
             key,
             ledger: Ledger::new(cast.recorder.clone()),
-            ttl: MIN_TTL.max(cast.subject.promises().shortest_term),
+            ttl: MIN_TTL.max(cast.subject.guarantees().shortest_term),
             traps: SetOnce::new(),
             delivered: SetOnce::new(),
         }
@@ -123,7 +123,7 @@ impl<'a> Play<'a> {
     async fn await_waiter(&self) {
         let deadline = Instant::now() + self.ttl;
         while Instant::now() < deadline {
-            if self.cast.witness.look(self.key.as_str()).await.is_ok_and(|view| !view.waiters.is_empty()) {
+            if self.cast.witness.inspect(self.key.as_str()).await.is_ok_and(|view| !view.waiters.is_empty()) {
                 return;
             }
             sleep(POLL_INTERVAL).await;

@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use tenure::unpoisoned::Mutex;
 
 use super::{Etcd, EtcdOptions, EtcdServer, bytes, end_of};
 use crate::proxy::{Direction, Message, Opaque, Proxy, Verdict};
@@ -86,7 +87,7 @@ impl EtcdCluster {
     /// If the member does not reply.
     pub fn delay_member(&self, member: usize, delay: Duration) -> io::Result<()> {
         let id = format!("{:x}", id_of(&self.members[member])?);
-        *self.lag.lock().unwrap_or_else(PoisonError::into_inner) = Some((id, delay));
+        *self.lag.lock() = Some((id, delay));
         Ok(())
     }
 
@@ -165,7 +166,7 @@ fn delay_rule(lag: Lag) -> impl FnMut(&Message<'_>) -> Verdict + Send + 'static 
             }
             return Verdict::Pass;
         }
-        match &*lag.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*lag.lock() {
             Some((id, delay)) if receivers.get(&message.connection) == Some(id) => Verdict::Delay(*delay),
             _ => Verdict::Pass,
         }

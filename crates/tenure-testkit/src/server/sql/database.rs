@@ -4,10 +4,10 @@ use std::io;
 use std::net::SocketAddr;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rand::Rng;
+use tenure::unpoisoned::Mutex;
 
 use super::{Dialect, Operator, Rows, Sql, SqlOptions, USER};
 use crate::server::account::Account;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -10,6 +10,7 @@ use tenure::engine::redis::redlock::protocol::{
     Bid, Held, Listener, Notice, Removal, Return, Silent, Voter, Votes,
 };
 use tenure::engine::{Holder, Page};
+use tenure::unpoisoned::Mutex;
 use tenure::{Key, Result};
 
 /// Adds release hints to a simulated [`voter`](super::voter).
@@ -41,7 +42,7 @@ impl Channels {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, BTreeMap<u64, Listener>>> {
-        self.listeners.lock().unwrap_or_else(PoisonError::into_inner)
+        self.listeners.lock()
     }
 
     /// Announces a release, and returns the number of its listeners.

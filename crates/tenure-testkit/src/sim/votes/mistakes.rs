@@ -4,12 +4,12 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::redis::redlock::protocol::{Bid, Held, Return, Says, Silent, Voter, Votes};
 use tenure::engine::{Holder, Page};
+use tenure::unpoisoned::Mutex;
 use tenure::{Key, Owner, Result};
 use tokio::time::timeout;
 
@@ -131,7 +131,7 @@ impl Voter for WrongVoter {
             return renewal.await;
         }
         let replies = timeout(REPLY_TIMEOUT, renewal).await.ok().and_then(Result::ok);
-        let mut last_renewals = self.last_renewals.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_renewals = self.last_renewals.lock();
         if let Some(replies) = replies {
             last_renewals
                 .extend(locks.iter().zip(&replies).map(|(held, remaining)| (held.owner, *remaining)));

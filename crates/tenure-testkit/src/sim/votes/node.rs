@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -13,6 +13,7 @@ use tenure::engine::redis::redlock::protocol::{
     AHEAD, Bid, Held, Return, Says, Silent, Voter, Votes, silence,
 };
 use tenure::engine::{Holder, Mode, Page};
+use tenure::unpoisoned::Mutex;
 use tenure::{Error, ErrorKind, Key, Owner, Result};
 use tokio::time::Instant;
 
@@ -111,7 +112,7 @@ impl Node {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         state.now = EPOCH + state.ahead + micros(state.clock_origin.elapsed()) / 1000 * state.rate;
         state
     }

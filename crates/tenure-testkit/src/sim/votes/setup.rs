@@ -2,13 +2,14 @@
 //!
 //! Reordering the random draws changes the run of every seed.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tenure::engine::redis::redlock::Redlock;
 use tenure::engine::redis::redlock::protocol::Voter;
+use tenure::unpoisoned::Mutex;
 
 use super::mistakes::WrongVoter;
 use super::node::{Crash, Node};

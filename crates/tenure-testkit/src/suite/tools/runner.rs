@@ -2,11 +2,11 @@
 
 use std::any::Any;
 use std::panic::AssertUnwindSafe;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use libtest_mimic::Failed;
+use tenure::unpoisoned::Mutex;
 
 use super::unsupported::assert_unsupported;
 use crate::guise::{Disguised, Guise};

@@ -32,7 +32,7 @@ pub(crate) async fn acquire_with_short_ttl(lock: Lock, ttl: Duration) -> Lease {
 
 /// Waits until the key has `count` waiters. If the store has no queue, it only waits briefly.
 pub(crate) async fn wait_until_queued(tenure: &Tenure, key: &Key, count: usize) {
-    if tenure.promises().fifo {
+    if tenure.guarantees().fifo {
         wait_for_waiter_count(tenure, key, count).await;
     }
     // The store has written the entry; its reply may still be in flight.
@@ -40,7 +40,7 @@ pub(crate) async fn wait_until_queued(tenure: &Tenure, key: &Key, count: usize) 
 }
 
 pub(crate) async fn wait_for_waiter_count(tenure: &Tenure, key: &Key, count: usize) {
-    let waiting = || async { tenure.look(key).await.expect("a view").waiters.len() };
+    let waiting = || async { tenure.inspect(key).await.expect("a view").waiters.len() };
     eventually(HANG, "the waiters", count, waiting).await;
 }
 
@@ -55,10 +55,10 @@ pub(crate) async fn holder_and_waiter(
     let lock = awaited.clone();
     let waiting = tokio::spawn(async move { lock.acquire().await.expect("acquired") });
     wait_until_queued(observer, lease.key(), 1).await;
-    if observer.promises().fifo {
+    if observer.guarantees().fifo {
         // A connection that breaks before the reply has arrived fails the acquire.
         eventually(HANG, "the waiter knows its position", true, || async { awaited.ahead().is_some() }).await;
-    } else if observer.promises().wakes == Wakes::Poll {
+    } else if observer.guarantees().wakes == Wakes::Poll {
         // A second task shares the waiter's requests, and can name the holder only after the store has answered one.
         let wait = || awaited.acquire_within(Duration::from_millis(50));
         let is_answered = || async { wait().await.is_err_and(|error| error.what().contains("held by")) };

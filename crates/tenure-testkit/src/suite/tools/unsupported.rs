@@ -17,7 +17,7 @@ pub(crate) async fn assert_unsupported(h: &dyn Harness, need: Need) {
     let key = key("refused");
     let before = message_count_when_idle(h).await;
     let replies = match need {
-        Need::Shared => tries(tenure.rw_lock(&key).read()).await,
+        Need::Shared => tries(tenure.rw_lock(&key).read_lock()).await,
         Need::Permits => tries(tenure.semaphore(&key, 3).permits(1)).await,
         Need::Queue => return assert_waits_without_queue(h, &tenure, &key).await,
         Need::Converts => return assert_downgrade_rejected(h, &tenure, &key).await,
@@ -28,7 +28,7 @@ pub(crate) async fn assert_unsupported(h: &dyn Harness, need: Need) {
         assert_refused(
             &result.expect_err("the engine does not support it"),
             ErrorKind::Unsupported,
-            tenure.promises().engine,
+            tenure.guarantees().engine,
         );
     }
     assert_eq!(message_count_when_idle(h).await, before, "something was sent");
@@ -44,15 +44,15 @@ async fn assert_waits_without_queue(h: &dyn Harness, tenure: &Tenure, key: &Key)
     assert_eq!(busy_of(engine.claim(&waiting_request(key, LONG_TTL)).await).ahead, None);
     let waiting = acquiring(other.mutex(key).ttl(LONG_TTL));
     settle().await;
-    assert_eq!(tenure.look(key).await.expect("a view").waiters, []);
+    assert_eq!(tenure.inspect(key).await.expect("a view").waiters, []);
     release_and_assert_empty(h, pass_on(lease, waiting).await).await;
 }
 
 async fn assert_downgrade_rejected(h: &dyn Harness, tenure: &Tenure, key: &Key) {
-    if !tenure.promises().shared {
+    if !tenure.guarantees().shared {
         return;
     }
-    let writer = tenure.rw_lock(key).write().acquire().await.expect("acquired");
+    let writer = tenure.rw_lock(key).write_lock().acquire().await.expect("acquired");
     let error = writer.downgrade().await.expect_err("the engine does not support it");
     assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
     // The lease is released in the background.

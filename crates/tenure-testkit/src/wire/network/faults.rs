@@ -11,10 +11,10 @@ use tokio::time::{Instant, sleep};
 use super::{Network, Payload};
 use crate::judge::What;
 use crate::server::Data;
+use crate::wire::Deployment;
 use crate::wire::ledger::Cause;
 use crate::wire::plan::{Fault, pick};
 use crate::wire::store::{Change, Direction, Route};
-use crate::wire::{Deployment, lock};
 
 /// After its clock has jumped, a client's timers are late by up to this much.
 const TIMER_LAG: Duration = Duration::from_secs(1);
@@ -132,7 +132,7 @@ impl Network {
         tokio::spawn(async move {
             sleep(delay).await;
             if let Some(network) = network.upgrade() {
-                action(&mut lock(&network));
+                action(&mut network.lock());
             }
         });
     }
@@ -204,9 +204,9 @@ impl Network {
         if cause == Cause::DataLoss {
             self.ledger.data_losses.push(now);
         }
-        let slot_returns = lock(&self.store).slot_returns();
+        let slot_returns = self.store.lock().slot_returns();
         self.step(cause, |store| store.change(server, change));
-        if lock(&self.store).slot_returns() > slot_returns {
+        if self.store.lock().slot_returns() > slot_returns {
             self.ledger.slot_returns.push(now);
         }
     }

@@ -17,18 +17,18 @@ mod faults;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tenure::Moment;
+use tenure::unpoisoned::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, ReadHalf, WriteHalf};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep_until};
 
 use super::ledger::{Cause, Ledger, Span};
-use super::lock;
 use super::pause::ClientClock;
 use super::plan::Plan;
 use super::run::Tracing;
@@ -199,7 +199,7 @@ impl Network {
     fn log_payload(&mut self, route: Route, verb: &str, direction: Direction, payload: &Payload) {
         self.log(|network| {
             let what = match payload {
-                Payload::Messages(messages) => lock(&network.store).describe(direction, &messages.concat()),
+                Payload::Messages(messages) => network.store.lock().describe(direction, &messages.concat()),
                 Payload::Close => "the end of the connection".to_owned(),
             };
             format!("c{}-s{}#{} {verb} {what}", route.client, route.server, route.connection)
@@ -241,7 +241,7 @@ impl Network {
     }
 
     fn client_wrote(&mut self, route: Route, requests: Vec<Vec<u8>>) {
-        for owner in requests.iter().flat_map(|request| lock(&self.store).owners_in(request)) {
+        for owner in requests.iter().flat_map(|request| self.store.lock().owners_in(request)) {
             self.ledger.first_requests.entry((owner, route.connection)).or_insert(self.recorder.now());
         }
         self.send_all(route, Direction::ToServer, requests);
@@ -268,7 +268,7 @@ impl Network {
 
     fn close_at_server(&mut self, route: Route) {
         self.connections[route.connection].is_closed_by_server = true;
-        let closed = lock(&self.store).disconnect(route.connection);
+        let closed = self.store.lock().disconnect(route.connection);
         self.failure = self.failure.take().or(closed.err());
     }
 
@@ -280,7 +280,7 @@ impl Network {
         let rate = u32::try_from(self.plan.setup.store_rate).unwrap_or(u32::MAX);
         let now = self.recorder.now();
         self.store_time = (now.since(self.started) * rate / 1000).max(self.store_time + STEP_TIME);
-        let mut store = lock(&self.store);
+        let mut store = self.store.lock();
         store.set_time(self.store_time);
         let acted = act(&mut *store);
         let entries = store.entries();
@@ -347,16 +347,16 @@ async fn wait_until(time: Instant) {
 async fn read_from_client(network: Arc<Mutex<Network>>, route: Route, mut stream: ReadHalf<DuplexStream>) {
     let mut buffer = Vec::with_capacity(4096);
     while stream.read_buf(&mut buffer).await.is_ok_and(|count| count > 0) {
-        let mut network = lock(&network);
+        let mut network = network.lock();
         let mut requests = Vec::new();
-        while let Some(length) = lock(&network.store).request_length(&buffer) {
+        while let Some(length) = network.store.lock().request_length(&buffer) {
             let rest = buffer.split_off(length);
             requests.push(std::mem::replace(&mut buffer, rest));
         }
         network.client_wrote(route, requests);
         buffer.reserve(4096);
     }
-    lock(&network).client_closed(route);
+    network.lock().client_closed(route);
 }
 
 async fn deliver_to_server(
@@ -366,7 +366,7 @@ async fn deliver_to_server(
 ) {
     while let Some(Packet { arrives, payload }) = packets.recv().await {
         wait_until(arrives).await;
-        lock(&network).arrive(route, payload);
+        network.lock().arrive(route, payload);
     }
 }
 
@@ -389,6 +389,6 @@ async fn deliver_to_client(
         if written.is_err() {
             return;
         }
-        lock(&network).log_payload(route, "client gets", Direction::ToClient, &payload);
+        network.lock().log_payload(route, "client gets", Direction::ToClient, &payload);
     }
 }

@@ -61,7 +61,7 @@ pub(super) fn apply_to_hold(
             let should_retry = request.extension.is_none() || hold.settings.renewal;
             let mut delay = retry_interval(hold.ttl());
             // Connections and rows can become free at any moment, and other clients compete for them.
-            if error.is_crowded() || error.is_contended() {
+            if error.is_at_connection_limit() || error.is_contended() {
                 delay = delay.min(CONTENDED_RETRY_INTERVAL);
             }
             HoldStatus::Alive { renew_at: should_retry.then(|| now + delay) }

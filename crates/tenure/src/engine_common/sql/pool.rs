@@ -346,7 +346,7 @@ impl<D: Driver> Pool<D> {
         let (permit, is_spare) = interest.timeout(self.timeout, either).await.ok_or_else(timed_out)?;
         let permit = permit.ok_or_else(closed)?;
         match self.connection(interest).await {
-            Err(error) if is_spare && error.is_crowded() => {
+            Err(error) if is_spare && error.is_at_connection_limit() => {
                 drop(permit);
                 let permit =
                     interest.timeout(self.timeout, queued).await.and_then(Result::ok).ok_or(error)?;

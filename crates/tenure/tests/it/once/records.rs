@@ -26,7 +26,7 @@ async fn runs(once: &Once) -> bool {
 }
 
 async fn last_run(tenure: &Tenure, key: &str) -> Option<LastRun> {
-    LastRun::of(&tenure.look(key).await.unwrap())
+    tenure.inspect(key).await.unwrap().last_run()
 }
 
 #[tokio::test(start_paused = true)]
@@ -40,7 +40,7 @@ async fn run_records_the_outcome_of_the_job() {
     let retried = tokio::spawn(async move { job.retry_failed(true).run(async |_| Ok::<_, ()>(2)).await });
     assert!(matches!(retried.await.unwrap().unwrap(), JobOutcome::Succeeded(2)));
     assert_eq!(last_run(&tenure, "job").await.unwrap().state, RunState::Done);
-    assert!(tenure.look("job").await.unwrap().holders.is_empty());
+    assert!(tenure.inspect("job").await.unwrap().holders.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
@@ -86,7 +86,7 @@ async fn prune_deletes_the_expired_records_of_ended_and_dead_runs() {
     sleep(HOUR).await;
     assert_eq!(tenure.prune(HOUR * 720).await.unwrap().records, 2);
     for (key, is_kept) in [("ended", false), ("dead", false), ("longer", true)] {
-        assert_eq!(tenure.look(key).await.unwrap().note.is_some(), is_kept, "{key}");
+        assert_eq!(tenure.inspect(key).await.unwrap().note.is_some(), is_kept, "{key}");
     }
 }
 
@@ -202,7 +202,7 @@ async fn a_restart_under_a_new_owner_does_not_let_an_earlier_tick_run_again() {
     assert!(runs(&earlier).await);
     let ran = tokio::join!(runs(&later), async {
         sleep(ms(500)).await;
-        assert!(slow.look("job").await.unwrap().holders.is_empty());
+        assert!(slow.inspect("job").await.unwrap().holders.is_empty());
         runs(&earlier).await
     });
     assert_eq!(ran, (true, false));

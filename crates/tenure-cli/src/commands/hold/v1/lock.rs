@@ -138,7 +138,7 @@ impl LockRequest<'_> {
     }
 
     fn header(&self) -> EventHeader {
-        let engine = self.tenure.promises().engine;
+        let engine = self.tenure.guarantees().engine;
         EventHeader { id: self.id.clone(), at: json::now(), key: self.key().to_owned(), engine }
     }
 
@@ -153,7 +153,10 @@ impl LockRequest<'_> {
         Event::Granted {
             header: self.header(),
             token: self.token(held),
-            raw_token: held.fenced(self.key()).map(|lease| lease.raw_token().to_string()).unwrap_or_default(),
+            raw_token: held
+                .fenced(self.key())
+                .map(|lease| lease.token().raw().to_string())
+                .unwrap_or_default(),
             owner: held.of(self.key()).map(|lease| lease.owner().to_string()).unwrap_or_default(),
             ttl_ms: json::millis(ttl),
             valid_ms: json::millis(held.remaining()),

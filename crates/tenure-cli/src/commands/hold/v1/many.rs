@@ -80,7 +80,7 @@ impl Many {
         let mut closed = pin!(streams::closed(Watched::Output)?);
         let mut keyboard_signal = pin!(keyboard_signal(signals));
         let capabilities = Capabilities::new(1, &["hold", "release"], MAX_REQUEST_BYTES, MAX_HOLDS);
-        emit(|| Event::Ready { engine: self.tenure.promises().engine, capabilities }).await?;
+        emit(|| Event::Ready { engine: self.tenure.guarantees().engine, capabilities }).await?;
         let exit = loop {
             tokio::select! {
                 // Finished tasks are handled before requests, so that the next request can reuse their ids.

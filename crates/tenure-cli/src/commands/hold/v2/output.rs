@@ -5,11 +5,12 @@
 
 use std::io::{self, Write};
 use std::os::fd::AsFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use rustix::io::Errno;
 use serde::Serialize;
+use tenure::unpoisoned::Mutex;
 use tokio::net::unix::pipe;
 use tokio::sync::{Notify, watch};
 use tokio::time;
@@ -104,7 +105,7 @@ impl Output {
     }
 
     fn unwritten(&self) -> MutexGuard<'_, Vec<u8>> {
-        self.unwritten.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unwritten.lock()
     }
 
     async fn write_continuously(self: Arc<Self>) {

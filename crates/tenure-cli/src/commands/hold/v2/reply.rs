@@ -1,8 +1,9 @@
 //! The open requests, and the guarantee that each of them gets exactly one final event.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
+use tenure::unpoisoned::Mutex;
 use tokio::sync::mpsc;
 
 use super::event::{Event, Problem};
@@ -31,7 +32,7 @@ impl Table {
     }
 
     fn requests(&self) -> MutexGuard<'_, HashMap<Id, mpsc::UnboundedSender<Command>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 
     pub(super) fn len(&self) -> usize {

@@ -1,9 +1,9 @@
 //! Connects to the store when the first request needs it, and again after each failure.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use tenure::unpoisoned::Mutex;
 use tenure::{Error, ErrorKind, Moment, Tenure, testing};
 use tokio::sync::OnceCell;
 use tokio::time;
@@ -72,7 +72,7 @@ impl Store {
                 None => Box::pin(configured.client(if_unavailable)).await,
             },
             Store::Test { store, clients } => {
-                let mut clients = clients.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut clients = clients.lock();
                 Ok(clients.entry(number).or_insert_with(|| store.client()).clone())
             }
         }

@@ -3,7 +3,7 @@
 #
 #     scripts/check-python-install.sh [wheel|sdist|git]...    all three by default
 #
-# `cargo xtask package-tools` installs what the script needs. The git URL installs the last commit.
+# `cargo xtask package tools` installs what the script needs. The git URL installs the last commit.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 root=$PWD

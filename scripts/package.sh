@@ -4,7 +4,7 @@
 #     scripts/package.sh [x86_64|aarch64]
 #
 # The packages contain a statically linked command. They are an archive with manual pages and completions, a Debian package, an
-# image in OCI layout and a Python wheel. `cargo xtask package-tools` installs the Rust targets, C compilers, emulator and maturin that
+# image in OCI layout and a Python wheel. `cargo xtask package tools` installs the Rust targets, C compilers, emulator and maturin that
 # the script needs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -18,7 +18,7 @@ case $machine in
 esac
 maturin=target/package-tools/bin/maturin
 for program in $compiler "${emulator[@]}" dpkg-deb python3 $maturin; do
-    command -v "$program" >/dev/null || { printf 'package.sh: %s is missing; run cargo xtask package-tools\n' "$program" >&2 && exit 69; }
+    command -v "$program" >/dev/null || { printf 'package.sh: %s is missing; run cargo xtask package tools\n' "$program" >&2 && exit 69; }
 done
 
 target=$machine-unknown-linux-musl

@@ -12,79 +12,6 @@ cd "$(dirname "$0")/.."
 
 say() { printf 'test.sh: %s\n' "$*" >&2; }
 
-# Debian installs the PostgreSQL server outside the path, in a folder for each version.
-has_postgres() {
-    local program
-    for program in "${TENURE_POSTGRES_BIN:-}"/postgres /usr/lib/postgresql/*/bin/postgres; do
-        [ -x "$program" ] && return
-    done
-    return 1
-}
-
-# Some servers are in /usr/sbin, which is not on every user's path.
-has_server() { PATH="${TENURE_MARIADB_BIN:-/usr/sbin}:$PATH:/usr/local/sbin:/usr/sbin" command -v "$1" >/dev/null 2>&1; }
-
-# Prints the packages that the tests need and that are missing. Some packages start a system service on its
-# default port; the tests leave it alone and start their own servers.
-missing_packages() {
-    command -v cc >/dev/null 2>&1 || echo build-essential
-    command -v redis-server >/dev/null 2>&1 || echo redis-server
-    has_postgres || echo postgresql
-    has_server mariadbd || echo mariadb-server
-    has_server pgbouncer || echo pgbouncer
-    command -v etcd >/dev/null 2>&1 || echo etcd-server
-    command -v etcdctl >/dev/null 2>&1 || echo etcd-client
-    [ -e "${TENURE_ZOOKEEPER_JAR:-/usr/share/java/zookeeper.jar}" ] || echo zookeeper
-    command -v javac >/dev/null 2>&1 || echo default-jdk-headless
-    [ -e /usr/share/java/curator-recipes.jar ] || echo libcurator-recipes-java
-    /usr/bin/python3 -c 'import kazoo' >/dev/null 2>&1 || echo python3-kazoo
-    /usr/bin/python3 -c 'import yaml' >/dev/null 2>&1 || echo python3-yaml
-    /usr/bin/python3 -c 'import ensurepip' >/dev/null 2>&1 || echo python3-venv
-    command -v systemd-analyze >/dev/null 2>&1 || echo systemd
-    [ -z "${TENURE_NIGHT:-}" ] || command -v chromium >/dev/null 2>&1 || echo chromium
-    [ -z "${TENURE_NIGHT:-}" ] || command -v valgrind >/dev/null 2>&1 || echo valgrind
-    [ -z "${TENURE_NIGHT:-}" ] || command -v mvn >/dev/null 2>&1 || echo maven
-    [ -z "${TENURE_NIGHT:-}" ] || [ -e /usr/lib/uwsgi/plugins/python3_plugin.so ] || echo uwsgi-plugin-python3
-    command -v node >/dev/null 2>&1 || echo nodejs
-    command -v npm >/dev/null 2>&1 || echo npm
-    command -v git >/dev/null 2>&1 || echo git
-    command -v curl >/dev/null 2>&1 || echo curl
-    has_server ip || echo iproute2
-    command -v tmux >/dev/null 2>&1 || echo tmux
-    command -v faketime >/dev/null 2>&1 || echo faketime
-    command -v python3 >/dev/null 2>&1 || echo python3
-    command -v go >/dev/null 2>&1 || echo golang-go
-    [ -e /etc/ssl/certs/ca-certificates.crt ] || echo ca-certificates
-}
-
-as_root() {
-    if [ "$(id -u)" = 0 ]; then
-        "$@"
-    elif command -v sudo >/dev/null 2>&1; then
-        sudo "$@"
-    else
-        say "this command must run as root, but sudo was not found: $*"
-        return 1
-    fi
-}
-
-install_packages() {
-    local packages
-    mapfile -t packages < <(missing_packages)
-    if [ ${#packages[@]} -eq 0 ]; then
-        return
-    fi
-    if ! command -v apt-get >/dev/null 2>&1; then
-        say "apt-get was not found; install the equivalents of these Debian packages: ${packages[*]}"
-        return 1
-    fi
-    say "installing ${packages[*]}"
-    # apt-get fails instead of waiting if a concurrent run of this script is using it.
-    local apt=(flock --close scripts/test.sh env DEBIAN_FRONTEND=noninteractive apt-get)
-    as_root "${apt[@]}" update -q </dev/null
-    as_root "${apt[@]}" install -q -y --no-install-recommends "${packages[@]}" </dev/null
-}
-
 find_cargo() {
     command -v cargo >/dev/null 2>&1 && return
     PATH="${CARGO_HOME:-$HOME/.cargo}/bin:$PATH"
@@ -142,7 +69,12 @@ clean_up() {
 
 find_cargo
 begun=$SECONDS
-install_packages
+nightly_targets='--test[ =](nightly|peers|languages)'
+if [ -n "${TENURE_NIGHT:-}${TENURE_CLOUD:-}" ] || [[ $* =~ $nightly_targets ]]; then
+    scripts/packages.sh nightly
+else
+    scripts/packages.sh quick
+fi
 packages=$((SECONDS - begun))
 
 log= folder=
@@ -156,7 +88,7 @@ while [ $# -gt 0 ] && [ "$1" != -- ]; do
     if [ "$1" = --no-run ]; then run=no; else cargo_arguments+=("$1"); fi
     shift
 done
-# All features, with one TLS provider. xtask/src/checks.rs lints the same ones.
+# All features, with one TLS provider. A test in xtask/src/check.rs keeps the linted ones equal.
 features=tenure/full,tenure/tls-ring,tenure-cli/lab
 exclusions=()
 if [ -n "${TENURE_CLOUD:-}" ]; then

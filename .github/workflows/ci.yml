@@ -23,7 +23,7 @@ jobs:
         with:
           # The nightly tests build released versions from the history.
           fetch-depth: 0
-      - run: cargo xtask ci
+      - run: .ci/run
       # A new checkout has no results, so this runs every part. It ends with their table.
       - run: cargo xtask nightly
         if: github.event_name == 'schedule'
@@ -37,4 +37,4 @@ jobs:
         with:
           path: ~/.cache/tenure
           key: cargo-deny-${{ hashFiles('scripts/cargo-deny.sh') }}
-      - run: scripts/cargo-deny.sh licenses sources advisories
+      - run: cargo xtask check licenses advisories

@@ -13,7 +13,7 @@ jobs:
         machine: [x86_64, aarch64]
     steps:
       - uses: actions/checkout@v4
-      - run: cargo xtask package-tools
+      - run: cargo xtask package tools
       - run: cargo xtask package ${{ matrix.machine }}
       - uses: actions/upload-artifact@v4
         with:

@@ -1,4 +1,4 @@
-//! Checks what the dependencies cost Tenure's users: the Rust version that they require, their number and their licenses.
+//! Checks what the dependencies cost Tenure's users: the Rust version that they require and their number.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -6,17 +6,10 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::process::{Step, output};
+use crate::process::output;
 
 /// The maximum number of crates that a feature of the library may add to a program.
 const MAX_CRATES: [(&str, usize); 2] = [("redis", 45), ("redis-plain", 35)];
-
-/// Returns the step that checks licenses and sources.
-///
-/// Security advisories need access to GitHub, so only the CI workflow checks them.
-pub(crate) fn cargo_deny() -> Step {
-    Step::new("scripts/cargo-deny.sh", &["licenses", "sources"])
-}
 
 /// Checks the Rust version of every package in `Cargo.lock`, and the limits in [`MAX_CRATES`].
 pub(crate) fn violations(root: &Path) -> Result<Vec<String>, String> {

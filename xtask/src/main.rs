@@ -1,10 +1,11 @@
 //! The development tasks of this repository. Run them with `cargo xtask TASK`.
 
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 mod bench;
-mod checks;
+mod check;
 mod dependencies;
 mod nightly;
 mod package;
@@ -12,29 +13,20 @@ mod process;
 mod steady;
 mod tidy;
 
+use self::process::{Step, clean_command, run_steps};
+
 const HELP: &str = "\
 Usage: cargo xtask TASK
 
-Tests:
-  ci                 Run the quick tests and then the checks, as CI does
-  nightly [PART...]  Run the nightly parts that have not passed on this commit, or these (see `nightly --help`)
-  nightly FILTER     Run the nightly tests whose names contain FILTER
-  nightly --status   Print each nightly part with its commit, result and duration
-  steady [--runs N]  Run the quick tests N times under CPU and disk load [default: 10]
+  ci        Run the quick tests and the checks, as CI does
+  check     Run the linters, or other checks
+  nightly   Run the slow tests, in parts
+  store     Start a temporary store, and run a command with its URL
+  download  Download another server version, and run a command that uses it
+  bench     Measure Tenure against other libraries and the servers' baselines
+  package   Build the release packages
 
-Checks:
-  checks             Check formatting, lints, feature sets, Python, tidy and dependencies
-  docs               Build the API documentation, and fail on its warnings
-  tidy               Check links, the library's layers, and the other rules that clippy does not cover
-  dependencies       Check the Rust version that the dependencies require, and their number
-  licenses           Check the licenses and sources of the dependencies with cargo-deny
-
-Benchmarks:
-  bench SUBCOMMAND   Run a benchmark (see `bench --help`)
-
-Packages:
-  package [ARCH]     Build the packages for x86_64 or aarch64 in target/package [default: x86_64]
-  package-tools      Install the tools that `package` needs (requires root on Debian)
+`cargo xtask TASK --help` describes the arguments of a task.
 ";
 
 /// The exit status for an invalid command line (`EX_USAGE`).
@@ -44,30 +36,24 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let root = root();
     let outcome = match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        ["ci"] => checks::ci(&root),
-        ["nightly", "--help" | "-h"] => {
-            print!("{}", nightly::HELP);
-            Ok(())
+        ["help" | "--help" | "-h"] | ["ci", "--help" | "-h"] => print_help(HELP),
+        ["check", "--help" | "-h"] => print_help(check::HELP),
+        ["nightly", "--help" | "-h"] => print_help(nightly::HELP),
+        ["package", "--help" | "-h"] => print_help(package::HELP),
+        ["ci"] => {
+            run_steps(&root, &[Step::new("scripts/test.sh", &[])]).and_then(|()| check::run(&root, &[]))
         }
+        ["check", ref names @ ..] => check::run(&root, names),
         ["nightly", ref arguments @ ..] => nightly::run(&root, arguments),
-        ["steady"] => steady::run(&root, 10),
-        ["steady", "--runs", runs] => parse_runs(runs).and_then(|runs| steady::run(&root, runs)),
-        ["checks"] => checks::run(&root),
-        ["docs"] => process::run_steps(&root, &[checks::rustdoc()]),
-        ["tidy"] => tidy::violations(&root).and_then(require_none),
-        ["dependencies"] => dependencies::violations(&root).and_then(require_none),
-        ["licenses" | "licences"] => process::run_steps(&root, &[dependencies::cargo_deny()]),
+        ["download", ref arguments @ ..] => download(&root, arguments),
         ["bench", ref arguments @ ..] => bench::run(&root, arguments),
         ["package"] => package::build(&root, "x86_64"),
+        // The installation page of released versions has the second form.
+        ["package", "tools"] | ["package-tools"] => package::install_tools(&root),
         ["package", architecture] => package::build(&root, architecture),
-        ["package-tools"] => package::install_tools(&root),
         // xtask starts itself with the next two tasks.
         [steady::CPU_LOAD_TASK] => steady::generate_cpu_load(),
         [steady::DISK_LOAD_TASK] => steady::generate_disk_load().map_err(|error| error.to_string()),
-        ["help" | "--help" | "-h"] => {
-            print!("{HELP}");
-            Ok(())
-        }
         _ => {
             eprint!("{HELP}");
             return ExitCode::from(USAGE_STATUS);
@@ -82,23 +68,19 @@ fn main() -> ExitCode {
     }
 }
 
-fn parse_runs(text: &str) -> Result<u32, String> {
-    match text.parse() {
-        Ok(runs) if runs > 0 => Ok(runs),
-        _ => Err(format!("--runs must be a positive integer, but is {text}")),
-    }
+fn print_help(text: &str) -> Result<(), String> {
+    print!("{text}");
+    Ok(())
+}
+
+/// Replaces this process, so that the caller gets the command's own exit status.
+fn download(root: &Path, arguments: &[&str]) -> Result<(), String> {
+    let error = clean_command(root.join("scripts/download.sh")).args(arguments).exec();
+    Err(format!("scripts/download.sh: {error}"))
 }
 
 /// Returns the root of the workspace.
 fn root() -> PathBuf {
     let xtask = Path::new(env!("CARGO_MANIFEST_DIR"));
     xtask.parent().unwrap_or(xtask).to_owned()
-}
-
-/// Turns violations into an error that lists one per line.
-fn require_none(violations: Vec<String>) -> Result<(), String> {
-    if violations.is_empty() {
-        return Ok(());
-    }
-    Err(format!("{}\nviolations: {}", violations.join("\n"), violations.len()))
 }

@@ -4,6 +4,13 @@ use std::path::Path;
 
 use crate::process::{Step, run_steps};
 
+pub(crate) const HELP: &str = "\
+Usage: cargo xtask package [x86_64 | aarch64 | tools]
+
+  x86_64, aarch64  Build the packages in target/package, and take a lock with each [default: x86_64]
+  tools            Install what that needs (requires root on Debian)
+";
+
 /// Builds the packages for one architecture. Once the tools are installed, this needs no network.
 pub(crate) fn build(root: &Path, architecture: &str) -> Result<(), String> {
     run_steps(root, &[Step::new("scripts/package.sh", &[architecture])])

@@ -32,7 +32,7 @@ pub(super) fn steps(root: &Path, filter: &str) -> Vec<Step> {
     let servers = downloaded_servers(root);
     steps.extend(servers.iter().filter(|server| server.engine == filter).map(|server| server.tests()));
     if filter == "redis" {
-        steps.push(Step::cargo(&["xtask", "instructions"]));
+        steps.push(Step::cargo(&["xtask", "bench", "instructions"]));
         steps.extend(REDIS_VERSIONS.map(suite_on_redis_version));
     }
     if CLOUD_MODULES.contains(&filter) {

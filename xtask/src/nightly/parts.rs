@@ -13,7 +13,6 @@ use super::steps::{
     with_cloud_engines,
 };
 use crate::process::Step;
-use crate::{checks, dependencies};
 
 /// The parts whose tests run one at a time, because they use all cores or depend on TTLs below a second.
 const SERIAL_PARTS: [(&str, &[&str]); 5] = [
@@ -165,7 +164,7 @@ fn other_test_parts(root: &Path) -> Vec<Part> {
         ("core-simulation".to_owned(), simulators.take(simulation(), &["sim::"])),
     ];
     for version in REDIS_VERSIONS {
-        steps.push((format!("on-{}", version.join("-")), suite_on_redis_version(version)));
+        steps.push((format!("on-{version}"), suite_on_redis_version(version)));
     }
     for server in downloaded_servers(root) {
         steps.push((format!("on-{}", server.name), server.tests()));
@@ -215,7 +214,9 @@ fn cloud_parts() -> Vec<Part> {
 }
 
 fn check_parts() -> Vec<Part> {
-    let part = |name: &str, step: Step| Part::new(name, Sharing::Default, [step]);
+    let check = |name: &str| {
+        Part::new(&format!("check-{name}"), Sharing::Default, [Step::cargo(&["xtask", "check", name])])
+    };
     // These builds write the same files, and use all cores.
     let python = |way: &str| {
         Part::new(
@@ -226,19 +227,16 @@ fn check_parts() -> Vec<Part> {
     };
     vec![
         Part::new("install-semver", Sharing::Alone, [Step::new("scripts/check-semver.sh", &["install"])]),
-        Part::new("install-package-tools", Sharing::Alone, [Step::cargo(&["xtask", "package-tools"])]),
-        part("check-semver", Step::new("scripts/check-semver.sh", &[])),
-        part("check-docs", checks::rustdoc()),
-        part("check-licenses", dependencies::cargo_deny()),
-        part(
-            "check-targets",
-            Step::new("scripts/check-targets.sh", &["daily,etcd,mysql,postgres,redis,zookeeper"]),
-        ),
+        Part::new("install-package-tools", Sharing::Alone, [Step::cargo(&["xtask", "package", "tools"])]),
+        check("semver"),
+        check("docs"),
+        check("licenses"),
+        check("targets"),
         python("wheel"),
         python("sdist"),
         python("git"),
         // Both copy the benchmark's program, which they build with different features, from the same path.
-        Part::new("check-instructions", Sharing::Alone, [Step::cargo(&["xtask", "instructions"])]),
-        Part::new("check-bench", Sharing::Alone, [Step::new("scripts/check-bench.sh", &["lints"])]),
+        Part::new("check-instructions", Sharing::Alone, [Step::cargo(&["xtask", "bench", "instructions"])]),
+        Part::new("check-bench", Sharing::Alone, [Step::cargo(&["xtask", "bench", "check", "lints"])]),
     ]
 }

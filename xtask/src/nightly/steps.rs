@@ -1,10 +1,11 @@
 //! The steps that both the parts and a filtered run consist of.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use crate::process::Step;
 
 const TEST_SCRIPT: &str = "scripts/test.sh";
+const DOWNLOAD_SCRIPT: &str = "scripts/download.sh";
 
 /// The names of the engines in the conformance suite. A test whose name contains two of them belongs to the earlier one.
 pub(super) const SUITE_ENGINES: [&str; 10] =
@@ -16,9 +17,9 @@ pub(super) const CLOUD_ENGINES: [&str; 2] = ["kubernetes", "s3"];
 /// The released versions whose programs the tests run.
 pub(super) const RELEASES: [&str; 2] = ["bd52f63", "ec28f570"];
 
-/// The versions of Redis and Valkey on which the suite also runs. `scripts/servers.sh` downloads them.
-pub(super) const REDIS_VERSIONS: [[&str; 2]; 5] =
-    [["redis", "6.2"], ["redis", "7.2"], ["redis", "8.0"], ["valkey", "8.1"], ["valkey", "9.1"]];
+/// The versions of Redis and Valkey on which the suite also runs.
+pub(super) const REDIS_VERSIONS: [&str; 5] =
+    ["redis-6.2", "redis-7.2", "redis-8.0", "valkey-8.1", "valkey-9.1"];
 
 pub(super) const ONE_THREAD: [&str; 2] = ["--test-threads", "1"];
 
@@ -56,7 +57,7 @@ pub(super) fn timed_tests(target: &str) -> Step {
 
 /// Returns a step that passes `arguments` to the test script, with the [`CLOUD_ENGINES`] and their servers.
 pub(super) fn with_cloud_engines(arguments: &[&str]) -> Step {
-    Step::new("scripts/servers-cloud.sh", &[TEST_SCRIPT, "--workspace"])
+    Step::new(DOWNLOAD_SCRIPT, &["cloud", TEST_SCRIPT, "--workspace"])
         .args(arguments)
         .env("TENURE_CLOUD", "1")
         .env("RUST_TEST_THREADS", &variable_or("RUST_TEST_THREADS", "4"))
@@ -67,57 +68,53 @@ pub(super) fn build_release(commit: &str) -> Step {
     Step::new("scripts/released.sh", &["build", commit])
 }
 
-pub(super) fn suite_on_redis_version(version: [&str; 2]) -> Step {
+pub(super) fn suite_on_redis_version(version: &str) -> Step {
     let suite = [TEST_SCRIPT, "--workspace", "--test", "suite", "--", "redis"];
-    Step::new("scripts/servers.sh", &version).args(&suite)
+    Step::new(DOWNLOAD_SCRIPT, &[version]).args(&suite)
 }
 
 pub(super) fn variable_or(name: &str, default: &str) -> String {
     std::env::var(name).unwrap_or_else(|_| default.to_owned())
 }
 
-/// A server version that one of the scripts has put into `target/servers`.
+/// A server version that `cargo xtask download` has put into `target/servers`.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Server {
     pub(super) engine: &'static str,
-    /// The environment variable that makes the tests use `path`.
-    variable: &'static str,
-    path: PathBuf,
-    /// The name of its file or folder, such as `etcd-3.7.4`.
+    /// The name of its folder, such as `etcd-3.7.4`.
     pub(super) name: String,
 }
 
 impl Server {
-    /// Recognizes a file or folder named `SERVER-VERSION`.
-    fn at(path: PathBuf) -> Option<Server> {
-        let name = path.file_name()?.to_str()?.to_owned();
-        let (engine, variable, path) = match name.split_once('-')?.0 {
-            "mysql" => ("mysql", "TENURE_MARIADB_BIN", path.join("bin")),
-            "postgres" => ("postgres", "TENURE_POSTGRES_BIN", path.join("bin")),
-            "etcd" => ("etcd", "TENURE_ETCD", path),
-            "zookeeper" => ("zookeeper", "TENURE_ZOOKEEPER_JAR", path.join("zookeeper.jar")),
-            _ => return None,
-        };
-        Some(Server { engine, variable, path, name })
+    /// Recognizes a complete download named `ENGINE-VERSION`.
+    fn at(folder: &Path) -> Option<Server> {
+        let name = folder.file_name()?.to_str()?.to_owned();
+        let engine =
+            ["etcd", "mysql", "postgres", "zookeeper"].into_iter().find(|engine| name.starts_with(engine))?;
+        folder.join("complete").exists().then_some(Server { engine, name })
     }
 
     pub(super) fn tests(&self) -> Step {
-        let mut step = tests(&["suite", "it"]).args(&[self.engine]);
+        let mut step = Step::new(DOWNLOAD_SCRIPT, &[&self.name, TEST_SCRIPT]).args(&[
+            "--workspace",
+            "--test",
+            "suite",
+            "--test",
+            "it",
+            "--",
+            self.engine,
+        ]);
         // The downloaded databases were built without TLS, or support only obsolete versions of it.
         if matches!(self.engine, "mysql" | "postgres") {
             step = step.args(&["--skip", "tls"]);
         }
-        step.env(self.variable, &self.path.to_string_lossy())
+        step
     }
 }
 
 pub(super) fn downloaded_servers(root: &Path) -> Vec<Server> {
     let Ok(entries) = std::fs::read_dir(root.join("target/servers")) else { return Vec::new() };
-    let mut servers: Vec<Server> = entries
-        .flatten()
-        .filter_map(|entry| Server::at(entry.path()))
-        .filter(|server| server.path.exists())
-        .collect();
+    let mut servers: Vec<Server> = entries.flatten().filter_map(|entry| Server::at(&entry.path())).collect();
     servers.sort();
     servers
 }

@@ -267,7 +267,7 @@ fn a_filter_that_names_an_engine_runs_all_its_checks() {
     let has_step = |filter: &str, text: &str| {
         filter::steps(&crate::root(), filter).iter().any(|step| step.to_string().contains(text))
     };
-    for text in ["TENURE_FIGURES=1", "--test languages -- redis", "xtask instructions", "valkey 8.1"] {
+    for text in ["TENURE_FIGURES=1", "--test languages -- redis", "bench instructions", "valkey-8.1"] {
         assert!(has_step("redis", text), "{text}");
     }
     assert!(has_step("s3", "--test suite_s3 --test s3") && has_step("s3", "--test cloud -- s3"));

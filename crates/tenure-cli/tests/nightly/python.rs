@@ -83,7 +83,7 @@ PYTHONPATH=$root/python/src:$root/python/tests TENURE_URL=$1 \
 #[test]
 fn its_tests_pass_on_free_threaded_python() {
     let script = r#"
-python=$("$root/scripts/servers-python.sh")
+python=$("$root/scripts/download.sh" python printenv TENURE_FREE_THREADED_PYTHON)
 export PYTHON_GIL=0 PYTHONPATH=$root/python/src TENURE_URL=$1
 "$python" -c 'import sys, tenure; assert not sys._is_gil_enabled(), "the GIL is enabled"'
 "$python" -W error -m unittest discover -s "$root/python/tests""#;

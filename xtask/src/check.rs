@@ -1,0 +1,132 @@
+//! `cargo xtask check`: the checks that are not tests.
+
+use std::path::Path;
+
+use crate::process::{Step, merge_errors, run_steps};
+use crate::{bench, dependencies, steady, tidy};
+
+pub(crate) const HELP: &str = "\
+Usage: cargo xtask check [NAME...]
+
+By default, run the checks of CI:
+  clippy        Lint all features, small feature sets, and the library's use of clocks and random numbers
+  tidy          Check links, layers, comment widths and the other rules that clippy does not cover
+  dependencies  Check the Rust version that the dependencies require, and their number
+  format        Check the formatting of the Rust code
+  python        Lint and type-check the Python code
+  node          Lint the Node example
+
+The nightly run also has these:
+  docs          Build the API documentation, and fail on its warnings
+  semver        Compare the public API and the features with those of the last release
+  licenses      Check the licenses and sources of the dependencies
+  targets       Check that the library compiles for macOS and musl
+
+These run only on demand:
+  advisories    Look for security advisories on the dependencies (requires access to GitHub)
+  flakes[=N]    Run the quick tests N times under CPU and disk load, and list the failures [default: 10]
+";
+
+/// Selects all features, with one TLS provider.
+const ALL_FEATURES: [&str; 3] = [
+    "--no-default-features",
+    "--features=tenure/full,tenure/tls-ring,tenure-cli/lab",
+    "--features=tenure-cli/kubernetes,tenure-cli/s3,tenure-testkit/s3",
+];
+
+/// The small feature sets with which the library is also linted.
+const SMALL_FEATURE_SETS: [&[&str]; 3] = [&[], &["--features", "redis-plain"], &["--features", "sqlite"]];
+
+/// Runs the named checks, or those of CI. It continues after a failure, so that one run reports all failures.
+pub(crate) fn run(root: &Path, names: &[&str]) -> Result<(), String> {
+    if !names.is_empty() {
+        return merge_errors(names.iter().map(|name| run_one(root, name)));
+    }
+    // Cargo locks its target folder, but the other tools can run alongside it.
+    std::thread::scope(|scope| {
+        let others = scope.spawn(|| run(root, &["format", "python", "node"]));
+        let with_cargo = run(root, &["clippy", "tidy", "dependencies"]);
+        merge_errors([with_cargo, others.join().expect("checks do not panic")])
+    })
+}
+
+fn run_one(root: &Path, name: &str) -> Result<(), String> {
+    let script = |path: &str, arguments: &[&str]| run_steps(root, &[Step::new(path, arguments)]);
+    let linter = |path: &str| script("scripts/packages.sh", &["linters"]).and_then(|()| script(path, &[]));
+    if let Some(runs) = name.strip_prefix("flakes=") {
+        return steady::run(root, parse_runs(runs)?);
+    }
+    match name {
+        "clippy" => run_steps(root, &clippy(root)),
+        "tidy" => require_none(tidy::violations(root)?),
+        "dependencies" => require_none(dependencies::violations(root)?),
+        "format" => merge_errors([
+            run_steps(root, &[Step::cargo(&["fmt", "--all", "--check"])]),
+            bench::run(root, &["check", "format"]),
+        ]),
+        "python" => linter("scripts/check-python.sh"),
+        "node" => linter("scripts/check-node.sh"),
+        "docs" => run_steps(root, &[rustdoc()]),
+        "semver" => script("scripts/check-semver.sh", &[]),
+        "licenses" => script("scripts/cargo-deny.sh", &["licenses", "sources"]),
+        "targets" => script("scripts/check-targets.sh", &["daily,etcd,mysql,postgres,redis,zookeeper"]),
+        "advisories" => script("scripts/cargo-deny.sh", &["advisories"]),
+        "flakes" => steady::run(root, 10),
+        _ => Err(format!("there is no check named {name}; `cargo xtask check --help` lists them")),
+    }
+}
+
+fn clippy(root: &Path) -> Vec<Step> {
+    let workspace =
+        |targets| Step::cargo(&["clippy", "--workspace", "--locked", targets]).args(&ALL_FEATURES);
+    // An example of the library selects no other crate, while `--workspace` keeps the features of the dependencies.
+    let determinism = root.join("xtask/determinism");
+    let mut steps = vec![
+        workspace("--example=fenced_write").env("CLIPPY_CONF_DIR", &determinism.to_string_lossy()),
+        workspace("--all-targets"),
+        // `--all-targets` omits the targets with `test = false`: the conformance suite and the nightly tests.
+        workspace("--test=*"),
+    ];
+    for features in SMALL_FEATURE_SETS {
+        let library =
+            Step::cargo(&["clippy", "--package", "tenure", "--lib", "--locked", "--no-default-features"]);
+        steps.push(library.args(features));
+    }
+    steps.into_iter().map(|step| step.args(&["--", "-Dwarnings"])).collect()
+}
+
+fn rustdoc() -> Step {
+    // With `--examples`, the dependencies have the same features as in the lint run, so they are not checked again.
+    let rustdoc = Step::cargo(&["doc", "--workspace", "--lib", "--examples", "--no-deps", "--locked"]);
+    rustdoc.args(&ALL_FEATURES).env("RUSTDOCFLAGS", "-Dwarnings")
+}
+
+fn parse_runs(text: &str) -> Result<u32, String> {
+    match text.parse() {
+        Ok(runs) if runs > 0 => Ok(runs),
+        _ => Err(format!("the number of runs must be a positive integer, but is {text}")),
+    }
+}
+
+/// Turns violations into an error that lists one per line.
+fn require_none(violations: Vec<String>) -> Result<(), String> {
+    if violations.is_empty() {
+        return Ok(());
+    }
+    Err(format!("{}\nviolations: {}", violations.join("\n"), violations.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_tests_and_the_lints_use_the_same_features() {
+        let script = include_str!("../../scripts/test.sh");
+        let tested = script.lines().filter_map(|line| line.trim().strip_prefix("features"));
+        let tested: Vec<&str> = tested.map(|list| list.trim_start_matches(['+', '=', ','])).collect();
+        let linted: Vec<&str> =
+            ALL_FEATURES.iter().filter_map(|option| option.strip_prefix("--features=")).collect();
+        assert_eq!(tested, linted);
+    }
+}

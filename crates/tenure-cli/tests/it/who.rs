@@ -209,6 +209,6 @@ fn a_watch_exits_when_the_store_does_not_respond() {
     watch.json();
     bench.server.pause().unwrap();
     let end = watch.exits(69);
-    assert!(end.err.starts_with("tenure: look \"k\" on redis: "), "{end:?}");
+    assert!(end.err.starts_with("tenure: inspect \"k\" on redis: "), "{end:?}");
     bench.server.resume().unwrap();
 }

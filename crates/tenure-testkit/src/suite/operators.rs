@@ -174,13 +174,13 @@ async fn r12_errors_name_the_operation(h) {
     let engine = tenure.guarantees().engine;
     let error = tenure.inspect("a\nb").await.expect_err("the key is invalid");
     assert_eq!(error.kind(), ErrorKind::Invalid);
-    assert!(error.to_string().starts_with(&format!("look on {engine}: ")), "{error}");
+    assert!(error.to_string().starts_with(&format!("inspect on {engine}: ")), "{error}");
     let seen = tenure.inspect(&key).await.expect("a view");
     let closed = tenure.clone();
     tenure.close().await.expect("closed");
     let errors = [
-        ("look", closed.inspect(&key).await.map(drop)),
-        ("held", closed.list_held("", 1).await.map(drop)),
+        ("inspect", closed.inspect(&key).await.map(drop)),
+        ("list_held", closed.list_held("", 1).await.map(drop)),
         ("force_release", closed.force_release(&key, &seen.holders).await.map(drop)),
     ];
     for (operation, result) in errors {

@@ -45,11 +45,6 @@ fn every_quick_case_runs_each_time_on_an_engine_that_can() {
 #[test]
 fn every_engine_of_the_library_is_a_contender() {
     let mut engines = names_in("../tenure/src/engine");
-    for shared in
-        "admission batch credentials dial driver events hand_over interest mailboxes ordered registry renewal_check renewal_connections request_slots simulated_network sql tls update url".split(' ')
-    {
-        assert!(engines.remove(shared), "{shared} is not there");
-    }
     // The quick tests do not build S3, so it runs the suite in a target of its own.
     assert!(engines.remove("s3") && names_in("tests/s3").contains("suite"));
     for engine in engines {

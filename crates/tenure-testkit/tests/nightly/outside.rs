@@ -137,6 +137,10 @@ fn run_programs_of(commit: &str, skipped: &[&str]) {
     // This test compares the library with the released documentation, which lacks the metrics that were added since.
     let mut words =
         vec!["test", "--quiet", "--examples", "--test", "it", "--", "--skip", "metrics::golden_page"];
+    // This test, under either name, compares a whole message whose wording has changed. Its current version checks the
+    // same delays.
+    words.extend(["--skip", "retry::tries_and_pauses_are_as_said"]);
+    words.extend(["--skip", "retry::attempts_and_delays_follow_the_policy"]);
     words.extend(skipped.iter().flat_map(|name| ["--skip", name]));
     package.cargo(&words);
 }

@@ -61,7 +61,7 @@ pub struct LeaseSet {
 /// What has blocked an attempt.
 enum Blocked {
     /// The lock at this index is held.
-    Lock(usize, BusyLock),
+    Lock(usize, Error),
     /// All numbered slots are taken.
     Slots,
 }
@@ -206,9 +206,7 @@ impl LockSet {
         loop {
             let last = match self.attempt().await {
                 Ok(Ok(leases)) => return Ok(leases),
-                Ok(Err(Blocked::Lock(index, busy))) => {
-                    locks[index].with_context("acquire_retrying", busy.into_error())
-                }
+                Ok(Err(Blocked::Lock(index, error))) => locks[index].with_context("acquire_retrying", error),
                 Ok(Err(Blocked::Slots)) => locks[0].with_context("acquire_retrying", slot::all_taken()),
                 Err(error) if error.is_unavailable() => error,
                 Err(error) => return Err(error),
@@ -227,7 +225,8 @@ impl LockSet {
             self.current_index.store(current_index, Ordering::Relaxed);
             let next = match locks.get(current_index) {
                 Some(lock) => {
-                    let blocked = |busy| Blocked::Lock(current_index, busy);
+                    // The holder may change while the earlier locks are released, so the error is built now.
+                    let blocked = |busy: BusyLock| Blocked::Lock(current_index, busy.into_error());
                     lock.try_once().await.map(|attempt| attempt.map_err(blocked))
                 }
                 None => locks[0].try_acquire_slot().await.map(|slot| slot.ok_or(Blocked::Slots)),

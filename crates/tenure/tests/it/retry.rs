@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure::{ErrorKind, Retry, connect_retrying};
+use tenure::{ErrorKind, Retry};
 use tokio::time::Instant;
 
 use crate::support::{another, client, ms, two_clients, waiters};

@@ -30,8 +30,12 @@ async fn r23_the_reads_of_waiters_are_bounded() {
     let locks: Vec<_> = keys.iter().map(|key| reader.rw_lock(key).read_lock().ttl(LONG)).collect();
     let reads = tokio::spawn(try_join_all(locks.iter().map(|lock| lock.acquire())));
     until("all readers wait", HANG, async || locks.iter().all(|lock| lock.ahead().is_some())).await;
-    drop(writes);
-
-    let _leases = reads.await.unwrap().unwrap();
+    // Each waiter first has its watch confirmed, and then reads. A few round trips cover both.
+    for key in &keys[..5] {
+        reader.inspect(key).await.unwrap();
+    }
     assert!(relay.peak_calls() <= MAX_CALLS, "{} concurrent calls", relay.peak_calls());
+
+    drop(writes);
+    assert_eq!(reads.await.unwrap().unwrap().len(), KEYS);
 }

@@ -55,10 +55,10 @@ impl Outage {
     }
 }
 
-/// Runs an acquisition. If the store is unavailable, single attempts fail immediately, and other tasks after `limit`.
+/// Runs an acquisition. If the store is unavailable, single attempts fail immediately, and other tasks after `max_wait`.
 pub(super) async fn acquire_through_outage(
     acquisition: &Acquisition<'_, LocalQueue>,
-    limit: Duration,
+    max_wait: Duration,
 ) -> Result<Outcome> {
     let Acquisition { core, waiters: queue, .. } = acquisition;
     let error = tokio::select! {
@@ -70,7 +70,7 @@ pub(super) async fn acquire_through_outage(
         never = fail_overdue_waiters(core, queue) => match never {},
     };
     let now = core.background.now();
-    record_failure(queue, &error, now + limit);
+    record_failure(queue, &error, now + max_wait);
     let retry_at = now + core.background.jitter(MAX_RETRY_DELAY / 2..MAX_RETRY_DELAY);
     tokio::select! {
         biased;

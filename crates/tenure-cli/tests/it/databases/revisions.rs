@@ -85,6 +85,26 @@ fn an_older_init_is_noticed_on_postgres() {
 }
 
 #[test]
+fn routines_with_other_comments_are_current() {
+    let script_with_other_comments = |url: &str| {
+        let script = tenure(&["init", url, "--print"]).exits(0).out;
+        assert!(script.contains("    -- "), "the routines have no comments");
+        script.replace("    -- ", "    -- Reworded: ")
+    };
+    let postgres = PostgresServer::start(Default::default()).unwrap();
+    postgres.sql(&script_with_other_comments(&postgres.url()));
+    let mariadb = MariadbServer::start(Default::default()).unwrap();
+    let script = script_with_other_comments(&mariadb.url());
+    let (_, statements) = script.split_once("delimiter //\n").unwrap();
+    for statement in statements.trim_end_matches("delimiter ;\n").split_terminator("\n//\n") {
+        mariadb.sql(statement);
+    }
+    for url in [postgres.url(), mariadb.url()] {
+        assert_levels(&examined(&[&with_long_timeout(&url)]).0, &[("procedures", "ok")]);
+    }
+}
+
+#[test]
 fn the_helper_keeps_the_lock_of_an_unconfirmed_leader_until_the_program_releases_it() {
     let server = PostgresServer::start(Default::default()).unwrap();
     tenure(&["init", &server.url()]).exits(0);

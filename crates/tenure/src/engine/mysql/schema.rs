@@ -1,9 +1,11 @@
 //! The SQL that creates the tables and the procedures that execute batches.
 
+use crate::engine_common::sql::constants::expand_constants;
+
 /// The version of the tables. Released clients reject any other.
 pub(super) const VERSION: i64 = 1;
 
-/// The revision of the procedures. Raise it when one of them changes, so that existing installations are reported as
+/// The revision of the procedures. Raise it when the behavior of one of them changes, so that existing installations are reported as
 /// outdated.
 ///
 /// Each procedure stores the revision in its comment. An older `tenure init` replaces the comment together with the
@@ -17,14 +19,30 @@ pub(super) const RELATIONS: [&str; 6] =
 
 /// The parts of the script, in order. A line that contains only `//` ends each statement. Every procedure comes after
 /// those that it calls, so that clients can keep working with a mix of old and new procedures during an upgrade.
-const PARTS: [&str; 7] = [
+const PARTS: [&str; 10] = [
     include_str!("schema/tables.sql"),
     include_str!("schema/queue.sql"),
-    include_str!("schema/fly.sql"),
-    include_str!("schema/views.sql"),
+    include_str!("schema/uncontended.sql"),
+    include_str!("schema/batch.sql"),
+    include_str!("schema/renew.sql"),
+    include_str!("schema/run_record.sql"),
+    include_str!("schema/inspect.sql"),
     include_str!("schema/transactions.sql"),
     include_str!("schema/prune.sql"),
     include_str!("schema/status.sql"),
+];
+
+/// The offsets of the fields in a request of a batch, which `schema/batch.sql` describes.
+const OFFSETS: &[(&str, i64)] = &[
+    ("MODE_AT", 1),
+    ("JOINS_AT", 2),
+    ("TAKE_AT", 3),
+    ("TOTAL_AT", 13),
+    ("TTL_AT", 23),
+    ("OWNER_AT", 42),
+    ("KEY_LENGTH_AT", 58),
+    ("VALUE_LENGTH_AT", 62),
+    ("KEY_AT", 70),
 ];
 
 const CREATE_PROCEDURE: &str = "create procedure ";
@@ -102,7 +120,7 @@ pub(super) fn foreign_object_query() -> String {
 pub(super) fn statements(replacement: Replacement) -> Vec<String> {
     let mut statements = Vec::new();
     for template in templates() {
-        let statement = template.replace("@RELATIONS@", &literals(RELATIONS));
+        let statement = expand_constants(template, OFFSETS).replace("@RELATIONS@", &literals(RELATIONS));
         let Some(name) = created_procedure(template) else {
             statements.push(statement);
             continue;

@@ -65,7 +65,7 @@ impl Tables {
         format!("{}{key}", self.prefix)
     }
 
-    /// Encodes a batch in the format that `schema/fly.sql` describes. `alone` allows its single request to wait for a
+    /// Encodes a batch in the format that `schema/batch.sql` describes. `alone` allows its single request to wait for a
     /// locked row.
     fn batch(&self, requests: &[Request], alone: bool) -> Call {
         let mut text = Vec::new();

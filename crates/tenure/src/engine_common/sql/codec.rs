@@ -10,37 +10,37 @@ use crate::contract::{Cursor, Holder, Mode, Page, Record};
 use crate::engine_common::admission;
 use crate::engine_common::batch::{Blocker, RenewReply, Reply, Request, Snapshot};
 
-/// The maximum number of clients that can wait for one key. The stored routines contain the same number.
+/// The maximum number of clients that can wait for one key.
 pub(crate) const MAX_QUEUE_LENGTH: u16 = 1024;
 /// The number of keys in one page of a listing.
 const PAGE_SIZE: u16 = 1000;
 
 /// The codes with which the batch routine replies to an acquire or release request.
-mod verdict {
-    pub(super) const GRANTED: i64 = 1;
-    pub(super) const ALREADY_HELD: i64 = 2;
-    pub(super) const BUSY: i64 = 3;
-    pub(super) const RELEASED: i64 = 4;
-    pub(super) const NOTHING_TO_RELEASE: i64 = 5;
-    pub(super) const RETRY_ALONE: i64 = 6;
-    pub(super) const MODE_CONFLICT: i64 = 7;
-    pub(super) const QUEUE_FULL: i64 = 8;
-    pub(super) const TOKENS_EXHAUSTED: i64 = 9;
+pub(super) mod verdict {
+    pub(crate) const GRANTED: i64 = 1;
+    pub(crate) const ALREADY_HELD: i64 = 2;
+    pub(crate) const BUSY: i64 = 3;
+    pub(crate) const RELEASED: i64 = 4;
+    pub(crate) const NOTHING_TO_RELEASE: i64 = 5;
+    pub(crate) const RETRY_ALONE: i64 = 6;
+    pub(crate) const MODE_CONFLICT: i64 = 7;
+    pub(crate) const QUEUE_FULL: i64 = 8;
+    pub(crate) const TOKENS_EXHAUSTED: i64 = 9;
 }
 
 /// The codes with which the renewal routine replies.
-mod renewal_verdict {
-    pub(super) const HOLDS: i64 = 1;
-    pub(super) const WAITS: i64 = 2;
-    pub(super) const LOST: i64 = 3;
-    pub(super) const ROW_LOCKED: i64 = 6;
+pub(super) mod renewal_verdict {
+    pub(crate) const HOLDS: i64 = 1;
+    pub(crate) const WAITS: i64 = 2;
+    pub(crate) const LOST: i64 = 3;
+    pub(crate) const ROW_LOCKED: i64 = 6;
 }
 
 /// The kinds of row that describe the state of a key.
-mod row_kind {
-    pub(super) const HOLDER: i64 = 1;
-    pub(super) const WAITER: i64 = 2;
-    pub(super) const RUN_RECORD: i64 = 3;
+pub(super) mod row_kind {
+    pub(crate) const HOLDER: i64 = 1;
+    pub(crate) const WAITER: i64 = 2;
+    pub(crate) const RUN_RECORD: i64 = 3;
 }
 
 /// One request of a batch, in the form that the stored routines expect.

@@ -1,6 +1,7 @@
 //! The code that PostgreSQL and MySQL share: the connection pool, the request and reply codec, errors and URL options.
 
 pub(crate) mod codec;
+pub(crate) mod constants;
 pub(crate) mod errors;
 pub(crate) mod identity;
 pub(crate) mod options;

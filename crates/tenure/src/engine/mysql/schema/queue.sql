@@ -1,21 +1,31 @@
--- The queue of one name that has a crowd, and whose row in tenure_keys the caller has locked.
+-- Acquires and releases on one key that has waiters or shared holders, or is about to get them.
+--
+-- Inputs: the fields of one request of tenure_fly_rows, and the current time as p_now.
+-- Reply: the verdict and the fields that tenure_fly_rows returns for the request.
+--
+-- Invariants:
+-- * The caller has locked the key's row, which protects its holders and its queue entries too.
+-- * The weights of the holders never add up to more than the key's capacity.
+-- * Waiters are admitted in order, and a new holder never overtakes a waiter whose entry has not expired.
+-- * Every grant gets a greater token than the one before.
 
--- The next number; null where they are used up. A clock beyond what a number can hold counts for nothing.
+-- Issues the key's next token, or null if the tokens are exhausted. Tokens follow the clock, so that they
+-- keep increasing after a loss of data. A clock beyond CLOCK_LIMIT is wrong, and is ignored.
 create procedure tenure_mint(in p_name varbinary(1280), in p_now bigint, out p_raw bigint)
 begin
     select max(raw) into p_raw from tenure_keys where name = p_name;
-    if p_raw >= 9007199254740990 then
+    if p_raw >= @MAX_TOKEN@ then
         set p_raw = null;
     else
-        set p_raw = greatest(p_raw + 1, if(p_now < 4503599627370496, p_now, 0));
+        set p_raw = greatest(p_raw + 1, if(p_now < @CLOCK_LIMIT@, p_now, 0));
         update tenure_keys set raw = p_raw, used_us = p_now where name = p_name;
     end if;
 end
 //
--- Removes what has expired, and hands the name to the waiters that it admits, for a short term.
+-- Removes expired holders and hands the key to the waiters that fit, in order.
 create procedure tenure_settle(in p_name varbinary(1280), in p_now bigint)
 begin
-    declare v_seq, v_taken, v_take, v_total, v_deadline, v_term, v_raw bigint;
+    declare v_seq, v_taken, v_take, v_total, v_deadline, v_ttl, v_token bigint;
     declare v_mode int;
     delete from tenure_holds where name = p_name and until_us <= p_now;
     heads: loop
@@ -24,23 +34,27 @@ begin
             leave heads;
         end if;
         select max(mode), max(take), max(total), max(deadline_us), max(term_us)
-            into v_mode, v_take, v_total, v_deadline, v_term
+            into v_mode, v_take, v_total, v_deadline, v_ttl
             from tenure_places where name = p_name and seq = v_seq;
         if v_deadline > p_now then
-            -- An exclusive holder takes all there is.
-            select coalesce(sum(case mode when 1 then 1099511627776 when 2 then 1 else take end), 0)
+            -- An exclusive holder takes the whole capacity, a reader one unit, and any other holder its
+            -- permits.
+            select coalesce(sum(case mode when @EXCLUSIVE@ then @LOCK_CAPACITY@ when @SHARED@ then 1
+                else take end), 0)
                 into v_taken from tenure_holds where name = p_name;
-            if v_taken + (case v_mode when 1 then 1099511627776 when 2 then 1 else v_take end)
-                > (case v_mode when 3 then v_total else 1099511627776 end) then
+            if v_taken + (case v_mode when @EXCLUSIVE@ then @LOCK_CAPACITY@ when @SHARED@ then 1
+                else v_take end)
+                > (case v_mode when @PERMITS@ then v_total else @LOCK_CAPACITY@ end) then
                 leave heads;
             end if;
-            call tenure_mint(p_name, p_now, v_raw);
-            if v_raw is null then
+            call tenure_mint(p_name, p_now, v_token);
+            if v_token is null then
                 leave heads;
             end if;
-            -- A third of the term, at most a second, three times.
+            -- The waiter may have gone away, so its first TTL is only three queue refresh intervals.
             insert into tenure_holds
-                select name, owner, mode, take, total, v_raw, p_now + 3 * least(term_us div 3, 1000000), host,
+                select name, owner, mode, take, total, v_token,
+                    p_now + 3 * least(term_us div 3, @MAX_REFRESH_INTERVAL@), host,
                     p_now div 1000, value
                 from tenure_places where name = p_name and seq = v_seq;
         end if;
@@ -48,115 +62,131 @@ begin
     end loop;
 end
 //
--- A claim. Verdicts as in tenure_fly.
+-- Executes an acquire request.
 create procedure tenure_enter(in p_host varbinary(512), in p_name varbinary(1280), in p_owner varbinary(16),
-    in p_mode int, in p_take bigint, in p_total bigint, in p_term bigint, in p_value mediumblob, in p_joins int,
+    in p_mode int, in p_take bigint, in p_total bigint, in p_term bigint, in p_value mediumblob,
+        in p_joins int,
     in p_now bigint, out p_verdict int, out p_raw bigint, out p_left bigint, out p_ahead bigint,
     out p_holder varbinary(512), out p_detail bigint)
 enter: begin
-    declare v_taken, v_count, v_place, v_until, v_other_total bigint;
-    declare v_other int;
+    declare v_taken, v_queue_length, v_own_seq, v_expiry, v_total_in_use bigint;
+    declare v_mode_in_use int;
     declare v_fits int default 0;
     set p_raw = null, p_left = null, p_ahead = null, p_holder = null, p_detail = null;
     call tenure_settle(p_name, p_now);
-    -- A holder, or the next waiter, decides the mode in use. The own hold may change its mode, but not from permits.
-    select max(u.mode), max(u.total) into v_other, v_other_total from (
+    -- The key is in use in the mode of its holders or of its first waiter. A holder may convert its own lock,
+    -- unless that consists of permits.
+    select max(in_use.mode), max(in_use.total) into v_mode_in_use, v_total_in_use from (
         select mode, total, owner from tenure_holds where name = p_name
         union all
         select mode, total, owner from tenure_places
             where name = p_name and seq = (select min(seq) from tenure_places where name = p_name)
-    ) u where u.owner <> p_owner or u.mode = 3;
-    if v_other is not null
-        and ((v_other = 3) <> (p_mode = 3) or (v_other = 3 and v_other_total <> p_total)) then
-        set p_verdict = 7, p_detail = v_other * 4294967296 + v_other_total;
+    ) in_use where in_use.owner <> p_owner or in_use.mode = @PERMITS@;
+    if v_mode_in_use is not null
+        and ((v_mode_in_use = @PERMITS@) <> (p_mode = @PERMITS@)
+        or (v_mode_in_use = @PERMITS@ and v_total_in_use <> p_total)) then
+        -- The detail has the mode in its upper 32 bits, and the total of permits in the lower ones.
+        set p_verdict = @MODE_CONFLICT@, p_detail = v_mode_in_use * 4294967296 + v_total_in_use;
         leave enter;
     end if;
-    select coalesce(sum(case mode when 1 then 1099511627776 when 2 then 1 else take end), 0)
+    select coalesce(sum(
+            case mode when @EXCLUSIVE@ then @LOCK_CAPACITY@ when @SHARED@ then 1 else take end), 0)
         into v_taken from tenure_holds where name = p_name and owner <> p_owner;
-    set v_fits = v_taken + (case p_mode when 1 then 1099511627776 when 2 then 1 else p_take end)
-        <= (case p_mode when 3 then p_total else 1099511627776 end);
-    select max(until_us) into v_until from tenure_holds where name = p_name and owner = p_owner;
-    if v_until is not null then
+    set v_fits = v_taken + (case p_mode when @EXCLUSIVE@ then @LOCK_CAPACITY@ when @SHARED@ then 1
+        else p_take end)
+        <= (case p_mode when @PERMITS@ then p_total else @LOCK_CAPACITY@ end);
+
+    -- The owner may already hold the key.
+    select max(until_us) into v_expiry from tenure_holds where name = p_name and owner = p_owner;
+    if v_expiry is not null then
         if v_fits then
-            -- A claim by the holder gets a new value and a new number, never a new term.
+            -- A holder gets a new value and a new token, but keeps its expiry.
             call tenure_mint(p_name, p_now, p_raw);
             if p_raw is null then
-                set p_verdict = 9;
+                set p_verdict = @TOKENS_EXHAUSTED@;
                 leave enter;
             end if;
-            update tenure_holds set mode = p_mode, take = p_take, total = p_total, raw = p_raw, value = p_value
+            update tenure_holds
+                set mode = p_mode, take = p_take, total = p_total, raw = p_raw, value = p_value
                 where name = p_name and owner = p_owner;
-            set p_verdict = 2, p_left = v_until - p_now;
+            set p_verdict = @ALREADY_HELD@, p_left = v_expiry - p_now;
             -- A holder that now takes less may admit others.
             call tenure_settle(p_name, p_now);
         else
-            set p_verdict = 3;
+            set p_verdict = @BUSY@;
             call tenure_way(p_name, p_now, p_left, p_holder);
         end if;
         leave enter;
     end if;
-    select max(seq) into v_place from tenure_places
+
+    -- A repeated request refreshes the queue entry, and keeps its position.
+    select max(seq) into v_own_seq from tenure_places
         where name = p_name and owner = p_owner and deadline_us > p_now;
-    if v_place is not null then
-        update tenure_places set deadline_us = p_now + 3 * least(p_term div 3, 1000000), value = p_value
-            where name = p_name and seq = v_place;
+    if v_own_seq is not null then
+        update tenure_places
+            set deadline_us = p_now + 3 * least(p_term div 3, @MAX_REFRESH_INTERVAL@), value = p_value
+            where name = p_name and seq = v_own_seq;
     end if;
-    -- So many at most: some of them may have gone.
-    select coalesce(max(seq) - min(seq) + 1, 0) into v_count from tenure_places where name = p_name;
-    if v_place is null and v_fits and v_count = 0 then
+    -- This is an upper bound, because waiters may have left in between.
+    select coalesce(max(seq) - min(seq) + 1, 0) into v_queue_length from tenure_places where name = p_name;
+
+    -- Grant the request if there is room and no waiter.
+    if v_own_seq is null and v_fits and v_queue_length = 0 then
         call tenure_mint(p_name, p_now, p_raw);
         if p_raw is null then
-            set p_verdict = 9;
+            set p_verdict = @TOKENS_EXHAUSTED@;
             leave enter;
         end if;
-        insert into tenure_holds values (p_name, p_owner, p_mode, p_take, p_total, p_raw, p_now + p_term, p_host,
-            p_now div 1000, p_value);
-        set p_verdict = 1, p_left = p_term;
+        insert into tenure_holds values (p_name, p_owner, p_mode, p_take, p_total, p_raw, p_now + p_term,
+            p_host, p_now div 1000, p_value);
+        set p_verdict = @GRANTED@, p_left = p_term;
         leave enter;
     end if;
-    if v_place is null and p_joins then
-        if v_count >= 1024 then
+
+    -- The request is blocked. It joins the queue if it has asked to.
+    if v_own_seq is null and p_joins then
+        if v_queue_length >= @MAX_QUEUE_LENGTH@ then
             delete from tenure_places where name = p_name and deadline_us <= p_now;
-            select count(*) into v_count from tenure_places where name = p_name;
-            if v_count >= 1024 then
-                set p_verdict = 8;
+            select count(*) into v_queue_length from tenure_places where name = p_name;
+            if v_queue_length >= @MAX_QUEUE_LENGTH@ then
+                set p_verdict = @QUEUE_FULL@;
                 leave enter;
             end if;
         end if;
         -- An expired queue entry of this owner would conflict with the new one.
         delete from tenure_places where name = p_name and owner = p_owner;
-        select coalesce(max(seq), 0) + 1 into v_place from tenure_places where name = p_name;
-        insert into tenure_places values (p_name, v_place, p_owner, p_mode, p_take, p_total, p_term,
-            p_now + 3 * least(p_term div 3, 1000000), p_host, p_value);
+        select coalesce(max(seq), 0) + 1 into v_own_seq from tenure_places where name = p_name;
+        insert into tenure_places values (p_name, v_own_seq, p_owner, p_mode, p_take, p_total, p_term,
+            p_now + 3 * least(p_term div 3, @MAX_REFRESH_INTERVAL@), p_host, p_value);
     end if;
-    if v_place is not null then
+    if v_own_seq is not null then
         select count(*) into p_ahead from tenure_places
-            where name = p_name and seq < v_place and deadline_us > p_now;
+            where name = p_name and seq < v_own_seq and deadline_us > p_now;
     end if;
-    set p_verdict = 3;
+    set p_verdict = @BUSY@;
     call tenure_way(p_name, p_now, p_left, p_holder);
 end
 //
--- When the first hold expires, and the host of a holder.
+-- Describes what blocks a request: the time until the first lock expires, and the host of a holder.
 create procedure tenure_way(in p_name varbinary(1280), in p_now bigint, out p_left bigint,
     out p_holder varbinary(512))
 begin
     select min(until_us) - p_now, max(host) into p_left, p_holder from tenure_holds where name = p_name;
 end
 //
--- Releases a hold or a queue entry. Verdict 4: there was one that had not expired. 5: there was none.
+-- Removes the owner's lock or queue entry, and admits waiters.
 create procedure tenure_leave(in p_name varbinary(1280), in p_owner varbinary(16), in p_now bigint,
     out p_verdict int)
 begin
-    declare v_until bigint;
-    select max(until_us) into v_until from tenure_holds where name = p_name and owner = p_owner;
-    if v_until is not null then
+    declare v_expiry bigint;
+    select max(until_us) into v_expiry from tenure_holds where name = p_name and owner = p_owner;
+    if v_expiry is not null then
         delete from tenure_holds where name = p_name and owner = p_owner;
     else
-        select max(deadline_us) into v_until from tenure_places where name = p_name and owner = p_owner;
+        select max(deadline_us) into v_expiry from tenure_places where name = p_name and owner = p_owner;
         delete from tenure_places where name = p_name and owner = p_owner;
     end if;
     call tenure_settle(p_name, p_now);
-    set p_verdict = if(coalesce(v_until, 0) > p_now, 4, 5);
+    set p_verdict = if(coalesce(v_expiry, 0) > p_now, @RELEASED@, @NOTHING_TO_RELEASE@);
 end
 //

@@ -1,11 +1,11 @@
--- Tenure: lease rows, version 1. To run it again changes nothing.
+-- Tenure's tables, version 1. Running these statements again changes nothing.
 --
--- All times are microseconds since 1970 by the clock of this server, whatever its time zone; `since_ms` is
--- milliseconds. Names are bytes: they are compared as such, trailing blanks and all.
+-- All times are microseconds since the Unix epoch by this server's clock, except for `since_ms`. `name` is a
+-- key, which is compared as bytes, including trailing spaces. `raw` is a fencing token, and `term_us` a TTL.
 create table if not exists tenure_meta (
     one tinyint primary key,
     version int not null,
-    -- No number of a name that was removed is larger.
+    -- No pruned key had a greater token, so the tokens of a new key start above it.
     floor_raw bigint not null
 ) engine = innodb
 //
@@ -14,7 +14,7 @@ insert ignore into tenure_meta (one, version, floor_raw) values (1, 1, 0)
 create procedure tenure_begin_init()
 begin
     if (select version from tenure_meta where one = 1) <> 1 then
-        signal sqlstate '45000' set message_text = 'the tables have another version: use the Tenure that made them, or a newer one';
+        signal sqlstate '45000' set message_text = 'the tables have another version: use the release that created them, or a newer one';
     end if;
 end
 //
@@ -22,9 +22,9 @@ call tenure_begin_init()
 //
 drop procedure tenure_begin_init
 //
--- One row per name. It outlives the hold, so that its number goes on growing. An exclusive holder without waiters is in the row
--- (owner and what follows), so that an acquire or a release is one update. As soon as others wait, or share, the name has a
--- crowd: then all its holders are in tenure_holds, and none is here.
+-- One row per key. It outlives the lock, so that the key's tokens keep increasing. An exclusive holder
+-- without waiters is stored in this row, so that an acquire or a release is one update. While the key has
+-- waiters or shared holders, `crowd` is set, and all holders are in tenure_holds instead.
 create table if not exists tenure_keys (
     name varbinary(1280) primary key,
     raw bigint not null,
@@ -37,7 +37,7 @@ create table if not exists tenure_keys (
     value mediumblob
 ) engine = innodb row_format = dynamic
 //
--- The holders of a name that has a crowd.
+-- The holders of the keys whose `crowd` is set. A holder of permits takes `take` of `total`.
 create table if not exists tenure_holds (
     name varbinary(1280) not null,
     owner binary(16) not null,
@@ -52,7 +52,7 @@ create table if not exists tenure_holds (
     primary key (name, owner)
 ) engine = innodb row_format = dynamic
 //
--- The queue entries of a name, in order of `seq`.
+-- The queue entries of each key, in order of `seq`.
 create table if not exists tenure_places (
     name varbinary(1280) not null,
     seq bigint not null,
@@ -75,11 +75,20 @@ create or replace view tenure_held as
     union all
     select name, owner, mode, take, total, raw, until_us, host, since_ms, value from tenure_holds
 //
+-- The run records, each with the time at which it was stored.
 create table if not exists tenure_notes (
     name varbinary(1280) primary key,
     record mediumblob not null,
     stored_us bigint not null
 ) engine = innodb row_format = dynamic
+//
+-- Fails on a read-only server, with the error that the server itself gives to an unprivileged user.
+create procedure tenure_check_writable()
+begin
+    if cast(@@global.read_only as char) not in ('0', 'OFF') then
+        signal sqlstate 'HY000' set mysql_errno = 1290, message_text = 'the server is read-only';
+    end if;
+end
 //
 -- Fails on a read-only server, with the error that the server itself gives to an unprivileged user.
 create procedure tenure_check_writable()

@@ -1,12 +1,18 @@
--- The procedures that clients call to write. Each is one transaction, and commits nothing on a read-only server.
+-- The procedures that clients call to write. Each wraps a procedure whose name ends in _rows in a
+-- transaction.
 --
--- The rows are changed with the privileges of the definer, who may be able to write despite read_only. The commit runs with the
--- privileges of the caller, so the server itself rejects it if it was demoted after the check. A privileged caller can still
--- commit in that moment, and learns it from the column read_only.
+-- Inputs and reply: those of the wrapped procedure. The reply also has the column read_only.
+--
+-- Invariant: nothing is committed on a read-only server. The rows are changed with the privileges of the
+-- definer, who may be able to write despite read_only. The commit runs with the privileges of the caller, so
+-- the server itself rejects it if it was demoted after the check. A privileged caller can still commit in
+-- that moment, and learns it from the column read_only.
+
+-- Executes a batch of acquire and release requests.
 create procedure tenure_fly(in p_alone int, in p_host varbinary(512), in p_asks longblob)
 sql security invoker
 begin
-    declare v_said longtext;
+    declare v_reply longtext;
     declare exit handler for sqlexception
     begin
         rollback;
@@ -14,10 +20,10 @@ begin
     end;
     set transaction isolation level read committed;
     start transaction;
-    call tenure_fly_rows(p_alone, p_host, p_asks, v_said);
+    call tenure_fly_rows(p_alone, p_host, p_asks, v_reply);
     call tenure_check_writable();
     commit;
-    select v_said as said, cast(@@global.read_only as char) as read_only;
+    select v_reply as said, cast(@@global.read_only as char) as read_only;
 end
 //
 -- Changes the mode and the value of a held lock. The arguments and the reply are those of tenure_fly with one acquire request
@@ -29,7 +35,7 @@ sql security invoker
 begin
     declare v_new_lock varchar(16) default '1,1,%';
     declare v_busy varchar(16) default '1,3,,,,,\n';
-    declare v_said longtext;
+    declare v_reply longtext;
     declare exit handler for sqlexception
     begin
         rollback;
@@ -37,21 +43,22 @@ begin
     end;
     set transaction isolation level read committed;
     start transaction;
-    call tenure_fly_rows(p_alone, p_host, p_asks, v_said);
+    call tenure_fly_rows(p_alone, p_host, p_asks, v_reply);
     call tenure_check_writable();
-    if v_said like v_new_lock then
+    if v_reply like v_new_lock then
         rollback;
-        set v_said = v_busy;
+        set v_reply = v_busy;
     else
         commit;
     end if;
-    select v_said as said, cast(@@global.read_only as char) as read_only;
+    select v_reply as said, cast(@@global.read_only as char) as read_only;
 end
 //
+-- Renews locks and refreshes queue entries.
 create procedure tenure_renew(in p_stakes longblob)
 sql security invoker
 begin
-    declare v_said longtext;
+    declare v_reply longtext;
     declare exit handler for sqlexception
     begin
         rollback;
@@ -59,12 +66,13 @@ begin
     end;
     set transaction isolation level read committed;
     start transaction;
-    call tenure_renew_rows(p_stakes, v_said);
+    call tenure_renew_rows(p_stakes, v_reply);
     call tenure_check_writable();
     commit;
-    select v_said as said, cast(@@global.read_only as char) as read_only;
+    select v_reply as said, cast(@@global.read_only as char) as read_only;
 end
 //
+-- Stores a run record.
 create procedure tenure_note(in p_name varbinary(1280), in p_owner varbinary(16), in p_record mediumblob)
 sql security invoker
 begin

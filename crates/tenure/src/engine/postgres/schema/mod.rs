@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use crate::engine_common::sql::constants::expand_constants;
+
 /// The version of the tables. Released clients reject any other.
 pub(super) const VERSION: i64 = 1;
 
-/// The revision of the functions. Raise it when one of them changes, so that existing installations are reported as
+/// The revision of the functions. Raise it when the behavior of one of them changes, so that existing installations are reported as
 /// outdated.
 ///
 /// Each function stores the revision in its body. An older `tenure init` replaces the bodies, so it erases the revision
@@ -19,19 +21,44 @@ pub(super) const LOCK: &str = "select pg_advisory_xact_lock(7310586371929040741)
 const CREATE_FUNCTION: &str = "create or replace function ";
 
 /// The parts of the script, in order. They run as one transaction.
-const PARTS: [&str; 7] = [
+const PARTS: [&str; 13] = [
     include_str!("tables.sql"),
-    include_str!("crowd.sql"),
-    include_str!("fly.sql"),
+    include_str!("queue.sql"),
+    include_str!("batch.sql"),
     include_str!("update_lock.sql"),
     include_str!("renew.sql"),
-    include_str!("session.sql"),
-    include_str!("views.sql"),
+    include_str!("session/tables.sql"),
+    include_str!("session/tokens.sql"),
+    include_str!("session/locks.sql"),
+    include_str!("session/operations.sql"),
+    include_str!("run_record.sql"),
+    include_str!("inspect.sql"),
+    include_str!("prune.sql"),
+    "commit;\n",
+];
+
+/// The named numbers that only these functions use.
+const CONSTANTS: &[(&str, i64)] = &[
+    // The advisory lock that keeps new keys from being inserted while a prune raises the token floor.
+    ("NEW_KEYS_LOCK", 7_310_586_371_929_040_742),
+    // The kinds of request for `session_claim`, and its replies.
+    ("TRY_ONCE", 0),
+    ("JOIN_QUEUE", 1),
+    ("RETRY_FROM_QUEUE", 2),
+    ("SESSION_GRANTED", 1),
+    ("SESSION_BUSY", 2),
+    ("SESSION_QUEUE_FULL", 3),
+    ("SESSION_ENTRY_GONE", 4),
+    ("SESSION_TOKEN_TOO_SMALL", 5),
+    // The replies of `session_revoke`.
+    ("OWNER_UNKNOWN", 0),
+    ("ENTRY_REMOVED", 1),
+    ("OWNER_HOLDS", 2),
 ];
 
 /// Returns the script that creates or updates the schema `name`. Running it again keeps all rows.
 pub(super) fn script(name: &str) -> String {
-    let script = with_revisions(&PARTS.join("\n"));
+    let script = with_revisions(&expand_constants(&PARTS.join("\n"), CONSTANTS));
     let script = script.replace("@FUNCTIONS@", &literals(&functions()));
     let script = script.replace("@RELATIONS@", &literals(&relations()));
     script.replace("@NAME@", &literal(name)).replace("@SCHEMA@", &quoted(name))

@@ -1,6 +1,17 @@
--- Renews holds and refreshes queue entries, in any order. Verdicts: 1 holds, 2 waits, 3 lost, 6 another transaction has the row
--- even after a few more tries: nothing was done, retry. The function waits for no row, so that one that is stuck costs no other
--- lease.
+-- Renews locks and refreshes queue entries.
+--
+-- Inputs: the arrays have one element per request, in any order. `terms` are TTLs in microseconds, and
+-- `client` is the channel for handoff notifications.
+--
+-- Reply: one row per request, in any order. `at` is the request's index, and `verdict` one of:
+--   HOLDS        the lock lasts for at least the reported time
+--   WAITS        the queue entry was refreshed; the reply has the waiters ahead, and describes a holder
+--   LOST         the owner has neither a lock nor a queue entry
+--   ROW_LOCKED   another transaction has kept the key's row locked, and nothing was changed
+--
+-- Invariants:
+-- * A renewal never revives an expired lock, and never shortens a TTL.
+-- * A locked row is retried only briefly, so that one stuck key costs no other key its lease.
 create or replace function @SCHEMA@.renew(client text, keys text[], owners bytea[], terms int8[])
 returns table(at int4, verdict int2, left_us int8, ahead int4, ends_us int8, holder text)
 language plpgsql
@@ -15,16 +26,16 @@ as $$
 #variable_conflict use_column
 declare
     now bigint;
-    -- The indexes of the requests that are still to do, and their arguments.
-    todo int4[] := array(select generate_series(1, cardinality(keys)));
-    names text[] := keys;
-    whose bytea[] := owners;
-    spans int8[] := terms;
-    seen int4[];
+    -- The indexes of the requests that have no verdict yet, and their arguments.
+    pending int4[] := array(select generate_series(1, cardinality(keys)));
+    pending_keys text[] := keys;
+    pending_owners bytea[] := owners;
+    pending_ttls int8[] := terms;
+    locked_indexes int4[];
     verdicts int2[];
-    lefts int8[];
-    slow int4[];
-    to_write int;
+    remaining_times int8[];
+    queue_indexes int4[];
+    expected_writes int;
     written int;
     i int;
 begin
@@ -37,59 +48,72 @@ begin
     if current_setting('synchronous_commit') = 'off' then
         perform set_config('synchronous_commit', 'on', true);
     end if;
-    for tries in 1..8 loop
+    for attempt in 1..8 loop
         now := @SCHEMA@.clock();
-        with l as materialized (
-            select q.at, q.owner, q.key, q.term, k.until, k.crowd,
-                coalesce(k.held = q.owner and k.until > now, false) as holds
-            from unnest(todo, names, whose, spans) q(at, key, owner, term) cross join lateral (
-                select k.crowd, k.owner as held, k.until
-                from @SCHEMA@.keys k where k.key = q.key for update skip locked
-            ) k
-        ), u as (
-            update @SCHEMA@.keys k set until = greatest(k.until, now + l.term)
-            from l where k.key = l.key and l.holds
+
+        -- One statement locks the rows and renews the exclusive locks.
+        with found_row as materialized (
+            select request.at, request.owner, request.key, request.ttl, key_row.until, key_row.crowd,
+                coalesce(key_row.current_owner = request.owner and key_row.until > now, false) as is_holder
+            from unnest(pending, pending_keys, pending_owners, pending_ttls) request(at, key, owner, ttl)
+                cross join lateral (
+                select key_row.crowd, key_row.owner as current_owner, key_row.until
+                from @SCHEMA@.keys key_row where key_row.key = request.key for update skip locked
+            ) key_row
+        ), updated as (
+            update @SCHEMA@.keys key_row set until = greatest(key_row.until, now + found_row.ttl)
+            from found_row where key_row.key = found_row.key and found_row.is_holder
             returning 1
         )
-        select array_agg(l.at), array_agg(l.at order by l.key) filter (where l.crowd and not l.holds),
-            array_agg(case when l.holds then 1 when not l.crowd then 3 end::int2),
-            array_agg(case when l.holds then greatest(l.until - now, l.term) end),
-            count(*) filter (where l.holds), (select count(*) from u)
-        into seen, slow, verdicts, lefts, to_write, written
-        from l;
-        if to_write <> written then
+        select array_agg(found_row.at), array_agg(found_row.at order by found_row.key)
+            filter (where found_row.crowd and not found_row.is_holder),
+            array_agg(case when found_row.is_holder then @HOLDS@
+                when not found_row.crowd then @LOST@ end::int2),
+            array_agg(case when found_row.is_holder then greatest(found_row.until - now, found_row.ttl) end),
+            count(*) filter (where found_row.is_holder), (select count(*) from updated)
+        into locked_indexes, queue_indexes, verdicts, remaining_times, expected_writes, written
+        from found_row;
+        if expected_writes <> written then
             raise exception 'a row changed while it was locked' using errcode = '40001';
         end if;
-        return query select d.at, d.verdict, d.left_us, null::int4, null::int8, null::text
-            from unnest(seen, verdicts, lefts) d(at, verdict, left_us) where d.verdict is not null;
-        foreach i in array coalesce(slow, '{}') loop
+        return query select reply.at, reply.verdict, reply.left_us, null::int4, null::int8, null::text
+            from unnest(locked_indexes, verdicts, remaining_times) reply(at, verdict, left_us) where
+                reply.verdict is not null;
+
+        -- Shared holders and waiters are renewed one at a time.
+        foreach i in array coalesce(queue_indexes, '{}') loop
             at := i;
-            select r.verdict, r.left_us, r.ahead, r.ends_us, r.holder into verdict, left_us, ahead, ends_us, holder
-                from @SCHEMA@.refresh(client, keys[i], owners[i], terms[i], @SCHEMA@.clock()) r;
+            select refreshed.verdict, refreshed.left_us, refreshed.ahead, refreshed.ends_us, refreshed.holder
+                into verdict, left_us, ahead, ends_us, holder
+                from @SCHEMA@.refresh(client, keys[i], owners[i], terms[i], @SCHEMA@.clock()) refreshed;
             return next;
         end loop;
-        if coalesce(cardinality(seen), 0) = cardinality(todo) then
+        if coalesce(cardinality(locked_indexes), 0) = cardinality(pending) then
             return;
         end if;
-        -- Gone, or locked by another transaction, which as a rule commits at once.
-        todo := array(select unnest(todo) except select unnest(seen) order by 1);
-        left_us := null; ahead := null; ends_us := null; holder := null;
-        foreach i in array todo loop
-            if not exists (select from @SCHEMA@.keys k where k.key = keys[i]) then
+        -- The other rows do not exist, or are locked by a transaction that will usually commit very soon.
+        pending := array(select unnest(pending) except select unnest(locked_indexes) order by 1);
+        left_us := null;
+        ahead := null;
+        ends_us := null;
+        holder := null;
+        foreach i in array pending loop
+            if not exists (select from @SCHEMA@.keys key_row where key_row.key = keys[i]) then
                 at := i;
-                verdict := 3;
+                verdict := @LOST@;
                 return next;
-                todo := array_remove(todo, i);
+                pending := array_remove(pending, i);
             end if;
         end loop;
-        exit when todo = '{}';
-        if tries = 8 then
-            return query select t, 6::int2, null::int8, null::int4, null::int8, null::text from unnest(todo) t;
+        exit when pending = '{}';
+        if attempt = 8 then
+            return query select request_index, @ROW_LOCKED@::int2, null::int8, null::int4, null::int8,
+                null::text from unnest(pending) request_index;
         else
-            names := array(select keys[t] from unnest(todo) t);
-            whose := array(select owners[t] from unnest(todo) t);
-            spans := array(select terms[t] from unnest(todo) t);
-            perform pg_sleep(0.001 * tries);
+            pending_keys := array(select keys[request_index] from unnest(pending) request_index);
+            pending_owners := array(select owners[request_index] from unnest(pending) request_index);
+            pending_ttls := array(select terms[request_index] from unnest(pending) request_index);
+            perform pg_sleep(0.001 * attempt);
         end if;
     end loop;
 end

@@ -1,10 +1,11 @@
--- Tenure: lease rows, version 1. Run as the owner-to-be of the schema; running it again keeps all rows.
+-- Tenure's schema, version 1. Run this script as the role that will own the schema. Running it again keeps
+-- all rows.
 begin;
 -- Serializes concurrent runs of this script.
 select pg_advisory_xact_lock(7310586371929040741);
 set local client_min_messages = warning;
 
--- Foreign objects are neither replaced nor taken for ours: an application may use the schema, too.
+-- An application may use the same schema, so its objects must be neither replaced nor mistaken for Tenure's.
 select set_config('tenure.schema', @NAME@, true);
 do $$
 declare
@@ -33,7 +34,7 @@ begin
             where n.nspname = schema_name and proname in (@FUNCTIONS@)
     ) names order by what limit 1;
     if found is not null then
-        raise exception 'the schema "%" has a % that is not ours', schema_name, found
+        raise exception 'the schema "%" has a % that Tenure did not create', schema_name, found
             using hint = 'nothing was created; name a schema for locks alone, such as ?schema=tenure';
     end if;
 end
@@ -44,7 +45,7 @@ create schema if not exists @SCHEMA@;
 create table if not exists @SCHEMA@.meta (
     one boolean primary key default true check (one),
     version int not null,
-    -- No number of a name that was removed is larger.
+    -- No pruned key had a greater token, so the tokens of a new key start above it.
     floor bigint not null default 0
 );
 insert into @SCHEMA@.meta (version) values (1) on conflict do nothing;
@@ -54,7 +55,7 @@ begin
     if (select version from @SCHEMA@.meta) <> 1 then
         raise exception 'the schema of Tenure in this database has version %, and this Tenure knows version 1',
             (select version from @SCHEMA@.meta)
-            using hint = 'use the Tenure that made it, or one that is newer';
+            using hint = 'use the release that created the schema, or a newer one';
     end if;
     if current_setting('server_encoding') <> 'UTF8' then
         raise exception 'the encoding of the database is %, and keys are UTF-8', current_setting('server_encoding')
@@ -63,11 +64,12 @@ begin
 end
 $$;
 
--- All times are microseconds since 1970 by the clock of this server, whatever its time zone; `since` is milliseconds.
+-- All times are microseconds since the Unix epoch by this server's clock, except that `since` is in
+-- milliseconds. `raw` is a fencing token, and `term` a TTL.
 
--- One row per name. It outlives the hold, so that its number goes on growing. It is also the exclusive hold of
--- `owner`, until `until`; without an owner, `until` says when the last one left. `crowd`: there may be rows of
--- holds or places, too.
+-- One row per key. It outlives the lock, so that the key's tokens keep increasing. It also stores the
+-- exclusive lock of `owner`, which expires at `until`. Without an owner, `until` is when the key was last
+-- held. `crowd` is true if the key may have rows in `holds` or `places`.
 create table if not exists @SCHEMA@.keys (
     key text collate "C" primary key,
     raw bigint not null,
@@ -79,7 +81,7 @@ create table if not exists @SCHEMA@.keys (
     value bytea
 ) with (fillfactor = 50);
 
--- Holds that share a key: those of the modes 2, shared, and 3, permits.
+-- The holders of shared locks and of permits. A holder takes `take` of `total` permits.
 create table if not exists @SCHEMA@.holds (
     key text collate "C",
     owner bytea,
@@ -102,7 +104,7 @@ create table if not exists @SCHEMA@.places (
     mode smallint not null,
     take int not null,
     total int not null,
-    -- The channel on which the client listens. Empty: it polls.
+    -- The channel on which the client listens, or an empty string if it polls.
     client text not null,
     term bigint not null,
     deadline bigint not null,
@@ -112,6 +114,7 @@ create table if not exists @SCHEMA@.places (
     unique (key, owner)
 ) with (fillfactor = 50);
 
+-- The run records, each with the time at which it was stored.
 create table if not exists @SCHEMA@.notes (
     key text collate "C" primary key,
     record bytea not null,

@@ -1,0 +1,46 @@
+-- Reads keys. These procedures lock and change nothing, and ignore whatever has expired.
+
+-- Returns the state of a key, as rows of the kinds HOLDER, WAITER and RUN_RECORD. Waiters are in queue order.
+-- For the run record, left_us is its age.
+create procedure tenure_look(in p_name varbinary(1280))
+begin
+    declare v_now bigint default timestampdiff(microsecond, timestamp'1970-01-01 00:00:00', utc_timestamp(6));
+    -- A demoted primary can lack the latest run record.
+    call tenure_check_writable();
+    select item.kind, item.owner, item.mode, item.take, item.total, item.left_us, item.raw, item.host,
+        item.since_ms, item.value from (
+        select @HOLDER@ as kind, owner, cast(mode as signed) as mode, take, total,
+            until_us - v_now as left_us, raw, host,
+            since_ms, value, raw as seq
+        from tenure_holds where name = p_name and until_us > v_now
+        union all
+        select @HOLDER@, owner, @EXCLUSIVE@, 0, 0, until_us - v_now, raw, host, since_ms, value, raw
+        from tenure_keys where name = p_name and owner is not null and until_us > v_now
+        union all
+        select @WAITER@, owner, mode, take, total, deadline_us - v_now, 0, host, 0, value, seq
+        from tenure_places where name = p_name and deadline_us > v_now
+        union all
+        select @RUN_RECORD@, '', 0, 0, 0, greatest(v_now - stored_us, 0), 0, '', 0, record, 0
+        from tenure_notes where name = p_name
+    ) item order by item.kind, item.seq;
+end
+//
+-- Returns up to p_most held keys that begin with p_starts and follow p_after, in order.
+create procedure tenure_list(in p_starts varbinary(1280), in p_after varbinary(1280), in p_most int)
+begin
+    declare v_now bigint default timestampdiff(microsecond, timestamp'1970-01-01 00:00:00', utc_timestamp(6));
+    call tenure_check_writable();
+    -- With sql_mode = EMPTY_STRING_IS_NULL, the caller's empty strings arrive as null.
+    set p_starts = coalesce(p_starts, ''), p_after = coalesce(p_after, '');
+    (select name from tenure_keys
+        where name >= p_starts and name > p_after and left(name, length(p_starts)) = p_starts
+            and owner is not null and until_us > v_now
+        order by name limit p_most)
+    union
+    (select distinct name from tenure_holds
+        where name >= p_starts and name > p_after and left(name, length(p_starts)) = p_starts
+            and until_us > v_now
+        order by name limit p_most)
+    order by name limit p_most;
+end
+//

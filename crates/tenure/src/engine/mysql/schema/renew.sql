@@ -1,0 +1,118 @@
+-- Renews locks and refreshes queue entries, inside the caller's transaction.
+--
+-- Inputs: p_stakes has the requests, sorted by key and without separators. Each consists of its index (10
+-- digits), the TTL in microseconds (19 digits), the owner (16 bytes), the length of the key (4 digits), and
+-- the key.
+--
+-- Reply: p_said has one line per request, with the fields index, verdict, remaining time, waiters ahead, time
+-- until the first lock expires, and holder in hexadecimal. The verdict is one of:
+--   HOLDS        the lock lasts for at least the reported time
+--   WAITS        the queue entry was refreshed; the reply has the waiters ahead, and describes a holder
+--   LOST         the owner has neither a lock nor a queue entry
+--   ROW_LOCKED   another transaction has kept the key's row locked, and nothing was changed
+--
+-- Invariants:
+-- * A renewal never revives an expired lock, and never shortens a TTL.
+-- * A locked row is retried only briefly, so that one stuck key costs no other key its lease.
+create procedure tenure_renew_rows(in p_stakes longblob, out p_said longtext)
+begin
+    declare v_pos int default 1;
+    declare v_name_length int;
+    declare v_reply longtext default '';
+    declare v_index, v_verdict, v_attempt int;
+    declare v_uses_queue int;
+    declare v_found, v_exists, v_ttl, v_now, v_expiry, v_own_seq, v_remaining, v_ahead, v_free_in bigint;
+    declare v_free_at, v_previous_seq, v_previous_ahead, v_between bigint;
+    declare v_name, v_settled_name varbinary(1280);
+    declare v_owner, v_current_owner varbinary(16);
+    declare v_holder varbinary(512);
+    while v_pos <= length(p_stakes) do
+        set v_index = substr(p_stakes, v_pos, 10),
+            v_ttl = substr(p_stakes, v_pos + 10, 19),
+            v_owner = substr(p_stakes, v_pos + 29, 16),
+            v_name_length = substr(p_stakes, v_pos + 45, 4),
+            v_name = substr(p_stakes, v_pos + 49, v_name_length),
+            v_pos = v_pos + 49 + v_name_length;
+        set v_remaining = null, v_ahead = null, v_verdict = null, v_attempt = 0;
+        tries: loop
+            -- A client may have a thousand entries in one queue. The first has locked the row and admitted
+            -- waiters.
+            if v_name = v_settled_name then
+                leave tries;
+            end if;
+            select count(*), max(crowd), max(owner), max(until_us)
+                into v_found, v_uses_queue, v_current_owner, v_expiry
+                from tenure_keys where name = v_name for update skip locked;
+            if v_found then
+                leave tries;
+            end if;
+            select count(*) into v_exists from tenure_keys where name = v_name;
+            if v_exists = 0 then
+                set v_verdict = @LOST@;
+                leave tries;
+            end if;
+            set v_attempt = v_attempt + 1;
+            if v_attempt > 8 then
+                set v_verdict = @ROW_LOCKED@;
+                leave tries;
+            end if;
+            do sleep(0.001 * v_attempt);
+        end loop;
+        set v_now = timestampdiff(microsecond, timestamp'1970-01-01 00:00:00', utc_timestamp(6));
+
+        -- Without waiters and shared holders, the lock is in the key's row.
+        if v_verdict is null and not v_uses_queue then
+            set v_verdict = @LOST@;
+            if v_current_owner = v_owner and v_expiry > v_now then
+                set v_remaining = greatest(v_expiry - v_now, v_ttl), v_verdict = @HOLDS@;
+                update tenure_keys set until_us = v_now + v_remaining where name = v_name;
+            end if;
+        end if;
+
+        -- Otherwise the owner has a queue entry, a row in tenure_holds, or nothing.
+        if v_verdict is null then
+            set v_expiry = null;
+            select max(seq) into v_own_seq from tenure_places
+                where name = v_name and owner = v_owner and deadline_us > v_now;
+            if v_own_seq is not null then
+                update tenure_places set deadline_us = v_now + 3 * least(v_ttl div 3, @MAX_REFRESH_INTERVAL@)
+                    where name = v_name and seq = v_own_seq;
+                if v_settled_name is null or v_settled_name <> v_name then
+                    call tenure_settle(v_name, v_now);
+                    call tenure_way(v_name, v_now, v_free_in, v_holder);
+                    set v_settled_name = v_name,
+                        v_free_at = v_now + v_free_in,
+                        v_previous_seq = 0,
+                        v_previous_ahead = 0;
+                    -- The waiter may have been admitted.
+                    select max(until_us) into v_expiry from tenure_holds
+                        where name = v_name and owner = v_owner and until_us > v_now;
+                end if;
+            else
+                select max(until_us) into v_expiry from tenure_holds
+                    where name = v_name and owner = v_owner and until_us > v_now;
+                set v_verdict = if(v_expiry is null, @LOST@, null);
+            end if;
+            if v_expiry is not null then
+                set v_remaining = greatest(v_expiry - v_now, v_ttl), v_verdict = @HOLDS@;
+                update tenure_holds set until_us = v_now + v_remaining
+                    where name = v_name and owner = v_owner;
+            elseif v_verdict is null then
+                set v_verdict = @WAITS@;
+                -- Count from the previous entry, because counting a long queue for each entry takes seconds.
+                select count(*) into v_between from tenure_places
+                    where name = v_name and seq >= least(v_previous_seq, v_own_seq)
+                        and seq < greatest(v_previous_seq, v_own_seq)
+                        and deadline_us > v_now;
+                set v_ahead = v_previous_ahead + if(v_own_seq > v_previous_seq, v_between, - v_between);
+                set v_previous_seq = v_own_seq, v_previous_ahead = v_ahead;
+                set v_free_in = greatest(v_free_at - v_now, 0);
+            end if;
+        end if;
+        set v_reply = concat(v_reply, v_index, ',', v_verdict, ',', coalesce(v_remaining, ''), ',',
+            coalesce(v_ahead, ''), ',', if(v_verdict = @WAITS@, coalesce(v_free_in, ''), ''), ',',
+            if(v_verdict = @WAITS@, coalesce(hex(v_holder), ''), ''), '\n');
+    end while;
+    set p_said = v_reply;
+end
+//

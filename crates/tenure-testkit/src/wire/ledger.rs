@@ -54,8 +54,8 @@ pub(super) struct Ledger {
     pub(super) server_changes: Vec<Moment>,
     /// When a node of a cluster regained slots that it had before.
     pub(super) slot_returns: Vec<Moment>,
-    /// When each connection first carried a request that names an owner.
-    pub(super) first_requests: BTreeMap<(Owner, usize), Moment>,
+    /// When each connection of each client first carried a request that names an owner.
+    pub(super) first_requests: BTreeMap<(Owner, u32, usize), Moment>,
     /// When a connection of a client ended.
     pub(super) disconnections: Vec<(u32, Moment)>,
 }

@@ -44,7 +44,9 @@ pub(super) fn queued_owner_retried(evidence: &Evidence<'_>) -> Option<Violation>
         };
         is_unanswered.insert(owner, false).filter(|was_unanswered| *was_unanswered)?;
         let ledger = evidence.ledger;
-        let sent = ledger.first_requests.range((owner, 0)..=(owner, usize::MAX)).map(|(_, sent)| *sent);
+        // Another client's forced release names the owner too.
+        let own_connections = (owner, event.client, 0)..=(owner, event.client, usize::MAX);
+        let sent = ledger.first_requests.range(own_connections).map(|(_, sent)| *sent);
         let at = sent.filter(|sent| *sent < event.at).max()?;
         ledger
             .entries_between(event.key.as_ref()?, at, at)

@@ -242,7 +242,8 @@ impl Network {
 
     fn client_wrote(&mut self, route: Route, requests: Vec<Vec<u8>>) {
         for owner in requests.iter().flat_map(|request| self.store.lock().owners_in(request)) {
-            self.ledger.first_requests.entry((owner, route.connection)).or_insert(self.recorder.now());
+            let sender = (owner, route.client, route.connection);
+            self.ledger.first_requests.entry(sender).or_insert(self.recorder.now());
         }
         self.send_all(route, Direction::ToServer, requests);
     }

@@ -4,8 +4,8 @@
 #     scripts/cargo-deny.sh licenses sources
 #     scripts/cargo-deny.sh advisories          downloads the RustSec database from GitHub
 #
-# If cargo-deny is not on the path, the script installs it into the user's cache: from conda-forge if micromamba is available,
-# and otherwise from source.
+# If cargo-deny is not on the path, the script installs it into the user's cache: from conda-forge if micromamba is
+# available, and otherwise from source.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Runs the first command of the README in a fresh clone of the last commit, on two cores. Fails if it takes over three minutes.
+# Runs the first command of the README in a fresh clone of the last commit, on two cores. Fails if it takes over three
+# minutes.
 #
 # The crates are downloaded before the clock starts, so that the result does not depend on the network.
 set -euo pipefail

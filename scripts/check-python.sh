@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Lints and type-checks the Python package, and lints the Python program of the benchmark. The tools are installed in target/python-tools.
+# Lints and type-checks the Python package, and lints the Python program of the benchmark. The tools are installed in
+# target/python-tools.
 set -euo pipefail
 cd "$(dirname "$0")/../python"
 tools=$PWD/../target/python-tools

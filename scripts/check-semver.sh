@@ -27,12 +27,13 @@ install_tool() {
     rm -rf "$tool_folder/build"
 }
 
-# Writes the API of each crate, and the list of all features, to a folder. The tool could run rustdoc by itself, but it would
-# ignore Cargo.lock and compile all dependencies once per crate and version.
+# Writes the API of each crate, and the list of all features, to a folder. The tool could run rustdoc by itself, but it
+# would ignore Cargo.lock and compile all dependencies once per crate and version.
 describe() { # SOURCE-TREE DESTINATION
     local manifest=(--manifest-path "$1/Cargo.toml" --locked)
     local packages=("${crates[@]/#/--package=}")
-    # Both trees share the compiled dependencies. Their own crates have the same file names, and must be removed in between.
+    # Both trees share the compiled dependencies. Their own crates have the same file names, and must be removed in
+    # between.
     cargo clean --quiet "${manifest[@]}" --target-dir "$work/build" "${packages[@]}"
     rm -rf "$work/build/doc" "$2"
     RUSTC_BOOTSTRAP=1 \
@@ -56,18 +57,20 @@ for package in json.load(sys.stdin)["packages"]:
 '
 }
 
-# Prints the methods that a report lists as newly #[must_use], except for those that create a primitive. A statement such as
-# `tenure.mutex("k");` looks like a lock but holds none, so it is worth a new warning.
+# Prints the methods that a report lists as newly #[must_use], except for those that create a primitive. A statement
+# such as `tenure.mutex("k");` looks like a lock but holds none, so it is worth a new warning.
 unexpected_must_use() { # REPORT
     sed -n '/^--- failure inherent_method_must_use_added/,/^--- /s/^  method \([A-Za-z_:]*\) in .*/\1/p' <<<"$1" |
         grep -vE '(^|::)Tenure::(mutex|rw_lock|semaphore|lock_set|election|once)$' || true
 }
 
 # Compares two versions of a crate. Apart from those methods, the only change that is allowed is that an item becomes
-# #[doc(hidden)]: programs can still use it, which the test kit's tests/it/hidden_items.rs checks. The tool reads no lint settings when it is given JSON files.
+# hidden: programs can still use it, which the test kit's tests/it/hidden_items.rs checks. The tool reads no lint
+# settings when it is given JSON files.
 compare() { # RELEASED-JSON CURRENT-JSON
     local report failed
-    # The rules for a patch release also reject a new #[must_use] or #[deprecated], which breaks builds that deny warnings.
+    # The rules for a patch release also reject a new #[must_use] or #[deprecated], which breaks builds that deny
+    # warnings.
     report=$("$tool" semver-checks --color never --release-type patch --baseline-rustdoc "$1" --current-rustdoc "$2" 2>&1) && return
     failed=$(sed -n 's/^--- failure \([a-z0-9_]*\): .*/\1/p' <<<"$report")
     if grep -q 'Summary semver requires' <<<"$report" && [ -z "$(unexpected_must_use "$report")" ] &&

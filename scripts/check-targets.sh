@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Checks that the library compiles for macOS and for musl, with the given features.
 #
-# The script uses rustup's targets. If they are missing and micromamba is installed, it compiles their standard library from
-# conda-forge's sources, so that the check also works on a machine that reaches only package registries.
+# The script uses rustup's targets. If they are missing and micromamba is installed, it compiles their standard library
+# from conda-forge's sources, so that the check also works on a machine that reaches only package registries.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 features=${1:?usage: scripts/check-targets.sh FEATURES}

@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# Builds the release packages in target/package/ARCH, and tests each of them. Needs neither a network nor a container daemon.
+# Builds the release packages in target/package/ARCH, and tests each of them. Needs neither a network nor a container
+# daemon.
 #
 #     scripts/package.sh [x86_64|aarch64]
 #
-# The packages contain a statically linked command. They are an archive with manual pages and completions, a Debian package, an
-# image in OCI layout and a Python wheel. `cargo xtask package tools` installs the Rust targets, C compilers, emulator and maturin that
-# the script needs.
+# The packages contain a statically linked command. They are an archive with manual pages and completions, a Debian
+# package, an image in OCI layout and a Python wheel. `cargo xtask package tools` installs the Rust targets, C
+# compilers, emulator and maturin that the script needs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 

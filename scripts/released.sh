@@ -4,8 +4,8 @@
 #     scripts/released.sh source COMMIT    the source tree, in target/released/COMMIT/source
 #     scripts/released.sh build COMMIT     tenure, seckill and fence_probe, in target/released/COMMIT/bin
 #
-# Both results are cached. `build` uses the features of the test build, which exist since bd52f63. It includes the engines for
-# Kubernetes and S3 if the version has them.
+# Both results are cached. `build` uses the features of the test build, which exist since bd52f63. It includes the
+# engines for Kubernetes and S3 if the version has them.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -30,8 +30,9 @@ extract() { # DESTINATION
     git archive "$commit" | tar -x -C "$1"
 }
 
-# Copies the compiled third-party crates of the test build, which saves most of a cold build. The target folder itself must not
-# be shared: Cargo gives the workspace's crates the same file names in both trees, and would take one version for the other.
+# Copies the compiled third-party crates of the test build, which saves most of a cold build. The target folder itself
+# must not be shared: Cargo gives the workspace's crates the same file names in both trees, and would take one version
+# for the other.
 copy_dependencies() { # DESTINATION
     local built=${CARGO_TARGET_DIR:-$root/target}/debug
     [ -d "$built/deps" ] || return 0
@@ -62,7 +63,8 @@ build() {
     rm -rf "$work"
 }
 
-# Tests call this script concurrently. Each result gets its final name last, so an interrupted run leaves nothing in the cache.
+# Tests call this script concurrently. Each result gets its final name last, so an interrupted run leaves nothing in the
+# cache.
 mkdir -p "$folder"
 exec 9>"$folder/$action.lock"
 flock 9

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# Installs what the tests need, and runs the quick tests. `cargo xtask nightly` runs the others. A skipped test fails the run.
+# Installs what the tests need, and runs the quick tests. `cargo xtask nightly` runs the others. A skipped test fails
+# the run.
 #
 #     scripts/test.sh [CARGO-ARGUMENT...] [-- TEST-ARGUMENT...]
 #
-# Arguments for `cargo test` replace the default `--workspace`. With `--no-run`, the tests are only built. Missing packages are
-# installed with apt-get, as root or through sudo. If that is impossible, the script lists them and exits.
+# Arguments for `cargo test` replace the default `--workspace`. With `--no-run`, the tests are only built. Missing
+# packages are installed with apt-get, as root or through sudo. If that is impossible, the script lists them and exits.
 #
 # The engines for Kubernetes and S3 take long to build, so they are left out unless TENURE_CLOUD=1 is set.
 set -euo pipefail
@@ -21,8 +22,8 @@ find_cargo() {
     fi
 }
 
-# Checks the output of `cargo test`: at least one test must have passed, and none may have been skipped. Failures are printed
-# again, because CI may keep only the end of a long log.
+# Checks the output of `cargo test`: at least one test must have passed, and none may have been skipped. Failures are
+# printed again, because CI may keep only the end of a long log.
 check_results() {
     awk '
         /^test result:/ {
@@ -81,7 +82,8 @@ log= folder=
 trap clean_up EXIT
 log=$(mktemp)
 export TENURE_REQUIRE_ALL=1
-# Tests spend most of their time waiting, so many can run concurrently. The conformance suite sets its own number of threads.
+# Tests spend most of their time waiting, so many can run concurrently. The conformance suite sets its own number of
+# threads.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-12}
 cargo_arguments=() run=yes
 while [ $# -gt 0 ] && [ "$1" != -- ]; do
@@ -116,8 +118,8 @@ fi
 use_ram_disk
 begun=$SECONDS passed=yes
 if [ ${#suite_arguments[@]} -gt 0 ]; then
-    # Two jobs run the test programs, because each program ends with a few tests that only wait. Both jobs walk through all
-    # programs, and the runner executes a program only in the job that first creates its marker folder.
+    # Two jobs run the test programs, because each program ends with a few tests that only wait. Both jobs walk through
+    # all programs, and the runner executes a program only in the job that first creates its marker folder.
     mkdir "$log.taken"
     export TENURE_TAKEN=$log.taken
     runner='mark=$TENURE_TAKEN/${0##*/}; mkdir "$mark" 2>/dev/null && exec "$0" "$@"; [ -d "$mark" ]'

@@ -1,7 +1,8 @@
 //! The nightly run: timing guarantees, slow tests, other server versions, long simulations and slow checks.
 //!
-//! The run is divided into [parts](parts). Each result goes into a [journal], so that a later run continues with the parts
-//! that have not passed. Several processes can run parts concurrently, and [locks] keep them from disturbing each other.
+//! The run is divided into [parts](parts). Each result goes into a [journal], so that a later run continues with the
+//! parts that have not passed. Several processes can run parts concurrently, and [locks] keep them from disturbing each
+//! other.
 
 use std::path::Path;
 use std::time::Instant;
@@ -104,7 +105,8 @@ impl Runner<'_> {
         require_no_failure(&failed)
     }
 
-    /// Runs the parts that have not passed, except those that another process runs meanwhile. It waits for their results.
+    /// Runs the parts that have not passed, except those that another process runs meanwhile. It waits for their
+    /// results.
     fn run_remaining(&self, parts: &[Part]) -> Result<(), String> {
         let earlier = self.journal.read()?;
         let mut failed = Vec::new();
@@ -148,7 +150,8 @@ impl Runner<'_> {
     }
 }
 
-/// Returns the parts that have not passed. Those that failed come last, so that they cannot keep the others from running.
+/// Returns the parts that have not passed. Those that failed come last, so that they cannot keep the others from
+/// running.
 fn remaining<'a>(parts: &'a [Part], records: &[Record], revision: &Revision) -> Vec<&'a Part> {
     let passed = |part: &Part| journal::result(records, &part.name, revision).map(|record| record.passed);
     let mut remaining: Vec<&Part> = parts.iter().filter(|part| passed(part) != Some(true)).collect();

@@ -8,7 +8,8 @@ use std::time::Instant;
 
 /// Creates a command without the variables that Cargo set for xtask.
 ///
-/// A nested Cargo would otherwise rebuild every crate whose build script reads them, and all dependents of those crates.
+/// A nested Cargo would otherwise rebuild every crate whose build script reads them, and all dependents of those
+/// crates.
 pub(crate) fn clean_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {

@@ -12,8 +12,8 @@ mod layers;
 mod links;
 mod old_names;
 
-/// The same width as that of the code, in `rustfmt.toml`.
-const MAX_COMMENT_WIDTH: usize = 110;
+/// rustfmt does not wrap comments.
+const MAX_COMMENT_WIDTH: usize = 120;
 
 /// Returns the violations of all rules.
 pub(crate) fn violations(root: &Path) -> Result<Vec<String>, String> {
@@ -109,7 +109,7 @@ mod tests {
     fn a_wide_comment_is_reported_unless_it_is_a_table_row() {
         let words = "word ".repeat(30);
         let text = format!("// {words}\n/// | {words}|\n// short words\nlet text = \"{words}\";\n");
-        assert_eq!(wide_comments("a.rs", &text), ["a.rs:1: a comment must be at most 110 columns wide"]);
+        assert_eq!(wide_comments("a.rs", &text), ["a.rs:1: a comment must be at most 120 columns wide"]);
     }
 
     #[test]

@@ -172,8 +172,8 @@ async fn log_in(source: &mut Config) -> Result<(Resolved, kube::Client)> {
     Ok((resolved, client))
 }
 
-/// Runs blocking work that may spawn tasks on the current runtime. Unlike a task of the blocking pool, it does not delay
-/// that runtime's shutdown.
+/// Runs blocking work that may spawn tasks on the current runtime. Unlike a task of the blocking pool, it does not
+/// delay that runtime's shutdown.
 pub(crate) async fn on_own_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
@@ -188,7 +188,8 @@ pub(crate) async fn on_own_thread<T: Send + 'static>(
     receiver.await.unwrap_or_else(|_| Err(Error::new(ErrorKind::Internal, "creating a client panicked")))
 }
 
-/// `kube` uses the process's default provider, and panics if there is none and the build has zero or two to choose from.
+/// `kube` uses the process's default provider, and panics if there is none and the build has zero or two to choose
+/// from.
 fn install_crypto_provider() -> Result<()> {
     if CryptoProvider::get_default().is_none() {
         // An error means that another thread was faster.

@@ -1,7 +1,7 @@
 //! Points in the middle of an order at which a test can abort the process.
 //!
-//! `SECKILL_DIES_AT=after-cache:30` names a point, and how often the process passes it before it aborts. An order passes
-//! `after-cache`. A batch of orders passes `before-commit` and `after-commit`.
+//! `SECKILL_DIES_AT=after-cache:30` names a point, and how often the process passes it before it aborts. An order
+//! passes `after-cache`. A batch of orders passes `before-commit` and `after-commit`.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,5 @@
-//! The parameter `timeout=` in the URL of the database or the cache. It has the same syntax as in the URL of a lock store.
+//! The parameter `timeout=` in the URL of the database or the cache. It has the same syntax as in the URL of a lock
+//! store.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Deliberately broken engines, which show that the tests can detect faults.
 //!
-//! Each engine makes one mistake that real lock libraries have made. Wrap the engines of all clients in a run with the same
-//! [`Plot`], because a mistake may depend on what the other clients did.
+//! Each engine makes one mistake that real lock libraries have made. Wrap the engines of all clients in a run with the
+//! same [`Plot`], because a mistake may depend on what the other clients did.
 
 use std::fmt;
 use std::sync::Arc;

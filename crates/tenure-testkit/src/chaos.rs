@@ -1,8 +1,8 @@
 //! An engine wrapper that injects network faults between a client and its store.
 //!
-//! The faults are seeded, so the same seed and the same sequence of requests cause the same faults. They are limited to what a
-//! real network can do: a request is delayed, duplicated or dropped, and its reply is delayed or lost. Every engine, and the core
-//! above it, must therefore stay correct under them.
+//! The faults are seeded, so the same seed and the same sequence of requests cause the same faults. They are limited to
+//! what a real network can do: a request is delayed, duplicated or dropped, and its reply is delayed or lost. Every
+//! engine, and the core above it, must therefore stay correct under them.
 
 mod connection;
 mod faults;

@@ -1,7 +1,7 @@
 //! Lock variants, represented by [`Guise`]: every primitive that can act as a mutex must pass the mutex's cases.
 //!
-//! The cases in [`GROUPS`] get their lock from the harness. For a variant, the harness returns a write lock, permits or leadership
-//! instead of a mutex.
+//! The cases in [`GROUPS`] get their lock from the harness. For a variant, the harness returns a write lock, permits or
+//! leadership instead of a mutex.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,7 @@
 //! The interface through which the suite tests an engine.
 //!
-//! A [`Harness`] creates clients, reads the store's ground truth without the engine's code, and offers [`Faults`] to inject.
+//! A [`Harness`] creates clients, reads the store's ground truth without the engine's code, and offers [`Faults`] to
+//! inject.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! A fault-injecting proxy, which lets a test cut, delay, hold and mute the connections between clients and a server.
 //!
-//! The proxy knows only where a message ends ([`Protocol`]). A closure sees each message's bytes and decides what happens to it.
-//! The proxy has a dedicated thread, so a test that blocks does not stop it.
+//! The proxy knows only where a message ends ([`Protocol`]). A closure sees each message's bytes and decides what
+//! happens to it. The proxy has a dedicated thread, so a test that blocks does not stop it.
 
 mod connection;
 mod http1;
@@ -185,11 +185,11 @@ impl Proxy {
         self.change(|state| state.held[direction as usize] = held);
     }
 
-    /// Stalls each connection that carries a request for which `choose` returns true: that request, or the next reply, is held
-    /// with everything behind it until [`Stall::deliver`] is called. Other connections keep working.
+    /// Stalls each connection that carries a request for which `choose` returns true: that request, or the next reply,
+    /// is held with everything behind it until [`Stall::deliver`] is called. Other connections keep working.
     ///
-    /// Held requests reach the server even if the client has closed the connection meanwhile. `choose` is not asked about
-    /// heartbeats or about stalled connections. It replaces the closure of an earlier stall.
+    /// Held requests reach the server even if the client has closed the connection meanwhile. `choose` is not asked
+    /// about heartbeats or about stalled connections. It replaces the closure of an earlier stall.
     pub fn stall(
         &self,
         direction: Direction,
@@ -201,11 +201,12 @@ impl Proxy {
         stall
     }
 
-    /// Holds each message for which `choose` returns true, until the test delivers that message. Whatever follows it on its
-    /// connection waits behind it. A held request reaches the server even if the client has closed the connection meanwhile.
+    /// Holds each message for which `choose` returns true, until the test delivers that message. Whatever follows it on
+    /// its connection waits behind it. A held request reaches the server even if the client has closed the connection
+    /// meanwhile.
     ///
-    /// Several traps can be set. A message belongs to the oldest one that chooses it, and later ones are not asked. No trap
-    /// is asked about heartbeats, or about a message that a [stall](Proxy::stall) holds.
+    /// Several traps can be set. A message belongs to the oldest one that chooses it, and later ones are not asked. No
+    /// trap is asked about heartbeats, or about a message that a [stall](Proxy::stall) holds.
     #[doc(hidden)]
     pub fn trap(&self, choose: impl FnMut(Kind, &Message<'_>) -> bool + Send + 'static) -> Trap {
         self.shared.traps.set(Box::new(choose))

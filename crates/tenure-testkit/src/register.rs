@@ -65,8 +65,8 @@ impl Journal {
     }
 }
 
-/// A number in a file that rejects writers with a stale fencing token. A file lock makes each step atomic, and ends with
-/// the process that holds it.
+/// A number in a file that rejects writers with a stale fencing token. A file lock makes each step atomic, and ends
+/// with the process that holds it.
 #[derive(Clone, Debug)]
 pub struct Register(PathBuf);
 

@@ -1,5 +1,5 @@
-//! A worker that acquires a lock, writes to the protected resource and releases the lock. It records its observations for the
-//! [history checker](crate::judge).
+//! A worker that acquires a lock, writes to the protected resource and releases the lock. It records its observations
+//! for the [history checker](crate::judge).
 
 mod jobs;
 mod pace;
@@ -37,8 +37,8 @@ impl Protected {
     /// Increments the resource with a pause between the read and the write. Without a fence, a concurrent
     /// update is lost.
     ///
-    /// A paused process can keep the file locked. So the worker waits for the file on another thread, and still notices a lost
-    /// lease meanwhile.
+    /// A paused process can keep the file locked. So the worker waits for the file on another thread, and still notices
+    /// a lost lease meanwhile.
     async fn increment(
         &self,
         lease: LeaseId,
@@ -109,8 +109,8 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Repeatedly acquires a lock, updates the resource and releases the lock, until the run is over. `lock` returns the
-    /// lock for each round, and must always use the same key.
+    /// Repeatedly acquires a lock, updates the resource and releases the lock, until the run is over. `lock` returns
+    /// the lock for each round, and must always use the same key.
     ///
     /// # Errors
     /// If the key is invalid, or the resource cannot be read or written.
@@ -162,7 +162,8 @@ impl Worker {
     ) -> io::Result<()> {
         let id = self.record_grant(key, attempt, &lease);
         let token = lease.token().get();
-        // The worker writes without checking that it still holds the key, like a process that paused at the wrong moment.
+        // The worker writes without checking that it still holds the key, like a process that paused at the wrong
+        // moment.
         let record = {
             let worker = self.clone();
             let key = key.clone();

@@ -1,5 +1,5 @@
-//! A complete web service, of which any number of replicas can run. It has a lock in a handler, a fenced write, a nightly
-//! job, a leader, and a clean shutdown.
+//! A complete web service, of which any number of replicas can run. It has a lock in a handler, a fenced write, a
+//! nightly job, a leader, and a clean shutdown.
 //!
 //! ```text
 //! export DATABASE_URL=postgres://app@127.0.0.1/shop
@@ -8,7 +8,8 @@
 //! curl 127.0.0.1:3000/leader
 //! ```
 //!
-//! The locks are in the same PostgreSQL database as the data. To keep them in another store, change the builder in `main`.
+//! The locks are in the same PostgreSQL database as the data. To keep them in another store, change the builder in
+//! `main`.
 
 use std::time::Duration;
 
@@ -158,7 +159,8 @@ async fn stand_for_election(tenure: Tenure, name: String, mut stopping: watch::R
     }
 }
 
-/// Stands for work that only one replica may do, such as consuming a queue. It is cancelled when the leadership is lost.
+/// Stands for work that only one replica may do, such as consuming a queue. It is cancelled when the leadership is
+/// lost.
 async fn lead(token: tenure::Token) {
     println!("leading with token {token}");
     std::future::pending().await

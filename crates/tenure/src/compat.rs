@@ -1,7 +1,7 @@
 //! The names that released versions have published, and that the API has since replaced.
 //!
-//! They keep working, and cause no warning in a user's build. Inside the workspace, `clippy.toml` bans the functions, and
-//! tidy bans the constants and the aliases, which clippy cannot see.
+//! They keep working, and cause no warning in a user's build. Inside the workspace, `clippy.toml` bans the functions,
+//! and tidy bans the constants and the aliases, which clippy cannot see.
 
 use std::time::Duration;
 

@@ -37,7 +37,8 @@
 //! | Run a job once | [`Tenure::once`] with [`every`](Once::every), `daily_at` or [`tick`](Once::tick), and [`run`](Once::run), which returns a [`JobOutcome`] |
 //! | Handle errors | [`Error::kind`] |
 //!
-//! A service also chooses a [`Policy`] for outages. [`blocking`] is for programs without Tokio, and [`testing`] for tests.
+//! A service also chooses a [`Policy`] for outages. [`blocking`] is for programs without Tokio, and [`testing`] for
+//! tests.
 //!
 //! You need no distributed lock if the database can enforce the rule itself, with a unique constraint, a conditional
 //! `UPDATE` or a transaction. Within one process, use `tokio::sync::Mutex`. Unless the resource checks the fencing

@@ -105,7 +105,8 @@ impl Record {
     }
 }
 
-/// Returns the latest result of a part that counts for a revision. None counts for a modified tree, whose content is unknown.
+/// Returns the latest result of a part that counts for a revision. None counts for a modified tree, whose content is
+/// unknown.
 pub(super) fn result<'a>(records: &'a [Record], part: &str, revision: &Revision) -> Option<&'a Record> {
     records.iter().rfind(|record| record.part == part && record.revision == *revision && !revision.modified)
 }

@@ -1,8 +1,9 @@
 //! File locks between the processes that run parts in one checkout. The kernel releases them when a process dies.
 //!
-//! A process takes the lock of its part, then the gate, and then the locks of the builds. While it runs, it holds the lock
-//! of its build in shared mode, or else the gate. Only the holder of the gate waits for the lock of a build, and the holders
-//! of that lock wait for nothing, so there is no deadlock. Later parts queue at the gate, so they cannot starve its holder.
+//! A process takes the lock of its part, then the gate, and then the locks of the builds. While it runs, it holds the
+//! lock of its build in shared mode, or else the gate. Only the holder of the gate waits for the lock of a build, and
+//! the holders of that lock wait for nothing, so there is no deadlock. Later parts queue at the gate, so they cannot
+//! starve its holder.
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -16,7 +17,8 @@ const CLOUD_BUILD: &str = "cloud-build";
 pub(super) enum Sharing {
     /// Others of this kind.
     Default,
-    /// Others that include the cloud engines. Their build replaces `target/debug/tenure`, which other tests are running.
+    /// Others that include the cloud engines. Their build replaces `target/debug/tenure`, which other tests are
+    /// running.
     Cloud,
     /// None, because the part depends on timing, uses all cores, or installs what other parts need.
     Alone,

@@ -57,7 +57,8 @@ impl Part {
     }
 }
 
-/// Divides the tests of a target among parts. A test goes to the first part that has a piece of its name, so it runs once.
+/// Divides the tests of a target among parts. A test goes to the first part that has a piece of its name, so it runs
+/// once.
 #[derive(Default)]
 struct Division {
     taken: Vec<String>,

@@ -7,11 +7,13 @@ use crate::process::Step;
 const TEST_SCRIPT: &str = "scripts/test.sh";
 const DOWNLOAD_SCRIPT: &str = "scripts/download.sh";
 
-/// The names of the engines in the conformance suite. A test whose name contains two of them belongs to the earlier one.
+/// The names of the engines in the conformance suite. A test whose name contains two of them belongs to the earlier
+/// one.
 pub(super) const SUITE_ENGINES: [&str; 10] =
     ["zookeeper", "etcd", "postgres", "mysql", "redlock", "cluster", "redis", "sqlite", "cas", "memory"];
 
-/// The engines that the other tests do not build. Each has a test target of this name, and one for the conformance suite.
+/// The engines that the other tests do not build. Each has a test target of this name, and one for the conformance
+/// suite.
 pub(super) const CLOUD_ENGINES: [&str; 2] = ["kubernetes", "s3"];
 
 /// The released versions whose programs the tests run.

@@ -124,7 +124,8 @@ fn only_the_latest_result_with_the_same_settings_counts() {
 #[test]
 fn concurrent_runs_divide_the_parts_and_lose_no_result() {
     let checkout = Checkout::new("concurrent");
-    // Each of the first two parts ends only once the other has started. Both runs therefore start before any result exists.
+    // Each of the first two parts ends only once the other has started. Both runs therefore start before any result
+    // exists.
     let meet =
         |other: &str| format!("timeout 60 sh -c 'until grep -qx {other} target/ran; do sleep 0.01; done'");
     let mut parts = vec![part("a", &meet("b")), part("b", &meet("a")), part("broken", "false")];

@@ -1,11 +1,12 @@
 //! Checks that no layer of the library uses a layer above it.
 //!
-//! The check reads paths of the form `crate::module`. It ignores comments, tests, and types that are named through the crate
-//! root, such as `crate::Error`.
+//! The check reads paths of the form `crate::module`. It ignores comments, tests, and types that are named through the
+//! crate root, such as `crate::Error`.
 
 const LIBRARY: &str = "crates/tenure/src/";
 
-/// Each layer, with the layers that it may use besides itself. All other modules form the public API, which may use every layer.
+/// Each layer, with the layers that it may use besides itself. All other modules form the public API, which may use
+/// every layer.
 const LAYERS: [(&str, &[&str]); 7] = [
     ("base", &[]),
     ("contract", &["base"]),

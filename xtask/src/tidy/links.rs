@@ -60,7 +60,8 @@ fn link_targets(line: &str) -> impl Iterator<Item = &str> {
     line.split("](").skip(1).filter_map(|rest| rest.split([')', ' ']).next())
 }
 
-/// Returns the anchors that GitHub generates for the headings of a page. Repeated headings get the suffixes `-1`, `-2` and so on.
+/// Returns the anchors that GitHub generates for the headings of a page. Repeated headings get the suffixes `-1`, `-2`
+/// and so on.
 fn anchors(text: &str) -> HashSet<String> {
     let mut anchors = HashSet::new();
     for (_, line) in prose_lines(text) {

@@ -26,7 +26,8 @@ done
 echo "granted with token $token"
 end=$((SECONDS + seconds))
 while [ "$SECONDS" -lt "$end" ]; do
-    # Do one unit of work here, and pass the token with each write. Any event or end of file means that the lock is lost.
+    # Do one unit of work here, and pass the token with each write. Any event or end of file means that the lock is
+    # lost.
     if read -r -t 0.2 line <&"$output" || [ $? -le 128 ]; then
         echo "lost" >&2
         exit 1

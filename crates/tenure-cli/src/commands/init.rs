@@ -123,7 +123,8 @@ async fn initialize(args: &Init, url: &EngineUrl) -> tenure::Result<Outcome> {
     if ready == Ready::Schema {
         return create_marks(args, url).await;
     }
-    // Connecting prints warnings about the server's settings. SQLite is skipped, because connecting would create the file.
+    // Connecting prints warnings about the server's settings. SQLite is skipped, because connecting would create the
+    // file.
     if ready == Ready::NothingNeeded && !url.secret().starts_with("sqlite:") {
         log::enable_library_warnings();
         // The engine needs no setup, even if its store cannot be reached yet.

@@ -1,5 +1,5 @@
-//! Runs a command under a lock, and stops it before the lock can pass to another client. `tenure run` and `tenure elect`
-//! share this code.
+//! Runs a command under a lock, and stops it before the lock can pass to another client. `tenure run` and
+//! `tenure elect` share this code.
 //!
 //! # Processes
 //!
@@ -50,7 +50,8 @@
 //! | 2% of the TTL before the lease expires | The supervisor sends SIGKILL. |
 //! | 1% of the TTL before the lease expires | `tenure` takes over, if it knows of the loss and the supervisor is not done. |
 //!
-//! All times are on `CLOCK_BOOTTIME`, which both processes share and which keeps running while the machine is suspended.
+//! All times are on `CLOCK_BOOTTIME`, which both processes share and which keeps running while the machine is
+//! suspended.
 
 mod executable;
 mod handle;

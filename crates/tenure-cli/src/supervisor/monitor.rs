@@ -26,8 +26,8 @@ use crate::output::log;
 use crate::output::names::quoted;
 use crate::signals::Signals;
 
-/// The delay of the first check, which then doubles. An engine may renew immediately after the grant, and the supervisor
-/// must learn of that before the machine can be suspended.
+/// The delay of the first check, which then doubles. An engine may renew immediately after the grant, and the
+/// supervisor must learn of that before the machine can be suspended.
 const FIRST_CHECK: Duration = Duration::from_millis(10);
 /// How often `tenure` checks for processes that have survived SIGKILL.
 const SURVIVOR_POLL_INTERVAL: Duration = Duration::from_millis(100);

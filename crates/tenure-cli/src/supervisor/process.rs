@@ -1,8 +1,8 @@
 //! The supervisor process, which sits between `tenure` and the command and stops the command in time.
 //!
 //! `tenure` re-executes itself as the supervisor, with one end of a socket pair as standard input. Over that socket it
-//! sends [`Start`] and two file descriptors: the command's standard input and, with SQLite, the open file that keeps the
-//! lock alive. Until then the supervisor is [idle](super::standby).
+//! sends [`Start`] and two file descriptors: the command's standard input and, with SQLite, the open file that keeps
+//! the lock alive. Until then the supervisor is [idle](super::standby).
 //!
 //! The supervisor has one thread. It polls the socket, a timer and a `signalfd` for SIGCHLD, and blocks other signals.
 //!

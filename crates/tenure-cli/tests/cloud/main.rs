@@ -4,7 +4,8 @@
 //!
 //! Every process has its own home directory and no cloud settings, and every URL names a loopback address.
 
-/// Defines each test twice: for Kubernetes and for S3. A test is a function of the enclosing module that takes a `Site`.
+/// Defines each test twice: for Kubernetes and for S3. A test is a function of the enclosing module that takes a
+/// `Site`.
 macro_rules! on_both {
     ($($test:ident),+ $(,)?) => {
         mod kubernetes {

@@ -1,4 +1,5 @@
-//! A rolling upgrade: clients of a release and of this tree use the same keys. The other engines' scenarios run here too.
+//! A rolling upgrade: clients of a release and of this tree use the same keys. The other engines' scenarios run here
+//! too.
 
 #[path = "../nightly/mixed_fleet/client.rs"]
 mod client;

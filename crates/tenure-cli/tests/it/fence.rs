@@ -1,4 +1,5 @@
-//! `tenure fence` and `tenure init --only fence` on PostgreSQL, MariaDB and SQLite. The library sets the high-water marks.
+//! `tenure fence` and `tenure init --only fence` on PostgreSQL, MariaDB and SQLite. The library sets the high-water
+//! marks.
 
 use serde_json::json;
 use sqlx::Connection as _;

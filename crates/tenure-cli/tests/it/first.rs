@@ -1,4 +1,5 @@
-//! The first command on a Redis server. A setup error is explained in one sentence, and Redlock servers vote as soon as that is safe.
+//! The first command on a Redis server. A setup error is explained in one sentence, and Redlock servers vote as soon as
+//! that is safe.
 
 use tenure_testkit::harness::RedisHarness;
 use tenure_testkit::server::{RedisOptions, RedisServer, Sentinel};

@@ -109,7 +109,8 @@ fn slots_stay_unique_while_workers_are_killed() {
                         std::thread::sleep(Duration::from_millis(50 * round));
                         next.signal(Signal::KILL);
                     }
-                    // On a busy machine the worker may lose the lock or its queue entry, so its exit status is not checked.
+                    // On a busy machine the worker may lose the lock or its queue entry, so its exit status is not
+                    // checked.
                     next.end();
                     workers.push_back(start());
                 }

@@ -248,7 +248,8 @@ fn hold_at_least_delays_the_release() {
     assert!(begun.elapsed() >= Duration::from_millis(1500), "{:?}", begun.elapsed());
     assert!(!bench.is_held("job"));
 
-    // The outcome is recorded immediately. A signal ends the minimum holding time, and a later loss does not change the outcome.
+    // The outcome is recorded immediately. A signal ends the minimum holding time, and a later loss does not change the
+    // outcome.
     for (tick, ends) in [("1", "a signal"), ("2", "a loss")] {
         let words = ["--ttl=9s", "--tick", tick, "--hold-at-least=1h", "job", "--", "true"];
         let run = bench.run(&words);

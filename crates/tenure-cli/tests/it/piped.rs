@@ -12,7 +12,8 @@ use tenure_testkit::patience::HANG;
 
 use crate::support::{Bench, End, Launch, Running, tenure, with_long_timeout};
 
-/// A command with piped input and output. Output is read only on demand. Dropping it closes the input, and ends the command.
+/// A command with piped input and output. Output is read only on demand. Dropping it closes the input, and ends the
+/// command.
 pub(crate) struct Piped {
     input: Option<ChildStdin>,
     running: Running,
@@ -55,8 +56,8 @@ impl Piped {
         value
     }
 
-    /// The next event, which must have this name. On a busy machine even a free lock may take long enough for a `waiting` event,
-    /// which is skipped before `granted`.
+    /// The next event, which must have this name. On a busy machine even a free lock may take long enough for a
+    /// `waiting` event, which is skipped before `granted`.
     pub(crate) fn event(&mut self, name: &str) -> Value {
         let mut event = self.json();
         while name == "granted" && event["event"] == "waiting" {

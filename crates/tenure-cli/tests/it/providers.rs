@@ -1,4 +1,5 @@
-//! The URLs that hosting providers and other tools generate. Each is tested on a local server with a matching configuration.
+//! The URLs that hosting providers and other tools generate. Each is tested on a local server with a matching
+//! configuration.
 
 use std::path::Path;
 

@@ -11,8 +11,8 @@ use crate::support::{
     Bench, End, Launch, Running, kill, runs, shell, supervisor_of, tenure, until, until_queued,
 };
 
-/// A job that survives TERM but records when it came, with one process in its group and one outside of it. Each process writes
-/// its pid, and the job keeps writing the time.
+/// A job that survives TERM but records when it came, with one process in its group and one outside of it. Each process
+/// writes its pid, and the job keeps writing the time.
 const STUBBORN: &str = "\
     setsid sh -c 'trap \"\" TERM; echo $$ > far; while :; do sleep 0.2; done' & \
     sh -c 'trap \"\" TERM; echo $$ > near; while :; do sleep 0.2; done' & \

@@ -1,7 +1,7 @@
 //! Two users of one machine share one file of locks.
 //!
-//! Only root can start processes as two users. For anyone else both processes run as the caller, and the tests rely on the
-//! permission bits, which root would bypass.
+//! Only root can start processes as two users. For anyone else both processes run as the caller, and the tests rely on
+//! the permission bits, which root would bypass.
 
 use std::fs::Permissions;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};

@@ -171,7 +171,8 @@ fn reports_every_change(url: &str) {
         let mut hold = Piped::hold(url, &["--ttl", "9s", "k"]);
         let owner = hold.event("granted")["owner"].clone();
         let mut held = watch.json();
-        // The watch may have seen the client before its grant, while it awaited a reply or was between two acquire requests.
+        // The watch may have seen the client before its grant, while it awaited a reply or was between two acquire
+        // requests.
         let since = who(url, &["--json", "k"]).rows()[0]["holders"][0]["since"].clone();
         while held["holders"] == json!([]) || held["holders"][0]["since"] != since {
             held = watch.json();

@@ -1,8 +1,8 @@
 //! A rolling upgrade: clients of a release and of this tree use the same keys on the same deployment.
 //!
-//! Each test starts one deployment, and runs every scenario that the released engine supports. A test's name contains the
-//! engine's name in the suite, because `cargo xtask nightly ENGINE` selects tests by it. The target `cloud` has the tests for
-//! Kubernetes and S3.
+//! Each test starts one deployment, and runs every scenario that the released engine supports. A test's name contains
+//! the engine's name in the suite, because `cargo xtask nightly ENGINE` selects tests by it. The target `cloud` has the
+//! tests for Kubernetes and S3.
 
 mod client;
 mod contention;

@@ -79,7 +79,8 @@ PYTHONPATH=$root/python/src:$root/python/tests TENURE_URL=$1 \
     passes(&bench, script, &[bench.url()]);
 }
 
-/// Importing an extension module can enable the GIL, unless `PYTHON_GIL` is 0. The tests' own programs inherit that variable.
+/// Importing an extension module can enable the GIL, unless `PYTHON_GIL` is 0. The tests' own programs inherit that
+/// variable.
 #[test]
 fn its_tests_pass_on_free_threaded_python() {
     let script = r#"

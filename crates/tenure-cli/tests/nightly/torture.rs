@@ -28,7 +28,8 @@ fn golden_json_of_a_run_without_violations() {
     assert!(made > 3, "{json}");
 }
 
-/// The file is an excerpt of what `tenure torture --save` of commit bd52f63 wrote: two turns of each key, and all faults.
+/// The file is an excerpt of what `tenure torture --save` of commit bd52f63 wrote: two turns of each key, and all
+/// faults.
 #[test]
 fn a_history_of_a_released_version_is_judged() {
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/nightly/torture/released-history.jsonl");

@@ -129,8 +129,8 @@ impl Bench {
         names.iter().for_each(|name| std::fs::remove_file(self.file(name)).unwrap());
     }
 
-    /// Writes an executable from another process. A file that this process writes is inherited by the children that other tests
-    /// are spawning, and cannot be executed meanwhile ("Text file busy").
+    /// Writes an executable from another process. A file that this process writes is inherited by the children that
+    /// other tests are spawning, and cannot be executed meanwhile ("Text file busy").
     pub(crate) fn install(&self, name: &str, text: &str) {
         self.write("source", text);
         Command::new("install").arg(self.file("source")).arg(self.file(name)).exits(0);

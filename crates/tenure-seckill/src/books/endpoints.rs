@@ -1,6 +1,7 @@
 //! Reads the database's addresses and login from its URL.
 //!
-//! Parameters that sqlx knows keep their meaning. Certificates, `verify` and host lists are read as in the URL of a lock store.
+//! Parameters that sqlx knows keep their meaning. Certificates, `verify` and host lists are read as in the URL of a
+//! lock store.
 
 use std::fmt;
 use std::sync::atomic::AtomicBool;

@@ -22,7 +22,8 @@ pub(super) struct Entry<'a> {
 }
 
 impl<'a> Entry<'a> {
-    /// Returns one entry for each line of an order. `sign` is -1 if the order takes its units, and 1 if it returns them.
+    /// Returns one entry for each line of an order. `sign` is -1 if the order takes its units, and 1 if it returns
+    /// them.
     pub(super) fn for_order(order: &'a Order, kind: &'a str, sign: i64, reason: &'a str) -> Vec<Entry<'a>> {
         let entry = |line: &'a Line| Entry {
             sale: order.sale.as_str(),

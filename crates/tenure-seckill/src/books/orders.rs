@@ -125,8 +125,8 @@ impl Books {
         Ok(true)
     }
 
-    /// Records that a paid order was shipped (`Shipped`), or that a due refund was made (`Refunded`). Returns the order,
-    /// which is unchanged if it was in any other state.
+    /// Records that a paid order was shipped (`Shipped`), or that a due refund was made (`Refunded`). Returns the
+    /// order, which is unchanged if it was in any other state.
     ///
     /// # Errors
     /// `Unknown` or `Contended`.

@@ -18,7 +18,8 @@ const TABLES: [&str; 6] = [
         sale varchar(64) not null, item varchar(64) not null,
         available bigint not null check (available >= 0), version bigint not null,
         primary key (sale, item)){text}",
-    // `live` is the buyer while the order holds its units, and null afterwards. So a buyer has one live order in a sale.
+    // `live` is the buyer while the order holds its units, and null afterwards. So a buyer has one live order in a
+    // sale.
     "create table if not exists seckill_orders (
         number varchar(36) not null primary key, sale varchar(64) not null, buyer varchar(64) not null,
         request varchar(64) not null, live varchar(64), state varchar(16) not null, pay_until bigint not null,
@@ -76,8 +77,8 @@ impl Dialect {
         }
     }
 
-    /// Translates a statement. `?` is a parameter, `{now}` is the time in milliseconds, and `{int}` and `{string}` are the
-    /// types of casts. `insert {ignore} … {nothing}` skips a row that already exists.
+    /// Translates a statement. `?` is a parameter, `{now}` is the time in milliseconds, and `{int}` and `{string}` are
+    /// the types of casts. `insert {ignore} … {nothing}` skips a row that already exists.
     pub(super) fn sql(self, text: &str) -> String {
         const NOTHING: &str = "on conflict do nothing";
         let (now, int, string, ignore, nothing) = match self {

@@ -72,7 +72,8 @@ impl<E: Into<BooksError>> From<E> for RestockError {
 impl Books {
     /// Returns the available stock and the buyers.
     pub async fn truth(&self, sale: &Name) -> Result<Truth, BooksError> {
-        // The buyers are read first. A purchase in between is then missing from the buyers, but is counted in the stock.
+        // The buyers are read first. A purchase in between is then missing from the buyers, but is counted in the
+        // stock.
         let text = "select live, request from seckill_orders where sale = ? and live is not null";
         let buyers = self.fetch_map(text, sale).await?;
         Ok(Truth { buyers, available: self.available(sale).await? })
@@ -178,7 +179,8 @@ impl Books {
         restock: &Restock<'_>,
     ) -> Result<BTreeMap<String, i64>, sqlx::Error> {
         self.lock_sale(connection, restock.sale).await?;
-        // The subquery looks up the whole primary key of the ledger for each item, so it does not scan the sale's entries.
+        // The subquery looks up the whole primary key of the ledger for each item, so it does not scan the sale's
+        // entries.
         let text = "select s.item, (select l.delta from seckill_ledger l
                         where l.sale = s.sale and l.item = s.item and l.request = ? and l.kind = 'RESTOCK')
                     from seckill_stock s where s.sale = ?";

@@ -7,8 +7,8 @@
 //! - The database rejects it, and the units are [released](Cache::undo).
 //! - Its buyer is told to retry, and the reservation is [renewed](Cache::renew) until that retry is overdue.
 //!
-//! The [reconciler](crate::reconcile) ends reservations that have grown too old, and repairs wrong counts. A wrong count
-//! can delay a sale but cannot oversell it, because only the database accepts orders.
+//! The [reconciler](crate::reconcile) ends reservations that have grown too old, and repairs wrong counts. A wrong
+//! count can delay a sale but cannot oversell it, because only the database accepts orders.
 
 mod memory;
 mod redis;
@@ -95,8 +95,8 @@ pub trait Cache: Send + Sync {
     /// Call it before the change in the database that [`add`](Cache::add) then repeats.
     async fn filled(&self, sale: &Name) -> Result<Option<i64>, CacheError>;
 
-    /// Adds units, and lets `buyer`, whose order returned them, buy again. Changes no count if the sale was loaded since
-    /// `filled`, because the load may have included these units.
+    /// Adds units, and lets `buyer`, whose order returned them, buy again. Changes no count if the sale was loaded
+    /// since `filled`, because the load may have included these units.
     async fn add(
         &self,
         sale: &Name,
@@ -136,12 +136,12 @@ pub trait Cache: Send + Sync {
         Ok(())
     }
 
-    /// Replaces the sale's data if its change count is still `changes`, where `None` stands for an unknown sale. Returns
-    /// whether it did.
+    /// Replaces the sale's data if its change count is still `changes`, where `None` stands for an unknown sale.
+    /// Returns whether it did.
     async fn load(&self, sale: &Sale, truth: &Truth, changes: Option<i64>) -> Result<bool, CacheError>;
 
-    /// Corrects counts and keeps the reservations, if the [`Stock::generation`] is unchanged. Returns whether it corrected
-    /// any, which by default it does not.
+    /// Corrects counts and keeps the reservations, if the [`Stock::generation`] is unchanged. Returns whether it
+    /// corrected any, which by default it does not.
     async fn correct(
         &self,
         _sale: &Name,

@@ -65,8 +65,8 @@ fn only_existing(db: &str) -> String {
     format!("{base}?{}", kept.chain(["mode=rw"]).collect::<Vec<_>>().join("&"))
 }
 
-/// Whether the cache agrees with the database; `None` if it does not know the sale, or purchases prevent a comparison. Only a
-/// difference that persists without purchases is a finding.
+/// Whether the cache agrees with the database; `None` if it does not know the sale, or purchases prevent a comparison.
+/// Only a difference that persists without purchases is a finding.
 async fn agrees(
     cache: &RedisCache,
     books: &Books,

@@ -8,7 +8,8 @@ use std::path::Path;
 use tenure_seckill::sale::Name;
 
 const MAX_FILE_MIB: u64 = 256;
-/// The headings of columns that identify a buyer, in lower case without punctuation. The first group that occurs counts.
+/// The headings of columns that identify a buyer, in lower case without punctuation. The first group that occurs
+/// counts.
 const HEADINGS: [&[&str]; 3] = [
     &["buyer", "buyers", "buyerid"],
     &["email", "emailaddress", "username", "userid", "user", "id"],
@@ -82,8 +83,8 @@ fn parse(bytes: &[u8]) -> Result<Blocklist, String> {
     Ok(Blocklist { buyers, columns })
 }
 
-/// Decodes UTF-16 if the file starts with its byte order mark, and otherwise UTF-8. Invalid UTF-8 can only be in columns
-/// that are not used, because names are ASCII.
+/// Decodes UTF-16 if the file starts with its byte order mark, and otherwise UTF-8. Invalid UTF-8 can only be in
+/// columns that are not used, because names are ASCII.
 fn decode(bytes: &[u8]) -> Result<String, String> {
     let unit: fn([u8; 2]) -> u16 = match bytes {
         [0xff, 0xfe, ..] => u16::from_le_bytes,

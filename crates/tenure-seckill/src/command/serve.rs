@@ -55,8 +55,8 @@ pub(crate) struct Serve {
     #[arg(default_value = "memory")]
     cache: String,
 
-    /// Take a Tenure lock for each buyer in this store, and elect the reconciler there. By default, no lock is taken and
-    /// every node reconciles.
+    /// Take a Tenure lock for each buyer in this store, and elect the reconciler there. By default, no lock is taken
+    /// and every node reconciles.
     #[arg(long, help_heading = "Stores", value_name = "URL", env = "SECKILL_LOCK", hide_env_values = true)]
     lock: Option<String>,
 
@@ -72,7 +72,8 @@ pub(crate) struct Serve {
     #[arg(long, help_heading = "Rules", value_name = "RATE")]
     per_buyer: Option<NonZeroU32>,
 
-    /// Allow each IPv4 address or IPv6 /64 network RATE orders and RATE reads per second. By default, there is no limit.
+    /// Allow each IPv4 address or IPv6 /64 network RATE orders and RATE reads per second. By default, there is no
+    /// limit.
     #[arg(long, help_heading = "Rules", value_name = "RATE")]
     per_address: Option<NonZeroU32>,
 
@@ -93,7 +94,8 @@ pub(crate) struct Serve {
     #[arg(long, help_heading = "Capacity", value_name = "N", default_value_t = 2000)]
     queue: usize,
 
-    /// Time out an order, and the shutdown, after SECONDS. It must be the same on all nodes, and at least 5 with --lock.
+    /// Time out an order, and the shutdown, after SECONDS. It must be the same on all nodes, and at least 5 with
+    /// --lock.
     #[arg(long, help_heading = "Capacity", value_name = "SECONDS", default_value_t = 8)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     patience: u64,

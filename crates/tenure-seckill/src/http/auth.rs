@@ -28,7 +28,8 @@ pub struct Secrets {
 }
 
 impl Secrets {
-    /// Removes what files and `.env` loaders leave around a secret: a byte order mark, white space and a pair of quotes.
+    /// Removes what files and `.env` loaders leave around a secret: a byte order mark, white space and a pair of
+    /// quotes.
     #[must_use]
     pub fn unwrapped(secret: &str) -> &str {
         let secret = secret.trim().trim_start_matches('\u{feff}').trim();

@@ -105,7 +105,8 @@ impl Service {
     }
 
     /// Runs everything that waits for the cache or the database on this runtime, instead of on each caller's. A server
-    /// that accepts its clients on another runtime keeps selling while they flood it. Only the first call has an effect.
+    /// that accepts its clients on another runtime keeps selling while they flood it. Only the first call has an
+    /// effect.
     pub fn run_on(&self, runtime: Handle) {
         self.0.runtime.get_or_init(|| runtime);
     }
@@ -139,7 +140,8 @@ impl Service {
         self.0.layers.cache.as_deref()
     }
 
-    /// Returns the age at which a reservation counts as abandoned, because its request has timed out or its node has died.
+    /// Returns the age at which a reservation counts as abandoned, because its request has timed out or its node has
+    /// died.
     #[must_use]
     pub fn abandoned_after(&self) -> Duration {
         self.0.layers.patience + self.0.layers.patience / 4

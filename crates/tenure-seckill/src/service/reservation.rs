@@ -92,7 +92,8 @@ impl Reservation<'_> {
     /// Ends a reservation of units that the database does not have.
     ///
     /// The short item's units are not returned. Otherwise one late buyer after another would take them to the database,
-    /// and the count would never stay still for long enough to be repaired. The reconciler repairs a count that is too low.
+    /// and the count would never stay still for long enough to be repaired. The reconciler repairs a count that is too
+    /// low.
     async fn discard(&self, shortage: &Shortage) -> Result<(), CacheError> {
         let sale = &self.wish.sale;
         let mut last_load = self.offer.runtime.last_customers_load.lock().await;

@@ -135,7 +135,8 @@ impl Service {
         Ok(is_new)
     }
 
-    /// Returns the available units of each item: from the cache, which excludes reservations, or else from the database.
+    /// Returns the available units of each item: from the cache, which excludes reservations, or else from the
+    /// database.
     pub(crate) async fn available(&self, sale: &Name) -> Result<BTreeMap<String, i64>, Refusal> {
         if let Some(cache) = self.cache()
             && let Ok(Some(stock)) = cache.stock(sale).await
@@ -161,8 +162,8 @@ impl Service {
         Ok(self.books().totals(sale).await?)
     }
 
-    /// Whether the cache agrees with the database, as it must once purchases have stopped. Returns `None` if there is no
-    /// cache, or if it fails.
+    /// Whether the cache agrees with the database, as it must once purchases have stopped. Returns `None` if there is
+    /// no cache, or if it fails.
     pub async fn cache_agrees(&self, sale: &Name) -> Result<Option<bool>, Refusal> {
         self.wait_for_settlements().await;
         match self.cache() {

@@ -217,7 +217,8 @@ fn load_removes_its_sale_and_reports_an_unreachable_server() {
     assert_eq!(served.get(&path).0, 404, "the sale was removed");
 }
 
-/// The service starts before its database, and sells as soon as that is up. A command that cannot wait names the address.
+/// The service starts before its database, and sells as soon as that is up. A command that cannot wait names the
+/// address.
 #[test]
 fn the_service_waits_for_its_database() {
     for database in Database::production() {

@@ -192,8 +192,8 @@ async fn nothing_changes_if_the_ledger_cannot_be_written() {
     }
 }
 
-/// A cancelled future leaves nothing half done, and no open transaction on a pooled connection: on MariaDB its next user would
-/// read a stale snapshot.
+/// A cancelled future leaves nothing half done, and no open transaction on a pooled connection: on MariaDB its next
+/// user would read a stale snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cancelled_call_does_not_affect_other_calls() {
     for database in Database::all() {

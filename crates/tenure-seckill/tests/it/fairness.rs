@@ -1,4 +1,5 @@
-//! First come, first served: a buyer who is told to retry keeps the place, and overload is shed before it costs anything.
+//! First come, first served: a buyer who is told to retry keeps the place, and overload is shed before it costs
+//! anything.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

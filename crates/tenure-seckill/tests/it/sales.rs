@@ -17,7 +17,8 @@ async fn place_order(books: &Books, buyer: &str) -> Order {
     new_order(books.buy(&tea(buyer), None).await)
 }
 
-/// A late payment for a cancelled order takes its units again, if they are left. The operator can still end a paid order.
+/// A late payment for a cancelled order takes its units again, if they are left. The operator can still end a paid
+/// order.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_late_payment_takes_the_units_of_a_cancelled_order_again() {
     for database in Database::all() {

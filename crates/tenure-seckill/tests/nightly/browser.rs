@@ -24,7 +24,8 @@ pub(crate) struct Browser {
 impl Browser {
     pub(crate) fn start() -> Browser {
         let profile = tempfile::TempDir::new().unwrap();
-        // Chromium reads from descriptor 3 and writes to descriptor 4. No host name resolves, so that it reaches only the service.
+        // Chromium reads from descriptor 3 and writes to descriptor 4. No host name resolves, so that it reaches only
+        // the service.
         let script = "exec chromium --headless --no-sandbox --disable-gpu --no-first-run --remote-debugging-pipe \
                       --disable-background-networking \"$@\" 3<&0 4>&1 </dev/null >&2";
         let mut shell = Command::new("timeout");

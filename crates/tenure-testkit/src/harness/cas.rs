@@ -1,8 +1,8 @@
 //! The harness of every compare-and-swap engine. It reads and edits the stored JSON without the engine's code.
 //!
-//! The store expires nothing, so the harness judges expiry as a waiter would. An entry ends when its `until` has passed,
-//! or when the harness has seen the same heartbeat for the entry's TTL. The server must run on this machine, so that its
-//! clock is the test's.
+//! The store expires nothing, so the harness judges expiry as a waiter would. An entry ends when its `until` has
+//! passed, or when the harness has seen the same heartbeat for the entry's TTL. The server must run on this machine, so
+//! that its clock is the test's.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

@@ -1,4 +1,5 @@
-//! One PostgreSQL server behind a proxy and an optional pooler. The harness reads the ground truth as the superuser, with plain SQL.
+//! One PostgreSQL server behind a proxy and an optional pooler. The harness reads the ground truth as the superuser,
+//! with plain SQL.
 
 use std::sync::Arc;
 use std::time::Duration;

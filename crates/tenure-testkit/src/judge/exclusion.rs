@@ -1,8 +1,8 @@
 //! Mutual exclusion (R1): two conflicting leases are never valid at the same time.
 //!
-//! A writer excludes all others, readers do not exclude each other, and the permits held never exceed the total. A lease counts
-//! from its delivery to the task until it is released, it is reported lost, or its last stated validity ends. All clients in the
-//! history share one clock.
+//! A writer excludes all others, readers do not exclude each other, and the permits held never exceed the total. A
+//! lease counts from its delivery to the task until it is released, it is reported lost, or its last stated validity
+//! ends. All clients in the history share one clock.
 
 use std::collections::HashMap;
 

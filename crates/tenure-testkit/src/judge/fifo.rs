@@ -1,11 +1,13 @@
 //! Fairness (R8): an engine that guarantees FIFO order serves waiters in order of arrival.
 //!
-//! The check compares acquisitions, because the tasks of one client share an acquisition. An acquisition is earlier than another
-//! if it learned its queue position before the other sent its acquire request. The later one must not be notified of a grant while
-//! the earlier one waits, listens, and has refreshed its queue entry within three queue refresh intervals.
+//! The check compares acquisitions, because the tasks of one client share an acquisition. An acquisition is earlier
+//! than another if it learned its queue position before the other sent its acquire request. The later one must not be
+//! notified of a grant while the earlier one waits, listens, and has refreshed its queue entry within three queue
+//! refresh intervals.
 //!
-//! This holds in all modes: a reader does not overtake a writer, and a request for few permits does not overtake one for many.
-//! Two compatible waiters may be notified in either order, but the earlier one must not keep waiting afterwards.
+//! This holds in all modes: a reader does not overtake a writer, and a request for few permits does not overtake one
+//! for many. Two compatible waiters may be notified in either order, but the earlier one must not keep waiting
+//! afterwards.
 
 use std::collections::HashMap;
 

@@ -1,8 +1,8 @@
 //! Releases are final (R2, R3): after a release was answered, the store never shows that acquisition as a holder again.
 //!
-//! A renewal in flight must therefore not undo a release, a released owner must not acquire again, and an undo must take effect.
-//! The exception is an acquire request with an unknown outcome, which may arrive after its undo. In that case, only a release that
-//! was sent after the request's timeout counts.
+//! A renewal in flight must therefore not undo a release, a released owner must not acquire again, and an undo must
+//! take effect. The exception is an acquire request with an unknown outcome, which may arrive after its undo. In that
+//! case, only a release that was sent after the request's timeout counts.
 
 use std::collections::HashMap;
 

@@ -1,8 +1,9 @@
-//! The protected register is linearizable: each operation appears to take effect atomically between its request and its reply.
+//! The protected register is linearizable: each operation appears to take effect atomically between its request and its
+//! reply.
 //!
-//! The checker is the project's own, and uses the search of Wing and Gong as refined by Lowe. The search tries possible orders,
-//! which is slow if many operations overlap. The history is therefore split wherever an operation ran alone and its reply reveals
-//! the whole state.
+//! The checker is the project's own, and uses the search of Wing and Gong as refined by Lowe. The search tries possible
+//! orders, which is slow if many operations overlap. The history is therefore split wherever an operation ran alone and
+//! its reply reveals the whole state.
 
 use std::collections::{HashMap, HashSet};
 
@@ -112,8 +113,8 @@ fn operations(history: &History) -> HashMap<&Key, Vec<Operation>> {
     all
 }
 
-/// An operation whose caller died may or may not have taken effect. It cannot take effect once the register knows a larger token,
-/// so it ends when an operation with such a token is answered.
+/// An operation whose caller died may or may not have taken effect. It cannot take effect once the register knows a
+/// larger token, so it ends when an operation with such a token is answered.
 fn end_unanswered(operations: &mut [Operation]) {
     for index in 0..operations.len() {
         let Operation { token, sent, .. } = operations[index];

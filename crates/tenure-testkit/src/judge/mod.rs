@@ -1,8 +1,8 @@
 //! The history checker, which tests a recorded run against Tenure's invariants.
 //!
-//! A [`History`] records what the clients requested, received and did, with start and end times. An unknown outcome is never
-//! treated as a success or a failure. Each invariant has its own module. The simulator, the suite and `tenure torture` all use
-//! this checker. To use it with another engine:
+//! A [`History`] records what the clients requested, received and did, with start and end times. An unknown outcome is
+//! never treated as a success or a failure. Each invariant has its own module. The simulator, the suite and
+//! `tenure torture` all use this checker. To use it with another engine:
 //!
 //! 1. Wrap each client's engine in [`Watched`], which records its requests and replies.
 //! 2. Let the tasks record their grants, writes and losses with a [`Recorder`].
@@ -47,7 +47,8 @@ pub struct Expectations {
     pub refresh: Duration,
     /// The timeout of one request.
     pub request_limit: Duration,
-    /// How long a handoff may take while no fault is active, in addition to the delays that the waiting rule (R7) allows.
+    /// How long a handoff may take while no fault is active, in addition to the delays that the waiting rule (R7)
+    /// allows.
     pub slack: Duration,
     /// The maximum wait while no fault is active.
     pub patience: Duration,

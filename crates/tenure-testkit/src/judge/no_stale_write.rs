@@ -1,4 +1,5 @@
-//! Fencing (R17): a register that compares tokens rejects every stale holder, and never rejects a holder whose lease is valid.
+//! Fencing (R17): a register that compares tokens rejects every stale holder, and never rejects a holder whose lease is
+//! valid.
 //!
 //! A holder is stale after a later writer. A writer is also stale after a later reader.
 

@@ -2,8 +2,8 @@
 //!
 //! Runs are ordered by their fencing tokens, because a paused process may report its run late.
 //!
-//! The store keeps only the record of the last run. If a run of a later tick has failed, a caller that retries failed runs
-//! cannot know that its own tick succeeded before, so that case is not a violation.
+//! The store keeps only the record of the last run. If a run of a later tick has failed, a caller that retries failed
+//! runs cannot know that its own tick succeeded before, so that case is not a violation.
 
 use std::collections::{HashMap, HashSet};
 

@@ -1,7 +1,7 @@
 //! Saves and loads histories, with one line of JSON per event or annotation.
 //!
-//! A file contains the events of tasks, but not the requests between clients and engines. The format is at version 1, and other
-//! programs may read it.
+//! A file contains the events of tasks, but not the requests between clients and engines. The format is at version 1,
+//! and other programs may read it.
 
 use std::time::Duration;
 

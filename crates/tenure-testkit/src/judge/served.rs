@@ -2,8 +2,8 @@
 //!
 //! - Every attempt ends, unless its client died.
 //! - An attempt that starts while no fault is active gets no error, and ends within the run's maximum wait.
-//! - No waiter sleeps while it could be admitted. Once the live waiters are compatible with the holders, the next grant must be
-//!   known within one queue refresh interval plus some slack. Each dead waiter of the key adds three intervals.
+//! - No waiter sleeps while it could be admitted. Once the live waiters are compatible with the holders, the next grant
+//!   must be known within one queue refresh interval plus some slack. Each dead waiter of the key adds three intervals.
 
 use std::collections::{HashMap, HashSet};
 

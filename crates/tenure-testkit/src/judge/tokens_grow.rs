@@ -1,8 +1,8 @@
 //! Monotonic fencing tokens (R6): the tokens of a key increase strictly with every grant, whatever faults occur.
 //!
-//! Exclusive leases are delivered in the order of their grants, because a lease that is still valid on delivery still holds the
-//! key. Holders that share a key may learn of their grants in another order, and so may a holder that was paused until its lease
-//! expired. In those cases, only a lease that was requested later must have a greater token.
+//! Exclusive leases are delivered in the order of their grants, because a lease that is still valid on delivery still
+//! holds the key. Holders that share a key may learn of their grants in another order, and so may a holder that was
+//! paused until its lease expired. In those cases, only a lease that was requested later must have a greater token.
 
 use std::collections::HashMap;
 

@@ -149,8 +149,8 @@ pub(super) enum Hold {
     Request,
     /// The reply to the chosen request.
     Reply,
-    /// The chosen request and all later ones, on every connection. ZooKeeper and PostgreSQL sessions close the old connection
-    /// when their client reconnects, so only this lets a late request reach them.
+    /// The chosen request and all later ones, on every connection. ZooKeeper and PostgreSQL sessions close the old
+    /// connection when their client reconnects, so only this lets a late request reach them.
     AllRequests,
 }
 
@@ -196,8 +196,8 @@ impl Target {
         steps.take(limit).map(|deliver_after| Case { target: self, deliver_after }).collect()
     }
 
-    /// Up to `count` of the [cases](Target::cases). The choice depends only on the seed and on this target, so it stays the
-    /// same when an engine sends another message elsewhere.
+    /// Up to `count` of the [cases](Target::cases). The choice depends only on the seed and on this target, so it stays
+    /// the same when an engine sends another message elsewhere.
     pub(super) fn sample(self, promises: &Guarantees, seed: u64, count: usize) -> Vec<Case> {
         let mix = |seed: u64, byte: u8| seed.wrapping_mul(257).wrapping_add(u64::from(byte));
         let mut random = StdRng::seed_from_u64(self.to_string().bytes().fold(seed, mix));

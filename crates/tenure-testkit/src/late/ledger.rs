@@ -1,6 +1,7 @@
 //! The leases that the clients of one case hold, and the history of what they did with them.
 //!
-//! The scenario and its waiting tasks share one mutex, which is never held across an await. It is taken before the recorder's.
+//! The scenario and its waiting tasks share one mutex, which is never held across an await. It is taken before the
+//! recorder's.
 
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;

@@ -1,18 +1,20 @@
 //! The late-request sweep: one scenario, repeated with each kind of write arriving after the client's timeout.
 //!
-//! A *subject* and a *rival* acquire, renew, wait and give up, extend, hand off, take permits, run a job once, and release.
-//! Steps that an engine does not support are left out. A case holds one request of the subject, or its reply, and delivers it
-//! after the same or a later step. A *witness* then tries the locks. The [history checker](crate::judge) verifies safety, and one
-//! TTL after the last release no holder or waiter may remain. Timeouts and lost leases are legal outcomes.
+//! A *subject* and a *rival* acquire, renew, wait and give up, extend, hand off, take permits, run a job once, and
+//! release. Steps that an engine does not support are left out. A case holds one request of the subject, or its reply,
+//! and delivers it after the same or a later step. A *witness* then tries the locks. The [history
+//! checker](crate::judge) verifies safety, and one TTL after the last release no holder or waiter may remain. Timeouts
+//! and lost leases are legal outcomes.
 //!
-//! The tests of this repository also hold pairs of messages, with a TTL below the timeout. `docs/internals/tests.md` describes
-//! those cases.
+//! The tests of this repository also hold pairs of messages, with a TTL below the timeout. `docs/internals/tests.md`
+//! describes those cases.
 //!
 //! Rehearsals first count the messages that each write sends, so the sweep knows nothing about a store's commands.
 //!
-//! A case is named `STEP/CALL/MESSAGE/HOLD/DELIVERY`. For example, `GiveUp/Release/0/Request/AcquireAgain` holds the first
-//! request of the release by which the subject leaves the queue, and delivers it once the subject has acquired the lock again.
-//! `HOLD` is `Request`, `Reply`, or `AllRequests`, which also holds what the subject sends on other connections meanwhile.
+//! A case is named `STEP/CALL/MESSAGE/HOLD/DELIVERY`. For example, `GiveUp/Release/0/Request/AcquireAgain` holds the
+//! first request of the release by which the subject leaves the queue, and delivers it once the subject has acquired
+//! the lock again. `HOLD` is `Request`, `Reply`, or `AllRequests`, which also holds what the subject sends on other
+//! connections meanwhile.
 //!
 //! ```no_run
 //! use tenure_testkit::late::Sweep;
@@ -52,14 +54,16 @@ use crate::sim::on_a_paused_clock;
 
 /// The subject's request timeout.
 const TIMEOUT: Duration = Duration::from_millis(400);
-/// The shortest TTL that is longer than the life of a queue entry, so that etcd and ZooKeeper treat waiters as they do by default.
+/// The shortest TTL that is longer than the life of a queue entry, so that etcd and ZooKeeper treat waiters as they do
+/// by default.
 const MIN_TTL: Duration = Duration::from_secs(4);
 /// Detects a hang. Every wait in a case is much shorter.
 const CASE_TIMEOUT: Duration = Duration::from_secs(300);
 /// A case mostly waits. PostgreSQL's connection limit bounds this number.
 const CONCURRENT_CASES: usize = 24;
 const REHEARSALS: usize = 3;
-/// How often a case is played until its message is held. On a busy machine, a timeout can make the subject skip that write.
+/// How often a case is played until its message is held. On a busy machine, a timeout can make the subject skip that
+/// write.
 const MAX_ATTEMPTS: usize = 3;
 const DEFAULT_SEED: u64 = 1;
 /// How many delivery steps are sampled for each request.
@@ -134,8 +138,8 @@ impl Sweep {
         self.simulate_with(Some(broken))
     }
 
-    /// Runs sampled cases on a server. `route` starts a new proxy to the harness's server, and returns it with the URL that
-    /// leads through it. The engine must accept the URL parameter `timeout`.
+    /// Runs sampled cases on a server. `route` starts a new proxy to the harness's server, and returns it with the URL
+    /// that leads through it. The engine must accept the URL parameter `timeout`.
     ///
     /// # Panics
     /// If the server rejects a client, if a case hangs, or if no case has the requested name.
@@ -193,7 +197,8 @@ impl Sweep {
             results.push(result.unwrap_or_else(|failure| std::panic::resume_unwind(failure.into_panic())));
         }
         let mut report = Report { test_arguments, required, results };
-        // On a busy machine, concurrent cases can time out before their write. Those writes get more attempts, one at a time.
+        // On a busy machine, concurrent cases can time out before their write. Those writes get more attempts, one at a
+        // time.
         for target in report.never_held() {
             for case in target.sample(&promises, self.seed, DEFAULT_SAMPLES) {
                 if report.never_held().contains(&target) {

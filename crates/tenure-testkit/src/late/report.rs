@@ -15,7 +15,8 @@ const NOT_ABOUT_SAFETY: [&str; 4] = ["loss_told", "fifo", "served", "no_herd"];
 /// How many failures are shown with their history.
 const HISTORIES_SHOWN: usize = 2;
 
-/// Checks a history against the safety invariants. The verdict has all events of the violation's key, since a history is short.
+/// Checks a history against the safety invariants. The verdict has all events of the violation's key, since a history
+/// is short.
 pub(super) fn judge_safety(history: &History, promises: &Guarantees) -> Verdict {
     let expectations = Expectations {
         fifo: false,

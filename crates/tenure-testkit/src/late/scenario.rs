@@ -26,8 +26,8 @@ pub(super) struct Keys {
     lock: Key,
     permits: Key,
     job: Key,
-    /// The subject holds this lock throughout. That keeps alive what its locks share, such as an etcd lease or a ZooKeeper
-    /// session, so an entry that the client has forgotten does not expire by itself.
+    /// The subject holds this lock throughout. That keeps alive what its locks share, such as an etcd lease or a
+    /// ZooKeeper session, so an entry that the client has forgotten does not expire by itself.
     pub(super) bystander: Key,
 }
 
@@ -68,7 +68,8 @@ impl<'a> Scenario<'a> {
         }
     }
 
-    /// Plays a case, or without one a rehearsal in which nothing is held. Returns `None` unless a message was delivered late.
+    /// Plays a case, or without one a rehearsal in which nothing is held. Returns `None` unless a message was delivered
+    /// late.
     pub(super) async fn play(mut self, case: Option<Case>) -> Option<Delivery> {
         let bystander = self.cast.subject.mutex(&self.keys.bystander).ttl(self.ttl);
         self.ledger.acquire(Role::Subject, &bystander, self.wait).await;

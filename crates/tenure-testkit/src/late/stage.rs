@@ -25,8 +25,8 @@ pub type Open = for<'a> fn(&'a str, &'a Background) -> BoxFuture<'a, Result<Arc<
 /// Starts a dedicated proxy, and returns it with the URL that leads through it.
 pub(super) type Route = Box<dyn Fn() -> (Proxy, String) + Send + Sync>;
 
-/// How many more times a real store is inspected after the TTL, before what remains counts as left over. Stores expire entries
-/// a little late. The grace is counted in replies, so it grows when the machine is busy.
+/// How many more times a real store is inspected after the TTL, before what remains counts as left over. Stores expire
+/// entries a little late. The grace is counted in replies, so it grows when the machine is busy.
 const GRACE_POLLS: u32 = 15;
 const INSPECTION_INTERVAL: Duration = Duration::from_millis(200);
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
@@ -240,7 +240,8 @@ impl Cast {
         }
     }
 
-    /// The holders and waiters of these keys. If the engine reports none, the harness confirms that without the engine's code.
+    /// The holders and waiters of these keys. If the engine reports none, the harness confirms that without the
+    /// engine's code.
     async fn leftovers(&self, keys: &[&Key]) -> Result<Leftovers> {
         let mut left = Leftovers::default();
         for key in keys {

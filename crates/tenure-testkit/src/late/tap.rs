@@ -1,10 +1,10 @@
 //! The engine wrapper that recognizes the subject's writes and holds one of them.
 //!
-//! Recognizing writes at the [`Engine`] interface needs no knowledge of a store's commands. While the chosen call runs, the
-//! proxy stalls the connection that carries it. Without a proxy, the call itself is held.
+//! Recognizing writes at the [`Engine`] interface needs no knowledge of a store's commands. While the chosen call runs,
+//! the proxy stalls the connection that carries it. Without a proxy, the call itself is held.
 //!
-//! The scenario and the client's threads share one mutex, which is never held across an await. It is taken before the proxy's
-//! locks.
+//! The scenario and the client's threads share one mutex, which is never held across an await. It is taken before the
+//! proxy's locks.
 
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
@@ -138,8 +138,8 @@ impl Tap {
             return stall;
         };
         let end = match target.hold {
-            // A write to several servers sends one request to each. Holding all from the chosen one on stalls every server
-            // for the first message, and a single server for the last.
+            // A write to several servers sends one request to each. Holding all from the chosen one on stalls every
+            // server for the first message, and a single server for the last.
             Hold::Request | Hold::Reply => proxy.addresses().len().max(target.message + 1),
             Hold::AllRequests => usize::MAX,
         };

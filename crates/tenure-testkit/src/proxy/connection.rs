@@ -272,8 +272,8 @@ impl Pipe<'_> {
             return;
         }
         held.mark_sent();
-        // A client that gave up has sent a cancellation or closed the connection. If that arrived together with the request,
-        // the server might never execute the request.
+        // A client that gave up has sent a cancellation or closed the connection. If that arrived together with the
+        // request, the server might never execute the request.
         if self.is_request(bytes) && timeout(LATE_REPLY_TIMEOUT, replied.changed()).await.is_ok() {
             held.mark_answered();
         }

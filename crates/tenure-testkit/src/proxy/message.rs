@@ -63,8 +63,8 @@ pub enum Verdict {
     Pass,
     /// The message and everything behind it is delayed by this duration.
     Delay(Duration),
-    /// Only this message is dropped. Use this only for push messages, because TCP cannot lose a reply in the middle of a
-    /// stream.
+    /// Only this message is dropped. Use this only for push messages, because TCP cannot lose a reply in the middle of
+    /// a stream.
     Drop,
     /// The message and everything behind it in its direction is dropped, but the connection stays open.
     Mute,

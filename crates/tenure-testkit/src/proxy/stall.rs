@@ -1,8 +1,8 @@
 //! Messages that are held back on chosen connections, and delivered when the test says so.
 //!
-//! A stall first *chooses* connections by their requests. It then *holds* everything that travels in its direction on them,
-//! including the sender's closing of the connection. Once it is *released*, the messages arrive in order. The proxy's thread and
-//! the test share one `Progress` behind a watch channel; no lock is held across an await.
+//! A stall first *chooses* connections by their requests. It then *holds* everything that travels in its direction on
+//! them, including the sender's closing of the connection. Once it is *released*, the messages arrive in order. The
+//! proxy's thread and the test share one `Progress` behind a watch channel; no lock is held across an await.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,7 +66,8 @@ impl Stall {
         self.progress.borrow().first_held.map(|first_held| first_held.elapsed())
     }
 
-    /// Ends the stall, and waits until every held message has been passed on or dropped. Returns `None` if nothing was held.
+    /// Ends the stall, and waits until every held message has been passed on or dropped. Returns `None` if nothing was
+    /// held.
     ///
     /// # Cancel safety
     /// The delivery continues if the future is dropped.

@@ -1,10 +1,10 @@
 //! Single messages that are held back, and delivered one by one in the order that the test chooses.
 //!
-//! A trap is *set* until it is stopped. Each message that it has caught has a dedicated [`Stall`], and stays held until it is
-//! delivered or its connection ends.
+//! A trap is *set* until it is stopped. Each message that it has caught has a dedicated [`Stall`], and stays held until
+//! it is delivered or its connection ends.
 //!
-//! The proxy's thread takes the lock of [`Traps`], and then that of one trap at a time. It calls a trap's closure with only the
-//! first, so a closure may inspect other traps, but must not set one. No lock is held across an await.
+//! The proxy's thread takes the lock of [`Traps`], and then that of one trap at a time. It calls a trap's closure with
+//! only the first, so a closure may inspect other traps, but must not set one. No lock is held across an await.
 
 use std::sync::{Arc, MutexGuard};
 
@@ -93,8 +93,8 @@ impl Caught {
             && (self.kind == Kind::Request) == (later.direction == Direction::Request)
     }
 
-    /// Lets the message pass, and waits until it has. That includes the wait for any held message ahead of it. For a request,
-    /// it also waits up to a second for the server's reply to reach the proxy.
+    /// Lets the message pass, and waits until it has. That includes the wait for any held message ahead of it. For a
+    /// request, it also waits up to a second for the server's reply to reach the proxy.
     ///
     /// # Cancel safety
     /// The delivery continues if the future is dropped.

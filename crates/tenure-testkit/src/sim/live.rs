@@ -57,8 +57,8 @@ impl Store for Server {
 }
 
 impl Setup {
-    /// Returns the setup of a seed for a run on a real server. It is adapted to `broken`, because some mistakes show only
-    /// under specific conditions.
+    /// Returns the setup of a seed for a run on a real server. It is adapted to `broken`, because some mistakes show
+    /// only under specific conditions.
     #[must_use]
     pub fn live(seed: u64, broken: Option<Broken>) -> Setup {
         let mut setup = Setup { term: TTL, storm: FAULT_DURATION, store_rate: 1000, ..Setup::of(seed) };

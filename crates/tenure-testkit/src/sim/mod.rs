@@ -1,8 +1,9 @@
 //! The deterministic simulator, which runs the real core and its renewer on a paused clock with seeded faults.
 //!
-//! Several clients, each with several tasks, compete for a few keys of an in-memory store through [`Chaos`](crate::chaos::Chaos). Faults are injected
-//! for a while and then stopped. The [history checker](crate::judge) verifies that safety always held, that the clients made
-//! progress afterwards, and that nothing remains in the store. The seed determines every event of a run.
+//! Several clients, each with several tasks, compete for a few keys of an in-memory store through
+//! [`Chaos`](crate::chaos::Chaos). Faults are injected for a while and then stopped. The [history
+//! checker](crate::judge) verifies that safety always held, that the clients made progress afterwards, and that nothing
+//! remains in the store. The seed determines every event of a run.
 //!
 //! ```no_run
 //! use tenure_testkit::sim::Simulation;
@@ -13,16 +14,16 @@
 //!
 //! # How nondeterminism is excluded
 //!
-//! - *Time*: tokio's clock is paused, and advances only when every task is waiting. The clients, the store and the recorder all
-//!   use it. The seed makes the store's clock run slightly fast or slow.
+//! - *Time*: tokio's clock is paused, and advances only when every task is waiting. The clients, the store and the
+//!   recorder all use it. The seed makes the store's clock run slightly fast or slow.
 //! - *Threads*: each run has its own current-thread runtime, which also replaces the two threads of each client.
 //! - *Owners and jitter*: they come from the client's seeded `Background`.
-//! - *Faults*: each client's `Chaos` has its own generator. It draws all of a request's random numbers when the request is sent,
-//!   even those that it does not need, so disabling one fault does not shift the others.
+//! - *Faults*: each client's `Chaos` has its own generator. It draws all of a request's random numbers when the request
+//!   is sent, even those that it does not need, so disabling one fault does not shift the others.
 //! - *The workload*: each task has its own generator.
 //! - *`select!`*: it is always `biased`, both in the core and here.
-//! - *Hash maps*: their order varies between runs, so no code iterates over one where the order has an effect. The store is
-//!   ordered by key, and the renewer's schedule by time.
+//! - *Hash maps*: their order varies between runs, so no code iterates over one where the order has an effect. The
+//!   store is ordered by key, and the renewer's schedule by time.
 //! - *The process ID*: it appears only in a holder's display name, and in no event.
 
 mod clock;

@@ -1,9 +1,9 @@
 //! Simulates Redlock: the real voting code of [`Redlock`](tenure::engine::redis::redlock::Redlock) runs
 //! against in-memory servers.
 //!
-//! Besides the network faults, servers crash and restart with current, stale or no data, are flushed, or are replaced. Their
-//! clocks drift and disagree by seconds, and one is sometimes off by an hour. Clients pause, which delays everything that they
-//! send and receive.
+//! Besides the network faults, servers crash and restart with current, stale or no data, are flushed, or are replaced.
+//! Their clocks drift and disagree by seconds, and one is sometimes off by an hour. Clients pause, which delays
+//! everything that they send and receive.
 
 mod channels;
 mod mistakes;

@@ -1,6 +1,7 @@
 //! The workload of the simulators: what tasks acquire, and what they do with a lease.
 //!
-//! A call that the run's [`Mix`] leaves out draws no random number, so adding a call does not change the runs without it.
+//! A call that the run's [`Mix`] leaves out draws no random number, so adding a call does not change the runs without
+//! it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

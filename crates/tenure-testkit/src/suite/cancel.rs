@@ -66,7 +66,8 @@ async fn r3_a_dropped_release_is_carried_out(h) {
     assert_no_leftovers(h).await;
 }
 
-/// A runtime that shuts down drops its tasks: their requests in flight are undone, and the client serves other runtimes.
+/// A runtime that shuts down drops its tasks: their requests in flight are undone, and the client serves other
+/// runtimes.
 async fn r3_an_acquire_in_a_runtime_that_ends(h) {
     let tenure = h.tenure().await;
     let key = key("ended-runtime");

@@ -342,8 +342,8 @@ async fn r8_local_handoffs_do_not_starve_other_clients(h) needs [Queue] {
     assert_no_leftovers(h).await;
 }
 
-/// Requests that are ready together are sent as a batch. A compare-and-swap store has no batches, so there a lock must cost
-/// no more than a read and two writes.
+/// Requests that are ready together are sent as a batch. A compare-and-swap store has no batches, so there a lock must
+/// cost no more than a read and two writes.
 #[formerly(r16_requests_travel_together)]
 async fn r16_concurrent_requests_are_batched(h) needs [Faults] is [LongTimeout] {
     let tenure = h.tenure().await;

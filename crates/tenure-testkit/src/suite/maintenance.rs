@@ -15,8 +15,8 @@ use crate::harness::{Harness, IS_ANSWERED, OldJob};
 
 /// The number of old jobs in a large store.
 pub const MANY_JOBS: usize = 100_000;
-/// The limit for a store that cannot be filled in bulk. Each job costs several writes there, and a compare-and-swap store
-/// also needs a request to list it.
+/// The limit for a store that cannot be filled in bulk. Each job costs several writes there, and a compare-and-swap
+/// store also needs a request to list it.
 const MAX_JOBS_WITHOUT_BULK: usize = 1_000;
 /// The number of long leases in a large store.
 const HELD_KEYS: usize = 500;
@@ -75,7 +75,8 @@ async fn prune_and_list(h: &dyn Harness, jobs: usize) {
     }
 }
 
-/// Fills the store with up to `count` jobs that have ended, and returns them. The first tenth of their records has expired.
+/// Fills the store with up to `count` jobs that have ended, and returns them. The first tenth of their records has
+/// expired.
 pub async fn fill(h: &dyn Harness, count: usize) -> Vec<OldJob> {
     if !h.promises().notes {
         return Vec::new();

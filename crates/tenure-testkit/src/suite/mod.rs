@@ -1,10 +1,11 @@
 //! The conformance suite, which every engine must pass. Each case is a plain function that takes a [`Harness`].
 //!
-//! The `cases!` macro defines and registers the cases of a module. [`main`] runs every case against every [`Contender`], as a
-//! test named `engine::group::case`. The mutex's cases also run for each lock variant, as `engine::variant::group::case`.
+//! The `cases!` macro defines and registers the cases of a module. [`main`] runs every case against every
+//! [`Contender`], as a test named `engine::group::case`. The mutex's cases also run for each lock variant, as
+//! `engine::variant::group::case`.
 //!
-//! - If a contender can never meet a need, the cases with that need are omitted. The test `engine::lacks::need` confirms the
-//!   lack, so the list of exceptions cannot go stale.
+//! - If a contender can never meet a need, the cases with that need are omitted. The test `engine::lacks::need`
+//!   confirms the lack, so the list of exceptions cannot go stale.
 //! - If the engine does not offer a guarantee, its case instead checks that the engine rejects the operation.
 //! - If a case cannot run because a server is not installed, it is reported as ignored, with the reason. With
 //!   `TENURE_REQUIRE_ALL=1`, which CI sets, it fails instead.
@@ -171,8 +172,8 @@ tokio::task_local! {
     static DISRUPTS_SERVER: bool;
 }
 
-/// Returns whether the case for which [`Contender::start`] is being called pauses or restarts its server. The other cases
-/// can share a server. Anywhere else, it returns `false`.
+/// Returns whether the case for which [`Contender::start`] is being called pauses or restarts its server. The other
+/// cases can share a server. Anywhere else, it returns `false`.
 #[must_use]
 pub fn disrupts_server() -> bool {
     DISRUPTS_SERVER.try_get().unwrap_or(false)

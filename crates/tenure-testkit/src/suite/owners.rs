@@ -68,8 +68,8 @@ async fn a_proclamation_without_a_reply_restores_no_lock(h) needs [Faults, Words
     assert_no_leftovers(h).await;
 }
 
-/// An engine reports an acquire request whose reply was lost. If it sent the request again, the owner's new lock could be
-/// removed by the cleanup of the first attempt.
+/// An engine reports an acquire request whose reply was lost. If it sent the request again, the owner's new lock could
+/// be removed by the cleanup of the first attempt.
 async fn an_acquire_request_is_not_repeated_after_a_lost_reply(h) needs [Faults, Words, Queue] {
     let engine = h.engine().await;
     let key = key("once");

@@ -448,8 +448,8 @@ async fn r14_a_queue_has_a_bound(h) needs [Queue, Processors] {
             });
         }
         waiting.extend(joins.join_all().await.into_iter().flatten());
-        // Refresh as the renewer does: the first entries would expire before the last waiter has joined. A third of the time goes
-        // to joining, however long refreshes take.
+        // Refresh as the renewer does: the first entries would expire before the last waiter has joined. A third of the
+        // time goes to joining, however long refreshes take.
         if refreshed.elapsed() < refresh_interval(LONG_TTL).max(took * 3 / 2) && waiting.len() < bound {
             continue;
         }

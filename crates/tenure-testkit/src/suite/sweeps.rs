@@ -1,4 +1,5 @@
-//! Cancel safety (R3) of the primitives other than the mutex. The sweeps are those of `cancel`, with one kind of request per worker.
+//! Cancel safety (R3) of the primitives other than the mutex. The sweeps are those of `cancel`, with one kind of
+//! request per worker.
 
 use tenure::{Begun, Lock, Tenure};
 

@@ -1,8 +1,9 @@
 //! The wire simulator, which runs the real core and the real engines against real servers, on a paused clock.
 //!
-//! Clients run the [simulator's](crate::sim) workload. Their connections are in-memory streams. A seeded network takes each
-//! message from a stream, delays it or breaks its connection, and then lets a real server execute it. The server's clock follows
-//! virtual time, and the whole simulation waits for each reply, so the seed determines every event of a run.
+//! Clients run the [simulator's](crate::sim) workload. Their connections are in-memory streams. A seeded network takes
+//! each message from a stream, delays it or breaks its connection, and then lets a real server execute it. The server's
+//! clock follows virtual time, and the whole simulation waits for each reply, so the seed determines every event of a
+//! run.
 //!
 //! | Module | Job |
 //! | --- | --- |

@@ -1,8 +1,8 @@
 //! The clock of one client, and the pauses of its process.
 //!
-//! All clients share a runtime, so the library's tasks cannot be stopped for one of them. Instead, a paused client's clock stands
-//! still and then jumps, the workload's tasks are not polled, and the network holds the client's messages. As after the suspension
-//! of a machine, the clock is then ahead of the client's timers.
+//! All clients share a runtime, so the library's tasks cannot be stopped for one of them. Instead, a paused client's
+//! clock stands still and then jumps, the workload's tasks are not polled, and the network holds the client's messages.
+//! As after the suspension of a machine, the clock is then ahead of the client's timers.
 
 use std::future::poll_fn;
 use std::pin::pin;

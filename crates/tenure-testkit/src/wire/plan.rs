@@ -1,7 +1,7 @@
 //! The parameters that a seed selects before a run begins.
 //!
-//! Each run has only some of the faults and calls, because one that is always present hides the executions that happen only
-//! without it.
+//! Each run has only some of the faults and calls, because one that is always present hides the executions that happen
+//! only without it.
 
 use std::time::Duration;
 
@@ -22,7 +22,8 @@ use crate::sim::workload::Mix;
 pub(super) enum Fault {
     /// One direction of the message's connection stalls.
     Stall,
-    /// The client's connections stall one after another in each direction, and resume in random order at about the same time.
+    /// The client's connections stall one after another in each direction, and resume in random order at about the same
+    /// time.
     Clog,
     /// Nothing passes between the client and any server, not even on new connections.
     Partition,
@@ -166,8 +167,8 @@ impl Plan {
         (refresh_interval(self.setup.term) * 3).max(self.timeout()) * 4
     }
 
-    /// Returns how long the effects of faults can last. Besides those of the simulator, these are messages in flight, work
-    /// that began during the faults, and Redlock's quarantine.
+    /// Returns how long the effects of faults can last. Besides those of the simulator, these are messages in flight,
+    /// work that began during the faults, and Redlock's quarantine.
     pub(super) fn settling(&self) -> Duration {
         let quarantine = match self.deployment {
             Deployment::Redlock => silence(self.setup.longest_term()) + AHEAD,

@@ -42,7 +42,8 @@ pub struct Summary {
 }
 
 impl Search {
-    /// Reads the variables `TENURE_WIRE_FOR`, `TENURE_WIRE_FIRST_SEED`, `TENURE_WIRE_KEEP_GOING` and `TENURE_WIRE_SEED`.
+    /// Reads the variables `TENURE_WIRE_FOR`, `TENURE_WIRE_FIRST_SEED`, `TENURE_WIRE_KEEP_GOING` and
+    /// `TENURE_WIRE_SEED`.
     ///
     /// # Panics
     /// If a variable has an invalid value.

@@ -7,7 +7,8 @@ use tenure::{Lease, Lock};
 
 use crate::judge::Outcome;
 
-/// The longest wait that a restless worker abandons. It is about as long as a few leases, so that it races with the grant.
+/// The longest wait that a restless worker abandons. It is about as long as a few leases, so that it races with the
+/// grant.
 const SHORT_WAIT: Duration = Duration::from_millis(30);
 
 /// How a worker waits and holds.

@@ -68,8 +68,8 @@ impl Isolation {
     }
 }
 
-/// Awaits a TLS handshake, and turns a panic into an error. A program's TLS configuration can contain its own code, such
-/// as a certificate verifier.
+/// Awaits a TLS handshake, and turns a panic into an error. A program's TLS configuration can contain its own code,
+/// such as a certificate verifier.
 #[cfg(feature = "_tls")]
 pub(crate) async fn catch_tls_panic<T>(
     handshake: impl Future<Output = std::io::Result<T>>,

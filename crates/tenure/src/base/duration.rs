@@ -1,6 +1,7 @@
 //! The duration syntax that URLs and command-line flags share. Not part of the public API.
 //!
-//! A duration is a sequence of whole numbers with units, such as `500ms` or `1h30m`. Zero may be written without a unit.
+//! A duration is a sequence of whole numbers with units, such as `500ms` or `1h30m`. Zero may be written without a
+//! unit.
 
 use std::fmt;
 use std::time::Duration;

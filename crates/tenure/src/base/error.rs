@@ -174,8 +174,8 @@ impl Error {
         self.with(|inner| inner.inconclusive = true)
     }
 
-    /// Returns whether this is evidence of an outage: a failed connection, a request timeout, an open breaker, or a reply
-    /// that the store cannot serve. Nothing else degrades a lease or counts toward opening a breaker.
+    /// Returns whether this is evidence of an outage: a failed connection, a request timeout, an open breaker, or a
+    /// reply that the store cannot serve. Nothing else degrades a lease or counts toward opening a breaker.
     pub(crate) fn is_outage(&self) -> bool {
         self.is_unavailable() && !self.0.contended && !self.0.inconclusive
     }

@@ -1,4 +1,5 @@
-//! A client's metrics, through the `metrics` facade. Metric names are stable, and tests compare them with golden values.
+//! A client's metrics, through the `metrics` facade. Metric names are stable, and tests compare them with golden
+//! values.
 //!
 //! Handles are created once per class, so a request does no lookup, and metrics cost nothing when no recorder is
 //! installed. Install the recorder before the client connects.

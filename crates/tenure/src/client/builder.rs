@@ -108,8 +108,8 @@ impl Builder {
         self
     }
 
-    /// Uses the server, login, database, startup options and TLS settings of an application's PostgreSQL pool. The client
-    /// opens its own connections, so that an exhausted pool cannot delay a renewal.
+    /// Uses the server, login, database, startup options and TLS settings of an application's PostgreSQL pool. The
+    /// client opens its own connections, so that an exhausted pool cannot delay a renewal.
     ///
     /// The TLS mode means what it means in sqlx: `Prefer` and `Require` do not verify the server. In the modes that do,
     /// a root certificate replaces the system's certificates. Without one, they all verify the host name.
@@ -158,8 +158,8 @@ impl Builder {
         self.set_parameter("Builder::prefix".to_owned(), "prefix".to_owned(), prefix.into())
     }
 
-    /// Sets the timeout of a request or a connection attempt, and replaces `timeout` in the URL. It must be from 10 ms to
-    /// 1 h, and is 2 s by default. SQLite and the memory engine have no server, and reject it when connecting.
+    /// Sets the timeout of a request or a connection attempt, and replaces `timeout` in the URL. It must be from 10 ms
+    /// to 1 h, and is 2 s by default. SQLite and the memory engine have no server, and reject it when connecting.
     #[doc(alias = "timeout")]
     pub fn request_timeout(self, timeout: Duration) -> Builder {
         let millis = timeout.as_nanos().div_ceil(1_000_000).min(u64::MAX.into());
@@ -172,8 +172,8 @@ impl Builder {
         self
     }
 
-    /// Sets the TTL of locks that do not set [`Lock::ttl`](crate::Lock::ttl). It takes precedence over `ttl` in the URL.
-    /// Without either, the TTL is 30 s, clamped to the engine's bounds.
+    /// Sets the TTL of locks that do not set [`Lock::ttl`](crate::Lock::ttl). It takes precedence over `ttl` in the
+    /// URL. Without either, the TTL is 30 s, clamped to the engine's bounds.
     pub fn default_ttl(mut self, ttl: Duration) -> Builder {
         self.settings.default_ttl = Some(ttl);
         self
@@ -233,7 +233,8 @@ impl Builder {
     /// Each call runs on its own thread within the client's Tokio runtime, so it cannot delay a renewal by blocking.
     ///
     /// On S3, the user is the access key ID and the password is its secret. They replace the credentials of the AWS
-    /// configuration. The provider is called when connecting, every 5 minutes, and after the store has rejected the keys.
+    /// configuration. The provider is called when connecting, every 5 minutes, and after the store has rejected the
+    /// keys.
     ///
     /// # Examples
     /// ```no_run
@@ -265,8 +266,8 @@ impl Builder {
     /// Connects to the store.
     ///
     /// # Errors
-    /// - `Invalid` if no store is named, the URL is malformed, two choices conflict, or the TTL or the retry policy is out
-    ///   of bounds.
+    /// - `Invalid` if no store is named, the URL is malformed, two choices conflict, or the TTL or the retry policy is
+    ///   out of bounds.
     /// - `Denied` if the store rejects the login, or a required permission is missing.
     /// - `Unsupported` if the engine cannot honor a choice, the store's version is too old, or a database lacks the
     ///   tables that [`init`](Builder::init) creates and the client is not lazy.
@@ -387,7 +388,8 @@ impl fmt::Debug for Builder {
     }
 }
 
-/// Rejects the runtime of `blocking::wait` for an engine with a server. That runtime has no I/O, and ends with the call.
+/// Rejects the runtime of `blocking::wait` for an engine with a server. That runtime has no I/O, and ends with the
+/// call.
 fn check_runtime(url: &str, background: &Background) -> Result<()> {
     let has_server = !["memory:", "sqlite:"].iter().any(|scheme| url.starts_with(scheme));
     if has_server && background.callers_runtime().is_some() && crate::blocking::is_inside_wait() {

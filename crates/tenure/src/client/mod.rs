@@ -141,8 +141,8 @@ impl Tenure {
     /// then their locks are released.
     ///
     /// A lock stays held until the future of its [`run`](crate::Lease::run) has been dropped, and until its work from
-    /// [`spawn_blocking`](crate::Lease::spawn_blocking) has ended. This method waits for both. It does not wait for other
-    /// tasks or threads, so stop those first.
+    /// [`spawn_blocking`](crate::Lease::spawn_blocking) has ended. This method waits for both. It does not wait for
+    /// other tasks or threads, so stop those first.
     ///
     /// Locks are released 4,096 at a time. With more of them, this method waits for as long as the releases succeed.
     ///

@@ -9,8 +9,8 @@ use crate::base::error::Result;
 /// The delay is random, so that clients that were rejected together do not return together.
 const DELAY: Range<Duration> = Duration::from_millis(100)..Duration::from_millis(200);
 
-/// Runs `attempt` again if it finds the store unavailable within `timeout`. An attempt that took longer is not repeated,
-/// because that would double both the caller's wait and the load on a slow store.
+/// Runs `attempt` again if it finds the store unavailable within `timeout`. An attempt that took longer is not
+/// repeated, because that would double both the caller's wait and the load on a slow store.
 pub(super) async fn retry_once<T, F>(
     background: &Background,
     timeout: Duration,

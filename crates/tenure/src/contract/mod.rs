@@ -44,7 +44,8 @@ pub const MAX_LEADER_VALUE_BYTES: usize = 65_536;
 ///   if it can no longer report that lock as granted. It never repeats an acquire request that may have taken effect.
 /// - An engine that wraps another should forward every method, including those that have a default.
 ///
-/// [`Memory`](crate::engine::memory::Memory) implements this trait, and so does the engine type in each other submodule.
+/// [`Memory`](crate::engine::memory::Memory) implements this trait, and so does the engine type in each other
+/// submodule.
 ///
 /// The trait extends `Any`, so that a caller can downcast an engine to its concrete type.
 ///

@@ -18,8 +18,8 @@
 //! # Invariants
 //!
 //! - An owner that may have an entry in the store is either returned as a hold or released (cancel safety, R3).
-//! - An owner becomes a hold only with the lock or queue entry of its first request. Fetching its token fails if that is
-//!   gone, so no release, however late, can remove a lock that is newer than the decision to release.
+//! - An owner becomes a hold only with the lock or queue entry of its first request. Fetching its token fails if that
+//!   is gone, so no release, however late, can remove a lock that is newer than the decision to release.
 //! - Validity counts from a request that was sent before the grant was made (lease validity, R1).
 //! - A hold is returned only if the renewer would not report it lost immediately.
 
@@ -347,7 +347,8 @@ impl<W: Waiters> Acquisition<'_, W> {
         Ok(Step::Done(Outcome::Held(Arc::new(hold))))
     }
 
-    /// Fetches the token of a handoff whose notification was missed. The refresh that found the lock gives the validity.
+    /// Fetches the token of a handoff whose notification was missed. The refresh that found the lock gives the
+    /// validity.
     async fn recover_token(&self, stake: &Stake, held_since: Moment, granted: Duration) -> Result<Step> {
         let sent = self.now();
         let answer = self.core.engine.update_lock(stake, &self.settings.value).await;
@@ -366,8 +367,8 @@ impl<W: Waiters> Acquisition<'_, W> {
     }
 }
 
-/// Returns the delay after an attempt that took `elapsed`. Entries that are lost as soon as they are created must not cause
-/// a busy loop.
+/// Returns the delay after an attempt that took `elapsed`. Entries that are lost as soon as they are created must not
+/// cause a busy loop.
 fn next_backoff(previous: Duration, elapsed: Duration) -> Duration {
     if elapsed < FAST_ATTEMPT { (previous * 2).clamp(MIN_BACKOFF, MAX_BACKOFF) } else { Duration::ZERO }
 }

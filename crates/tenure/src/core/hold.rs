@@ -9,8 +9,8 @@
 //! | Lost | A [`LossCause`] is set | None |
 //!
 //! The renewer's thread extends the validity and normally declares the loss. A caller's task declares it when it
-//! notices the expiry first, when an update does not confirm the lock, or when it closes the client. All of this state is
-//! atomic. Only the last renewal error has a mutex, under which no other lock is taken.
+//! notices the expiry first, when an update does not confirm the lock, or when it closes the client. All of this state
+//! is atomic. Only the last renewal error has a mutex, under which no other lock is taken.
 //!
 //! # Invariants
 //!

@@ -1,8 +1,8 @@
 //! Limits the releases in flight for which no caller waits.
 //!
-//! Dropping a collection of leases, or closing the client, starts all releases at the same moment. They would exceed the
-//! engine's limit on outstanding requests or its request timeout, and so would every acquire request behind them. The
-//! releases beyond the limit therefore form a backlog, which is served in order.
+//! Dropping a collection of leases, or closing the client, starts all releases at the same moment. They would exceed
+//! the engine's limit on outstanding requests or its request timeout, and so would every acquire request behind them.
+//! The releases beyond the limit therefore form a backlog, which is served in order.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

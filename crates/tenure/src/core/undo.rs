@@ -76,8 +76,9 @@ fn release_hold(
 
 /// Retries the release until the store replies, or until the lock entry must have expired after `lifetime`.
 ///
-/// It releases once more after the request timeout, because the release may have overtaken an acquire request on another
-/// connection. A paused store executes such a request only when it resumes, so the timeout also counts from its reply.
+/// It releases once more after the request timeout, because the release may have overtaken an acquire request on
+/// another connection. A paused store executes such a request only when it resumes, so the timeout also counts from its
+/// reply.
 fn release_until_expiry(
     core: &Core,
     stake: Stake,

@@ -1,9 +1,9 @@
 //! Tracks the holds under which the library runs a caller's work: the future of `run`, or a blocking thread.
 //!
-//! Such work does not stop when it is told to. A thread cannot be cancelled, and a future ends only when its task yields
-//! and its destructors have run. If closing the client released the lock, the work would continue while another client
-//! holds that lock. Closing therefore only marks such a hold as lost. The renewer keeps renewing it, and the last work to
-//! end releases it.
+//! Such work does not stop when it is told to. A thread cannot be cancelled, and a future ends only when its task
+//! yields and its destructors have run. If closing the client released the lock, the work would continue while another
+//! client holds that lock. Closing therefore only marks such a hold as lost. The renewer keeps renewing it, and the
+//! last work to end releases it.
 //!
 //! Work is registered before it checks the hold for a loss, and closing marks the loss before it looks for work. So
 //! either the work never starts, or the release is deferred. No other lock is taken while this module's mutex is held.

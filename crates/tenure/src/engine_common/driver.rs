@@ -25,7 +25,8 @@ pub(crate) trait Driver: Debug + Any + Send + Sync {
     /// Tries to acquire a key. The caller has already validated the TTL and the mode.
     fn claim(&self, claim: &Claim) -> impl Future<Output = Result<Answer>> + Send;
 
-    /// Changes the mode and the value of a held lock. It has no default, because no built-in engine may create a lock here.
+    /// Changes the mode and the value of a held lock. It has no default, because no built-in engine may create a lock
+    /// here.
     fn update_lock(&self, stake: &Stake, value: &[u8]) -> impl Future<Output = Result<Grant>> + Send;
 
     /// Renews stakes, of which there is at least one. An error applies to every stake.

@@ -14,15 +14,16 @@
 //!
 //! # Invariants
 //!
-//! - An owner becomes a holder or is finished under one mutex, so delivering a lock and releasing it exclude each other.
+//! - An owner becomes a holder or is finished under one mutex, so delivering a lock and releasing it exclude each
+//!   other.
 //! - A finished owner cannot become a holder: [`accept`](Mailboxes::accept) fails, and its wakeups never resolve.
 //! - No reply ends the state of a holder. Replies and notifications have separate connections, so either may be stale.
 //!
 //! # Threads and cancellation
 //!
 //! Waiters and the engine's connection tasks share one mutex. Tasks are woken and grants are released only after it has
-//! been unlocked. Dropping a waiter's first wakeup before it resolves finishes the owner, and releases any unread grant.
-//! Dropping a later wakeup has no effect.
+//! been unlocked. Dropping a waiter's first wakeup before it resolves finishes the owner, and releases any unread
+//! grant. Dropping a later wakeup has no effect.
 
 use std::collections::{BTreeMap, HashSet};
 use std::pin::Pin;
@@ -139,8 +140,8 @@ impl Mailboxes {
         is_holder
     }
 
-    /// Accepts the lock for a waiter that is about to fetch its token, and fails if that waiter is finished. The release
-    /// of its handoff may then be in flight.
+    /// Accepts the lock for a waiter that is about to fetch its token, and fails if that waiter is finished. The
+    /// release of its handoff may then be in flight.
     pub(crate) fn check_not_finished(&self, stake: &Stake) -> Result<()> {
         // An owner that has its token may have been granted the lock without ever waiting.
         if self.accept(stake.owner) || stake.raw.is_some() { Ok(()) } else { Err(not_held()) }

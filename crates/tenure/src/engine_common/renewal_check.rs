@@ -1,8 +1,8 @@
 //! Keeps a client from acquiring locks that its account may not renew.
 //!
 //! An engine sends a *probe* while it connects, which needs the permissions of a renewal but changes nothing. A failure
-//! does not prevent connecting, because the client may only want to inspect. Until a probe has succeeded, the engine sends
-//! another before it acquires, so a permission that is granted later takes effect without a restart.
+//! does not prevent connecting, because the client may only want to inspect. Until a probe has succeeded, the engine
+//! sends another before it acquires, so a permission that is granted later takes effect without a restart.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

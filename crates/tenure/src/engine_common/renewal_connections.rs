@@ -1,7 +1,8 @@
 //! The connections for renewals, on a store whose connections carry many requests at once (slow stores, R22).
 //!
 //! Silence does not show whether a connection is hung or the store is slow. On a slow store, the open connection may be
-//! the only one that the client can get, so a request timeout does not close it. A spare connection settles the question instead:
+//! the only one that the client can get, so a request timeout does not close it. A spare connection settles the
+//! question instead:
 //!
 //! | The main connection | The request | It uses |
 //! | --- | --- | --- |

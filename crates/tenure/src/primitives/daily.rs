@@ -304,8 +304,8 @@ mod tests {
         assert!(error.contains("in the time zone UTC, not Europe/Berlin"), "{error}");
     }
 
-    /// Starts the job every half hour from noon of 20 December, and returns its next runs. The schedule is edited at the
-    /// given times. The first run, which is immediate, is left out.
+    /// Starts the job every half hour from noon of 20 December, and returns its next runs. The schedule is edited at
+    /// the given times. The first run, which is immediate, is left out.
     fn runs(first: &str, edits: &[(&str, &str)]) -> Vec<String> {
         let mut last = String::new();
         let mut runs = Vec::new();

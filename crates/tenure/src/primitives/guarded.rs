@@ -1,4 +1,5 @@
-//! Running work under leases that are already held. Every form of `run` and `spawn_blocking` reports a loss by the same rule.
+//! Running work under leases that are already held. Every form of `run` and `spawn_blocking` reports a loss by the same
+//! rule.
 //!
 //! The work's result is returned only if no lease is known to be lost when the work ends. Otherwise the call fails with
 //! `Lost`, which may have taken effect unless the work never started.

@@ -151,7 +151,8 @@ impl Lease {
         self.turn().hold.owner()
     }
 
-    /// Like [`deadline`](Lease::deadline), on the client's clock. For a degraded lease, this returns the clock's origin.
+    /// Like [`deadline`](Lease::deadline), on the client's clock. For a degraded lease, this returns the clock's
+    /// origin.
     #[doc(hidden)]
     #[must_use]
     pub fn valid_until(&self) -> Moment {
@@ -248,10 +249,10 @@ impl Lease {
     /// [`Tenure::close`] cancels the work too, and releases the lock only after the work's future has been dropped.
     ///
     /// # Errors
-    /// `Lost` if the client knows of a loss by the time that the work ends. Every form of `run` and `spawn_blocking` has
-    /// this rule. If the work has still run to its end, because its last step did not yield, **its result is discarded**
-    /// and a warning is logged. [`may_have_taken_effect`](Error::may_have_taken_effect) is `false` only if the work did
-    /// not start.
+    /// `Lost` if the client knows of a loss by the time that the work ends. Every form of `run` and `spawn_blocking`
+    /// has this rule. If the work has still run to its end, because its last step did not yield, **its result is
+    /// discarded** and a warning is logged. [`may_have_taken_effect`](Error::may_have_taken_effect) is `false` only if
+    /// the work did not start.
     ///
     /// # Cancel safety
     /// Dropping the future drops the work. The lease stays held.
@@ -300,7 +301,8 @@ impl Lease {
     /// own caller. The lock is released with the last of these leases. No request is sent.
     ///
     /// This is the only form of reentrancy. Pass the new lease to a concurrent task only if both tasks may safely work
-    /// at the same time. Do not use it to watch for a loss, because it keeps the lock held. Use [`watch`](Lease::watch).
+    /// at the same time. Do not use it to watch for a loss, because it keeps the lock held. Use
+    /// [`watch`](Lease::watch).
     ///
     /// # Examples
     /// ```
@@ -399,8 +401,8 @@ impl Lease {
     /// If another task of this client is waiting, the lock is usually handed to it without a request.
     ///
     /// While a lease from [`reenter`](Lease::reenter) or work from [`spawn_blocking`](Lease::spawn_blocking) remains,
-    /// this gives up only this lease. It returns `Released` immediately, although **the lock stays held** until the last
-    /// of them ends. Await [`LeaseWatch::ended`] to wait for that.
+    /// this gives up only this lease. It returns `Released` immediately, although **the lock stays held** until the
+    /// last of them ends. Await [`LeaseWatch::ended`] to wait for that.
     ///
     /// # Examples
     /// ```
@@ -463,7 +465,8 @@ impl Lease {
     }
 }
 
-/// Returns why a hold is lost at `now`, if it is. After a pause, the clock shows an expiry before the renewer reports it.
+/// Returns why a hold is lost at `now`, if it is. After a pause, the clock shows an expiry before the renewer reports
+/// it.
 pub(crate) fn loss_at(hold: &Hold, now: Moment) -> Option<LossCause> {
     hold.loss().or_else(|| (now >= hold.valid_until()).then_some(LossCause::Expired))
 }

@@ -324,7 +324,8 @@ impl Lock {
     ///
     /// # Errors
     /// `TimedOut` if the lock was not granted in time. That error names the holder, if it is known. `Unavailable` if
-    /// the store did not reply in that time, which alone is no reason for a [degraded](Lease::is_degraded) lease. Otherwise as for [`acquire`](Lock::acquire).
+    /// the store did not reply in that time, which alone is no reason for a [degraded](Lease::is_degraded) lease.
+    /// Otherwise as for [`acquire`](Lock::acquire).
     #[doc(alias("timeout", "lock_timeout", "try_lock_for"))]
     pub fn acquire_within(&self, wait: Duration) -> impl Future<Output = Result<Lease>> + Send + use<> {
         let lock = self.prepared_clone();

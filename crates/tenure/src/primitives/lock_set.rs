@@ -329,7 +329,8 @@ impl LeaseSet {
         self.leases.iter().all(Lease::is_held)
     }
 
-    /// Returns whether work that cannot be cancelled should end, because [one of the leases says so](Lease::should_stop).
+    /// Returns whether work that cannot be cancelled should end, because [one of the leases says
+    /// so](Lease::should_stop).
     #[must_use]
     pub fn should_stop(&self) -> bool {
         self.leases.iter().any(Lease::should_stop)

@@ -12,8 +12,8 @@
 //! | [`once`], `daily` | A job that runs once per period, or once per calendar day. Its stored state is a [`run_record`]. |
 //!
 //! Three modules add the same methods to each primitive: [`run`] runs a closure under its lock, [`watch`] observes its
-//! lease, and [`spawn_blocking`] keeps its lock for a thread. Both kinds of work go through [`guarded`], which reports a
-//! loss, and [`nesting`], which warns of a deadlock.
+//! lease, and [`spawn_blocking`] keeps its lock for a thread. Both kinds of work go through [`guarded`], which reports
+//! a loss, and [`nesting`], which warns of a deadlock.
 
 #[cfg(feature = "daily")]
 mod daily;

@@ -168,8 +168,8 @@ impl Once {
         Once { change_zone, ..self }
     }
 
-    /// Makes the run record expire `duration` after the run has ended. By default, a record is kept forever. Set this if
-    /// keys are short-lived, such as one per order.
+    /// Makes the run record expire `duration` after the run has ended. By default, a record is kept forever. Set this
+    /// if keys are short-lived, such as one per order.
     ///
     /// A job whose record has expired runs again, even for the same tick. The duration must therefore be at least the
     /// period, two days for a daily job, and one second in any case. The record of a run in progress never expires.
@@ -243,9 +243,9 @@ impl Once {
     /// Dropping the future drops the job and releases the lock. A run that had begun counts as failed.
     ///
     /// # Errors
-    /// As for [`begin`](Once::begin), in which case the job has not started. `Lost` as for [`Lease::run`], and if the store
-    /// rejects the record of a success. `Unavailable` if a success cannot be recorded within one TTL. After either
-    /// error, the run may count as failed.
+    /// As for [`begin`](Once::begin), in which case the job has not started. `Lost` as for [`Lease::run`], and if the
+    /// store rejects the record of a success. `Unavailable` if a success cannot be recorded within one TTL. After
+    /// either error, the run may count as failed.
     pub async fn run<T, E>(&self, job: impl AsyncFnOnce(&Lease) -> Result<T, E>) -> Result<JobOutcome<T, E>> {
         match self.begin().await.map_err(|error| error.called("run"))? {
             Begun::Now(run) => run.complete(job).await,

@@ -47,8 +47,8 @@ impl Lock {
     /// # Ok(tenure.close().await?) }
     /// ```
     ///
-    /// Write the closure as `async |lease| …`. A plain closure that returns an async block fails with "implementation of
-    /// `AsyncFnOnce` is not general enough", even if it does not use the lease:
+    /// Write the closure as `async |lease| …`. A plain closure that returns an async block fails with "implementation
+    /// of `AsyncFnOnce` is not general enough", even if it does not use the lease:
     ///
     /// ```compile_fail
     /// # async fn example(lock: tenure::Lock) -> tenure::Result<()> {
@@ -61,8 +61,8 @@ impl Lock {
     ///
     /// # Cancel safety
     /// Dropping the future drops the work's future and releases the lock. **Tasks and threads that the work has started
-    /// keep running**, and so does a request that it has sent. Start blocking work with [`Lease::spawn_blocking`], which
-    /// keeps the lock until that work has ended:
+    /// keep running**, and so does a request that it has sent. Start blocking work with [`Lease::spawn_blocking`],
+    /// which keeps the lock until that work has ended:
     ///
     /// ```
     /// # fn render() {}

@@ -95,7 +95,8 @@ impl JobLock {
 /// Released versions reject additional fields, so two later additions use text on which no decision of theirs depends:
 ///
 /// - If the record expires, `;keep=<ms>` follows the host. The time counts from the write of the record.
-/// - The fraction of a second in a daily tick describes the day to which the run belongs. The module `daily` defines it.
+/// - The fraction of a second in a daily tick describes the day to which the run belongs. The module `daily` defines
+///   it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RunRecord {
     state: RunState,
@@ -119,7 +120,8 @@ impl RunRecord {
         RunRecord::started("", Some(Duration::ZERO)).ended(RunState::Failed, BLANK_AGE)
     }
 
-    /// Reads the record of a key, unless there is none or it has expired. The record of a run in progress never expires.
+    /// Reads the record of a key, unless there is none or it has expired. The record of a run in progress never
+    /// expires.
     pub(super) fn read(view: &View, job_lock: JobLock) -> Result<Option<StoredRun>> {
         let Some((record, age)) = &view.note else { return Ok(None) };
         let mut record = RunRecord::decode(&record.0)?;

@@ -15,8 +15,8 @@ use crate::primitives::lock::Lock;
 /// The permits of a holder that dies become free when its TTL expires. The store keeps no counter that could leak: the
 /// number of free permits is computed from the current holders.
 ///
-/// A semaphore has the same methods for acquiring and running as a [`Lock`], and they take one permit. For more permits,
-/// use [`permits`](Semaphore::permits).
+/// A semaphore has the same methods for acquiring and running as a [`Lock`], and they take one permit. For more
+/// permits, use [`permits`](Semaphore::permits).
 ///
 /// # Examples
 /// ```

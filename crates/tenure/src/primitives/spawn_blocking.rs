@@ -1,7 +1,7 @@
 //! Blocking work that keeps its lock until it has ended.
 //!
-//! A thread cannot be cancelled, so it gets its own share of the lease. The caller may then be cancelled, or release its
-//! lease, without freeing the lock. A [`WorkGuard`] gives the same protection against closing the client.
+//! A thread cannot be cancelled, so it gets its own share of the lease. The caller may then be cancelled, or release
+//! its lease, without freeing the lock. A [`WorkGuard`] gives the same protection against closing the client.
 
 use std::panic::resume_unwind;
 
@@ -142,8 +142,8 @@ impl<H: Send + 'static> Kept<H> {
         }
     }
 
-    /// Runs the work. The leases are given up before the result is delivered, so that the caller's next release frees the
-    /// lock.
+    /// Runs the work. The leases are given up before the result is delivered, so that the caller's next release frees
+    /// the lock.
     fn run<T>(self, work: impl FnOnce(&H) -> T) -> Result<T> {
         guarded::run_blocking((self.leases_of)(&self.held), OPERATION, || work(&self.held))
     }

@@ -20,8 +20,8 @@ static REGISTERED: Mutex<Vec<&'static Row>> = Mutex::new(Vec::new());
 /// Makes an engine of another crate available to [`connect`](crate::connect()), the [`Builder`](crate::Builder) and
 /// [`known`](super::known), for the whole process.
 ///
-/// `urls` lists the forms of the engine's URLs, each of which starts with a scheme and a colon. `guarantees` returns its
-/// guarantees before anything is known about its store. Registering the same engine again has no effect.
+/// `urls` lists the forms of the engine's URLs, each of which starts with a scheme and a colon. `guarantees` returns
+/// its guarantees before anything is known about its store. Registering the same engine again has no effect.
 ///
 /// # Errors
 /// `Invalid` if a form has no scheme, or another engine already has that scheme.

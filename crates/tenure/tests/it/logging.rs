@@ -1,5 +1,5 @@
-//! The warnings of all tests, and a log writer that blocks. The renewer has its own thread, so the subscriber must be the
-//! global one.
+//! The warnings of all tests, and a log writer that blocks. The renewer has its own thread, so the subscriber must be
+//! the global one.
 
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicBool, Ordering};

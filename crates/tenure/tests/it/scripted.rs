@@ -1,4 +1,5 @@
-//! An engine whose next calls a test can delay or fail. Like an engine of another crate, it has the default `update_lock`.
+//! An engine whose next calls a test can delay or fail. Like an engine of another crate, it has the default
+//! `update_lock`.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};

@@ -130,8 +130,8 @@ macro_rules! dispatch {
 }
 
 impl DatabaseConnection {
-    /// Fails on a read-only MySQL or MariaDB server, where a privileged user could write and so stop replication. The other
-    /// databases reject such writes themselves.
+    /// Fails on a read-only MySQL or MariaDB server, where a privileged user could write and so stop replication. The
+    /// other databases reject such writes themselves.
     async fn check_writable(&mut self) -> Result<()> {
         match self {
             DatabaseConnection::Mysql(connection, _) => with_timeout(mysql::check_writable(connection)).await,

@@ -41,8 +41,8 @@ impl Reading {
         self.received - self.sent
     }
 
-    /// Returns the earliest and the latest Unix time, in seconds, that the store's clock can show at `now`. The store read its
-    /// clock at some point during the request, and it may have drifted since.
+    /// Returns the earliest and the latest Unix time, in seconds, that the store's clock can show at `now`. The store
+    /// read its clock at some point during the request, and it may have drifted since.
     fn bounds_at(&self, now: Instant) -> RangeInclusive<f64> {
         let earliest = self.remote + (now - self.received).mul_f64(1.0 - MAX_DRIFT);
         let latest = self.remote + (now - self.sent).mul_f64(1.0 + MAX_DRIFT);

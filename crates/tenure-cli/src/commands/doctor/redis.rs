@@ -429,8 +429,8 @@ fn primaries<'a>(url: &'a Url, findings: &mut Vec<Finding>) -> Result<Primaries<
     Ok(found)
 }
 
-/// Parses a line of `CLUSTER NODES`, if it describes a primary that has not failed. A node may omit the host by which it
-/// was reached.
+/// Parses a line of `CLUSTER NODES`, if it describes a primary that has not failed. A node may omit the host by which
+/// it was reached.
 fn parse_primary(line: &str, contacted_host: &str) -> Option<Primary> {
     let words: Vec<&str> = line.split(' ').collect();
     let flags = words.get(2)?;

@@ -1,4 +1,5 @@
-//! Reads the lines of a saved history within fixed limits, so that a wrong file or an endless pipe cannot exhaust memory.
+//! Reads the lines of a saved history within fixed limits, so that a wrong file or an endless pipe cannot exhaust
+//! memory.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _};

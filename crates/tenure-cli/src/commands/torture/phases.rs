@@ -62,7 +62,8 @@ pub(super) async fn conclude(
     tokio::time::sleep(ttl * 2 + Duration::from_secs(1)).await;
     pool.record(u32::MAX, What::Calm);
     tokio::time::sleep(ttl.max(span / 10)).await;
-    // The clients are still connected when the store is inspected. Closing them would hide a lock that they have forgotten.
+    // The clients are still connected when the store is inspected. Closing them would hide a lock that they have
+    // forgotten.
     let stopped = pool.stop_working().await;
     progress.show("checking the history");
     let holders = still_held(tenure, prefix, ttl).await?;

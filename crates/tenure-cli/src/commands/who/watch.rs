@@ -18,7 +18,8 @@ const KEY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The polling interval for a listing, which costs the store more.
 const LISTING_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Runs `tenure who --watch`. A failed lookup ends it, because a frozen display would look like one where nothing changes.
+/// Runs `tenure who --watch`. A failed lookup ends it, because a frozen display would look like one where nothing
+/// changes.
 pub(super) async fn watch(args: &Who, tenure: &Tenure, engine: &str) -> Result<Exit, Failure> {
     let interval = if args.key.is_some() { KEY_POLL_INTERVAL } else { LISTING_POLL_INTERVAL };
     let mut last = None;

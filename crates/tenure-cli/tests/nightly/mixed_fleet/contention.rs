@@ -1,5 +1,5 @@
-//! Both versions compete for one key. The ground truth is the kernel's file lock: each job takes it without waiting, and fails
-//! if Tenure has admitted a conflicting holder.
+//! Both versions compete for one key. The ground truth is the kernel's file lock: each job takes it without waiting,
+//! and fails if Tenure has admitted a conflicting holder.
 
 use tempfile::TempDir;
 

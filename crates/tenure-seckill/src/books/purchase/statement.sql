@@ -1,8 +1,8 @@
 -- Writes a group of orders on PostgreSQL. Lists are separated by commas, which no name can contain.
 --
 -- $1: the sale. $2: the lock timeout in milliseconds.
--- $3 to $6: the number, buyer, idempotency key and fencing token of each order. An empty token means that there is no lock.
--- $7 to $10: the order number, buyer, item and quantity of each line.
+-- $3 to $6: the number, buyer, idempotency key and fencing token of each order. An empty token means that there is no
+-- lock. $7 to $10: the order number, buyer, item and quantity of each line.
 -- $11 to $13: the item, available units and version of each stock row that must be unchanged.
 --
 -- `(x in (select …)) is true` makes the planner use a hash table. For a join it could choose a quadratic nested loop.

@@ -15,8 +15,8 @@ pub(super) async fn write(books: &Books, group: &Group<'_>) -> Result<Written, B
     let mut tx = if books.is_file() {
         books.begin().await?
     } else {
-        // The pool restores the default timeout when it takes the connection back. Newer versions of MariaDB would reject
-        // the update of a stock row that has changed since the transaction's first read, which is normal here.
+        // The pool restores the default timeout when it takes the connection back. Newer versions of MariaDB would
+        // reject the update of a stock row that has changed since the transaction's first read, which is normal here.
         let seconds = group.lock_timeout.as_secs().max(1);
         let settings =
             format!("innodb_lock_wait_timeout = {seconds} /*M!110602 , innodb_snapshot_isolation = off */");

@@ -1,4 +1,5 @@
--- Adds units. ARGV from 2: the time of the last load, the buyer whose order ended or nothing, then pairs of item and quantity.
+-- Adds units. ARGV from 2: the time of the last load, the buyer whose order ended or nothing, then pairs of item and
+-- quantity.
 if ARGV[3] ~= '' then
   redis.call('SADD', former, ARGV[3])
   align_keys()

@@ -1,5 +1,6 @@
 -- Corrects the count of each item of which no unit has been taken or returned since it was read.
--- ARGV from 2: the generation that was seen, then for each item its name, the count that was seen, and the correct count.
+-- ARGV from 2: the generation that was seen, then for each item its name, the count that was seen, and the correct
+-- count.
 local metadata = redis.call('HMGET', counts, '#filled', '#returns')
 if not metadata[1] or metadata[1] + (metadata[2] or 0) ~= tonumber(ARGV[2]) then return 0 end
 local has_changed = false

@@ -100,7 +100,8 @@ impl RedisCache {
         Ok(self.0.connection.invoke::<i64>(call).await? == 1)
     }
 
-    /// Returns the keys that this shop uses for a sale. Large reads use them directly, because a script would be slower.
+    /// Returns the keys that this shop uses for a sale. Large reads use them directly, because a script would be
+    /// slower.
     async fn keys(&self, sale: &Name) -> Result<SaleKeys, CacheError> {
         if self.shop().is_empty() || !self.run(&self.call(&IS_SEPARATE, sale)).await? {
             return Ok(SaleKeys::shared(sale));

@@ -17,7 +17,8 @@ use crate::command::client::micros;
 const DURATION: Duration = Duration::from_secs(8);
 const OVERLOAD_FACTOR: f64 = 3.0;
 const CONNECTIONS_AT_CAPACITY: usize = 512;
-/// Three times the default backlog of a node. A connection waits for its answer, so a slow node receives less than is offered.
+/// Three times the default backlog of a node. A connection waits for its answer, so a slow node receives less than is
+/// offered.
 const CONNECTIONS_IN_OVERLOAD: usize = 6000;
 /// More than one node serves within the duration.
 const BUYERS: usize = 250_000;

@@ -118,8 +118,8 @@ impl Database {
         Ok(updated.rows_affected() == 1)
     }
 
-    /// Makes PostgreSQL sleep for a millisecond on each order of the benchmark, so that the database is the limit and the
-    /// CPU is not. Returns false on other databases.
+    /// Makes PostgreSQL sleep for a millisecond on each order of the benchmark, so that the database is the limit and
+    /// the CPU is not. Returns false on other databases.
     pub(super) async fn slow_down_orders(&self) -> Result<bool> {
         if self.is_postgres {
             let script = "create function seckill_bench_delay() returns trigger language plpgsql

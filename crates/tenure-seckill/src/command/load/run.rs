@@ -58,7 +58,8 @@ impl Run {
         self.tally.lock()
     }
 
-    /// Sends each buyer when due, whether or not earlier buyers have been answered. Returns when all have their outcome.
+    /// Sends each buyer when due, whether or not earlier buyers have been answered. Returns when all have their
+    /// outcome.
     pub(super) async fn send_buyers(self: &Arc<Run>) -> Result<()> {
         let options = &self.options;
         let in_flight = Arc::new(Semaphore::new(MAX_IN_FLIGHT as usize));

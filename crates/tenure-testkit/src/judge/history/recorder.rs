@@ -103,8 +103,8 @@ impl Recorder {
         *self.0.annotations.lock() = Annotations::Sent(Box::new(sink));
     }
 
-    /// Makes workers annotate each [permanent error](Annotation::PermanentError), which the history checker then rejects. Use it
-    /// for a run in which the store is only ever unavailable.
+    /// Makes workers annotate each [permanent error](Annotation::PermanentError), which the history checker then
+    /// rejects. Use it for a run in which the store is only ever unavailable.
     pub fn report_permanent_errors(&self) {
         self.0.reports_permanent_errors.store(true, Ordering::Relaxed);
     }

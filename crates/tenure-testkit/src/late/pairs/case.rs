@@ -24,8 +24,8 @@ pub(super) enum Hold {
     Reply,
     /// A notification or a watch event.
     Push,
-    /// A reply, and every later request for the key with its reply. The client cannot renew on another connection, so the
-    /// first reply can outlive the lock that it reports, and is then followed by replies that contradict it.
+    /// A reply, and every later request for the key with its reply. The client cannot renew on another connection, so
+    /// the first reply can outlive the lock that it reports, and is then followed by replies that contradict it.
     Freeze,
 }
 
@@ -43,7 +43,8 @@ const KINDS: [[Hold; 2]; 11] = [
     [Hold::Request, Hold::Freeze],
     [Hold::Reply, Hold::Freeze],
 ];
-/// How many messages of a kind can be the first that is held, and how many after it can be the second. A scene has one push.
+/// How many messages of a kind can be the first that is held, and how many after it can be the second. A scene has one
+/// push.
 const CHOICES: [usize; 2] = [5, 3];
 
 /// A message that is held.

@@ -1,11 +1,12 @@
 //! The sweep over pairs of messages, with a TTL below the request timeout.
 //!
-//! A message that is late but not timed out is still trusted, although the lock that it reports may have expired. A case
-//! holds two requests, replies or pushes of the subject at the same time, and delivers them in either order. Messages are
-//! chosen by their kind and number, so the sweep knows nothing about a store's commands.
+//! A message that is late but not timed out is still trusted, although the lock that it reports may have expired. A
+//! case holds two requests, replies or pushes of the subject at the same time, and delivers them in either order.
+//! Messages are chosen by their kind and number, so the sweep knows nothing about a store's commands.
 //!
-//! A case is named `SCENE/VARIANT/FIRST/SECOND/DELAY/ORDER`. For example, `Receive/Mutex/Push0/Request1/Long/Reversed` holds the
-//! notification of a handoff and the second request after it. It waits for longer than the TTL, and delivers the request first.
+//! A case is named `SCENE/VARIANT/FIRST/SECOND/DELAY/ORDER`. For example, `Receive/Mutex/Push0/Request1/Long/Reversed`
+//! holds the notification of a handoff and the second request after it. It waits for longer than the TTL, and delivers
+//! the request first.
 
 mod case;
 mod play;

@@ -44,8 +44,8 @@ impl<'a> Play<'a> {
         }
     }
 
-    /// Returns whether both messages were held at the same time. The subject holds `bystander` throughout, so that an entry
-    /// that it has forgotten does not expire with its etcd lease or ZooKeeper session.
+    /// Returns whether both messages were held at the same time. The subject holds `bystander` throughout, so that an
+    /// entry that it has forgotten does not expire with its etcd lease or ZooKeeper session.
     pub(super) async fn run(self, bystander: &Key) -> bool {
         let lock = self.cast.subject.mutex(bystander).ttl(self.ttl);
         self.ledger.acquire(Role::Subject, &lock, self.long_wait()).await;

@@ -1,7 +1,8 @@
 //! The scenes, in each of which a lock changes hands.
 //!
-//! The subject and the rival follow their scripts concurrently, so one continues while the other waits for a held message.
-//! Any action may fail or time out. After its script, a client keeps what it holds until both messages have been delivered.
+//! The subject and the rival follow their scripts concurrently, so one continues while the other waits for a held
+//! message. Any action may fail or time out. After its script, a client keeps what it holds until both messages have
+//! been delivered.
 
 use crate::late::ledger::Role;
 

@@ -38,8 +38,8 @@ impl Traps {
     }
 }
 
-/// Stops a trap and delivers its messages. The requests go first, so that a freeze also catches their replies, and the client
-/// receives all replies in the order in which the server sent them.
+/// Stops a trap and delivers its messages. The requests go first, so that a freeze also catches their replies, and the
+/// client receives all replies in the order in which the server sent them.
 pub(super) async fn deliver(trap: &Trap) {
     for request in trap.caught().iter().filter(|caught| caught.kind == Kind::Request) {
         pass(request).await;

@@ -16,8 +16,8 @@ pub(crate) fn assert_unknown(error: &Error) {
     assert!(error.kind() == ErrorKind::Unavailable && error.may_have_taken_effect(), "{error}");
 }
 
-/// Asserts that an acquire failed because its first request got no reply. That request is a write with an unknown outcome,
-/// except on a compare-and-swap store, where it is a read and must be reported as having had no effect.
+/// Asserts that an acquire failed because its first request got no reply. That request is a write with an unknown
+/// outcome, except on a compare-and-swap store, where it is a read and must be reported as having had no effect.
 #[track_caller]
 pub(crate) fn assert_first_request_unanswered(h: &dyn Harness, error: &Error) {
     if h.is_cas() {

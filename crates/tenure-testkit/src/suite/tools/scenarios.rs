@@ -67,8 +67,8 @@ pub(crate) async fn holder_and_waiter(
     (lease, waiting)
 }
 
-/// Returns the error of a wait for a key that is held. A wait in which the store did not reply is an outage, not a timeout, so
-/// the wait is doubled until the store replies within it.
+/// Returns the error of a wait for a key that is held. A wait in which the store did not reply is an outage, not a
+/// timeout, so the wait is doubled until the store replies within it.
 pub(crate) async fn expect_timeout<T: Debug, F>(mut acquire_within: impl FnMut(Duration) -> F) -> Error
 where
     F: Future<Output = tenure::Result<T>>,

@@ -51,7 +51,8 @@ struct Try {
 }
 
 impl Try {
-    /// Reads a try from its client's events for its key, up to its end. `None` if another task may have been in its way.
+    /// Reads a try from its client's events for its key, up to its end. `None` if another task may have been in its
+    /// way.
     fn read(attempt: Attempt, events: &[&Event]) -> Option<Try> {
         let begins =
             |event: &&Event| matches!(event.what, What::AcquireBegins { attempt: id, .. } if id == attempt);

@@ -1,7 +1,8 @@
 //! Checks a run: the history checker's invariants, and what the clients were told against the ledger.
 //!
-//! A forced release and a loss of data are outside every engine's guarantee, so they excuse the leases whose locks they removed or
-//! shortened, and no others. Redlock's guarantee covers a loss of data: a majority may then lack a lock, but nobody else may get it.
+//! A forced release and a loss of data are outside every engine's guarantee, so they excuse the leases whose locks they
+//! removed or shortened, and no others. Redlock's guarantee covers a loss of data: a majority may then lack a lock, but
+//! nobody else may get it.
 //!
 //! Events of the same millisecond have no order in the ledger, and the checks decide such ties in the client's favor.
 
@@ -124,7 +125,8 @@ impl<'a> Evidence<'a> {
         })
     }
 
-    /// Whether a lease may have got its token from a cluster node that had just regained its slots, after writes were lost.
+    /// Whether a lease may have got its token from a cluster node that had just regained its slots, after writes were
+    /// lost.
     fn may_have_a_small_token(&self, lease: &Lease) -> bool {
         let events = &self.history.events()[lease.asked_at..];
         let asked = events[0].at;

@@ -6,8 +6,8 @@ use super::{Evidence, Violation, name};
 use crate::judge::What;
 use crate::wire::store::Role;
 
-/// Looks for a lease of an owner whose handoff its client had released as unwanted. That release could as well have removed the
-/// lease's lock.
+/// Looks for a lease of an owner whose handoff its client had released as unwanted. That release could as well have
+/// removed the lease's lock.
 pub(super) fn released_owner_reused(evidence: &Evidence<'_>) -> Option<Violation> {
     let ledger = evidence.ledger;
     evidence.leases.iter().find_map(|lease| {
@@ -25,8 +25,8 @@ pub(super) fn released_owner_reused(evidence: &Evidence<'_>) -> Option<Violation
     })
 }
 
-/// Looks for a first acquire request that the engine repeated on another connection after it had queued its owner. A handoff to
-/// that queue entry would be released as unwanted, while the repetition may report it as a grant.
+/// Looks for a first acquire request that the engine repeated on another connection after it had queued its owner. A
+/// handoff to that queue entry would be released as unwanted, while the repetition may report it as a grant.
 pub(super) fn queued_owner_retried(evidence: &Evidence<'_>) -> Option<Violation> {
     // Whether the first acquire request of each owner is still unanswered.
     let mut is_unanswered = HashMap::new();

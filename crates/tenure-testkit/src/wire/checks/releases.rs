@@ -51,8 +51,8 @@ pub(super) fn false_was_lost(evidence: &Evidence<'_>) -> Option<Violation> {
     let notice = (evidence.plan.setup.longest_term() / 100 + Duration::from_millis(7)).min(LONGEST_NOTICE);
     releases(evidence, Released::WasLost).find_map(|Release { lease, sent, is_repeated, ended }| {
         let asked = evidence.history.events()[lease.asked_at].at;
-        // A client that finds another server cannot know that no data was lost. If it notices the change late, a repeated
-        // release cannot tell whether the change preceded the grant either.
+        // A client that finds another server cannot know that no data was lost. If it notices the change late, a
+        // repeated release cannot tell whether the change preceded the grant either.
         let is_noticed_late = is_repeated
             && evidence
                 .noticed_server_changes
@@ -91,8 +91,8 @@ pub(super) fn false_released(evidence: &Evidence<'_>) -> Option<Violation> {
                 .disconnections
                 .iter()
                 .any(|(client, at)| *client == lease.client && (sent..=ended).contains(at));
-        // A store that has rolled back may have the owner's old queue entry again. The release then finds that entry, or the
-        // lock that was handed to it.
+        // A store that has rolled back may have the owner's old queue entry again. The release then finds that entry,
+        // or the lock that was handed to it.
         let is_queued_again = ledger
             .entries_between(&lease.key, gap, ended)
             .any(|entry| entry.id.owner == lease.owner && entry.id.role == Role::Waiter);

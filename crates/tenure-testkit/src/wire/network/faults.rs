@@ -1,7 +1,7 @@
 //! Injects the faults of a run.
 //!
-//! Messages set faults off, so faults fall where a protocol is in the middle of something. No fault depends on what a message
-//! contains.
+//! Messages set faults off, so faults fall where a protocol is in the middle of something. No fault depends on what a
+//! message contains.
 
 use std::time::Duration;
 
@@ -98,7 +98,8 @@ impl Network {
         }
     }
 
-    /// Resets a connection. The server may notice that only after `delay`, and counts the client as a subscriber until then.
+    /// Resets a connection. The server may notice that only after `delay`, and counts the client as a subscriber until
+    /// then.
     fn reset(&mut self, route: Route, delay: Duration) {
         let now = Instant::now();
         let noticed = if self.random.random_bool(0.3) { now + delay } else { now };

@@ -1,17 +1,18 @@
 //! The network between the clients and the servers.
 //!
-//! Like TCP, a connection delivers the messages of each direction in order. Each message gets its time of arrival when it is
-//! sent. A server executes a request at its arrival, without virtual time passing, and the ledger is updated after each such step.
+//! Like TCP, a connection delivers the messages of each direction in order. Each message gets its time of arrival when
+//! it is sent. A server executes a request at its arrival, without virtual time passing, and the ledger is updated
+//! after each such step.
 //!
 //! # States of a connection
 //!
-//! The two ends close independently. A client that has closed its end receives nothing more, but its requests in flight still
-//! arrive. A server that has closed its end executes nothing more, and answers further requests with a reset.
+//! The two ends close independently. A client that has closed its end receives nothing more, but its requests in flight
+//! still arrive. A server that has closed its end executes nothing more, and answers further requests with a reset.
 //!
 //! # Tasks and lock order
 //!
-//! Each connection has three tasks on the run's only thread: one reads from the client, and one delivers in each direction. They
-//! lock the network before the store, and never across an `await`. The tasks end with the runtime.
+//! Each connection has three tasks on the run's only thread: one reads from the client, and one delivers in each
+//! direction. They lock the network before the store, and never across an `await`. The tasks end with the runtime.
 
 mod faults;
 

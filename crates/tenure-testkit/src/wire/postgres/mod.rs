@@ -1,10 +1,11 @@
 //! A real PostgreSQL server with the engine's unmodified schema.
 //!
-//! The routines read the time with `clock_timestamp()`, and clients recognize a restart by `pg_postmaster_start_time()`. The
-//! database's search path puts functions with these names first, which read the simulator's times from files.
+//! The routines read the time with `clock_timestamp()`, and clients recognize a restart by
+//! `pg_postmaster_start_time()`. The database's search path puts functions with these names first, which read the
+//! simulator's times from files.
 //!
-//! Each statement commits before the next one starts, so no statement ever finds a locked row. Starting a server process takes
-//! longer than a hundred statements, so processes are reset and reused for later connections.
+//! Each statement commits before the next one starts, so no statement ever finds a locked row. Starting a server
+//! process takes longer than a hundred statements, so processes are reset and reused for later connections.
 
 mod protocol;
 
@@ -127,8 +128,8 @@ impl Postgres {
         Ok(reply)
     }
 
-    /// Returns the notifications for other connections. A commit signals their processes before it is confirmed, and a process
-    /// that has been signalled sends its notifications before it reports that it is ready.
+    /// Returns the notifications for other connections. A commit signals their processes before it is confirmed, and a
+    /// process that has been signalled sends its notifications before it reports that it is ready.
     fn notifications(&mut self, sender: usize) -> io::Result<Vec<Message>> {
         let mut messages = Vec::new();
         for (connection, session) in &mut self.sessions {

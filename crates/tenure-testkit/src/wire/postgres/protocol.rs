@@ -17,7 +17,8 @@ const ERROR: u8 = b'E';
 const ROW: u8 = b'D';
 const HEADER_BYTES: usize = 5;
 
-/// Whether a request is the first of its connection. That one has no type, and starts with its length, whose first byte is 0.
+/// Whether a request is the first of its connection. That one has no type, and starts with its length, whose first byte
+/// is 0.
 pub(super) fn is_startup(request: &[u8]) -> bool {
     request.first() == Some(&0)
 }

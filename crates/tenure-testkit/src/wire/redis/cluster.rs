@@ -1,8 +1,8 @@
 //! Redis Cluster, simulated over standalone servers, because real nodes gossip and replicate in real time.
 //!
-//! The slots form two shards, so at least one of the three nodes has none and serves as the replica. The simulator answers
-//! `CLUSTER` and redirects commands as a node would, and moves a shard's keys with `DUMP` and `RESTORE`. All nodes learn of a change
-//! at the same moment.
+//! The slots form two shards, so at least one of the three nodes has none and serves as the replica. The simulator
+//! answers `CLUSTER` and redirects commands as a node would, and moves a shard's keys with `DUMP` and `RESTORE`. All
+//! nodes learn of a change at the same moment.
 
 use std::collections::BTreeSet;
 use std::io;

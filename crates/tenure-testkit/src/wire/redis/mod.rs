@@ -1,8 +1,8 @@
 //! Standalone Redis servers: one for the Redis engine, and several for Redlock or beneath a simulated cluster.
 //!
-//! A real server draws its run ID and replication ID at random, so the simulator answers `INFO` itself. That also makes a restart
-//! cheap: the server loses its connections, its scripts and perhaps its data, and reports new IDs. All other commands reach the
-//! real server.
+//! A real server draws its run ID and replication ID at random, so the simulator answers `INFO` itself. That also makes
+//! a restart cheap: the server loses its connections, its scripts and perhaps its data, and reports new IDs. All other
+//! commands reach the real server.
 
 mod cluster;
 mod resp;

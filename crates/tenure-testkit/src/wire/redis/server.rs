@@ -72,7 +72,8 @@ impl Socket {
         Some(std::mem::replace(&mut self.unread, rest))
     }
 
-    /// Closes the connection, and waits until the server has, so that no later step races with the end of its subscriptions.
+    /// Closes the connection, and waits until the server has, so that no later step races with the end of its
+    /// subscriptions.
     pub(super) fn close(mut self) -> io::Result<()> {
         self.stream.shutdown(Shutdown::Write)?;
         self.stream.read_to_end(&mut self.unread).map(drop)

@@ -75,7 +75,8 @@ impl<'a> Line<'a> {
             return Ok(trim_value(value));
         };
         let url = trim_value(before);
-        // Released versions take the space as a part of the prefix or path, and would lock other names than this client.
+        // Released versions take the space as a part of the prefix or path, and would lock other names than this
+        // client.
         let ends_in_name = match url.rsplit_once(['?', '&']) {
             Some((_, last)) => last.starts_with("prefix="),
             None => url.starts_with('z') && url.matches('/').count() > 2,

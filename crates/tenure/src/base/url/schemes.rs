@@ -1,4 +1,5 @@
-//! Tenure's URL schemes, and how the schemes and addresses of other drivers map to them. The `drivers` module handles their parameters.
+//! Tenure's URL schemes, and how the schemes and addresses of other drivers map to them. The `drivers` module handles
+//! their parameters.
 
 /// The scheme of the engine that has its own crate, and therefore no feature.
 pub(crate) const KUBERNETES: &str = "kubernetes";

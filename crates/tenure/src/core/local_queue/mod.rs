@@ -4,8 +4,8 @@
 //! task, a *local handoff*, sends no request. Only exclusive locks use shared queues. Each reader, holder of permits,
 //! election candidate and degraded lease has a *private* queue with one task.
 //!
-//! [`queue`] decides whose turn it is, [`progress`] follows the acquisition, and [`outage`] keeps the deadlines of tasks
-//! that wait for an unavailable store. All three keep their data in the queue's state.
+//! [`queue`] decides whose turn it is, [`progress`] follows the acquisition, and [`outage`] keeps the deadlines of
+//! tasks that wait for an unavailable store. All three keep their data in the queue's state.
 //!
 //! # States
 //!
@@ -28,10 +28,10 @@
 //!
 //! # Lock order
 //!
-//! The job slot comes first, then the queue's state, then its queue entry or the releases in flight. A job is polled with the slot
-//! locked, so it may take any other lock but must not use the slot. The registry and the renewer's schedule are never
-//! locked together with a queue's state. Dropping a queue locks the registry, and dropping an armed [`Turn`] locks the
-//! state, so neither may be dropped under that lock.
+//! The job slot comes first, then the queue's state, then its queue entry or the releases in flight. A job is polled
+//! with the slot locked, so it may take any other lock but must not use the slot. The registry and the renewer's
+//! schedule are never locked together with a queue's state. Dropping a queue locks the registry, and dropping an armed
+//! [`Turn`] locks the state, so neither may be dropped under that lock.
 //!
 //! # Invariants
 //!

@@ -55,7 +55,8 @@ impl Outage {
     }
 }
 
-/// Runs an acquisition. If the store is unavailable, single attempts fail immediately, and other tasks after `max_wait`.
+/// Runs an acquisition. If the store is unavailable, single attempts fail immediately, and other tasks after
+/// `max_wait`.
 pub(super) async fn acquire_through_outage(
     acquisition: &Acquisition<'_, LocalQueue>,
     max_wait: Duration,

@@ -194,7 +194,8 @@ impl LocalQueue {
         self.lock().progress.blocker().ahead
     }
 
-    /// Returns the settings and wait mode of the first waiter. If no task waits, makes the queue idle and returns `None`.
+    /// Returns the settings and wait mode of the first waiter. If no task waits, makes the queue idle and returns
+    /// `None`.
     pub(super) fn next_or_idle(&self) -> Option<(Arc<Settings>, WaitMode)> {
         let mut state = self.lock();
         while state.waiting.pop_front_if(|waiter| waiter.reply.is_closed()).is_some() {}

@@ -114,8 +114,8 @@ impl Turn {
     }
 }
 
-/// Returns the failure of the request that made an engine give up a lock. A conversion ends its turn in any case, so its
-/// caller needs to know why the request failed.
+/// Returns the failure of the request that made an engine give up a lock. A conversion ends its turn in any case, so
+/// its caller needs to know why the request failed.
 fn cause_of_loss(error: Error) -> Error {
     let cause = std::error::Error::source(&error).and_then(|source| source.downcast_ref::<Error>());
     cause.filter(|_| error.is_lost()).cloned().unwrap_or(error)

@@ -1,7 +1,7 @@
 //! The unanswered renewals of one lease, and when another may join them (slow stores, R22 in `DESIGN.md`).
 //!
-//! The first attempt is awaited for as long as the lease is valid. A second one runs alongside it in case its connection
-//! is hung. Each further attempt replaces the second, so a lease never waits for more than two.
+//! The first attempt is awaited for as long as the lease is valid. A second one runs alongside it in case its
+//! connection is hung. Each further attempt replaces the second, so a lease never waits for more than two.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use crate::base::time::Moment;
 use crate::contract::interest::{AttemptKind, Interest, InterestGuard};
 use crate::core::hold::Hold;
 
-/// The longest delay before a second attempt, and the longest time for which it is awaited. Leases share connections, so
-/// one with a long TTL must not occupy a hung connection for long.
+/// The longest delay before a second attempt, and the longest time for which it is awaited. Leases share connections,
+/// so one with a long TTL must not occupy a hung connection for long.
 const MAX_SECOND_ATTEMPT_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Default)]

@@ -182,7 +182,8 @@ impl Schedule {
     pub(super) fn lose(&mut self, ticket: Ticket, cause: LossCause) -> Option<OnLoss> {
         match self.remove(ticket)?.subject {
             Subject::Hold { hold, on_loss, .. } => {
-                // The holder may already have detected the loss by the clock, but the queue has not, so always notify it.
+                // The holder may already have detected the loss by the clock, but the queue has not, so always notify
+                // it.
                 hold.lose(cause);
                 Some(on_loss)
             }

@@ -57,7 +57,8 @@ impl Lease {
         Ok(lease)
     }
 
-    /// The earliest time at which the lease can expire: its TTL, counted from when the last successful request was sent.
+    /// The earliest time at which the lease can expire: its TTL, counted from when the last successful request was
+    /// sent.
     pub(super) fn valid_until(&self) -> Moment {
         Moment::from_nanos(self.valid_until.load(Ordering::Acquire))
     }
@@ -96,8 +97,8 @@ impl Lease {
 
     /// Sends a keep-alive unless a recent one has succeeded. Returns whether the lease still exists.
     ///
-    /// First attempts of renewals share a recent keep-alive that is in flight, because a slow cluster would otherwise get
-    /// one for each entry. Other callers send their own, because that one's connection may be hung.
+    /// First attempts of renewals share a recent keep-alive that is in flight, because a slow cluster would otherwise
+    /// get one for each entry. Other callers send their own, because that one's connection may be hung.
     pub(super) async fn keep_alive(&self, connection: &Arc<Connection>) -> Result<bool, Failure> {
         let asked = connection.background.now();
         let is_settled =

@@ -7,8 +7,8 @@
 //!   record for a holder that never leaves.
 //! - `run` is neither an owner nor a number, so no version of Tenure takes the name for that of a lock entry.
 //!
-//! The value is `<date>\n<record>`. The date is in Unix milliseconds by the cluster's clock. It starts with `~` if it is
-//! approximate, and is `-` if the writer had no clock.
+//! The value is `<date>\n<record>`. The date is in Unix milliseconds by the cluster's clock. It starts with `~` if it
+//! is approximate, and is `-` if the writer had no clock.
 
 use std::time::Duration;
 

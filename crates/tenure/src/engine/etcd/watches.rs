@@ -58,7 +58,8 @@ impl Watches {
         Watches(commands)
     }
 
-    /// Watches for deletions in a range, or of `key` alone if `range_end` is empty. Returns `None` if the stream failed.
+    /// Watches for deletions in a range, or of `key` alone if `range_end` is empty. Returns `None` if the stream
+    /// failed.
     pub(super) async fn deletions(&self, key: &[u8], range_end: Vec<u8>) -> Option<Watch> {
         self.create(NO_PUT, key, range_end).await
     }

@@ -22,14 +22,14 @@ use crate::engine_common::sql::identity::CurrentServer;
 use crate::engine_common::sql::pool::{CallError, Driver, Rows};
 use crate::engine_common::sql::timeouts::lock_timeout;
 
-/// The settings of every session. With the server's defaults, a write might never commit, and a commit might begin the next
-/// transaction or close the connection.
+/// The settings of every session. With the server's defaults, a write might never commit, and a commit might begin the
+/// next transaction or close the connection.
 const COMMIT_SETTINGS: &str = "set session autocommit = 1, completion_type = 0";
 
 /// Returns the settings of a session for requests and renewals.
 ///
-/// The wait for a row is always the server's minimum, because the transaction may have locked the rows of other keys. The
-/// SQL mode is set because the server's default could turn empty arguments into nulls.
+/// The wait for a row is always the server's minimum, because the transaction may have locked the rows of other keys.
+/// The SQL mode is set because the server's default could turn empty arguments into nulls.
 fn request_settings(timeout: Duration) -> String {
     let table_wait = lock_timeout(timeout).as_secs().max(1);
     format!(

@@ -3,9 +3,9 @@
 //! Holders and waiters are rows. Stored procedures execute each batch of requests in one call and one transaction. The
 //! server cannot send notifications, so waiters poll.
 //!
-//! Run `tenure init URL` or [`init`](crate::init()) once to create the tables and procedures. Most programs then pass a `mysql://` URL
-//! to [`connect`](crate::connect), and need [`Options`] only for settings that a URL cannot express. The manual
-//! describes the engine in `docs/engines/mysql.md`.
+//! Run `tenure init URL` or [`init`](crate::init()) once to create the tables and procedures. Most programs then pass a
+//! `mysql://` URL to [`connect`](crate::connect), and need [`Options`] only for settings that a URL cannot express. The
+//! manual describes the engine in `docs/engines/mysql.md`.
 
 mod connection;
 mod failure;

@@ -25,8 +25,8 @@ use crate::engine_common::sql::timeouts::lock_timeout;
 /// Returns the setup of a direct connection. Its last statement identifies the server process, which differs after a
 /// restart and after a failover.
 fn setup(role: Role, timeout: Duration) -> String {
-    // The statement timeout ends requests that the client has abandoned. A slow renewal is useful for as long as its lease
-    // is valid, so only its waits for locks are limited.
+    // The statement timeout ends requests that the client has abandoned. A slow renewal is useful for as long as its
+    // lease is valid, so only its waits for locks are limited.
     let statement_timeout = match role {
         Role::Requests => timeout * 3 / 2,
         Role::Renewals | Role::Both => Duration::ZERO,

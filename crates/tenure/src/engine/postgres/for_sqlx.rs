@@ -20,8 +20,8 @@ impl Options {
         self.for_sqlx_with_password_sources().into_iter().map(|(login, _)| login).collect()
     }
 
-    /// Like [`for_sqlx`](Options::for_sqlx). If the URL has no password, a text with each server says where its password
-    /// came from, or why it has none.
+    /// Like [`for_sqlx`](Options::for_sqlx). If the URL has no password, a text with each server says where its
+    /// password came from, or why it has none.
     #[doc(hidden)]
     #[must_use]
     pub fn for_sqlx_with_password_sources(&self) -> Vec<(PgConnectOptions, Option<String>)> {
@@ -67,8 +67,8 @@ impl Options {
 
 /// Converts the settings that all servers share.
 fn login_of(config: &Config) -> PgConnectOptions {
-    // sqlx takes `options` verbatim only from a URL. Left to itself, it would look up the password of the default host in
-    // the password file and send it to any host. The empty password prevents that.
+    // sqlx takes `options` verbatim only from a URL. Left to itself, it would look up the password of the default host
+    // in the password file and send it to any host. The empty password prevents that.
     let with_options = config.get_options().and_then(|options| {
         format!("postgres:///?password=&options={}", utf8_percent_encode(options, NON_ALPHANUMERIC))
             .parse()

@@ -5,9 +5,9 @@
 //! one commit. A release hands the lock to the first waiter and notifies it with `NOTIFY`. With `hold=session`, a lock
 //! lasts only as long as the connection that holds it (see [`Hold`]).
 //!
-//! Run `tenure init URL` or [`init`](crate::init()) once to create the schema. Most programs then pass a `postgres://` URL to
-//! [`connect`](crate::connect), and need [`Options`] only for settings that a URL cannot express. The manual describes
-//! the engine in `docs/engines/postgres.md`.
+//! Run `tenure init URL` or [`init`](crate::init()) once to create the schema. Most programs then pass a `postgres://`
+//! URL to [`connect`](crate::connect), and need [`Options`] only for settings that a URL cannot express. The manual
+//! describes the engine in `docs/engines/postgres.md`.
 
 mod connection;
 mod driver;
@@ -121,8 +121,8 @@ impl Options {
     ///
     /// # Errors
     /// - `Denied` if the login is rejected or a permission is missing.
-    /// - `Unsupported` if the server is too old, if the schema is missing (`tenure init URL` creates it), or if a pooler
-    ///   makes `hold=session` unsafe.
+    /// - `Unsupported` if the server is too old, if the schema is missing (`tenure init URL` creates it), or if a
+    ///   pooler makes `hold=session` unsafe.
     /// - `Unavailable` if the server is unreachable or does not accept writes.
     pub async fn connect(self, background: &Background) -> Result<Arc<dyn Engine>> {
         let redactor = self.redactor.clone();

@@ -1,7 +1,7 @@
 //! Finds the password for a URL that has none, in the places and by the rules of libpq.
 //!
-//! `PGPASSWORD` comes first. The password file is the URL's `passfile`, or else `PGPASSFILE`, or else `~/.pgpass`. It is
-//! read for every connection, so a rotated password takes effect without a restart.
+//! `PGPASSWORD` comes first. The password file is the URL's `passfile`, or else `PGPASSFILE`, or else `~/.pgpass`. It
+//! is read for every connection, so a rotated password takes effect without a restart.
 
 use std::env;
 use std::io;

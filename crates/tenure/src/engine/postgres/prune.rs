@@ -43,8 +43,8 @@ async fn delete_batch(client: &Client, options: &Options, idle: Duration) -> Res
     }
     let mut records = 0;
     for (table, is_held) in RECORD_TABLES {
-        // A job waits for its record's row, so the aggregates end the search before any row is locked. A record that was
-        // replaced since then has another time.
+        // A job waits for its record's row, so the aggregates end the search before any row is locked. A record that
+        // was replaced since then has another time.
         let sql = format!(
             "with expired as materialized (
                 select array_agg(key) as keys, array_agg(stored) as times from (

@@ -149,7 +149,8 @@ fn release_unwanted(commands: &Connection, prefix: &str, counter: &[u8]) -> mail
 }
 
 impl Redis {
-    /// Parses a URL into [`Options`], which can be adjusted before connecting. [`connect`](crate::connect()) documents the syntax.
+    /// Parses a URL into [`Options`], which can be adjusted before connecting. [`connect`](crate::connect()) documents
+    /// the syntax.
     ///
     /// # Errors
     /// `Invalid` if the URL is malformed.

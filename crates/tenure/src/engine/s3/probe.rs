@@ -3,9 +3,9 @@
 //! If a store ignores a false condition, every client holds every lock. If it rejects a true condition, or denies
 //! overwrites, a lock can be acquired but neither renewed nor released.
 //!
-//! A *probe* is an object whose content never changes and that nobody deletes, so each request for it may be repeated or
-//! arrive late. Each check takes one of many at random, because accepted writes of one object interfere with each other:
-//! some stores throttle them, SeaweedFS delays them for seconds, and with KMS each changes the ETag.
+//! A *probe* is an object whose content never changes and that nobody deletes, so each request for it may be repeated
+//! or arrive late. Each check takes one of many at random, because accepted writes of one object interfere with each
+//! other: some stores throttle them, SeaweedFS delays them for seconds, and with KMS each changes the ETag.
 
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,8 @@
 //! Runs each `credential_process` under a small supervisor.
 //!
 //! `aws-config` starts that command with `sh -c`, and offers no handle to it. The process would inherit the program's
-//! standard input, and would outlive a fetch that has timed out. The profile's command is therefore wrapped in a script.
+//! standard input, and would outlive a fetch that has timed out. The profile's command is therefore wrapped in a
+//! script.
 //!
 //! The script's standard error is a pipe that only the fetch reads. It breaks when the fetch is dropped, and when the
 //! program ends in any way. The script keeps writing to it, and kills the command and its descendants once that fails.

@@ -70,7 +70,8 @@ impl Database {
         let mut flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         if if_missing == IfMissing::Create {
             // Create the file first, because SQLite would make it writable only by its owner, whatever the umask.
-            // `mknodat` opens no descriptor. Closing one would release every POSIX lock that this process has on the file.
+            // `mknodat` opens no descriptor. Closing one would release every POSIX lock that this process has on the
+            // file.
             let _ = mknodat(CWD, &given, FileType::RegularFile, Mode::from_raw_mode(0o666), 0);
             flags |= OpenFlags::SQLITE_OPEN_CREATE;
         } else if !given.exists() {

@@ -59,7 +59,8 @@ const ENGINE: &str = "sqlite";
 const MAX_QUEUE_LENGTH: usize = 4096;
 /// How long a request waits for the database. Only other writers can delay it.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long an extension or a queue refresh waits for the database. It is short because both can be retried at any time.
+/// How long an extension or a queue refresh waits for the database. It is short because both can be retried at any
+/// time.
 const RENEWAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long dropping a client waits for its worker thread.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);

@@ -75,8 +75,8 @@ impl Shared {
         })
     }
 
-    /// Creates the pipe and starts the thread that reads it, unless that has been done already. Call this before a queue
-    /// entry of this client is committed, so that other clients can notify it.
+    /// Creates the pipe and starts the thread that reads it, unless that has been done already. Call this before a
+    /// queue entry of this client is committed, so that other clients can notify it.
     pub(super) fn listen(self: &Arc<Shared>) -> io::Result<()> {
         let mut pipe = self.pipe.lock();
         if pipe.is_none() {

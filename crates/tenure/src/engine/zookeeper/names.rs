@@ -129,7 +129,8 @@ enum LastChar {
     EscapeIfNeeded,
 }
 
-/// Percent-encodes `element` as one valid path element, and appends it to `path`. An empty element becomes a single `%`.
+/// Percent-encodes `element` as one valid path element, and appends it to `path`. An empty element becomes a single
+/// `%`.
 fn escape(element: &str, last_char: LastChar, path: &mut String) {
     if element.is_empty() {
         path.push('%');

@@ -92,8 +92,8 @@ impl Node {
         self.state.lock()
     }
 
-    /// Extends the node's validity to `ttl` after `sent`, when a request was sent that found it on `session`. The caller
-    /// must ensure that the session lasts that long.
+    /// Extends the node's validity to `ttl` after `sent`, when a request was sent that found it on `session`. The
+    /// caller must ensure that the session lasts that long.
     ///
     /// Returns the end of the validity, which never moves backward, or `None` if `session` no longer owns the node.
     /// During a move either session may own it, so the validity is limited to what both guarantee.
@@ -121,8 +121,8 @@ impl Node {
         state.pending_session.is_none() && state.is_owned_by(session.id)
     }
 
-    /// Starts a move to `target`, a session that lasts at least until `lasts_until`. Returns false, and changes nothing,
-    /// if a longer validity has already been reported.
+    /// Starts a move to `target`, a session that lasts at least until `lasts_until`. Returns false, and changes
+    /// nothing, if a longer validity has already been reported.
     pub(super) fn begin_move(&self, target: &Arc<Reservation>, lasts_until: Moment) -> bool {
         let mut state = self.lock();
         let is_long_enough = state.valid_until <= lasts_until;

@@ -65,8 +65,8 @@ use crate::contract::{
     View, Wake, update,
 };
 
-/// How long a client does not call the routine for updates after it has found it missing. A waiter that polls fetches the
-/// token of every handoff, and a failed call would delay each of them.
+/// How long a client does not call the routine for updates after it has found it missing. A waiter that polls fetches
+/// the token of every handoff, and a failed call would delay each of them.
 const MISSING_ROUTINE_DELAY: Duration = Duration::from_secs(10);
 
 /// One request in a batch.
@@ -216,7 +216,8 @@ pub(crate) trait Database: fmt::Debug + Send + Sync + 'static {
     fn on_doubt(&self, doubt: Doubt);
 }
 
-/// An engine that sends its requests to a database in batches. Use it through the [`Engine`](crate::contract::Engine) trait.
+/// An engine that sends its requests to a database in batches. Use it through the [`Engine`](crate::contract::Engine)
+/// trait.
 pub struct Batched {
     guarantees: Guarantees,
     batcher: Arc<Batcher>,

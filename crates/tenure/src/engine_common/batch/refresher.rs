@@ -101,7 +101,8 @@ impl Refresher {
         let sent = self.background.now();
         let mut replies = interest.scope(self.database.renew(&stakes)).await.map(Vec::into_iter);
         for Pending { stakes, interest, queued, reply_to, .. } in batch {
-            // The renewer counts a TTL from before the wait for this call, but the store cannot have started it earlier.
+            // The renewer counts a TTL from before the wait for this call, but the store cannot have started it
+            // earlier.
             let waited = if interest.kind().is_some() { sent.since(queued) } else { Duration::ZERO };
             let add_wait = |reply| match reply {
                 RenewReply::Holds(ttl) => RenewReply::Holds(ttl + waited),

@@ -30,7 +30,8 @@
 //!
 //! # Cancellation
 //!
-//! Dropping the future withdraws a call that still waits for a permit. Any other continues until it completes or times out.
+//! Dropping the future withdraws a call that still waits for a permit. Any other continues until it completes or times
+//! out.
 
 use std::fmt;
 use std::pin::pin;

@@ -35,8 +35,8 @@ pub(crate) fn idle_micros(idle: Duration) -> i64 {
 
 /// Describes a batch. Each batch searches from the start, so the cursor only says that more rows may be left.
 ///
-/// Locked rows can fill a part of a batch, so a batch need not be full. However, a small batch must be the last, because
-/// a busy application keeps adding keys.
+/// Locked rows can fill a part of a batch, so a batch need not be full. However, a small batch must be the last,
+/// because a busy application keeps adding keys.
 pub(crate) fn page(keys: i64, records: i64) -> PrunePage {
     let has_more = keys.max(records) >= i64::from(BATCH_ROWS) / 10;
     let count = |rows: i64| u64::try_from(rows).unwrap_or(0);

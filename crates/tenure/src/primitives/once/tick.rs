@@ -46,7 +46,8 @@ enum Stage {
     /// The suffix starts with a letter, as in `1.2.0-rc.1`.
     PreRelease,
     Release,
-    /// The suffix marks a revision, or starts with a digit, as in `1.2.0-4-g3f2a1bc` from `git describe`, or in the package `1.2.0-2`.
+    /// The suffix marks a revision, or starts with a digit, as in `1.2.0-4-g3f2a1bc` from `git describe`, or in the
+    /// package `1.2.0-2`.
     AfterRelease,
 }
 

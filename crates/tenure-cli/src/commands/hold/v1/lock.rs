@@ -115,7 +115,8 @@ impl LockRequest<'_> {
             }
         };
         let reporting = self.lost(self.token(&held), loss.cause, held.renewal_error());
-        // Both run concurrently: a stalled program may not read its pipe, and the blocked event must not delay the kill.
+        // Both run concurrently: a stalled program may not read its pipe, and the blocked event must not delay the
+        // kill.
         let ((), exit) = tokio::join!(stopping, reporting);
         Ok(exit)
     }

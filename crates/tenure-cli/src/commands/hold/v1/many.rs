@@ -1,4 +1,5 @@
-//! Protocol 1 of `tenure hold --many`: one process that holds many locks for a program, which sends its requests as JSON.
+//! Protocol 1 of `tenure hold --many`: one process that holds many locks for a program, which sends its requests as
+//! JSON.
 //!
 //! A reader thread parses standard input into a bounded channel. The main loop starts one task per lock, and keeps a
 //! sender for it. Dropping that sender cancels the acquisition or releases the lock. An id stays reserved until its

@@ -118,8 +118,8 @@ impl GrantedRequest<'_> {
         self.reply.finish(&event);
     }
 
-    /// Reports a loss. Dropping the grant releases whatever the store still has, so this returns only when the client no
-    /// longer relies on the lock.
+    /// Reports a loss. Dropping the grant releases whatever the store still has, so this returns only when the client
+    /// no longer relies on the lock.
     async fn lost(mut self, loss: Loss, renewal_error: Option<String>, program: Option<Program>) {
         // This only buffers the event, so a full pipe cannot delay the kill.
         self.reply.finish_but_keep_id(&Event::Lost { cause: cause_name(loss.cause), renewal_error });

@@ -86,8 +86,8 @@ impl Sentinel {
             return Ok(Sentinel { watched, min_replicas: 1 });
         }
         watched.allow_only_planned_failovers()?;
-        // During `SENTINEL FAILOVER` the old primary still runs, and the replica that is not promoted still acknowledges its
-        // writes. Only a grant that both replicas have is sure to survive.
+        // During `SENTINEL FAILOVER` the old primary still runs, and the replica that is not promoted still
+        // acknowledges its writes. Only a grant that both replicas have is sure to survive.
         Ok(Sentinel { watched, min_replicas: 2 })
     }
 }

@@ -1,8 +1,8 @@
 //! The URL parameters of other drivers, so that a URL can be copied from an application's configuration.
 //!
 //! Each store has a table, which gives every name one [`Rule`]. A parameter that only tunes its driver is ignored. A
-//! parameter that selects the server, the database, the user or the key prefix, or that asks for security, is honored or
-//! rejected. If it were ignored, two clients could lock in different places, or send a password in plain text.
+//! parameter that selects the server, the database, the user or the key prefix, or that asks for security, is honored
+//! or rejected. If it were ignored, two clients could lock in different places, or send a password in plain text.
 //!
 //! Drivers spell one name in several ways, so the tables match without regard to case, `_`, `-` and `.`.
 

@@ -45,7 +45,8 @@ pub(super) struct Security {
     is_switched_off: bool,
     /// A parameter that turns certificate verification off.
     unverified_by: Option<String>,
-    /// Whether the URL has `ssl_cert_reqs=required`. It cannot turn TLS on, because released versions accept it without.
+    /// Whether the URL has `ssl_cert_reqs=required`. It cannot turn TLS on, because released versions accept it
+    /// without.
     expects_certificate: bool,
     /// Whether sqlx wrote the URL. It always writes a mode, which is `prefer` if the application chose none.
     pub(super) is_from_sqlx: bool,
@@ -107,8 +108,8 @@ impl Security {
         self.modes.push(Mode { name: name.to_owned(), value: mode.to_owned(), is_switch });
     }
 
-    /// Rejects two names for the mode that contradict each other. Each driver reads only its own name, so either one may
-    /// be what the user relies on.
+    /// Rejects two names for the mode that contradict each other. Each driver reads only its own name, so either one
+    /// may be what the user relies on.
     fn check_modes(&self) -> Result<()> {
         for one in &self.modes {
             if let Some(other) = self.modes.iter().find(|other| !one.permits(other) && !other.permits(one)) {

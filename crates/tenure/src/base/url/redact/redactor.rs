@@ -145,7 +145,8 @@ impl Redactor {
         }
     }
 
-    /// PostgreSQL splits `options` into arguments. It quotes the halves of a setting, and prints any other argument bare.
+    /// PostgreSQL splits `options` into arguments. It quotes the halves of a setting, and prints any other argument
+    /// bare.
     fn add_server_options(&mut self, options: &str) {
         self.add_quoted(options);
         for word in decoded(&options.replace('+', " ")).split_whitespace() {

@@ -11,7 +11,8 @@ use crate::engine::etcd::client::Connection;
 use crate::engine::etcd::client::proto::{Op, TxnRequest};
 use crate::engine::etcd::entries::OwnEntry;
 
-/// The longest interval between two checks. Timers stop while the machine is suspended, but the client's clock does not.
+/// The longest interval between two checks. Timers stop while the machine is suspended, but the client's clock does
+/// not.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before a failed deletion is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);

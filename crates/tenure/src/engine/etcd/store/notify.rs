@@ -35,7 +35,8 @@
 //!
 //! Progress never depends on a notification. A predecessor may die, expire or be a Go program, and a listener may fail.
 //! Every waiter therefore also has a [wait task](super::wait), and the renewer refreshes its entry periodically.
-//! Whichever of the three first finds the entry admitted sets `OwnEntry::holds`, and the others then do not hand it over.
+//! Whichever of the three first finds the entry admitted sets `OwnEntry::holds`, and the others then do not hand it
+//! over.
 //!
 //! # Listener states
 //!

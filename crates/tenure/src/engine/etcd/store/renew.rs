@@ -129,7 +129,8 @@ impl Store {
         moves: Moves,
         connection: &Arc<Connection>,
     ) -> Result<Option<Renewal>, Failure> {
-        // Postpone the expiry first, so that the client cannot delete the entry within the validity that it will report.
+        // Postpone the expiry first, so that the client cannot delete the entry within the validity that it will
+        // report.
         let own = self.entries.update(stake.owner, |own| {
             let ttl = if own.holds { own.lease.ttl.max(stake.term) } else { pushed_term(stake.term) };
             own.expires_at = own.expires_at.max(now + ttl);

@@ -1,9 +1,9 @@
 //! A cheaper transaction for a batch in which no request meets another client.
 //!
 //! The general form has one nested transaction for each request. The flat form makes all their comparisons at the top
-//! level, which costs the server a quarter to a half less. If any comparison fails, it changes nothing, and the batch is
-//! sent again in the general form. That wastes a round trip, so the flat form is tried only after a series of batches
-//! for which it would have succeeded.
+//! level, which costs the server a quarter to a half less. If any comparison fails, it changes nothing, and the batch
+//! is sent again in the general form. That wastes a round trip, so the flat form is tried only after a series of
+//! batches for which it would have succeeded.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 

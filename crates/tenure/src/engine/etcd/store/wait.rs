@@ -32,7 +32,8 @@ use crate::engine_common::admission;
 
 /// The random delay after a failed watch or read, which keeps the waiters from all retrying together.
 const RETRY_DELAY: Range<Duration> = Duration::from_millis(20)..Duration::from_millis(200);
-/// How long a waiter relies on a notification, for each predecessor. The limit is needed because one of them may be dead.
+/// How long a waiter relies on a notification, for each predecessor. The limit is needed because one of them may be
+/// dead.
 const NOTIFICATION_DELAY_PER_ENTRY: Duration = Duration::from_millis(250);
 /// How long a waiter that is far from the head sleeps before it starts watching, for each predecessor.
 const FAR_DELAY_PER_ENTRY: Duration = Duration::from_millis(2);

@@ -1,5 +1,5 @@
--- Reports what a client's user may not be allowed to see: how many of the tables and views exist, and whether the definer can
--- write despite read_only.
+-- Reports what a client's user may not be allowed to see: how many of the tables and views exist, and whether the
+-- definer can write despite read_only.
 create procedure tenure_status()
 begin
     select (select count(*) from information_schema.tables

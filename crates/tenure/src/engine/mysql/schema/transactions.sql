@@ -26,10 +26,12 @@ begin
     select v_reply as said, cast(@@global.read_only as char) as read_only;
 end
 //
--- Changes the mode and the value of a held lock. The arguments and the reply are those of tenure_fly with one acquire request
--- that does not join the queue. The request never creates a lock: if the owner does not hold the key, the reply is "busy".
+-- Changes the mode and the value of a held lock. The arguments and the reply are those of tenure_fly with one acquire
+-- request that does not join the queue. The request never creates a lock: if the owner does not hold the key, the reply
+-- is "busy".
 --
--- This is a separate procedure so that a database without it fails the call, instead of treating it as an ordinary request.
+-- This is a separate procedure so that a database without it fails the call, instead of treating it as an ordinary
+-- request.
 create procedure tenure_update_lock(in p_alone int, in p_host varbinary(512), in p_asks longblob)
 sql security invoker
 begin

@@ -62,7 +62,8 @@ begin
     end while;
     set v_positions = concat('[', substr(v_positions, 2), ']');
     set p_now = timestampdiff(microsecond, timestamp'1970-01-01 00:00:00', utc_timestamp(6));
-    -- MySQL compiles this statement only if it names the table to lock. MariaDB has no such clause, and skips the comment.
+    -- MySQL compiles this statement only if it names the table to lock. MariaDB has no such clause, and skips the
+    -- comment.
     select bit_or(1 << (request.ordinal - 1)) into p_done
         from json_table(v_positions, '$[*]' columns (ordinal for ordinality, pos int path '$')) request
         straight_join tenure_keys key_row force index (primary)

@@ -7,8 +7,8 @@ use crate::engine_common::sql::constants::expand_constants;
 /// The version of the tables. Released clients reject any other.
 pub(super) const VERSION: i64 = 1;
 
-/// The revision of the functions. Raise it when the behavior of one of them changes, so that existing installations are reported as
-/// outdated.
+/// The revision of the functions. Raise it when the behavior of one of them changes, so that existing installations are
+/// reported as outdated.
 ///
 /// Each function stores the revision in its body. An older `tenure init` replaces the bodies, so it erases the revision
 /// too, whereas it would keep a `COMMENT` or a table row. Functions of revision 1 have no such marker.

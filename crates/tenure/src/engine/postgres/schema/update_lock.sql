@@ -1,7 +1,9 @@
--- Changes the mode and the value of a held lock. The arguments and the reply are those of `fly` with one acquire request that
--- does not join the queue. The request never creates a lock: if the owner does not hold the key, the reply is "busy".
+-- Changes the mode and the value of a held lock. The arguments and the reply are those of `fly` with one acquire
+-- request that does not join the queue. The request never creates a lock: if the owner does not hold the key, the reply
+-- is "busy".
 --
--- This is a separate function so that a schema without it fails the call, instead of treating it as an ordinary request.
+-- This is a separate function so that a schema without it fails the call, instead of treating it as an ordinary
+-- request.
 create or replace function @SCHEMA@.update_lock(alone boolean, client text, host text, kinds int2[],
     keys text[],
     owners bytea[], modes int2[], takes int4[], totals int4[], terms int8[], vals bytea[], joins bool[])

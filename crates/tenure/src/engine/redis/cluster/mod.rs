@@ -206,7 +206,8 @@ impl fmt::Debug for Cluster {
 }
 
 impl Cluster {
-    /// Parses a URL into [`Options`], which can be adjusted before connecting. [`connect`](crate::connect()) documents the syntax.
+    /// Parses a URL into [`Options`], which can be adjusted before connecting. [`connect`](crate::connect()) documents
+    /// the syntax.
     ///
     /// # Errors
     /// `Invalid` if the URL is malformed.

@@ -164,8 +164,8 @@ impl Connection {
         RenewalConnections::new(main, spare, options.timeout / 2, background)
     }
 
-    /// Pings an idle socket, so that it is replaced before a request needs it. Call this when another socket to the same
-    /// server has hung.
+    /// Pings an idle socket, so that it is replaced before a request needs it. Call this when another socket to the
+    /// same server has hung.
     pub(super) fn check_socket(&self) {
         if self.lock().is_empty() {
             // An error means that the connection is closed.

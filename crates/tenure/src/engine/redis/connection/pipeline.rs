@@ -235,7 +235,8 @@ impl Pipeline {
 
     /// Appends the requests that were set aside, in merged form if possible.
     ///
-    /// The releases may overtake the acquires, because only the release of a lock whose acquire was answered is mergeable.
+    /// The releases may overtake the acquires, because only the release of a lock whose acquire was answered is
+    /// mergeable.
     fn append_set_aside(&mut self, start: u64, out: &mut Encoder) {
         for (kind, requests) in [(Kind::Release, &mut self.releases), (Kind::Acquire, &mut self.acquires)] {
             let offset = start + out.position() as u64;

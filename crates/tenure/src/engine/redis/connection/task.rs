@@ -360,8 +360,8 @@ impl Task {
         }
     }
 
-    /// Tells the core about the state of this connection, if it carries all acquire requests of the client. On a cluster
-    /// and on Redlock, one unreachable server says nothing about a particular key.
+    /// Tells the core about the state of this connection, if it carries all acquire requests of the client. On a
+    /// cluster and on Redlock, one unreachable server says nothing about a particular key.
     fn report(&self, event: StoreEvent) {
         if self.subscriber.as_ref().is_some_and(|subscriber| subscriber.channel.is_some()) {
             self.group.events.send(event);

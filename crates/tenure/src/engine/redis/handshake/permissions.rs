@@ -38,7 +38,8 @@ pub(crate) fn check_probe(prefix: &str, reply: Value) -> Result<()> {
     Err(missing_permission(command, &acl_rule(prefix, command, server_text), server_text))
 }
 
-/// Checks that a cluster node permits renewals. Each node has its own users, and the probe script reaches only one node.
+/// Checks that a cluster node permits renewals. Each node has its own users, and the probe script reaches only one
+/// node.
 pub(super) async fn check_node_renews(dialog: &mut Dialog<'_>) -> Result<()> {
     let options = dialog.options;
     let source = include_bytes!("../lua/permissions/may_renew.lua");

@@ -13,8 +13,8 @@ use crate::contract::interest::Interest;
 
 /// How long to wait for the remaining voters after a majority has replied, when their replies are still useful.
 const STRAGGLER_WAIT: Duration = Duration::from_millis(50);
-/// How long after the timeout to wait for a voter's error. A connection notices its own timeout a little later, and only
-/// its error says why it has no socket.
+/// How long after the timeout to wait for a voter's error. A connection notices its own timeout a little later, and
+/// only its error says why it has no socket.
 const CAUSE_WAIT: Duration = Duration::from_millis(125);
 
 /// The pending replies, each with its voter's index. If this is dropped, the requests still run to completion.

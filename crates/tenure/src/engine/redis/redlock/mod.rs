@@ -161,7 +161,8 @@ impl fmt::Debug for Redlock {
 }
 
 impl Redlock {
-    /// Parses a URL into [`Options`], which can be adjusted before connecting. [`connect`](crate::connect()) documents the syntax.
+    /// Parses a URL into [`Options`], which can be adjusted before connecting. [`connect`](crate::connect()) documents
+    /// the syntax.
     ///
     /// # Errors
     /// `Invalid` if the URL is malformed.

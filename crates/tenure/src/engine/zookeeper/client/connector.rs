@@ -78,8 +78,8 @@ impl Connector {
         self.connect_to(last, params, self.options.timeout).await
     }
 
-    /// How long a session waits for a reply before it looks for another server. This is shorter than the request timeout
-    /// if the session would otherwise expire before it could reconnect.
+    /// How long a session waits for a reply before it looks for another server. This is shorter than the request
+    /// timeout if the session would otherwise expire before it could reconnect.
     pub(crate) fn reply_timeout(&self, params: &SessionParams) -> Duration {
         let request_timeout = self.options.timeout;
         (params.timeout() / 3).clamp(MIN_REPLY_TIMEOUT.min(request_timeout), request_timeout)

@@ -241,8 +241,8 @@ impl Encoder {
         self.message(|to| {
             // The protocol version.
             to.int(0);
-            // The last zxid that the client has seen. If the real value were sent, a server that has lost its data would
-            // reject the client forever. Each connection starts with a `sync` instead.
+            // The last zxid that the client has seen. If the real value were sent, a server that has lost its data
+            // would reject the client forever. Each connection starts with a `sync` instead.
             to.long(0);
             to.int(params.timeout_ms);
             to.long(params.id);

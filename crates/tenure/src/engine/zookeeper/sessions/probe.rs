@@ -1,7 +1,7 @@
 //! Finds out whether a silent connection is hung, or the ensemble is slow (slow stores, R22 in `DESIGN.md`).
 //!
-//! A session has one connection at a time, so moving it discards the replies in flight. A slow ensemble would then never
-//! confirm a renewal. The probe opens a separate session instead, which is a write that needs a quorum. If that
+//! A session has one connection at a time, so moving it discards the replies in flight. A slow ensemble would then
+//! never confirm a renewal. The probe opens a separate session instead, which is a write that needs a quorum. If that
 //! overtakes the requests on the silent connection, the session is better off on the probe's server.
 
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! The handle of a session, through which requests are sent to its [task](super::task).
 //!
 //! The task enforces all timeouts, so these methods need no timer and work on any runtime. If the future of a request
-//! is dropped before the task has encoded it, the request is skipped. Otherwise it is executed and its result discarded.
+//! is dropped before the task has encoded it, the request is skipped. Otherwise it is executed and its result
+//! discarded.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};

@@ -24,8 +24,8 @@ use crate::engine_common::ordered::{Ordered, Position};
 type RequestGuard = OwnedMutexGuard<()>;
 
 impl Store {
-    /// Returns the owner's node, with a guard if the node is new. A new node is registered and locked before anything is
-    /// sent, so that a release that follows waits for the acquire request.
+    /// Returns the owner's node, with a guard if the node is new. A new node is registered and locked before anything
+    /// is sent, so that a release that follows waits for the acquire request.
     pub(in crate::engine::zookeeper) fn node_for(&self, claim: &Claim) -> (Arc<Node>, Option<RequestGuard>) {
         if let Some(node) = self.nodes.get(claim.owner) {
             return (node, None);
@@ -112,8 +112,8 @@ impl Store {
         }
     }
 
-    /// Whether a new entry would hold the lock immediately. Only a negative answer needs a linearizable read, because an
-    /// admitted request reads the queue again after it has created its entry.
+    /// Whether a new entry would hold the lock immediately. Only a negative answer needs a linearizable read, because
+    /// an admitted request reads the queue again after it has created its entry.
     async fn would_admit(&self, session: &Session, directory: &str, claim: &Claim) -> Result<bool> {
         let read = Read::Children(directory.to_owned());
         let queue = self.parse_queue(Some(session.read_one(read.clone()).await?));
@@ -195,8 +195,8 @@ impl Store {
         let session = match state.session {
             Some(session) if state.raw_token > 0 => session,
             _ => {
-                // The earlier request failed before its token was known. If it created an entry, that would stay as long
-                // as its session, and the owner would be granted the lock in that entry's position.
+                // The earlier request failed before its token was known. If it created an entry, that would stay as
+                // long as its session, and the owner would be granted the lock in that entry's position.
                 self.delete_node(node).await.map_err(Error::maybe)?;
                 return Ok(None);
             }

@@ -21,8 +21,8 @@
 //! - **Record before sending.** An entry is registered before the request that creates it is sent, and its name
 //!   contains its owner. It can therefore be found and deleted even if the reply is lost.
 //! - **One entry per owner.** An entry with an unknown outcome is deleted before its owner gets another one.
-//! - **A token belongs to its entry.** It is the id of the transaction that created the entry plus the token offset, and
-//!   it does not change when the entry moves.
+//! - **A token belongs to its entry.** It is the id of the transaction that created the entry plus the token offset,
+//!   and it does not change when the entry moves.
 //! - **Validity is a lower bound.** The reported validity ends when any session that may own the node can expire, and
 //!   the node never moves to a session that could expire sooner.
 //!

@@ -21,8 +21,8 @@ use crate::engine::zookeeper::nodes::{Node, NodeState};
 use crate::engine::zookeeper::sessions::Dispatch;
 
 impl Store {
-    /// Moves a waiter to a short session in the background. If its client died, the waiters behind it would otherwise be
-    /// blocked for a whole TTL.
+    /// Moves a waiter to a short session in the background. If its client died, the waiters behind it would otherwise
+    /// be blocked for a whole TTL.
     pub(super) fn move_waiter_to_short_session(self: &Arc<Self>, node: &Arc<Node>, state: &NodeState) {
         let ttl = pushed_term(state.ttl);
         let is_too_long =

@@ -76,8 +76,8 @@ impl Store {
         Ok(Some(watches))
     }
 
-    /// Reads the queue again, and watches the entry's blockers if it still waits. A waiter that has been admitted gets a
-    /// short TTL until it is renewed.
+    /// Reads the queue again, and watches the entry's blockers if it still waits. A waiter that has been admitted gets
+    /// a short TTL until it is renewed.
     pub(super) async fn read_status(&self, node: &Node) -> Result<Status> {
         let state = node.state();
         let Some(session) = state.session else { return Ok(Status::Gone) };

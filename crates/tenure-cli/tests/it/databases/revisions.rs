@@ -96,7 +96,8 @@ fn routines_with_other_comments_are_current() {
     let mariadb = MariadbServer::start(Default::default()).unwrap();
     let script = script_with_other_comments(&mariadb.url());
     let (_, statements) = script.split_once("delimiter //\n").unwrap();
-    for statement in statements.trim_end_matches("delimiter ;\n").split_terminator("\n//\n") {
+    let (statements, _) = statements.split_once("delimiter ;\n").unwrap();
+    for statement in statements.split_terminator("\n//\n") {
         mariadb.sql(statement);
     }
     for url in [postgres.url(), mariadb.url()] {

@@ -90,11 +90,3 @@ begin
     end if;
 end
 //
--- Fails on a read-only server, with the error that the server itself gives to an unprivileged user.
-create procedure tenure_check_writable()
-begin
-    if cast(@@global.read_only as char) not in ('0', 'OFF') then
-        signal sqlstate 'HY000' set mysql_errno = 1290, message_text = 'the server is read-only';
-    end if;
-end
-//

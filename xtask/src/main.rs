@@ -11,6 +11,7 @@ mod nightly;
 mod package;
 mod process;
 mod steady;
+mod store;
 mod tidy;
 
 use self::process::{Step, clean_command, run_steps};
@@ -47,6 +48,7 @@ fn main() -> ExitCode {
         ["nightly", ref arguments @ ..] => nightly::run(&root, arguments),
         ["download", ref arguments @ ..] => download(&root, arguments),
         ["bench", ref arguments @ ..] => bench::run(&root, arguments),
+        ["store", ref arguments @ ..] => store::run(&root, arguments),
         ["package"] => package::build(&root, "x86_64"),
         // The installation page of released versions has the second form.
         ["package", "tools"] | ["package-tools"] => package::install_tools(&root),

@@ -1,7 +1,6 @@
 //! Temporary stores on loopback, and what their servers spend on a measurement.
 
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -30,10 +29,6 @@ pub(super) const STORES: [(&str, &str); 11] = [
 
 /// The servers keep their data here, because `/tmp` is often in memory, where a commit would not be durable.
 const DATA_FOLDER: &str = "/var/tmp";
-/// A store uses at most this many consecutive ports.
-const PORTS: u16 = 6;
-/// A node of Redis Cluster also listens on its port plus this offset.
-const CLUSTER_BUS_OFFSET: u16 = 10_000;
 /// Prints the URL, and keeps the store running until its input is closed, which also happens if xtask is killed.
 const KEEP_RUNNING: &str = r#"echo "$TENURE_URL"; read -r line || true"#;
 const ZOOKEEPER_WARM_UP_ROUNDS: u32 = 12;
@@ -63,7 +58,7 @@ impl Store {
         let mut launcher = clean_command("cargo")
             .args(["xtask", "store", name, "sh", "-c", KEEP_RUNNING])
             .current_dir(root)
-            .env("PORT", free_ports()?.to_string())
+            .env("PORT", "0")
             .env("TMPDIR", DATA_FOLDER)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -134,12 +129,4 @@ impl Meter<'_> {
             figures.insert("server_cpu_us".to_owned(), now.seconds_since(&at_start) * 1e6 / cycles);
         }
     }
-}
-
-/// Returns the first of enough free ports for a store. They are below the range that the kernel assigns to clients.
-fn free_ports() -> Result<u16, String> {
-    let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
-    let are_free =
-        |first: &u16| (*first..first + PORTS).all(|port| is_free(port) && is_free(port + CLUSTER_BUS_OFFSET));
-    (7600..7900).step_by(10).find(are_free).ok_or_else(|| "the ports 7600 to 7899 are in use".to_owned())
 }

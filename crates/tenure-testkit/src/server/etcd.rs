@@ -20,6 +20,7 @@ use super::Data;
 use super::instance::{Server, Store};
 use super::ports::loopback;
 use super::process::is_installed;
+use super::profile::is_tuned;
 use crate::patience::HANG;
 use crate::raw::dial;
 
@@ -88,10 +89,12 @@ impl Store for Etcd {
         set("initial-advertise-peer-urls", &member);
         set("initial-cluster", server.store.members.as_ref().unwrap_or(&format!("{name}={member}")));
         set("logger", "zap");
-        // These settings determine the minimum TTL, which is 1.5 times the election timeout, rounded up.
-        set("heartbeat-interval", "50");
-        set("election-timeout", "500");
-        set("bcrypt-cost", "4");
+        if is_tuned() {
+            // These settings determine the minimum TTL, which is 1.5 times the election timeout, rounded up.
+            set("heartbeat-interval", "50");
+            set("election-timeout", "500");
+            set("bcrypt-cost", "4");
+        }
         if options.tls {
             set("cert-file", &server.certificate().to_string_lossy());
             set("key-file", &server.key().to_string_lossy());

@@ -23,6 +23,7 @@ use super::certificate::write_certificate;
 use super::clock::{clock_library, set_clock, use_clock};
 use super::ports::loopback;
 use super::process::{Process, tail};
+use super::profile::{client_port, copy_seed, is_tuned};
 use super::wait::{poll, until};
 use super::{Data, free_port};
 use crate::patience::{HANG, pause};
@@ -88,14 +89,15 @@ impl<S: Store> Server<S> {
         // The server's account needs access.
         let builder = builder.prefix(&prefix).permissions(Permissions::from_mode(0o755));
         let memory = Path::new("/dev/shm");
-        let folder = if store.in_memory() && memory.is_dir() {
+        let folder = if is_tuned() && store.in_memory() && memory.is_dir() {
             builder.tempdir_in(memory)?
         } else {
             builder.tempdir()?
         };
         let account = S::ACCOUNT.map_or(Ok(None), Account::of)?;
-        let ports = [free_port()?, free_port()?, free_port()?, free_port()?];
+        let ports = [client_port()?, free_port()?, free_port()?, free_port()?];
         let server = Server { store, ports, account, process: Mutex::new(None), folder };
+        copy_seed(server.folder())?;
         server.chown(server.folder())?;
         if server.store.tls() {
             write_certificate(server.folder())?;

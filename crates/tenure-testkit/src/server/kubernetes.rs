@@ -24,7 +24,7 @@ use crate::patience::HANG;
 use crate::raw::{dial, tls};
 
 /// The administrator's bearer token.
-const ADMIN_TOKEN: &str = "admin-token-of-the-test-kit";
+pub(super) const ADMIN_TOKEN: &str = "admin-token-of-the-test-kit";
 
 /// The settings of one `kube-apiserver` process.
 #[derive(Debug)]
@@ -140,15 +140,19 @@ impl KubernetesServer {
     /// # Errors
     /// If the server does not start. The message has the end of its log.
     pub fn start() -> io::Result<KubernetesServer> {
-        let etcd = EtcdServer::start(EtcdOptions::default())?;
+        let mut server = KubernetesServer::start_on(EtcdServer::start(EtcdOptions::default())?)?;
+        server.default_token = server.create_account("default", "tenure", KubernetesServer::ALL_VERBS)?;
+        Ok(server)
+    }
+
+    /// Starts a server without creating an account, so `etcd` may have the data of an earlier server.
+    pub(super) fn start_on(etcd: EtcdServer) -> io::Result<KubernetesServer> {
         let files = etcd.folder().join("kubernetes");
         std::fs::create_dir(&files)?;
         let client_ca = access::write_keys(&files)?;
         audit::write_policy(&files)?;
         let api = Server::started(|| Server::new(ApiServer { etcd: etcd.address(), files: files.clone() }))?;
-        let mut server = KubernetesServer { api, etcd, client_ca, default_token: String::new() };
-        server.default_token = server.create_account("default", "tenure", KubernetesServer::ALL_VERBS)?;
-        Ok(server)
+        Ok(KubernetesServer { api, etcd, client_ca, default_token: String::new() })
     }
 
     /// Returns the address for clients, which speaks TLS.

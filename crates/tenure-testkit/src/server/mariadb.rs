@@ -8,19 +8,18 @@ use sqlx::mysql::{MySqlConnectOptions, MySqlConnection, MySqlSslMode};
 use sqlx::{AssertSqlSafe, Executor as _, Row as _, ValueRef as _};
 
 use super::instance::Server;
+use super::profile::is_tuned;
 use super::sql::{Database, Dialect, Rows, Shared, Sql, SqlOptions, USER, texts};
 use super::wait::until;
 
-/// The settings of all servers, which keep them small and quick to start.
+/// The settings that keep the servers of tests small and quick to start.
 const SETTINGS: &[&str] = &[
-    "bind-address=127.0.0.1",
     "max-connections=600",
     "innodb-buffer-pool-size=32M",
     // MySQL 9 has only the second of these, and MariaDB only the first.
     "loose-innodb-log-file-size=16M",
     "loose-innodb-redo-log-capacity=16M",
     "performance-schema=OFF",
-    "skip-name-resolve",
     "skip-log-bin",
     "default-time-zone=+00:00",
 ];
@@ -68,14 +67,18 @@ impl Dialect for Mariadb {
         if is_mysql() {
             let mut command = Command::new(Mariadb::program("mysqld"));
             command.args(["--no-defaults", "--initialize-insecure"]);
-            command.args(["--loose-innodb-log-file-size=16M", "--loose-innodb-redo-log-capacity=16M"]);
+            if is_tuned() {
+                command.args(["--loose-innodb-log-file-size=16M", "--loose-innodb-redo-log-capacity=16M"]);
+            }
             command.arg(format!("--datadir={}", data.display())).env("TMPDIR", temporary);
             return command;
         }
         let mut command = Command::new(Mariadb::program("mariadb-install-db"));
         command.args(["--no-defaults", "--auth-root-authentication-method=normal", "--skip-test-db"]);
         command.arg(format!("--datadir={}", data.display())).env("TMPDIR", temporary);
-        command.args(["--innodb-log-file-size=16M", "--innodb-flush-log-at-trx-commit=0"]);
+        if is_tuned() {
+            command.args(["--innodb-log-file-size=16M", "--innodb-flush-log-at-trx-commit=0"]);
+        }
         command
     }
 
@@ -98,7 +101,11 @@ impl Dialect for Mariadb {
         set(&format!("socket={}", folder.join("socket").display()));
         set(&format!("pid-file={}", folder.join("pid").display()));
         set(&format!("port={}", server.address().port()));
-        SETTINGS.iter().for_each(|setting| set(setting));
+        set("bind-address=127.0.0.1");
+        set("skip-name-resolve");
+        if is_tuned() {
+            SETTINGS.iter().for_each(|setting| set(setting));
+        }
         if is_mysql() {
             set("mysqlx=OFF");
         }

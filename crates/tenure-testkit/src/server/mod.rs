@@ -11,6 +11,8 @@ mod clock;
 pub mod etcd;
 mod instance;
 mod kubernetes;
+#[doc(hidden)]
+pub mod launcher;
 mod mariadb;
 mod minio;
 mod pair;
@@ -19,6 +21,7 @@ pub(crate) mod pool;
 mod ports;
 mod postgres;
 mod process;
+mod profile;
 mod redis;
 mod replicated_mariadb;
 mod replicated_postgres;

@@ -11,6 +11,7 @@ use tenure::unpoisoned::Mutex;
 
 use super::instance::Server;
 use super::process::run;
+use super::profile::is_tuned;
 use super::sql::{Database, Dialect, Rows, Shared, Sql, SqlOptions, USER, texts};
 use super::wait::{until, wait_for};
 
@@ -19,9 +20,8 @@ const SUPERUSER: &str = "postgres";
 /// The application name that distinguishes the operator's connections from those under test.
 const OPERATOR: &str = "tenure-operator";
 
-/// The settings of all servers, which keep them small and quick to start.
+/// The settings that keep the servers of tests small and quick to start.
 const SETTINGS: &[&str] = &[
-    "listen_addresses=127.0.0.1",
     "max_connections=300",
     "max_pred_locks_per_transaction=10",
     "shared_buffers=32MB",
@@ -79,8 +79,10 @@ impl Dialect for Postgres {
         let mut command = Command::new(Postgres::program("initdb"));
         command.arg("-D").arg(data);
         command.args(["-A", "trust", "-U", SUPERUSER, "--no-locale", "-E", "UTF8", "--no-sync"]);
-        // Small WAL segments make the template quick to copy.
-        command.arg("--wal-segsize=1");
+        if is_tuned() {
+            // Small WAL segments make the template quick to copy.
+            command.arg("--wal-segsize=1");
+        }
         command
     }
 
@@ -102,7 +104,10 @@ impl Dialect for Postgres {
             command.args(["-c", setting]);
         };
         set(&format!("unix_socket_directories={folder}"));
-        SETTINGS.iter().for_each(|setting| set(setting));
+        set("listen_addresses=127.0.0.1");
+        if is_tuned() {
+            SETTINGS.iter().for_each(|setting| set(setting));
+        }
         if !options.durable {
             set("fsync=off");
             set("full_page_writes=off");

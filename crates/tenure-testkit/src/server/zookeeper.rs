@@ -13,6 +13,7 @@ use super::Data;
 use super::instance::{Server, Store};
 use super::ports::loopback;
 use super::process::is_installed;
+use super::profile::is_tuned;
 use crate::patience::HANG;
 use crate::raw::dial;
 use crate::raw::tls::secure;
@@ -66,24 +67,26 @@ impl Store for Zookeeper {
         let settings = server.folder().join("zoo.cfg");
         std::fs::write(&settings, server.settings()?.join("\n") + "\n")?;
         let mut command = Command::new("java");
-        // The server is short-lived, so optimising compilation gains nothing.
-        command.args(["-Xmx256m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData"]);
-        command.args([
-            "-XX:CompileThresholdScaling=5",
-            "-XX:+UnlockDiagnosticVMOptions",
-            "-XX:-BytecodeVerificationRemote",
-        ]);
-        command.args(["-Dzookeeper.nio.numWorkerThreads=0"]);
-        // A write that reached the kernel survives a kill, so no sync is needed. The default preallocation
-        // would write 64 MB for each test.
-        command.args(["-Dzookeeper.forceSync=no", "-Dzookeeper.preAllocSize=4096"]);
-        // Empty directories are deleted soon instead of after a minute, so that clients encounter the deletion.
-        command.args(["-Dznode.container.checkIntervalMs=500", "-cp"]);
+        if is_tuned() {
+            // The server is short-lived, so optimising compilation gains nothing.
+            command.args(["-Xmx256m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData"]);
+            command.args([
+                "-XX:CompileThresholdScaling=5",
+                "-XX:+UnlockDiagnosticVMOptions",
+                "-XX:-BytecodeVerificationRemote",
+            ]);
+            command.args(["-Dzookeeper.nio.numWorkerThreads=0"]);
+            // A write that reached the kernel survives a kill, so no sync is needed. The default preallocation
+            // would write 64 MB for each test.
+            command.args(["-Dzookeeper.forceSync=no", "-Dzookeeper.preAllocSize=4096"]);
+            // Empty directories are deleted soon instead of after a minute, so that clients encounter the deletion.
+            command.arg("-Dznode.container.checkIntervalMs=500");
+        }
         let mut path = ZookeeperServer::program().into_os_string();
         // TLS also needs this jar, which the manifest does not name.
         path.push(":");
         path.push(ZookeeperServer::program().with_file_name("netty-codec.jar"));
-        command.arg(path);
+        command.arg("-cp").arg(path);
         command.arg("org.apache.zookeeper.server.quorum.QuorumPeerMain").arg(&settings);
         Ok(command)
     }

@@ -8,6 +8,7 @@ use tempfile::TempDir;
 use super::{Member, REPLICATION, RedisOptions, RedisServer};
 use crate::patience::HANG;
 use crate::server::certificate::write_certificate;
+use crate::server::profile::is_tuned;
 use crate::server::wait::{poll, until};
 
 /// How long a node may be unresponsive before it counts as failed. The whole failover takes about twice as long.
@@ -45,17 +46,21 @@ impl RedisCluster {
 
     fn start_with(primaries: usize, tls: Option<TempDir>) -> io::Result<RedisCluster> {
         let timeout = NODE_TIMEOUT.as_millis().to_string();
-        let extra = [
-            ["--cluster-node-timeout", &timeout],
+        let mut extra = vec![
             // Without an announced address, Redis 7.0 crashes on a MEET whose sender has closed the connection. A busy
             // machine causes that, because a handshake ends with the node timeout.
             ["--cluster-announce-ip", "127.0.0.1"],
-            // Slots that have a primary stay available while others do not.
-            ["--cluster-require-full-coverage", "no"],
-            // A replica may replace its primary however stale its data is.
-            ["--cluster-replica-validity-factor", "0"],
             ["--repl-diskless-sync-delay", "0"],
         ];
+        if is_tuned() {
+            extra.extend([
+                ["--cluster-node-timeout", &timeout],
+                // Slots that have a primary stay available while others do not.
+                ["--cluster-require-full-coverage", "no"],
+                // A replica may replace its primary however stale its data is.
+                ["--cluster-replica-validity-factor", "0"],
+            ]);
+        }
         let mut extra: Vec<String> = extra.as_flattened().iter().map(|word| (*word).to_owned()).collect();
         if let Some(folder) = &tls {
             extra.extend(["--tls-cluster", "yes", "--tls-replication", "yes"].map(str::to_owned));
@@ -67,8 +72,13 @@ impl RedisCluster {
                 extra.extend([name.to_owned(), folder.path().join(file).display().to_string()]);
             }
         }
-        let options =
-            RedisOptions { member: Member::New, tls: tls.is_some(), extra, ..RedisOptions::default() };
+        let options = RedisOptions {
+            member: Member::New,
+            tls: tls.is_some(),
+            append_only: is_tuned(),
+            extra,
+            ..RedisOptions::default()
+        };
         let nodes = (0..primaries * 2).map(|_| RedisServer::start(options.clone()));
         let mut cluster = RedisCluster { nodes: nodes.collect::<io::Result<_>>()?, ids: Vec::new(), tls };
         for (number, node) in cluster.nodes.iter().enumerate() {

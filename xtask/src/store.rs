@@ -1,0 +1,49 @@
+//! Builds and runs the test kit's launcher, which starts a temporary store for a command.
+
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Stdio;
+
+use crate::process::{clean_command, output};
+
+const HELP: &str = "\
+Usage: cargo xtask store KIND COMMAND...
+
+Start a temporary store on loopback, run COMMAND, and exit with its status. The store has its default
+settings, so a database commit waits for the disk. Redis keeps its data only in memory.
+
+Kinds:
+  memory sqlite redis cluster cluster-6 redlock postgres postgres-session mysql etcd etcd-3 zookeeper
+  kubernetes s3 (these two need scripts/servers-cloud.sh)
+
+Environment:
+  PORT                  The first of up to six consecutive client ports, or 0 for any [default: 7399]
+  TMPDIR                The folder in which the servers keep their data
+  TENURE_SERVER_SEED    A folder whose content is copied into each server's folder before it starts
+
+COMMAND receives:
+  TENURE_URL            The URL of the store
+  TENURE_SERVER_PORT    The client port of the first server
+  TENURE_SERVER_PID     The process ID of the first server
+  TENURE_SERVER_FOLDER  The folder with the data and the log of the first server
+";
+
+/// Replaces this process with the launcher, which therefore receives its signals and sets its exit status.
+pub(crate) fn run(root: &Path, arguments: &[&str]) -> Result<(), String> {
+    if let ["--help" | "-h", ..] = arguments {
+        print!("{HELP}");
+        return Ok(());
+    }
+    // The profile and the features are those of scripts/test.sh, so that both share one build.
+    let mut build = clean_command("cargo");
+    build.args(["build", "--quiet", "--locked", "--profile=test", "--example=store"]);
+    build.args(["--workspace", "--exclude=tenure-kubernetes", "--no-default-features"]);
+    build.arg("--features=tenure/full,tenure/tls-ring,tenure-cli/lab");
+    output(build.current_dir(root).stdin(Stdio::null()))?;
+
+    // The test profile and xtask's own profile have the same output folder.
+    let xtask = std::env::current_exe().map_err(|error| format!("failed to locate xtask: {error}"))?;
+    let launcher = xtask.with_file_name("examples").join("store");
+    let error = clean_command(&launcher).args(arguments).exec();
+    Err(format!("{}: {error}", launcher.display()))
+}

@@ -1,4 +1,5 @@
-# Sourced by make.sh and check.sh. Starts private servers on free ports of 127.0.0.1, with their data in a temporary folder.
+# Sourced by make.sh and check.sh. Restores and saves the data of each store. The test kit's launcher runs the
+# servers. Cargo builds it, unless TENURE_LAUNCHER names it.
 #
 # Each fixture runs in a subshell in which `fixture` is its name:
 #
@@ -11,8 +12,8 @@ TENURE=${TENURE:-tenure}
 SECKILL=${SECKILL:-seckill}
 FENCE_PROBE=${FENCE_PROBE:-fence_probe}
 unset TENURE_URL TENURE_URL_FILE SECKILL_DB SECKILL_CACHE SECKILL_LOCK
-# Debian installs some servers outside the default path.
-PATH=$(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -n 1):$PATH:/usr/local/sbin:/usr/sbin
+# Debian installs PostgreSQL's programs outside the default path.
+PATH=$(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -n 1):$PATH
 
 all_fixtures=(
     sqlite redis postgres postgres-session mysql etcd zookeeper kubernetes s3
@@ -31,14 +32,15 @@ has_modes() { [[ ! $fixture =~ ^(postgres-session|kubernetes|s3)$ ]]; }
 begin() {
     scratch=$(mktemp -d)
     pids=()
-    chmod 755 "$scratch" # Databases run under dedicated accounts.
+    seed=$scratch/seed # A server starts with a copy of this folder.
+    mkdir "$seed"
     trap 'stop_servers; rm -rf "$scratch"' EXIT
     trap 'exit 1' HUP INT TERM
 }
 
 stop_servers() {
     local pid tries=0
-    # A server may need an earlier one to shut down, as the Kubernetes API server needs etcd.
+    # A server may need an earlier one to shut down, as the sale needs its database.
     for pid in $(printf '%s\n' "${pids[@]}" | tac); do
         kill "$pid"
         while kill -0 "$pid" && [ $((tries += 1)) -lt 100 ]; do sleep 0.1; done
@@ -47,11 +49,10 @@ stop_servers() {
     pids=()
 } 2>/dev/null
 
-# Sets `port` to the first of two consecutive unused ports.
+# Sets `port` to an unused port for the sale.
 find_port() {
-    for port in $(shuf -i 9000-9999); do
-        port=$((port * 2))
-        grep -qsE "$(printf ':(%04X|%04X) ' $port $((port + 1)))" /proc/net/tcp /proc/net/tcp6 || return 0
+    for port in $(shuf -i 18000-19999); do
+        grep -qsE "$(printf ':%04X ' "$port")" /proc/net/tcp /proc/net/tcp6 || return 0
     done
     fail 'no port from 18000 to 19999 is free'
 }
@@ -71,12 +72,29 @@ wait_until_ready() { # COMMAND...
     done
 }
 
-pack() { # DATA PATTERN
-    (cd "$scratch" && tar --owner=0 --group=0 --numeric-owner --sparse -cf - $2) | gzip -9n >"$1/$fixture.tar.gz"
+# Starts a store. Sets `url`, and the `port`, `server_pid` and `server_folder` of its first server.
+launch() { # KIND
+    local launcher=(env -C "$here" cargo xtask store)
+    [ -z "${TENURE_LAUNCHER-}" ] || launcher=("$TENURE_LAUNCHER")
+    # The command reports its variables, and then waits until this shell exits or stops the launcher.
+    local report='echo "$TENURE_URL $TENURE_SERVER_PORT $TENURE_SERVER_PID $TENURE_SERVER_FOLDER"'
+    [ "$1" != s3 ] || report+='; echo "$AWS_ACCESS_KEY_ID $AWS_SECRET_ACCESS_KEY"'
+    coproc STORE { PORT=0 TENURE_SERVER_SEED=$seed exec "${launcher[@]}" "$1" sh -c "$report; read -r line"; }
+    pids+=($!)
+    read -r url port server_pid server_folder <&"${STORE[0]}" || fail 'the store did not start'
 }
 
-unpack() { # DATA
-    tar -C "$scratch" -xzf "$1/$fixture.tar.gz" || fail 'the data cannot be unpacked'
+pack() { # DATA PATTERN [FOLDER]
+    (cd "${3-$scratch}" && tar --owner=0 --group=0 --numeric-owner --sparse -cf - $2) | gzip -9n >"$1/$fixture.tar.gz"
+}
+
+# Pauses the server meanwhile, so that its files do not change.
+pack_server() { # DATA PATTERN
+    kill -STOP "$server_pid" && pack "$1" "$2" "$server_folder" && kill -CONT "$server_pid"
+}
+
+unpack() { # DATA [FOLDER]
+    tar -C "${2-$scratch}" -xzf "$1/$fixture.tar.gz" || fail 'the data cannot be unpacked'
 }
 
 open_sqlite() {
@@ -88,34 +106,16 @@ open_sqlite() {
 save_sqlite() { pack "$1" '*.sqlite*'; }
 
 open_redis() {
-    require redis-server redis-server
-    find_port
-    [ -z "${1-}" ] || gzip -dc "$1/$fixture.rdb.gz" >"$scratch/dump.rdb"
-    redis-server --port "$port" --bind 127.0.0.1 --dir "$scratch" --save '' --appendonly no >"$scratch/log" 2>&1 &
-    pids+=($!)
-    client=(redis-cli -h 127.0.0.1 -p "$port")
-    wait_until_ready sh -c '"$@" ping | grep PONG' sh "${client[@]}"
-    url=redis://127.0.0.1:$port
+    [ -z "${1-}" ] || gzip -dc "$1/$fixture.rdb.gz" >"$seed/dump.rdb"
+    launch redis
 }
 
-save_redis() { "${client[@]}" save >/dev/null && gzip -9nc "$scratch/dump.rdb" >"$1/$fixture.rdb.gz"; }
-
-# PostgreSQL does not run as root.
-as_postgres() {
-    if [ "$(id -u)" = 0 ]; then (cd "$scratch/data" && runuser -u postgres -- "$@"); else "$@"; fi
+save_redis() {
+    redis-cli -h 127.0.0.1 -p "$port" save >/dev/null && gzip -9nc "$server_folder/dump.rdb" >"$1/$fixture.rdb.gz"
 }
 
 open_postgres() {
-    local cluster=$scratch/data
-    require initdb postgresql
-    mkdir "$cluster"
-    [ "$(id -u)" != 0 ] || chown postgres "$cluster"
-    as_postgres initdb -D "$cluster" -U postgres -A trust -E UTF8 --locale=C >"$scratch/log" 2>&1 ||
-        fail "initdb: $(tail -n 1 "$scratch/log")"
-    find_port
-    as_postgres pg_ctl -D "$cluster" -l "$cluster/log" -t 90 -o "-h 127.0.0.1 -p $port -k ''" start >/dev/null 2>&1 ||
-        fail "the server did not start: $(tail -n 1 "$cluster/log")"
-    pids+=("$(head -n 1 "$cluster/postmaster.pid")")
+    launch postgres
     login=(-h 127.0.0.1 -p "$port" -U postgres -w)
     createdb "${login[@]}" shop || fail 'the database cannot be created'
     if [ -n "${1-}" ]; then
@@ -132,23 +132,8 @@ open_postgres-session() { open_postgres "$@" && url="$url?hold=session"; }
 save_postgres-session() { save_postgres "$@"; }
 
 open_mysql() {
-    local account
-    require mariadbd mariadb-server
-    mkdir "$scratch/data" "$scratch/tmp"
-    account=$(id -un)
-    if [ "$(id -u)" = 0 ]; then
-        account=mysql
-        chown mysql "$scratch/data" "$scratch/tmp"
-    fi
-    local common=(--no-defaults --user="$account" --datadir="$scratch/data" --tmpdir="$scratch/tmp")
-    mariadb-install-db "${common[@]}" --auth-root-authentication-method=normal --skip-test-db >"$scratch/log" 2>&1 ||
-        fail "mariadb-install-db: $(tail -n 1 "$scratch/log")"
-    find_port
-    mariadbd "${common[@]}" --socket="$scratch/tmp/socket" --pid-file="$scratch/tmp/pid" --bind-address=127.0.0.1 \
-        --port="$port" --skip-name-resolve >"$scratch/log" 2>&1 &
-    pids+=($!)
+    launch mysql
     login=(--no-defaults --protocol=tcp -h 127.0.0.1 -P "$port" -u root)
-    wait_until_ready mariadb "${login[@]}" -e 'select 1'
     mariadb "${login[@]}" -e 'create database shop' || fail 'the database cannot be created'
     if [ -n "${1-}" ]; then
         gzip -dc "$1/$fixture.sql.gz" | mariadb "${login[@]}" shop || fail 'the dump cannot be restored'
@@ -160,50 +145,32 @@ save_mysql() {
     mariadb-dump "${login[@]}" --single-transaction --routines --skip-dump-date shop | gzip -9n >"$1/$fixture.sql.gz"
 }
 
-open_etcd() {
-    require etcd etcd-server
+restore_etcd() { # [DATA]
     require etcdctl etcd-client
     export ETCDCTL_API=3
-    find_port
-    local peer=http://127.0.0.1:$((port + 1))
-    local common=(--name one --data-dir "$scratch/data" --initial-advertise-peer-urls "$peer" --initial-cluster "one=$peer")
-    if [ -n "${1-}" ]; then
-        gzip -dc "$1/$fixture.snapshot.gz" >"$scratch/snapshot"
-        # Newer versions of etcd restore snapshots with etcdutl.
-        "$(command -v etcdutl || command -v etcdctl)" snapshot restore "$scratch/snapshot" "${common[@]}" >"$scratch/log" 2>&1 ||
-            fail "the snapshot cannot be restored: $(tail -n 1 "$scratch/log")"
-    fi
-    etcd "${common[@]}" --listen-peer-urls "$peer" --listen-client-urls "http://127.0.0.1:$port" \
-        --advertise-client-urls "http://127.0.0.1:$port" >"$scratch/log" 2>&1 &
-    pids+=($!)
-    client=(etcdctl --endpoints "127.0.0.1:$port")
-    wait_until_ready "${client[@]}" endpoint health
-    url=etcd://127.0.0.1:$port
+    [ -n "${1-}" ] || return 0
+    gzip -dc "$1/$fixture.snapshot.gz" >"$scratch/snapshot"
+    # Newer versions of etcd restore snapshots with etcdutl.
+    "$(command -v etcdutl || command -v etcdctl)" snapshot restore "$scratch/snapshot" --data-dir "$seed/data" \
+        >"$scratch/log" 2>&1 || fail "the snapshot cannot be restored: $(tail -n 1 "$scratch/log")"
 }
 
+open_etcd() { restore_etcd "$@" && launch etcd; }
+
 save_etcd() {
-    "${client[@]}" snapshot save "$scratch/snapshot" >/dev/null 2>&1 && gzip -9nc "$scratch/snapshot" >"$1/$fixture.snapshot.gz"
+    etcdctl --endpoints "127.0.0.1:$port" snapshot save "$scratch/snapshot" >/dev/null 2>&1 &&
+        gzip -9nc "$scratch/snapshot" >"$1/$fixture.snapshot.gz"
 }
 
 open_zookeeper() {
-    local jar=/usr/share/java/zookeeper.jar
-    require java default-jre-headless
-    require $jar zookeeper
-    find_port
-    mkdir "$scratch/data"
-    [ -z "${1-}" ] || unpack "$1"
-    printf '%s\n' tickTime=2000 "dataDir=$scratch/data" "clientPort=$port" clientPortAddress=127.0.0.1 \
-        admin.enableServer=false 4lw.commands.whitelist=srvr >"$scratch/zoo.cfg"
-    java -Xmx256m -Dzookeeper.preAllocSize=64 -cp $jar org.apache.zookeeper.server.quorum.QuorumPeerMain "$scratch/zoo.cfg" \
-        >"$scratch/log" 2>&1 &
-    pids+=($!)
-    wait_until_ready bash -c "exec 3<>/dev/tcp/127.0.0.1/$port && printf srvr >&3 && grep Mode: <&3"
-    url=zk://127.0.0.1:$port
+    [ -z "${1-}" ] || unpack "$1" "$seed"
+    launch zookeeper
 }
 
-save_zookeeper() { stop_servers && pack "$1" data; }
+save_zookeeper() { pack_server "$1" data; }
 
-# Hides this machine's clusters, cloud accounts and proxies from the servers and the clients of a fixture.
+# Hides this machine's clusters, cloud accounts and proxies from the clients of a fixture. It must follow
+# `launch`, because Cargo needs the real home folder. The launcher isolates the servers.
 isolate() {
     unset $(compgen -e | grep -iE '^(AWS|KUBERNETES|MINIO)_|_PROXY$')
     mkdir "$scratch/home"
@@ -212,51 +179,26 @@ isolate() {
 
 # The fixture is a snapshot of the API server's etcd. The keys and the certificate are new each time.
 open_kubernetes() {
-    local bin=${TENURE_KUBERNETES_BIN:+$TENURE_KUBERNETES_BIN/} token=token-of-the-fixture
-    require "${bin}kube-apiserver" 'it with scripts/servers-cloud.sh'
-    require openssl openssl
+    restore_etcd "$@"
+    launch kubernetes
     isolate
-    open_etcd "$@"
-    find_port
-    openssl genrsa -out "$scratch/accounts.key" 2048 2>/dev/null
-    echo "$token,admin,1,system:masters" >"$scratch/tokens.csv"
-    "${bin}kube-apiserver" --etcd-servers "http://${url#etcd://}" --bind-address 127.0.0.1 --secure-port "$port" \
-        --advertise-address 127.0.0.1 --endpoint-reconciler-type none --service-cluster-ip-range 10.0.0.0/24 \
-        --cert-dir "$scratch/certs" --token-auth-file "$scratch/tokens.csv" --authorization-mode RBAC \
-        --service-account-issuer "https://127.0.0.1:$port" --service-account-key-file "$scratch/accounts.key" \
-        --service-account-signing-key-file "$scratch/accounts.key" >"$scratch/log" 2>&1 &
-    pids+=($!)
-    cat >"$KUBECONFIG" <<END
-current-context: local
-contexts: [{name: local, context: {cluster: local, user: admin}}]
-clusters: [{name: local, cluster: {server: "https://127.0.0.1:$port", certificate-authority: "$scratch/certs/apiserver.crt"}}]
-users: [{name: admin, user: {token: $token}}]
-END
-    wait_until_ready "${bin}kubectl" get --raw /readyz
-    wait_until_ready "${bin}kubectl" get namespace default
-    url="kubernetes://default?kubeconfig=$KUBECONFIG&timeout=30s"
+    url="kubernetes://default?${url#*\?}&timeout=30s"
 }
 
 save_kubernetes() { save_etcd "$@"; }
 
 open_s3() {
-    local minio=${TENURE_MINIO_BIN:+$TENURE_MINIO_BIN/}minio
-    require "$minio" 'it with scripts/servers-cloud.sh'
-    require curl curl
-    isolate
-    export AWS_ACCESS_KEY_ID=key-of-the-fixture AWS_SECRET_ACCESS_KEY=secret-of-the-fixture
     # A folder is a bucket.
-    if [ -n "${1-}" ]; then unpack "$1"; else mkdir -p "$scratch/data/shop"; fi
-    find_port
-    MINIO_ROOT_USER=$AWS_ACCESS_KEY_ID MINIO_ROOT_PASSWORD=$AWS_SECRET_ACCESS_KEY MINIO_BROWSER=off MINIO_UPDATE=off \
-        MINIO_CALLHOME_ENABLE=off "$minio" server --address "127.0.0.1:$port" "$scratch/data" >"$scratch/log" 2>&1 &
-    pids+=($!)
-    wait_until_ready curl -sf "http://127.0.0.1:$port/minio/health/cluster"
+    if [ -n "${1-}" ]; then unpack "$1" "$seed"; else mkdir -p "$seed/data/shop"; fi
+    launch s3
+    isolate
+    read -r AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY <&"${STORE[0]}" || fail 'the store reported no credentials'
+    export AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY
     url="s3://shop/locks?endpoint=http://127.0.0.1:$port&timeout=30s"
 }
 
 # The server's own settings are left out. It creates them again.
-save_s3() { stop_servers && pack "$1" data/shop; }
+save_s3() { pack_server "$1" data/shop; }
 
 # Starts the flash sale service. Sets `sale_database`, and sets `url` to the service's address.
 start_sale() { # DATABASE-URL LOCK-URL

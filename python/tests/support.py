@@ -8,12 +8,12 @@ import queue
 import socket
 import subprocess
 import sys
-import tempfile
 import textwrap
 import time
 import unittest
 import uuid
 from concurrent.futures import Future
+from pathlib import Path
 from threading import Thread
 from typing import TYPE_CHECKING, Any, Callable, TypeVar
 
@@ -83,25 +83,28 @@ def reserved_port() -> Iterator[int]:
         yield int(reservation.getsockname()[1])
 
 
-def _is_listening(path: str) -> bool:
-    """The file of a socket exists before its server listens."""
-    with socket.socket(socket.AF_UNIX) as probe:
-        return probe.connect_ex(path) == 0
-
-
 @contextlib.contextmanager
-def redis_server(port: int = 0) -> Iterator[tuple[subprocess.Popen[bytes], str]]:
-    """Starts a server that a test may stop, and yields it with the path of its Unix socket."""
-    with tempfile.TemporaryDirectory() as folder:
-        path = f"{folder}/socket"
-        program = os.environ.get("TENURE_REDIS_SERVER", "redis-server")
-        line = [program, "--bind", "127.0.0.1", "--port", str(port), "--unixsocket", path, "--save", "", "--dir", folder]
-        with subprocess.Popen(line, stdout=subprocess.DEVNULL) as server:
-            try:
-                until(lambda: _is_listening(path))
-                yield server, path
-            finally:
-                server.kill()
+def redis_server(port: int = 0) -> Iterator[tuple[int, str]]:
+    """Starts a server that a test may pause, and yields its process ID and the path of its Unix socket.
+
+    The test kit's launcher runs the server until its input is closed. Cargo builds it, unless TENURE_LAUNCHER names it.
+    """
+    program = os.environ.get("TENURE_LAUNCHER")
+    line = [os.path.abspath(program)] if program else ["cargo", "xtask", "store"]
+    line += ["redis", "sh", "-c", 'echo "$TENURE_SERVER_PID $TENURE_SERVER_FOLDER"; read -r line']
+    environment = {**os.environ, "PORT": str(port)}
+    with subprocess.Popen(
+        line,
+        cwd=Path(__file__).parent,
+        env=environment,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as launcher:
+        assert launcher.stdout is not None
+        pid, _, folder = launcher.stdout.readline().rstrip("\n").partition(" ")
+        assert pid, "Redis did not start"
+        yield int(pid), f"{folder}/redis.sock"
 
 
 def helper_pid(client: tenure.Client) -> int:

@@ -294,9 +294,9 @@ class Losses(Case):
                 self.assertTrue(was_told and not lease.is_held)
 
     def test_a_frozen_store_is_never_a_busy_lock(self) -> None:
-        with redis_server() as (server, path), tenure.Client(f"redis+unix://{path}") as client:
+        with redis_server() as (server_pid, path), tenure.Client(f"redis+unix://{path}") as client:
             until(lambda: on_a_thread(client.lock("job").locked).exception(HANG) is None)
-            server.send_signal(signal.SIGSTOP)
+            os.kill(server_pid, signal.SIGSTOP)
             self.assertRaises(tenure.Unavailable, client.lock("job", wait=0.3).acquire)
             self.assertRaises(tenure.Unavailable, client.lock("job").try_acquire)
-            server.send_signal(signal.SIGCONT)
+            os.kill(server_pid, signal.SIGCONT)

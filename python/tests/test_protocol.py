@@ -143,7 +143,7 @@ class Protocol(Case):
 
     def test_the_newest_renewal_follows_a_full_pipe(self) -> None:
         ttl = 9000
-        with redis_server() as (server, path), tenure.Client(f"redis+unix://{path}?timeout=60s") as observer:
+        with redis_server() as (server_pid, path), tenure.Client(f"redis+unix://{path}?timeout=60s") as observer:
             helpers = [Helper(self, ("--protocol", version), f"redis+unix://{path}?timeout=60s") for version in "12"]
             helpers[0].write(json.dumps({"id": 1, "hold": [f"--ttl={ttl}ms", "1"]}).encode())
             helpers[1].send(1, "acquire", key="2", ttl_ms=ttl)
@@ -158,9 +158,9 @@ class Protocol(Case):
             until(lambda: all(map(is_renewed, "12", grants)))
             # The helpers notice the renewal within a twelfth of the TTL. Without the store, no later one can replace it.
             time.sleep(ttl / 1000 / 10)
-            server.send_signal(signal.SIGSTOP)
+            os.kill(server_pid, signal.SIGSTOP)
             renewals = [helper.next(ignoring=("log",)) for helper in helpers]
-            server.send_signal(signal.SIGCONT)
+            os.kill(server_pid, signal.SIGCONT)
             for helper, grant, renewal in zip(helpers, grants, renewals):
                 self.assertEqual(renewal["event"], "renewed")
                 self.assertGreater(renewal["valid_until_boot_ms"], grant["valid_until_boot_ms"])

@@ -4,6 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use tempfile::TempDir;
+use tenure_testkit::server::launcher;
 
 use crate::site::isolate;
 use crate::support::Launch;
@@ -12,6 +13,7 @@ fn check_fixture(commit: &str, fixture: &str) {
     let home = TempDir::new().unwrap();
     let mut check = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../released/check.sh"));
     isolate(&mut check, &home).args([commit, fixture]).env("TENURE", env!("CARGO_BIN_EXE_tenure"));
+    check.env("TENURE_LAUNCHER", launcher::program());
     check.launch().end_within(Duration::from_secs(600)).exits(0).shows(&format!("ok {fixture}:"));
 }
 

@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
+use tenure_testkit::server::launcher;
+
 use crate::support::Bench;
 
 /// Runs the test modules whose file names match `pattern`.
@@ -12,6 +14,7 @@ fn run_tests(url: &str, pattern: &str) {
     tests.args(["-W", "error", "-m", "unittest", "discover", "-s", "tests", "-p", pattern]);
     tests.current_dir(&package).env("PYTHONPATH", "src").env("PYTHONDONTWRITEBYTECODE", "1");
     tests.env("TENURE_COMMAND", env!("CARGO_BIN_EXE_tenure")).env("TENURE_URL", url);
+    tests.env("TENURE_LAUNCHER", launcher::program());
     let output = tests.output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     let has_passed = output.status.success() && stderr.contains("\nOK") && !stderr.contains("Ran 0 tests");

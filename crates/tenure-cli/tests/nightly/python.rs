@@ -1,6 +1,7 @@
 //! The slow tests of the Python package, and the released packages with this command.
 
 use tenure_testkit::patience::HANG;
+use tenure_testkit::server::launcher;
 
 use crate::support::{Bench, Launch, shell};
 
@@ -10,6 +11,7 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 fn passes(bench: &Bench, script: &str, urls: &[String]) {
     let mut shell = shell(&format!("set -e; root=$1; shift; export TENURE_COMMAND=$0\n{script}"));
     shell.arg(ROOT).args(urls).env("PYTHONDONTWRITEBYTECODE", "1").current_dir(bench.file(""));
+    shell.env("TENURE_LAUNCHER", launcher::program());
     shell.launch().end_within(HANG * 10).exits(0).omits("Ran 0 tests");
 }
 

@@ -4,6 +4,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use tenure_testkit::server::launcher;
+
 use crate::support::Launch;
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../released");
@@ -20,6 +22,7 @@ fn script(name: &str, commit: &str) -> Command {
 
 fn check_fixture(commit: &str, fixture: &str) {
     let mut check = script("check.sh", commit);
+    check.env("TENURE_LAUNCHER", launcher::program());
     if fixture.starts_with("fence-") {
         check.env("FENCE_PROBE", tenure_testkit::examples::folder().join("fence_probe"));
     }

@@ -49,7 +49,7 @@ class Fence(Case):
         ]
         self.assertEqual([(mode, token, self.is_admitted(mode, token)) for mode, token, _ in steps], steps)
 
-    def test_a_mark_belongs_to_one_lock(self) -> None:
+    def test_a_high_water_mark_belongs_to_one_lock(self) -> None:
         FENCE.enter(self.database, "r", Stamp("redis", "k", 5))
         for fence, engine, key in [(FENCE, "etcd", "k"), (FENCE, "redis", "K"), (SqlFence(realm="eu"), "redis", "k")]:
             self.assertRaises(Mismatch, fence.enter, self.database, "r", Stamp(engine, key, 9))

@@ -49,7 +49,7 @@ class Locks(unittest.TestCase):
         self.locks = tenure.Client()
         self.addCleanup(self.locks.close)
 
-    def test_a_block_holds_it_and_tokens_grow(self) -> None:
+    def test_a_block_holds_the_lock_and_fencing_tokens_increase(self) -> None:
         with self.locks.lock(self.key, value="a test") as first:
             self.assertTrue(first.is_held)
             self.assertGreater(first.valid_for, 1)
@@ -81,7 +81,7 @@ class Locks(unittest.TestCase):
             self.assertFalse(thread.is_alive())
         self.assertEqual(alone, [True] * 20)
 
-    def test_tasks_exclude_each_other_and_who_gives_up_leaves_the_queue(self) -> None:
+    def test_tasks_exclude_each_other_and_a_waiter_that_gives_up_leaves_the_queue(self) -> None:
         async def work() -> int:
             async with self.locks.lock(self.key) as lease:
                 await asyncio.sleep(0)
@@ -96,12 +96,12 @@ class Locks(unittest.TestCase):
         tokens = asyncio.run(all_of_them())
         self.assertEqual(len(set(tokens)), 5)
 
-    def test_holders_of_permits_have_numbers(self) -> None:
+    def test_holders_of_permits_have_slots(self) -> None:
         one, other = (self.locks.lock(self.key, permits=1, of=2, slot=True) for _ in range(2))
         with one as first, other as second:
             self.assertEqual((first.slot, second.slot), (0, 1))
 
-    def test_wrong_words_are_refused(self) -> None:
+    def test_invalid_arguments_are_rejected(self) -> None:
         for wrong in (self.locks.lock(""), self.locks.lock(self.key, permits=2), self.locks.lock(self.key, ttl=-1)):
             with self.assertRaises(tenure.Invalid), wrong:
                 self.fail("it is held")
@@ -112,7 +112,7 @@ class Locks(unittest.TestCase):
         with self.locks.lock("--" + self.key) as lease:
             self.assertEqual(lease.key, "--" + self.key)
 
-    def test_a_loss_is_told(self) -> None:
+    def test_a_loss_is_reported(self) -> None:
         def lose() -> None:
             command("release", "--force", "--yes", self.key)
 
@@ -132,7 +132,7 @@ class Locks(unittest.TestCase):
         with self.assertRaises(tenure.Lost):
             asyncio.run(work())
 
-    def test_a_fork_has_locks_of_its_own(self) -> None:
+    def test_a_forked_child_has_separate_locks(self) -> None:
         with self.locks.lock(self.key) as lease:
             child = os.fork()
             if child == 0:
@@ -156,7 +156,7 @@ class Locks(unittest.TestCase):
         with self.locks.lock(self.key):
             self.assertEqual(end(killed), -signal.SIGKILL)
 
-    def test_a_program_that_stands_still_is_ended_before_another_gets_in(self) -> None:
+    def test_a_stalled_program_is_killed_before_another_acquires_the_lock(self) -> None:
         # A power of this size takes hours, in which no other thread and no handler of a signal runs.
         text = """
 lease = locks.lock(sys.argv[1], ttl=3, on_lost="TERM", grace=0.1).acquire()
@@ -170,7 +170,7 @@ print("held", flush=True)
         command("release", "--force", "--yes", self.key)
         self.assertEqual(end(still), -signal.SIGKILL)
 
-    def test_a_store_that_is_away_is_no_busy_lock(self) -> None:
+    def test_an_unavailable_store_is_not_a_busy_lock(self) -> None:
         for url, kind, why in (
             ("redis://127.0.0.1:1", tenure.Unavailable, "127.0.0.1:1 cannot be reached"),
             ("nosuch:", tenure.Invalid, "no engine is known"),

@@ -73,7 +73,7 @@ class Signals(Case):
 
 
 class StalledHelper(unittest.TestCase):
-    def test_calls_with_a_bound_end_and_the_client_recovers(self) -> None:
+    def test_calls_with_a_timeout_end_and_the_client_recovers(self) -> None:
         with tenure.Client("memory:") as client:
             lease = client.lock("held", ttl=HOUR).acquire()
             with stalled(client):

@@ -147,14 +147,14 @@ class Repeated(ReleaseCase):
             warnings.simplefilter("error")
             self.assertEqual((self.lock.release(), lease.is_held), (False, True))
 
-    def test_a_caller_whose_lease_another_has_released_is_told(self) -> None:
+    def test_a_caller_whose_lease_another_has_released_is_notified(self) -> None:
         told = threading.Event()
         self.lock.acquire().on_lost(told.set)
         self.assertTrue(on_a_thread(self.lock.release).result(HANG))
         self.assert_frees_nothing(self.release)
         self.assertTrue(told.wait(HANG))
 
-    def test_after_a_hand_over(self) -> None:
+    def test_after_a_handoff(self) -> None:
         consumer = self.worker()
         self.lock.acquire()
         self.assertEqual(consumer.call(self.release), (True, []))

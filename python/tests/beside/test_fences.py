@@ -79,7 +79,7 @@ class Fences(unittest.TestCase):
             self.assertEqual(run(store, "select distinct token from writes"), [(lease.token,)])
         self.assertEqual(self.redis.mget("redis", "redis-async"), [b"%d" % lease.token] * 2)
 
-    def test_rust_and_python_share_the_marks(self):
+    def test_rust_and_python_share_the_high_water_marks(self):
         name = "50% of 'café' ?:x \\"
 
         def rust(store, token, mode):
@@ -99,7 +99,7 @@ class Fences(unittest.TestCase):
                 self.assertRaises(Mismatch, self.enter, store, name, Stamp("etcd", "CAFÉ", 2**62 + 30))
                 self.assertEqual(rust(store, 2**62 + 19, "exclusive"), f"stale {2**62 + 20}")
 
-    def test_an_older_transaction_sees_a_mark_that_is_committed_after_its_snapshot(self):
+    def test_an_older_transaction_sees_a_high_water_mark_committed_after_its_snapshot(self):
         for store in ("postgres", "mysql"):
             connect = DATABASES[store]
             with contextlib.closing(connect()) as old, contextlib.closing(connect()) as new, ThreadPoolExecutor() as thread:

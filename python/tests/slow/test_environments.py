@@ -137,7 +137,7 @@ class Load(Case):
         """
         self.assert_program_passes(text)
 
-    def test_twenty_thousand_tasks_get_their_turns(self) -> None:
+    def test_twenty_thousand_tasks_all_acquire_the_lock(self) -> None:
         async def work(key: str) -> int:
             async with self.locks.lock(key) as lease:
                 return lease.token

@@ -1,4 +1,4 @@
-//! The guard for services behind HTTP: each response, and the client's side.
+//! The fence for HTTP services: its responses, and the header that clients send.
 
 use axum::body::Body;
 use axum::response::IntoResponse;
@@ -9,15 +9,15 @@ use tenure::fence::http::{FENCING_TOKEN, FenceLayer, FencingToken, StampLayer, a
 use tenure::fence::{MemoryGuard, Stamp};
 use tower::{Layer, ServiceExt};
 
-fn stamp(number: u64, mode: Mode) -> Stamp {
-    Stamp::new("redis", Key::new("orders/42").unwrap(), mode, number.to_string().parse().unwrap()).unwrap()
+fn stamp(token: u64, mode: Mode) -> Stamp {
+    Stamp::new("redis", Key::new("orders/42").unwrap(), mode, token.to_string().parse().unwrap()).unwrap()
 }
 
 fn app(layer: FenceLayer) -> axum::Router {
-    let hello = async |FencingToken(stamp): FencingToken| stamp.token().to_string();
+    let echo_token = async |FencingToken(stamp): FencingToken| stamp.token().to_string();
     let open = async || "open";
-    let routes = axum::Router::new().route("/order/{id}", axum::routing::put(hello).get(open));
-    routes.route("/bare", axum::routing::get(hello)).layer(layer)
+    let routes = axum::Router::new().route("/order/{id}", axum::routing::put(echo_token).get(open));
+    routes.route("/bare", axum::routing::get(echo_token)).layer(layer)
 }
 
 fn layer() -> FenceLayer {
@@ -30,12 +30,13 @@ async fn send(app: &axum::Router, method: &str, headers: HeaderMap) -> (StatusCo
     let mut request = Request::builder().method(method).uri("/order/42").body(Body::empty()).unwrap();
     *request.headers_mut() = headers;
     let response = app.clone().oneshot(request).await.unwrap().into_response();
-    let (status, headers) = (response.status(), response.headers().clone());
+    let status = response.status();
+    let headers = response.headers().clone();
     let body = axum::body::to_bytes(response.into_body(), 100_000).await.unwrap();
     (status, String::from_utf8(body.to_vec()).unwrap(), headers)
 }
 
-fn with(stamp: Stamp) -> HeaderMap {
+fn headers_with(stamp: Stamp) -> HeaderMap {
     let mut headers = HeaderMap::new();
     add_header(&mut headers, stamp).unwrap();
     headers
@@ -44,53 +45,53 @@ fn with(stamp: Stamp) -> HeaderMap {
 #[tokio::test]
 async fn each_outcome_has_its_status_and_problem() {
     let app = app(layer());
-    let (status, body, _) = send(&app, "PUT", with(stamp(2048, Mode::Exclusive))).await;
+    let (status, body, _) = send(&app, "PUT", headers_with(stamp(2048, Mode::Exclusive))).await;
     assert_eq!((status, body.as_str()), (StatusCode::OK, "2048"));
-    // A later holder was here.
-    let (status, body, headers) = send(&app, "PUT", with(stamp(1024, Mode::Exclusive))).await;
+    // The fence has already admitted a newer holder.
+    let (status, body, headers) = send(&app, "PUT", headers_with(stamp(1024, Mode::Exclusive))).await;
     assert_eq!(status, StatusCode::PRECONDITION_FAILED);
     assert_eq!(headers["content-type"], "application/problem+json");
     let problem: serde_json::Value = serde_json::from_str(&body).unwrap();
     assert_eq!((&problem["seen"], &problem["given"]), (&"2048".into(), &"1024".into()));
     assert_eq!(problem["status"], 412);
-    // None, two, nonsense, too long.
+    // The header is missing, duplicated, malformed or too long.
     let (status, body, _) = send(&app, "PUT", HeaderMap::new()).await;
     assert_eq!(status, StatusCode::PRECONDITION_REQUIRED, "{body}");
-    let mut twice = with(stamp(4096, Mode::Exclusive));
+    let mut twice = headers_with(stamp(4096, Mode::Exclusive));
     let value = twice[FENCING_TOKEN].clone();
     twice.append(FENCING_TOKEN, value);
-    let mut nonsense = HeaderMap::new();
-    nonsense.insert(FENCING_TOKEN, "\"x\";engine=".parse().unwrap());
+    let mut malformed = HeaderMap::new();
+    malformed.insert(FENCING_TOKEN, "\"x\";engine=".parse().unwrap());
     let mut long = HeaderMap::new();
     long.insert(FENCING_TOKEN, "9".repeat(9000).parse().unwrap());
-    for headers in [twice, nonsense, long] {
+    for headers in [twice, malformed, long] {
         let (status, body, _) = send(&app, "PUT", headers).await;
         assert_eq!(status, StatusCode::BAD_REQUEST, "{body}");
         assert!(serde_json::from_str::<serde_json::Value>(&body).is_ok(), "{body}");
     }
     let permits = stamp(4096, Mode::Permits { take: 1, of: 2 });
-    for odd in [permits, stamp(0, Mode::Exclusive)] {
-        assert_eq!(send(&app, "PUT", with(odd)).await.0, StatusCode::UNPROCESSABLE_ENTITY);
+    for unfenceable in [permits, stamp(0, Mode::Exclusive)] {
+        assert_eq!(send(&app, "PUT", headers_with(unfenceable)).await.0, StatusCode::UNPROCESSABLE_ENTITY);
     }
     let other = Stamp::new("redis", Key::new("else").unwrap(), Mode::Exclusive, "4096".parse().unwrap());
-    assert_eq!(send(&app, "PUT", with(other.unwrap())).await.0, StatusCode::CONFLICT);
-    // What needs no token passes without.
+    assert_eq!(send(&app, "PUT", headers_with(other.unwrap())).await.0, StatusCode::CONFLICT);
+    // A request that is not fenced needs no token.
     assert_eq!(send(&app, "GET", HeaderMap::new()).await.0, StatusCode::OK);
 }
 
-/// If the mark cannot be read the request is refused, and the response does not reveal why.
+/// If the high-water mark cannot be read, the request is rejected. The response does not reveal why.
 #[tokio::test]
-async fn trouble_with_the_mark_is_503() {
+async fn an_unreadable_high_water_mark_returns_503() {
     let pool = sqlx::sqlite::SqlitePoolOptions::new().connect_lazy("sqlite:/no/such/place/at-all").unwrap();
     let guard = tenure::fence::sql::Fence::sqlite().over(pool);
     let app = app(FenceLayer::new(guard, |_, uri| Some(uri.path().to_owned())));
-    let (status, body, headers) = send(&app, "PUT", with(stamp(1024, Mode::Exclusive))).await;
+    let (status, body, headers) = send(&app, "PUT", headers_with(stamp(1024, Mode::Exclusive))).await;
     assert_eq!((status, &headers["retry-after"]), (StatusCode::SERVICE_UNAVAILABLE, &"1".parse().unwrap()));
     assert!(!body.contains("place"), "{body}");
 }
 
 #[tokio::test]
-async fn clients_send_what_servers_read() {
+async fn a_stamp_round_trips_through_the_header() {
     let inner = tower::service_fn(async |request: Request<()>| {
         Ok::<_, std::convert::Infallible>(read_header(request.headers()).unwrap().unwrap())
     });
@@ -102,11 +103,14 @@ async fn clients_send_what_servers_read() {
 }
 
 #[tokio::test]
-async fn while_clients_are_changed_the_header_may_be_missing() {
+async fn an_optional_fence_admits_requests_without_the_header() {
     let app = axum::Router::new()
         .route("/order/{id}", axum::routing::put(async || "done"))
         .layer(layer().optional());
     assert_eq!(send(&app, "PUT", HeaderMap::new()).await.0, StatusCode::OK);
-    assert_eq!(send(&app, "PUT", with(stamp(9, Mode::Exclusive))).await.0, StatusCode::OK);
-    assert_eq!(send(&app, "PUT", with(stamp(8, Mode::Exclusive))).await.0, StatusCode::PRECONDITION_FAILED);
+    assert_eq!(send(&app, "PUT", headers_with(stamp(9, Mode::Exclusive))).await.0, StatusCode::OK);
+    assert_eq!(
+        send(&app, "PUT", headers_with(stamp(8, Mode::Exclusive))).await.0,
+        StatusCode::PRECONDITION_FAILED
+    );
 }

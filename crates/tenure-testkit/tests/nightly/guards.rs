@@ -1,5 +1,5 @@
-//! All guards: a holder that was paused beyond its term writes too late, and is refused. Without a guard the same write is a lost
-//! update. And every guard follows the same rule.
+//! Every fence rejects the write of a holder that was paused for longer than its TTL. Without a fence, the
+//! same write causes a lost update. All fences must also match the same model.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{ChildStdin, ChildStdout, Command, Stdio};
@@ -33,12 +33,13 @@ struct Writer {
 }
 
 impl Writer {
-    fn start(kind: &str, url: &str, locks: &str, value: i64, how: &str) -> Writer {
+    fn start(kind: &str, url: &str, locks: &str, value: i64, fencing: &str) -> Writer {
         let mut command = Command::new(examples::folder().join("guarded_writer"));
-        command.args([kind, url, locks, &value.to_string(), how]);
+        command.args([kind, url, locks, &value.to_string(), fencing]);
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("the example is built");
-        let (input, output) = (child.stdin.take().unwrap(), BufReader::new(child.stdout.take().unwrap()));
+        let input = child.stdin.take().unwrap();
+        let output = BufReader::new(child.stdout.take().unwrap());
         let mut writer = Writer { child: Killed(child), input, output };
         assert_eq!(writer.receive(), "holding");
         writer
@@ -60,15 +61,15 @@ impl Writer {
     }
 }
 
-/// The first holder is stopped beyond its term, the second takes over and writes, the first resumes and writes. Returns the
-/// outcome of the first one's write.
-fn overtaken(kind: &str, url: &str, how: &str) -> String {
+/// Pauses a holder until a second one has acquired the lock and written. Then resumes the first holder, and
+/// returns the outcome of its write.
+fn late_write(kind: &str, url: &str, fencing: &str) -> String {
     let folder = tempfile::tempdir().unwrap();
     let locks = format!("sqlite:{}", folder.path().join("locks").display());
-    let mut first = Writer::start(kind, url, &locks, 1, how);
+    let mut first = Writer::start(kind, url, &locks, 1, fencing);
     first.signal(Signal::STOP);
-    let mut second = Writer::start(kind, url, &locks, 2, how);
-    assert_eq!(second.write(), "written", "{kind} {how}");
+    let mut second = Writer::start(kind, url, &locks, 2, fencing);
+    assert_eq!(second.write(), "written", "{kind} {fencing}");
     first.signal(Signal::CONT);
     first.write()
 }
@@ -77,15 +78,15 @@ fn check(kind: &str, url: &str, value: impl Fn() -> i64) {
     check_at(kind, [url, url], value);
 }
 
-/// `urls`: of the resource without a guard, and with one.
+/// Tries a late write without a fence at the first URL, and with a fence at the second.
 fn check_at(kind: &str, urls: [&str; 2], value: impl Fn() -> i64) {
-    assert_eq!(overtaken(kind, urls[0], "bare"), "written");
-    assert_eq!(value(), 1, "{kind}: without a guard the late write counts");
-    assert_eq!(overtaken(kind, urls[1], "guarded"), "stale");
-    assert_eq!(value(), 2, "{kind}: the late write was refused");
+    assert_eq!(late_write(kind, urls[0], "bare"), "written");
+    assert_eq!(value(), 1, "{kind}: without a fence, the late write must take effect");
+    assert_eq!(late_write(kind, urls[1], "guarded"), "stale");
+    assert_eq!(value(), 2, "{kind}: the late write must be rejected");
 }
 
-/// A database for marks, in a folder.
+/// Creates a SQLite database for high-water marks in `folder`.
 async fn marks_in(folder: &tempfile::TempDir) -> sqlx::SqlitePool {
     let options = sqlx::sqlite::SqliteConnectOptions::new().filename(folder.path().join("marks"));
     let pool = sqlx::SqlitePool::connect_with(options.create_if_missing(true)).await.unwrap();
@@ -105,24 +106,24 @@ fn stamp(token: u64) -> Stamp {
 const TABLE: &str = "create table registers (value bigint)";
 
 #[test]
-fn a_late_write_is_refused_in_sqlite() {
+fn a_late_write_is_rejected_in_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     let url = format!("sqlite:{}?mode=rwc", folder.path().join("data").display());
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let ask = |sql: &'static str| {
+    let query = |sql: &'static str| {
         runtime.block_on(async {
             let mut connection = sqlx::SqliteConnection::connect(&url).await.unwrap();
             Fence::sqlite().create(&mut connection).await.unwrap();
             sqlx::query_scalar::<_, i64>(sql).fetch_optional(&mut connection).await.unwrap()
         })
     };
-    ask(TABLE);
-    ask("insert into registers values (0)");
-    check("sqlite", &url, || ask("select value from registers").unwrap());
+    query(TABLE);
+    query("insert into registers values (0)");
+    check("sqlite", &url, || query("select value from registers").unwrap());
 }
 
 #[tokio::test]
-async fn a_late_write_is_refused_in_postgres() {
+async fn a_late_write_is_rejected_in_postgres() {
     let server = PostgresServer::start(PostgresOptions::default()).unwrap();
     server.sql(TABLE);
     server.sql("insert into registers values (0)");
@@ -132,7 +133,7 @@ async fn a_late_write_is_refused_in_postgres() {
 }
 
 #[tokio::test]
-async fn a_late_write_is_refused_in_mariadb() {
+async fn a_late_write_is_rejected_in_mariadb() {
     let server = MariadbServer::start(MariadbOptions::default()).unwrap();
     server.sql(TABLE);
     server.sql("insert into registers values (0)");
@@ -142,15 +143,15 @@ async fn a_late_write_is_refused_in_mariadb() {
 }
 
 #[test]
-fn a_late_write_is_refused_in_redis() {
+fn a_late_write_is_rejected_in_redis() {
     let server = RedisServer::start(RedisOptions::default()).unwrap();
     let value = || command(&server, &["GET", "register"]).text().unwrap().parse().unwrap();
     check("redis", &format!("redis://{}", server.address()), value);
 }
 
-/// Behind HTTP with a mark in SQLite; the bare run has no layer before the service.
+/// The high-water mark is stored in SQLite. The unfenced run uses the same service without the layer.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_late_write_is_refused_behind_http() {
+async fn a_late_write_is_rejected_behind_http() {
     let folder = tempfile::tempdir().unwrap();
     let value = Arc::new(AtomicI64::new(0));
     let store = value.clone();
@@ -171,7 +172,7 @@ async fn a_late_write_is_refused_behind_http() {
     check_at("http", [&addresses[0], &addresses[1]], || value.load(Ordering::SeqCst));
 }
 
-/// A guard over Redis, entered without writing.
+/// A Redis fence that checks the token and writes no data.
 struct OverRedis(MultiplexedConnection);
 
 #[async_trait::async_trait]
@@ -181,9 +182,9 @@ impl Guard for OverRedis {
     }
 }
 
-/// Random tokens and modes in random order: each guard says what the rule says.
+/// For random tokens and modes, each fence must decide as `Mark::enter` does.
 #[tokio::test(flavor = "multi_thread")]
-async fn every_guard_follows_the_rule() {
+async fn every_fence_matches_the_model() {
     let folder = tempfile::tempdir().unwrap();
     let postgres = PostgresServer::start(PostgresOptions::default()).unwrap();
     let pg = sqlx::PgPool::connect(&postgres.url()).await.unwrap();
@@ -192,24 +193,25 @@ async fn every_guard_follows_the_rule() {
     let redis = RedisServer::start(RedisOptions::default()).unwrap();
     Fence::postgres().create(&mut *pg.acquire().await.unwrap()).await.unwrap();
     Fence::mysql().create(&mut *my.acquire().await.unwrap()).await.unwrap();
-    let guards: Vec<(&str, Box<dyn Guard>)> = vec![
+    let fences: Vec<(&str, Box<dyn Guard>)> = vec![
         ("memory", Box::new(MemoryGuard::default())),
         ("sqlite", Box::new(Fence::sqlite().over(marks_in(&folder).await))),
         ("postgres", Box::new(Fence::postgres().over(pg))),
         ("mysql", Box::new(Fence::mysql().over(my))),
         ("redis", Box::new(OverRedis(connect(&redis).await))),
     ];
-    for (kind, guard) in &guards {
+    for (kind, fence) in &fences {
         for seed in 0..12 {
-            follows_the_rule(kind, &**guard, seed).await;
+            assert_matches_model(kind, &**fence, seed).await;
         }
     }
 }
 
-async fn follows_the_rule(kind: &str, guard: &dyn Guard, seed: u64) {
+async fn assert_matches_model(kind: &str, fence: &dyn Guard, seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
-    let (mut mark, mut bound) = (Mark::default(), None);
-    // Near each other, and near the largest, where doubles would not tell them apart.
+    let mut mark = Mark::default();
+    let mut bound = None;
+    // Odd seeds use tokens near the maximum, which double-precision numbers cannot distinguish.
     let base = if seed.is_multiple_of(2) { 1 } else { (1 << 63) - 40 };
     for step in 0..25 {
         let mode = match random.random_range(0..10) {
@@ -217,10 +219,10 @@ async fn follows_the_rule(kind: &str, guard: &dyn Guard, seed: u64) {
             1..5 => Mode::Shared,
             _ => Mode::Exclusive,
         };
-        let number = if random.random_range(0..12) == 0 { 0 } else { base + random.random_range(0..30_u64) };
+        let token = if random.random_range(0..12) == 0 { 0 } else { base + random.random_range(0..30_u64) };
         let key = if random.random_range(0..10) == 0 { "other" } else { "mine" };
         let stamp =
-            Stamp::new("memory", Key::new(key).unwrap(), mode, number.to_string().parse().unwrap()).unwrap();
+            Stamp::new("memory", Key::new(key).unwrap(), mode, token.to_string().parse().unwrap()).unwrap();
         let expected = match mark.enter(mode, stamp.token()) {
             Err(FenceError::Unsupported { .. }) => "unsupported",
             Err(FenceError::Degraded { .. }) => "degraded",
@@ -232,7 +234,7 @@ async fn follows_the_rule(kind: &str, guard: &dyn Guard, seed: u64) {
                 "passed"
             }
         };
-        let outcome = match guard.enter(&format!("thing/{seed}"), &stamp).await {
+        let outcome = match fence.enter(&format!("thing/{seed}"), &stamp).await {
             Ok(()) => "passed",
             Err(FenceError::Stale { .. }) => "stale",
             Err(FenceError::Mismatch { .. }) => "mismatch",
@@ -244,19 +246,20 @@ async fn follows_the_rule(kind: &str, guard: &dyn Guard, seed: u64) {
     }
 }
 
-/// Of many concurrent writers, the last that passes has the largest token.
+/// The last write that the fence admits must have the largest token.
 #[tokio::test(flavor = "multi_thread")]
-async fn many_enter_redis_at_once() {
+async fn the_largest_token_wins_among_concurrent_redis_writes() {
     let server = RedisServer::start(RedisOptions::default()).unwrap();
     let client = redis::Client::open(format!("redis://{}", server.address())).unwrap();
     let fence = tenure::fence::redis::Fence::new();
     let mut all = tokio::task::JoinSet::new();
-    for number in 1..=60_u64 {
-        let (fence, client) = (fence.clone(), client.clone());
+    for token in 1..=60_u64 {
+        let fence = fence.clone();
+        let client = client.clone();
         all.spawn(async move {
             let mut connection = client.get_multiplexed_async_connection().await.unwrap();
-            tokio::time::sleep(Duration::from_micros(number * 37 % 500)).await;
-            let _ = fence.set(&mut connection, "value", number, stamp(number)).await;
+            tokio::time::sleep(Duration::from_micros(token * 37 % 500)).await;
+            let _ = fence.set(&mut connection, "value", token, stamp(token)).await;
         });
     }
     all.join_all().await;
@@ -269,9 +272,9 @@ async fn many_enter_redis_at_once() {
     assert_eq!(fence.show(&mut connection, "value").await.unwrap(), None);
 }
 
-/// A script of the user's own, fields, deletion, slots, a foreign thing in the place of the mark, and what errors say.
+/// Covers custom scripts, hash fields, deletion, hash slots, and foreign data under the fence's key.
 #[tokio::test]
-async fn what_is_written_to_redis_behind_a_mark() {
+async fn fenced_redis_commands_write_data_and_report_errors() {
     let server = RedisServer::start(RedisOptions::default()).unwrap();
     let mut connection = connect(&server).await;
     let fence = tenure::fence::redis::Fence::new();
@@ -287,31 +290,32 @@ async fn what_is_written_to_redis_behind_a_mark() {
     assert!(fence.del(&mut connection, "short", stamp(8)).await.unwrap());
     let late = fence.set(&mut connection, "short", 1, stamp(7)).await.unwrap_err();
     assert!(late.is_stale(), "the mark outlives the data");
-    let apart = fence.script("").key("a").key("b").run::<()>(&mut connection, stamp(9)).await.unwrap_err();
-    assert!(apart.to_string().contains("must be in the same hash slot"), "{apart}");
+    let cross_slot =
+        fence.script("").key("a").key("b").run::<()>(&mut connection, stamp(9)).await.unwrap_err();
+    assert!(cross_slot.to_string().contains("must be in the same hash slot"), "{cross_slot}");
     command(&server, &["SET", "tenure:fence:{taken}", "x"]);
     let foreign = fence.set(&mut connection, "taken", 1, stamp(9)).await.unwrap_err();
     assert!(foreign.to_string().contains("is not a high-water mark"), "{foreign}");
     assert_eq!(command(&server, &["GET", "taken"]), Value::Nil);
 
-    let about = |error: &FenceError| match error {
+    let classify = |error: &FenceError| match error {
         FenceError::Store(error) => (error.context().operation, error.kind(), error.may_have_taken_effect()),
         other => panic!("{other:?}"),
     };
     let script = fence.script("redis.call('INCR', KEYS[1]) return 'no number'").key("count");
-    let unread = script.run::<i64>(&mut connection, stamp(9)).await.unwrap_err();
-    assert_eq!(about(&unread), (Some("enter"), ErrorKind::Internal, true));
-    assert!(unread.to_string().contains("the script ran"), "{unread}");
+    let undecodable = script.run::<i64>(&mut connection, stamp(9)).await.unwrap_err();
+    assert_eq!(classify(&undecodable), (Some("enter"), ErrorKind::Internal, true));
+    assert!(undecodable.to_string().contains("the script ran"), "{undecodable}");
     let count: i64 = redis::cmd("GET").arg("count").query_async(&mut connection).await.unwrap();
     assert_eq!(count, 1);
 
     let error = fence.show(&mut connection, "a}b").await.unwrap_err();
-    assert_eq!(about(&error), (Some("show"), ErrorKind::Invalid, false));
+    assert_eq!(classify(&error), (Some("show"), ErrorKind::Invalid, false));
     let error = fence.show(&mut connection, "taken").await.unwrap_err();
-    assert_eq!(about(&error), (Some("show"), ErrorKind::Internal, false));
+    assert_eq!(classify(&error), (Some("show"), ErrorKind::Internal, false));
     let error = fence.reset(&mut connection, "a}b").await.unwrap_err();
-    assert_eq!(about(&error), (Some("reset"), ErrorKind::Invalid, false));
+    assert_eq!(classify(&error), (Some("reset"), ErrorKind::Invalid, false));
     redis::cmd("ACL").arg(&["SETUSER", "default", "-del"]).exec_async(&mut connection).await.unwrap();
     let error = fence.reset(&mut connection, "count").await.unwrap_err();
-    assert_eq!(about(&error), (Some("reset"), ErrorKind::Denied, true));
+    assert_eq!(classify(&error), (Some("reset"), ErrorKind::Denied, true));
 }
